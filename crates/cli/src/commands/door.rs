@@ -181,8 +181,16 @@ mod tests {
         Patience::new(Duration::from_secs(10), None)
     }
 
+    /// Greets, and waits until it is spoken to.
+    fn challenge(link: &mut LinkSender, reader: &mut LinkReader) -> [u8; 32] {
+        link.send(&Wire::Greet(greet()));
+        let challenge = reader.receive_within(&patience()).expect("the same whoever asks");
+        let Wire::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
+        nonce
+    }
+
     /// Proves itself, and says hello.
-    fn introduce(link: &mut LinkSender, reader: &mut LinkReader) {
+    fn introduce(link: &mut LinkSender, nonce: [u8; 32]) {
         let hello = Hello {
             software: String::new(),
             vm: "vm".into(),
@@ -195,9 +203,6 @@ mod tests {
             snapshot_bytes: 0,
             machine: pollux_codec::message::machine_name("riscv-virt"),
         };
-        link.send(&Wire::Greet(greet()));
-        let challenge = reader.receive_within(&patience()).expect("the same whoever asks");
-        let Wire::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
         link.send(&Wire::Proof { proof: prove(&SECRET, Side::Primary, &greet(), &nonce) });
         link.send(&Wire::Hello(hello));
     }
@@ -214,8 +219,11 @@ mod tests {
         let knock = || link::split(TcpStream::connect(address).expect("it listens")).expect("a link");
         let silent: Vec<_> = (0..5).map(|_| TcpStream::connect(address).expect("it listens")).collect();
         let (mut late, mut late_reader) = knock();
+        // That it has connected does not say that its thread has begun.
+        let late_nonce = challenge(&mut late, &mut late_reader);
         let (mut link, mut reader) = knock();
-        introduce(&mut link, &mut reader);
+        let nonce = challenge(&mut link, &mut reader);
+        introduce(&mut link, nonce);
         let visitor = door.next(Duration::from_secs(10)).expect("let in beside the silent ones");
         assert_eq!(visitor.visit.hello.vm, "vm");
         door.set_taken(true);
@@ -223,7 +231,7 @@ mod tests {
         let said = reader.receive_within(&patience()).expect("a word");
         assert!(matches!(&said, Wire::Refuse { reason } if reason.contains("busy")), "{said:?}");
         // It was there before, and has proven itself only now.
-        introduce(&mut late, &mut late_reader);
+        introduce(&mut late, late_nonce);
         let said = late_reader.receive_within(&patience()).expect("a word");
         assert!(matches!(&said, Wire::Refuse { reason } if reason.contains("busy")), "{said:?}");
         drop(silent);
