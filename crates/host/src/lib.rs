@@ -41,6 +41,7 @@ pub mod status;
 pub mod sys;
 pub mod verify;
 pub mod volume;
+mod warm;
 mod why;
 
 pub use why::why;

@@ -4,6 +4,8 @@
 //! thread never blocks on anything but that channel.
 
 mod notices;
+#[cfg(test)]
+mod tests;
 
 use crate::arbiter::{Claimant, Probe};
 use crate::clock;
@@ -25,6 +27,7 @@ use crate::seat::Visitor;
 use crate::status::Status;
 use crate::sys::file_memory::FileMemory;
 use crate::verify::Whose;
+use crate::warm::{self, Warmth};
 use pollux_arbiter::Arbiter;
 use pollux_codec::message::Wire;
 use pollux_codec::mirror::Point;
@@ -42,6 +45,8 @@ use std::time::{Duration, Instant};
 /// Times the guest's address is announced after going live, and how far apart: an announcement may be lost.
 const ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_EVERY_NS: u64 = 30_000_000;
+/// How long the memory of a warm backup stays at hand after it has executed.
+const REST_AFTER_NS: u64 = 5_000_000_000;
 /// The other side of a pair, as this process numbers it.
 pub const OTHER_SIDE: PeerId = PeerId(0);
 
@@ -70,6 +75,9 @@ pub struct HostPorts {
     memory: Option<FileMemory>,
     /// The newest record behind which it was told to.
     rested_at: Lsn,
+    /// Decides when a warm backup executes; and before when its memory is not put to rest, for it has just done so.
+    warmth: Option<Warmth>,
+    rest_not_before: HostTime,
     /// What `pollux status` shows.
     pub status: Arc<Mutex<Status>>,
     /// What an operator wants of the VM's protection.
@@ -112,6 +120,8 @@ impl Default for HostPorts {
             recorders: Recorders::default(),
             memory: None,
             rested_at: Lsn(0),
+            warmth: None,
+            rest_not_before: HostTime(0),
             status: Arc::default(),
             orders: Orders::default(),
             announcements_left: 0,
@@ -249,9 +259,15 @@ impl HostPorts {
         self.memory = Some(memory);
     }
 
+    /// As a backup that lives on checkpoints, this side executes its log whenever its host has time.
+    pub fn keep_warm(&mut self) {
+        self.warmth = Some(Warmth::of_this_host());
+    }
+
     /// This side has just gone on to here, and does nothing more before the next checkpoint: its memory rests.
     pub(crate) fn rest(&mut self, at: Lsn) {
-        if let Some(memory) = self.memory.as_ref().filter(|_| self.rested_at != at) {
+        let is_due = self.rested_at != at && clock::now() >= self.rest_not_before;
+        if let Some(memory) = self.memory.as_ref().filter(|_| is_due) {
             memory.rest();
             self.rested_at = at;
         }
@@ -524,53 +540,17 @@ impl Ports for HostPorts {
         self.recorders.break_off();
     }
 
+    fn warms(&mut self, steps_behind: u64) -> bool {
+        let Some(warmth) = &mut self.warmth else { return false };
+        let now = clock::now();
+        let warms = warmth.decide(now, steps_behind, warm::runnable);
+        if warms {
+            self.rest_not_before = now.after(REST_AFTER_NS);
+        }
+        warms
+    }
+
     fn notice(&mut self, notice: Notice) {
         self.tell(&notice);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::disk::Image;
-    use pollux_vocab::DiskOp;
-
-    fn with_shared_disk() -> (HostPorts, tempfile::NamedTempFile) {
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        file.as_file().set_len(4096).expect("room");
-        let mut ports = HostPorts::default();
-        let image = Image::open(file.path(), false, false).expect("fine");
-        ports.add_disk(0, image.serve(0, ports.sender()).expect("a thread"));
-        (ports, file)
-    }
-
-    fn write() -> DiskRequest {
-        DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset: 0, data: vec![9; 512] } }
-    }
-
-    #[test]
-    fn from_its_claim_on_a_side_writes_to_shared_disks_only_once_it_has_won() {
-        let (mut ports, file) = with_shared_disk();
-        ports.hold_fences();
-        ports.claim(Generation(1));
-        ports.submit_disk(write());
-        drop(ports);
-        assert_eq!(std::fs::read(file.path()).expect("there")[..512], [0; 512], "it never won");
-
-        let (mut ports, file) = with_shared_disk();
-        ports.hold_fences();
-        ports.claim(Generation(1));
-        ports.submit_disk(write());
-        // What people are told opens nothing.
-        ports.notice(Notice::WentSolo(Generation(1)));
-        ports.wait(HostTime(clock::now().0 + 20_000_000));
-        while let Some(event) = ports.poll_event() {
-            assert!(!matches!(event, Event::DiskDone(_)), "it has not won yet");
-        }
-        ports.open_fences(Generation(1));
-        while !matches!(ports.poll_event(), Some(Event::DiskDone(_))) {
-            ports.wait(HostTime(clock::now().0 + 1_000_000_000));
-        }
-        assert_eq!(std::fs::read(file.path()).expect("there")[..512], [9; 512], "it has won");
     }
 }

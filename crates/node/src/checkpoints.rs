@@ -34,7 +34,7 @@ pub struct CheckpointStats {
     pub count: u64,
     /// Bytes that they had, before they were packed.
     pub bytes: u64,
-    /// How long the guest stood still for each.
+    /// How long the guest stood still for each, since the strategy was last set.
     pub pauses: HoldSummary,
 }
 
@@ -94,6 +94,8 @@ impl<M: Machine> Live<M> {
     /// From here on the VM is kept one in this way; the log has just said so, or is about to. False: this machine cannot be.
     pub(crate) fn begin_strategy(&mut self, ports: &mut impl Ports, strategy: Strategy) -> bool {
         self.end_checkpoints();
+        // Those of another interval say nothing of this one.
+        self.checkpoints.pauses = HoldStats::default();
         let is_able = strategy.checkpoint_every_ns().is_none() || self.machine.note_changes();
         if !is_able {
             ports.notice(Notice::StrategyRefused(strategy));

@@ -81,6 +81,11 @@ impl Failures {
         self.again.map(|again| again.at)
     }
 
+    /// The completion that waited for a request which fails here is passed over: who takes the checkpoint asks again.
+    pub(crate) fn pass_over(&mut self) {
+        self.again = None;
+    }
+
     fn forget(&mut self, slot: SlotId, written: &Range<u64>) {
         let mut left = Vec::new();
         for (other, range) in self.unknown.drain(..) {

@@ -126,8 +126,16 @@ impl<M: Machine> Standby<M> {
             }
         }
         self.begun.retain(|key, _| pending.contains(key));
-        for step in steps {
+        self.failures.pass_over();
+        let own = self.own_steps(&steps);
+        for (index, step) in steps.into_iter().enumerate() {
             match step {
+                DiskStep::Request(request) if index < own => {
+                    if !pending.contains(&(request.slot, request.request)) {
+                        self.failures.handle_written(request.slot, &request.op);
+                    }
+                }
+                DiskStep::Sum(_) if index < own => {}
                 DiskStep::Request(request) => {
                     let key = (request.slot, request.request);
                     if pending.contains(&key) {
@@ -150,6 +158,14 @@ impl<M: Machine> Standby<M> {
         installing.forget_done();
         self.installing = Some(installing);
         Ok(())
+    }
+
+    /// How many of a checkpoint's steps this side has come to by executing.
+    ///
+    /// Rule: those are not asked for again. An old write over a newer one would leave the disk what it was at no instant.
+    fn own_steps(&self, steps: &[DiskStep]) -> usize {
+        let is_last = |step: &DiskStep| matches!(step, DiskStep::Request(asked) if Some((asked.slot, asked.request)) == self.asked_last);
+        steps.iter().position(is_last).map_or(0, |last| last + 1)
     }
 
     /// If the first request has failed, and the disk has answered all others: asks again for all from there on.

@@ -210,6 +210,10 @@ pub trait Ports {
     fn record(&mut self, record: &Record, read: Option<&[u8]>);
     /// Records have been passed over: what is recorded has a gap here.
     fn break_recording(&mut self) {}
+    /// Whether a backup that lives on checkpoints, and is so many steps behind its log, is to execute in this turn.
+    fn warms(&mut self, _steps_behind: u64) -> bool {
+        false
+    }
     /// Says something to people. Nothing else may depend on it.
     fn notice(&mut self, notice: Notice);
     /// Called with this side's own digest where one was taken.

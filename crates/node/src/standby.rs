@@ -38,6 +38,8 @@ pub struct Standby<M> {
     settings: Settings,
     /// Requests begun on this host and not yet applied, with their completion once they have one.
     pub(crate) begun: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
+    /// The newest request that this side's own machine has made.
+    pub(crate) asked_last: Option<(SlotId, RequestId)>,
     /// What is remembered of those that have failed, here or on the primary.
     pub(crate) failures: Failures,
     /// Outputs that the primary may or may not have released.
@@ -88,6 +90,7 @@ impl<M: Machine> Standby<M> {
             protocol,
             settings,
             begun: BTreeMap::new(),
+            asked_last: None,
             failures: Failures::default(),
             unconfirmed: Unconfirmed::default(),
             installing: None,
@@ -125,6 +128,11 @@ impl<M: Machine> Standby<M> {
         }
         if let Some(outcome) = self.drain_protocol(ports)? {
             return Ok(Next::Finished(outcome));
+        }
+        if !self.protocol.strategy().executes() {
+            // A request that has failed is seen to, whether there is time or not.
+            let is_warm = ports.warms(self.protocol.steps_behind()) || self.failures.due().is_some();
+            self.protocol.set_warm(is_warm);
         }
         let (began, from) = (ports.now(), self.machine.icount());
         match self.replay_slice(ports) {
@@ -305,6 +313,7 @@ impl<M: Machine> Standby<M> {
         match output {
             Output::Disk(request) if self.disks.mode(request.slot) == DiskMode::Replicated => {
                 self.begun.insert((request.slot, request.request), None);
+                self.asked_last = Some((request.slot, request.request));
                 ports.submit_disk(request);
             }
             Output::Disk(_) | Output::EntropyWanted { .. } => {}

@@ -206,3 +206,21 @@ fn a_part_that_is_missing_or_has_seen_more_than_was_sent_is_a_fault() {
     (1..100).for_each(|number| part(&mut b, 0, number, machine(1)));
     assert!(matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::PeerFault(_)))), "it never ends");
 }
+
+#[test]
+fn a_warm_backup_executes_while_it_has_time_and_takes_only_checkpoints_that_lie_ahead() {
+    let mut b = backup(12);
+    execute(&mut b);
+    b.handle_executed(at(1), Icount(30), VirtTime(0));
+    assert_eq!(b.steps_behind(), 90);
+    b.set_warm(true);
+    while b.next_record().is_some_and(|record| record.lsn <= Lsn(7)) {
+        b.pop_record();
+    }
+    b.set_warm(false);
+    assert_eq!((execute(&mut b), b.report().acked), (0, Lsn(7)));
+    part(&mut b, 6, 1, CheckpointPart::End);
+    assert_eq!(b.poll_checkpoint(), None, "it has come past that by itself");
+    part(&mut b, 10, 2, CheckpointPart::End);
+    assert_eq!(b.poll_checkpoint().map(|checkpoint| checkpoint.lsn), Some(Lsn(10)));
+}

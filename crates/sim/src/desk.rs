@@ -122,6 +122,10 @@ impl<'a> Desk<'a> {
 }
 
 impl Ports for Desk<'_> {
+    fn warms(&mut self, _: u64) -> bool {
+        self.world.plan.has_time_at(self.at_ns())
+    }
+
     fn now(&mut self) -> HostTime {
         self.spent_ns += LOOK_NS;
         self.stumble();

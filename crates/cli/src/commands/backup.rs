@@ -70,6 +70,10 @@ pub struct BackupArgs {
     /// Keep the machine's memory in a file in this folder, which is on a disk: for VMs on `--strategy journal`
     #[arg(long, value_name = "FOLDER")]
     pub memory_folder: Option<PathBuf>,
+    /// Of a VM on `--strategy journal` or `checkpoint`: execute its log whenever this host has a processor to spare, so that a
+    /// takeover has little left
+    #[arg(long)]
+    pub warm: bool,
     /// Where other backups wait, HOST:PORT with commas: once this side has taken the VM over, the next of them that waits
     /// becomes its backup while it runs
     #[arg(long, value_name = "HOST:PORT,…", default_value = "")]
@@ -195,6 +199,9 @@ fn begin(
 ) -> Result<Standby<Guest>> {
     let Paired { mut visit, mut machine, images, memory, .. } = paired;
     memory.into_iter().for_each(|memory| ports.set_memory(memory));
+    if args.warm {
+        ports.keep_warm();
+    }
     let settings = settings(&visit.hello, disks);
     let generation = visit.hello.generation;
     let (reader, joins_at) = (visit.take_reader(), visit.joins_at());

@@ -38,6 +38,8 @@ pub(super) struct Incoming {
     told: usize,
     /// One is being taken: the disks have their part in that, and nothing is executed meanwhile.
     pub(super) is_in_use: bool,
+    /// Its host has time to execute ahead of the next checkpoint.
+    is_warm: bool,
 }
 
 /// How the VM is kept one from this record on, if it says so.
@@ -58,13 +60,27 @@ impl Backup {
     /// Whether this side executes what it holds.
     ///
     /// Rule: one that lives on checkpoints executes nothing before its primary seems to be gone; but first it executes to where
-    /// the log says so, for changes count from there.
+    /// the log says so, for changes count from there. A warm one executes whenever its host has time.
     pub(super) fn executes(&self) -> bool {
         match self.state {
             State::Live | State::Halted => false,
-            State::Backup => self.settings.strategy.executes() || self.incoming.told > 0,
+            State::Backup => {
+                self.settings.strategy.executes() || self.incoming.told > 0 || self.incoming.is_warm
+            }
             State::Joining | State::Claiming(_) | State::Draining(_) | State::Ending => true,
         }
+    }
+
+    /// Whether this side executes though it lives on checkpoints, so that a takeover has little left. It may change at any time,
+    /// and the primary need not know: a checkpoint fits a machine anywhere on the way to it.
+    pub fn set_warm(&mut self, is_warm: bool) {
+        self.incoming.is_warm = is_warm;
+    }
+
+    /// Steps that a takeover would have to execute.
+    #[must_use]
+    pub fn steps_behind(&self) -> u64 {
+        self.log.back().map_or(0, |newest| newest.icount.0.saturating_sub(self.icount.0))
     }
 
     pub(super) fn note_received(&mut self, record: &Record) {

@@ -67,6 +67,8 @@ pub struct Bounds {
     /// The two sides are kept one by checkpoints, and so many may be made.
     pub by_checkpoints: bool,
     pub checkpoints: u8,
+    /// Their backup executes all the same, as far as it comes.
+    pub warm: bool,
     /// Units of time that pass on all hosts at once.
     pub passes: u8,
     /// Both sides reach one disk: what leaves late does harm. Time then passes on all hosts at once only, for what a lease

@@ -72,6 +72,7 @@ impl World {
             return false;
         }
         let backup = Arc::make_mut(backup);
+        backup.set_warm(self.left.warm);
         let Some(checkpoint) = backup.poll_checkpoint() else { return false };
         at.toy = Toy::from_bytes(&checkpoint.machine);
         at.passed_over = true;

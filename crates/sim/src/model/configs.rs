@@ -54,6 +54,7 @@ const CALM: Bounds = Bounds {
     releases: 0,
     by_checkpoints: false,
     checkpoints: 0,
+    warm: false,
     passes: 0,
     shared: false,
     closes: false,
@@ -65,7 +66,7 @@ const CALM: Bounds = Bounds {
 const BY_CHECKPOINTS: Bounds = Bounds { by_checkpoints: true, checkpoints: 2, ..CALM };
 
 /// All of them, the quick ones first.
-pub const CONFIGS: [Config; 34] = [
+pub const CONFIGS: [Config; 35] = [
     Config {
         name: "checkpoint",
         about: "the backup executes nothing; a host crashes between any two steps",
@@ -79,6 +80,13 @@ pub const CONFIGS: [Config; 34] = [
         quick: true,
         start: Start::Pair,
         bounds: Bounds { crashes: 1, repeats: 1, ticks: [0, 2, 0], checkpoints: 1, ..BY_CHECKPOINTS },
+    },
+    Config {
+        name: "checkpoint-warm",
+        about: "the backup executes as far as it comes, and takes checkpoints; a host crashes",
+        quick: true,
+        start: Start::Pair,
+        bounds: Bounds { warm: true, crashes: 1, closes: true, link_room: 4, ..BY_CHECKPOINTS },
     },
     Config {
         name: "checkpoint-join",

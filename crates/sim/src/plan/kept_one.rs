@@ -52,3 +52,12 @@ fn checkpoints(seed: u64) -> Strategy {
     let every_ms = [2, 20, 200][(seed / 16 % 3) as usize];
     Strategy::Checkpoint(Checkpoints { every_ms: not_zero(every_ms), cold: false })
 }
+
+impl super::Plan {
+    /// Whether a backup that lives on checkpoints has time to execute: in every other seed, for one spell in three. The spells
+    /// fit no interval, so that checkpoints find it anywhere on the way to them, and beyond.
+    pub(crate) fn has_time_at(&self, at_ns: u64) -> bool {
+        let spell_ns = [700_000, 13_000_000][(self.seed / 96 % 2) as usize];
+        self.seed / 48 % 2 == 1 && (at_ns / spell_ns).is_multiple_of(3)
+    }
+}
