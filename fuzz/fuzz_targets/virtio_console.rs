@@ -7,4 +7,5 @@ use pollux_riscv::DeviceConfig;
 
 fuzz_target!(|bytes: &[u8]| {
     guest::play(bytes, DeviceConfig::Console, 2);
+    guest::play(bytes, DeviceConfig::Orbit, 4);
 });

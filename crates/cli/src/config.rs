@@ -70,6 +70,9 @@ pub struct VmArgs {
     /// Leave out the random number generator
     #[arg(long)]
     pub no_rng: bool,
+    /// Give the guest the port through which its programs have tasks run in copies of the machine (docs/orbit.md)
+    #[arg(long)]
+    pub orbit: bool,
     /// What executes the guest's instructions [default: jit on x86-64 Linux, else interpreter]
     #[arg(long, value_enum, env = "POLLUX_ENGINE")]
     pub engine: Option<Engine>,
@@ -306,6 +309,7 @@ impl VmArgs {
             console: self.console.or(base.console),
             publish: if self.publish.is_empty() { base.publish } else { self.publish },
             no_rng: self.no_rng || base.no_rng,
+            orbit: self.orbit || base.orbit,
             engine: self.engine.or(base.engine),
             clock: self.clock.or(base.clock),
             rtc: self.rtc.or(base.rtc),
@@ -406,9 +410,8 @@ impl VmArgs {
             nets.push((devices.len() as u8, mac, spec.clone()));
             devices.push(DeviceConfig::Net { mac });
         }
-        if !self.no_rng {
-            devices.push(DeviceConfig::Rng);
-        }
+        devices.extend((!self.no_rng).then_some(DeviceConfig::Rng));
+        devices.extend(self.orbit.then_some(DeviceConfig::Orbit));
         ensure!(
             devices.len() <= pollux_riscv::config::SLOTS,
             "{} devices, but the board has {} slots",

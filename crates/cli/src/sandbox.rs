@@ -19,7 +19,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// What reading, writing, memory and the end of a process take. The numbers are the kernel's for this processor.
-const ALWAYS: [c::c_long; 40] = [
+const ALWAYS: [c::c_long; 41] = [
+    c::SYS_pread64,
     c::SYS_read,
     c::SYS_readv,
     c::SYS_write,

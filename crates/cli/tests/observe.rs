@@ -21,13 +21,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// What the guest answers. The line that is typed comes back, too, once or twice, but has neither of the two words.
-fn ask(vm: &mut Vm, command: &str) -> Vec<String> {
-    vm.type_line(&format!("echo TH''IS; {command}; echo TH''AT"));
-    vm.wait_for("THIS\r\n");
-    vm.take_until("THAT\r\n").lines().map(str::to_owned).collect()
-}
-
 /// Words of a line, one blank between them.
 fn words(line: &str) -> String {
     line.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -68,21 +61,19 @@ struct Said {
 
 impl Said {
     fn by(vm: &mut Vm) -> Self {
-        vm.wait_for("root@pollux");
-        // Its lines are as long as they are.
-        ask(vm, "stty cols 500; PS1=; dmesg -n 1; bind 'set enable-bracketed-paste off'");
-        let redis = ask(vm, "pidof redis-server").concat();
+        vm.wait_for_shell();
+        let redis = vm.ask("pidof redis-server").concat();
         let links =
             format!("for f in $(ls /proc/{redis}/fd | sort -n); do readlink /proc/{redis}/fd/$f; done");
         Self {
-            modules: ask(vm, "lsmod | tail -n +2"),
-            mounts: ask(vm, "cat /proc/mounts"),
-            listening: ask(vm, "ss -Htlnp | awk '{print $4}'"),
-            log: ask(vm, "dmesg"),
-            files: ask(vm, &links),
-            maps: ask(vm, &format!("cat /proc/{redis}/maps")),
-            stack: ask(vm, "cat /proc/1/stack"),
-            processes: ask(vm, "ps -eo pid,ppid,uid,rss,comm --no-headers"),
+            modules: vm.ask("lsmod | tail -n +2"),
+            mounts: vm.ask("cat /proc/mounts"),
+            listening: vm.ask("ss -Htlnp | awk '{print $4}'"),
+            log: vm.ask("dmesg"),
+            files: vm.ask(&links),
+            maps: vm.ask(&format!("cat /proc/{redis}/maps")),
+            stack: vm.ask("cat /proc/1/stack"),
+            processes: vm.ask("ps -eo pid,ppid,uid,rss,comm --no-headers"),
             redis,
         }
     }

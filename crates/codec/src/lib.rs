@@ -28,6 +28,7 @@ pub mod frame;
 pub mod logfile;
 pub mod message;
 pub mod mirror;
+pub mod orbit;
 pub mod piece;
 pub mod record;
 pub mod snapshot;

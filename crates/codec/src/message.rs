@@ -258,6 +258,11 @@ pub enum Wire {
         /// How many.
         parts: u64,
     },
+    /// Backup: what its host answers the guest of the tasks that it runs ([`crate::orbit`]).
+    Orbit {
+        /// Whole lines.
+        lines: Vec<u8>,
+    },
     /// Log file only: it ends here in good order.
     End {
         /// Number of records before it.
@@ -315,6 +320,8 @@ pub mod kind {
     pub const CHECKPOINT: u8 = 25;
     /// [`super::Wire::Taken`]
     pub const TAKEN: u8 = 26;
+    /// [`super::Wire::Orbit`]
+    pub const ORBIT: u8 = 27;
 }
 
 /// From this version on a Hello names its kind of machine.
@@ -375,6 +382,7 @@ impl Wire {
             Self::Handover { generation, last } => put(out, kind::HANDOVER, *generation, &number(last.0)),
             Self::Running => put(out, kind::RUNNING, none, &[]),
             Self::Instant { lsn } => put(out, kind::INSTANT, none, &number(lsn.0)),
+            Self::Orbit { lines } => put(out, kind::ORBIT, none, lines),
             Self::Disks { frame } => frame::encode(out, kind::DISKS, none, frame, Packing::Lz4),
             Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &number(last.0)),
             Self::Network { generation, reached } => {
@@ -420,6 +428,7 @@ impl Wire {
             Self::Handover { .. } => "Handover",
             Self::Network { .. } => "Network",
             Self::DiskSums { .. } => "DiskSums",
+            Self::Orbit { .. } => "Orbit",
             Self::Checkpoint { .. } => "Checkpoint",
             Self::Taken { .. } => "Taken",
             Self::End { .. } => "End",
@@ -464,6 +473,7 @@ const fn name_of(kind: u8) -> Option<&'static str> {
         kind::DISK_SUMS => "DiskSums",
         kind::CHECKPOINT => "Checkpoint",
         kind::TAKEN => "Taken",
+        kind::ORBIT => "Orbit",
         kind::END => "End",
         _ => return None,
     })
@@ -572,6 +582,7 @@ fn plain(frame: &Frame) -> Option<Wire> {
         kind::HANDOVER => Wire::Handover { generation, last: Lsn(cursor.varint()?) },
         kind::RUNNING => Wire::Running,
         kind::INSTANT => Wire::Instant { lsn: Lsn(cursor.varint()?) },
+        kind::ORBIT => Wire::Orbit { lines: cursor.rest().to_vec() },
         kind::DISKS => Wire::Disks { frame: cursor.rest().to_vec() },
         kind::JOINED => Wire::Joined { generation, last: Lsn(cursor.varint()?) },
         kind::CHECKPOINT => {

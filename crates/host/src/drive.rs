@@ -3,6 +3,7 @@
 use crate::clock;
 use crate::copying::Copying;
 use crate::journal::Journal;
+use crate::orbit::Orbits;
 use crate::ports::HostPorts;
 use crate::rate::Rate;
 use crate::seat::Seat;
@@ -20,7 +21,11 @@ const STALL_NS: u64 = 100_000_000;
 const STATUS_EVERY_NS: u64 = 100_000_000;
 
 /// Runs `node` to its end.
-pub fn drive<M: Inspect>(node: &mut Node<M>, ports: &mut HostPorts) -> Outcome {
+pub fn drive<M: Inspect>(
+    node: &mut Node<M>,
+    ports: &mut HostPorts,
+    mut orbits: Option<Orbits<M>>,
+) -> Outcome {
     let (mut status_at, mut stalls) = (0, Rate::default());
     let (mut copying, mut seat) = (Copying::default(), Seat::default());
     let mut journal = ports.recorders.journal.take();
@@ -28,6 +33,9 @@ pub fn drive<M: Inspect>(node: &mut Node<M>, ports: &mut HostPorts) -> Outcome {
         let before = clock::now().0;
         ports.begin_turn(matches!(node, Node::Live(_)));
         let next = node.step(ports);
+        if let Some(orbits) = &mut orbits {
+            orbits.work(node, ports);
+        }
         let copy_at = copying.work(node, ports);
         // There is one image, and a backup needs it most.
         let write_at = journal

@@ -5,6 +5,7 @@
 //! Everything else (completions, verdicts, an operator's orders) is never lost, and its number is bounded by what the
 //! node itself has asked for.
 
+use crate::orbit::Mail;
 use crate::seat::{Door, Visitor};
 use crate::verify::Verifier;
 use pollux_node::{Event, HandoverCause};
@@ -59,6 +60,7 @@ pub struct EventSender {
     /// The work that this is for is not wanted any more.
     over: Option<Arc<AtomicBool>>,
     verifier: Verifier,
+    mail: Mail,
     door: Door,
 }
 
@@ -87,6 +89,7 @@ pub fn inbox() -> (EventSender, Inbox) {
             stopping,
             over: None,
             verifier: Verifier::default(),
+            mail: Mail::default(),
             door,
         },
         inbox,
@@ -119,6 +122,11 @@ impl EventSender {
     pub fn is_stopping(&self) -> bool {
         let is_set = |flag: &Arc<AtomicBool>| flag.load(Ordering::Acquire);
         is_set(&self.stopping) || self.over.as_ref().is_some_and(is_set)
+    }
+
+    /// Where a backup's answers for the guest's tasks wait.
+    pub(crate) fn mail(&self) -> &Mail {
+        &self.mail
     }
 
     /// Where the sums of disks meet: what they say is not for the node.

@@ -26,6 +26,7 @@ pub mod mark;
 mod memory;
 pub mod mirror;
 pub mod net;
+pub mod orbit;
 pub mod outfile;
 pub mod outlet;
 mod pace;

@@ -204,6 +204,10 @@ impl LinkReader {
                         events.verifier().take_sums(Whose::Theirs, id, sums);
                         continue;
                     }
+                    Ok(Wire::Orbit { lines }) => {
+                        events.mail().put(&lines, &events);
+                        continue;
+                    }
                     Ok(wire) => match pollux_node::wire::from_wire(wire) {
                         Some(message) => Event::Message(peer, message),
                         None => {

@@ -18,6 +18,7 @@ use crate::link::LinkSender;
 use crate::mark::Marker;
 use crate::mirror::Watch;
 use crate::net::{NetPort, announcement};
+use crate::orbit::Ear;
 use crate::outlet::LAST_WORDS;
 use crate::packing::Packer;
 use crate::rate::Rate;
@@ -71,6 +72,7 @@ pub struct HostPorts {
     arbiter: Option<Sender<Generation>>,
     marks: Option<Marker>,
     pub(crate) recorders: Recorders,
+    pub(crate) ear: Ear,
     /// The machine's memory, if that may rest on disk.
     memory: Option<FileMemory>,
     /// The newest record behind which it was told to.
@@ -118,6 +120,7 @@ impl Default for HostPorts {
             arbiter: None,
             marks: None,
             recorders: Recorders::default(),
+            ear: Ear::default(),
             memory: None,
             rested_at: Lsn(0),
             warmth: None,
@@ -259,6 +262,10 @@ impl HostPorts {
         self.memory = Some(memory);
     }
 
+    pub(crate) fn has_memory_in_file(&self) -> bool {
+        self.memory.is_some()
+    }
+
     /// As a backup that lives on checkpoints, this side executes its log whenever its host has time.
     pub fn keep_warm(&mut self) {
         self.warmth = Some(Warmth::of_this_host());
@@ -335,6 +342,11 @@ impl HostPorts {
         self.links.iter().map(|(_, link)| link.sent_bytes()).sum()
     }
 
+    /// For what is none of the protocol's business.
+    pub(crate) fn send_to_all(&mut self, wire: &Wire) {
+        self.links.iter_mut().for_each(|(_, link)| link.send(wire));
+    }
+
     /// Offers what waits on every link to the kernel again. True if some is left.
     fn pump(&mut self) -> bool {
         while let Some((to, bytes)) = self.packer.as_ref().and_then(Packer::poll) {
@@ -350,9 +362,7 @@ impl HostPorts {
     pub fn begin_turn(&mut self, live: bool) {
         self.pump();
         while let Ok((id, sums)) = self.summed.1.try_recv() {
-            for (_, link) in &mut self.links {
-                link.send(&Wire::DiskSums { generation: Generation(0), id, sums: sums.clone() });
-            }
+            self.send_to_all(&Wire::DiskSums { generation: Generation(0), id, sums });
         }
         let now = clock::now();
         self.recorders.handle_turn(now);
@@ -538,6 +548,10 @@ impl Ports for HostPorts {
 
     fn break_recording(&mut self) {
         self.recorders.break_off();
+    }
+
+    fn overhear(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
+        self.ear.overhear(console, bytes)
     }
 
     fn warms(&mut self, steps_behind: u64) -> bool {

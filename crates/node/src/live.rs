@@ -310,6 +310,8 @@ impl<M: Machine> Live<M> {
             while let Some(output) = self.machine.take_output() {
                 urgent |=
                     matches!(output, Output::Packet { .. } | Output::Disk(_) | Output::EntropyWanted { .. });
+                urgent |=
+                    matches!(&output, Output::Console { console, bytes } if ports.overhear(*console, bytes));
                 self.handle_output(ports, output);
             }
             match stop {

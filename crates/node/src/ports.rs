@@ -210,6 +210,11 @@ pub trait Ports {
     fn record(&mut self, record: &Record, read: Option<&[u8]>);
     /// Records have been passed over: what is recorded has a gap here.
     fn break_recording(&mut self) {}
+    /// The machine has just said this on a console; it is not released by that. True: the machine takes no further step in
+    /// this turn, for the driver wants it as it is here.
+    fn overhear(&mut self, _console: ConsoleId, _bytes: &[u8]) -> bool {
+        false
+    }
     /// Whether a backup that lives on checkpoints, and is so many steps behind its log, is to execute in this turn.
     fn warms(&mut self, _steps_behind: u64) -> bool {
         false

@@ -48,6 +48,8 @@ pub struct Standby<M> {
     pub(crate) installing: Option<Installing>,
     /// There is more to do at once, though nothing was replayed.
     pub(crate) has_more: bool,
+    /// The driver wants the machine as it is: no further step is taken in this turn.
+    is_wanted: bool,
     /// Set when the VM has ended: the machine has made its last output, or an operator stopped it.
     ended: bool,
     /// Steps in the next slice.
@@ -95,6 +97,7 @@ impl<M: Machine> Standby<M> {
             unconfirmed: Unconfirmed::default(),
             installing: None,
             has_more: false,
+            is_wanted: false,
             ended: false,
             slice_steps: *SLICE_STEPS.start(),
             disk_fault: None,
@@ -253,6 +256,7 @@ impl<M: Machine> Standby<M> {
         }
         let limit = self.machine.icount().after(self.slice_steps);
         let mut moved = false;
+        self.is_wanted = false;
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
@@ -262,7 +266,7 @@ impl<M: Machine> Standby<M> {
                 self.run_towards(ports, at.min(limit))?;
                 moved = true;
             }
-            if self.machine.icount() < at {
+            if self.machine.icount() < at || self.is_wanted {
                 break;
             }
             let record = record_clone(self.protocol.next_record());
@@ -288,6 +292,7 @@ impl<M: Machine> Standby<M> {
             self.take_outputs(ports);
             match stop {
                 Stop::Until => return Ok(()),
+                Stop::Output if self.is_wanted => return Ok(()),
                 Stop::Output => {}
                 // Idle or halted right at the record's instant is where the primary was, too.
                 Stop::Idle { .. } | Stop::Halted if self.machine.icount() >= until => return Ok(()),
@@ -318,6 +323,8 @@ impl<M: Machine> Standby<M> {
             }
             Output::Disk(_) | Output::EntropyWanted { .. } => {}
             other => {
+                self.is_wanted |=
+                    matches!(&other, Output::Console { console, bytes } if ports.overhear(*console, bytes));
                 self.ended |= matches!(other, Output::PowerOff { .. } | Output::Reset);
                 self.unconfirmed.push(self.machine.icount(), other);
             }

@@ -93,6 +93,8 @@ pub enum DeviceConfig {
     Rng,
     /// The power button, of which every board has one, behind the slots.
     Button,
+    /// The port through which programs have tasks run in copies of the machine.
+    Orbit,
 }
 
 /// What runs at reset.

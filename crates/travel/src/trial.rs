@@ -76,6 +76,8 @@ pub struct Trial<D> {
     /// How long its disks take, and what they have done and not said yet.
     disk_ns: u64,
     done: VecDeque<(VirtTime, Input)>,
+    /// Where it is typed on and listened to.
+    console: ConsoleId,
     typed: VecDeque<u8>,
     said: Vec<u8>,
     random: u64,
@@ -95,6 +97,7 @@ impl<D: Disks> Trial<D> {
             written: Written::new(),
             disk_ns: 0,
             done: VecDeque::new(),
+            console: ConsoleId::Uart,
             typed: VecDeque::new(),
             said: Vec::new(),
             random: seed | 1,
@@ -124,6 +127,16 @@ impl<D: Disks> Trial<D> {
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.machine.icount().since(self.begun)
+    }
+
+    /// Its console is this one from here on, and not the UART.
+    pub(crate) fn turn_to(&mut self, console: ConsoleId) {
+        self.console = console;
+    }
+
+    /// Blocks of 4 KiB that it has written to its disks.
+    pub(crate) fn written_blocks(&self) -> usize {
+        self.written.len()
     }
 
     /// Types on its console.
@@ -163,7 +176,7 @@ impl<D: Disks> Trial<D> {
                     self.take_outputs();
                     let next = wake.map_or(next, |wake| wake.min(next));
                     // One that waits for what was typed is given that first.
-                    let has_room = self.machine.console_room(ConsoleId::Uart) > 0;
+                    let has_room = self.machine.console_room(self.console) > 0;
                     let time = if self.typed.is_empty() || !has_room { next } else { self.time() };
                     self.machine.apply(&Input::Clock { time, rate: self.rate });
                 }
@@ -177,10 +190,10 @@ impl<D: Disks> Trial<D> {
     }
 
     fn take_typed(&mut self) {
-        let room = self.machine.console_room(ConsoleId::Uart).min(self.typed.len());
+        let room = self.machine.console_room(self.console).min(self.typed.len());
         if room > 0 {
             let bytes = self.typed.drain(..room).collect();
-            self.machine.apply(&Input::Console { console: ConsoleId::Uart, bytes });
+            self.machine.apply(&Input::Console { console: self.console, bytes });
         }
     }
 
@@ -205,7 +218,7 @@ impl<D: Disks> Trial<D> {
                 let bytes = (0..len).map(|_| self.chance()).collect();
                 self.machine.apply(&Input::Entropy { slot, request, bytes });
             }
-            Output::Console { console: ConsoleId::Uart, bytes } => {
+            Output::Console { console, bytes } if console == self.console => {
                 self.said.extend(bytes);
                 let old = self.said.len().saturating_sub(SAID_BYTES_MAX);
                 self.said.drain(..old);

@@ -162,7 +162,8 @@ pub fn run(mut args: BackupArgs) -> Result<u8> {
     tracing::info!(vm = hello.vm, generation = %hello.generation, "backing up");
     let mut node = Node::Standby(Box::new(standby));
     let _desk = node.machine().has_desk().then(|| desk::serve(&mut ports, &instance)).transpose()?;
-    let outcome = drive::drive(&mut node, &mut ports);
+    let orbits = crate::orbit::serve(node.machine(), &disks, args.engine, &mut ports);
+    let outcome = drive::drive(&mut node, &mut ports, orbits);
     let _ = std::fs::remove_file(control);
     tenure.end_after(node.part(), &outcome, node.report().generation);
     let code = exit::report(&outcome);

@@ -12,6 +12,7 @@ use super::observe_views::plain;
 use super::snapshot::{self, MACHINE, SnapshotArgs, disk_name};
 use crate::config::OnTerm;
 use crate::engine::{self, ReplayEngine};
+use crate::images::Images;
 use crate::recording::machine_of;
 use crate::trusted::TrustArgs;
 use anyhow::{Context, Result, ensure};
@@ -22,14 +23,10 @@ use pollux_machine::{Freeze, Restore};
 use pollux_observer::Frozen;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_travel::trial::{Disks, Ended, Saved, Trial};
-use pollux_vocab::SlotId;
+use pollux_travel::trial::{Ended, Saved, Trial};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// What a second of a guest's time may take at most, in steps.
@@ -58,16 +55,6 @@ pub struct DrillArgs {
     pub by: ReplayEngine,
     #[command(flatten)]
     pub at: At,
-}
-
-/// The disks of a snapshot.
-#[derive(Clone)]
-struct Images(Arc<BTreeMap<SlotId, File>>);
-
-impl Disks for Images {
-    fn read(&self, slot: SlotId, offset: u64, to: &mut [u8]) -> bool {
-        self.0.get(&slot).is_some_and(|disk| disk.read_exact_at(to, offset).is_ok())
-    }
 }
 
 /// Something that is wrong, and what becomes of it.
@@ -131,13 +118,8 @@ fn helps(fates: &[Fate]) -> bool {
 
 fn open(folder: &Path) -> Result<Saved<Images>> {
     let machine = machine_of(&folder.join(MACHINE))?;
-    let disk = |part: &pollux_machine::DiskPart| {
-        let path = folder.join(disk_name(part.slot));
-        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
-        Ok((part.slot, file))
-    };
-    let disks = machine.parts().disks.iter().map(disk).collect::<Result<_>>()?;
-    Ok(Trial::new(machine, Images(Arc::new(disks)), 1).save())
+    let paths = machine.parts().disks.into_iter().map(|part| (part.slot, folder.join(disk_name(part.slot))));
+    Ok(Trial::new(machine, Images::open(paths)?, 1).save())
 }
 
 /// Lets a copy go on, and writes down what is wrong in it, and what it has said.

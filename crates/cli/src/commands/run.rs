@@ -237,7 +237,7 @@ fn start_machine(vm: &Vm, snapshot: Option<&Path>) -> Result<Computer> {
     let kinds = |c: &pollux_riscv::Config| c.devices.iter().map(std::mem::discriminant).collect::<Vec<_>>();
     ensure!(
         kinds(found) == kinds(wanted),
-        "the snapshot's devices are {:?}; give the same --disk and --net flags in the same order",
+        "the snapshot's devices are {:?}; give the same --disk and --net flags in the same order, and --orbit if it has that",
         found.devices
     );
     Ok(machine)
@@ -250,7 +250,8 @@ pub fn run_live(machine: Guest, protocol: Primary, vm: &Vm, ports: &mut HostPort
     let mut live = Live::new(machine, protocol, vm.settings.clone(), now, Vec::new());
     live.reissue(ports, &BTreeMap::new());
     let mut node = Node::Live(Box::new(live));
-    let outcome = drive::drive(&mut node, ports);
+    let orbits = crate::orbit::serve(node.machine(), &vm.disks, vm.args.engine, ports);
+    let outcome = drive::drive(&mut node, ports, orbits);
     node.machine().say_missing();
     // `pollux logs` reaches a machine that runs; why one has failed would be lost with it.
     if matches!(outcome, Outcome::PoweredOff { status: 1.. })

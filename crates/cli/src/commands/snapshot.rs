@@ -254,6 +254,7 @@ pub fn keep(mut guest: Guest, disks: &[PathBuf], folder: &Path, stop: &EventSend
     }
     let has_rng = machine.config().devices.iter().any(|device| matches!(device, DeviceConfig::Rng));
     restart.extend((!has_rng).then(|| word("--no-rng")));
+    restart.extend(machine.config().devices.contains(&DeviceConfig::Orbit).then(|| word("--orbit")));
     let icount = machine.icount().0;
     restart.extend(guest.nets().iter().flat_map(|_| [word("--net"), word("none")]));
     Ok(Kept { icount, restart })

@@ -69,6 +69,19 @@ impl Vm {
         }
     }
 
+    /// Waits for the shell, and has it say nothing but answers, in lines as long as they are.
+    pub fn wait_for_shell(&mut self) {
+        self.wait_for("root@pollux");
+        self.ask("stty cols 500; PS1=; dmesg -n 1; bind 'set enable-bracketed-paste off'");
+    }
+
+    /// What the guest answers. The line that is typed comes back, too, once or twice, but has neither of the two words.
+    pub fn ask(&mut self, command: &str) -> Vec<String> {
+        self.type_line(&format!("echo TH''IS; {command}; echo TH''AT"));
+        self.wait_for("THIS\r\n");
+        self.take_until("THAT\r\n").lines().map(str::to_owned).collect()
+    }
+
     pub fn type_line(&mut self, line: &str) {
         writeln!(self.console, "{line}").expect("the console takes it");
     }

@@ -61,6 +61,7 @@ pub(crate) enum DeviceV1 {
     Console,
     Rng,
     Button,
+    Orbit,
 }
 
 impl Saved for DeviceConfig {
@@ -76,6 +77,7 @@ impl Saved for DeviceConfig {
             Self::Console => DeviceV1::Console,
             Self::Rng => DeviceV1::Rng,
             Self::Button => DeviceV1::Button,
+            Self::Orbit => DeviceV1::Orbit,
         }
     }
 
@@ -87,6 +89,7 @@ impl Saved for DeviceConfig {
             DeviceV1::Console => Self::Console,
             DeviceV1::Rng => Self::Rng,
             DeviceV1::Button => Self::Button,
+            DeviceV1::Orbit => Self::Orbit,
         }
     }
 }

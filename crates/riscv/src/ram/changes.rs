@@ -36,6 +36,12 @@ impl Ram {
         self.flags.iter_mut().for_each(|flags| *flags &= !(flag::HELD | flag::CLEAN));
     }
 
+    /// How many pages have changed since that began to be noted, or was last held.
+    #[must_use]
+    pub fn changed_pages(&self) -> usize {
+        self.changes.dirty.len()
+    }
+
     /// Holds what has changed since the last time. What was held then and not read is held as it is now.
     pub(crate) fn hold_changes(&mut self) {
         let Changes { dirty, held, copies, .. } = &mut self.changes;

@@ -16,7 +16,7 @@ use crate::state::{BEHIND_THE_END, ClockV1, Fields, Saved, decode, encode};
 use crate::virtio::mmio::state::SlotV2;
 use crate::virtio::queue::state::{QueueV1, SegmentV1};
 use crate::virtio::state::ChipV2;
-use crate::virtio::{blk, button, console, net, rng};
+use crate::virtio::{blk, button, console, net, port, rng};
 use alloc::string::ToString;
 use alloc::vec;
 use pollux_vocab::DiskOp;
@@ -32,6 +32,7 @@ fn a_state_whose_fields_have_changed_is_given_a_version_of_its_own() {
         button::state::ButtonV1::FIELDS,
         console::state::ConsoleV1::FIELDS,
         net::state::NetV1::FIELDS,
+        port::state::PortV1::FIELDS,
         rng::state::RngInFlightV1::FIELDS,
         rng::state::RngV1::FIELDS,
         ClintV1::FIELDS,
@@ -81,6 +82,8 @@ fn choices_keep_their_numbers() {
     assert_eq!(chips, [&[0][..], &[2, 7, 7, 7, 7, 7, 7], &[3, 0], &[4, 0, 0]]);
     let button = ChipV2::Button(button::state::ButtonV1 { select: 1, subselect: 2, next: 3 });
     assert_eq!(encode(&button), [5, 1, 2, 3]);
+    assert_eq!(encode(&DeviceV1::Orbit), [6]);
+    assert_eq!(encode(&crate::virtio::Chip::new(&DeviceConfig::Orbit).save()), [6, 0, 0]);
     let ops = [
         DiskOp::Read { offset: 1, len: 2 },
         DiskOp::Write { offset: 1, data: vec![9] },

@@ -67,7 +67,7 @@ impl Slot {
             (Chip::Blk(a), Chip::Blk(b)) => a.fits(b),
             (Chip::Net(a), Chip::Net(b)) => a == b,
             (Chip::Rng(a), Chip::Rng(_)) => a.is_sound(),
-            (a, b) => a.device_id() == b.device_id(),
+            (a, b) => core::mem::discriminant(a) == core::mem::discriminant(b),
         };
         chips && self.queues.len() == fresh.queues.len() && self.queues.iter().all(Queue::is_sound)
     }
@@ -96,6 +96,7 @@ impl Slot {
     pub fn console_room(&self) -> usize {
         match &self.chip {
             Chip::Console(chip) if self.is_live() => chip.room(),
+            Chip::Port(chip) if self.is_live() => chip.console.room(),
             _ => 0,
         }
     }

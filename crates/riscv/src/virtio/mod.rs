@@ -1,4 +1,4 @@
-//! virtio 1.2 devices: chips (`blk`, `net`, `console`, `rng`) under one transport (`mmio`) over split virtqueues
+//! virtio 1.2 devices: chips (`blk`, `net`, `console`, `port`, `rng`) under one transport (`mmio`) over split virtqueues
 //! (`queue`).
 //!
 //! Invariant (DESIGN 2.5): a chip copies out of guest memory when the guest kicks a queue, and into guest memory
@@ -10,6 +10,7 @@ pub mod button;
 pub mod console;
 pub mod mmio;
 pub mod net;
+pub mod port;
 pub mod queue;
 pub mod rng;
 pub(crate) mod state;
@@ -74,6 +75,8 @@ pub enum Chip {
     Rng(rng::Rng),
     /// The power button.
     Button(button::Button),
+    /// A named port.
+    Port(port::Port),
 }
 
 impl Chip {
@@ -89,6 +92,7 @@ impl Chip {
             DeviceConfig::Console => Self::Console(console::Console::default()),
             DeviceConfig::Rng => Self::Rng(rng::Rng::default()),
             DeviceConfig::Button => Self::Button(button::Button::default()),
+            DeviceConfig::Orbit => Self::Port(port::Port::default()),
         }
     }
 
@@ -99,7 +103,7 @@ impl Chip {
             Self::Empty => 0,
             Self::Net(_) => 1,
             Self::Blk(_) => 2,
-            Self::Console(_) => 3,
+            Self::Console(_) | Self::Port(_) => 3,
             Self::Rng(_) => 4,
             Self::Button(_) => 18,
         }
@@ -112,6 +116,7 @@ impl Chip {
             Self::Empty => 0,
             Self::Blk(_) | Self::Rng(_) => 1,
             Self::Net(_) | Self::Console(_) | Self::Button(_) => 2,
+            Self::Port(_) => 4,
         }
     }
 
@@ -122,6 +127,7 @@ impl Chip {
             Self::Empty => return 0,
             Self::Blk(chip) => chip.features(),
             Self::Net(_) => net::FEATURES,
+            Self::Port(_) => port::FEATURES,
             Self::Console(_) | Self::Rng(_) | Self::Button(_) => 0,
         };
         own | F_VERSION_1 | F_INDIRECT_DESC
@@ -134,6 +140,7 @@ impl Chip {
             Self::Blk(chip) => chip.config_space(),
             Self::Net(chip) => chip.config_space(),
             Self::Console(_) => console::CONFIG_SPACE.to_vec(),
+            Self::Port(_) => port::CONFIG_SPACE.to_vec(),
             Self::Button(chip) => chip.config_space(),
             Self::Empty | Self::Rng(_) => Vec::new(),
         }
@@ -152,6 +159,7 @@ impl Chip {
             Self::Blk(chip) => chip.reset(),
             Self::Rng(chip) => chip.reset(),
             Self::Console(chip) => chip.reset(),
+            Self::Port(chip) => *chip = port::Port::default(),
             Self::Button(chip) => chip.reset(),
             Self::Empty | Self::Net(_) => {}
         }
@@ -164,6 +172,7 @@ impl Chip {
             Self::Blk(chip) => chip.handle_kick(context),
             Self::Net(_) => net::handle_kick(queue, context),
             Self::Console(chip) => chip.handle_kick(queue, context),
+            Self::Port(chip) => chip.handle_kick(queue, context),
             Self::Rng(chip) => chip.handle_kick(context),
             Self::Button(chip) => chip.handle_kick(queue, context),
         }
@@ -182,6 +191,7 @@ impl Chip {
             (Self::Button(chip), Input::PowerButton) => chip.handle_press(context),
             (Self::Net(_), Input::Packet { frame, .. }) => net::handle_packet(frame, context),
             (Self::Console(chip), Input::Console { bytes, .. }) => chip.handle_typed(bytes, context),
+            (Self::Port(chip), Input::Console { bytes, .. }) => chip.console.handle_typed(bytes, context),
             (Self::Rng(chip), Input::Entropy { request, bytes, .. }) => {
                 chip.handle_bytes(*request, bytes, context)
             }

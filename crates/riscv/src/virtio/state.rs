@@ -5,6 +5,7 @@ use super::blk::state::BlkV1;
 use super::button::state::ButtonV1;
 use super::console::state::ConsoleV1;
 use super::net::state::NetV1;
+use super::port::state::PortV1;
 use super::rng::state::RngV1;
 use crate::state::Saved;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ pub(crate) enum ChipV2 {
     Console(ConsoleV1),
     Rng(RngV1),
     Button(ButtonV1),
+    Port(PortV1),
 }
 
 impl Saved for Chip {
@@ -31,6 +33,7 @@ impl Saved for Chip {
             Self::Console(chip) => ChipV2::Console(chip.save()),
             Self::Rng(chip) => ChipV2::Rng(chip.save()),
             Self::Button(chip) => ChipV2::Button(chip.save()),
+            Self::Port(chip) => ChipV2::Port(chip.save()),
         }
     }
 
@@ -42,6 +45,7 @@ impl Saved for Chip {
             ChipV2::Console(chip) => Self::Console(Saved::revive(chip)),
             ChipV2::Rng(chip) => Self::Rng(Saved::revive(chip)),
             ChipV2::Button(chip) => Self::Button(Saved::revive(chip)),
+            ChipV2::Port(chip) => Self::Port(Saved::revive(chip)),
         }
     }
 }

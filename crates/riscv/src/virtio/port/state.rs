@@ -1,0 +1,9 @@
+//! The named port as it is saved.
+
+use super::{Console, Port};
+use crate::state::state;
+
+state!(
+    /// Version 1.
+    PortV1 of Port { console: Console, owed: u8 }
+);

@@ -1,0 +1,17 @@
+# The examples, for a guest: `make` there, or `make CC=riscv64-linux-gnu-gcc` on its host.
+CFLAGS = -O2 -Wall -Wextra -fPIC -pthread
+
+all: check watchdog compaction redis-save.so
+
+check watchdog compaction: %: %.c orbit.o
+	$(CC) $(CFLAGS) -o $@ $^
+
+redis-save.so: redis-save.c orbit.o
+	$(CC) $(CFLAGS) -shared -o $@ $^
+
+orbit.o: orbit.c orbit.h
+
+# Needs a rustc for the guest, such as Debian's in it.
+sum: sum.rs orbit.rs orbit.o
+	$(AR) rcs liborbit.a orbit.o
+	rustc --edition 2021 -L . -l static=orbit sum.rs

@@ -1,0 +1,92 @@
+/* Saving without fork(), after Orbit's for redis: a module for an unmodified redis-server.
+ *
+ *     redis-server --loadmodule ./redis-save.so
+ *     redis-cli orbit.save /var/lib/redis/copy.rdb
+ *
+ * The command answers at once. The copy runs redis' own SAVE; the file appears under its name when it is whole. */
+#define _GNU_SOURCE
+#include "orbit.h"
+
+#include <pthread.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+/* What is used of redis' module API, version 1. */
+static void (*SetModuleAttribs)(void *context, const char *name, int version, int api);
+static int (*CreateCommand)(void *context, const char *name, int (*)(void *, void **, int), const char *flags, int, int, int);
+static void *(*Call)(void *context, const char *command, const char *format, ...);
+static const char *(*StringPtrLen)(const void *string, size_t *size);
+static int (*ReplyWithSimpleString)(void *context, const char *text);
+static int (*ReplyWithError)(void *context, const char *text);
+static int (*WrongArity)(void *context);
+static void (*Log)(void *context, const char *level, const char *format, ...);
+
+static struct orbit *saver;
+static struct orbit_future *future;
+/* Where the one that is under way goes. */
+static char *_Atomic path;
+
+static uint64_t save(const void *context)
+{
+    /* In memory: a copy's disks are not of its instant. */
+    char folder[] = "/dev/shm/orbit-XXXXXX", bytes[1 << 16];
+    if (!mkdtemp(folder) || chdir(folder) || !Call((void *)context, "SAVE", ""))
+        return 0;
+    FILE *file = fopen("dump.rdb", "r");
+    for (size_t size; file && (size = fread(bytes, 1, sizeof bytes, file));)
+        orbit_send(bytes, size);
+    return file && !ferror(file);
+}
+
+static int keep(const struct orbit_result *saved)
+{
+    char half[4096];
+    snprintf(half, sizeof half, "%s.part", path);
+    FILE *file = fopen(half, "w");
+    if (!file)
+        return 0;
+    int is_written = fwrite(saved->data, saved->size, 1, file) && !fflush(file) && !fsync(fileno(file));
+    return !fclose(file) && is_written && !rename(half, path);
+}
+
+static void *finish(void *nothing)
+{
+    struct orbit_result saved = orbit_wait(future);
+    int is_kept = saved.status == ORBIT_RETURNED && saved.value && keep(&saved);
+    Log(NULL, "notice", "%s is %s (task: %s)", path, is_kept ? "saved" : "NOT saved", orbit_describe(saved.status));
+    orbit_free(&saved);
+    free(path);
+    path = NULL;
+    return nothing;
+}
+
+static int command(void *context, void **words, int count)
+{
+    if (count != 2)
+        return WrongArity(context);
+    if (path || !(path = strdup(StringPtrLen(words[1], NULL))))
+        return ReplyWithError(context, "ERR the save before has not ended");
+    future = orbit_call_async(saver, 0, context, 0);
+    pthread_t thread;
+    if (pthread_create(&thread, NULL, finish, NULL))
+        finish(NULL);
+    else
+        pthread_detach(thread);
+    return ReplyWithSimpleString(context, "saving");
+}
+
+int RedisModule_OnLoad(void *context)
+{
+    /* A context begins with the function that finds all others. */
+    int (*find)(const char *name, void *to) = *(void **)context;
+#define FIND(name) find("RedisModule_" #name, &name)
+    if (FIND(SetModuleAttribs) || FIND(CreateCommand) || FIND(Call) || FIND(StringPtrLen) || FIND(ReplyWithSimpleString) ||
+        FIND(ReplyWithError) || FIND(WrongArity) || FIND(Log))
+        return 1;
+    SetModuleAttribs(context, "orbit", 1, 1);
+    if (!(saver = orbit_create(save, NULL)))
+        return Log(context, "warning", "orbit_create: %m"), 1;
+    return CreateCommand(context, "orbit.save", command, "admin", 0, 0, 0);
+}
