@@ -4,6 +4,8 @@ use crate::bar::Bar;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_image::{BuildOptions, Image};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -61,29 +63,63 @@ pub struct DebianSource {
     pub keyring: Option<PathBuf>,
 }
 
+/// A file that comes over Debian's: its path, what it holds, its mode.
+pub type OwnFile = (&'static str, &'static [u8], u32);
+
 impl DebianSource {
-    /// An image with these packages, and with the files that `lay_out` puts into a folder of this name.
+    fn options(&self, packages: &[&str]) -> BuildOptions {
+        BuildOptions {
+            packages: packages.iter().copied().map(str::to_owned).collect(),
+            cache_dir: self.cache.clone(),
+            mirror: self.mirror.clone(),
+            keyring: self.keyring.clone(),
+            init: pollux_image::Init::Minimal,
+            ..BuildOptions::default()
+        }
+    }
+
+    /// An image with these packages and files; the files are kept in a folder of the cache that is called `overlay`.
     pub fn build(
         &self,
         packages: &[&str],
         size_bytes: u64,
         overlay: &str,
-        lay_out: impl FnOnce(&Path) -> Result<()>,
+        files: &[OwnFile],
     ) -> Result<Image> {
         let cache = self.cache.clone().unwrap_or_else(pollux_image::default_cache);
         let overlay = cache.join(overlay);
-        lay_out(&overlay)?;
+        lay_out(&overlay, files)?;
         let options = BuildOptions {
-            packages: packages.iter().copied().map(str::to_owned).collect(),
             size_bytes,
             cache_dir: Some(cache),
             overlay: Some(overlay),
-            mirror: self.mirror.clone(),
-            keyring: self.keyring.clone(),
-            init: pollux_image::Init::Minimal,
+            ..self.options(packages)
         };
         pollux_image::build(&options, &mut Bar::default()).context("cannot build the Debian guest")
     }
+
+    /// A root file system with these packages for the host's own CPU.
+    pub fn build_root(&self, packages: &[&str]) -> Result<PathBuf> {
+        pollux_image::build_root(&self.options(packages), &mut Bar::default())
+            .context("cannot fetch Debian's packages")
+    }
+}
+
+/// What is as it should be is left alone: the image's name depends on times.
+fn lay_out(overlay: &Path, files: &[OwnFile]) -> Result<()> {
+    for &(name, content, mode) in files {
+        let path = overlay.join(name);
+        if fs::read(&path).is_ok_and(|there| there == content) {
+            continue;
+        }
+        let write = || -> std::io::Result<()> {
+            fs::create_dir_all(path.parent().unwrap_or(overlay))?;
+            fs::write(&path, content)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode))
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
 }
 
 /// What the guest is made of.
@@ -173,5 +209,28 @@ impl GuestFiles {
             forward: "udp:127.0.0.1:0-:7000",
             program: None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn a_file_of_the_overlay_that_is_right_is_not_written_again() {
+        let files: [OwnFile; 2] = [("etc/inittab", b"one", 0o644), ("bench/driver", b"two", 0o755)];
+        let folder = tempfile::tempdir().expect("a folder");
+        lay_out(folder.path(), &files).expect("room");
+        let inode_and_time = |name: &str| {
+            let meta = fs::metadata(folder.path().join(name)).expect("there");
+            (meta.ino(), meta.mtime_nsec(), meta.mode() & 0o777)
+        };
+        let before = inode_and_time("bench/driver");
+        assert_eq!(before.2, 0o755);
+        fs::write(folder.path().join("etc/inittab"), "other").expect("ours");
+        lay_out(folder.path(), &files).expect("room");
+        assert_eq!(inode_and_time("bench/driver"), before);
+        assert_ne!(fs::read(folder.path().join("etc/inittab")).expect("there"), b"other");
     }
 }

@@ -97,15 +97,13 @@ impl Pass {
     }
 }
 
-/// Listens to a console until the driver is done, and calls `ready` when the guest is up. `clock`: seconds since the start.
+/// Listens to a console until the driver is done. `clock`: seconds since the start.
 /// No line may take longer than `patience`.
 pub fn listen(
     console: impl Read + Send + 'static,
     clock: impl Fn() -> f64 + Send + 'static,
     patience: Duration,
-    ready: impl FnOnce(),
 ) -> Result<Pass> {
-    let mut ready = Some(ready);
     let (sender, lines) = channel();
     std::thread::Builder::new().name("console".into()).spawn(move || {
         let mut console = BufReader::new(console);
@@ -126,9 +124,6 @@ pub fn listen(
                 if listener.handle_line(at_s, &line)? {
                     ensure!(listener.pass.boot_s.is_some(), "the guest said nothing of being ready");
                     return Ok(listener.pass);
-                }
-                if listener.pass.boot_s.is_some() {
-                    ready.take().into_iter().for_each(|ready| ready());
                 }
                 last.push(line);
             }
@@ -191,13 +186,11 @@ mod tests {
     #[test]
     fn a_console_that_ends_or_falls_silent_is_an_error_that_shows_its_end() {
         let patience = Duration::from_secs(5);
-        let mut readies = 0;
-        assert!(listen(TALK.as_bytes(), || 0.0, patience, || readies += 1).is_ok());
-        assert_eq!(readies, 1);
-        let error = listen("Kernel panic\n".as_bytes(), || 0.0, patience, || {}).expect_err("too early");
+        assert!(listen(TALK.as_bytes(), || 0.0, patience).is_ok());
+        let error = listen("Kernel panic\n".as_bytes(), || 0.0, patience).expect_err("too early");
         assert!(error.to_string().contains("Kernel panic"), "{error}");
         let (_writer, reader) = std::os::unix::net::UnixStream::pair().expect("a pair");
-        let error = listen(reader, || 0.0, Duration::from_millis(10), || {}).expect_err("silent");
+        let error = listen(reader, || 0.0, Duration::from_millis(10)).expect_err("silent");
         assert!(error.to_string().contains("nothing was heard"), "{error}");
     }
 }

@@ -2,10 +2,9 @@
 
 use super::system::System;
 use super::{BenchArgs, Plan, say};
+use crate::guest_files::OwnFile;
 use anyhow::{Context, Result};
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// The guest's half of the benchmark.
@@ -69,7 +68,7 @@ impl Guest {
             });
         }
         say("looking for the Debian image (the first time it is built: a few minutes)");
-        let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", lay_out).context(
+        let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", &FILES).context(
             "`pollux bench --kernel FILE` needs no Debian guest, and times Pollux's own workloads alone",
         )?;
         Ok(Self {
@@ -92,54 +91,16 @@ impl Guest {
     }
 }
 
-/// Lays out what comes over Debian's files. What is as it should be is left alone: the image's name depends on times.
-fn lay_out(overlay: &Path) -> Result<()> {
-    const SOURCE: &[u8] = super::native::SOURCE.as_bytes();
-    let files: [(&str, &[u8], u32); 10] = [
-        ("etc/inittab", include_bytes!("guest/inittab"), 0o644),
-        ("etc/pollux/services/redis", NO_SERVICE.as_bytes(), 0o644),
-        ("bench/driver", DRIVER.as_bytes(), 0o755),
-        ("bench/workloads", WORKLOADS_ELF, 0o755),
-        ("bench/workloads.c", SOURCE, 0o644),
-        ("bench/libm.awk", include_bytes!("guest/libm.awk"), 0o644),
-        ("bench/document.awk", include_bytes!("guest/document.awk"), 0o644),
-        ("bench/work.py", include_bytes!("guest/work.py"), 0o644),
-        ("bench/Work.java", include_bytes!("guest/Work.java"), 0o644),
-        ("bench/work.sql", include_bytes!("guest/work.sql"), 0o644),
-    ];
-    for (name, content, mode) in files {
-        let path = overlay.join(name);
-        if fs::read(&path).is_ok_and(|there| there == content) {
-            continue;
-        }
-        let write = || -> std::io::Result<()> {
-            fs::create_dir_all(path.parent().unwrap_or(overlay))?;
-            fs::write(&path, content)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(mode))
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::MetadataExt;
-
-    #[test]
-    fn a_file_of_the_overlay_that_is_right_is_not_written_again() {
-        let folder = tempfile::tempdir().expect("a folder");
-        lay_out(folder.path()).expect("room");
-        let inode_and_time = |name: &str| {
-            let meta = fs::metadata(folder.path().join(name)).expect("there");
-            (meta.ino(), meta.mtime_nsec(), meta.mode() & 0o777)
-        };
-        let before = inode_and_time("bench/driver");
-        assert_eq!(before.2, 0o755);
-        fs::write(folder.path().join("etc/inittab"), "other").expect("ours");
-        lay_out(folder.path()).expect("room");
-        assert_eq!(inode_and_time("bench/driver"), before);
-        assert_ne!(fs::read(folder.path().join("etc/inittab")).expect("there"), b"other");
-    }
-}
+/// What comes over Debian's files.
+const FILES: [OwnFile; 10] = [
+    ("etc/inittab", include_bytes!("guest/inittab"), 0o644),
+    ("etc/pollux/services/redis", NO_SERVICE.as_bytes(), 0o644),
+    ("bench/driver", DRIVER.as_bytes(), 0o755),
+    ("bench/workloads", WORKLOADS_ELF, 0o755),
+    ("bench/workloads.c", super::native::SOURCE.as_bytes(), 0o644),
+    ("bench/libm.awk", include_bytes!("guest/libm.awk"), 0o644),
+    ("bench/document.awk", include_bytes!("guest/document.awk"), 0o644),
+    ("bench/work.py", include_bytes!("guest/work.py"), 0o644),
+    ("bench/Work.java", include_bytes!("guest/Work.java"), 0o644),
+    ("bench/work.sql", include_bytes!("guest/work.sql"), 0o644),
+];

@@ -10,11 +10,11 @@
 //! Not here: what the numbers mean (`docs/performance.md`).
 
 mod chart;
-pub(crate) mod console;
-pub(crate) mod guest;
-mod native;
+mod console;
+mod guest;
+pub(crate) mod native;
 mod report;
-mod results;
+pub(crate) mod results;
 pub(crate) mod system;
 mod workload;
 
@@ -87,11 +87,6 @@ impl Plan {
             patience: Duration::from_secs(args.patience),
         })
     }
-}
-
-/// The guest that runs what `args` name.
-pub(crate) fn prepare(args: &BenchArgs) -> Result<guest::Guest> {
-    guest::Guest::find(args, &Plan::new(args)?)
 }
 
 pub fn run(args: &BenchArgs) -> Result<bool> {

@@ -162,7 +162,7 @@ impl System {
     }
 
     /// The command that boots it, with a disk of its own.
-    pub fn prepare(self, guest: &Guest, folder: &Path, processes: &mut Processes) -> Result<Command> {
+    fn prepare(self, guest: &Guest, folder: &Path, processes: &mut Processes) -> Result<Command> {
         let disk = copy_disk(guest, folder, "disk.img")?;
         match self {
             Self::Qemu | Self::Icount | Self::Record => Ok(self.qemu(guest, folder, disk.as_deref())),
@@ -178,7 +178,7 @@ impl System {
         let mut child = command.spawn().with_context(|| format!("cannot start {}", self.title()))?;
         let console = child.stdout.take().context("the console is a pipe")?;
         processes.0.push(child);
-        let pass = listen(console, move || started.elapsed().as_secs_f64(), plan.patience, || {})?;
+        let pass = listen(console, move || started.elapsed().as_secs_f64(), plan.patience)?;
         if self == Self::Protected {
             let status = status_of(folder, "bench").context("the primary does not say how it is")?;
             ensure!(status.role == "primary", "it lost its backup on the way (role {})", status.role);
@@ -225,9 +225,6 @@ impl System {
                     "--instance",
                     "backup",
                     "--trust-disks",
-                    // It may be made to stand still for long (`papers`).
-                    "--disk-hang-ms",
-                    "600000",
                     engine,
                 ]);
                 c.arg("--arbiter").arg(&arbiter);

@@ -3,16 +3,15 @@
 use anyhow::{Result, anyhow};
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
-use std::ops::Range;
 use std::path::Path;
 
 /// What is drawn.
 pub struct Figure {
     /// Above it.
-    pub title: String,
+    pub title: &'static str,
     /// Below and beside it, with units.
-    pub axes: [String; 2],
-    /// Whether the lower axis is logarithmic.
+    pub axes: [&'static str; 2],
+    /// Whether both axes are logarithmic.
     pub is_log: bool,
     /// In the order of the legend.
     pub lines: Vec<Line>,
@@ -28,7 +27,19 @@ pub struct Line {
     pub points: Vec<(f64, f64)>,
 }
 
-const SIZE_PX: (u32, u32) = (760, 440);
+impl Line {
+    pub fn ours(name: &str, points: Vec<(f64, f64)>) -> Self {
+        Self { name: name.into(), is_theirs: false, points }
+    }
+
+    pub fn theirs(name: &str, points: Vec<(f64, f64)>) -> Self {
+        Self { is_theirs: true, ..Self::ours(name, points) }
+    }
+}
+
+const SIZE_PX: (u32, u32) = (900, 440);
+/// Beside the chart, where it covers no point.
+const LEGEND_PX: u32 = 220;
 /// Told apart by the colour-blind, too (Okabe and Ito).
 const COLOURS: [RGBColor; 7] = [
     RGBColor(0, 114, 178),
@@ -53,34 +64,36 @@ impl Figure {
         let top = points().fold(1.0, |top: f64, (_, y)| top.max(*y)) * 1.08;
         anyhow::ensure!(low <= high, "there is nothing to draw in {:?}", self.title);
         if self.is_log {
-            self.draw_over(path, (low * 0.9..high * 1.1).log_scale(), top)
+            let bottom = points().fold(top, |bottom, (_, y)| bottom.min(*y)) * 0.8;
+            self.draw_over(path, (low * 0.9..high * 1.1).log_scale(), (bottom..top * 1.2).log_scale())
         } else {
-            self.draw_over(path, 0.0..high * 1.05, top)
+            self.draw_over(path, 0.0..high * 1.05, 0.0..top)
         }
     }
 
-    fn draw_over<X>(&self, path: &Path, below: X, top: f64) -> Result<()>
+    fn draw_over<X>(&self, path: &Path, below: X, beside: X) -> Result<()>
     where
         X: AsRangedCoord<Value = f64>,
         X::CoordDescType: ValueFormatter<f64>,
     {
         let root = SVGBackend::new(path, SIZE_PX).into_drawing_area();
         root.fill(&WHITE).map_err(wrong)?;
-        let beside: Range<f64> = 0.0..top;
         let mut chart = ChartBuilder::on(&root)
-            .caption(&self.title, ("sans-serif", 17))
+            .caption(self.title, ("sans-serif", 17))
             .margin(12)
+            .margin_right(LEGEND_PX)
             .x_label_area_size(42)
             .y_label_area_size(58)
             .build_cartesian_2d(below, beside)
             .map_err(wrong)?;
-        let [x, y] = &self.axes;
+        let [x, y] = self.axes;
         chart
             .configure_mesh()
             .x_desc(x)
             .y_desc(y)
             .light_line_style(WHITE)
             .x_label_formatter(&short)
+            .y_label_formatter(&short)
             .draw()
             .map_err(wrong)?;
         for (line, colour) in self.lines.iter().zip(COLOURS.iter().cycle()) {
@@ -100,8 +113,7 @@ impl Figure {
         }
         let mut labels = chart.configure_series_labels();
         labels.background_style(WHITE.mix(0.85)).border_style(RGBColor(190, 190, 190));
-        let corner =
-            if self.is_log { SeriesLabelPosition::UpperRight } else { SeriesLabelPosition::LowerRight };
+        let corner = SeriesLabelPosition::Coordinate((SIZE_PX.0 - LEGEND_PX) as i32 - 60, 0);
         labels.position(corner).draw().map_err(wrong)?;
         root.present().map_err(wrong)
     }
@@ -109,7 +121,11 @@ impl Figure {
 
 /// 32768 as 32K.
 fn short(value: &f64) -> String {
-    if *value >= 1000.0 { format!("{:.0}K", value / 1000.0) } else { format!("{value}") }
+    if *value >= 1000.0 {
+        format!("{:.0}K", value / 1000.0)
+    } else {
+        format!("{}", (value * 1000.0).round() / 1000.0)
+    }
 }
 
 #[cfg(test)]
@@ -127,8 +143,8 @@ mod tests {
             let folder = tempfile::tempdir().expect("a folder");
             let path = folder.path().join("figure.svg");
             let lines = vec![line("ours", false), line("theirs", true)];
-            let axes = ["steps in an epoch".into(), "time, alone = 1".into()];
-            Figure { title: "A figure".into(), axes, is_log, lines }.draw(&path).expect("room");
+            let axes = ["steps in an epoch", "time, alone = 1"];
+            Figure { title: "A figure", axes, is_log, lines }.draw(&path).expect("room");
             let svg = std::fs::read_to_string(path).expect("drawn");
             for word in
                 ["A figure", "steps in an epoch", "time, alone = 1", "ours", "theirs", "<circle", "<polyline"]
@@ -136,7 +152,7 @@ mod tests {
                 assert!(svg.contains(word), "{word}");
             }
         }
-        let empty = Figure { title: "x".into(), axes: Default::default(), is_log: false, lines: Vec::new() };
+        let empty = Figure { title: "x", axes: Default::default(), is_log: false, lines: Vec::new() };
         assert!(empty.draw(Path::new("/nowhere")).is_err());
     }
 }

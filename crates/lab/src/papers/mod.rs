@@ -2,31 +2,48 @@
 //! their numbers beside ours.
 //!
 //! ```text
-//!   paper ─► VMs that differ in one thing, measured in turns (`turns`) ─► table, figure ─► docs/papers/
+//!   paper ─► VMs that wait (`vm`) ─► the same load (`load`) on one, then on the other, again and again ─► page, figures
 //! ```
+//!
+//! A machine's speed changes from minute to minute. So every number is a ratio of two runs that follow each other, and the
+//! median of several such.
 //!
 //! Not here: what Pollux does with a strategy (`pollux-protocol`), and how fast it is beside QEMU (`bench`).
 
 mod bressoud;
+mod clients;
 mod figure;
+mod link;
+mod load;
+mod observers;
+mod page;
 mod remus;
 mod strategies;
-mod turns;
+mod tardigrade;
+mod vm;
 mod vmft;
 
-use crate::bench::guest::Guest;
-use crate::bench::system::System;
-use crate::bench::{self, BenchArgs};
-use crate::guest_files::DebianSource;
+use crate::bench::results::median;
+use crate::guest_files::{DebianSource, OwnFile};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use figure::Figure;
-use pollux_host::control::Request;
-use pollux_vocab::{Checkpoints, Epochs};
-use std::num::NonZeroU32;
+use load::{Load, Sample};
+use pollux_image::Image;
 use std::path::PathBuf;
-use std::time::Duration;
-use turns::{Done, Subject};
+use std::time::{Duration, Instant};
+use vm::{Backup, Guest, Vm};
+
+/// What the guest has; a quick run goes without the last.
+const PACKAGES: [&str; 5] = ["gcc", "libc6-dev", "redis-server", "nginx", "postgresql"];
+const DISK_BYTES: u64 = 2 << 30;
+const FILES: [OwnFile; 6] = [
+    ("etc/pollux/services/redis", include_bytes!("guest/services"), 0o755),
+    ("papers/agent.c", include_bytes!("guest/agent.c"), 0o644),
+    ("papers/nginx.conf", include_bytes!("guest/nginx.conf"), 0o644),
+    ("papers/database", include_bytes!("guest/database"), 0o755),
+    ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644),
+    ("papers/workloads.c", crate::bench::native::SOURCE.as_bytes(), 0o644),
+];
 
 #[derive(Args, Clone, Debug)]
 pub struct PapersArgs {
@@ -52,124 +69,89 @@ pub enum Paper {
     Remus,
     /// Scales et al. 2010: what lockstep costs, and how large its log is
     Vmft,
+    /// Lorch et al. 2015: a service without a kernel, beside the same in a VM
+    Tardigrade,
     /// All of Pollux's strategies side by side: which to choose
     Strategies,
-}
-
-/// What came of a paper.
-struct Section {
-    /// Of its files.
-    name: &'static str,
-    title: &'static str,
-    /// Markdown: what was done, a table, what it says.
-    text: String,
-    figure: Option<Figure>,
+    /// What it costs a VM to be watched, by where the observer sits
+    Observers,
 }
 
 /// What all experiments share.
 struct Lab<'a> {
     args: &'a PapersArgs,
+    image: Image,
+    /// The VM without a backup that the others are measured by.
+    alone: Vm,
+}
+
+/// Two ways to run a load, in turns.
+struct Compared {
+    /// The second one's speed, the first one's being 1.
+    speed: f64,
+    /// All runs of each as one.
+    first: Sample,
+    second: Sample,
 }
 
 impl Lab<'_> {
-    /// Runs these workloads in all subjects, each so many times and once before.
-    fn measure(&self, workloads: &[&str], repeats: u32, subjects: &[Subject]) -> Result<Vec<Done>> {
-        let bench = BenchArgs {
-            rounds: 1,
-            repeats: if self.args.quick { 1 } else { repeats },
-            only: workloads.iter().map(|name| (*name).to_owned()).collect(),
-            engines: vec![System::Pollux],
-            all: false,
-            out: self.args.out.clone(),
-            json: false,
-            kernel: None,
-            debian: self.args.debian.clone(),
-            patience: 300,
-        };
-        let guest: Guest = bench::prepare(&bench)?;
-        let names: Vec<_> = subjects.iter().map(|subject| subject.name.as_str()).collect();
-        eprintln!("papers: {} in turns: {}", workloads.join(", "), names.join("; "));
-        turns::measure(&guest, subjects, Duration::from_secs(bench.patience))
+    fn start(&self, backup: Backup) -> Result<Vm> {
+        Vm::start(&Guest::Debian(&self.image), backup)
     }
 
-    /// All, or the first and every other one.
+    /// How long one run of a load is.
+    fn time(&self) -> Duration {
+        Duration::from_millis(if self.args.quick { 300 } else { 500 })
+    }
+
+    fn in_turns(
+        &self,
+        first: impl Fn() -> Result<Sample>,
+        second: impl Fn() -> Result<Sample>,
+    ) -> Result<Compared> {
+        let (mut ratios, mut all) = (Vec::new(), [Sample::default(), Sample::default()]);
+        for _ in 0..if self.args.quick { 1 } else { 5 } {
+            let both = [first()?, second()?];
+            ratios.push(both[1].rate() / both[0].rate());
+            all.iter_mut().zip(both).for_each(|(all, one)| all.add(one));
+        }
+        let [first, second] = all;
+        Ok(Compared { speed: median(&ratios).context("nothing was measured")?, first, second })
+    }
+
+    /// A load on the VM without a backup, and on this one.
+    fn compare(&self, vm: &Vm, load: Load) -> Result<Compared> {
+        self.in_turns(|| self.alone.measure(load, self.time()), || vm.measure(load, self.time()))
+    }
+
+    /// All, or the first and the last.
     fn some<T: Copy>(&self, all: &[T]) -> Vec<T> {
-        all.iter().step_by(if self.args.quick { 2 } else { 1 }).copied().collect()
+        all.iter().step_by(if self.args.quick { (all.len() - 1).max(1) } else { 1 }).copied().collect()
     }
-}
-
-/// A VM without a backup: what the others are measured by.
-fn alone() -> Subject {
-    Subject { name: "alone".into(), strategy: None, has_neighbour: false }
-}
-
-/// The same for those whose backups execute. Here both hosts are one machine, whose processors share caches and more: what
-/// that costs is the machine's, and not Pollux's.
-fn beside_another() -> Subject {
-    Subject { name: "alone, beside another VM".into(), strategy: None, has_neighbour: true }
-}
-
-fn kept_one(name: String, epochs: Option<Epochs>, checkpoints: Option<Checkpoints>) -> Subject {
-    Subject { name, strategy: Some(Request::Strategy { epochs, checkpoints }), has_neighbour: false }
-}
-
-fn lockstep() -> Subject {
-    kept_one("lockstep".into(), None, None)
-}
-
-fn in_epochs(steps: u32, wait: bool) -> Subject {
-    let epochs = NonZeroU32::new(steps).map(|steps| Epochs { steps, wait });
-    let name = format!("epochs of {steps}{}", if wait { ", original" } else { ", revised" });
-    kept_one(name, epochs, None)
-}
-
-fn by_checkpoints(every_ms: u32) -> Subject {
-    let checkpoints = NonZeroU32::new(every_ms).map(|every_ms| Checkpoints { every_ms, cold: false });
-    kept_one(format!("a checkpoint every {every_ms} ms"), None, checkpoints)
-}
-
-/// How much longer a workload took than in the first subject: the median over its runs, each held against the one that was
-/// run at about the same time.
-fn slowdown(first: &Done, other: &Done, workload: &str) -> Result<f64> {
-    let times =
-        |done: &Done| done.pass.times_s.get(workload).cloned().context(format!("{workload} has failed"));
-    let mut ratios: Vec<f64> =
-        times(first)?.iter().zip(times(other)?).map(|(first, other)| other / first).collect();
-    ratios.sort_by(f64::total_cmp);
-    ratios.get(ratios.len() / 2).copied().context("nothing was measured")
 }
 
 pub fn run(args: &PapersArgs) -> Result<bool> {
     std::fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot make the folder {}", args.out.display()))?;
-    let lab = Lab { args };
+    eprintln!("papers: looking for the Debian image (the first time it is built: a few minutes)");
+    let packages = &PACKAGES[..PACKAGES.len() - usize::from(args.quick)];
+    let image = args.debian.build(packages, DISK_BYTES, "papers-overlay", &FILES)?;
+    let begun = Instant::now();
+    let lab = Lab { args, alone: Vm::start(&Guest::Debian(&image), Backup::None)?, image };
     let papers = if args.papers.is_empty() { Paper::value_variants() } else { &args.papers };
     for paper in papers {
-        let section = match paper {
+        let name = format!("{paper:?}").to_lowercase();
+        eprintln!("papers: {name} ({} s)", begun.elapsed().as_secs());
+        let page = match paper {
             Paper::Bressoud => bressoud::run(&lab),
             Paper::Remus => remus::run(&lab),
             Paper::Vmft => vmft::run(&lab),
+            Paper::Tardigrade => tardigrade::run(&lab),
             Paper::Strategies => strategies::run(&lab),
+            Paper::Observers => observers::run(&lab),
         };
-        write(&lab, &section.with_context(|| format!("{paper:?}"))?)?;
+        page.with_context(|| name.clone())?.write(&args.out, &name, args.quick)?;
     }
-    println!("The pages and figures are in {}", args.out.display());
+    println!("The pages and figures are in {} ({} s)", args.out.display(), begun.elapsed().as_secs());
     Ok(true)
-}
-
-fn write(lab: &Lab<'_>, section: &Section) -> Result<()> {
-    let Section { name, title, text, figure } = section;
-    let out = &lab.args.out;
-    let picture = match figure {
-        Some(figure) => {
-            figure.draw(&out.join(format!("{name}.svg")))?;
-            format!("\n![{title}]({name}.svg)\n")
-        }
-        None => String::new(),
-    };
-    let quick = if lab.args.quick { " --quick" } else { "" };
-    let page = format!("# {title}\n\n{text}{picture}\nMade by `pollux papers {name}{quick}`.\n");
-    println!("{text}");
-    std::fs::write(out.join(format!("{name}.md")), page)?;
-    Ok(())
 }

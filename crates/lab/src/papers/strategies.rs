@@ -1,66 +1,70 @@
 //! All of Pollux's strategies beside each other: the page that says which one to choose.
 
-use super::{Lab, Section, alone, beside_another, by_checkpoints, in_epochs, lockstep, slowdown};
-use anyhow::{Context, Result};
-use std::fmt::Write;
+use super::Lab;
+use super::load::Load;
+use super::page::Page;
+use super::vm::{Backup, Way};
+use anyhow::Result;
 
-const LOADS: [&str; 3] = ["gcc", "sqlite", "redis"];
+const WAYS: [(&str, Way, Backup); 6] = [
+    ("lockstep", Way::Lockstep, Backup::Plain),
+    ("epochs of 32768, revised", Way::Revised(32_768), Backup::Plain),
+    ("epochs of 32768, original", Way::Original(32_768), Backup::Plain),
+    ("checkpoints, 50 ms", Way::Checkpoints(50), Backup::Plain),
+    ("journal, 2 s", Way::Journal(2000), Backup::Cold),
+    ("journal, 60 s, warm", Way::Journal(60_000), Backup::Warm),
+];
 
 const HEAD: &str = "\
-The same VM with the same work, its backup on the same host. *Speed* is beside the VM without a backup. *Held* is how
-long what the VM says waits for its backup: the median and the 99th percentile. The backup's processor time and memory
-are for all of the work and the boot before it. *Takeover*: from when the primary is missed (at once if its process
-dies; 0.3 s later if its host does) until the VM is live on the other side.
+`lockstep`, unless the backup's host has better things to do than to compute everything a second time: then
+`checkpoint`, which is what `auto` goes over to. For many VMs that mostly wait, `journal`. Epochs are there to be
+compared.
 
-Both hosts are one machine here. What a backup computes slows the VM as any neighbour would: on two processors that
-share their caches that is most of what is seen of lockstep and epochs: the first line is a VM without a backup, beside
-another that does the same.
-";
+## What the VM and its clients feel
 
-const CHOICE: &str = "
-**Which to choose.** `lockstep`, unless the backup's host has better things to do than to compute everything a second
-time: then `checkpoint`, and for many VMs that mostly wait, `journal`. Epochs are there to be compared.
-";
+Speed, that of a VM without a backup being 1; what a single client of redis waits; and how long outputs were held for
+the backup, over all of this.";
 
-pub fn run(lab: &Lab<'_>) -> Result<Section> {
-    let subjects = [
-        alone(),
-        beside_another(),
-        lockstep(),
-        by_checkpoints(50),
-        by_checkpoints(2000),
-        in_epochs(32_768, false),
-        in_epochs(32_768, true),
-    ];
-    let subjects = if lab.args.quick { &subjects[..4] } else { &subjects[..] };
-    let loads = if lab.args.quick { &LOADS[2..] } else { &LOADS[..] };
-    let done = lab.measure(loads, 2, subjects)?;
-    let mut text = format!("{HEAD}\n| strategy |");
-    loads.iter().for_each(|load| text.push_str(&format!(" speed of `{load}` |")));
-    text.push_str(" held | to the backup, MB | its processor, s | its memory, MiB | takeover, ms |\n|---|");
-    text.push_str(&"---:|".repeat(loads.len() + 5));
-    let mut done = done.into_iter();
-    let first = done.next().context("nothing was measured")?;
-    for (subject, one) in subjects[1..].iter().zip(done) {
-        write!(text, "\n| {} |", subject.name)?;
-        for load in loads {
-            write!(text, " {:.2} |", 1.0 / slowdown(&first, &one, load)?)?;
-        }
-        if subject.strategy.is_none() {
-            text.push_str(" – | – | – | – | – |");
-            continue;
-        }
-        let [_, status] = one.status.as_ref().context("it has no status")?;
-        let [median, p99, _] = status.hold_ns.map(|ns| ns as f64 / 1e6);
-        let (megabytes, cost) = (status.log_bytes as f64 / 1e6, one.cost()?);
-        let takeover_ms = one.kill()?;
-        write!(
-            text,
-            " {median:.2}, {p99:.2} ms | {megabytes:.0} | {:.1} | {:.0} | {:.0} |",
-            cost.cpu_s, cost.memory_mib, takeover_ms
-        )?;
+const BACKUP: &str = "\
+## What the backup costs
+
+While the 16 clients are at work. Memory that lies in a file, as a journal's guest does, is not counted; the backup of
+a VM that has never worked has [far less](../performance.md#memory).";
+
+const FAILOVER: &str = "\
+## A failover
+
+One `kill -9` of the primary right after all that work, in ms. A host that falls silent is missed 300 ms later.";
+
+pub fn run(lab: &Lab<'_>) -> Result<Page> {
+    let mut page = Page::new("Which strategy to choose", HEAD);
+    page.table(
+        "strategy | sorting | redis, 16 clients | a request p50, ms | p99 | p99.9 | held p50, ms | p99",
+    );
+    let alone = lab.alone.measure(Load::Redis(1), lab.time() * 5)?;
+    page.row(&format!("no backup | 1 | 1 | {} | – | –", alone.latency_cells()));
+    let (mut costs, mut gaps) = (Vec::new(), Vec::new());
+    for (name, way, backup) in lab.some(&WAYS) {
+        let vm = lab.start(backup)?;
+        vm.set_way(way)?;
+        let (many, one) = (lab.compare(&vm, Load::Redis(16))?, lab.compare(&vm, Load::Redis(1))?.second);
+        let sorting = lab.compare(&vm, Load::Compute)?.speed;
+        let [p50, p99, _] = vm.settle()?.hold_ns.map(|ns| ns as f64 / 1e6);
+        page.row(&format!(
+            "{name} | {sorting:.2} | {:.2} | {} | {p50:.2} | {p99:.2}",
+            many.speed,
+            one.latency_cells()
+        ));
+        let (sent, busy) =
+            (many.second.sent_mbit_per_s(), 100.0 * many.second.backup_s / many.second.seconds);
+        costs.push(format!("{name} | {sent:.1} | {busy:.0} | {:.0}", vm.backup_mib()?));
+        gaps.push(format!("{name} | {}", vm.kill()?.map(|ms| format!("{ms:.1}")).join(" | ")));
     }
-    text.push('\n');
-    text.push_str(CHOICE);
-    Ok(Section { name: "strategies", title: "Which strategy to choose", text, figure: None })
+    page.say(BACKUP);
+    page.table("strategy | to the backup, Mbit/s | % of a processor | memory, MiB");
+    costs.iter().for_each(|row| page.row(row));
+    page.say(FAILOVER);
+    page.table("strategy | the client's gap | detect | arbiter | replay | go live | reply");
+    gaps.iter().for_each(|row| page.row(row));
+    Ok(page)
 }

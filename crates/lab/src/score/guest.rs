@@ -1,7 +1,7 @@
 //! The guest that is hurt: a Debian with redis, a compiler and the headers of its kernel, booted once, with our own programs
 //! built in it. Every trial goes on from there, as a copy apart from the world.
 
-use crate::guest_files::DebianSource;
+use crate::guest_files::{DebianSource, OwnFile};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_image::Image;
 use pollux_jit::{CODE_BYTES, Jit};
@@ -18,12 +18,11 @@ use std::sync::Arc;
 
 /// Installed beside redis.
 const PACKAGES: [&str; 5] = ["redis-server", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
-/// Where our own programs are.
-const FOLDER: &str = "opt/faults";
-const FILES: [(&str, &str); 3] = [
-    ("strange.c", include_str!("guest/strange.c")),
-    ("faults.c", include_str!("guest/faults.c")),
-    ("Makefile", include_str!("guest/Makefile")),
+/// Our own programs.
+const FILES: [OwnFile; 3] = [
+    ("opt/faults/strange.c", include_bytes!("guest/strange.c"), 0o644),
+    ("opt/faults/faults.c", include_bytes!("guest/faults.c"), 0o644),
+    ("opt/faults/Makefile", include_bytes!("guest/Makefile"), 0o644),
 ];
 const DISK_BYTES: u64 = 3 << 30;
 /// Two, so that one can be lost.
@@ -54,19 +53,6 @@ pub fn engine() -> Result<Option<Box<dyn Engine>>> {
     Ok(Some(Box::new(
         Jit::new(CODE_BYTES).context("the trials need the translator, which this host has not")?,
     )))
-}
-
-fn lay_out(overlay: &Path) -> Result<()> {
-    for (name, content) in FILES {
-        let path = overlay.join(FOLDER).join(name);
-        // The image's name depends on times.
-        if fs::read_to_string(&path).is_ok_and(|there| there == content) {
-            continue;
-        }
-        fs::create_dir_all(overlay.join(FOLDER))?;
-        fs::write(&path, content).with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    Ok(())
 }
 
 fn boot(image: &Image) -> Result<Trial<Root>> {
@@ -110,7 +96,7 @@ fn tail(said: &str) -> &str {
 /// Boots it, and builds our own programs there.
 pub fn prepare(debian: &DebianSource) -> Result<Base> {
     eprintln!("score: looking for the Debian image (the first time it is built: some minutes)");
-    let image = debian.build(&PACKAGES, DISK_BYTES, "score-overlay", lay_out)?;
+    let image = debian.build(&PACKAGES, DISK_BYTES, "score-overlay", &FILES)?;
     eprintln!("score: booting it");
     let mut trial = boot(&image)?;
     wait_for(&mut trial, "root@pollux", 300)?;

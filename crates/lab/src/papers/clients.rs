@@ -1,0 +1,70 @@
+//! The clients of the guest's services: each is one connection, and makes one request when it is called.
+
+use crate::redis::Connection;
+use anyhow::{Context, Result, bail, ensure};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+/// How long an answer may take.
+pub const PATIENCE: Duration = Duration::from_secs(300);
+
+pub type Client = Box<dyn FnMut() -> Result<()> + Send>;
+pub type Stream = BufReader<TcpStream>;
+
+pub fn connect(address: SocketAddr) -> Result<Stream> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_write_timeout(Some(PATIENCE))?;
+    Ok(BufReader::new(stream))
+}
+
+pub fn line(stream: &mut Stream) -> Result<String> {
+    let mut line = String::new();
+    ensure!(stream.read_line(&mut line)? > 0, "the connection was closed");
+    Ok(line.trim_end().into())
+}
+
+/// Sets one of ten thousand keys.
+pub fn redis(address: SocketAddr) -> Result<Client> {
+    let (mut connection, mut key) = (Connection::open(address, PATIENCE)?, 0);
+    Ok(Box::new(move || {
+        key = (key + 7919) % 10_000;
+        connection.call(&["SET", &key.to_string(), "sixteen bytes..."]).map(drop)
+    }))
+}
+
+/// Gets a file of 16 KiB.
+pub fn web(address: SocketAddr) -> Result<Client> {
+    let (mut stream, mut body) = (connect(address)?, vec![0; 16 << 10]);
+    Ok(Box::new(move || {
+        stream.get_mut().write_all(b"GET /page HTTP/1.1\r\nHost: guest\r\n\r\n")?;
+        let status = line(&mut stream)?;
+        ensure!(status.ends_with("200 OK"), "the web server answered {status:?}");
+        while !line(&mut stream)?.is_empty() {}
+        Ok(stream.read_exact(&mut body)?)
+    }))
+}
+
+/// Makes one transaction of `guest/orders.sql` (PostgreSQL's manual, *Message Flow*: start-up, simple query).
+pub fn orders(address: SocketAddr) -> Result<Client> {
+    let mut stream = connect(address)?;
+    ask_postgres(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
+    Ok(Box::new(move || ask_postgres(&mut stream, b"Q", b"select business()\0")))
+}
+
+fn ask_postgres(stream: &mut Stream, kind: &[u8], body: &[u8]) -> Result<()> {
+    stream.get_mut().write_all(&[kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat())?;
+    loop {
+        let (mut head, mut body) = ([0; 5], Vec::new());
+        stream.read_exact(&mut head).context("PostgreSQL does not answer")?;
+        let [kind, len @ ..] = head;
+        stream.take(u32::from_be_bytes(len).saturating_sub(4).into()).read_to_end(&mut body)?;
+        match kind {
+            b'E' => bail!("PostgreSQL answered {:?}", String::from_utf8_lossy(&body)),
+            b'Z' => return Ok(()),
+            _ => {}
+        }
+    }
+}
