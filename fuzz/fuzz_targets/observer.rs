@@ -41,6 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
         kernel.log(),
         kernel.modules(),
         kernel.mounts(),
+        ["version", "cmdline", "1/environ", "1/status"].map(|file| kernel.proc_file(file)),
         kernel.sockets(),
         kernel.system(),
     );

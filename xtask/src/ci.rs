@@ -94,7 +94,7 @@ const SEEDS: &str = "
     cargo run --release -- simulate --seeds 300 --from \"$from\"";
 
 const DEBIAN: &str = "POLLUX_TEST_DEBIAN=1 POLLUX_FAULT_ROUNDS=10 \
-    cargo test -p pollux --test debian --test observe --test orbit -- --nocapture --test-threads=2";
+    cargo test -p pollux --test debian --test observe --test watch --test orbit -- --nocapture --test-threads=2";
 
 const CHAOS: &str = "
     loopback=

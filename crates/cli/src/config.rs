@@ -165,10 +165,23 @@ pub struct VmArgs {
     /// Host ports that lead to the VM, for `pollux switch --vm`: a key of the file alone.
     #[arg(skip)]
     pub forward: Vec<String>,
+    /// For `pollux watch --vm`: a table of the file alone.
+    #[arg(skip)]
+    pub watch: WatchTable,
     /// The file that these come from, if any.
     #[arg(skip)]
     #[serde(skip)]
     pub source: Option<PathBuf>,
+}
+
+/// `[watch]`: the flags of `pollux watch` that have these names.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct WatchTable {
+    pub every: Option<f64>,
+    pub hung: Option<u64>,
+    pub pressure: Option<u32>,
+    pub on: Vec<String>,
 }
 
 /// The elements of a list with commas.
@@ -340,6 +353,7 @@ impl VmArgs {
             command: base.command,
             native: base.native,
             forward: base.forward,
+            watch: base.watch,
             source: self.source,
         })
     }

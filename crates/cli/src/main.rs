@@ -73,6 +73,10 @@ enum Command {
     Restore(commands::restore::RestoreArgs),
     /// Change how the two sides of a VM are kept one, while it runs
     Strategy(commands::protect::StrategyArgs),
+    /// Let a guest execute nothing; it stays protected, and can be looked into
+    Pause(commands::protect::PauseArgs),
+    /// Let a guest that was paused go on
+    Resume(commands::protect::PauseArgs),
     /// End a VM, on both sides
     Stop(commands::status::StopArgs),
     /// Look after a VM's disks
@@ -161,6 +165,8 @@ fn main() -> ExitCode {
         Command::Snapshot(args) => commands::snapshot::run(&args),
         Command::Restore(args) => commands::restore::run(&args),
         Command::Strategy(args) => commands::protect::strategy(&args),
+        Command::Pause(args) => commands::protect::pause(&args, true),
+        Command::Resume(args) => commands::protect::pause(&args, false),
         Command::Stop(args) => commands::status::stop(&args),
         Command::Disk(args) => commands::disk::run(&args),
         Command::Record(args) => commands::record::run(*args),
@@ -171,7 +177,7 @@ fn main() -> ExitCode {
         Command::When(args) => commands::when::run(&args),
         Command::Timeline(args) => commands::timeline::run(&args),
         Command::Profile(args) => commands::profile::run(&args),
-        Command::Watch(args) => commands::watch::run(&args),
+        Command::Watch(args) => commands::watch::run(args),
         Command::Drill(args) => commands::drill::run(&args),
         Command::Image(args) => commands::image::run(args),
         Command::Ssh(args) => commands::ssh::ssh(args),

@@ -210,6 +210,23 @@ pub fn timeline(path: &PathBuf, memory: u64, by: ReplayEngine) -> Result<Timelin
         let log = Log::open(path, |piece| builder.push(piece).context(STARTS_FROM))?;
         (builder.finish().context(STARTS_FROM)?, log)
     };
+    begin(machine, log, memory, by)
+}
+
+/// One instant of the instance at this control socket, which runs on.
+pub fn instant_of(socket: &Path, by: ReplayEngine) -> Result<Timeline<Log>> {
+    let (mut window, mut builder) =
+        (pollux_host::control::observe(socket)?, Computer::builder(Box::new(OwnMemory)));
+    while let Some(piece) =
+        window.next_piece().context("the machine could not be copied; `pollux snapshot` may take longer")?
+    {
+        builder.push(&piece)?;
+    }
+    drop(window);
+    begin(builder.finish()?, Log::nothing(Path::new("/dev/null"))?, 0, by)
+}
+
+fn begin(machine: Computer, log: Log, memory: u64, by: ReplayEngine) -> Result<Timeline<Log>> {
     // Said once, not at every turn back.
     engine::choose(by.engine)?;
     let engines = Box::new(move || engine::choose(by.engine).unwrap_or_default());

@@ -56,6 +56,7 @@ struct Said {
     files: Vec<String>,
     maps: Vec<String>,
     stack: Vec<String>,
+    proc: [(&'static str, Vec<String>); 5],
     redis: String,
 }
 
@@ -73,6 +74,8 @@ impl Said {
             files: vm.ask(&links),
             maps: vm.ask(&format!("cat /proc/{redis}/maps")),
             stack: vm.ask("cat /proc/1/stack"),
+            proc: ["version", "cmdline", "1/comm", "1/environ", "1/status"]
+                .map(|file| (file, vm.ask(&format!(r"tr '\0' '\n' < /proc/{file}")))),
             processes: vm.ask("ps -eo pid,ppid,uid,rss,comm --no-headers"),
             redis,
         }
@@ -81,6 +84,10 @@ impl Said {
     /// Compares it with what is seen from outside.
     fn check(&self, folder: &Path, target: &str) {
         let see = |view: &[&str]| observe(folder, target, view);
+        for (file, said) in &self.proc {
+            let seen: Vec<String> = serde_json::from_value(see(&["cat-proc", file])).expect("lines");
+            assert!(!seen.is_empty() && seen.iter().all(|line| said.contains(line)), "{seen:?}\n{said:?}");
+        }
         // The kernel's threads come and go whenever it likes, and so does `ps`.
         let lasting = |lines: &[String], of_kernel: bool| -> BTreeSet<String> {
             let lines = lines.iter().map(|line| words(line)).filter(|line| {
@@ -197,6 +204,14 @@ fn programs_are_on_the_timeline(folder: &Path, log: &str) {
     assert_eq!((&ended["status"], &ended["task"]["comm"]), (&0.into(), &"ps".into()), "{ended}");
     assert!(begun["icount"].as_u64() < ended["icount"].as_u64());
     assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{said}");
+    for (question, event) in [(["exec", "ps"], begun), (["exit", &ended["task"]["pid"].to_string()], ended)] {
+        let (_, said) = pollux(folder, &[&["when", log, "--json"], &question[..]].concat());
+        assert_eq!(&serde_json::from_str::<Value>(&said).expect(&said), event);
+    }
+    let sum = |of: &str, way: usize| events.iter().filter_map(|event| event[of][way].as_u64()).sum::<u64>();
+    assert!(
+        sum("disk_bytes", 0) > 1 << 20 && (1..sum("console_bytes", 1)).contains(&sum("console_bytes", 0))
+    );
 }
 
 /// Each sample is somebody's, and who asks again gets the same answer.

@@ -63,6 +63,9 @@ pub struct Replica {
     /// Attempts of this live side to get a backup that came to nothing, the newest of each host.
     #[serde(default)]
     pub setbacks: Vec<Setback>,
+    /// What is wrong in its guest, if somebody watches that. For its own host alone, which tells the events.
+    #[serde(skip)]
+    pub findings: Option<Vec<String>>,
 }
 
 /// What a process of a VM is.

@@ -12,9 +12,10 @@
 //! Not here: what to do next (`pollux-cluster`); VMs (`pollux-host`); where records are kept (`pollux-store`).
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
 pub mod bytes;
 mod config;
+#[doc(hidden)]
+mod findings;
 mod machine;
 mod orders;
 mod peers;

@@ -194,6 +194,11 @@ impl Machine {
         self.nets.iter().for_each(|net| arguments.extend(["--net".into(), net.into()]));
         let bandwidth = self.clone_bandwidth.iter();
         bandwidth.for_each(|size| arguments.extend(["--clone-bandwidth".into(), size.into()]));
+        let table = self.toml.parse::<Table>().unwrap_or_default();
+        // Tasks are copies of a process, and memory in a file would not be copied.
+        if table.get("strategy") == Some(&"journal".into()) && table.get("orbit") != Some(&true.into()) {
+            arguments.extend(["--memory-folder".into(), folder.into()]);
+        }
         arguments
     }
 }
@@ -201,6 +206,15 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_backup_of_a_journal_keeps_the_memory_in_its_folder() {
+        let words = |toml: &str| {
+            Machine { toml: toml.into(), ..Machine::default() }.backup_arguments(Path::new("/vm"))
+        };
+        assert_eq!(words("strategy = 'journal'"), ["--memory-folder", "/vm"]);
+        assert!(words("").is_empty() && words("strategy = 'journal'\norbit = true").is_empty());
+    }
 
     #[test]
     fn a_vm_that_is_taken_over_needs_nothing_but_its_folder_and_none_but_its_backup_gets_empty_images() {

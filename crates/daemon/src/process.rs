@@ -163,6 +163,7 @@ impl Post {
         match answer.ok().and_then(|answer| serde_json::from_value::<Status>(answer).ok()) {
             Some(status) => {
                 replica.place = place_of(&status);
+                replica.findings = status.fresh_findings().map(<[_]>::to_vec);
                 replica.address = status.listen;
             }
             None => replica.place = if is_starting { Place::Starting } else { Place::Silent },

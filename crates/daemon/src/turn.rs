@@ -4,6 +4,7 @@
 //! has to be decided.
 
 use crate::config::{Config, Folder};
+use crate::findings::Told;
 use crate::machine::{Machine, VM_FILE};
 use crate::peers;
 use crate::process::Post;
@@ -109,6 +110,7 @@ pub(crate) struct Daemon<S> {
     stranger: Option<String>,
     /// Who was alive then.
     alive: Option<BTreeSet<HostName>>,
+    told: Told,
 }
 
 impl<S: Store> Daemon<S> {
@@ -130,6 +132,7 @@ impl<S: Store> Daemon<S> {
             members,
             stranger,
             alive,
+            told: Told::default(),
         }
     }
 
@@ -179,6 +182,13 @@ impl<S: Store> Daemon<S> {
                 tracing::warn!(vm = %vm.name, "{why}");
             } else {
                 failed?;
+            }
+        }
+        for Replica { vm, findings, .. } in &view.reports[&self.config.name].replicas {
+            if let Some(findings) = findings {
+                self.told.tell(vm, findings, self.began.elapsed(), |event| {
+                    records::tell(&mut self.store, &vm.0, &event)
+                })?;
             }
         }
         Ok(mark)

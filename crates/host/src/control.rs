@@ -1,7 +1,8 @@
 //! The control socket: one JSON object a line in each direction, on a unix socket in the run folder.
 //!
 //! Requests: `{"op":"status"}`, `{"op":"stop"}`, `{"op":"leave"}`, `{"op":"power-button"}`, `{"op":"verify-disks"}`,
-//! `{"op":"observe"}`; of a VM that runs here `{"op":"strategy","epochs":{"steps":N,"wait":false}}` or
+//! `{"op":"observe"}`; of a VM that runs here `{"op":"pause"}`, `{"op":"resume"}`,
+//! `{"op":"strategy","epochs":{"steps":N,"wait":false}}` or
 //! `{"op":"strategy","checkpoints":{"every_ms":N,"cold":false}}` (neither: lockstep); of a VM under an arbiter also
 //! `{"op":"protect","backup":"HOST:PORT","bytes_per_s":N}` (the bound may be left out), `{"op":"cancel-protect"}`,
 //! `{"op":"unprotect"}` and `{"op":"switchover"}`. Answers: the [`Status`], `{"disks":[…]}`, `{"ok":true}` as soon as
@@ -50,6 +51,10 @@ pub enum Request {
     Leave,
     /// Press the power button.
     PowerButton,
+    /// Let the guest execute nothing.
+    Pause,
+    /// Let it go on.
+    Resume,
     /// Add this backup while the VM runs.
     Protect {
         /// HOST:PORT of a backup that waits.
@@ -264,8 +269,10 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
             "solo" => refused("the VM has no backup"),
             role => refused(&format!("this instance is {role}: the order is for the one that runs the VM")),
         },
-        Ok(request @ (Request::Strategy { .. } | Request::ChooseStrategy)) => match role(status).as_str() {
-            "primary" | "solo" => set_strategy(&request, events),
+        Ok(
+            request @ (Request::Strategy { .. } | Request::ChooseStrategy | Request::Pause | Request::Resume),
+        ) => match role(status).as_str() {
+            "primary" | "solo" => steer(&request, events),
             role => refused(&format!("this instance is {role}: the order is for the one that runs the VM")),
         },
         Ok(Request::VerifyDisks) => {
@@ -295,9 +302,10 @@ fn ordered(orders: &Orders, order: Order) -> String {
     refused("this VM runs without an arbiter, so that it can have no backup; start it with --arbiter FOLDER")
 }
 
-/// How the two sides are kept one VM from now on, or that this is chosen by itself.
-fn set_strategy(request: &Request, events: &EventSender) -> String {
+/// Whether the VM executes; how the two sides are kept one from now on, or that this is chosen by itself.
+fn steer(request: &Request, events: &EventSender) -> String {
     let strategy = match request {
+        Request::Pause | Request::Resume => return told(events, Event::Pause(*request == Request::Pause)),
         Request::Strategy { epochs: Some(_), checkpoints: Some(_) } => {
             return refused("a VM has epochs or checkpoints, not both");
         }

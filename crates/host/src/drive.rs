@@ -102,6 +102,7 @@ fn update_status<M: Machine>(node: &mut Node<M>, ports: &mut HostPorts) {
     if status.times.started_ms == 0 || status.timeline.live_ns != 0 && status.times.live_ms == 0 {
         status.times = Times::of(&status.timeline);
     }
+    status.paused = node.is_paused();
     status.strategy = node.strategy().to_string();
     let made = node.checkpoints();
     (status.checkpoints, status.checkpoint_bytes) = (made.count, made.bytes);

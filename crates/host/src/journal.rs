@@ -97,6 +97,8 @@ impl Journal {
 
     /// Keeps it, of the VM that these ports are for.
     pub fn keep(self, ports: &mut HostPorts) {
+        let folder = std::path::absolute(&self.room.folder).ok().map(|folder| folder.display().to_string());
+        ports.status.lock().unwrap_or_else(PoisonError::into_inner).journal = folder;
         ports.recorders.journal = Some(self);
     }
 
@@ -266,15 +268,28 @@ fn end(mut recorder: Recorder, at: Icount) -> Option<JoinHandle<io::Result<()>>>
     recorder.leave()
 }
 
+/// The names of a VM's recordings in a journal's folder, the oldest first.
+#[must_use]
+pub fn recordings(folder: &Path, vm: &str) -> Vec<String> {
+    let room = Room { folder: folder.into(), first: format!("{vm}."), keep_bytes: u64::MAX };
+    room.list().into_iter().map(|(name, _)| name).collect()
+}
+
 impl Room {
-    /// Removes this VM's oldest recordings until the rest takes no more than it may, and the disk has room for another.
-    fn make(&self) {
+    /// Names and sizes, the oldest first.
+    fn list(&self) -> Vec<(String, u64)> {
         let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let mut all: Vec<(String, u64)> = entries
             .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())))
             .filter(|(name, _)| self.is_own(name))
             .collect();
         all.sort();
+        all
+    }
+
+    /// Removes this VM's oldest recordings until the rest takes no more than it may, and the disk has room for another.
+    fn make(&self) {
+        let mut all = self.list();
         // The last one may be under way, and the next one will take as much.
         let Some((_, last)) = all.pop() else { return };
         let mut bytes: u64 = all.iter().map(|(_, len)| len).sum();

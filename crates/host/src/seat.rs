@@ -64,6 +64,8 @@ enum Question {
     Read(u64, u32),
     /// The first page at or behind an address that begins with this text.
     Find(u64, String),
+    /// The next bytes of the image's snapshot. What is in them can be read no more.
+    Snapshot,
 }
 
 /// What the VM's thread answers.
@@ -176,6 +178,9 @@ impl Seat {
                     let is_there = node.machine().inspect_memory(GuestAddr(addr), &mut bytes);
                     (sitting.answer(Answer::Bytes(is_there.then_some(bytes)), now), false)
                 }
+                Ok(Question::Snapshot) => {
+                    (sitting.answer(Answer::Bytes(next_piece(node.machine())), now), false)
+                }
                 Ok(Question::Find(from, text)) => (Stage::Searching(sitting, from, text), true),
                 Err(TryRecvError::Empty) => (Stage::Taken(sitting), false),
                 Err(TryRecvError::Disconnected) => {
@@ -226,6 +231,13 @@ fn begin<M: Inspect>(visitor: Visitor, machine: &mut M, now: HostTime) -> Stage 
     let moment = Moment { icount: at.0, memory: (memory.start, memory.end), harts: machine.inspect_harts() };
     let _ = visitor.answers.try_send(Answer::Moment(moment));
     Stage::Taken(Sitting { visitor, at, begun: now, asked: now })
+}
+
+/// Empty while the image is measured; `None` behind the last.
+fn next_piece<M: Inspect>(machine: &mut M) -> Option<Vec<u8>> {
+    let mut piece = Vec::new();
+    let is_measured = machine.measure_frozen(8 * PAGES as usize).is_some();
+    (!is_measured || machine.read_frozen(PAGES as usize, &mut piece)).then_some(piece)
 }
 
 /// Looks for a page that begins so. `Err`: not yet, go on from there.
@@ -343,6 +355,15 @@ impl Window {
             Some(bytes) if bytes == to.len() => self.stream.read_exact(to).map(|()| true),
             Some(_) => Err(io::ErrorKind::InvalidData.into()),
         }
+    }
+
+    /// The next bytes of the machine's snapshot, which may be none; `None`: that was all.
+    pub fn next_piece(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.ask(&Question::Snapshot)?;
+        let Some(bytes) = self.reply::<Bytes>()?.bytes else { return Ok(None) };
+        let mut piece = Vec::new();
+        (&mut self.stream).take(bytes as u64).read_to_end(&mut piece)?;
+        Ok(Some(piece))
     }
 
     /// The first page at or behind an address that begins with this text.

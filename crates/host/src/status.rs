@@ -28,6 +28,12 @@ pub struct Status {
     /// How the two sides are kept one VM, such as `lockstep`.
     #[serde(default)]
     pub strategy: String,
+    /// An operator has made the guest stand still.
+    #[serde(default)]
+    pub paused: bool,
+    /// The folder of this side's `--journal`.
+    #[serde(default)]
+    pub journal: Option<String>,
     /// A backup that is being added.
     #[serde(default)]
     pub join: Option<Join>,
@@ -128,6 +134,16 @@ pub struct Times {
     pub won_ms: u64,
     /// This side was live.
     pub live_ms: u64,
+}
+
+impl Status {
+    /// What is wrong in the guest; `None` if nobody watches it: an observer that looks no more has nothing to say of now.
+    #[must_use]
+    pub fn fresh_findings(&self) -> Option<&[String]> {
+        const FRESH_MS: u64 = 30_000;
+        let age_ms = crate::clock::wall_ms(crate::clock::now()).saturating_sub(self.findings_ms);
+        (age_ms < FRESH_MS).then_some(&self.findings)
+    }
 }
 
 impl Times {

@@ -187,6 +187,11 @@ impl<M: Machine> Node<M> {
         }
     }
 
+    /// Whether an operator has made the guest stand still.
+    pub fn is_paused(&self) -> bool {
+        matches!(self, Self::Live(live) if live.is_paused)
+    }
+
     /// The guest's measured speed, steps per second; 0 for a standby.
     pub fn steps_per_s(&self) -> u64 {
         match self {

@@ -49,6 +49,8 @@ pub struct Live<M> {
     pub(crate) handover: Handover,
     /// Set while the machine waits for an interrupt; the timer it would wake for.
     idle: Option<Option<VirtTime>>,
+    /// An operator wants it to stand still.
+    pub(crate) is_paused: bool,
     /// Where the newest idle wait ended.
     awake_at: Option<Icount>,
     /// A VM that is slowed has run its share until then.
@@ -88,6 +90,7 @@ impl<M: Machine> Live<M> {
             ending: Ending::default(),
             handover: Handover::default(),
             idle: None,
+            is_paused: false,
             awake_at: None,
         }
     }
@@ -126,7 +129,9 @@ impl<M: Machine> Live<M> {
             Pace::Wait => return self.waiting(now, [None, None]),
             Pace::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
         };
-        if self.protocol.awaits_log() || self.awaits_checkpoint() {
+        // Not amid a step, where nobody could copy it or take it over.
+        let stands = self.is_paused && !self.ending.is_asked() && !self.machine.is_amid();
+        if stands || self.protocol.awaits_log() || self.awaits_checkpoint() {
             return self.waiting(now, [None, None]);
         }
         // Also when an event has ended the rest early: a guest with much traffic is slowed like any other.
@@ -177,7 +182,12 @@ impl<M: Machine> Live<M> {
             Event::Stop => self.ending.ask(),
             Event::HandOver(cause) => self.handover.ask(now, cause),
             Event::Network { reached } => self.protocol.handle_network(now, reached),
-            Event::PowerButton => self.inbox.press_power_button(),
+            Event::Pause(is_paused) => self.is_paused = is_paused,
+            Event::PowerButton => {
+                // Or it could not shut down.
+                self.is_paused = false;
+                self.inbox.press_power_button();
+            }
             Event::Unprotect => self.protocol.release_backup(now),
             Event::MakeRoom => self.protocol.make_room(now),
             Event::Turn => {}

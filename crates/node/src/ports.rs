@@ -66,6 +66,8 @@ pub enum Event {
         /// It does.
         reached: bool,
     },
+    /// An operator wants the guest to execute nothing, or to go on. It is not in the log: whoever takes the VM over runs it.
+    Pause(bool),
     /// An operator pressed the power button.
     PowerButton,
     /// An operator wants the VM to run on without its backup.

@@ -209,6 +209,7 @@ impl<M: Machine> Standby<M> {
             | Event::Console { .. }
             | Event::Entropy { .. }
             | Event::PowerButton
+            | Event::Pause(_)
             | Event::Unprotect
             | Event::MakeRoom
             | Event::Turn

@@ -30,6 +30,7 @@ pub mod mapping;
 pub mod module;
 pub mod mount;
 pub mod paging;
+pub mod proc;
 pub mod process;
 mod record;
 pub mod socket;

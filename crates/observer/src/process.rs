@@ -181,13 +181,24 @@ impl Kernel<'_> {
 
     /// The command line, from the process's own memory, which it may have changed, or which may not be in RAM.
     fn args(&self, mm: &Record<'_>) -> Option<String> {
-        let (start, end) = (mm.num("arg_start")?, mm.num("arg_end")?);
-        let len = end.checked_sub(start).filter(|len| *len > 0)?.min(ARGS_BYTES_MAX);
-        let mut bytes = alloc::vec![0; len as usize];
-        let got = self.space_of(mm)?.read_some(&self.memory, start, &mut bytes);
-        let words = String::from_utf8_lossy(&bytes[..got]).replace('\0', " ");
+        let bytes = self.between(mm, ["arg_start", "arg_end"], ARGS_BYTES_MAX)?;
+        let words = String::from_utf8_lossy(&bytes).replace('\0', " ");
         let words = words.trim_end();
         (!words.is_empty()).then(|| words.into())
+    }
+
+    /// A process's memory between the addresses in two fields, as far as it is in RAM.
+    pub(crate) fn between(
+        &self,
+        mm: &Record<'_>,
+        [from, to]: [&'static str; 2],
+        bytes_max: u64,
+    ) -> Option<Vec<u8>> {
+        let start = mm.num(from)?;
+        let mut bytes = alloc::vec![0; mm.num(to)?.checked_sub(start)?.min(bytes_max) as usize];
+        let got = self.space_of(mm)?.read_some(&self.memory, start, &mut bytes);
+        bytes.truncate(got);
+        Some(bytes)
     }
 
     pub(crate) fn space_of(&self, mm: &Record<'_>) -> Option<Space> {

@@ -15,6 +15,8 @@ pub mod gdb;
 pub mod orbit;
 mod snapshots;
 mod timeline;
+mod traffic;
 pub mod trial;
 
 pub use timeline::{Engines, Halt, Met, Records, Timeline, TravelError};
+pub use traffic::Traffic;

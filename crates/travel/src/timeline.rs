@@ -9,6 +9,7 @@
 //! A machine cannot execute backwards, but a recording can be replayed from before, at full speed, as often as one likes.
 
 use crate::snapshots::Snapshots;
+use crate::traffic::Traffic;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt;
@@ -18,7 +19,7 @@ use pollux_node::replay::{Replay, Replayed};
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{Computer, Stopped, Stops};
-use pollux_vocab::{Icount, Record};
+use pollux_vocab::{Icount, Record, VirtTime};
 
 /// Steps between two looks at whether to go on: some 10 ms.
 const SLICE_STEPS: u64 = 10_000_000;
@@ -106,6 +107,9 @@ pub struct Timeline<R: Records> {
     begin: Icount,
     /// Where a snapshot was last taken.
     tried: Icount,
+    /// Where [`Timeline::go_on_for`] is to stop at the latest.
+    until: Option<VirtTime>,
+    traffic: Traffic,
 }
 
 impl<R: Records> Timeline<R> {
@@ -121,8 +125,18 @@ impl<R: Records> Timeline<R> {
         let begin = machine.icount();
         let snapshots = Snapshots::new(bytes_max);
         let replay = Replay::new(machine);
-        let mut timeline =
-            Self { records, next, replay, engines, snapshots, stops: Stops::default(), begin, tried: begin };
+        let mut timeline = Self {
+            records,
+            next,
+            replay,
+            engines,
+            snapshots,
+            stops: Stops::default(),
+            begin,
+            tried: begin,
+            until: None,
+            traffic: Traffic::default(),
+        };
         // What came in at the first instant belongs to it.
         timeline.run_to(begin, &mut || true)?;
         timeline.keep();
@@ -168,6 +182,21 @@ impl<R: Records> Timeline<R> {
     ) -> Result<Halt, TravelError<R::Error>> {
         self.watch(true);
         self.run_to(until, goes_on)
+    }
+
+    /// Goes on until something is met, or, with [`Halt::Interrupted`], a little beyond where the guest's clock shows `until`.
+    /// Adds what has entered and left the machine on the way to `traffic`. `is_seen`: what is met right here is not met again.
+    pub fn go_on_for(
+        &mut self,
+        until: VirtTime,
+        is_seen: bool,
+        traffic: &mut Traffic,
+    ) -> Result<Halt, TravelError<R::Error>> {
+        self.watch(is_seen);
+        (self.until, self.traffic) = (Some(until), *traffic);
+        let halt = self.run_to(Icount(u64::MAX), &mut || true);
+        (self.until, *traffic) = (None, self.traffic);
+        halt
     }
 
     /// Goes to an instant, whichever way it lies. At most to the recording's edges.
@@ -316,6 +345,7 @@ impl<R: Records> Timeline<R> {
                 if replayed == Replayed::Ended {
                     return Ok(Halt::Edge);
                 }
+                self.traffic.count_record(next);
                 self.next = self.records.next().map_err(TravelError::Records)?;
             } else if now >= until {
                 return Ok(Halt::Reached);
@@ -323,10 +353,13 @@ impl<R: Records> Timeline<R> {
                 let limit = next.icount.min(until);
                 self.replay.run(limit, next, &mut outputs).map_err(TravelError::Diverged)?;
             }
-            outputs.clear();
+            outputs.drain(..).for_each(|output| self.traffic.count_output(&output));
             if let Some(what) = self.replay.machine().take_stopped() {
                 let hart = (!is_event).then(|| self.replay.machine().current_hart());
                 return Ok(Halt::Met(Met { what, hart }));
+            }
+            if self.until.is_some_and(|until| self.replay.machine().time() >= until) {
+                return Ok(Halt::Interrupted);
             }
         }
     }

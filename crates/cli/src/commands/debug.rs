@@ -28,7 +28,7 @@ const SAY_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 pub struct DebugArgs {
-    /// The recording (`pollux record`), or a snapshot's machine (`pollux snapshot`), which is of one instant
+    /// The recording (`pollux record`, `--journal`); or, of one instant, a snapshot's machine or an instance, which runs on
     pub recording: PathBuf,
     /// Begin at this instant [default: the recording's beginning]
     #[arg(long, value_name = "ICOUNT")]
@@ -52,7 +52,10 @@ pub fn run(args: &DebugArgs) -> Result<u8> {
         address.ip().is_loopback(),
         "gdb's protocol knows no passwords: listen on 127.0.0.1, and come by ssh"
     );
-    let mut timeline = recording::timeline(&args.recording, memory, args.by)?;
+    let mut timeline = match super::observe::instance(&args.recording)?.filter(|socket| socket.exists()) {
+        Some(socket) => recording::instant_of(&socket, args.by)?,
+        None => recording::timeline(&args.recording, memory, args.by)?,
+    };
     if args.at.is_some() {
         recording::go_to(&mut timeline, args.at)?;
     }

@@ -17,6 +17,7 @@ pub mod image_cache;
 pub mod image_import;
 pub mod image_machine;
 pub mod light;
+mod metrics;
 pub mod observe;
 pub mod observe_core;
 pub mod observe_live;

@@ -40,10 +40,15 @@ pub struct ObserveArgs {
     pub view: View,
 }
 
+/// The control socket, if the word means an instance and not a file.
+pub(super) fn instance(word: &Path) -> Result<Option<PathBuf>> {
+    let socket = socket(&word.display().to_string())?;
+    Ok((word.components().count() == 1 && (socket.exists() || !word.exists())).then_some(socket))
+}
+
 pub fn run(args: &ObserveArgs) -> Result<u8> {
     let path = &args.target;
-    let socket = socket(&path.display().to_string())?;
-    if path.components().count() == 1 && (socket.exists() || !path.exists()) {
+    if let Some(socket) = instance(path)? {
         ensure!(args.at.is_none(), "--at is for recordings: a VM that runs is seen as it is now");
         let live = Live::new(control::observe(&socket)?);
         let mut memory = Memory::open(&socket.with_extension(KERNEL));

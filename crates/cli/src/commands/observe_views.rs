@@ -12,7 +12,7 @@ use pollux_observer::mount::Mount;
 use pollux_observer::process::Process;
 use pollux_observer::socket::Socket;
 use pollux_observer::system::{Pressure, System};
-use pollux_observer::{Kernel, Record};
+use pollux_observer::{Kernel, Record, proc};
 use serde::Serialize;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -40,6 +40,11 @@ pub enum View {
     Maps {
         /// Its number
         pid: u32,
+    },
+    /// A file of `/proc`
+    CatProc {
+        #[arg(help = proc::FILES)]
+        file: String,
     },
     /// What is wrong: crashes, hangs, intrusions, pressure
     Check {
@@ -99,6 +104,11 @@ pub fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write)
         View::Modules => list(out, json, &kernel.modules(), MODULES_HEAD, module_line),
         View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEAD, socket_line),
         View::Mounts => list(out, json, &kernel.mounts(), "", mount_line),
+        View::CatProc { file } => {
+            let text = kernel.proc_file(file.trim_start_matches("/proc/"));
+            let text = text.with_context(|| format!("{file} cannot be read; there are {}", proc::FILES))?;
+            list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
+        }
         View::Check { hung } => {
             let thresholds =
                 Thresholds { hung_ns: hung.saturating_mul(1_000_000_000), ..Thresholds::default() };

@@ -70,6 +70,21 @@ pub fn strategy(args: &StrategyArgs) -> Result<u8> {
     args.at.done(&format!("{}: {wanted}", args.instance))
 }
 
+#[derive(Args, Debug)]
+pub struct PauseArgs {
+    /// The instance that runs the VM
+    pub instance: String,
+    #[command(flatten)]
+    pub at: At,
+}
+
+/// Makes the guest stand still, or go on.
+pub fn pause(args: &PauseArgs, stands: bool) -> Result<u8> {
+    let (request, word) = if stands { (Request::Pause, "is paused") } else { (Request::Resume, "goes on") };
+    order(&args.at.live_side(&args.instance)?, request)?;
+    args.at.done(&format!("{} {word}", args.instance))
+}
+
 pub(super) fn order(socket: &Path, request: Request) -> Result<()> {
     match ask(socket, request)?.get("error") {
         Some(error) => bail!("{}", error.as_str().unwrap_or("refused")),

@@ -6,7 +6,6 @@ use super::switch_status;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use pollux_daemon::Folder;
-use pollux_host::clock;
 use pollux_host::console::RawTerminal;
 use pollux_host::control::{ControlError, Request, ask, ask_within, own_run_folder, run_folder};
 use pollux_host::status::Status;
@@ -31,6 +30,9 @@ pub struct StatusArgs {
     /// One JSON object an instance, one a line
     #[arg(long)]
     pub json: bool,
+    /// Metrics in Prometheus' text format, as its node exporter reads them from a file
+    #[arg(long, conflicts_with = "json")]
+    pub prometheus: bool,
 }
 
 #[derive(Args, Debug)]
@@ -54,8 +56,6 @@ pub struct StopArgs {
     pub power_button: bool,
 }
 
-/// How long what an observer has said is news, milliseconds.
-const FINDINGS_MS: u64 = 30_000;
 /// How long one instance may take to answer; all are asked at once.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -120,6 +120,14 @@ fn is_gone(error: &ControlError) -> bool {
 
 pub fn status(args: &StatusArgs) -> Result<u8> {
     let (folder, only) = (own_folder()?, args.instance.as_deref());
+    if args.prometheus {
+        let all = ask_all(instances(only)?).into_iter();
+        let all = all.filter(|(_, answer)| only.is_some() || !answer.as_ref().is_err_and(is_gone));
+        let all = all
+            .map(|(name, answer)| (name, answer.ok().and_then(|answer| serde_json::from_value(answer).ok())));
+        print!("{}", super::metrics::text(&all.collect::<Vec<_>>()));
+        return Ok(0);
+    }
     let switches = switch_status::ask_all(&folder, only);
     // A name may be a switch's alone.
     let is_instance = |name: &str| switches.is_empty() || socket(name).is_ok_and(|socket| socket.exists());
@@ -194,10 +202,10 @@ fn show(name: &str, answer: Option<Value>) -> Result<()> {
         status.log_bytes as f64 / 1_048_576.0,
         status.held
     );
-    // An observer that looks no more has nothing to say of now.
-    if clock::wall_ms(clock::now()).saturating_sub(status.findings_ms) < FINDINGS_MS {
-        status.findings.iter().for_each(|finding| println!("  {}", plain(finding)));
+    if status.paused {
+        println!("  paused; `pollux resume {name}` lets it go on");
     }
+    status.fresh_findings().into_iter().flatten().for_each(|finding| println!("  {}", plain(finding)));
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! `pollux timeline`: what happened in a recording, in order: programs that began and ended, and failures of the kernel.
+//! `pollux timeline`: what happened in a recording, in order: programs that began and ended, failures of the kernel, and for each
+//! second what went in and out, and what the detectors find.
 
 use super::observe_views::plain;
 use crate::config::parse_size;
@@ -7,13 +8,16 @@ use crate::recording::{self, Log};
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_machine::Machine;
+use pollux_observer::detect::watch::{Change, Watch};
+use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::hart::{Task, Tasks};
-use pollux_observer::{Frozen, Kernel, Look};
+use pollux_observer::{Frozen, Kernel, Look, Registers};
 use pollux_riscv::Stopped;
-use pollux_travel::{Halt, Met, Timeline};
-use pollux_vocab::Icount;
+use pollux_travel::{Halt, Met, Timeline, Traffic};
+use pollux_vocab::VirtTime;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
@@ -30,93 +34,153 @@ pub struct TimelineArgs {
     pub json: bool,
 }
 
-/// What can happen, by the function of the kernel that does it.
-const EVENTS: [(&str, What); 4] =
-    [("begin_new_exec", What::Begins), ("do_exit", What::Ends), ("die", What::Oops), ("panic", What::Panic)];
+/// The functions of the kernel in which it happens.
+const EXEC: &str = "begin_new_exec";
+const EXIT: &str = "do_exit";
+const OOPS: &str = "die";
+const PANIC: &str = "panic";
+const SECOND_NS: u64 = 1_000_000_000;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-enum What {
-    Begins,
-    Ends,
+#[derive(serde::Serialize)]
+#[serde(tag = "what", rename_all = "lowercase")]
+pub(super) enum What {
+    Begins {
+        program: Option<String>,
+    },
+    /// With its status, or by a signal.
+    Ends {
+        status: Option<u64>,
+        signal: Option<u64>,
+    },
     Oops,
     Panic,
+    /// In and out, since the last one.
+    Traffic {
+        packets: [u64; 2],
+        disk_bytes: [u64; 2],
+        console_bytes: [u64; 2],
+    },
+    Found {
+        finding: Finding,
+    },
+    Over {
+        finding: Finding,
+    },
 }
 
 #[derive(serde::Serialize)]
-struct Event {
-    icount: u64,
+pub(super) struct Event {
+    pub(super) icount: u64,
     /// The guest's clock.
     seconds: f64,
-    what: What,
-    task: Option<Task>,
-    /// The program that begins.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    program: Option<String>,
-    /// With what a task ends: its status, or the signal that has ended it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    signal: Option<u64>,
+    #[serde(flatten)]
+    pub(super) what: What,
+    pub(super) task: Option<Task>,
 }
 
 pub fn run(args: &TimelineArgs) -> Result<u8> {
     let mut timeline = recording::timeline(&args.recording, parse_size(&args.memory)?, args.by)?;
-    // A kernel says where its functions are once it has begun: the end of the recording knows.
     recording::go_to(&mut timeline, None)?;
-    let look = Frozen::new(timeline.machine());
-    let kernel = Kernel::open(&look)?;
-    let tasks = kernel.tasks().context("the guest's kernel does not describe its tasks")?;
-    let places: BTreeMap<u64, What> =
-        EVENTS.iter().filter_map(|(name, what)| Some((kernel.find_symbol(name)?, *what))).collect();
-    timeline.stops().breakpoints = places.keys().copied().collect();
-    timeline.go_to(timeline.begin())?;
-    let mut out = io::BufWriter::new(io::stdout().lock());
-    while let Halt::Met(Met { what: Stopped::Breakpoint(pc), hart: Some(hart) }) =
-        timeline.go_on(Icount(u64::MAX), &mut || true)?
-    {
-        let Some(what) = places.get(&pc) else { continue };
-        let event = describe(&mut timeline, hart, *what, &tasks);
-        let written = if args.json {
-            writeln!(out, "{}", serde_json::to_string(&event)?)
-        } else {
-            writeln!(out, "{}", line(&event))
-        };
-        match written {
-            // Who reads has seen enough.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(0),
-            written => written?,
-        }
-    }
-    match out.flush() {
+    let mut written = Ok(());
+    walk(&mut timeline, Some(Watch::new(Thresholds::default(), None)), |event| {
+        written = event.print(args.json);
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    match written {
+        // Whose pipe is broken has seen enough.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(0),
     }
 }
 
-fn describe(timeline: &mut Timeline<Log>, hart: usize, what: What, tasks: &Tasks) -> Event {
-    let machine = timeline.machine();
-    let (icount, seconds) = (machine.icount().0, machine.time().0 as f64 / 1e9);
-    let look = Frozen::new(machine);
-    let hart = look.harts().into_iter().nth(hart).unwrap_or_default();
-    let program = (what == What::Begins).then(|| tasks.program(&look, &hart)).flatten();
-    // As `wait` has it.
-    let code = hart.get("a0").filter(|_| what == What::Ends);
-    let status = code.filter(|code| code & 0x7f == 0).map(|code| code >> 8 & 0xff);
-    let signal = code.map(|code| code & 0x7f).filter(|signal| *signal != 0);
-    Event { icount, seconds, what, task: tasks.current(&look, &hart), program, status, signal }
+/// Tells what has happened from the recording's beginning to where it stands: a kernel says where its functions are only once
+/// it has begun.
+pub(super) fn walk(
+    timeline: &mut Timeline<Log>,
+    mut watch: Option<Watch>,
+    mut tell: impl FnMut(Event) -> ControlFlow<()>,
+) -> Result<()> {
+    let end = timeline.icount();
+    let look = Frozen::new(timeline.machine());
+    let kernel = Kernel::open(&look)?;
+    let tasks = kernel.tasks().context("the guest's kernel does not describe its tasks")?;
+    let places: BTreeMap<u64, &str> = [EXEC, EXIT, OOPS, PANIC]
+        .into_iter()
+        .filter_map(|name| Some((kernel.find_symbol(name)?, name)))
+        .collect();
+    timeline.stops().breakpoints = places.keys().copied().collect();
+    timeline.go_to(timeline.begin())?;
+    let (mut traffic, mut until, mut met_at) = (Traffic::default(), VirtTime(0), None);
+    loop {
+        let halt = timeline.go_on_for(until, met_at == Some(timeline.icount()), &mut traffic)?;
+        let machine = timeline.machine();
+        let (at, time, look) = (machine.icount(), machine.time(), Frozen::new(machine));
+        let (all, task) = if let Halt::Met(Met { what: Stopped::Breakpoint(pc), hart: Some(hart) }) = halt {
+            met_at = Some(at);
+            let hart = look.harts().into_iter().nth(hart).unwrap_or_default();
+            let what = places.get(&pc).map(|function| called(function, &look, &hart, &tasks));
+            (Vec::from_iter(what), tasks.current(&look, &hart))
+        } else {
+            until = VirtTime((time.0 / SECOND_NS + 1).saturating_mul(SECOND_NS));
+            (second(std::mem::take(&mut traffic), watch.as_mut(), &look), None)
+        };
+        let event = |what| Event { icount: at.0, seconds: time.0 as f64 / 1e9, what, task: task.clone() };
+        if at > end || all.into_iter().map(event).try_for_each(&mut tell).is_break() || halt == Halt::Edge {
+            return Ok(());
+        }
+    }
 }
 
-fn line(event: &Event) -> String {
-    let Event { icount, seconds, what, task, program, status, signal } = event;
-    let task =
-        task.as_ref().map_or_else(|| "?".into(), |task| format!("{} ({})", plain(&task.comm), task.tid));
-    let what = match (what, status, signal) {
-        (What::Begins, ..) => format!("becomes {}", plain(program.as_deref().unwrap_or("?"))),
-        (What::Ends, _, Some(signal)) => format!("ends by signal {signal}"),
-        (What::Ends, status, _) => format!("ends with {}", status.unwrap_or(0)),
-        (What::Oops, ..) => "has made the kernel fail".into(),
-        (What::Panic, ..) => "has made the kernel panic".into(),
-    };
-    format!("{seconds:>12.6} {icount:>16}  {task} {what}")
+fn called(function: &str, look: &dyn Look, hart: &Registers, tasks: &Tasks) -> What {
+    match function {
+        EXEC => What::Begins { program: tasks.program(look, hart) },
+        EXIT => {
+            // As `wait` has it.
+            let code = hart.get("a0").unwrap_or(0);
+            let signal = Some(code & 0x7f).filter(|signal| *signal != 0);
+            What::Ends { status: signal.is_none().then_some(code >> 8 & 0xff), signal }
+        }
+        OOPS => What::Oops,
+        _ => What::Panic,
+    }
+}
+
+/// What is told at the end of each second.
+fn second(traffic: Traffic, watch: Option<&mut Watch>, look: &dyn Look) -> Vec<What> {
+    let Traffic { packets, disk_bytes, console_bytes } = traffic;
+    let traffic =
+        (traffic != Traffic::default()).then_some(What::Traffic { packets, disk_bytes, console_bytes });
+    // A guest that boots has nothing to show yet.
+    let changes =
+        watch.and_then(|watch| watch.look(look).ok()).into_iter().flatten().map(|change| match change {
+            Change::Found(finding) => What::Found { finding },
+            Change::Over(finding) => What::Over { finding },
+        });
+    traffic.into_iter().chain(changes).collect()
+}
+
+impl Event {
+    pub(super) fn print(&self, json: bool) -> io::Result<()> {
+        writeln!(io::stdout(), "{}", if json { serde_json::to_string(self)? } else { plain(&self.line()) })
+    }
+
+    fn line(&self) -> String {
+        let task =
+            self.task.as_ref().map_or_else(|| "?".into(), |task| format!("{} ({})", task.comm, task.tid));
+        let both = |[came, went]: &[u64; 2]| format!("{came}/{went}");
+        let what = match &self.what {
+            What::Begins { program } => format!("{task} becomes {}", program.as_deref().unwrap_or("?")),
+            What::Ends { signal: Some(signal), .. } => format!("{task} ends by signal {signal}"),
+            What::Ends { status, .. } => format!("{task} ends with {}", status.unwrap_or(0)),
+            What::Oops => format!("{task} has made the kernel fail"),
+            What::Panic => format!("{task} has made the kernel panic"),
+            What::Traffic { packets, disk_bytes, console_bytes } => {
+                let [packets, disks, consoles] = [packets, disk_bytes, console_bytes].map(both);
+                format!("in/out: {packets} packets, {disks} bytes of disks, {consoles} of consoles")
+            }
+            What::Found { finding } => format!("{}: {}", finding.detector, finding.what),
+            What::Over { finding } => format!("over: {}", finding.what),
+        };
+        format!("{:>12.6} {:>16}  {what}", self.seconds, self.icount)
+    }
 }

@@ -12,7 +12,9 @@
 
 use super::observe_live::Live;
 use super::observe_views::{finding_lines, plain};
+use super::protect::{order, status};
 use super::status::socket;
+use crate::config::VmArgs;
 use crate::sandbox::{self, Who};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -23,7 +25,7 @@ use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
@@ -52,14 +54,20 @@ const ANY: &str = "any";
 pub struct WatchArgs {
     /// The instance, as `pollux status` names it: of a pair, best the backup
     pub instance: String,
-    /// Seconds between two looks
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
-    pub every: f64,
-    /// How long a task may wait, unkillable, for a processor, or unanswered, before it counts as hung
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
-    pub hung: u64,
-    /// What to do when something is found: KIND=exec:COMMAND, KIND=webhook:http://…, KIND=snapshot:FOLDER or KIND=stop. KIND is
-    /// that of a finding, its detector, or `any`; may be repeated
+    /// A VM file whose table `[watch]` has `every`, `hung`, `pressure` and `on`; a flag wins
+    #[arg(long, value_name = "FILE")]
+    pub vm: Option<PathBuf>,
+    /// Seconds between two looks [default: 1]
+    #[arg(long, value_name = "SECONDS")]
+    pub every: Option<f64>,
+    /// How long a task may wait, unkillable, for a processor, or unanswered, before it counts as hung [default: 10]
+    #[arg(long, value_name = "SECONDS")]
+    pub hung: Option<u64>,
+    /// How much of the time work may wait for memory, disks or a processor before that is named [default: 50]
+    #[arg(long, value_name = "PERCENT")]
+    pub pressure: Option<u32>,
+    /// What to do when something is found: exec:COMMAND, webhook:http://…, record:FOLDER, snapshot:FOLDER, pause or stop. KIND
+    /// is that of a finding, its detector, or `any`; may be repeated
     #[arg(long, value_name = "KIND=ACTION")]
     pub on: Vec<Reaction>,
     /// End after so many looks
@@ -82,6 +90,8 @@ enum Action {
     Exec(String),
     Webhook(String),
     Snapshot(PathBuf),
+    Record(PathBuf),
+    Pause,
     Stop,
 }
 
@@ -100,8 +110,13 @@ impl FromStr for Reaction {
                 );
             }
             "snapshot" if !rest.is_empty() => Action::Snapshot(rest.into()),
+            "record" if !rest.is_empty() => Action::Record(rest.into()),
+            "pause" if rest.is_empty() => Action::Pause,
             "stop" if rest.is_empty() => Action::Stop,
-            _ => return Err("there are exec:COMMAND, webhook:http://…, snapshot:FOLDER and stop".into()),
+            _ => return Err(
+                "there are exec:COMMAND, webhook:http://…, record:FOLDER, snapshot:FOLDER, pause and stop"
+                    .into(),
+            ),
         };
         Ok(Self { kind: kind.into(), action })
     }
@@ -116,14 +131,33 @@ impl Reaction {
 /// What a look has come to: changes, and all that is wrong now.
 type Seen = Result<(Vec<Change>, Vec<String>), String>;
 
-pub fn run(args: &WatchArgs) -> Result<u8> {
-    let every = Duration::try_from_secs_f64(args.every).ok().filter(|every| !every.is_zero());
-    let every =
-        every.with_context(|| format!("--every {}: it is a number of seconds above 0", args.every))?;
+impl WatchArgs {
+    /// Lays the flags over the VM's file; says how often to look, and for what.
+    fn settle(&mut self) -> Result<(Duration, Thresholds)> {
+        let (table, usual) =
+            (VmArgs::default().merged_with(self.vm.as_deref())?.watch, Thresholds::default());
+        if self.on.is_empty() {
+            let parse =
+                |text: &String| text.parse().map_err(|why| anyhow::anyhow!("[watch] on {text:?}: {why}"));
+            self.on = table.on.iter().map(parse).collect::<Result<_>>()?;
+        }
+        let seconds = self.every.or(table.every).unwrap_or(1.0);
+        let every = Duration::try_from_secs_f64(seconds).ok().filter(|every| !every.is_zero());
+        let every = every.with_context(|| format!("--every {seconds}: it is a number of seconds above 0"))?;
+        let pressure = self.pressure.or(table.pressure).unwrap_or(usual.pressure);
+        ensure!((1..=100).contains(&pressure), "--pressure {pressure}: it is 1 to 100 percent");
+        let hung_ns =
+            self.hung.or(table.hung).map_or(usual.hung_ns, |seconds| seconds.saturating_mul(1_000_000_000));
+        Ok((every, Thresholds { hung_ns, pressure }))
+    }
+}
+
+pub fn run(mut args: WatchArgs) -> Result<u8> {
+    let (every, thresholds) = args.settle()?;
+    let args = &args;
     let socket = socket(&args.instance)?;
     // Whoever is not there at first is an error.
     let first = control::observe(&socket)?;
-    let thresholds = Thresholds { hung_ns: args.hung.saturating_mul(1_000_000_000), ..Thresholds::default() };
     let (windows, given) = channel();
     let (seen, looks) = channel();
     std::thread::Builder::new()
@@ -269,6 +303,11 @@ fn act(action: &Action, instance: &str, kind: &str, json: &str) -> Result<()> {
         );
         Ok(())
     };
+    let place_in = |folder: &Path| -> Result<PathBuf> {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
+        std::fs::create_dir_all(folder)?;
+        Ok(folder.join(format!("{instance}.{kind}.{now}")))
+    };
     match action {
         Action::Exec(command) => {
             let mut shell = Command::new("sh");
@@ -277,17 +316,34 @@ fn act(action: &Action, instance: &str, kind: &str, json: &str) -> Result<()> {
         }
         Action::Webhook(url) => post(url, json),
         Action::Snapshot(folder) => {
-            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
-            std::fs::create_dir_all(folder)?;
-            let to = folder.join(format!("{instance}.{kind}.{now}"));
+            let to = place_in(folder)?;
             is_live()?;
             finish(own()?.arg("snapshot").arg(instance).arg(to).stdout(Stdio::null()), "", SNAPSHOT_MAX)
         }
+        Action::Record(folder) => record(instance, &place_in(folder)?, json),
+        Action::Pause => order(&socket(instance)?, Request::Pause),
         Action::Stop => {
             is_live()?;
             finish(own()?.args(["stop", instance]), "", SNAPSHOT_MAX)
         }
     }
+}
+
+/// Keeps the journal around a finding from being pruned: the recording that is under way, and the one before.
+fn record(instance: &str, to: &Path, json: &str) -> Result<()> {
+    let status = status(&socket(instance)?)?;
+    let journal =
+        PathBuf::from(status.journal.with_context(|| format!("{instance} was started without --journal"))?);
+    let names = pollux_host::journal::recordings(&journal, &status.vm);
+    ensure!(!names.is_empty(), "there is no recording in {} yet", journal.display());
+    std::fs::create_dir(to)?;
+    for name in names.iter().rev().take(2) {
+        let (from, to) = (journal.join(name), to.join(name));
+        // A link goes on growing, with what came after.
+        let kept = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
+        kept.with_context(|| format!("cannot keep {} as {}", from.display(), to.display()))?;
+    }
+    Ok(std::fs::write(to.join("finding.json"), json)?)
 }
 
 /// Waits for a command, and no longer than one may take.

@@ -15,14 +15,16 @@ use pollux_observer::{Frozen, Kernel, Look, Registers};
 use pollux_riscv::Stopped;
 use pollux_travel::{Halt, Met, Timeline};
 use pollux_vocab::GuestAddr;
-use std::path::PathBuf;
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]
 pub struct WhenArgs {
     /// The recording (`pollux record`)
     pub recording: PathBuf,
     #[command(subcommand)]
-    pub what: What,
+    pub question: Question,
     /// Look back from this instant [default: the recording's end]
     #[arg(long, value_name = "ICOUNT", global = true)]
     pub before: Option<u64>,
@@ -37,6 +39,22 @@ pub struct WhenArgs {
     /// Print a JSON object a line
     #[arg(long, global = true)]
     pub json: bool,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum Question {
+    #[command(flatten)]
+    Met(What),
+    /// A program was begun
+    Exec {
+        /// Its path, or the last parts of that
+        program: PathBuf,
+    },
+    /// A process, or a thread, ended
+    Exit {
+        /// Its number
+        pid: u32,
+    },
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -81,14 +99,12 @@ struct Event {
 pub fn run(args: &WhenArgs) -> Result<u8> {
     let mut timeline = recording::timeline(&args.recording, parse_size(&args.memory)?, args.by)?;
     recording::go_to(&mut timeline, args.before)?;
-    let watched = watch(&mut timeline, &args.what)?;
+    let Question::Met(what) = &args.question else { return of_programs(args, &mut timeline) };
+    let watched = watch(&mut timeline, what)?;
     let mut new = watched.map(|place| bytes_at(&mut timeline, place));
     for found in 0..args.count {
         let Halt::Met(met) = timeline.go_back(&mut || true)? else {
-            if found == 0 {
-                eprintln!("that has not happened since the recording began, at icount {}", timeline.begin());
-            }
-            return Ok(u8::from(found == 0));
+            return Ok(verdict(found, &timeline));
         };
         let old = watched.map(|place| bytes_at(&mut timeline, place));
         let event = describe(&mut timeline, met, old.clone().zip(new.take()));
@@ -104,6 +120,36 @@ pub fn run(args: &WhenArgs) -> Result<u8> {
         }
     }
     Ok(0)
+}
+
+/// The exit status.
+fn verdict(found: usize, timeline: &Timeline<Log>) -> u8 {
+    if found == 0 {
+        eprintln!("that has not happened since the recording began, at icount {}", timeline.begin());
+    }
+    u8::from(found == 0)
+}
+
+/// Most that begin or end are others: one pass forwards is quicker than going back to each.
+fn of_programs(args: &WhenArgs, timeline: &mut Timeline<Log>) -> Result<u8> {
+    use super::timeline::What::{Begins, Ends};
+    let mut newest = VecDeque::new();
+    super::timeline::walk(timeline, None, |event| {
+        let is_meant = match (&args.question, &event.what, &event.task) {
+            (Question::Exec { program }, Begins { program: Some(path) }, _) => {
+                Path::new(path).ends_with(program)
+            }
+            (Question::Exit { pid }, Ends { .. }, Some(task)) => task.tid == *pid,
+            _ => false,
+        };
+        if is_meant && args.before.is_none_or(|before| event.icount < before) {
+            newest.push_front(event);
+            newest.truncate(args.count);
+        }
+        ControlFlow::Continue(())
+    })?;
+    newest.iter().try_for_each(|event| event.print(args.json))?;
+    Ok(verdict(newest.len(), timeline))
 }
 
 /// Has the timeline wait for it. Memory is given back as what it is physically.

@@ -358,8 +358,18 @@ pub fn free() -> String {
 
 /// What gdb prints for these commands, a line each. It kills the debugged machine at its end, and `pollux debug` ends.
 pub fn gdb(log: &str, commands: &[&str]) -> Vec<String> {
+    gdb_in(Path::new(log).parent().expect("a folder"), log, commands)
+}
+
+/// The same of a recording, or of an instance in this run folder.
+pub fn gdb_in(folder: &Path, log: &str, commands: &[&str]) -> Vec<String> {
     let args = ["debug", log, "--listen", "127.0.0.1:0"];
-    let mut server = Command::new(POLLUX).args(args).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut server = Command::new(POLLUX)
+        .env("POLLUX_RUN_DIR", folder)
+        .args(args)
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it starts");
     let mut said = String::new();
     BufReader::new(server.stderr.take().expect("a pipe")).read_line(&mut said).expect("it says where");
     let address =

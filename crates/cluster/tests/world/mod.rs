@@ -439,7 +439,7 @@ impl World {
                 }
             };
             let address = Some(me.0.clone());
-            Replica { vm: vm.clone(), number: *number, place, address, setbacks: Vec::new() }
+            Replica { vm: vm.clone(), number: *number, place, address, ..Replica::default() }
         };
         Report {
             host: me.clone(),

@@ -1,0 +1,71 @@
+//! Files of `/proc`, made from outside. Of those with many lines, the lines that are known here; each is as Linux writes it.
+//!
+//! Source: proc(5).
+
+use crate::process::Process;
+use crate::system::Pressure;
+use crate::{Kernel, Record};
+use alloc::format;
+use alloc::string::String;
+
+/// Which there are, for people.
+pub const FILES: &str =
+    "version, cmdline, meminfo, pressure/{cpu,memory,io}, PID/{comm,cmdline,environ,status}";
+/// Of a process's arguments, or its environment.
+const WORDS_BYTES_MAX: u64 = 128 << 10;
+
+fn pressure(of: Pressure) -> String {
+    let line = |name, [ten, sixty, all]: [f64; 3], total| {
+        format!("{name} avg10={ten:.2} avg60={sixty:.2} avg300={all:.2} total={total}\n")
+    };
+    line("some", of.some, of.some_total_us) + &line("full", of.full, of.full_total_us)
+}
+
+impl Kernel<'_> {
+    /// One of [`FILES`], with a newline for each zero byte. `None`: there is no such file, or it cannot be read.
+    #[must_use]
+    pub fn proc_file(&self, path: &str) -> Option<String> {
+        match path.split_once('/').unwrap_or(("", path)) {
+            ("", "version") => self.text(self.symbol("linux_banner")?),
+            ("", "cmdline") => Some(self.text(self.word(self.symbol("saved_command_line")?)?)? + "\n"),
+            ("", "meminfo") => {
+                let system = self.system();
+                Some(format!(
+                    "MemTotal:       {:8} kB\nMemFree:        {:8} kB\n",
+                    system.memory_kib, system.free_kib
+                ))
+            }
+            ("pressure", "cpu") => self.system().cpu.map(pressure),
+            ("pressure", "memory") => self.system().memory.map(pressure),
+            ("pressure", "io") => self.system().io.map(pressure),
+            (pid, name) => self.file_of(&self.leader(pid.parse().ok()?)?, name),
+        }
+    }
+
+    fn file_of(&self, task: &Record<'_>, name: &str) -> Option<String> {
+        let words = |fields| {
+            let bytes =
+                task.follow("mm", "mm_struct").and_then(|mm| self.between(&mm, fields, WORDS_BYTES_MAX));
+            Some(String::from_utf8_lossy(&bytes.unwrap_or_default()).replace('\0', "\n"))
+        };
+        match name {
+            "comm" => Some(self.comm(task) + "\n"),
+            "cmdline" => words(["arg_start", "arg_end"]),
+            "environ" => words(["env_start", "env_end"]),
+            "status" => {
+                let Process { comm, pid, ppid, vsz_kib, rss_kib, threads, .. } = self.process(task);
+                let cred = task.follow("real_cred", "cred")?;
+                let ids = |all: [_; 4]| {
+                    all.into_iter().map(|id| Some(format!("\t{}", cred.num(id)?))).collect::<Option<String>>()
+                };
+                let (uids, gids) =
+                    (ids(["uid", "euid", "suid", "fsuid"])?, ids(["gid", "egid", "sgid", "fsgid"])?);
+                Some(format!(
+                    "Name:\t{comm}\nTgid:\t{pid}\nPid:\t{pid}\nPPid:\t{ppid}\nUid:{uids}\nGid:{gids}\n\
+                     VmSize:\t{vsz_kib:8} kB\nVmRSS:\t{rss_kib:8} kB\nThreads:\t{threads}\n"
+                ))
+            }
+            _ => None,
+        }
+    }
+}
