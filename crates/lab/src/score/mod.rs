@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use faults::{FAULTS, Fault};
 use guest::Base;
-use round::Outcome;
+use round::{Calm, Outcome};
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Args, Clone, Debug)]
 pub struct ScoreArgs {
-    /// How often each fault is injected, each time at another instant, and every other time under load
+    /// How often each fault is injected, each time at another instant, and every fourth time under load
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub repeats: u32,
     /// Only faults that say one of these words in their group or name
@@ -68,8 +68,9 @@ pub fn run(args: &ScoreArgs) -> Result<bool> {
     let seconds = (args.ordinary * 3600.0) as u64;
     ensure!(!chosen.is_empty() || seconds > 0, "--only {}: there is no such fault", args.only.join(","));
     let base = guest::prepare(&args.debian)?;
-    let mut tasks: Vec<Task> =
-        chosen.iter().flat_map(|index| (0..args.repeats).map(|round| Task::Fault(*index, round))).collect();
+    let mut tasks: Vec<Task> = (0..args.repeats)
+        .flat_map(|round| chosen.iter().map(move |index| Task::Fault(*index, round)))
+        .collect();
     let pieces = (0..seconds.div_ceil(PIECE_S)).map(|piece| (piece, PIECE_S.min(seconds - piece * PIECE_S)));
     tasks.extend(pieces.map(|(piece, seconds)| Task::Ordinary(piece, seconds)));
     let outcomes = in_parallel(args, &base, &tasks)?;
@@ -85,11 +86,18 @@ fn in_parallel(args: &ScoreArgs, base: &Base, tasks: &[Task]) -> Result<Vec<Outc
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || -> Result<()> {
+        let mut last: Option<Calm> = None;
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(task) = tasks.get(index) else { return Ok(()) };
             let outcome = match task {
-                Task::Fault(fault, round) => round::run(base, &FAULTS[*fault], *round, args.patience)?,
+                Task::Fault(fault, round) => {
+                    let calm = last
+                        .take()
+                        .filter(|calm| calm.round == *round)
+                        .map_or_else(|| Calm::new(base, *round), Ok)?;
+                    round::run(last.insert(calm), &FAULTS[*fault], args.patience)?
+                }
                 Task::Ordinary(piece, seconds) => round::ordinary(base, *piece, *seconds)?,
             };
             tell(task, &outcome);

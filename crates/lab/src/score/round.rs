@@ -8,7 +8,7 @@ use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::{Facts, Frozen};
 use pollux_sim::Random;
-use pollux_travel::trial::{Ended, Trial};
+use pollux_travel::trial::{Ended, Saved, Trial};
 use std::time::{Duration, Instant};
 
 /// Looks before the fault: what a guest that is well looks like.
@@ -17,7 +17,7 @@ const CALM_S: u64 = 12;
 const WORDS: usize = 14;
 /// Looks behind what has named the fault, for what is named besides.
 const AFTER_S: u64 = 2;
-/// A load that is there in every other round.
+/// A load that is there in every fourth round.
 const WORK: &str = "redis-benchmark -l -q -c 4 -t set,get > /dev/null 2>&1 &\n";
 
 /// What came of one round.
@@ -75,18 +75,34 @@ impl Watched {
     }
 }
 
+/// A guest that is well, and an observer that has seen it so: all faults of a round go on from there.
+pub struct Calm {
+    pub round: u32,
+    saved: Saved<Root>,
+    watch: Watch,
+    /// The first fault that follows answers for it.
+    outcome: Outcome,
+}
+
+impl Calm {
+    pub fn new(base: &Base, round: u32) -> Result<Self> {
+        let mut watched = Watched::new(base)?;
+        if round % 4 == 1 {
+            watched.trial.say(WORK.as_bytes());
+        }
+        watched.trial.pass(Random::new(round.into(), "calm").between(1, 3000) * 1_000_000, STEPS_PER_S);
+        for _ in 0..CALM_S {
+            let (_, found) = watched.second();
+            watched.wrong("before", &found, &[]);
+        }
+        Ok(Self { round, saved: watched.trial.save(), watch: watched.watch, outcome: watched.outcome })
+    }
+}
+
 /// Injects it, and waits until it is named.
-pub fn run(base: &Base, fault: &Fault, round: u32, patience_s: u64) -> Result<Outcome> {
-    let mut watched = Watched::new(base)?;
-    let mut random = Random::new(round.into(), fault.what);
-    if !round.is_multiple_of(2) {
-        watched.trial.say(WORK.as_bytes());
-    }
-    watched.trial.pass(random.between(1, 3000) * 1_000_000, STEPS_PER_S);
-    for _ in 0..CALM_S {
-        let (_, found) = watched.second();
-        watched.wrong("before", &found, &[]);
-    }
+pub fn run(calm: &mut Calm, fault: &Fault, patience_s: u64) -> Result<Outcome> {
+    let (trial, outcome) = (calm.saved.go_on(engine()?)?, std::mem::take(&mut calm.outcome));
+    let mut watched = Watched { trial, watch: calm.watch.clone(), outcome };
     if let Besides::SlowDisks(ms) = fault.besides {
         watched.trial.slow_disks(ms * 1_000_000);
     }

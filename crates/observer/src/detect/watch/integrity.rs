@@ -28,7 +28,7 @@ const TRACERS: [&str; 4] = ["ftrace_call", "ftrace_regs_call", "ftrace_graph_cal
 /// Buckets of `kprobe_table`.
 const PROBE_BUCKETS: u64 = 64;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Integrity {
     /// Where each part begins, and what it was.
     parts: Vec<(u64, Vec<u8>)>,

@@ -18,7 +18,6 @@ use super::{Finding, QUICK, Sight, THOROUGH, Thresholds, find};
 use crate::facts::{Facts, Known};
 use crate::kernel::{Kernel, NotLinux};
 use crate::look::Look;
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
 use alloc::vec::Vec;
@@ -56,6 +55,7 @@ pub enum Change {
     Over(Finding),
 }
 
+#[derive(Clone)]
 struct Seen {
     finding: Finding,
     /// Looks in a row that have found it, and those since that have not.
@@ -71,10 +71,11 @@ fn key(finding: &Finding) -> Key {
 }
 
 /// Looks at one machine again and again, about once a second of its time.
+#[derive(Clone)]
 pub struct Watch {
     thresholds: Thresholds,
     facts: Option<Rc<Facts>>,
-    followers: Vec<Box<dyn Follower>>,
+    followers: Followers,
     seen: BTreeMap<Key, Seen>,
     /// What the last thorough look has found.
     thorough: Vec<Finding>,
@@ -83,14 +84,19 @@ pub struct Watch {
     up_ns: u64,
 }
 
-fn followers() -> Vec<Box<dyn Follower>> {
-    alloc::vec![
-        Box::<service::Services>::default(),
-        Box::<progress::Progress>::default(),
-        Box::<integrity::Integrity>::default(),
-        Box::<rights::Rights>::default(),
-        Box::<resources::Resources>::default(),
-    ]
+#[derive(Clone, Default)]
+struct Followers(
+    service::Services,
+    progress::Progress,
+    integrity::Integrity,
+    rights::Rights,
+    resources::Resources,
+);
+
+impl Followers {
+    fn all(&mut self) -> [&mut dyn Follower; 5] {
+        [&mut self.0, &mut self.1, &mut self.2, &mut self.3, &mut self.4]
+    }
 }
 
 impl Watch {
@@ -100,7 +106,7 @@ impl Watch {
         Self {
             thresholds,
             facts,
-            followers: followers(),
+            followers: Followers::default(),
             seen: BTreeMap::new(),
             thorough: Vec::new(),
             looks: 0,
@@ -130,7 +136,7 @@ impl Watch {
         let up_ns = kernel.clocks("clock").into_iter().max().unwrap_or(0);
         if up_ns < self.up_ns {
             // The guest has begun again: nothing is as it was.
-            self.followers = followers();
+            self.followers = Followers::default();
             self.thorough.clear();
         }
         self.up_ns = up_ns;
@@ -156,7 +162,7 @@ impl Watch {
         let times = kernel.look().harts();
         let time_ns = times.iter().find_map(|hart| hart.get("virtual_ns")).unwrap_or(self.up_ns);
         let now = Now { sight: &sight, time_ns, is_thorough };
-        for follower in &mut self.followers {
+        for follower in self.followers.all() {
             let mut found = Vec::new();
             follower.look(&now, &mut found);
             let (detector, icount) = (follower.name(), kernel.icount().0);

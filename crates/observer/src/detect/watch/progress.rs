@@ -17,7 +17,7 @@ const HEARS: u64 = 2;
 const SUPERVISOR: u64 = 1;
 const RUNS: u64 = 0;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Progress {
     /// By hart: the task that it is at with interrupts off, and since when.
     harts: BTreeMap<usize, (u64, u64)>,

@@ -39,7 +39,7 @@ struct Sums {
     memory: BTreeMap<u32, u64>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Resources {
     looks: VecDeque<Sums>,
 }

@@ -7,7 +7,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Rights {
     /// By process, the instant at which it began, and its program: whether it could be root, as long as it has had that.
     processes: BTreeMap<(u64, u64, u64, u64), bool>,

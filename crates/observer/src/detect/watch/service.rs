@@ -29,6 +29,7 @@ const KNOWN_MAX: usize = 4096;
 /// Programs that put an end to everything.
 const ENDING: [&str; 6] = ["systemd-shutdow", "shutdown", "halt", "reboot", "poweroff", "runlevel"];
 
+#[derive(Clone)]
 struct Service {
     comm: String,
     pid: u32,
@@ -37,13 +38,14 @@ struct Service {
 }
 
 /// One process of a program: when it began, and when it was seen last.
+#[derive(Clone)]
 struct Start {
     pid: u32,
     began_ns: u64,
     seen_ns: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Services {
     /// By where they take connections.
     listening: BTreeMap<String, Service>,
