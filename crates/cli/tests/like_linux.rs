@@ -40,12 +40,64 @@ const PIECES: &[(&str, &str)] = &[
         say(found.st_mode);
         "#,
     ),
+    (
+        "a folder's watch hears of its files, and a file's of itself until it is gone",
+        r#"
+        int folder = inotify_init1(IN_NONBLOCK), own = inotify_init1(IN_NONBLOCK), len;
+        mkdir("w", 0700);
+        say(inotify_add_watch(folder, "w", IN_ALL_EVENTS));
+        say(inotify_add_watch(folder, "w", IN_OPEN | IN_MASK_ADD));
+        say(inotify_add_watch(folder, "w", IN_OPEN | IN_MASK_CREATE));
+        say(read(folder, &len, 4));
+        int fd = open("w/a", O_RDWR | O_CREAT | O_TRUNC, 0600);
+        say(inotify_add_watch(own, "w/a", IN_OPEN | IN_ONLYDIR));
+        say(inotify_add_watch(own, "w/a", IN_ALL_EVENTS));
+        write(fd, "ab", 2), write(fd, "cd", 2), pread(fd, &len, 4, 0), fchmod(fd, 0640);
+        rename("w/a", "w/sixteen-letters."), ftruncate(fd, 1), close(fd);
+        close(open("w/sixteen-letters.", O_RDONLY)), unlink("w/sixteen-letters.");
+        mkdir("w/d", 0700), symlink("d", "w/l"), rmdir("w/d");
+        say(read(folder, &len, 4));
+        say((ioctl(folder, FIONREAD, &len), len));
+        say(inotify_rm_watch(folder, 1));
+        say(inotify_rm_watch(own, 1));
+        news(folder), news(own);
+        say(inotify_add_watch(own, "w", IN_CREATE | IN_ONESHOT));
+        if (!fork())
+            usleep(10000), mkdir("w/1", 0700), mkdir("w/2", 0700), _exit(0);
+        say(poll(&(struct pollfd){ own, POLLIN }, 1, 60000));
+        wait(0), news(own);
+        "#,
+    ),
+    (
+        "the loopback interface is found by netlink and by ioctl",
+        r#"
+        struct ifaddrs *all;
+        struct ifreq one = { "lo" };
+        int fd = socket(AF_INET, SOCK_DGRAM, 0);
+        say(getifaddrs(&all));
+        for (; all; all = all->ifa_next) {
+            struct sockaddr_in *at = (void *)all->ifa_addr, *mask = (void *)all->ifa_netmask;
+            if (at && at->sin_family == AF_INET && at->sin_addr.s_addr == htonl(INADDR_LOOPBACK))
+                puts(all->ifa_name), say(all->ifa_flags), say(mask->sin_addr.s_addr);
+        }
+        say(if_nametoindex("lo"));
+        say(if_nametoindex("lost"));
+        say(strcmp(if_indextoname(1, one.ifr_name), if_nameindex()->if_name));
+        say((ioctl(fd, SIOCGIFFLAGS, &one), one.ifr_flags));
+        say((ioctl(fd, SIOCGIFHWADDR, &one), one.ifr_hwaddr.sa_family));
+        struct ifconf list = { sizeof one + 1, (void *)&one };
+        say((ioctl(fd, SIOCGIFCONF, &list), list.ifc_len));
+        "#,
+    ),
 ];
 
 const HEAD: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <ifaddrs.h>
+#include <net/if.h>
+#include <netinet/in.h>
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
@@ -53,6 +105,8 @@ const HEAD: &str = r#"
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
+#include <sys/inotify.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
@@ -68,6 +122,17 @@ static void say_it(long value, const char *what)
     if (value == -1)
         printf(" %s", strerrorname_np(errno));
     puts("");
+    fflush(stdout);
+}
+static void news(int fd)
+{
+    char all[4096];
+    unsigned cookie = 0;
+    long len = read(fd, all, sizeof all);
+    for (struct inotify_event *e = (void *)all; (char *)e < all + len; e = (void *)e->name + e->len) {
+        printf("%d %x %d %u %.*s\n", e->wd, e->mask, cookie && e->cookie == cookie, e->len, e->len, e->name);
+        cookie = e->cookie;
+    }
     fflush(stdout);
 }
 #define say(what) say_it((long)(what), #what)

@@ -309,8 +309,8 @@ fn a_container_image_runs_as_it_says_itself_unless_somebody_says_otherwise() {
 }
 
 /// Names a library that is nowhere, and asks for what no machine has.
-const NEEDY: &str = "#include <sys/socket.h>\n#include <sys/inotify.h>\n#include <unistd.h>\n\
-    int main() { inotify_add_watch(-1, \"/\", 1); socket(16, 3, 0); for (;;) pause(); }\n";
+const NEEDY: &str = "#include <sys/socket.h>\n#include <sys/fanotify.h>\n#include <unistd.h>\n\
+    int main() { fanotify_init(0, 0); socket(17, 3, 0); for (;;) pause(); }\n";
 
 #[test]
 fn a_program_is_looked_at_and_tried_before_it_is_run() {
@@ -339,7 +339,7 @@ fn a_program_is_looked_at_and_tried_before_it_is_run() {
     };
     build("-static", "needy");
     let (text, status) = check(&["--try=1", "--", "/needy"]);
-    assert!(status == Some(0) && text.contains("socket(family 16)"), "{text}");
+    assert!(status == Some(0) && text.contains("socket(family 17)"), "{text}");
     build("-pie", "needy");
     let (text, status) = check(&["--try=1", "--", "/needy"]);
     assert!(status == Some(1) && text.contains("libc.so.6 is not in the root image"), "{text}");

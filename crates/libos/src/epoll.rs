@@ -136,7 +136,7 @@ impl Libos {
                 let there = own | process.map_or(0, |process| process.pending.set);
                 (Ready::IN.when(there & mask != 0), Some(Key::Signal(id)))
             }
-            Kind::Watch(_) => (Ready(0), None),
+            Kind::Watch(id) => (Ready::IN.when(self.inotify.unread(id) > 0), Some(Key::Watch(id))),
             _ => (Ready::IN.and(Ready::OUT), None),
         }
     }

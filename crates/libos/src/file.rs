@@ -4,6 +4,7 @@
 //! is of (a pipe's end, a socket) ends with it.
 
 use crate::errno::Errno;
+use crate::inotify;
 use crate::kernel::Libos;
 use crate::process::LIMIT_FILES;
 use crate::table::Table;
@@ -81,7 +82,7 @@ pub(crate) enum Kind {
     Socket(u32),
     /// Signals of this mask.
     Signals(u64),
-    /// `inotify`: watches are taken and nothing is ever told.
+    /// An instance of `inotify`.
     Watch(u32),
     /// Opened with `O_PATH`.
     Path,
@@ -151,6 +152,9 @@ impl Libos {
         if let Some(node) = node {
             self.vfs.hold(node);
         }
+        if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
+            self.tell_file(ino, inotify::OPEN);
+        }
         Ok(self.files.table.insert(Description { refs: 1, kind, flags, offset: 0, node, path }))
     }
 
@@ -161,7 +165,7 @@ impl Libos {
         if description.refs > 0 {
             return;
         }
-        let Some(Description { kind, node, .. }) = self.files.table.remove(file) else { return };
+        let Some(Description { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
         self.epolls.forget(file);
         match kind {
             Kind::PipeIn(pipe) => self.close_pipe(pipe, true, false),
@@ -173,9 +177,16 @@ impl Libos {
             Kind::Timer(timer) => self.close_timer(timer),
             Kind::Epoll(epoll) => self.epolls.close(epoll),
             Kind::Socket(socket) => self.close_socket(socket),
+            Kind::Watch(id) => self.inotify.close(id),
             _ => {}
         }
         self.drop_locks(file);
+        if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
+            self.tell_file(
+                ino,
+                if flags & O_ACCMODE == 0 { inotify::CLOSE_NOWRITE } else { inotify::CLOSE_WRITE },
+            );
+        }
         if let Some(node) = node {
             self.vfs.let_go(node);
         }

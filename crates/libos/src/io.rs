@@ -5,6 +5,7 @@
 
 use crate::errno::Errno;
 use crate::file::{Description, Kind, O_ACCMODE, O_APPEND, O_DSYNC, O_NONBLOCK, O_PATH, O_WRONLY, Ready};
+use crate::inotify;
 use crate::signal::{self, Info, SIGPIPE};
 use crate::socket::STREAM;
 use crate::turn::{Answer, Halt, TRANSFER_MAX, Turn};
@@ -222,6 +223,9 @@ impl Turn<'_> {
             self.scatter(&now, &buffer[..read])?;
             done += read as u64;
             if read < len || read == 0 {
+                if done > 0 {
+                    self.os.tell_file(ino, inotify::ACCESS);
+                }
                 return Ok(done);
             }
         }
@@ -260,7 +264,7 @@ impl Turn<'_> {
                 }
                 (taken, Key::Socket(socket))
             }
-            Kind::Watch(watch) => (None, Key::Event(u32::MAX - watch)),
+            Kind::Watch(id) => (self.os.inotify.read(id, max)?, Key::Watch(id)),
             _ => return Err(Errno::EINVAL.into()),
         };
         match taken {

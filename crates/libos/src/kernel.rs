@@ -12,6 +12,7 @@ use crate::console::Terminal;
 use crate::desk::{DESK, Desk};
 use crate::epoll::Epolls;
 use crate::file::Descriptions;
+use crate::inotify::Inotify;
 use crate::locks::Lock;
 use crate::map::{Kind, Mapped, Space};
 use crate::pipe::Pipe;
@@ -129,6 +130,7 @@ pub struct Libos {
     pub(crate) pipes: Table<Pipe>,
     pub(crate) sockets: Sockets,
     pub(crate) epolls: Epolls,
+    pub(crate) inotify: Inotify,
     pub(crate) clocks: Clockwork,
     pub(crate) terminal: Terminal,
     pub(crate) desk: Desk,
@@ -175,6 +177,7 @@ impl Libos {
             pipes: Table::default(),
             sockets: Sockets::new(setup.net.as_ref(), &setup.seed),
             epolls: Epolls::default(),
+            inotify: Inotify::default(),
             clocks: Clockwork::default(),
             terminal: Terminal::new(setup.is_terminal),
             desk: Desk::default(),

@@ -30,7 +30,7 @@ const BUFFER: usize = 64 << 10;
 /// Datagrams and their bytes that wait in one socket.
 const DATAGRAMS: usize = 64;
 /// Bytes of a frame without its Ethernet header.
-const MTU: usize = 1500;
+pub(crate) const MTU: usize = 1500;
 /// Connections that may be made at once to one listener, at most.
 const DOORS_MAX: usize = 16;
 /// How long a connection is tried, and how long one that has been closed is seen to.
@@ -151,6 +151,15 @@ impl Net {
         };
         let (owners, closing) = (BTreeMap::new(), Vec::new());
         Self { slot: card.slot, frames, interface, set, dhcp, owners, closing, alarm: None }
+    }
+
+    pub(crate) fn mac(&self) -> [u8; 6] {
+        self.interface.hardware_addr().as_bytes().try_into().unwrap_or_default()
+    }
+
+    pub(crate) fn gateway(&self) -> Option<[u8; 4]> {
+        let IpAddress::Ipv4(ip) = self.interface.routes().get_default_ipv4_route()?.via_router;
+        Some(ip.octets())
     }
 
     pub(crate) fn has_address(&self, ip: Ip) -> bool {

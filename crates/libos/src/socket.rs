@@ -20,6 +20,7 @@ use smoltcp::iface::SocketHandle;
 pub(crate) const AF_UNIX: u16 = 1;
 pub(crate) const AF_INET: u16 = 2;
 pub(crate) const AF_INET6: u16 = 10;
+pub(crate) const AF_NETLINK: u16 = 16;
 pub(crate) const STREAM: u32 = 1;
 pub(crate) const DATAGRAM: u32 = 2;
 pub(crate) const SEQPACKET: u32 = 5;
@@ -70,6 +71,8 @@ pub(crate) enum Address {
     /// A path, or an abstract name, which begins with a zero.
     Unix(Vec<u8>),
     Inet(Ip, u16),
+    /// 0 is the kernel.
+    Netlink(u32),
 }
 
 /// What lies in a socket to be read.
@@ -142,7 +145,7 @@ impl Socket {
             state: State::Idle,
             link: Link::None,
             local: Address::None,
-            remote: Address::None,
+            remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             inbox: VecDeque::new(),
             inbox_bytes: 0,
             is_ended: false,
@@ -439,6 +442,8 @@ impl Libos {
                 };
                 target
             }
+            Address::Netlink(0) if files.is_empty() => return self.ask_netlink(id, bytes),
+            Address::Netlink(_) => return Err(Errno::ECONNREFUSED),
             Address::None => return Err(Errno::EDESTADDRREQ),
         };
         let mut from = self.socket(id)?.local.clone();

@@ -6,7 +6,8 @@
 use crate::errno::Errno;
 use crate::file::{Kind, O_CLOEXEC, O_NONBLOCK, O_RDWR, Ready};
 use crate::socket::{
-    AF_INET, AF_INET6, AF_UNIX, Address, BACKLOG_MAX, DATAGRAM, Ip, Link, SEQPACKET, STREAM, Socket, State,
+    AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, BACKLOG_MAX, DATAGRAM, Ip, Link, SEQPACKET, STREAM,
+    Socket, State,
 };
 use crate::turn::{Answer, Turn};
 use crate::vfs::{Body, Node, S_IFSOCK};
@@ -38,6 +39,8 @@ pub(crate) fn address_bytes(address: &Address, family: u16) -> Vec<u8> {
             bytes.extend_from_slice(&ip.0);
             bytes.resize(28, 0);
         }
+        (Address::Netlink(number), _) => bytes.extend([&[0; 2][..], &number.to_le_bytes(), &[0; 4]].concat()),
+        (Address::None, AF_NETLINK) => bytes.resize(12, 0),
         (Address::None, AF_INET) => bytes.resize(16, 0),
         (Address::None, AF_INET6) => bytes.resize(28, 0),
         (Address::None, _) => {}
@@ -50,6 +53,11 @@ impl Turn<'_> {
         let (flags, kind) = (kind as u32 & (O_CLOEXEC | O_NONBLOCK), kind as u32 & 0xf);
         let family = match family {
             1 | 2 | 10 => family as u16,
+            // `NETLINK_ROUTE`, to which raw sockets and datagrams are the same.
+            16 if protocol == 0 && matches!(kind, 2 | 3) => {
+                let id = self.os.new_socket(Socket::new(AF_NETLINK, DATAGRAM))?;
+                return Ok(self.open_socket(id, flags)?);
+            }
             _ => {
                 self.miss(format!("socket(family {family})"), [family, u64::from(kind), protocol, 0, 0, 0]);
                 return Err(Errno::EAFNOSUPPORT.into());
@@ -147,7 +155,8 @@ impl Turn<'_> {
                 Ok(Address::Inet(Ip(ip), port()))
             }
             (AF_INET, AF_INET) | (AF_INET6, AF_INET6) => Err(Errno::EINVAL),
-            (_, AF_UNIX) => Err(Errno::EINVAL),
+            (AF_NETLINK, AF_NETLINK) if len >= 12 => Ok(Address::Netlink(crate::arch::get_u32(&bytes, 4))),
+            (_, AF_UNIX | AF_NETLINK) => Err(Errno::EINVAL),
             _ => Err(Errno::EAFNOSUPPORT),
         }
     }
@@ -184,6 +193,7 @@ impl Turn<'_> {
                 self.os.sockets.names.insert(name, id);
             }
             Address::Unix(path) => self.bind_file(id, &path)?,
+            Address::Netlink(wanted) => return Ok(self.os.bind_netlink(id, wanted).map(|_| 0)?),
             Address::Inet(ip, port) => {
                 if !self.os.is_own(ip) {
                     return Err(Errno::EADDRNOTAVAIL.into());
@@ -317,11 +327,12 @@ impl Turn<'_> {
             return Err(error.into());
         }
         let address = self.read_address(place, len, family)?;
-        if kind == DATAGRAM && family != AF_UNIX {
+        if kind == DATAGRAM && matches!(family, AF_INET | AF_INET6) {
             return self.aim(id, address);
         }
         let target = match &address {
             Address::None => return Err(Errno::EINVAL.into()),
+            Address::Netlink(_) => return Ok(self.os.bind_netlink(id, 0).map(|_| 0)?),
             Address::Unix(name) => self.named_socket(name)?,
             Address::Inet(ip, port) if self.os.is_own(*ip) => {
                 let listens = |socket: &Socket| matches!(socket.state, State::Listening { .. });

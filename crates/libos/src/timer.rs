@@ -465,20 +465,6 @@ impl Turn<'_> {
         Ok(fd)
     }
 
-    /// `inotify`: watches are taken, and nothing is told. Reported, for a program may wait for what never comes.
-    pub(crate) fn inotify(&mut self, flags: u64) -> Answer {
-        self.miss("inotify events".into(), [flags, 0, 0, 0, 0, 0]);
-        Ok(self.open_new(Kind::Watch(0), flags as u32 & (O_CLOEXEC | O_NONBLOCK), b"anon_inode:inotify")?)
-    }
-
-    pub(crate) fn inotify_add(&mut self, fd: u64, path: u64) -> Answer {
-        const AT_FDCWD: u64 = -100i64 as u64;
-        let Kind::Watch(last) = self.description(fd)?.kind else { return Err(Errno::EINVAL.into()) };
-        self.find_at(AT_FDCWD, path, 0)?;
-        self.description(fd)?.kind = Kind::Watch(last + 1);
-        Ok(u64::from(last) + 1)
-    }
-
     /// What `signalfd` reads: as many as there are and fit.
     pub(crate) fn take_signals(&mut self, mask: u64, max: usize) -> Result<Option<Vec<u8>>, Errno> {
         const RECORD: usize = 128;

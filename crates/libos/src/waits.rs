@@ -26,6 +26,7 @@ pub(crate) enum Key {
     Timer(u32),
     Epoll(u32),
     Socket(u32),
+    Watch(u32),
     Terminal,
     /// The machine has an address.
     Network,

@@ -36,7 +36,7 @@ const HINTS: &[(&[&str], &str)] = &[
         &["ptrace", "process_vm_readv", "process_vm_writev"],
         "looking into other processes: refused, so no debugger runs in the machine",
     ),
-    (&["inotify_add_watch", "fanotify_mark"], "news of changed files: none ever come"),
+    (&["fanotify_init", "fanotify_mark"], "news of changed files by fanotify: refused; inotify is there"),
     (
         &["semget", "semop", "msgget", "msgsnd", "mq_open"],
         "semaphores or message queues of System V, or POSIX message queues: refused; shared memory is there",

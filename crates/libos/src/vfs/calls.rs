@@ -95,7 +95,7 @@ impl Turn<'_> {
             self.os.may(self.pid, ino, wanted)?;
         }
         let kind = self.open_kind(node, flags)?;
-        if let (Kind::File(ino), true) = (&kind, flags & O_TRUNC != 0) {
+        if let (Kind::File(ino), true) = (&kind, flags & O_TRUNC != 0 && !is_new) {
             self.os.resize_file(*ino, 0, self.back)?;
         }
         let file = self.os.open_file(kind, flags & !ONCE, Some(node), name)?;
@@ -393,6 +393,7 @@ impl Turn<'_> {
                     Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id) => self.os.pipe_len(id),
                     Kind::Device(Device::Terminal) => self.terminal_len(),
                     Kind::Socket(id) => self.os.socket_len(id),
+                    Kind::Watch(id) => self.os.inotify.unread(id),
                     Kind::File(ino) => {
                         // What lies behind the end counts backwards.
                         let offset = self.description(fd)?.offset;
@@ -404,6 +405,9 @@ impl Turn<'_> {
                 Ok(0)
             }
             request if matches!(kind, Kind::Device(Device::Terminal)) => self.terminal_ioctl(request, arg),
+            request @ 0x8910..=0x8942 if matches!(kind, Kind::Socket(_)) => {
+                self.interface_ioctl(request, arg)
+            }
             // Questions whether it is a terminal need no report.
             0x5401..=0x5480 => Err(Errno::ENOTTY.into()),
             other => {

@@ -8,6 +8,7 @@ use super::saved::volume_of;
 use super::{Body, Ino};
 use crate::backend::{Backend, ObjectId};
 use crate::errno::Errno;
+use crate::inotify;
 use crate::kernel::Libos;
 use crate::map::{Mapped, PAGE, page_up};
 use crate::turn::Turn;
@@ -147,6 +148,7 @@ impl Libos {
         from: &[u8],
         back: &mut dyn Backend,
     ) -> Result<(), Errno> {
+        self.tell_file(ino, inotify::MODIFY);
         let end = offset.checked_add(from.len() as u64).filter(|&end| end <= SIZE_MAX).ok_or(Errno::EFBIG)?;
         let image = self.vfs.image.clone();
         let room = self.vfs.room(ino);
@@ -186,6 +188,7 @@ impl Libos {
 
     /// Gives a file another size.
     pub(crate) fn resize_file(&mut self, ino: Ino, size: u64, back: &mut dyn Backend) -> Result<(), Errno> {
+        self.tell_file(ino, inotify::MODIFY);
         if size > SIZE_MAX {
             return Err(Errno::EFBIG);
         }
@@ -264,6 +267,7 @@ impl Libos {
                 self.vfs.orphans.insert(ino);
                 continue;
             }
+            self.tell_gone(ino);
             self.vfs.mark(ino);
             self.vfs.count(ino, 1, 0);
             if let Some(Body::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.body) {

@@ -144,6 +144,8 @@ pub(crate) struct Inode {
     pub(crate) holds: u32,
     /// Accessed, modified, changed: nanoseconds since 1970.
     pub(crate) times: [u64; 3],
+    /// The folder of its newest name, and that name's place there.
+    named: (Ino, u64),
     pub(crate) body: Body,
 }
 
@@ -212,7 +214,10 @@ impl Vfs {
 
     fn put(&mut self, ino: Ino, mode: u32, body: Body, now_ns: u64) -> Ino {
         let nlink = if mode & S_IFMT == S_IFDIR { 1 } else { 0 };
-        self.inodes.insert(ino, Inode { mode, uid: 0, gid: 0, nlink, holds: 0, times: [now_ns; 3], body });
+        self.inodes.insert(
+            ino,
+            Inode { mode, uid: 0, gid: 0, nlink, holds: 0, times: [now_ns; 3], named: (0, 0), body },
+        );
         ino
     }
 
@@ -248,8 +253,10 @@ impl Vfs {
     pub(crate) fn link(&mut self, folder: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
         let into = self.folder_mut(folder)?;
         into.add(name.to_vec(), ino);
+        let place = into.next;
         self.mark_name(folder, name);
         let inode = self.get_mut(ino)?;
+        inode.named = (folder, place);
         inode.nlink += 1;
         inode.times[2] = now_ns;
         if let Body::Folder(child) = &mut inode.body {
@@ -258,6 +265,12 @@ impl Vfs {
         }
         self.touch(folder, now_ns);
         Ok(())
+    }
+
+    /// The name that a file was last given, with its folder, if it still has it.
+    pub(crate) fn newest_name(&self, ino: Ino) -> Option<(Ino, Vec<u8>)> {
+        let (folder, place) = self.get(ino).ok()?.named;
+        Some((folder, self.folder(folder).ok()?.order.get(&place)?.clone()))
     }
 
     /// Takes a name out of a folder. The file is still there: see [`Vfs::settle`].

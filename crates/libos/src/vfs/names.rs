@@ -6,6 +6,7 @@ use super::{
 };
 use crate::errno::Errno;
 use crate::file::{Kind, O_PATH};
+use crate::inotify;
 use crate::turn::{Answer, Turn};
 use crate::vfs::contents::Contents;
 use crate::vfs::saved::{is_mount_point, volume_of};
@@ -15,6 +16,9 @@ const AT_REMOVEDIR: u64 = 0x200;
 const AT_SYMLINK_FOLLOW: u64 = 0x400;
 const S_ISVTX: u32 = 0o1000;
 const S_ISGID: u32 = 0o2000;
+
+/// A folder, and a name in it.
+type Name<'a> = (Ino, &'a [u8]);
 
 impl Vfs {
     /// A named pipe that nobody has open has no pipe.
@@ -60,6 +64,7 @@ impl Turn<'_> {
             self.os.vfs.inodes.remove(&ino);
             return Err(errno);
         }
+        self.os.tell_name((folder, name), ino, inotify::CREATE);
         Ok(ino)
     }
 
@@ -131,6 +136,8 @@ impl Turn<'_> {
         self.os.may(self.pid, folder, 3)?;
         let now = self.os.wall_clock();
         self.os.vfs.link(folder, name, ino, now)?;
+        self.os.tell_links(ino);
+        self.os.tell_name((folder, name), ino, inotify::CREATE);
         Ok(0)
     }
 
@@ -169,6 +176,7 @@ impl Turn<'_> {
             return Err(Errno::EBUSY.into());
         }
         self.may_remove(folder, ino)?;
+        self.os.tell_name((folder, name), ino, inotify::DELETE);
         self.take_name(folder, name)?;
         Ok(0)
     }
@@ -176,6 +184,7 @@ impl Turn<'_> {
     fn take_name(&mut self, folder: Ino, name: &[u8]) -> Result<(), Errno> {
         let now = self.os.wall_clock();
         let ino = self.os.vfs.unlink(folder, name, now)?;
+        self.os.tell_links(ino);
         self.os.vfs.settle(ino);
         self.os.sweep(self.back);
         Ok(())
@@ -193,7 +202,7 @@ impl Turn<'_> {
             return Err(if exists { Errno::EEXIST } else { Errno::EBUSY }.into());
         }
         let Node::File(ino) = source.found()? else { return Err(Errno::EXDEV.into()) };
-        let ((old_folder, old_name), (new_folder, new_name)) = (source.entry()?, target.entry()?);
+        let (old @ (old_folder, _), new @ (new_folder, new_name)) = (source.entry()?, target.entry()?);
         if volume_of(old_folder) != volume_of(new_folder) {
             return Err(Errno::EXDEV.into());
         }
@@ -217,7 +226,6 @@ impl Turn<'_> {
         }
         self.may_remove(old_folder, ino)?;
         self.os.may(self.pid, new_folder, 3)?;
-        let now = self.os.wall_clock();
         if let Some(Node::File(there)) = target.node {
             if flags & NOREPLACE != 0 {
                 return Err(Errno::EEXIST.into());
@@ -227,11 +235,7 @@ impl Turn<'_> {
             }
             self.may_remove(new_folder, there)?;
             if flags & EXCHANGE != 0 {
-                self.os.vfs.unlink(old_folder, old_name, now)?;
-                self.os.vfs.unlink(new_folder, new_name, now)?;
-                self.os.vfs.link(new_folder, new_name, ino, now)?;
-                self.os.vfs.link(old_folder, old_name, there, now)?;
-                return Ok(0);
+                return self.move_names(&[(ino, old, new), (there, new, old)]);
             }
             match (&self.os.vfs.get(there)?.body, is_folder) {
                 (Body::Folder(entries), true) if !entries.entries.is_empty() => {
@@ -246,8 +250,19 @@ impl Turn<'_> {
         } else if flags & EXCHANGE != 0 {
             return Err(Errno::ENOENT.into());
         }
-        self.os.vfs.unlink(old_folder, old_name, now)?;
-        self.os.vfs.link(new_folder, new_name, ino, now)?;
+        self.move_names(&[(ino, old, new)])
+    }
+
+    /// Files lose their old names, all of them, and then get their new ones.
+    fn move_names(&mut self, moves: &[(Ino, Name<'_>, Name<'_>)]) -> Answer {
+        let now = self.os.wall_clock();
+        for &(_, (folder, name), _) in moves {
+            self.os.vfs.unlink(folder, name, now)?;
+        }
+        for &(ino, old, new @ (folder, name)) in moves {
+            self.os.vfs.link(folder, name, ino, now)?;
+            self.os.tell_move(old, new, ino);
+        }
         Ok(0)
     }
 
@@ -290,6 +305,7 @@ impl Turn<'_> {
         }
         inode.mode = inode.mode & S_IFMT | mode as u32 & 0o7777;
         inode.times[2] = now;
+        self.os.tell_file(ino, inotify::ATTRIB);
         Ok(0)
     }
 
@@ -315,6 +331,7 @@ impl Turn<'_> {
             inode.mode &= !0o6000;
         }
         inode.times[2] = now;
+        self.os.tell_file(ino, inotify::ATTRIB);
         Ok(0)
     }
 
@@ -344,6 +361,7 @@ impl Turn<'_> {
             return Err(Errno::EPERM.into());
         }
         inode.times = [new[0].unwrap_or(inode.times[0]), new[1].unwrap_or(inode.times[1]), now];
+        self.os.tell_file(ino, inotify::ATTRIB);
         Ok(0)
     }
 }

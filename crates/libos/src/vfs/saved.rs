@@ -242,7 +242,11 @@ impl Vfs {
                 _ => Body::Device(Device::of(size)),
             };
             names.extend(node.entries.into_iter().map(|(name, to)| (id, name, to)));
-            self.settle_in(index, id, Inode { mode, uid, gid, nlink: 0, holds: 0, times, body });
+            self.settle_in(
+                index,
+                id,
+                Inode { mode, uid, gid, nlink: 0, holds: 0, times, named: (0, 0), body },
+            );
         }
         self.name_all(index, names);
         Ok(())
@@ -268,8 +272,10 @@ impl Vfs {
                 child.parent = folder;
                 self.inodes.get_mut(&folder).into_iter().for_each(|folder| folder.nlink += 1);
             }
-            if let Some(Inode { body: Body::Folder(folder), .. }) = self.inodes.get_mut(&folder) {
-                folder.add(name, ino);
+            if let Some(Inode { body: Body::Folder(into), .. }) = self.inodes.get_mut(&folder) {
+                into.add(name, ino);
+                let named = (folder, into.next);
+                self.inodes.entry(ino).and_modify(|child| child.named = named);
             }
         }
     }

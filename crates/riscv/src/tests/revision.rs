@@ -25,5 +25,5 @@ fn a_build_whose_machine_does_something_else_has_another_revision() {
             "{what}: raise pollux_vocab::REVISION, or older builds will be taken for replicas"
         );
     }
-    assert_eq!(REVISION, 2, "write the new revision's bounds down here");
+    assert_eq!(REVISION, 3, "write the new revision's bounds down here");
 }
