@@ -36,12 +36,15 @@ use vm::{Backup, Guest, Vm};
 /// What the guest has; a quick run goes without the last.
 const PACKAGES: [&str; 5] = ["gcc", "libc6-dev", "redis-server", "nginx", "postgresql"];
 const DISK_BYTES: u64 = 2 << 30;
+/// Starts PostgreSQL, with a wholesaler's tables.
+pub(crate) const DATABASE: OwnFile = ("papers/database", include_bytes!("guest/database"), 0o755);
+pub(crate) const ORDERS: OwnFile = ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644);
 const FILES: [OwnFile; 6] = [
     ("etc/pollux/services/redis", include_bytes!("guest/services"), 0o755),
     ("papers/agent.c", include_bytes!("guest/agent.c"), 0o644),
     ("papers/nginx.conf", include_bytes!("guest/nginx.conf"), 0o644),
-    ("papers/database", include_bytes!("guest/database"), 0o755),
-    ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644),
+    DATABASE,
+    ORDERS,
     ("papers/workloads.c", crate::bench::native::SOURCE.as_bytes(), 0o644),
 ];
 

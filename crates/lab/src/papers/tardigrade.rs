@@ -34,7 +34,7 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
     vm.set_way(Way::Checkpoints(50))?;
     measure("VM, checkpoints", &vm)?;
     let mut job = vm.agent("dirty 4096")?;
-    vm.shell("renice 19 $(pgrep -x agent) > /dev/null")?;
+    vm.shell("busybox renice 19 $(pgrep -x agent) > /dev/null")?;
     std::io::Write::write_all(job.get_mut(), b".")?;
     measure("VM with the job, checkpoints", &vm)?;
     drop(vm);

@@ -278,15 +278,16 @@ pub static FAULTS: [Fault; 44] = [
 ];
 
 /// What ordinary guests do: nothing of it is a fault. A line each, typed one behind the other.
-pub static ORDINARY: [&str; 8] = [
-    "cd $F && make clean > /dev/null && make > /dev/null 2>&1; cd /",
-    "redis-benchmark -q -n 20000 > /dev/null 2>&1",
-    "rm -rf /tmp/p && mkdir /tmp/p && cp -r /usr/share/doc /tmp/p && tar cf /tmp/p.tar /tmp/p && rm -rf /tmp/p /tmp/p.tar",
-    "dpkg -V > /dev/null 2>&1; dpkg -l | wc -l > /dev/null",
-    "for i in $(seq 200); do sh -c 'ls -lR /etc > /dev/null'; done",
-    "redis-cli shutdown save; sleep 1; redis-server --daemonize yes --save '' > /dev/null; sleep 1",
-    "find / -xdev -type f | head -20000 | xargs md5sum > /dev/null 2>&1",
-    "sleep 600",
+pub static ORDINARY: [&str; 7] = [
+    "gcc -O2 -pthread -o /tmp/built /opt/faults/faults.c",
+    "redis-benchmark -q -n 3000 -t set,get,lpush,sadd",
+    "echo 'select business()' | /usr/lib/postgresql/*/bin/pgbench -h localhost -U postgres -n -c 4 -t 50 -f - postgres",
+    "mkdir -p /tmp/p/DEBIAN /tmp/p/opt && cp -r /usr/include/linux /tmp/p/opt && \
+     printf 'Package: p\\nVersion: 1\\nArchitecture: all\\n' > /tmp/p/DEBIAN/control && \
+     dpkg-deb -Zgzip -b /tmp/p && dpkg --force-bad-path -i /tmp/p.deb && dpkg --force-bad-path -P p",
+    "for i in $(seq 50); do sh -c 'ls -lR /etc'; done",
+    "redis-cli shutdown save; sleep 1; /etc/pollux/services/redis start",
+    "find /usr/bin /usr/include -type f | xargs md5sum",
 ];
 
 #[cfg(test)]

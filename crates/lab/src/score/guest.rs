@@ -17,9 +17,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// Installed beside redis.
-const PACKAGES: [&str; 5] = ["redis-server", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
+const PACKAGES: [&str; 8] =
+    ["redis-server", "postgresql", "dpkg", "findutils", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
 /// Our own programs.
-const FILES: [OwnFile; 3] = [
+const FILES: [OwnFile; 5] = [
+    crate::papers::DATABASE,
+    crate::papers::ORDERS,
     ("opt/faults/strange.c", include_bytes!("guest/strange.c"), 0o644),
     ("opt/faults/faults.c", include_bytes!("guest/faults.c"), 0o644),
     ("opt/faults/Makefile", include_bytes!("guest/Makefile"), 0o644),
@@ -66,6 +69,7 @@ fn boot(image: &Image) -> Result<Trial<Root>> {
         devices: vec![block, DeviceConfig::Rng],
         rtc_base_ns: 1_766_000_000 * SECOND_NS,
         rng_seed: [7; 32],
+        on_reset: pollux_riscv::OnReset::Restart,
         ..Config::default()
     };
     let boot = Boot::Kernel { image: &kernel, initrd: Some(&initrd), command_line: &image.command_line };

@@ -164,7 +164,12 @@ fn table(chosen: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64) -
         "\n{named_all} of {all} faults were named, and {wrong_all} times something that was not so."
     )?;
     if seconds > 0 {
-        writeln!(text, "{:.1} hours of ordinary work: {alarms} false alarms.", seconds as f64 / 3600.0)?;
+        let busy = outcomes.iter().map(|outcome| outcome.busy_s).sum::<u64>() as f64 / 3600.0;
+        writeln!(
+            text,
+            "{:.1} hours of ordinary life, {busy:.1} of them at work: {alarms} false alarms.",
+            seconds as f64 / 3600.0
+        )?;
     }
     writeln!(text, "A look took {:.0} ms on average.", looked * 1000.0 / f64::from(looks.max(1)))?;
     Ok((text, named_all * 100 >= all * 95 && wrong_all == 0 && alarms == 0))

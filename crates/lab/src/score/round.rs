@@ -2,13 +2,13 @@
 
 use super::faults::{Besides, Fault, ORDINARY};
 use super::guest::{Base, Root, SECOND_NS, STEPS_PER_S, engine};
-use anyhow::Result;
-use pollux_machine::{Freeze, Machine};
+use anyhow::{Result, ensure};
+use pollux_machine::Freeze;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::{Facts, Frozen};
 use pollux_sim::Random;
-use pollux_travel::trial::{Ended, Saved, Trial};
+use pollux_travel::trial::{Ended, STEP_NS, Saved, Trial};
 use std::time::{Duration, Instant};
 
 /// Looks before the fault: what a guest that is well looks like.
@@ -17,6 +17,8 @@ const CALM_S: u64 = 12;
 const WORDS: usize = 14;
 /// Looks behind what has named the fault, for what is named besides.
 const AFTER_S: u64 = 2;
+/// The longest that an ordinary work may take.
+const WORK_S_MAX: u32 = 1800;
 /// A load that is there in every fourth round.
 const WORK: &str = "redis-benchmark -l -q -c 4 -t set,get > /dev/null 2>&1 &\n";
 
@@ -30,6 +32,8 @@ pub struct Outcome {
     /// What looks cost.
     pub looks: u32,
     pub looked: Duration,
+    /// Seconds of ordinary work in which the guest was not idle.
+    pub busy_s: u64,
 }
 
 /// A copy and who looks at it.
@@ -135,25 +139,53 @@ pub fn run(calm: &mut Calm, fault: &Fault, patience_s: u64) -> Result<Outcome> {
     Ok(watched.outcome)
 }
 
-/// Lets the guest work for so long: whatever is found then is a false alarm.
-pub fn ordinary(base: &Base, seed: u64, seconds: u64) -> Result<Outcome> {
-    let mut watched = Watched::new(base)?;
-    let mut random = Random::new(seed, "ordinary");
-    let mut busy = String::new();
-    for second in 0..seconds {
-        if busy.is_empty() || String::from_utf8_lossy(&watched.trial.take_said()).contains(&busy) {
-            let work = random.pick(&ORDINARY);
-            busy = format!("done: {second}");
-            // The answer is made where it is given, so that the question is not taken for it.
-            watched.trial.say(format!("{work}; echo \"done:\" {second}\n").as_bytes());
-        }
-        let (ended, found) = watched.second();
-        watched.wrong(&format!("at {second} s"), &found, &[]);
-        if ended == Ended::Halted {
-            watched.outcome.wrong.push(format!("the guest ended after {second} s"));
-            break;
-        }
+impl Watched {
+    /// A second in which nothing is wrong.
+    fn well(&mut self, doing: &str) -> Result<()> {
+        let (ended, found) = self.second();
+        self.wrong(doing, &found, &[]);
+        ensure!(ended != Ended::Halted, "the guest has ended: {doing}");
+        Ok(())
     }
-    debug_assert!(watched.trial.machine().time().0 > 0);
-    Ok(watched.outcome)
+
+    /// Types a line, and watches until the guest says `end`.
+    fn until(&mut self, line: &str, end: &str) -> Result<String> {
+        self.trial.take_said();
+        self.trial.say(format!("{line}\n").as_bytes());
+        let (mut said, begun) = (String::new(), self.outcome.looks);
+        while !said.contains(end) {
+            ensure!(self.outcome.looks - begun < WORK_S_MAX, "`{line}` does not end: {said}");
+            self.well(line)?;
+            said += &String::from_utf8_lossy(&self.trial.take_said());
+        }
+        Ok(said)
+    }
+
+    /// Work that fails would raise no alarm either.
+    fn work(&mut self, work: &str) -> Result<()> {
+        // The answer is made where it is given, so that the question is not taken for it.
+        let said = self.until(
+            &format!("({work}) > /run/log 2>&1 || {{ tail /run/log; echo FAI''LED; }}; echo DO''NE"),
+            "DONE",
+        )?;
+        ensure!(!said.contains("FAILED"), "`{work}` has failed in the guest: {said}");
+        Ok(())
+    }
+}
+
+/// The guest does each ordinary work once, with pauses, and reboots; that takes so long, or longer. Whatever is found then is
+/// a false alarm.
+pub fn ordinary(base: &Base, seed: u64, seconds: u64) -> Result<Outcome> {
+    let (mut watched, mut random) = (Watched::new(base)?, Random::new(seed, "ordinary"));
+    let mut works = ORDINARY;
+    works.sort_by_cached_key(|_| random.between(0, 1 << 32));
+    for work in ["/papers/database"].into_iter().chain(works) {
+        (0..random.between(0, 1 + seconds / 20)).try_for_each(|_| watched.well("in a pause"))?;
+        watched.work(work)?;
+    }
+    watched.until("reboot", "root@pollux")?;
+    while u64::from(watched.outcome.looks) < seconds {
+        watched.well("after the reboot")?;
+    }
+    Ok(Outcome { busy_s: watched.trial.steps() * STEP_NS / SECOND_NS, ..watched.outcome })
 }
