@@ -277,7 +277,7 @@ static _Noreturn void be_the_copy(orbit_task task, const void *argument)
         say("returned %" PRIu64 "\n", task(argument));
         _exit(0);
     }
-    int status = 0;
+    int status = 127 << 8; /* as system() says it of a child that could not be made */
     while (child > 0 && waitpid(child, &status, 0) < 0 && errno == EINTR)
         ;
     say("crashed %d\n", status);

@@ -3,6 +3,9 @@
  * A task is a function of this program. It runs in a copy of the whole machine as that was at the call, on the backup's
  * host. It may read and change anything, crash, loop or leak: nothing of that reaches this machine but what it sends.
  *
+ * Memory is copied, disks are not. What a task reads from a disk is what is there by then: of a file that was not in the
+ * page cache and has been changed or deleted since the call, that may be anything.
+ *
  * Threads may share orbits. One process of a VM has the port at a time, and a child of fork() must not use it. */
 #ifndef POLLUX_ORBIT_H
 #define POLLUX_ORBIT_H
@@ -23,7 +26,7 @@ typedef uint64_t (*orbit_task)(const void *argument);
 /* What one call may take; 0 stands for the default. */
 struct orbit_limits {
     uint64_t instructions; /* of the whole copy, its kernel and other processes too: 10^10 */
-    uint64_t pages;        /* of 4 KiB that it writes, memory and disks: 65536 */
+    uint64_t pages;        /* of 4 KiB that it writes, memory and disks: 65536, and 262144 at most */
     uint64_t milliseconds; /* from the call on, with the wait for its turn: 60000, and 600000 at most */
 };
 

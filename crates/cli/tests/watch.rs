@@ -106,7 +106,7 @@ fn a_watcher_outlives_its_backup_its_primary_and_the_guest_and_a_replay_finds_th
     finds(PANIC, "solo");
     let kept = eventually("the journal is kept", || {
         Some(std::fs::read_dir(&kept).ok()?.next()?.ok()?.path())
-            .filter(|kept| kept.join("finding.json").exists())
+            .filter(|kept| kept.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
     });
     assert!(watcher.log().contains(PANIC) && !watcher.log().contains("intrusion"), "{}", watcher.log());
 
@@ -181,6 +181,10 @@ fn a_paused_guest_answers_nobody_keeps_its_backup_and_loses_nothing() {
     client.wait_ready();
     let folder = pair.folder.clone();
     let pause = |instance| {
+        let runs = |status: &pollux_host::status::Status| {
+            !status.paused && ["solo", "primary"].contains(&status.role.as_str())
+        };
+        eventually("it runs", || status(&folder, instance).ok().filter(runs));
         assert_eq!(pollux(&folder, &["pause", instance]).0, Some(0));
         eventually("it stands", || status(&folder, instance).ok().filter(|status| status.paused)).icount
     };
@@ -198,6 +202,17 @@ fn a_paused_guest_answers_nobody_keeps_its_backup_and_loses_nothing() {
     pair.primary.signal(Signal::KILL);
     client.check().expect("whoever takes it over runs it");
     pause("backup");
+    assert!(pollux(&folder, &["strategy", "backup", "checkpoint"]).1.contains("is paused"));
+    assert!(pair.primary.wait(PATIENCE).is_some());
+    let [arbiter, disk] = [&folder.join("arbiter"), &pair.disks[0]].map(|path| path.display().to_string());
+    let words =
+        ["backup", "--listen", "127.0.0.1:0", "--instance", "third", "--arbiter", &arbiter, "--disk", &disk];
+    let _third = spawn(&folder, "third", &[], &strings(&words));
+    let listen = eventually("it listens", || status(&folder, "third").ok()?.listen);
+    assert_eq!(pollux(&folder, &["protect", "backup", "--backup", &listen, "--no-wait"]).0, Some(0));
+    eventually("a paused VM takes a backup", || {
+        pair.backup_status().filter(|status| status.protected && status.paused)
+    });
     assert_eq!(pollux(&folder, &["stop", "backup", "--force"]).0, Some(0));
     assert!(pair.backup.wait(PATIENCE).is_some(), "a paused VM can be stopped");
 }

@@ -14,8 +14,8 @@
 
 pub mod bytes;
 mod config;
-#[doc(hidden)]
 mod findings;
+#[doc(hidden)]
 mod machine;
 mod orders;
 mod peers;

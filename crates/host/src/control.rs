@@ -221,19 +221,22 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
     let Some(line) = request_line(&stream) else { return };
     let _ = stream.set_write_timeout(Some(PATIENCE));
     let reply = match serde_json::from_str::<Request>(&line) {
-        Ok(Request::Status) => {
-            let status = status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-            serde_json::to_string(&status).unwrap_or_default()
-        }
+        Ok(Request::Status) => serde_json::to_string(&*lock(status)).unwrap_or_default(),
         Ok(Request::Observe) => {
             // Whoever does not listen any more, or not fast enough, is left.
             let _ = seat::serve(&stream, events);
             return;
         }
+        // They would wait for its next step.
+        Ok(Request::Strategy { .. } | Request::ChooseStrategy | Request::VerifyDisks)
+            if lock(status).paused =>
+        {
+            refused("the VM is paused; `pollux resume` lets it go on")
+        }
         Ok(Request::Stop) => told(events, Event::Stop),
         Ok(Request::Findings { mut findings }) => {
             findings.truncate(FINDINGS_MAX);
-            let mut status = status.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut status = lock(status);
             (status.findings, status.findings_ms) = (findings, clock::wall_ms(clock::now()));
             r#"{"ok":true}"#.into()
         }
@@ -244,7 +247,7 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
         Ok(Request::PowerButton) => told(events, Event::PowerButton),
         Ok(Request::Protect { backup, bytes_per_s, snapshot }) => match role(status).as_str() {
             "solo" | "primary" => {
-                let mut status = status.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                let mut status = lock(status);
                 if let Some(join) = &status.join {
                     refused(&format!("{} is being added; --cancel gives it up", join.backup))
                 } else {
@@ -275,20 +278,21 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
             "primary" | "solo" => steer(&request, events),
             role => refused(&format!("this instance is {role}: the order is for the one that runs the VM")),
         },
-        Ok(Request::VerifyDisks) => {
-            let role = || status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).role.clone();
-            match events.verifier().verify(events, || role() == "primary") {
-                Ok(disks) => serde_json::json!({ "disks": disks }).to_string(),
-                Err(error) => serde_json::json!({ "error": error.to_string() }).to_string(),
-            }
-        }
+        Ok(Request::VerifyDisks) => match events.verifier().verify(events, || role(status) == "primary") {
+            Ok(disks) => serde_json::json!({ "disks": disks }).to_string(),
+            Err(error) => refused(&error.to_string()),
+        },
         Err(error) => serde_json::json!({ "error": format!("not a request: {error}") }).to_string(),
     };
     let _ = writeln!(stream, "{reply}");
 }
 
+fn lock(status: &Mutex<Status>) -> std::sync::MutexGuard<'_, Status> {
+    status.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 fn role(status: &Mutex<Status>) -> String {
-    status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).role.clone()
+    lock(status).role.clone()
 }
 
 fn refused(why: &str) -> String {

@@ -151,15 +151,11 @@ impl Seat {
                 (Stage::Empty, true)
             }
             Stage::Wanted(visitor, since) => {
-                let is_quiet = node.machine().is_quiet() || now.since(since) > QUIET_WITHIN_NS;
-                (
-                    if is_quiet {
-                        begin(visitor, node.machine(), now)
-                    } else {
-                        Stage::Wanted(visitor, since)
-                    },
-                    true,
-                )
+                let machine = node.machine();
+                // A backup that has taken half a checkpoint is of no instant. Who cannot look at all is told at once.
+                let is_whole = !machine.is_amid() || machine.inspect_range().is_empty();
+                let is_time = is_whole && (machine.is_quiet() || now.since(since) > QUIET_WITHIN_NS);
+                (if is_time { begin(visitor, machine, now) } else { Stage::Wanted(visitor, since) }, true)
             }
             Stage::Taken(sitting) | Stage::Searching(sitting, ..)
                 if is_copied

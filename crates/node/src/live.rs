@@ -130,8 +130,14 @@ impl<M: Machine> Live<M> {
             Pace::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
         };
         // Not amid a step, where nobody could copy it or take it over.
-        let stands = self.is_paused && !self.ending.is_asked() && !self.machine.is_amid();
-        if stands || self.protocol.awaits_log() || self.awaits_checkpoint() {
+        if self.is_paused && !self.ending.is_asked() && !self.machine.is_amid() {
+            // A new backup joins behind a flush.
+            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+            return self
+                .drain_protocol(ports)
+                .map_or_else(|| self.waiting(now, [None, None]), Next::Finished);
+        }
+        if self.protocol.awaits_log() || self.awaits_checkpoint() {
             return self.waiting(now, [None, None]);
         }
         // Also when an event has ended the rest early: a guest with much traffic is slowed like any other.

@@ -156,6 +156,10 @@ pub fn run(mut args: WatchArgs) -> Result<u8> {
     let (every, thresholds) = args.settle()?;
     let args = &args;
     let socket = socket(&args.instance)?;
+    let is_for_live = |on: &Reaction| matches!(on.action, Action::Pause | Action::Stop | Action::Snapshot(_));
+    if args.on.iter().any(is_for_live) && status(&socket)?.role == "backup" {
+        tracing::warn!("this is a backup: pause, stop and snapshot fail until it runs the VM");
+    }
     // Whoever is not there at first is an error.
     let first = control::observe(&socket)?;
     let (windows, given) = channel();

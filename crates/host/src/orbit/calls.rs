@@ -15,12 +15,16 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Calls that may be open.
 const CALLS_MAX: usize = 16;
 /// The longest that one may take, whatever it asks for.
 const CALL_MS_MAX: u64 = 600_000;
+/// The most that one may write: 1 GiB.
+const CALL_PAGES_MAX: u64 = 262_144;
+/// How often the host is asked how much memory it has left: a copy grows with what the VM writes, too.
+const ASK_MEMORY_EVERY: Duration = Duration::from_millis(50);
 /// Bytes of a result that come unasked, and with each fetch.
 const FIRST_BYTES: usize = 512;
 const PART_BYTES: usize = 16 << 10;
@@ -88,7 +92,8 @@ impl Calls {
         run: impl FnOnce(Limits) -> Outcome,
         lines: &mut Vec<u8>,
     ) {
-        let mut run = Some(run);
+        // A program says one line in a step; who says more gets no more for it.
+        let (mut run, mut may_fetch) = (Some(run), true);
         for said in heard {
             match said {
                 Said::Open => self.clear(),
@@ -102,12 +107,12 @@ impl Calls {
                     }
                 },
                 Said::Cancel(id) => self.open.retain(|call| call.id != id),
-                Said::Fetch(id) => {
+                Said::Fetch(id) if std::mem::take(&mut may_fetch) => {
                     if let Some(call) = self.open.iter_mut().find(|call| call.id == id) {
                         call.send(PART_BYTES, lines);
                     }
                 }
-                Said::Data(_) | Said::Returned(_) | Said::Crashed(_) => {}
+                Said::Fetch(_) | Said::Data(_) | Said::Returned(_) | Said::Crashed(_) => {}
             }
         }
         self.move_on(lines);
@@ -145,14 +150,16 @@ impl Calls {
         }
         let (child, socket) = fork(|mut socket| {
             if socket.read_exact(&mut [0]).is_ok() {
-                let _ = socket.write_all(&run(limits).encode());
+                let _ = socket
+                    .write_all(&run(Limits { pages: limits.pages.min(CALL_PAGES_MAX), ..limits }).encode());
             }
         })?;
-        socket.set_read_timeout(Some(Duration::from_millis(limits.ms.clamp(1, CALL_MS_MAX))))?;
+        let time = Duration::from_millis(limits.ms.clamp(1, CALL_MS_MAX));
+        socket.set_read_timeout(Some(time.min(ASK_MEMORY_EVERY)))?;
         let (socket, (tell, outcome)) = (Arc::new(socket), channel());
         let (from, events) = (socket.clone(), self.events.clone());
         std::thread::Builder::new().name("orbit".into()).spawn(move || {
-            let _ = tell.send(outcome_of(&from));
+            let _ = tell.send(outcome_of(&from, time, memory::is_short));
             let _ = events.send(Event::Turn);
             drop(child);
         })?;
@@ -160,11 +167,45 @@ impl Calls {
     }
 }
 
-/// A copy says nothing before its task has ended.
-fn outcome_of(socket: &UnixStream) -> Outcome {
-    let mut bytes = Vec::new();
-    match socket.take((Outcome::HEAD_BYTES + RESULT_BYTES_MAX) as u64).read_to_end(&mut bytes) {
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Ending::Time.into(),
-        _ => Outcome::decode(&bytes).unwrap_or_else(|| Ending::Lost.into()),
+fn outcome_of(socket: &UnixStream, time: Duration, is_short: fn() -> bool) -> Outcome {
+    let (begun, mut bytes) = (Instant::now(), Vec::new());
+    let mut said = socket.take((Outcome::HEAD_BYTES + RESULT_BYTES_MAX) as u64);
+    while said.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+        if begun.elapsed() >= time {
+            return Ending::Time.into();
+        } else if is_short() {
+            return Ending::Pages.into();
+        }
+    }
+    Outcome::decode(&bytes).unwrap_or_else(|| Ending::Lost.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_says_nothing_ends_with_its_time_or_the_hosts_memory() {
+        let (ours, theirs) = UnixStream::pair().expect("sockets");
+        ours.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
+        assert_eq!(outcome_of(&ours, Duration::from_millis(5), || false).ending, Ending::Time);
+        assert_eq!(outcome_of(&ours, Duration::MAX, || true).ending, Ending::Pages);
+        drop(theirs);
+        assert_eq!(outcome_of(&ours, Duration::MAX, || false).ending, Ending::Lost);
+    }
+
+    #[test]
+    fn a_guest_without_the_library_gets_no_more_calls_and_no_more_at_once() {
+        let mut calls = Calls::new(crate::events::inbox().0, true);
+        let result = |id| Call { id, orbit: 0, stage: Stage::Result(vec![0; 1 << 20], 0) };
+        calls.open.extend((0..CALLS_MAX as u64).map(result));
+        let call = Said::Call { id: 99, orbit: 0, limits: Limits { steps: 1, pages: 1, ms: 1 } };
+        let mut lines = Vec::new();
+        calls.work(
+            vec![call, Said::Fetch(1), Said::Fetch(2)],
+            |_| unreachable!("no copy is made"),
+            &mut lines,
+        );
+        assert!(lines == [Outcome::from(Ending::Refused).line(99), part(1, &[0; PART_BYTES])].concat());
     }
 }

@@ -43,6 +43,8 @@ pub(crate) fn fork(work: impl FnOnce(UnixStream)) -> io::Result<(Child, UnixStre
         return Ok((Child(pid), ours));
     }
     if part_from(parent, &theirs) {
+        // The log's thread is not here, and may have held its lock.
+        let _silent = tracing::dispatcher::set_default(&tracing::Dispatch::none());
         let _ = catch_unwind(AssertUnwindSafe(|| work(theirs)));
     }
     // SAFETY: it ends the process, and runs nothing of the parent's on the way.
