@@ -37,7 +37,7 @@ def wait_for(what, ready, patience=180):
 class Vm:
     """A guest with redis, alone or protected."""
 
-    def __init__(self, image, protected):
+    def __init__(self, image, protected, flags=(), backup_flags=()):
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix="pollux-bench"))
         self.env = dict(os.environ, POLLUX_RUN_DIR=str(self.folder), POLLUX_LOG="warn")
         self.processes = []
@@ -55,11 +55,11 @@ class Vm:
             arbiter = self.folder / "arbiter"
             subprocess.run([POLLUX, "arbiter", "init", arbiter], check=True, stdout=subprocess.DEVNULL)
             self.spawn("backup", "--listen", "127.0.0.1:0", "--instance", "backup", "--arbiter", arbiter,
-                       "--disk", self.folder / "b.img", "--net", net)
+                       "--disk", self.folder / "b.img", "--net", net, *backup_flags)
             listen = wait_for("the backup", lambda: (self.status("backup") or {}).get("listen"))
             words += ["--backup", listen, "--arbiter", arbiter]
         self.begun = time.monotonic()
-        self.spawn(*words)
+        self.spawn(*words, *flags)
         self.console = None
 
         def attach():

@@ -1,4 +1,5 @@
 # The examples, for a guest: `make` there, or `make CC=riscv64-linux-gnu-gcc` on its host.
+CC = gcc
 CFLAGS = -O2 -Wall -Wextra -fPIC -pthread
 
 all: check watchdog compaction redis-save.so
@@ -14,4 +15,4 @@ orbit.o: orbit.c orbit.h
 # Needs a rustc for the guest, such as Debian's in it.
 sum: sum.rs orbit.rs orbit.o
 	$(AR) rcs liborbit.a orbit.o
-	rustc --edition 2021 -L . -l static=orbit sum.rs
+	rustc --edition 2021 -C linker=$(CC) -L . -l static=orbit sum.rs

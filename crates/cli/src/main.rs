@@ -145,12 +145,9 @@ enum Command {
     Trust(commands::trust::TrustCommand),
 }
 
-fn main() -> ExitCode {
-    pollux_pico::serve_if_asked();
-    commands::image_machine::end_with_parent();
-    let cli = Cli::parse();
-    let log = logs::Log::init(cli.verbose);
-    let result = match cli.command {
+/// Returns the exit status.
+fn run(command: Command) -> anyhow::Result<u8> {
+    match command {
         Command::Run(args) => commands::run::run(*args),
         Command::Light(args) => commands::light::run(*args),
         Command::Backup(args) => commands::backup::run(args),
@@ -200,8 +197,15 @@ fn main() -> ExitCode {
         Command::Events(args) => commands::cluster::events(&args),
         Command::Arbiter(args) => commands::arbiter::run(&args),
         Command::Trust(args) => commands::trust::run(&args),
-    };
-    let code = match result {
+    }
+}
+
+fn main() -> ExitCode {
+    pollux_pico::serve_if_asked();
+    commands::image_machine::end_with_parent();
+    let cli = Cli::parse();
+    let log = logs::Log::init(cli.verbose);
+    let code = match run(cli.command) {
         Ok(code) => code,
         Err(mut error) => {
             if let Some(again) = error.downcast_ref::<again::Again>() {

@@ -47,9 +47,9 @@ fn set_apart(
     let nothing = Boot::Firmware { image: &[0; 4], kernel: None, initrd: None, command_line: "" };
     let empty = Computer::new(&Config { ram_bytes: 4 << 20, ..Config::default() }, nothing);
     let mut machine = std::mem::replace(&mut **computer, empty.map_err(|e| anyhow!("{e}"))?);
-    // First of all: translated code lies in memory that is still the replica's.
+    // Its code has stayed with the replica. And to free memory here is to copy it first, which took half of a short task's time.
+    std::mem::forget(machine.take_engine());
     machine.set_engine(engine::choose(engine)?);
-    machine.clear_caches();
     machine.thaw();
     let images = Images::open(disks.iter().map(|(slot, spec)| (*slot, spec.path.clone())))?;
     sandbox::enter(Who::Thread, None)?;

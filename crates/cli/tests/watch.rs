@@ -109,11 +109,14 @@ fn a_watcher_outlives_its_backup_its_primary_and_the_guest_and_a_replay_finds_th
             .filter(|kept| kept.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
     });
     assert!(watcher.log().contains(PANIC) && !watcher.log().contains("intrusion"), "{}", watcher.log());
+    a_replay_confirms(f, &kept);
+}
 
+fn a_replay_confirms(f: &Path, kept: &Path) {
     let told: serde_json::Value =
         serde_json::from_slice(&std::fs::read(kept.join("finding.json")).expect("there")).expect("JSON");
     assert_eq!(pollux(f, &["stop", "backup", "--force"]).0, Some(0));
-    let newest = kept.join(pollux_host::journal::recordings(&kept, "vm").pop().expect("a recording"));
+    let newest = kept.join(pollux_host::journal::recordings(kept, "vm").pop().expect("a recording"));
     let words =
         ["observe", &newest.display().to_string(), "--at", &told["finding"]["icount"].to_string(), "check"];
     eventually("a replay confirms it", || pollux(f, &words).1.contains(PANIC).then_some(()));

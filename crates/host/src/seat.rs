@@ -34,6 +34,10 @@ pub const SITTING_MAX: Duration = Duration::from_secs(10);
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Bytes of one answer.
 pub const READ_BYTES_MAX: u32 = 256 << 10;
+/// Bytes of a scrap of memory.
+pub const SCRAP_BYTES: usize = 256;
+/// Scraps that are gathered at once: their addresses fit into one request.
+pub const SCRAPS_MAX: usize = 160;
 /// Time between two turns that goes into answers while the guest executes, in nanoseconds.
 const PORTION_NS: u64 = 50_000;
 /// Pages that are looked at between two looks at the clock.
@@ -62,6 +66,8 @@ pub struct Moment {
 enum Question {
     /// Memory: where, and how much.
     Read(u64, u32),
+    /// A scrap from each of these addresses on.
+    Gather(Vec<u64>),
     /// The first page at or behind an address that begins with this text.
     Find(u64, String),
     /// The next bytes of the image's snapshot. What is in them can be read no more.
@@ -110,6 +116,17 @@ struct Sitting {
 }
 
 impl Sitting {
+    /// Also says whether there is more to do at once.
+    fn hear<M: Inspect>(self, question: Question, machine: &mut M, now: HostTime) -> (Stage, bool) {
+        let bytes = match question {
+            Question::Find(from, text) => return (Stage::Searching(self, from, text), true),
+            Question::Read(addr, len) => gather(machine, &[addr], len.min(READ_BYTES_MAX) as usize),
+            Question::Gather(addrs) => gather(machine, &addrs, SCRAP_BYTES),
+            Question::Snapshot => next_piece(machine),
+        };
+        (self.answer(Answer::Bytes(bytes), now), false)
+    }
+
     fn answer(self, answer: Answer, now: HostTime) -> Stage {
         let _ = self.visitor.answers.try_send(answer);
         Stage::Taken(Self { asked: now, ..self })
@@ -169,15 +186,7 @@ impl Seat {
                 (Stage::Empty, true)
             }
             Stage::Taken(sitting) => match sitting.visitor.questions.try_recv() {
-                Ok(Question::Read(addr, len)) => {
-                    let mut bytes = vec![0; len.min(READ_BYTES_MAX) as usize];
-                    let is_there = node.machine().inspect_memory(GuestAddr(addr), &mut bytes);
-                    (sitting.answer(Answer::Bytes(is_there.then_some(bytes)), now), false)
-                }
-                Ok(Question::Snapshot) => {
-                    (sitting.answer(Answer::Bytes(next_piece(node.machine())), now), false)
-                }
-                Ok(Question::Find(from, text)) => (Stage::Searching(sitting, from, text), true),
+                Ok(question) => sitting.hear(question, node.machine(), now),
                 Err(TryRecvError::Empty) => (Stage::Taken(sitting), false),
                 Err(TryRecvError::Disconnected) => {
                     node.machine().thaw();
@@ -227,6 +236,17 @@ fn begin<M: Inspect>(visitor: Visitor, machine: &mut M, now: HostTime) -> Stage 
     let moment = Moment { icount: at.0, memory: (memory.start, memory.end), harts: machine.inspect_harts() };
     let _ = visitor.answers.try_send(Answer::Moment(moment));
     Stage::Taken(Sitting { visitor, at, begun: now, asked: now })
+}
+
+/// Memory at these addresses, so many bytes at each.
+fn gather<M: Inspect>(machine: &M, addrs: &[u64], each: usize) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    for addr in addrs.iter().take(SCRAPS_MAX) {
+        let from = bytes.len();
+        bytes.resize(from + each, 0);
+        machine.inspect_memory(GuestAddr(*addr), &mut bytes[from..]).then_some(())?;
+    }
+    Some(bytes)
 }
 
 /// Empty while the image is measured; `None` behind the last.
@@ -346,6 +366,16 @@ impl Window {
     /// Copies memory, at most [`READ_BYTES_MAX`] bytes. False: not all of it is memory.
     pub fn read(&mut self, addr: u64, to: &mut [u8]) -> io::Result<bool> {
         self.ask(&Question::Read(addr, to.len() as u32))?;
+        self.receive(to)
+    }
+
+    /// The same for up to [`SCRAPS_MAX`] scraps.
+    pub fn gather(&mut self, addrs: &[u64], to: &mut [[u8; SCRAP_BYTES]]) -> io::Result<bool> {
+        self.ask(&Question::Gather(addrs.into()))?;
+        self.receive(to.as_flattened_mut())
+    }
+
+    fn receive(&mut self, to: &mut [u8]) -> io::Result<bool> {
         match self.reply::<Bytes>()?.bytes {
             None => Ok(false),
             Some(bytes) if bytes == to.len() => self.stream.read_exact(to).map(|()| true),

@@ -56,6 +56,9 @@ impl CodeMemory {
         unsafe {
             mmap(memory.executable as *mut _, len, ProtFlags::READ | ProtFlags::EXEC, flags, &file, 0)?
         };
+        // A copy of this process would share it, and could write the code that runs here.
+        // SAFETY: advice changes nothing of the mapping in this process.
+        unsafe { madvise(writable, len, Advice::LinuxDontFork)? };
         Ok(memory)
     }
 

@@ -39,6 +39,9 @@ pub trait Look {
     /// Every hart's registers.
     fn harts(&self) -> Vec<Registers>;
 
+    /// A few bytes at each of these addresses are read next: a machine in another process is asked for all at once.
+    fn expect(&self, _addrs: &mut dyn Iterator<Item = u64>) {}
+
     /// Whether everything that was asked for has been answered: a machine in another process may have gone.
     fn is_whole(&self) -> bool {
         true

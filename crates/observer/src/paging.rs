@@ -5,7 +5,7 @@
 
 use crate::look::Metered;
 use alloc::collections::BTreeMap;
-use core::cell::RefCell;
+use core::cell::{Cell, RefCell};
 use pollux_vocab::PAGE_BYTES;
 
 /// Translations that are remembered before all are forgotten.
@@ -88,6 +88,22 @@ impl Space {
             done = end;
         }
         done
+    }
+}
+
+/// Announces that these addresses of these spaces are read next, and before that each level of the tables on the way.
+pub(crate) fn expect(memory: &Metered<'_>, all: &[(Space, u64)]) {
+    for known in 0..=all.first().map_or(0, |(space, _)| space.levels) {
+        let next = |(space, addr): &(Space, u64)| {
+            let (left, wanted) = (Cell::new(known), Cell::new(None));
+            let entry = |at| {
+                wanted.set(Some(at));
+                left.set(left.get().checked_sub(1)?);
+                memory.word(at)
+            };
+            walk(space.root, space.levels, *addr, entry).or(wanted.get())
+        };
+        memory.look.expect(&mut all.iter().filter_map(next));
     }
 }
 

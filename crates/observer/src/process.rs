@@ -68,7 +68,14 @@ impl Kernel<'_> {
     /// Every process, in the kernel's order.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
-        self.leaders().iter().map(|task| self.process(task)).collect()
+        let leaders = self.leaders();
+        // Each command line lies behind page tables of its own, all over memory.
+        let line = |task: &Record<'_>| {
+            let mm = task.follow("mm", "mm_struct")?;
+            Some((self.space_of(&mm)?, mm.num("arg_start")?))
+        };
+        crate::paging::expect(&self.memory, &leaders.iter().filter_map(line).collect::<Vec<_>>());
+        leaders.iter().map(|task| self.process(task)).collect()
     }
 
     /// The first thread of each process.

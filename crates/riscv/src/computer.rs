@@ -144,6 +144,12 @@ impl Computer {
         self.engine = engine;
     }
 
+    /// Takes its engine away; the interpreter runs it until it is given another.
+    pub fn take_engine(&mut self) -> Option<Box<dyn Engine>> {
+        self.code.report_writes(false);
+        self.engine.take()
+    }
+
     /// Its build sheet.
     #[must_use]
     pub fn config(&self) -> &Config {

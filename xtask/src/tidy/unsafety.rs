@@ -5,11 +5,12 @@ use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
 /// Where it may be: files, and folders that end in `/`.
-const ALLOWED: [&str; 4] = [
+const ALLOWED: [&str; 5] = [
     "crates/host/src/sys/",
     "crates/jit/src/memory.rs",
     "crates/jit/src/enter.rs",
     "crates/pico/src/native/sys/",
+    "guests/orbit/orbit.rs",
 ];
 
 /// Every `unsafe` elsewhere, in macros too.

@@ -1,7 +1,7 @@
 //! A look at a machine in another process: what is read once is kept, for all of it is of one instant.
 
 use anyhow::Result;
-use pollux_host::seat::{READ_BYTES_MAX, Window};
+use pollux_host::seat::{READ_BYTES_MAX, SCRAP_BYTES, SCRAPS_MAX, Window};
 use pollux_observer::{Look, Registers};
 use pollux_vocab::Icount;
 use std::cell::{Cell, RefCell};
@@ -16,17 +16,28 @@ const AHEAD: u64 = READ_BYTES_MAX as u64 / PART;
 
 /// Parts that are kept before all are forgotten: a guest that lies may lead anywhere.
 const PARTS_MAX: usize = 1 << 14;
+/// Scraps that are kept; more are not asked for.
+const SCRAPS_KEPT: usize = 1 << 18;
 
 /// A machine that runs on.
 pub struct Live {
     window: RefCell<Window>,
     parts: RefCell<BTreeMap<u64, Vec<u8>>>,
+    scraps: RefCell<BTreeMap<u64, [u8; SCRAP_BYTES]>>,
+    /// Where the last read has ended, and how many bytes were read in a row up to there.
+    row: Cell<(u64, u64)>,
     fault: Cell<Option<io::Error>>,
 }
 
 impl Live {
     pub fn new(window: Window) -> Self {
-        Self { window: RefCell::new(window), parts: RefCell::default(), fault: Cell::default() }
+        Self {
+            window: RefCell::new(window),
+            parts: RefCell::default(),
+            scraps: RefCell::default(),
+            row: Cell::default(),
+            fault: Cell::default(),
+        }
     }
 
     /// What has kept it from seeing all.
@@ -51,7 +62,7 @@ impl Live {
         if self.parts.borrow().contains_key(&start) {
             return Some(());
         }
-        let reads_on = self.parts.borrow().contains_key(&start.wrapping_sub(PART));
+        let reads_on = self.row.get().1 >= PART;
         let end = self.memory().end.min(start + if reads_on { AHEAD * PART } else { PART });
         let mut bytes = vec![0; end.checked_sub(start)? as usize];
         let is_there = !self.has_failed() && self.note(self.window.borrow_mut().read(start, &mut bytes))?;
@@ -80,6 +91,14 @@ impl Look for Live {
         if addr < memory.start || addr.checked_add(len).is_none_or(|end| end > memory.end) {
             return false;
         }
+        let (end, row) = self.row.get();
+        self.row.set((addr + len, len + if end == addr { row } else { 0 }));
+        if let Some((start, scrap)) = self.scraps.borrow().range(..=addr).next_back()
+            && let Some(bytes) = scrap.get((addr - start) as usize..(addr - start + len) as usize)
+        {
+            to.copy_from_slice(bytes);
+            return true;
+        }
         let mut done = 0;
         while done < to.len() {
             let at = addr + done as u64;
@@ -98,6 +117,21 @@ impl Look for Live {
             done += count;
         }
         true
+    }
+
+    fn expect(&self, addrs: &mut dyn Iterator<Item = u64>) {
+        let memory = self.memory().start..self.memory().end.saturating_sub(SCRAP_BYTES as u64);
+        let is_new =
+            |addr: &u64| memory.contains(addr) && !self.parts.borrow().contains_key(&(addr - addr % PART));
+        let room = SCRAPS_KEPT.saturating_sub(self.scraps.borrow().len());
+        for addrs in addrs.filter(is_new).take(room).collect::<Vec<_>>().chunks(SCRAPS_MAX) {
+            let mut scraps = vec![[0; SCRAP_BYTES]; addrs.len()];
+            if !self.has_failed()
+                && self.note(self.window.borrow_mut().gather(addrs, &mut scraps)) == Some(true)
+            {
+                self.scraps.borrow_mut().extend(addrs.iter().copied().zip(scraps));
+            }
+        }
     }
 
     fn harts(&self) -> Vec<Registers> {

@@ -274,7 +274,8 @@ impl Vm {
     /// Memory of the backup's that no disk stands behind.
     pub fn backup_mib(&self) -> Result<f64> {
         let status = self.of_backup("smaps_rollup")?;
-        let lines = status.lines().filter(|line| line.starts_with("Pss_Anon") || line.starts_with("Pss_Shmem"));
+        let lines =
+            status.lines().filter(|line| line.starts_with("Pss_Anon") || line.starts_with("Pss_Shmem"));
         Ok(lines.filter_map(|line| line.split_whitespace().nth(1)?.parse::<f64>().ok()).sum::<f64>() / 1024.0)
     }
 
