@@ -37,7 +37,7 @@ const fn full(name: &'static str, what: &'static str, work: Work) -> Step {
     Step { name, what, always: false, work }
 }
 
-const STEPS: [Step; 17] = [
+const STEPS: [Step; 18] = [
     always("format", "format", Work::Shell("cargo fmt --all --check")),
     always("lints", "lints", Work::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     always("tidy", "house rules", Work::Own(crate::tidy::run)),
@@ -73,6 +73,11 @@ const STEPS: [Step; 17] = [
         "chaos",
         "chaos: Debian with redis, in pairs and among three hosts, faults from a fresh seed",
         Work::Shell(CHAOS),
+    ),
+    full(
+        "papers",
+        "the papers' experiments, a few points of each",
+        Work::Shell("cargo run --release -- papers --quick --out target/papers"),
     ),
     full("left", "nothing of all this is left running", Work::Shell(LEFT)),
 ];

@@ -135,3 +135,24 @@ fn a_machine_that_notes_no_changes_stays_in_lockstep_whatever_it_is_told() {
     let told = world.log().iter().any(|record| record.body == RecordBody::Control(Control::Epochs(None)));
     assert!(told, "and its backup hears so: {:?}", world.log());
 }
+
+#[test]
+fn a_backup_hears_its_primary_alone_and_a_survivor_completes_the_epoch_and_asks_again() {
+    let unanswered = pollux_vocab::Output::EntropyWanted { slot: 2, request: 1, len: 8 };
+    let machine = Toy { says: [(STEPS + 5, vec![unanswered.clone()])].into(), ..Toy::default() };
+    let (mut node, mut world) = (standby(machine), World::default());
+    let told = Input::Packet { slot: 0, frame: vec![1; 60] };
+    let begins = RecordBody::Control(in_epochs(false).protocol.strategy.control());
+    world.events.push_back(records(
+        1,
+        0,
+        &[(0, begins), (STEPS, RecordBody::Input(told.clone())), (STEPS + 9, RecordBody::Mark)],
+    ));
+    (0..20).for_each(|_| turn(&mut node, &mut world));
+    assert_eq!(node.machine().applied, [(STEPS, told)], "P3, P4");
+    assert_eq!(node.machine().icount, STEPS + 9, "P5");
+    take_over(&mut world);
+    (0..20).for_each(|_| turn(&mut node, &mut world));
+    assert!(node.machine().applied[1].0.is_multiple_of(STEPS), "P6");
+    assert_eq!(world.released, [unanswered], "P7, P8");
+}

@@ -174,3 +174,46 @@ fn a_backup_that_replays_a_vm_to_its_end_waits_for_no_disk_that_hangs() {
     world.events.push_back(Event::DiskFault { slot: 1, fault: DiskFault::Hangs });
     assert!(matches!(settle(&mut node, &mut world), Next::Finished(Outcome::Halted(_))));
 }
+
+#[test]
+fn a_warm_backups_disk_is_asked_once_for_each_request_of_a_checkpoint() {
+    use pollux_vocab::{CheckpointPart, Checkpoints, Control, DiskOp, DiskRequest, DiskStep, Lsn};
+    let machine = Toy { says: (1..=3).map(|n| (10 * n, vec![flush(n)])).collect(), ..Toy::default() };
+    let (mut node, mut world) = (standby(machine), World { is_warm: true, ..World::default() });
+    let begins = Control::Checkpoints(Checkpoints { every_ms: std::num::NonZeroU32::MAX, cold: true });
+    let log =
+        [(0, RecordBody::Control(begins)), (15, done_record(1)), (25, done_record(2)), (35, done_record(3))];
+    for event in [records(1, 0, &log), Event::DiskDone(done(1))] {
+        world.events.push_back(event);
+        settle(&mut node, &mut world);
+    }
+    assert_eq!(world.submitted, [1, 2], "one is done, one is under way");
+    let steps = (1..=3).map(|request| DiskStep::Request(DiskRequest { slot: 1, request, op: DiskOp::Flush }));
+    for (number, part) in (1..).zip([
+        CheckpointPart::Disks(steps.collect()),
+        CheckpointPart::Machine(vec![35]),
+        CheckpointPart::End,
+    ]) {
+        let message = pollux_protocol::Message::Checkpoint { generation: G1, lsn: Lsn(4), number, part };
+        world.events.push_back(Event::Message(PEER, message));
+    }
+    settle(&mut node, &mut world);
+    world.events.extend([2, 3].map(|request| Event::DiskDone(done(request))));
+    settle(&mut node, &mut world);
+    assert_eq!((world.submitted, node.report().acked), (vec![1, 2, 3], Lsn(4)));
+}
+
+#[test]
+fn a_turn_ends_at_the_very_step_at_which_the_driver_wants_the_machine() {
+    let machine = || Toy { says: [(10, vec![said(1)]), (11, vec![said(2)])].into(), ..Toy::default() };
+    for (mut node, log) in [
+        (standby(machine()), Some(records(1, 0, &[(10, RecordBody::Mark), (99, RecordBody::Mark)]))),
+        (solo(machine(), settings()), None),
+    ] {
+        let mut world = World { overhears: true, events: log.into_iter().collect(), ..World::default() };
+        for at in [10, 11] {
+            node.step(&mut world);
+            assert_eq!(node.machine().icount, at);
+        }
+    }
+}

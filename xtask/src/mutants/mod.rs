@@ -10,6 +10,7 @@
 
 mod disks;
 mod start;
+mod strategies;
 mod table;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -40,11 +41,12 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
 /// Mutants, and the judges that must each find every one of them.
 type Group = (&'static [Mutant], &'static [Judge]);
 
-const GROUPS: [Group; 4] = [
+const GROUPS: [Group; 5] = [
     (&MUTANTS, &JUDGES),
     (&HIDDEN, &[JUDGES[0]]),
     (&start::MUTANTS, &start::JUDGES),
     (&disks::MUTANTS, &disks::JUDGES),
+    (&strategies::MUTANTS, &strategies::JUDGES),
 ];
 
 fn is_named((mutants, judges): &Group, names: &[&str]) -> bool {

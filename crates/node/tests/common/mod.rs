@@ -104,6 +104,11 @@ impl Machine for Toy {
             _ => {}
         }
     }
+    /// One byte: where it stands then, with nothing asked for.
+    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        (self.icount, self.asked) = (changes[0].into(), Vec::new());
+        Ok(())
+    }
     fn take_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -144,6 +149,9 @@ pub(crate) struct World {
     pub(crate) recorded: Vec<Record>,
     pub(crate) claims: Vec<Generation>,
     pub(crate) joins: Vec<Result<(), JoinEnd>>,
+    pub(crate) is_warm: bool,
+    /// It wants the machine as it is whenever that speaks on a console.
+    pub(crate) overhears: bool,
     /// What safety depends on, in order.
     pub(crate) acts: Vec<Act>,
 }
@@ -201,6 +209,12 @@ impl Ports for World {
     }
     fn end_join(&mut self, ended: Result<(), JoinEnd>) {
         self.joins.push(ended);
+    }
+    fn warms(&mut self, _: u64) -> bool {
+        self.is_warm
+    }
+    fn overhear(&mut self, _: ConsoleId, _: &[u8]) -> bool {
+        self.overhears
     }
     fn announce(&mut self) {}
     fn record(&mut self, record: &Record, _read: Option<&[u8]>) {
