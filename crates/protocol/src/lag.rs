@@ -18,6 +18,8 @@ pub const SHARE_MIN_PERMILLE: u16 = 50;
 const RECOVER_PERMILLE: u64 = 20;
 /// The largest cut at one adjustment, in 1/1000 of the present share.
 const CUT_MAX_PERMILLE: u64 = 200;
+/// The usual share is the mean of about so many adjustments.
+const USUAL_OF: u16 = 32;
 /// Records sent within this time count as sent together.
 const GRAIN_NS: u64 = 1_000_000;
 /// At most so many sendings are remembered; beyond that the newest are taken for older than they are.
@@ -106,6 +108,8 @@ pub struct LagLoop {
     aim_ns: u64,
     lag_ns: u64,
     share_permille: u16,
+    /// [`USUAL_OF`] times the share that the primary has had of late: so much its backup has coped with.
+    usual: u16,
     adjusted_at: HostTime,
 }
 
@@ -114,7 +118,13 @@ impl LagLoop {
     /// is some way further by the time it is known.
     #[must_use]
     pub fn new(target_ns: u64) -> Self {
-        Self { aim_ns: (target_ns / 2).max(1), lag_ns: 0, share_permille: 1000, adjusted_at: HostTime(0) }
+        Self {
+            aim_ns: (target_ns / 2).max(1),
+            lag_ns: 0,
+            share_permille: 1000,
+            usual: 1000 * USUAL_OF,
+            adjusted_at: HostTime(0),
+        }
     }
 
     /// Takes a measurement.
@@ -124,6 +134,7 @@ impl LagLoop {
             return;
         }
         self.adjusted_at = now;
+        self.usual = self.usual - self.usual / USUAL_OF + self.share_permille();
         self.share_permille = if self.lag_ns > self.aim_ns {
             // In proportion to how far above the aim, so that a small excess is a small correction.
             let over = (self.lag_ns - self.aim_ns).saturating_mul(CUT_MAX_PERMILLE) / self.aim_ns;
@@ -132,7 +143,9 @@ impl LagLoop {
         } else {
             // In proportion, too: close to the aim the share is about right, and hardly moves.
             let room = RECOVER_PERMILLE.saturating_mul(self.aim_ns - self.lag_ns) / self.aim_ns;
-            (self.share_permille + (room as u16).max(1)).min(1000)
+            // A cut shows in the lag only when the backup has come to it, so cuts go too far. Climbing back step by step
+            // would leave both sides idle.
+            (self.share_permille + (room as u16).max(1)).max(self.usual / USUAL_OF).min(1000)
         };
     }
 
@@ -155,6 +168,7 @@ impl LagLoop {
     pub fn reset(&mut self) {
         self.lag_ns = 0;
         self.share_permille = 1000;
+        self.usual = 1000 * USUAL_OF;
     }
 }
 
@@ -182,6 +196,32 @@ mod tests {
             lag.handle_measurement(HostTime(now), 0);
         }
         assert_eq!(lag.share_permille(), 1000, "it speeds up again");
+    }
+
+    #[test]
+    fn a_vm_is_hardly_slower_than_a_backup_that_is_slow_or_stumbles() {
+        // What the backup executes in a millisecond, in thousandths of what the primary can.
+        let backups: [fn(u64) -> u64; 3] = [
+            |_| 600,
+            |ms| if ms / 400 % 2 == 0 { 1000 } else { 550 },
+            |ms| if ms % 1000 < 80 { 0 } else { 1000 },
+        ];
+        for speed in backups {
+            let (mut lag, mut log) = (LagLoop::new(80_000_000), Unexecuted::default());
+            let (mut sent, mut executed, mut possible) = (0, 0, 0);
+            for ms in 0..20_000 {
+                let now = HostTime(ms * 1_000_000);
+                lag.handle_measurement(now, log.age_ns(now));
+                assert!(lag.lag_ns() <= 100_000_000, "{} at {ms}", lag.lag_ns());
+                sent += u64::from(lag.share_permille());
+                log.handle_sent(now, Lsn(sent));
+                (executed, possible) = (sent.min(executed + speed(ms)), possible + speed(ms));
+                if ms % 10 == 3 {
+                    log.handle_executed(Lsn(executed));
+                }
+            }
+            assert!(executed * 100 >= possible * 95, "{executed} of {possible}");
+        }
     }
 
     #[test]
