@@ -172,7 +172,12 @@ fn a_checkpoint_is_used_whole_and_by_a_backup_that_has_executed_to_where_changes
     assert_eq!(execute(&mut b), 3, "to there, and no further");
     let checkpoint = b.poll_checkpoint().expect("it is whole");
     assert_eq!((checkpoint.lsn, checkpoint.machine), (Lsn(6), vec![1, 2]), "what came twice counts once");
+    while b.poll_message().is_some() {}
     b.pass_over(Lsn(6));
+    assert!(
+        matches!(b.poll_message(), Some((_, Message::Ack { executed: Lsn(6), .. }))),
+        "the next one waits for that"
+    );
     let report = b.report();
     assert_eq!((report.acked, report.lsn), (Lsn(6), Lsn(8)));
     assert_eq!(execute(&mut b), 0, "and executes nothing");

@@ -152,5 +152,7 @@ impl Backup {
     pub fn pass_over(&mut self, lsn: Lsn) {
         self.incoming.is_in_use = false;
         while self.log.front().is_some_and(|first| first.lsn <= lsn) && self.pop_record().is_some() {}
+        // The next one waits for this news.
+        self.ack_due |= self.takes_log();
     }
 }
