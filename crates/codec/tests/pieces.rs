@@ -175,6 +175,7 @@ fn the_golden_channel_of_versions_2_and_3_is_still_understood() {
         added("disk-sums", disk_sums()),
         added("controls", controls()),
         added("chosen", chosen()),
+        added("orbit", vec![Wire::Orbit { lines: b"done 1 0 7 0\n".into() }]),
     ] {
         let path = format!("{CHANNEL}/v{version}/{name}");
         if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(&path).exists() {

@@ -12,7 +12,7 @@
 mod chart;
 mod console;
 mod guest;
-pub(crate) mod native;
+mod native;
 mod report;
 pub(crate) mod results;
 pub(crate) mod system;

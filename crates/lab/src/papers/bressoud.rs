@@ -23,7 +23,8 @@ const LOADS: [(Load, &str); 3] =
 const HEAD: &str = "\
 Events come at the ends of epochs alone. In the *original* protocol the VM waits at each end until its backup has all
 that was logged; in the *revised* one it never does, and only what it says waits. The table has the time that a load
-takes, that of a VM without a backup being 1: sorting numbers, and writing and reading blocks of 8 KiB one by one.
+takes: sorting numbers, and writing and reading blocks of 8 KiB one by one. Both hosts are one machine here, so 1 is
+the slower of two VMs without a backup that have the load at once. [Another page](strategies.md) has a single one.
 
 *Theirs* is their CPU-bound load on two HP 9000/720 and a 10 Mbit/s Ethernet, in the original protocol; the last point
 is their estimate. Their disk loads took about twice the time. These numbers were not checked against the paper.";
@@ -36,7 +37,7 @@ through the end of an epoch at which nothing waits.";
 
 pub fn run(lab: &Lab<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", HEAD);
-    let vm = lab.start(Backup::Plain)?;
+    let (vm, neighbour) = (lab.start(Backup::Plain)?, lab.start(Backup::None)?);
     let names =
         ["original", "revised"].map(|protocol| LOADS.map(|(_, does)| format!("{does}, {protocol}"))).concat();
     page.table(&format!("instructions in an epoch | theirs | {}", names.join(" | ")));
@@ -48,7 +49,7 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
         {
             vm.set_way(way)?;
             for ((load, _), line) in LOADS.iter().zip(lines) {
-                let time = 1.0 / lab.compare(&vm, *load)?.speed;
+                let time = 1.0 / lab.compare_with_two(&vm, &neighbour, *load)?.speed;
                 row += &format!(" | {time:.2}");
                 line.points.push((steps.into(), time));
             }

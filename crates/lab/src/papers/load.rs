@@ -21,7 +21,7 @@ pub enum Load {
     Read,
     /// Changes a byte in each of so many pages, again and again.
     Dirty(u32),
-    /// gcc -O2 of 640 lines, once, however long that takes.
+    /// gcc -O2 of the agent with its headers, once or more.
     Compile,
     /// So many clients of redis, nginx, PostgreSQL.
     Redis(usize),
@@ -90,9 +90,7 @@ impl Load {
             Self::Write => within(vm, "write", time),
             Self::Read => within(vm, "read", time),
             Self::Dirty(pages) => within(vm, &format!("dirty {pages}"), time),
-            Self::Compile => {
-                timed(|_| vm.shell("gcc -O2 -ffreestanding -c /papers/workloads.c -o /run/o").map(|()| 1.0))
-            }
+            Self::Compile => compile(vm, time),
             Self::Redis(count) => requests(clients::redis, vm.address(Service::Redis), count, time),
             Self::Web(count) => requests(clients::web, vm.address(Service::Web), count, time),
             Self::Orders(count) => requests(clients::orders, vm.address(Service::Database), count, time),
@@ -111,6 +109,17 @@ fn within(vm: &Vm, order: &str, time: Duration) -> Result<Sample> {
         std::thread::sleep(time);
         agent.get_mut().write_all(b".")?;
         Ok(line(&mut agent)?.parse()?)
+    })
+}
+
+fn compile(vm: &Vm, time: Duration) -> Result<Sample> {
+    timed(|begun| {
+        let mut count = 0;
+        while count == 0 || begun.elapsed() < time {
+            vm.shell("gcc -O2 -c /papers/agent.c -o /run/o")?;
+            count += 1;
+        }
+        Ok(count.into())
     })
 }
 

@@ -39,13 +39,12 @@ const DISK_BYTES: u64 = 2 << 30;
 /// Starts PostgreSQL, with a wholesaler's tables.
 pub(crate) const DATABASE: OwnFile = ("papers/database", include_bytes!("guest/database"), 0o755);
 pub(crate) const ORDERS: OwnFile = ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644);
-const FILES: [OwnFile; 6] = [
+const FILES: [OwnFile; 5] = [
     ("etc/pollux/services/redis", include_bytes!("guest/services"), 0o755),
     ("papers/agent.c", include_bytes!("guest/agent.c"), 0o644),
     ("papers/nginx.conf", include_bytes!("guest/nginx.conf"), 0o644),
     DATABASE,
     ORDERS,
-    ("papers/workloads.c", crate::bench::native::SOURCE.as_bytes(), 0o644),
 ];
 
 #[derive(Args, Clone, Debug)]
@@ -104,16 +103,17 @@ impl Lab<'_> {
 
     /// How long one run of a load is.
     fn time(&self) -> Duration {
-        Duration::from_millis(if self.args.quick { 300 } else { 500 })
+        Duration::from_millis(if self.args.quick { 200 } else { 400 })
     }
 
     fn in_turns(
         &self,
+        pairs: u32,
         first: impl Fn() -> Result<Sample>,
         second: impl Fn() -> Result<Sample>,
     ) -> Result<Compared> {
         let (mut ratios, mut all) = (Vec::new(), [Sample::default(), Sample::default()]);
-        for _ in 0..if self.args.quick { 1 } else { 5 } {
+        for _ in 0..if self.args.quick { 1 } else { pairs } {
             let both = [first()?, second()?];
             ratios.push(both[1].rate() / both[0].rate());
             all.iter_mut().zip(both).for_each(|(all, one)| all.add(one));
@@ -124,7 +124,25 @@ impl Lab<'_> {
 
     /// A load on the VM without a backup, and on this one.
     fn compare(&self, vm: &Vm, load: Load) -> Result<Compared> {
-        self.in_turns(|| self.alone.measure(load, self.time()), || vm.measure(load, self.time()))
+        // What these two show is a few percent, and a machine's moods are more.
+        let pairs = if matches!(load, Load::Compile | Load::Compute) { 15 } else { 5 };
+        self.in_turns(pairs, || self.alone.measure(load, self.time()), || vm.measure(load, self.time()))
+    }
+
+    /// The same, against the slower of two VMs without a backup that have the load at once. A pair whose backup executes needs
+    /// two processors and is as fast as the slower: that much is this machine's doing, and no protocol's.
+    fn compare_with_two(&self, vm: &Vm, neighbour: &Vm, load: Load) -> Result<Compared> {
+        let slower = || {
+            std::thread::scope(|scope| {
+                let other = scope.spawn(|| neighbour.measure(load, self.time()));
+                let (one, other) = (
+                    self.alone.measure(load, self.time())?,
+                    other.join().ok().context("a load has panicked")??,
+                );
+                Ok(if one.rate() < other.rate() { one } else { other })
+            })
+        };
+        self.in_turns(5, slower, || vm.measure(load, self.time()))
     }
 
     /// All, or the first and the last.

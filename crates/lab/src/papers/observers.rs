@@ -85,10 +85,8 @@ fn cost(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
         Observer::Watch(_) | Observer::Nobody => Ok(()),
     };
     let compare = |load| {
-        let run = |signal| {
-            tell(signal).context("the watcher is gone").and_then(|()| vm.measure(load, lab.time() * 4))
-        };
-        lab.in_turns(|| run(Signal::STOP), || beside(look, || run(Signal::CONT)))
+        let run = |signal| tell(signal).context("the watcher is gone").and_then(|()| vm.measure(load, EVERY));
+        lab.in_turns(7, || run(Signal::STOP), || beside(look, || run(Signal::CONT)))
     };
     let (gcc, redis) = (compare(Load::Compile)?, compare(Load::Redis(16))?);
     let p99 = redis.second.latency_ms(99.0) / redis.first.latency_ms(99.0);

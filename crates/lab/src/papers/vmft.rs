@@ -58,7 +58,7 @@ fn programs(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
             both("/papers/database")?;
             // A connection's first transactions make their plans.
             let time = lab.time() * 4;
-            let found = lab.in_turns(|| lab.alone.measure(load, time), || vm.measure(load, time))?;
+            let found = lab.in_turns(5, || lab.alone.measure(load, time), || vm.measure(load, time))?;
             both("pkill -KILL postgres; rm -r /papers/data /run/postgresql; sync")?;
             found
         } else {
