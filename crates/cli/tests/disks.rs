@@ -157,7 +157,9 @@ fn a_vm_is_copied_while_it_runs_and_the_copy_goes_on_with_all_that_it_had_been_t
         Pair::start(&Options { disk_bytes: 16 << 20, primary_args, backup_args, ..Options::default() });
     pair.wait_paired();
     let mut client = Client::new(pair.service, 1);
-    client.work(ms(300)).expect("a right history");
+    while client.written.iter().all(|round| *round == 0) {
+        client.work(ms(300)).expect("a right history");
+    }
     let (counted, written) = (client.counted, client.written.clone());
     let works = std::thread::spawn(move || client.work(ms(1500)).map(|()| client));
     let copy = pair.folder.join("copy").display().to_string();
@@ -209,6 +211,7 @@ fn a_vm_that_nobody_could_back_up_is_copied_while_it_runs_all_the_same() {
     let (code, said) = pollux(folder.path(), &["snapshot", "vm", &copy, "--json"]);
     assert_eq!(code, Some(0), "{said}\n{}", vm.log());
     assert!(Path::new(&copy).join("machine.snapshot").exists(), "{said}");
+    eventually("the copy is over", || status(folder.path(), "vm").ok().filter(|s| s.join.is_none()));
     // Nobody but who wants a copy is spoken to.
     let (code, said) = pollux(folder.path(), &["protect", "vm", "--backup", "127.0.0.1:1"]);
     assert!(code == Some(1) && said.contains("without an arbiter"), "{said}");
@@ -220,6 +223,17 @@ fn a_vm_that_nobody_could_back_up_is_copied_while_it_runs_all_the_same() {
 /// The line that is JSON.
 fn said_json(said: &str) -> &str {
     said.lines().find(|line| line.starts_with('{')).expect("an answer")
+}
+
+/// The primary's status at an instant well behind the last answer, and well before the next request.
+fn quiet_instant(pair: &Pair) -> pollux_host::status::Status {
+    let after = |ns: u64| {
+        eventually("its time goes on", || pair.primary_status().filter(|s| s.virtual_ns > ns + 20_000_000))
+    };
+    // A status may be older than the last answer, and the next one right behind it.
+    let status = after(after(after(0).virtual_ns).virtual_ns);
+    after(status.virtual_ns);
+    status
 }
 
 #[test]
@@ -238,10 +252,8 @@ fn a_vm_is_put_back_to_an_instant_between_a_snapshot_and_its_end() {
     assert_eq!(code, Some(0), "{said}\n{}", pair.primary.log());
     client.work(ms(2500)).expect("a right history");
     let (counted, written) = (client.counted, client.written.clone());
-    std::thread::sleep(ms(150));
-    let status = pair.primary_status().expect("it runs");
+    let status = quiet_instant(&pair);
     let (at, clock) = (status.icount.to_string(), RTC_S as f64 + status.virtual_ns as f64 / 1e9);
-    std::thread::sleep(ms(150));
     client.work(ms(300)).expect("a right history");
     pair.primary.signal(Signal::INT);
     for side in [&mut pair.primary, &mut pair.backup] {

@@ -260,10 +260,13 @@ mod tests {
             sender.send(records(41, 100 * EACH)).expect("alone it may be longer");
             while sender.send(records(42, EACH)).is_ok() {}
         });
+        let least = LINK_BYTES_WAITING_MAX as usize / EACH - 1;
+        for _ in 0..least {
+            tells.recv_timeout(Duration::from_secs(20)).expect("there is room");
+        }
         std::thread::sleep(Duration::from_millis(200));
-        let waiting = tells.try_iter().count();
+        let waiting = least + tells.try_iter().count();
         assert!(waiting <= LINK_BYTES_WAITING_MAX as usize / EACH, "{waiting} MiB wait");
-        assert!(waiting >= LINK_BYTES_WAITING_MAX as usize / EACH - 1, "{waiting}");
         for lsn in 1..=40 {
             let event = inbox.wait(Duration::from_secs(5));
             assert_eq!(event, Some(records(lsn, EACH)), "nothing is lost, and all in order");

@@ -108,7 +108,12 @@ mod tests {
         let first = bind(&path).expect("free");
         assert_eq!(bind(&path).expect_err("taken").kind(), io::ErrorKind::AddrInUse);
         drop(first);
-        bind(&path).expect("nobody is there any more");
+        // Another test's child has the socket, too, until it executes its program.
+        let begun = Instant::now();
+        while let Err(error) = bind(&path) {
+            assert!(begun.elapsed() < Duration::from_secs(20), "nobody is there any more: {error}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     #[test]
@@ -133,7 +138,7 @@ mod tests {
     #[test]
     fn connections_that_cannot_be_taken_are_waited_out() {
         let (tell, told) = std::sync::mpsc::channel();
-        let mut tries = 0;
+        let (mut tries, begun) = (0, Instant::now());
         std::thread::spawn(move || {
             let accept = || {
                 tries += 1;
@@ -144,7 +149,6 @@ mod tests {
                 std::thread::sleep(Duration::from_secs(60));
             })
         });
-        let begun = Instant::now();
         let at = told.recv_timeout(Duration::from_secs(20)).expect("it goes on");
         assert!(at.saturating_duration_since(begun) >= Duration::from_millis(40), "and does not spin");
     }

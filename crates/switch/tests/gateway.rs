@@ -204,9 +204,12 @@ fn a_guest_that_refuses_one_client_is_still_there_for_the_next_one() {
     assert!(guest.run_until(SOON, |_| TcpStream::connect(address).is_ok()));
     guest.run_until(Duration::from_millis(100), |_| false);
     let mut refused = client(address);
-    thread::sleep(Duration::from_millis(50));
-    guest.refuse_what_has_come();
-    assert_eq!(refused.read(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    let host = thread::spawn(move || refused.read(&mut [0; 8]).unwrap_err().kind());
+    while !host.is_finished() {
+        guest.refuse_what_has_come();
+        thread::sleep(Duration::from_millis(5));
+    }
+    assert_eq!(host.join().unwrap(), ErrorKind::ConnectionReset);
     for _ in 0..20 {
         TcpStream::connect(address).expect("the forward is open");
         guest.run_until(Duration::from_millis(10), |_| false);

@@ -38,6 +38,7 @@ pub fn record_tiny(folder: &Path, time: Duration, more: &[&str]) -> String {
     let log = folder.join("r.log").display().to_string();
     let args = ["record", "--log", &log, "--kernel", TINY, "--memory", "16M", "--console", "none"];
     let mut recorder = spawn(folder, "recorder", &[], &strings(&[&args[..], more].concat()));
+    eventually("it runs", || status(folder, "vm").ok().filter(|status| status.icount > 0));
     std::thread::sleep(time);
     recorder.signal(Signal::TERM);
     assert_eq!(recorder.wait(Duration::from_secs(10)).and_then(|s| s.code()), Some(0), "{}", recorder.log());
