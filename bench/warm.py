@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """How long a journal whose checkpoints are 60 s apart takes to go live after an hour: a warm one, and a cold one.
 
-    cargo build --release && bench/warm.py [--minutes 60] [--rate 5]
+    cargo build --release && bench/warm.py [--minutes 60] [--rate 1]
 
 Two Debians with redis (`appendfsync always`) count side by side. Then each primary is killed, and its client counts on.
 """
@@ -23,7 +23,7 @@ def count(client, expected):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=60)
-    parser.add_argument("--rate", type=float, default=5, help="writes a second")
+    parser.add_argument("--rate", type=float, default=1, help="writes a second")
     args = parser.parse_args()
     # An hour on a machine with other work has its stalls.
     patient = ["--disk-hang-ms", 60000]

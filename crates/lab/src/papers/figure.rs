@@ -100,21 +100,23 @@ impl Figure {
             let marks = line.points.iter().map(|point| Circle::new(*point, 4, colour.filled()));
             if line.is_theirs {
                 let marks = line.points.iter().map(|point| Cross::new(*point, 5, colour.stroke_width(2)));
-                let drawn = chart.draw_series(marks).map_err(wrong)?;
-                drawn.label(&line.name).legend(|(x, y)| Cross::new((x + 9, y), 5, colour.stroke_width(2)));
+                chart.draw_series(marks).map_err(wrong)?;
             } else {
                 let series = LineSeries::new(line.points.iter().copied(), colour.stroke_width(2));
-                let drawn = chart.draw_series(series).map_err(wrong)?;
-                drawn
-                    .label(&line.name)
-                    .legend(|(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+                chart.draw_series(series).map_err(wrong)?;
                 chart.draw_series(marks).map_err(wrong)?;
             }
         }
-        let mut labels = chart.configure_series_labels();
-        labels.background_style(WHITE.mix(0.85)).border_style(RGBColor(190, 190, 190));
-        let corner = SeriesLabelPosition::Coordinate((SIZE_PX.0 - LEGEND_PX) as i32 - 60, 0);
-        labels.position(corner).draw().map_err(wrong)?;
+        // A chart's own legend cannot lie outside it.
+        for ((line, colour), row) in self.lines.iter().zip(COLOURS.iter().cycle()).zip(0..) {
+            let (x, y) = ((SIZE_PX.0 - LEGEND_PX) as i32 + 24, 50 + 20 * row);
+            root.draw(&Text::new(line.name.as_str(), (x + 12, y - 4), ("sans-serif", 14))).map_err(wrong)?;
+            if line.is_theirs {
+                root.draw(&Cross::new((x, y), 5, colour.stroke_width(2))).map_err(wrong)?;
+            } else {
+                root.draw(&Circle::new((x, y), 5, colour.filled())).map_err(wrong)?;
+            }
+        }
         root.present().map_err(wrong)
     }
 }
