@@ -4,8 +4,8 @@
 //! or its boot files are locked), nor one that was asked for within [`RECENT`]. An image loses its name before its
 //! files, so that nobody finds half of one.
 
+use crate::held::Held;
 use crate::{Image, ImageError, io_error};
-use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -114,9 +114,7 @@ pub fn prune(cache: &Path, what: Prune) -> Result<Pruned, ImageError> {
     }
     let lock_path = cache.join("lock");
     let lock = File::create(&lock_path).map_err(io_error("cannot create", &lock_path))?;
-    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        return Err(ImageError::Building);
-    }
+    let _lock = Held::alone(lock).map_err(|_| ImageError::Building)?;
     for entry in list(cache)? {
         let unused = Duration::from_secs(entry.unused_s);
         if entry.whole && (entry.in_use || unused < what.unused.max(RECENT)) {
@@ -160,13 +158,8 @@ fn remove(entry: &Entry) -> Result<bool, ImageError> {
 }
 
 /// Locks an image's files, as whoever uses them does; `None` if somebody does.
-fn hold(parts: &[PathBuf]) -> Option<Vec<File>> {
-    let lock = |path: &PathBuf| {
-        let file = File::open(path).ok()?;
-        flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-        Some(file)
-    };
-    parts.iter().map(lock).collect()
+fn hold(parts: &[PathBuf]) -> Option<Vec<Held>> {
+    parts.iter().map(|path| Held::alone(File::open(path).ok()?).ok()).collect()
 }
 
 /// Bytes on the host's disk: images are sparse.
@@ -183,6 +176,7 @@ fn size_of(path: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::fs::{FlockOperation, flock};
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -231,7 +225,7 @@ mod tests {
         flock(&kernel, FlockOperation::NonBlockingLockShared).expect("free");
         let all = Prune { unused: Duration::ZERO, downloads: true, dry_run: false };
         let building = File::create(cache.join("lock")).expect("room");
-        flock(&building, FlockOperation::LockExclusive).expect("free");
+        let building = Held::alone(building).expect("free");
         assert!(matches!(prune(cache, all), Err(ImageError::Building)));
         drop(building);
         let week = Prune { unused: 7 * DAY, downloads: false, dry_run: true };
@@ -241,7 +235,7 @@ mod tests {
         assert!(pruned.removed == ["half.new", "old"] && pruned.bytes >= 3 * 8192, "{pruned:?}");
         assert_eq!(prune(cache, all).expect("no failure").removed, ["week"]);
         assert_eq!(names(cache), ["booted", "lately", "root.tar", "used"]);
-        drop((disk, kernel, root));
+        drop([disk, kernel, root].map(Held));
         assert_eq!(prune(cache, all).expect("no failure").removed, ["booted", "root.tar", "used"]);
     }
 

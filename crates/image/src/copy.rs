@@ -2,8 +2,9 @@
 //!
 //! Invariant: until then, and for ever if the copy fails, a file of that name is what it was.
 
+use crate::held::Held;
 use crate::is_interrupted;
-use rustix::fs::{FlockOperation, SeekFrom, flock, ioctl_ficlone, seek};
+use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -48,7 +49,7 @@ fn may_be_replaced(source: &File, to: &Path) -> io::Result<()> {
         return refuse("the very file that is to be copied");
     }
     // VMs lock their disks. Not every file system has locks.
-    match flock(&File::open(to)?, FlockOperation::NonBlockingLockExclusive) {
+    match Held::alone(File::open(to)?) {
         Err(rustix::io::Errno::WOULDBLOCK) => refuse("in use by another process"),
         _ => Ok(()),
     }
@@ -128,7 +129,7 @@ mod tests {
         assert_eq!(fs::read(&from).expect("there"), b"new");
         assert!(fresh_disk_copy(&from, Path::new("/dev/null")).is_err(), "a device is no file");
         let used = File::open(&to).expect("there");
-        flock(&used, FlockOperation::NonBlockingLockExclusive).expect("free");
+        let _used = Held::alone(used).expect("free");
         let refused = fresh_disk_copy(&from, &to).expect_err("in use").to_string();
         assert!(refused.contains("in use"), "{refused}");
         assert_eq!(fs::read_dir(folder.path()).expect("there").count(), 2, "nothing is left beside");

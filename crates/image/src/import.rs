@@ -10,6 +10,7 @@
 
 use crate::assemble::store;
 use crate::bootconfig::{self, Entry};
+use crate::held::Held;
 use crate::tools::{find, run};
 use crate::{Image, ImageError, Progress, fresh_disk_copy, io_error};
 use ext4_view::{Ext4, Ext4Read};
@@ -328,7 +329,7 @@ fn command_line(given: &str, root: Option<Partition>) -> String {
 /// Enlarges a raw disk, and the file system on it if that fills the whole disk. Says whether it did the latter.
 pub fn resize(disk: &Path, bytes: u64) -> Result<bool, ImageError> {
     let file = File::options().read(true).write(true).open(disk).map_err(io_error("cannot open", disk))?;
-    rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)
+    let Held(file) = &Held::alone(file)
         .map_err(|_| ImageError::Unusable(format!("{} is in use; end its VM first", disk.display())))?;
     let now = file.metadata().map_err(io_error("cannot read", disk))?.len();
     if bytes < now {

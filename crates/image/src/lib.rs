@@ -14,6 +14,7 @@ mod assemble;
 mod bootconfig;
 pub mod cache;
 mod copy;
+mod held;
 mod import;
 mod initramfs;
 mod module;
