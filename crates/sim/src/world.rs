@@ -265,8 +265,14 @@ impl World {
         if self.plan.is_kept_up() {
             since_ns > PROTECT_NS || is_done && self.is_protected()
         } else {
-            since_ns > ROUND_NS || is_done || !self.serves()
+            since_ns > ROUND_NS || (is_done || !self.serves()) && !self.is_parting()
         }
+    }
+
+    /// Whether a pair is coming apart. A thin link's backlog may do that after the last fault has ended.
+    fn is_parting(&self) -> bool {
+        let has = |role| self.hosts.iter().any(|host| host.end == End::Runs(role));
+        has(Role::Claiming) || has(Role::Solo) && has(Role::Backup)
     }
 
     /// Whether the VM has a backup.

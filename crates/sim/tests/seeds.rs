@@ -84,3 +84,9 @@ fn whatever_dies_the_vm_has_a_backup_again_and_nothing_is_lost() {
     assert!(joins > 2 * SPARE_SEEDS && partial > SPARE_SEEDS / 2, "{joins} new backups, {partial} in part");
     assert!(starts > SPARE_SEEDS && takeovers > SPARE_SEEDS, "{starts} starts, {takeovers} takeovers");
 }
+
+#[test]
+fn a_pair_that_parts_behind_the_last_fault_is_judged_when_it_has_parted() {
+    let plan = Plan::draw(5731, None, None).kept_one_by(pollux_sim::KeptBy::Checkpoint);
+    assert_eq!(run(&plan, &Prepared::boot(), false).violation, None);
+}
