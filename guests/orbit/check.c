@@ -183,7 +183,7 @@ int main(int count, char **words)
 {
     struct orbit *orbit = orbit_create(task, &FOR_LONG);
     if (!orbit)
-        return perror("orbit_create"), 1;
+        return perror("no port for tasks (it needs --orbit, and one process has it at a time)"), 1;
     if (count > 1 && !strcmp(words[1], "speed")) {
         measure(orbit, 1);
         measure(orbit, 256);

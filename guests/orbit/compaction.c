@@ -81,7 +81,7 @@ int main(void)
 {
     struct orbit *orbit = orbit_create(try_compaction, NULL);
     if (!orbit)
-        return perror("orbit_create"), 1;
+        return perror("no port for tasks (it needs --orbit, and one process has it at a time)"), 1;
     for (int i = 0; i < RUNS; i++) {
         runs[i] = (struct run){malloc(ENTRIES * sizeof(struct entry)), ENTRIES};
         for (int j = 0; j < ENTRIES; j++)

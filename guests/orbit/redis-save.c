@@ -1,7 +1,7 @@
 /* Saving without fork(), after Orbit's for redis: a module for an unmodified redis-server.
  *
- *     redis-server --loadmodule ./redis-save.so
- *     redis-cli orbit.save /var/lib/redis/copy.rdb
+ *     redis-server --port 7000 --daemonize yes --loadmodule ./redis-save.so
+ *     redis-cli -p 7000 orbit.save /var/lib/redis/copy.rdb
  *
  * The command answers at once. The copy runs redis' own SAVE; the file appears under its name when it is whole. */
 #define _GNU_SOURCE

@@ -81,7 +81,7 @@ int main(void)
 {
     struct orbit *watchdog = orbit_create(find_deadlocks, NULL);
     if (!watchdog)
-        return perror("orbit_create"), 1;
+        return perror("no port for tasks (it needs --orbit, and one process has it at a time)"), 1;
     open_books();
     for (;; usleep(100000)) {
         struct orbit_result found = orbit_call(watchdog, workers);

@@ -163,7 +163,7 @@ impl Seat {
             },
             Stage::Wanted(visitor, _) if is_copied => {
                 let _ = visitor.answers.try_send(Answer::Not(
-                    "the machine is being copied, for a new backup or for the journal; look again soon",
+                    "the machine is being copied, for a backup, a snapshot or the journal; look again soon",
                 ));
                 (Stage::Empty, true)
             }

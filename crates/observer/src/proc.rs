@@ -27,7 +27,7 @@ impl Kernel<'_> {
     pub fn proc_file(&self, path: &str) -> Option<String> {
         match path.split_once('/').unwrap_or(("", path)) {
             ("", "version") => self.text(self.symbol("linux_banner")?),
-            ("", "cmdline") => Some(self.text(self.word(self.symbol("saved_command_line")?)?)? + "\n"),
+            ("", "cmdline") => Some(self.text(self.word(self.find_symbol("saved_command_line")?)?)? + "\n"),
             ("", "meminfo") => {
                 let system = self.system();
                 Some(format!(
@@ -35,7 +35,10 @@ impl Kernel<'_> {
                     system.memory_kib, system.free_kib
                 ))
             }
-            ("pressure", "cpu") => self.system().cpu.map(pressure),
+            // Linux counts `full` of processors, and shows it for control groups alone.
+            ("pressure", "cpu") => {
+                Some(pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? }))
+            }
             ("pressure", "memory") => self.system().memory.map(pressure),
             ("pressure", "io") => self.system().io.map(pressure),
             (pid, name) => self.file_of(&self.leader(pid.parse().ok()?)?, name),

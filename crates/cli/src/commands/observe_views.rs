@@ -105,7 +105,11 @@ pub fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write)
         View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEAD, socket_line),
         View::Mounts => list(out, json, &kernel.mounts(), "", mount_line),
         View::CatProc { file } => {
-            let text = kernel.proc_file(file.trim_start_matches("/proc/"));
+            let file = file.trim_start_matches("/proc/");
+            if let Some(Ok(pid)) = file.split('/').next().map(str::parse) {
+                process(kernel, pid)?;
+            }
+            let text = kernel.proc_file(file);
             let text = text.with_context(|| format!("{file} cannot be read; there are {}", proc::FILES))?;
             list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
         }

@@ -162,6 +162,7 @@ pub fn setup(command: &[OsString], vm: &Vm, arch: Arch) -> Result<Setup> {
         args.disk.is_empty() && args.kernel.is_none() && args.bios.is_none(),
         "a machine that runs a program has no disks and no kernel; --volume keeps a folder on a disk image"
     );
+    ensure!(!args.orbit, "--orbit is for VMs with a kernel: a program without one has no port for tasks");
     check_env(&args.env)?;
     let (root, words, image) = match &args.root {
         Some(path) => {

@@ -81,7 +81,12 @@ pub struct PauseArgs {
 /// Makes the guest stand still, or go on.
 pub fn pause(args: &PauseArgs, stands: bool) -> Result<u8> {
     let (request, word) = if stands { (Request::Pause, "is paused") } else { (Request::Resume, "goes on") };
-    order(&args.at.live_side(&args.instance)?, request)?;
+    let (socket, begun) = (args.at.live_side(&args.instance)?, Instant::now());
+    order(&socket, request)?;
+    while status(&socket)?.paused != stands {
+        ensure!(begun.elapsed() < PATIENCE, "it has taken the order, and not followed it");
+        std::thread::sleep(LOOK_EVERY);
+    }
     args.at.done(&format!("{} {word}", args.instance))
 }
 

@@ -22,7 +22,7 @@ use pollux_host::control::{self, Request, ask};
 use pollux_host::seat::Window;
 use pollux_host::why;
 use pollux_observer::detect::watch::{Change, Watch};
-use pollux_observer::detect::{Finding, Thresholds};
+use pollux_observer::detect::{Finding, NAMES, Thresholds};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -100,6 +100,9 @@ impl FromStr for Reaction {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (kind, action) = text.split_once('=').ok_or("it is KIND=ACTION")?;
+        if kind != ANY && !NAMES.split(' ').any(|name| name == kind) {
+            return Err(format!("no finding is called {kind}; there are: {ANY} {NAMES}"));
+        }
         let (verb, rest) = action.split_once(':').unwrap_or((action, ""));
         let action = match verb {
             "exec" if !rest.is_empty() => Action::Exec(rest.into()),
@@ -143,9 +146,9 @@ impl WatchArgs {
         }
         let seconds = self.every.or(table.every).unwrap_or(1.0);
         let every = Duration::try_from_secs_f64(seconds).ok().filter(|every| !every.is_zero());
-        let every = every.with_context(|| format!("--every {seconds}: it is a number of seconds above 0"))?;
+        let every = every.with_context(|| format!("every {seconds}: it is a number of seconds above 0"))?;
         let pressure = self.pressure.or(table.pressure).unwrap_or(usual.pressure);
-        ensure!((1..=100).contains(&pressure), "--pressure {pressure}: it is 1 to 100 percent");
+        ensure!((1..=100).contains(&pressure), "pressure {pressure}: it is 1 to 100 percent");
         let hung_ns =
             self.hung.or(table.hung).map_or(usual.hung_ns, |seconds| seconds.saturating_mul(1_000_000_000));
         Ok((every, Thresholds { hung_ns, pressure }))
@@ -160,6 +163,11 @@ pub fn run(mut args: WatchArgs) -> Result<u8> {
     if args.on.iter().any(is_for_live) && status(&socket)?.role == "backup" {
         tracing::warn!("this is a backup: pause, stop and snapshot fail until it runs the VM");
     }
+    let records = args.on.iter().any(|on| matches!(on.action, Action::Record(_)));
+    ensure!(
+        !records || status(&socket)?.journal.is_some(),
+        "record: needs an instance that was started with --journal"
+    );
     // Whoever is not there at first is an error.
     let first = control::observe(&socket)?;
     let (windows, given) = channel();
@@ -328,7 +336,7 @@ fn act(action: &Action, instance: &str, kind: &str, json: &str) -> Result<()> {
         Action::Pause => order(&socket(instance)?, Request::Pause),
         Action::Stop => {
             is_live()?;
-            finish(own()?.args(["stop", instance]), "", SNAPSHOT_MAX)
+            finish(own()?.args(["stop", "hnag=stop", instance]), "", SNAPSHOT_MAX)
         }
     }
 }

@@ -137,7 +137,9 @@ fn of_programs(args: &WhenArgs, timeline: &mut Timeline<Log>) -> Result<u8> {
     super::timeline::walk(timeline, None, |event| {
         let is_meant = match (&args.question, &event.what, &event.task) {
             (Question::Exec { program }, Begins { program: Some(path) }, _) => {
-                Path::new(path).ends_with(program)
+                // Of one that was begun by a relative path the folder is not known.
+                let path = Path::new(path);
+                path.ends_with(program) || path.is_relative() && path.file_name() == program.file_name()
             }
             (Question::Exit { pid }, Ends { .. }, Some(task)) => task.tid == *pid,
             _ => false,

@@ -36,7 +36,8 @@ pub fn pollux(folder: &Path, words: &[&str]) -> (Option<i32>, String) {
 /// Records the embedded guest for a while; returns the recording.
 pub fn record_tiny(folder: &Path, time: Duration, more: &[&str]) -> String {
     let log = folder.join("r.log").display().to_string();
-    let args = ["record", "--log", &log, "--kernel", TINY, "--memory", "16M", "--console", "none"];
+    let args =
+        ["record", "--name", "vm", "--log", &log, "--kernel", TINY, "--memory", "16M", "--console", "none"];
     let mut recorder = spawn(folder, "recorder", &[], &strings(&[&args[..], more].concat()));
     eventually("it runs", || status(folder, "vm").ok().filter(|status| status.icount > 0));
     std::thread::sleep(time);

@@ -32,6 +32,14 @@ pub enum Confidence {
     Likely,
 }
 
+/// The detectors, and the kinds of findings, with blanks between them: what people choose findings by.
+pub const NAMES: &str = "crash hang intrusion performance \
+    changed-kernel deadlock deleted-program disk disk-pressure file-system forged-rights full-backlog growing \
+    hidden-module hidden-process hung-task injected-code major-faults memory-pressure no-init no-processor \
+    oops out-of-memory packet-hook panic preload probe processor-off program-fault raised-rights reclaim \
+    refused-connections remote-shell restart-loop root-program service-gone slow-answers starved \
+    strange-library stuck-processor system-call traced-function traced-process unanswered";
+
 /// What was found.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Finding {
@@ -58,6 +66,7 @@ pub struct Finding {
 
 impl Finding {
     fn of(kind: &'static str, what: impl Into<String>) -> Self {
+        debug_assert!(NAMES.split(' ').any(|name| name == kind), "{kind} is not among the names");
         Self { kind, what: what.into(), ..Self::default() }
     }
 
