@@ -1,0 +1,151 @@
+#!/usr/bin/env python3
+"""Runs a suite that others wrote on this host's kernel and on the native machine, and compares: see README.md."""
+import argparse
+import fnmatch
+import importlib
+import os
+import pathlib
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+
+HERE = pathlib.Path(__file__).resolve().parent
+TARGET = HERE.parent.parent / "target"
+# Not root: some of these tests would set the host's clock, if they could.
+USER = "65534:65534"
+ENV = ["PATH=/usr/bin:/usr/sbin", "HOME=/tmp", "LANG=C.UTF-8"]
+LATE = "(not done in time)"
+# The same files under the host's kernel. The namespaces take mounts, changes and processes along when they end.
+CHROOT = """set -e
+mount -t tmpfs tmpfs scratch && cd scratch && mkdir upper work all
+mount -t overlay overlay -o lowerdir=../root,upperdir=upper,workdir=work all && cd all
+mount -t proc proc proc && mount -t sysfs -o ro sysfs sys && mount -t tmpfs tmpfs tmp
+mount -t tmpfs -o mode=755 tmpfs dev && mkdir -m 1777 dev/pts dev/shm && mount -t devpts devpts dev/pts
+for name in null zero full random urandom tty ptmx fd stdin stdout stderr; do cp -a /dev/$name dev; done
+ip link set lo up && hostname localhost
+"""
+
+
+class Root:
+    """A root file system in the making."""
+
+    def __init__(self, folder, apt):
+        self.path, self.downloads, self.apt = folder / "root", folder / "downloads", apt
+
+    def sh(self, script):
+        subprocess.run(["sh", "-ec", script], cwd=self.path, check=True)
+
+    def fetch(self, *words):
+        """`apt-get WORDS` from the archive that the image is from, into `../downloads`."""
+        (self.downloads / "lists/partial").mkdir(parents=True, exist_ok=True)
+        binary = (self.apt / "sources.list").read_text()
+        (self.downloads / "sources.list").write_text(binary + re.sub(r"(?m)^deb ", "deb-src ", binary))
+        apt = ["apt-get", "-qq", "-c", self.apt / "apt.conf", f"-oDir::Cache={self.downloads}"]
+        apt += [f"-oDir::Etc::sourcelist={self.downloads}/sources.list", f"-oDir::State::lists={self.downloads}/lists"]
+        # Of a source package only the makers' archive is needed; who unpacks it finds out if it is missing.
+        for command in (["update"], words):
+            subprocess.run([*apt, *command], cwd=self.downloads, check=False, stdout=subprocess.DEVNULL)
+
+
+def prepare(suite, folder, pollux):
+    """Makes `root` and `root.tar`, once."""
+    if (folder / "root.tar").exists():
+        return
+    said = subprocess.check_output([pollux, "image", "build", "--native", "--packages", suite.PACKAGES], text=True)
+    image = pathlib.Path(re.search(r"--root (.+\.tar)", said)[1])
+    shutil.rmtree(folder, ignore_errors=True)
+    for name in ("root", "scratch", "host", "native"):
+        (folder / name).mkdir(parents=True)
+    root = Root(folder, image.parent.parent / "apt-amd64")
+    # No test needs these, and each machine would read them at its start.
+    root.sh(f"tar -xf {shlex.quote(str(image))} --exclude='libLLVM*' --exclude='libgallium*' --exclude='libz3*'")
+    root.sh("rm -rf usr/share/doc usr/share/man usr/share/locale; printf '127.0.0.1 localhost\\n::1 localhost\\n' >etc/hosts")
+    if hasattr(suite, "prepare"):
+        suite.prepare(root)
+    root.sh("tar --sort=name -cf ../root.new . && mv ../root.new ../root.tar")
+
+
+def run(words, folder, log, seconds):
+    """Writes down what a command says, and how it ends."""
+    began, partial = time.monotonic(), log.with_suffix(".partial")
+    with open(partial, "wb") as out:
+        try:
+            how = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
+            end = f"(status {subprocess.run(words, cwd=folder, timeout=seconds, **how).returncode})"
+        except subprocess.TimeoutExpired:
+            end = LATE
+        out.write(f"\n{end} after {time.monotonic() - began:.0f} s\n".encode())
+    partial.rename(log)
+
+
+def commands(script, pollux):
+    """How a script is run on each side. A shell stays the first process, which has rules of its own for signals."""
+    words = ["/usr/bin/env", "-i", *ENV, "/bin/sh", "-c", f"cd /tmp; {script}; exit $?"]
+    # One CPU, as the machine has.
+    cpu = str(max(os.sched_getaffinity(0)))
+    chroot = shlex.join(["exec", "taskset", "-c", cpu, "chroot", f"--userspec={USER}", ".", *words])
+    machine = ["--name", f"suite{os.getpid()}", "--memory", "4G", "--user", USER, "--root", "root.tar"]
+    return {
+        # The outer shell keeps its user, and so is killed with `unshare`.
+        "host": ["unshare", "-mpniu", "--fork", "--kill-child", "sh", "-c", f"{CHROOT}({chroot}); exit $?"],
+        "native": [pollux, "run", "--native", *machine, "--", *words],
+    }
+
+
+def known(name):
+    """Patterns of the tests that are known not to pass. Each has a reason, two spaces or more behind it."""
+    lines = (HERE / f"{name}.known").read_text().splitlines()
+    return dict(re.split(r"\s{2,}", line, maxsplit=1) for line in lines if line and not line.startswith("#"))
+
+
+def judge(suite, part, logs):
+    """The tests that pass on the host, and those of them that do not in the machine."""
+    texts = {side: log.read_text(errors="replace").replace("\r", "") for side, log in logs.items()}
+    passed = {side: {f"{part}:{test}" for test in suite.passed(text)} for side, text in texts.items()}
+    late = "".join(f" ({side}: not done in time)" for side, text in texts.items() if LATE in text)
+    return passed["host"], sorted(passed["host"] - passed["native"]), late
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("suite", choices=sorted(path.stem for path in HERE.glob("*.known")))
+    parser.add_argument("parts", nargs="*", default=["*"], help="patterns of the parts to run [default: all]")
+    parser.add_argument("--pollux", default=TARGET / "debug/pollux", type=os.path.abspath)
+    parser.add_argument("--seconds", type=int, help="how long a part may take [default: the suite's]")
+    parser.add_argument("--again", choices=["all", "failed", "none"], default="all", help="which parts a machine runs again")
+    arguments = parser.parse_args()
+    sys.dont_write_bytecode = True
+    suite, folder = importlib.import_module(arguments.suite), TARGET / "suites" / arguments.suite
+    prepare(suite, folder, arguments.pollux)
+    patterns, news, sums = known(arguments.suite), [], [0, 0, 0]
+
+    def unknown(tests):
+        return [test for test in tests if not any(fnmatch.fnmatchcase(test, pattern) for pattern in patterns)]
+
+    print("| part | pass on the host | of these here too | known not to |\n|---|---:|---:|---:|", flush=True)
+    for part, script in suite.PARTS.items():
+        if not any(fnmatch.fnmatchcase(part, pattern) for pattern in arguments.parts):
+            continue
+        sides = commands(script, arguments.pollux)
+        logs = {side: folder / side / f"{part.replace('/', '-')}.log" for side in sides}
+        has_failed = all(log.exists() for log in logs.values()) and unknown(judge(suite, part, logs)[1])
+        if arguments.again == "all" or arguments.again == "failed" and has_failed:
+            logs["native"].unlink(missing_ok=True)
+        for side, log in logs.items():
+            if not log.exists():
+                run(sides[side], folder, log, arguments.seconds or suite.SECONDS)
+        passed, failed, late = judge(suite, part, logs)
+        news += unknown(failed)
+        counts = len(passed), len(passed) - len(failed), len(failed) - len(unknown(failed))
+        sums = [a + b for a, b in zip(sums, counts)]
+        print(f"| {part}{late} |", *(f"{count} |" for count in counts), flush=True)
+    print("| all |", *(f"{count} |" for count in sums))
+    print(*news, f"What each part has said is in {folder}/host and native.", sep="\n")
+    sys.exit(1 if news or not sums[0] else 0)
+
+
+if __name__ == "__main__":
+    main()
