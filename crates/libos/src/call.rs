@@ -41,6 +41,13 @@ impl Turn<'_> {
         if !matches!(answer, Err(Halt::Wait(_))) && self.os.tasks.get(&self.id).is_some_and(is_left) {
             self.leave_queues();
         }
+        // A mask that was given for the wait ends with it, unless a signal has ended that.
+        if matches!(sys, Sys::EpollPwait | Sys::EpollPwait2 | Sys::Ppoll | Sys::Pselect6)
+            && !matches!(answer, Err(Halt::Wait(_)))
+            && let Some(mask) = self.task().old_mask.take()
+        {
+            self.task().mask = mask;
+        }
         if self.os.trace.is_some() {
             self.note_call(sys, args, answer);
         }
@@ -147,6 +154,7 @@ impl Turn<'_> {
             Sys::Fchdir => {
                 self.any_file(a).map_err(Halt::from).and_then(|file| self.change_folder(Node::Open(file)))
             }
+            Sys::Chroot => self.find_at(HERE, a, 0).map_err(Halt::from).and_then(|node| self.chroot(node)),
             Sys::Mkdir => self.mkdirat(HERE, a, b),
             Sys::Mkdirat => self.mkdirat(a, b, c),
             Sys::Mknod => self.mknodat(HERE, a, b, c),
@@ -236,6 +244,10 @@ impl Turn<'_> {
                 Ok(u64::from(self.id.0))
             }
             Sys::Membarrier => self.membarrier(a),
+            Sys::Semget => self.semget(a as u32, b as u32, c),
+            Sys::Semop => self.semtimedop(a as u32, b, c as u32, 0),
+            Sys::Semtimedop => self.semtimedop(a as u32, b, c as u32, d),
+            Sys::Semctl => self.semctl(a as u32, b as u32, c as u32, d),
             Sys::Shmget => self.shmget(a, b, c),
             Sys::Shmat => self.shmat(a, b, c),
             Sys::Shmdt => self.shmdt(a),
@@ -353,6 +365,9 @@ impl Turn<'_> {
             }
             Sys::Wait4 => self.wait4(a, b, c, d),
             Sys::Waitid => self.waitid(a, b, c, d, e),
+            Sys::PidfdOpen => self.pidfd_open(a as u32, b as u32),
+            Sys::PidfdSendSignal => self.pidfd_send_signal(a, b, c, d as u32),
+            Sys::PidfdGetfd => self.pidfd_getfd(a, b as u32, c as u32),
             Sys::Kill => self.kill(a, b),
             Sys::Tkill => self.tgkill(None, a, b),
             Sys::Tgkill => self.tgkill(Some(a), b, c),
@@ -398,7 +413,7 @@ impl Turn<'_> {
             Sys::Getgroups => self.getgroups(a, b),
             Sys::Setgroups => self.setgroups(a, b),
             Sys::Capget => self.capget(a, b),
-            Sys::Capset => Ok(0),
+            Sys::Capset => self.capset(b),
             Sys::Uname => self.uname(a),
             Sys::Sysinfo => self.sysinfo(a),
             Sys::Getrlimit => self.prlimit(0, a, 0, b),

@@ -28,7 +28,7 @@ pub(crate) struct CpuTimer {
 
 impl Libos {
     /// How long a process has run.
-    fn process_ran_ns(&self, pid: u32) -> u64 {
+    pub(crate) fn process_ran_ns(&self, pid: u32) -> u64 {
         let Some(process) = self.processes.get(&pid) else { return 0 };
         let tasks = process.tasks.iter().filter_map(|id| self.tasks.get(id));
         let is_its = self.current.is_some_and(|id| process.tasks.contains(&id));

@@ -128,7 +128,8 @@ impl Libos {
             Kind::Timer(id) => (self.timer_ready(id), Some(Key::Timer(id))),
             Kind::Socket(id) => (self.socket_ready(id), Some(Key::Socket(id))),
             Kind::Epoll(id) => (Ready::IN.when(self.has_ready(id, 0)), Some(Key::Epoll(id))),
-            Kind::Device(Device::Terminal) => (self.terminal_ready(), Some(Key::Terminal)),
+            Kind::Terminal(end) => (self.terminal_ready(end), Some(Key::Terminal(end.id))),
+            Kind::Process(handle) => (self.process_ready(handle), Some(Key::Ended(handle.pid))),
             Kind::Signals(mask) => {
                 let id = self.current.unwrap_or_default();
                 let own = self.tasks.get(&id).map_or(0, |task| task.pending.set);

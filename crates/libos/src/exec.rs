@@ -15,7 +15,7 @@ use crate::process::Process;
 use crate::signal::{Action, IGNORE};
 use crate::task::{State, Task};
 use crate::turn::{Answer, Halt, Turn};
-use crate::vfs::{Device, Ino, Node, ROOT};
+use crate::vfs::{Ino, Node, ROOT};
 use crate::waits::{Alarm, Key};
 use alloc::string::String;
 use alloc::vec;
@@ -207,8 +207,7 @@ impl Turn<'_> {
                         Some(self.read_elf(ino)?)
                     }
                 };
-                let real = self.os.path_of(Node::File(ino));
-                let path = if real == b"(deleted)" || real.is_empty() { path } else { real };
+
                 return Ok(Program { elf, interpreter, path, args, env });
             };
             let line = line.split(|&byte| byte == b'\n' || byte == 0).next().unwrap_or(&[]).trim_ascii();
@@ -275,6 +274,7 @@ impl Turn<'_> {
             .for_each(|a| *a = Action::default());
         let alarms: Vec<_> = process.timers.values().filter_map(|timer| timer.alarm).collect();
         process.timers.clear();
+        (process.keeps_privilege, process.has_kept_privilege) = (false, false);
         let closing: Vec<usize> = (0..process.fds.len())
             .filter(|&fd| process.fds[fd].is_some_and(|fd| fd.closes_on_exec))
             .collect();
@@ -365,6 +365,7 @@ impl Turn<'_> {
         arch.set_first_flags(&mut regs);
         let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or(path).to_vec();
         self.task().set_name(&name);
+        self.process().exe = self.os.file_path(elf.ino).unwrap_or_else(|| path.clone());
         Ok(regs)
     }
 
@@ -430,7 +431,7 @@ impl Turn<'_> {
         self.back.write(self.space, stack, &bytes).map_err(|_| Errno::ENOMEM)?;
         let process = self.process();
         (process.command_line, process.environment) = (arg_bytes, env_bytes);
-        process.exe = path.to_vec();
+
         process.auxv = vec![0; auxv.len() * 8];
         auxv.iter().enumerate().for_each(|(i, &word)| put_u64(&mut process.auxv, i * 8, word));
         Ok(stack)
@@ -450,7 +451,7 @@ impl Libos {
         let mut process = Process::first(space, Node::File(ROOT));
         process.tasks.insert(id);
         let file = self.open_file(
-            Kind::Device(Device::Terminal),
+            Kind::Terminal(crate::console::END),
             O_RDWR,
             self.console_node(),
             b"/dev/console".to_vec(),

@@ -6,6 +6,7 @@
 use crate::arch::put_u64;
 use crate::backend::TaskId;
 use crate::errno::Errno;
+use crate::futex::{FUTEX_ID, FUTEX_OWNER_DIED, FUTEX_WAITERS};
 use crate::kernel::Libos;
 use crate::process::child_info;
 use crate::signal::{self, IGNORE, Info, SA_NOCLDWAIT, SIGCHLD, SIGCONT, SIGKILL};
@@ -16,9 +17,6 @@ use alloc::vec::Vec;
 
 /// Most locks that are looked at when a task ends that held some (`ROBUST_LIST_LIMIT`).
 const ROBUST_MAX: usize = 2048;
-const FUTEX_WAITERS: u32 = 0x8000_0000;
-const FUTEX_OWNER_DIED: u32 = 0x4000_0000;
-const FUTEX_ID: u32 = 0x3fff_ffff;
 
 const WNOHANG: u64 = 1;
 const WUNTRACED: u64 = 2;
@@ -43,7 +41,7 @@ struct News {
 impl Turn<'_> {
     /// This task ends: `exit`. `status` is its process's if it is the last one.
     pub(crate) fn end_task(&mut self, status: i32) -> Halt {
-        self.release_locks();
+        self.release_locks(self.id);
         let place = self.task().clear_id;
         if place != 0 && self.write_u32(place, 0).is_ok() {
             self.wake_word(place, 1);
@@ -60,11 +58,8 @@ impl Turn<'_> {
 
     /// The process ends with a status as `wait4` has it.
     pub(crate) fn end_process(&mut self, status: i32) {
-        let (id, pid) = (self.id, self.pid);
-        let others: Vec<TaskId> = self.process().tasks.iter().copied().filter(|&other| other != id).collect();
-        for other in others {
-            self.os.forget_task(other, self.back);
-        }
+        let pid = self.pid;
+        self.end_other_tasks();
         self.end_task(status);
         // Its last task may have been another's to end.
         debug_assert!(self.os.processes.get(&pid).is_none_or(|process| process.tasks.is_empty()));
@@ -74,12 +69,15 @@ impl Turn<'_> {
     pub(crate) fn end_other_tasks(&mut self) {
         let id = self.id;
         let others: Vec<TaskId> = self.process().tasks.iter().copied().filter(|&other| other != id).collect();
-        others.into_iter().for_each(|other| self.os.forget_task(other, self.back));
+        for other in others {
+            self.release_locks(other);
+            self.os.forget_task(other, self.back);
+        }
     }
 
-    /// Marks locks that this task holds (`set_robust_list`) and wakes one who waits for each.
-    fn release_locks(&mut self) {
-        let head = self.task().robust_list;
+    /// Marks locks that a task of this process holds (`set_robust_list`) and wakes one who waits for each.
+    fn release_locks(&mut self, id: TaskId) {
+        let head = self.os.tasks.get(&id).map_or(0, |task| task.robust_list);
         let Ok(words) = self.read(head, 24) else { return };
         let word = |i: usize| crate::arch::get_u64(&words, i * 8);
         let (offset, pending) = (word(1), word(2));
@@ -89,20 +87,20 @@ impl Turn<'_> {
                 break;
             }
             let next = self.read_u64(entry & !1);
-            self.release_lock((entry & !1).wrapping_add(offset));
+            self.release_lock(id, (entry & !1).wrapping_add(offset));
             match next {
                 Ok(next) => entry = next,
                 Err(_) => break,
             }
         }
         if pending != 0 {
-            self.release_lock((pending & !1).wrapping_add(offset));
+            self.release_lock(id, (pending & !1).wrapping_add(offset));
         }
     }
 
-    fn release_lock(&mut self, place: u64) {
+    fn release_lock(&mut self, id: TaskId, place: u64) {
         let Ok(value) = self.read_u32(place) else { return };
-        if place.is_multiple_of(4) && value & FUTEX_ID == self.id.0 {
+        if place.is_multiple_of(4) && value & FUTEX_ID == id.0 {
             let _ = self.write_u32(place, value & FUTEX_WAITERS | FUTEX_OWNER_DIED);
             if value & FUTEX_WAITERS != 0 {
                 self.wake_word(place, 1);
@@ -172,18 +170,22 @@ impl Turn<'_> {
         if flags & !(wanted | WNOHANG | WNOWAIT | WAIT_OTHER) != 0 || flags & wanted == 0 {
             return Err(Errno::EINVAL.into());
         }
-        let (target, own_group) = (target as u32, self.process().group);
+        const P_PIDFD: u64 = 3;
+        let never_waits = kind == P_PIDFD && self.description(target)?.flags & crate::file::O_NONBLOCK != 0;
+        let target = if kind == P_PIDFD { self.pid_of(target)?.ok_or(Errno::ECHILD)? } else { target as u32 };
+        let own_group = self.process().group;
         let is_meant = move |pid: u32, group: u32| match kind {
             0 => true,
-            1 => pid == target,
+            1 | P_PIDFD => pid == target,
             _ => group == if target == 0 { own_group } else { target },
         };
-        if kind > 2 {
+        if kind > P_PIDFD {
             return Err(Errno::EINVAL.into());
         }
         let news = self.hear(is_meant, flags)?;
         let bytes = match news {
             Some(News { pid, uid, code: (code, status), .. }) => child_info(pid, uid, code, status),
+            None if flags & WNOHANG == 0 && never_waits => return Err(Errno::EAGAIN.into()),
             None if flags & WNOHANG == 0 => return Err(self.wait(Key::Child(self.pid))),
             None => [0; 128],
         };
@@ -213,8 +215,12 @@ impl Libos {
         }
         if let Some(process) = self.processes.get_mut(&task.process) {
             process.tasks.remove(&id);
-            process.ran_ns[0] += task.ran_ns;
+            let turn_ns =
+                if self.current == Some(id) { self.now.0.saturating_sub(self.turn_began.0) } else { 0 };
+            process.ran_ns[0] += task.ran_ns + turn_ns;
         }
+        task.opening.into_iter().for_each(|file| self.close_file(file));
+        signal::pass_on(self, task.process, !task.mask);
         back.drop_task(id);
     }
 
@@ -237,6 +243,9 @@ impl Libos {
         alarms.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
         self.vfs.let_go(folder);
         self.wake_all(Key::Begun(pid));
+        self.notify(Key::Ended(pid), crate::file::Ready::IN);
+        self.undo_semaphores(pid);
+        self.leave_terminal(pid);
         self.leave_children(pid);
         let as_shell = if status & 0x7f == 0 { status >> 8 & 0xff } else { 128 + (status & 0x7f) };
         if pid == 1 {
@@ -277,6 +286,9 @@ impl Libos {
         for (child, death_signal) in orphans {
             if let Some(process) = self.processes.get_mut(&child) {
                 process.parent = heir;
+                if process.ended.is_some() {
+                    signal::send_process(self, heir, Info::user(SIGCHLD, 1, child, 0));
+                }
             }
             if death_signal != 0 {
                 signal::send_process(self, child, Info::kernel(death_signal));

@@ -72,6 +72,8 @@ pub(crate) enum Kind {
     /// What the kernel says, as it was when it was opened.
     Text(Vec<u8>),
     Device(Device),
+    Terminal(crate::terminal::End),
+    Process(crate::pidfd::Handle),
     PipeIn(u32),
     PipeOut(u32),
     /// A named pipe that was opened for both.
@@ -174,6 +176,7 @@ impl Libos {
             Kind::Event(event) => {
                 self.clocks.events.remove(event);
             }
+            Kind::Terminal(end) => self.close_terminal(end),
             Kind::Timer(timer) => self.close_timer(timer),
             Kind::Epoll(epoll) => self.epolls.close(epoll),
             Kind::Socket(socket) => self.close_socket(socket),

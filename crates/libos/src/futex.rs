@@ -3,7 +3,7 @@
 //! Invariant: looking at the word and going to sleep are one step, for one task runs at a time. Who came first is woken
 //! first. A word in shared memory is the same word wherever it is mapped.
 //!
-//! Not here: priority inheritance, which nothing that was tried needs: `ENOSYS`, as Linux without it.
+//! Not here: requeueing to a lock that inherits priorities. Such a lock is a plain one, for there are no priorities.
 
 use crate::errno::Errno;
 use crate::map::Kind;
@@ -19,8 +19,17 @@ const WAKE: u64 = 1;
 const REQUEUE: u64 = 3;
 const CMP_REQUEUE: u64 = 4;
 const WAKE_OP: u64 = 5;
+const LOCK_PI: u64 = 6;
+const UNLOCK_PI: u64 = 7;
+const TRYLOCK_PI: u64 = 8;
 const WAIT_BITSET: u64 = 9;
 const WAKE_BITSET: u64 = 10;
+const LOCK_PI2: u64 = 13;
+
+/// The parts of a lock's word that the kernel knows.
+pub(crate) const FUTEX_WAITERS: u32 = 0x8000_0000;
+pub(crate) const FUTEX_OWNER_DIED: u32 = 0x4000_0000;
+pub(crate) const FUTEX_ID: u32 = 0x3fff_ffff;
 
 impl Turn<'_> {
     /// What stands for a word.
@@ -54,14 +63,7 @@ impl Turn<'_> {
                 self.wait_at(addr, value, u32::MAX, deadline)
             }
             WAIT_BITSET => {
-                let deadline = match time {
-                    0 => None,
-                    _ => {
-                        let time = self.read_time(time)?;
-                        let epoch = if op & CLOCK_REALTIME != 0 { self.os.setup.epoch_ns } else { 0 };
-                        Some(VirtTime(time.saturating_sub(epoch)))
-                    }
-                };
+                let deadline = self.read_instant(time, op & CLOCK_REALTIME != 0)?;
                 self.wait_at(addr, value, value3 as u32, deadline)
             }
             WAKE => {
@@ -94,9 +96,43 @@ impl Turn<'_> {
                 Ok(if op == CMP_REQUEUE { woken + moved.len() as u64 } else { woken })
             }
             WAKE_OP => self.wake_op(addr, count(u64::from(value)), addr2, count(time), value3 as u32),
+            lock @ (LOCK_PI | LOCK_PI2) => {
+                let deadline = self.read_instant(time, lock == LOCK_PI || op & CLOCK_REALTIME != 0)?;
+                self.lock_word(addr, true, deadline)
+            }
+            TRYLOCK_PI => self.lock_word(addr, false, None),
+            UNLOCK_PI if self.read_u32(addr)? & FUTEX_ID != self.id.0 => Err(Errno::EPERM.into()),
+            UNLOCK_PI => {
+                self.write_u32(addr, 0)?;
+                self.wake_word(addr, usize::MAX);
+                Ok(0)
+            }
             other => {
                 self.miss(format!("futex({other})"), [addr, op, u64::from(value), time, addr2, value3]);
                 Err(Errno::ENOSYS.into())
+            }
+        }
+    }
+
+    /// A `timespec` of either clock, or none for no pointer.
+    fn read_instant(&mut self, addr: u64, is_realtime: bool) -> Result<Option<VirtTime>, Errno> {
+        let epoch = if is_realtime { self.os.setup.epoch_ns } else { 0 };
+        Ok(if addr == 0 { None } else { Some(VirtTime(self.read_time(addr)?.saturating_sub(epoch))) })
+    }
+
+    /// Takes a lock whose word names its owner.
+    fn lock_word(&mut self, addr: u64, waits: bool, deadline: Option<VirtTime>) -> Answer {
+        let (key, value) = (self.word(addr)?, self.read_u32(addr)?);
+        match value & FUTEX_ID {
+            0 => Ok(self.write_u32(addr, value | self.id.0).map(|()| 0)?),
+            owner if owner == self.id.0 => Err(Errno::EDEADLK.into()),
+            _ if !waits => Err(Errno::EAGAIN.into()),
+            _ if self.task().progress.is_late => Err(Errno::ETIMEDOUT.into()),
+            _ => {
+                self.write_u32(addr, value | FUTEX_WAITERS)?;
+                deadline.into_iter().for_each(|deadline| self.wait_until(deadline));
+                self.wait_for(key);
+                Err(Halt::Wait(Interrupted::Always))
             }
         }
     }

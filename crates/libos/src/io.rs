@@ -187,6 +187,7 @@ impl Turn<'_> {
         let read = match kind {
             Kind::File(ino) => self.read_from_file(ino, from, &pieces)?,
             Kind::Text(text) => {
+                let text = if from == 0 { self.os.renew_text(file).unwrap_or(text) } else { text };
                 let rest = text.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
                 let len = rest.len().min(total(&pieces) as usize);
                 self.scatter(&pieces, &rest[..len])?;
@@ -249,7 +250,7 @@ impl Turn<'_> {
         let waits = flags & O_NONBLOCK == 0;
         let (taken, key) = match *kind {
             Kind::PipeIn(pipe) | Kind::PipeBoth(pipe) => (self.os.read_pipe(pipe, max)?, Key::Pipe(pipe)),
-            Kind::Device(Device::Terminal) => (self.os.read_terminal(max), Key::Terminal),
+            Kind::Terminal(end) => (self.read_terminal(end, max)?, Key::Terminal(end.id)),
             Kind::Event(event) => (self.os.read_event(event, max)?, Key::Event(event)),
             Kind::Timer(timer) => (self.os.read_timer(timer, max)?, Key::Timer(timer)),
             Kind::Signals(mask) => (self.take_signals(mask, max)?, Key::Signal(self.id)),
@@ -322,10 +323,10 @@ impl Turn<'_> {
     }
 
     fn write_to_file(&mut self, ino: Ino, from: u64, pieces: &Pieces) -> Result<u64, Errno> {
-        let (len, now) = (total(pieces), self.os.wall_clock());
+        let (len, now) = (total(pieces).min(self.room_from(from)?), self.os.wall_clock());
         let mut done = 0;
         while done < len {
-            let bytes = self.gather(&window(pieces, done, BUFFER as u64))?;
+            let bytes = self.gather(&window(pieces, done, (len - done).min(BUFFER as u64)))?;
             match self.os.write_file(ino, from.saturating_add(done), &bytes, self.back) {
                 Ok(()) => done += bytes.len() as u64,
                 Err(errno) if done == 0 => return Err(errno),
@@ -342,10 +343,7 @@ impl Turn<'_> {
         let bytes = self.gather(&window(pieces, done, STREAM_MAX))?;
         let (taken, key) = match *kind {
             Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) => (self.os.write_pipe(pipe, &bytes), Key::Pipe(pipe)),
-            Kind::Device(Device::Terminal) => {
-                self.os.write_terminal(&bytes);
-                (Ok(bytes.len()), Key::Terminal)
-            }
+            Kind::Terminal(end) => (self.os.write_terminal(end, &bytes), Key::Terminal(end.id)),
             Kind::Event(event) => {
                 // Each piece is a write of its own, and the first that fails is the last.
                 let first = pieces.first().map_or(0, |piece| piece.1 as usize);
@@ -496,10 +494,7 @@ impl Turn<'_> {
                 return Ok(bytes.len() as u64);
             }
             Kind::Device(Device::Null) => return Ok(bytes.len() as u64),
-            Kind::Device(Device::Terminal) => {
-                self.os.write_terminal(bytes);
-                return Ok(bytes.len() as u64);
-            }
+            Kind::Terminal(end) => (self.os.write_terminal(end, bytes), Key::Terminal(end.id)),
             Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) => (self.os.write_pipe(pipe, bytes), Key::Pipe(pipe)),
             Kind::Socket(socket) => (self.os.send_bytes(socket, bytes), Key::Socket(socket)),
             _ => return Err(Errno::EINVAL.into()),

@@ -8,7 +8,6 @@
 
 use crate::arch::{Arch, Regs};
 use crate::backend::{Backend, Fault, FaultKind, ObjectId, SpaceId, TaskId};
-use crate::console::Terminal;
 use crate::desk::{DESK, Desk};
 use crate::epoll::Epolls;
 use crate::file::Descriptions;
@@ -19,11 +18,13 @@ use crate::pipe::Pipe;
 use crate::process::Process;
 use crate::random::Random;
 use crate::report::Report;
+use crate::sem::Semaphores;
 use crate::shm::Segments;
 use crate::signal::{self, Info};
 use crate::socket::Sockets;
 use crate::table::Table;
 use crate::task::{State, Task};
+use crate::terminal::Terminal;
 use crate::timer::Clockwork;
 use crate::turn::{Halt, Interrupted, Turn};
 use crate::vfs::Vfs;
@@ -132,7 +133,8 @@ pub struct Libos {
     pub(crate) epolls: Epolls,
     pub(crate) inotify: Inotify,
     pub(crate) clocks: Clockwork,
-    pub(crate) terminal: Terminal,
+    pub(crate) terminals: Table<Terminal>,
+    pub(crate) semaphores: Semaphores,
     pub(crate) desk: Desk,
     pub(crate) segments: Segments,
     pub(crate) random: Random,
@@ -179,7 +181,8 @@ impl Libos {
             epolls: Epolls::default(),
             inotify: Inotify::default(),
             clocks: Clockwork::default(),
-            terminal: Terminal::new(setup.is_terminal),
+            terminals: crate::console::terminals(setup.is_terminal),
+            semaphores: Semaphores::default(),
             desk: Desk::default(),
             segments: Segments::default(),
             random: Random::new(&setup.seed),
@@ -214,20 +217,21 @@ impl Libos {
     /// The running task's instruction could not be executed.
     pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, back: &mut dyn Backend) -> Next {
         self.advance(back);
-        if matches!(fault.kind, FaultKind::Page(_)) && self.is_beyond(fault.addr) {
+        let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
+        if mapped == Some(Kind::Beyond) {
             fault.kind = FaultKind::Beyond;
         }
         if let Some(id) = self.current {
-            signal::force(self, id, Info::fault(fault));
+            signal::force(self, id, Info::fault(fault, mapped.is_some()));
         }
         self.go_on(regs, back)
     }
 
-    /// Whether an address is mapped to a file that ends before it.
-    fn is_beyond(&self, addr: u64) -> bool {
+    /// What the running task has at an address.
+    fn mapped_at(&self, addr: u64) -> Option<Kind> {
         let process = self.current.and_then(|id| self.tasks.get(&id)).map(|task| task.process);
         let space = process.and_then(|pid| self.processes.get(&pid)).and_then(|p| self.spaces.get(&p.space));
-        space.and_then(|space| space.areas.at(addr)).is_some_and(|(_, area)| area.kind == Kind::Beyond)
+        space.and_then(|space| space.areas.at(addr)).map(|(_, area)| area.kind)
     }
 
     /// The running task's turn is over, or an alarm may be due, or an input may have woken somebody.
@@ -505,6 +509,11 @@ impl Libos {
             let Some(task) = self.tasks.get_mut(&id).filter(|task| task.state == State::Ready) else {
                 continue;
             };
+            // What it waited for has happened while its process is stopped.
+            if self.processes.get(&task.process).is_some_and(|process| process.stopped.is_some()) {
+                task.state = State::Stopped;
+                continue;
+            }
             task.state = State::Running;
             *regs = task.regs;
             let call = task.call.take();

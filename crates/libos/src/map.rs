@@ -410,7 +410,9 @@ impl Turn<'_> {
                     }
                 }
             }
-            0..=3 | 10..=21 | 25 => {}
+            // Who is promised `MADV_WIPEONFORK` lets its children draw the same random numbers.
+            18 => return Err(Errno::EINVAL.into()),
+            0..=3 | 10..=17 | 19..=21 | 25 => {}
             REMOVE => return Err(Errno::EINVAL.into()),
             _ if POPULATE.contains(&advice) => {}
             _ => {

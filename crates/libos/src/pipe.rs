@@ -28,6 +28,8 @@ pub(crate) struct Pipe {
     capacity: usize,
     pub(crate) readers: u32,
     pub(crate) writers: u32,
+    /// How often it has been opened by name: for reading, and for writing.
+    pub(crate) opened: [u64; 2],
     /// Its name in the tree, if it has one.
     pub(crate) ino: Option<Ino>,
     /// Its permissions, which nobody asks about but `fstat`.
@@ -84,6 +86,7 @@ impl Libos {
             capacity: CAPACITY,
             readers: 0,
             writers: 0,
+            opened: [0; 2],
             ino: None,
             mode: 0o600,
             desk: None,
@@ -129,7 +132,9 @@ impl Libos {
     pub(crate) fn pipe_ready(&self, id: u32, reads: bool, writes: bool) -> Ready {
         let Some(pipe) = self.pipes.get(id) else { return Ready::ERR };
         let has_room = !pipe.is_full();
-        let in_ = Ready::IN.when(!pipe.bytes.is_empty()).and(Ready::HUP.when(pipe.writers == 0));
+        let had_writer = pipe.ino.is_none() || pipe.opened[1] > 0;
+        let in_ =
+            Ready::IN.when(!pipe.bytes.is_empty()).and(Ready::HUP.when(pipe.writers == 0 && had_writer));
         let out = Ready::OUT.when(has_room).and(Ready::ERR.when(pipe.readers == 0));
         match (reads, writes) {
             (true, false) => in_,

@@ -14,7 +14,7 @@ use crate::kernel::Libos;
 use crate::signal::{Action, Info, Pending, SIGCHLD, SIGNALS, SS_DISABLE};
 use crate::task::{State, Task};
 use crate::turn::{Answer, Halt, Interrupted, Turn};
-use crate::vfs::Node;
+use crate::vfs::{Ino, Node, ROOT};
 use crate::waits::{AlarmId, Key};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -43,6 +43,8 @@ const TASKS_MAX: usize = 32 << 10;
 /// A timer of `timer_create`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PosixTimer {
+    /// What its clock said when the machine began.
+    pub(crate) epoch_ns: u64,
     pub(crate) signal: u32,
     pub(crate) value: u64,
     /// The task that is told; the process if there is none.
@@ -62,6 +64,8 @@ pub(crate) struct Process {
     pub(crate) space: SpaceId,
     pub(crate) fds: Vec<Option<Fd>>,
     pub(crate) folder: Node,
+    /// Where its paths begin (`chroot`).
+    pub(crate) root: Ino,
     pub(crate) umask: u32,
     /// Real, effective and saved.
     pub(crate) uid: [u32; 3],
@@ -96,9 +100,13 @@ pub(crate) struct Process {
     pub(crate) parent_death_signal: u32,
     pub(crate) no_new_privileges: bool,
     pub(crate) is_subreaper: bool,
+    /// `PR_SET_KEEPCAPS`; and it has been the superuser with that set.
+    pub(crate) keeps_privilege: bool,
+    pub(crate) has_kept_privilege: bool,
 }
 
 const INFINITE: u64 = u64::MAX;
+pub(crate) const LIMIT_FILE_SIZE: usize = 1;
 pub(crate) const LIMIT_STACK: usize = 3;
 pub(crate) const LIMIT_FILES: usize = 7;
 /// Most descriptors of a process.
@@ -127,6 +135,7 @@ impl Process {
             space,
             fds: Vec::new(),
             folder,
+            root: ROOT,
             umask: 0o22,
             uid: [0; 3],
             gid: [0; 3],
@@ -150,6 +159,8 @@ impl Process {
             auxv: Vec::new(),
             parent_death_signal: 0,
             no_new_privileges: false,
+            keeps_privilege: false,
+            has_kept_privilege: false,
             is_subreaper: false,
         }
     }
@@ -157,6 +168,16 @@ impl Process {
     /// What it does about a signal.
     pub(crate) fn action(&self, signal: u32) -> Action {
         self.actions.get(signal.wrapping_sub(1) as usize).copied().unwrap_or_default()
+    }
+
+    /// The mask of the signals that have such a handler.
+    pub(crate) fn signals_with(&self, is_meant: impl Fn(u64) -> bool) -> u64 {
+        self.actions.iter().rev().fold(0, |set, action| set << 1 | u64::from(is_meant(action.handler)))
+    }
+
+    /// Whether it may change who it is.
+    pub(crate) fn is_privileged(&self) -> bool {
+        self.uid[1] == 0 || self.has_kept_privilege
     }
 
     /// A child, as `fork` makes it.
@@ -170,6 +191,7 @@ impl Process {
             space,
             fds: self.fds.clone(),
             folder: self.folder,
+            root: self.root,
             umask: self.umask,
             uid: self.uid,
             gid: self.gid,
@@ -193,6 +215,8 @@ impl Process {
             auxv: self.auxv.clone(),
             parent_death_signal: 0,
             no_new_privileges: self.no_new_privileges,
+            keeps_privilege: self.keeps_privilege,
+            has_kept_privilege: self.has_kept_privilege,
             is_subreaper: false,
         }
     }
@@ -207,6 +231,7 @@ struct Wanted {
     stack: u64,
     parent_place: u64,
     child_place: u64,
+    pidfd_place: u64,
     thread_pointer: u64,
 }
 
@@ -275,7 +300,15 @@ impl Turn<'_> {
         let [flags, stack, parent_place, child_place, thread_pointer] =
             self.os.setup.arch.clone_arguments(args);
         let (flags, exit_signal) = (flags & !0xff, (flags & 0xff) as u32);
-        self.begin(Wanted { flags, exit_signal, stack, parent_place, child_place, thread_pointer })
+        self.begin(Wanted {
+            flags,
+            exit_signal,
+            stack,
+            parent_place,
+            child_place,
+            pidfd_place: parent_place,
+            thread_pointer,
+        })
     }
 
     pub(crate) fn sys_clone3(&mut self, args: u64, size: u64) -> Answer {
@@ -300,6 +333,7 @@ impl Turn<'_> {
         }
         self.begin(Wanted {
             flags: word(0),
+            pidfd_place: word(1),
             child_place: word(2),
             parent_place: word(3),
             exit_signal: word(4) as u32,
@@ -330,10 +364,10 @@ impl Turn<'_> {
             return Err(Errno::EINVAL.into());
         }
         let is_there = match is_thread {
-            true => flags & THREAD == THREAD,
+            true => flags & (THREAD | CLONE_PIDFD) == THREAD,
             false => flags & (CLONE_FILES | CLONE_SIGHAND | CLONE_FS) == 0,
         };
-        if !is_there || flags & (CLONE_OTHER | CLONE_PIDFD) != 0 {
+        if !is_there || flags & CLONE_OTHER != 0 {
             self.miss(format!("clone({flags:#x})"), [flags, 0, 0, 0, 0, 0]);
             return Err(Errno::EINVAL.into());
         }
@@ -342,7 +376,7 @@ impl Turn<'_> {
         }
         let id = self.os.new_id();
         let (pid, space) =
-            if is_thread { (self.pid, self.space) } else { (id, self.begin_process(id, &wanted)?) };
+            if is_thread { (self.pid, self.space) } else { (id, self.begin_with_pidfd(id, &wanted)?) };
         self.begin_task(TaskId(id), pid, space, &wanted)?;
         if flags & CLONE_VFORK != 0 {
             self.task().progress.done = u64::from(id);
@@ -394,6 +428,23 @@ impl Turn<'_> {
         }
         self.os.ready.push_back(id);
         Ok(())
+    }
+
+    /// Begins a process, and gives its parent a descriptor of it if that is wanted: both, or neither.
+    fn begin_with_pidfd(&mut self, pid: u32, wanted: &Wanted) -> Result<SpaceId, Errno> {
+        if wanted.flags & CLONE_PIDFD == 0 {
+            return self.begin_process(pid, wanted);
+        }
+        let fd = self.open_handle(crate::pidfd::Handle { pid, started_ns: self.os.now.0 }, 0)?;
+        // The child does not inherit it.
+        let kept = self.process().fds[fd as usize].take();
+        let begun =
+            self.write_u32(wanted.pidfd_place, fd as u32).and_then(|()| self.begin_process(pid, wanted));
+        self.process().fds[fd as usize] = kept;
+        if begun.is_err() {
+            let _ = self.close(fd);
+        }
+        begun
     }
 
     fn begin_process(&mut self, id: u32, wanted: &Wanted) -> Result<SpaceId, Errno> {

@@ -8,35 +8,26 @@
 use crate::arch::{put_u32, put_u64};
 use crate::backend::{ObjectId, Protection};
 use crate::errno::Errno;
+use crate::ipc::{IPC_RMID, IPC_SET, IPC_STAT, Object, Objects, Use};
 use crate::map::{Area, Kind, PAGE, page_up};
-use crate::table::Table;
 use crate::turn::{Answer, Turn};
-use alloc::vec;
+
 use alloc::vec::Vec;
 use core::ops::Range;
 
 /// Most segments of a machine, as Linux has it.
 const SEGMENTS_MAX: usize = 4096;
 
-const IPC_CREAT: u64 = 0o1000;
-const IPC_EXCL: u64 = 0o2000;
 const SHM_HUGETLB: u64 = 0o4000;
 const SHM_RDONLY: u64 = 0o10000;
 const SHM_RND: u64 = 0o20000;
 const SHM_REMAP: u64 = 0o40000;
 
-const IPC_RMID: u64 = 0;
-const IPC_SET: u64 = 1;
-const IPC_STAT: u64 = 2;
-
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
-    key: u32,
     size: u64,
     object: ObjectId,
-    mode: u32,
-    /// Its owner and group, and who made it.
-    ids: [u32; 4],
+
     /// Attached, detached, changed: seconds since 1970.
     times: [u64; 3],
     /// Who made it, and who used it last.
@@ -44,25 +35,17 @@ pub(crate) struct Segment {
 }
 
 /// By id.
-pub(crate) type Segments = Table<Segment>;
+pub(crate) type Segments = Objects<Segment>;
 
 impl Turn<'_> {
-    fn segment(&mut self, id: u64) -> Result<&mut Segment, Errno> {
-        u32::try_from(id).ok().and_then(|id| self.os.segments.get_mut(id)).ok_or(Errno::EINVAL)
+    fn segment(&mut self, id: u64, how: Use) -> Result<&mut Object<Segment>, Errno> {
+        self.os.segments.get(id as u32, self.os.processes.get(&self.pid), how)
     }
 
     pub(crate) fn shmget(&mut self, key: u64, size: u64, flags: u64) -> Answer {
         let key = key as u32;
-        let found = self.os.segments.iter().find(|(_, segment)| key != 0 && segment.key == key);
-        if let Some((id, segment)) = found {
-            return match () {
-                () if flags & (IPC_CREAT | IPC_EXCL) == IPC_CREAT | IPC_EXCL => Err(Errno::EEXIST.into()),
-                () if size > segment.size => Err(Errno::EINVAL.into()),
-                () => Ok(u64::from(id)),
-            };
-        }
-        if key != 0 && flags & IPC_CREAT == 0 {
-            return Err(Errno::ENOENT.into());
+        if let Some((id, segment)) = self.os.segments.find(key, flags)? {
+            return if size > segment.size { Err(Errno::EINVAL.into()) } else { Ok(u64::from(id)) };
         }
         let len = page_up(size);
         if len == 0 {
@@ -71,22 +54,19 @@ impl Turn<'_> {
         if flags & SHM_HUGETLB != 0 {
             return Err(Errno::ENOMEM.into());
         }
-        if self.os.segments.len() >= SEGMENTS_MAX || len > self.os.setup.memory_max {
+        if self.os.segments.all.len() >= SEGMENTS_MAX || len > self.os.setup.memory_max {
             return Err(Errno::ENOSPC.into());
         }
         let object = self.new_object(len)?;
         self.keep_object(object, true);
         let (now, pid) = (self.os.wall_clock() / 1_000_000_000, self.pid);
-        let (uid, gid) = (self.process().uid[1], self.process().gid[1]);
-        let id = self.os.segments.insert(Segment {
+        let who = self.who();
+        let id = self.os.segments.add(
             key,
-            size,
-            object,
-            mode: flags as u32 & 0o777,
-            ids: [uid, gid, uid, gid],
-            times: [0, 0, now],
-            pids: [pid, 0],
-        });
+            flags,
+            who,
+            Segment { size, object, times: [0, 0, now], pids: [pid, 0] },
+        );
         Ok(u64::from(id))
     }
 
@@ -98,7 +78,8 @@ impl Turn<'_> {
     }
 
     pub(crate) fn shmat(&mut self, id: u64, addr: u64, flags: u64) -> Answer {
-        let (object, len) = self.segment(id).map(|segment| (segment.object, page_up(segment.size)))?;
+        let segment = &self.segment(id, if flags & SHM_RDONLY != 0 { Use::Read } else { Use::Write })?.body;
+        let (object, len) = (segment.object, page_up(segment.size));
         let start = match addr {
             0 => self.choose(0, len)?,
             _ if flags & SHM_RND != 0 => addr & !(PAGE - 1),
@@ -120,7 +101,7 @@ impl Turn<'_> {
 
     fn note_use(&mut self, id: u64, time: usize) {
         let (now, pid) = (self.os.wall_clock() / 1_000_000_000, self.pid);
-        if let Ok(segment) = self.segment(id) {
+        if let Some(Object { body: segment, .. }) = self.os.segments.all.get_mut(&(id as u32)) {
             (segment.times[time], segment.pids[1]) = (now, pid);
         }
     }
@@ -130,7 +111,8 @@ impl Turn<'_> {
         else {
             return Err(Errno::EINVAL.into());
         };
-        let id = self.os.segments.iter().find(|(_, segment)| segment.object == object).map(|(id, _)| id);
+        let id =
+            self.os.segments.all.iter().find(|(_, segment)| segment.body.object == object).map(|(&id, _)| id);
         let len = self.os.objects.get(&object).map_or(0, |object| object.len);
         if range.start != addr || len == 0 {
             return Err(Errno::EINVAL.into());
@@ -150,41 +132,27 @@ impl Turn<'_> {
     }
 
     pub(crate) fn shmctl(&mut self, id: u64, command: u64, place: u64) -> Answer {
-        let segment = self.segment(id)?.clone();
-        let uid = self.process().uid[1];
-        if matches!(command, IPC_RMID | IPC_SET)
-            && uid != 0
-            && !segment.ids.iter().step_by(2).any(|&id| id == uid)
-        {
-            return Err(Errno::EPERM.into());
-        }
-        match command {
+        let found = self
+            .segment(id, if matches!(command as u32, IPC_RMID | IPC_SET) { Use::Own } else { Use::Read })?;
+        let (segment, mut bytes) = (found.body.clone(), found.status(112));
+        match command as u32 {
             IPC_RMID => {
-                self.os.segments.remove(id as u32);
+                self.os.segments.all.remove(&(id as u32));
                 self.keep_object(segment.object, false);
                 self.os.release_object(segment.object, self.back);
             }
             IPC_SET => {
-                let wanted = self.read_u32s(place, 6)?;
+                let wanted = self.read(place, 48)?;
                 let now = self.os.wall_clock() / 1_000_000_000;
-                let segment = self.segment(id)?;
-                (segment.ids[0], segment.ids[1], segment.mode) = (wanted[1], wanted[2], wanted[5] & 0o777);
-                segment.times[2] = now;
+                let segment = self.segment(id, Use::Own)?;
+                segment.set(&wanted);
+                segment.body.times[2] = now;
             }
             IPC_STAT => {
                 let begins = |area: &Area| area.kind == Kind::Shared(segment.object, 0);
                 let maps = self.os.spaces.values().flat_map(|space| space.areas.iter());
                 let attached = maps.filter(|(_, area)| begins(area)).count() as u64;
-                let mut bytes = vec![0; 112];
-                let words = [
-                    segment.key,
-                    segment.ids[0],
-                    segment.ids[1],
-                    segment.ids[2],
-                    segment.ids[3],
-                    segment.mode,
-                ];
-                words.iter().enumerate().for_each(|(i, &word)| put_u32(&mut bytes, i * 4, word));
+
                 put_u64(&mut bytes, 48, segment.size);
                 segment.times.iter().enumerate().for_each(|(i, &time)| put_u64(&mut bytes, 56 + i * 8, time));
                 segment.pids.iter().enumerate().for_each(|(i, &pid)| put_u32(&mut bytes, 80 + i * 4, pid));

@@ -32,6 +32,7 @@ pub(crate) const SIGTSTP: u32 = 20;
 pub(crate) const SIGTTIN: u32 = 21;
 pub(crate) const SIGTTOU: u32 = 22;
 pub(crate) const SIGURG: u32 = 23;
+pub(crate) const SIGXFSZ: u32 = 25;
 pub(crate) const SIGWINCH: u32 = 28;
 /// Signals are numbered from 1 to here.
 pub(crate) const SIGNALS: u32 = 64;
@@ -94,9 +95,11 @@ impl Info {
         Self { signal, code, words: [u64::from(pid), value, 0, 0], fault: [0; 3] }
     }
 
-    pub(crate) fn fault(fault: Fault) -> Self {
+    pub(crate) fn fault(fault: Fault, is_mapped: bool) -> Self {
         let (signal, code) = match fault.kind {
-            FaultKind::Page(Access::Load | Access::Store | Access::Fetch) => (SIGSEGV, 1),
+            FaultKind::Page(Access::Load | Access::Store | Access::Fetch) => {
+                (SIGSEGV, if is_mapped { 2 } else { 1 })
+            }
             FaultKind::Beyond => (SIGBUS, 2),
             FaultKind::Misaligned => (SIGBUS, 1),
             FaultKind::Illegal => (SIGILL, 1),
@@ -201,6 +204,9 @@ pub(crate) fn send_task(os: &mut Libos, id: TaskId, info: Info) -> bool {
     if !is_blocked || waits_for & bit != 0 {
         os.rouse(id);
     }
+    if is_blocked {
+        os.notify(crate::waits::Key::Signal(id), crate::file::Ready::IN);
+    }
     is_taken
 }
 
@@ -227,11 +233,26 @@ pub(crate) fn send_process(os: &mut Libos, pid: u32, info: Info) -> bool {
     }
     let Some(process) = os.processes.get_mut(&pid) else { return true };
     let is_taken = process.pending.push(info);
-    if let Some(id) = waiter.or(taker) {
+    for id in waiter.into_iter().chain(taker) {
         os.rouse(id);
     }
     os.signal_came(pid);
     is_taken
+}
+
+/// Sends the kernel's signal to a group of processes.
+pub(crate) fn send_group(os: &mut Libos, group: u32, signal: u32) {
+    let members: Vec<u32> = os.processes.values().filter(|it| it.group == group).map(|it| it.id).collect();
+    for pid in members {
+        send_process(os, pid, Info::kernel(signal));
+    }
+}
+
+/// A task takes some signals no more: if they wait for its process, the others look.
+pub(crate) fn pass_on(os: &mut Libos, pid: u32, signals: u64) {
+    if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
+        process.tasks.clone().into_iter().for_each(|id| os.rouse(id));
+    }
 }
 
 /// What happens at once, blocked or not: a process that was stopped goes on, and of stopping and going on the last counts.
@@ -274,11 +295,23 @@ pub(crate) fn force(os: &mut Libos, id: TaskId, info: Info) {
 }
 
 impl Turn<'_> {
+    /// The process's pending signals that this task may take. As in Linux, a handler runs in the first thread unless that
+    /// blocks it: programs count on its call being interrupted.
+    fn shared_signals(&self) -> u64 {
+        let Some(process) = self.os.processes.get(&self.pid).filter(|it| it.pending.set != 0) else {
+            return 0;
+        };
+        let first = process.tasks.first().filter(|&&id| id != self.id).and_then(|id| self.os.tasks.get(id));
+        let first = first.filter(|task| task.state == State::Ready);
+        process.pending.set
+            & !first.map_or(0, |task| !task.mask & process.signals_with(|handler| handler > IGNORE))
+    }
+
     /// Whether a signal waits to be delivered to this task.
     pub(crate) fn has_signal(&mut self) -> bool {
         let task = self.task();
         let (mask, own) = (task.mask, task.pending.set);
-        (own | self.process().pending.set) & !mask != 0
+        (own | self.shared_signals()) & !mask != 0
     }
 
     /// A call that waited ends for a signal, or will be made again.
@@ -286,10 +319,16 @@ impl Turn<'_> {
         let task = self.task();
         let (mask, own) = (task.mask, task.pending.set);
         task.progress = Default::default();
-        let waiting = (own | self.process().pending.set) & !mask;
+        if let Some(file) = task.opening.take() {
+            self.os.close_file(file);
+        }
+        let waiting = (own | self.shared_signals()) & !mask;
         let action = self.process().action(waiting.trailing_zeros() + 1);
         let is_handled = action.handler > IGNORE;
-        if !is_handled || kind == Interrupted::Again && action.flags & SA_RESTART != 0 {
+        if !is_handled
+            || kind == Interrupted::Always
+            || kind == Interrupted::Again && action.flags & SA_RESTART != 0
+        {
             self.regs.pc = self.regs.again;
         } else {
             let arch = self.os.setup.arch;
@@ -313,7 +352,8 @@ impl Turn<'_> {
         while self.os.current == Some(self.id) {
             let mask = self.task().mask;
             let taken = self.task().pending.take(!mask);
-            let Some(info) = taken.or_else(|| self.process().pending.take(!mask)) else {
+            let shared = self.shared_signals();
+            let Some(info) = taken.or_else(|| self.process().pending.take(shared & !mask)) else {
                 if let Some(mask) = self.task().old_mask.take() {
                     self.task().mask = mask;
                     continue;
@@ -344,7 +384,8 @@ impl Turn<'_> {
         let stack = arch.stack(self.regs);
         let is_on = base != 0 && stack.wrapping_sub(base) <= size;
         let uses = action.flags & SA_ONSTACK != 0 && flags & SS_DISABLE == 0 && size != 0;
-        let (stack, is_on_now) = if uses && !is_on { (base + size, true) } else { (stack, is_on) };
+        let (stack, is_on_now) =
+            if uses && !is_on { (base.wrapping_add(size), true) } else { (stack, is_on) };
         let shown = if is_on_now && is_on { flags | SS_ONSTACK } else { flags };
         let frame = Frame {
             handler: action.handler,

@@ -78,6 +78,7 @@ impl Turn<'_> {
                 _ => return Err(Errno::EINVAL.into()),
             };
             self.task().mask = mask & !UNBLOCKABLE;
+            signal::pass_on(self.os, self.pid, mask & !before);
         }
         self.write_if(old, &before.to_le_bytes())?;
         Ok(0)
@@ -182,12 +183,31 @@ impl Turn<'_> {
         if meant.is_empty() {
             return Err(Errno::ESRCH.into());
         }
-        if signal != 0 {
-            for pid in meant {
-                signal::send_process(self.os, pid, Info::user(signal, 0, own, 0));
-            }
+        let allowed: Vec<u32> =
+            meant.into_iter().filter(|&pid| self.may_signal(pid, signal).is_ok()).collect();
+        if allowed.is_empty() && target != -1 {
+            return Err(Errno::EPERM.into());
+        }
+        let info = self.own_signal(signal, 0);
+        for pid in allowed.into_iter().filter(|_| signal != 0) {
+            signal::send_process(self.os, pid, info);
         }
         Ok(0)
+    }
+
+    /// A signal that says who has sent it.
+    fn own_signal(&mut self, signal: u32, code: i32) -> Info {
+        let mut info = Info::user(signal, code, self.pid, 0);
+        info.words[0] |= u64::from(self.process().uid[0]) << 32;
+        info
+    }
+
+    fn may_signal(&mut self, pid: u32, signal: u32) -> Result<(), Errno> {
+        let ([real, effective, _], session) = (self.process().uid, self.process().session);
+        let other = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
+        let is_own = [other.uid[0], other.uid[2]].iter().any(|&uid| uid == real || uid == effective);
+        let may = effective == 0 || is_own || signal == signal::SIGCONT && other.session == session;
+        if may { Ok(()) } else { Err(Errno::EPERM) }
     }
 
     /// `tgkill`, and `tkill` with no process.
@@ -198,10 +218,9 @@ impl Turn<'_> {
         }
         let id = TaskId(id as u32);
         let task = self.os.tasks.get(&id).filter(|task| pid.is_none_or(|pid| u64::from(task.process) == pid));
-        if task.is_none() {
-            return Err(Errno::ESRCH.into());
-        }
-        if signal != 0 && !signal::send_task(self.os, id, Info::user(signal, SI_TKILL, self.pid, 0)) {
+        self.may_signal(task.ok_or(Errno::ESRCH)?.process, signal)?;
+        let info = self.own_signal(signal, SI_TKILL);
+        if signal != 0 && !signal::send_task(self.os, id, info) {
             return Err(Errno::EAGAIN.into());
         }
         Ok(0)
@@ -218,7 +237,10 @@ impl Turn<'_> {
         if (code >= 0 || code == SI_TKILL) && pid as u32 != self.pid {
             return Err(Errno::EPERM.into());
         }
-        if !self.os.processes.contains_key(&(pid as u32)) {
+        self.may_signal(pid as u32, signal)?;
+        if id.is_some_and(|id| {
+            self.os.tasks.get(&TaskId(id as u32)).is_none_or(|task| task.process != pid as u32)
+        }) {
             return Err(Errno::ESRCH.into());
         }
         let words = [16, 24, 32, 40].map(|at| get_u64(&bytes, at));

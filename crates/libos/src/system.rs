@@ -119,13 +119,14 @@ impl Turn<'_> {
                 let signal = self.process().parent_death_signal;
                 self.write_u32(a, signal)?;
             }
-            // Dumpable, keep capabilities, timer slack, secure bits, THP: nothing here differs by them.
+            // Dumpable, timer slack, secure bits, THP: nothing here differs by them.
             3 => return Ok(1),
-            4 | 8 | 29 | 41 => {}
-            7 | 27 | 42 => {}
+            4 | 27 | 29 | 41 | 42 => {}
+            7 => return Ok(u64::from(self.process().keeps_privilege)),
+            8 => self.process().keeps_privilege = a != 0,
             30 => return Ok(50_000),
             15 => {
-                let name = self.read_string(a, 16)?.unwrap_or_else(|| vec![b'?'; 15]);
+                let name = self.read_string(a, 15)?.map_or_else(|| self.read(a, 15), Ok)?;
                 self.task().set_name(&name);
             }
             16 => {
@@ -184,7 +185,8 @@ impl Turn<'_> {
     /// `setuid` and its kin: real, effective and saved, where -1 leaves one as it is.
     pub(crate) fn set_ids(&mut self, is_group: bool, wanted: [u64; 3]) -> Answer {
         let process = self.process();
-        let is_root = process.uid[1] == 0;
+        let is_root = process.is_privileged();
+        process.has_kept_privilege |= is_root && process.keeps_privilege && !is_group;
         let ids = if is_group { &mut process.gid } else { &mut process.uid };
         let before = *ids;
         for (id, wanted) in ids.iter_mut().zip(wanted) {
@@ -230,7 +232,7 @@ impl Turn<'_> {
     }
 
     pub(crate) fn setgroups(&mut self, count: u64, from: u64) -> Answer {
-        if self.process().uid[1] != 0 {
+        if !self.process().is_privileged() {
             return Err(Errno::EPERM.into());
         }
         if count > 65536 {
@@ -285,10 +287,18 @@ impl Turn<'_> {
                 return if data == 0 { Ok(0) } else { Err(Errno::EINVAL.into()) };
             }
         };
-        let held = if self.process().uid[1] == 0 { CAPABILITIES } else { 0 };
+        let held = if self.process().is_privileged() { CAPABILITIES } else { 0 };
         let words = [held as u32, held as u32, 0, (held >> 32) as u32, (held >> 32) as u32, 0];
         let bytes: Vec<u8> = words[..count * 3].iter().flat_map(|word| word.to_le_bytes()).collect();
         self.write_if(data, &bytes)?;
+        Ok(0)
+    }
+
+    /// Capabilities are not told apart. What was kept over `setuid` is gone when that of changing ids is given up.
+    pub(crate) fn capset(&mut self, data: u64) -> Answer {
+        const CAP_SETUID: u32 = 1 << 7;
+        let permitted = self.read_u32s(data, 2)?[1];
+        self.process().has_kept_privilege &= permitted & CAP_SETUID != 0;
         Ok(0)
     }
 

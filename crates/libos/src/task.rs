@@ -44,6 +44,8 @@ pub(crate) struct Task {
     /// The call that it waits in: number and arguments.
     pub(crate) call: Option<(u64, [u64; 6])>,
     pub(crate) progress: Progress,
+    /// The named pipe that it has open while it waits for the other end.
+    pub(crate) opening: Option<u32>,
     pub(crate) tickets: Vec<Ticket>,
     pub(crate) alarm: Option<AlarmId>,
     /// Blocked signals.
@@ -69,6 +71,7 @@ impl Task {
             state: State::Ready,
             regs,
             call: None,
+            opening: None,
             progress: Progress::default(),
             tickets: Vec::new(),
             alarm: None,

@@ -247,7 +247,7 @@ impl Turn<'_> {
         if deadline <= now {
             return Ok(0);
         }
-        if flags & TIMER_ABSTIME == 0 && progress.deadline.is_some() && self.has_signal() {
+        if flags & TIMER_ABSTIME == 0 && self.has_signal() {
             self.write_if(left, &time_bytes(deadline.0 - now.0))?;
         }
         self.wait_until(deadline);
@@ -326,6 +326,7 @@ impl Turn<'_> {
             return Err(Errno::EAGAIN.into());
         }
         timer.value = u64::from(number);
+        timer.epoch_ns = if clock == REALTIME { self.os.setup.epoch_ns } else { 0 };
         if event != 0 {
             let bytes = self.read(event, 64)?;
             let notify = get_u32(&bytes, 12);
@@ -360,7 +361,11 @@ impl Turn<'_> {
         if let Some(alarm) = before.alarm {
             self.os.alarms.cancel(alarm);
         }
-        let due = if flags & TIMER_ABSTIME != 0 { first } else { now.0.saturating_add(first) };
+        let due = if flags & TIMER_ABSTIME != 0 {
+            first.saturating_sub(before.epoch_ns)
+        } else {
+            now.0.saturating_add(first)
+        };
         let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::Posix(pid, number as u32)));
         let timer = self.posix_timer(number)?;
         (timer.interval_ns, timer.alarm, timer.overrun) = (interval_ns, alarm, 0);

@@ -33,6 +33,8 @@ pub(crate) enum Halt {
 pub(crate) enum Interrupted {
     /// It is made again if the handler was installed with `SA_RESTART`.
     Again,
+    /// It is made again.
+    Always,
     /// `EINTR`.
     Never,
     /// Signals wait until the call has ended.

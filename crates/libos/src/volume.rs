@@ -178,7 +178,7 @@ impl Libos {
 
     fn complain(&mut self, index: usize, what: &str) {
         let at = String::from_utf8_lossy(&self.setup.volumes[index].at).into_owned();
-        self.write_terminal(format!("pollux: the volume at {at} {what}\n").as_bytes());
+        self.write_console(format!("pollux: the volume at {at} {what}\n").as_bytes());
     }
 
     /// What has changed is written down some time, whoever asks for it.

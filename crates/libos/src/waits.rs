@@ -27,7 +27,11 @@ pub(crate) enum Key {
     Epoll(u32),
     Socket(u32),
     Watch(u32),
-    Terminal,
+    Terminal(u32),
+    /// A process has ended.
+    Ended(u32),
+    /// A set of System V's.
+    Semaphores(u32),
     /// The machine has an address.
     Network,
     /// Locks of files.

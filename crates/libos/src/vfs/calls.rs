@@ -1,26 +1,21 @@
-//! Calls about open files and what `stat` says: `openat`, `lseek`, `getdents64`, `fcntl`, `ioctl` and their kin.
+//! Calls about open files and what `stat` says: `lseek`, `getdents64`, `fcntl`, `ioctl` and their kin.
 
-use super::proc::{self, Proc};
-use super::{Body, Device, Ino, Node, S_IFCHR, S_IFDIR, S_IFIFO, S_IFMT, S_IFREG, S_IFSOCK};
+use super::proc;
+use super::{Device, Ino, Node, S_IFCHR, S_IFDIR, S_IFIFO, S_IFMT, S_IFSOCK};
 use crate::arch::{Stat, put_u64};
 use crate::errno::Errno;
-use crate::file::{
-    Kind, O_ACCMODE, O_APPEND, O_ASYNC, O_CLOEXEC, O_CREAT, O_DIRECT, O_DIRECTORY, O_EXCL, O_LARGEFILE,
-    O_NOATIME, O_NOCTTY, O_NOFOLLOW, O_NONBLOCK, O_PATH, O_RDWR, O_TMPFILE, O_TRUNC, O_WRONLY, Ready,
-};
+use crate::file::{Kind, O_ACCMODE, O_APPEND, O_ASYNC, O_DIRECT, O_LARGEFILE, O_NOATIME, O_NONBLOCK};
 use crate::kernel::Libos;
 use crate::turn::{Answer, Turn};
-use crate::vfs::contents::{Contents, SIZE_MAX};
+use crate::vfs::contents::SIZE_MAX;
 use crate::vfs::saved::id_of;
-use crate::waits::Key;
+
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 
 /// What `fcntl(F_SETFL)` changes.
 const SETTABLE: u32 = O_APPEND | O_NONBLOCK | O_ASYNC | O_DIRECT | O_NOATIME;
-/// What is no flag of an open file.
-const ONCE: u32 = O_CREAT | O_EXCL | O_NOCTTY | O_TRUNC | O_CLOEXEC;
 
 /// An entry of a folder: the place behind it, its number, kind and name.
 type Listed = (u64, u64, u8, Vec<u8>);
@@ -45,7 +40,7 @@ impl Libos {
                         S_IFIFO | self.pipes.get(id).map_or(0, |pipe| pipe.mode)
                     }
                     Kind::Socket(id) => S_IFSOCK | self.socket(id)?.mode,
-                    Kind::Device(_) => S_IFCHR | 0o620,
+                    Kind::Device(_) | Kind::Terminal(_) => S_IFCHR | 0o620,
                     _ => 0o600,
                 };
                 Ok(Stat { dev: 3, ino: u64::from(file) + 1, mode, nlink: 1, ..Stat::default() })
@@ -55,154 +50,6 @@ impl Libos {
 }
 
 impl Turn<'_> {
-    pub(crate) fn openat(&mut self, fd: u64, path: u64, flags: u64, mode: u64) -> Answer {
-        let flags = flags as u32;
-        let place =
-            self.find(fd, path, flags & O_NOFOLLOW == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL)?;
-        let name = self.os.place_path(&place);
-        if flags & O_TMPFILE == O_TMPFILE {
-            return self.open_nameless(place.found()?, flags, mode as u32);
-        }
-        let (node, is_new) = match place.node {
-            Some(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(Errno::EEXIST.into()),
-            Some(node) => (node, false),
-            None if flags & O_CREAT == 0 => return Err(Errno::ENOENT.into()),
-            None if place.wants_folder => return Err(Errno::EISDIR.into()),
-            None => {
-                let (folder, name) = place.entry()?;
-                let body = Body::File(Contents::default());
-                (Node::File(self.make(folder, name, S_IFREG | mode as u32 & 0o7777, body)?), true)
-            }
-        };
-        let is_folder = self.os.is_folder(node);
-        if !is_folder && (flags & O_DIRECTORY != 0 || place.wants_folder) {
-            return Err(Errno::ENOTDIR.into());
-        }
-        if flags & O_PATH != 0 {
-            let kind = if is_folder { Kind::Folder(node) } else { Kind::Path };
-            let file = self.os.open_file(kind, O_PATH, Some(node), name)?;
-            return Ok(self.new_fd(file, flags & O_CLOEXEC != 0, 0)?);
-        }
-        if is_folder && (flags & O_ACCMODE != 0 || flags & O_CREAT != 0) {
-            return Err(Errno::EISDIR.into());
-        }
-        if let (Node::File(ino), false) = (node, is_new) {
-            let wanted = match flags & O_ACCMODE {
-                O_WRONLY => 2,
-                O_RDWR => 6,
-                _ => 4,
-            };
-            self.os.may(self.pid, ino, wanted)?;
-        }
-        let kind = self.open_kind(node, flags)?;
-        if let (Kind::File(ino), true) = (&kind, flags & O_TRUNC != 0 && !is_new) {
-            self.os.resize_file(*ino, 0, self.back)?;
-        }
-        let file = self.os.open_file(kind, flags & !ONCE, Some(node), name)?;
-        Ok(self.new_fd(file, flags & O_CLOEXEC != 0, 0)?)
-    }
-
-    /// A file without a name (`O_TMPFILE`).
-    fn open_nameless(&mut self, folder: Node, flags: u32, mode: u32) -> Answer {
-        if !self.os.is_folder(folder) {
-            return Err(Errno::ENOTDIR.into());
-        }
-        if flags & O_ACCMODE == 0 {
-            return Err(Errno::EINVAL.into());
-        }
-        let (now, mode) = (self.os.wall_clock(), mode & 0o7777 & !self.process().umask);
-        let Node::File(folder) = folder else { return Err(Errno::EOPNOTSUPP.into()) };
-        let ino = self.os.vfs.add_beside(folder, S_IFREG | mode, Body::File(Contents::default()), now);
-        let name = format!("/tmp/#{ino} (deleted)").into_bytes();
-        let file =
-            self.os.open_file(Kind::File(ino), flags & !ONCE & !O_TMPFILE, Some(Node::File(ino)), name)?;
-        Ok(self.new_fd(file, flags & O_CLOEXEC != 0, 0)?)
-    }
-
-    pub(crate) fn memfd_create(&mut self, name: u64, flags: u64) -> Answer {
-        if flags & !3 != 0 {
-            return Err(Errno::EINVAL.into());
-        }
-        let name = self.read_string(name, 250)?.ok_or(Errno::EINVAL)?;
-        let now = self.os.wall_clock();
-        let ino = self.os.vfs.add(S_IFREG | 0o777, Body::File(Contents::default()), now);
-        let name = [b"/memfd:", &name[..], b" (deleted)"].concat();
-        let file = self.os.open_file(Kind::File(ino), O_RDWR | O_LARGEFILE, Some(Node::File(ino)), name)?;
-        Ok(self.new_fd(file, flags & 1 != 0, 0)?)
-    }
-
-    /// What opening something gives.
-    fn open_kind(&mut self, node: Node, flags: u32) -> Result<Kind, Errno> {
-        if self.os.is_folder(node) {
-            return Ok(Kind::Folder(node));
-        }
-        let ino = match node {
-            Node::File(ino) => ino,
-            Node::Proc(Proc::Item(pid, item)) => return Ok(Kind::Text(self.os.process_text(pid, item)?)),
-            Node::Proc(_) => return Err(Errno::ELOOP),
-            Node::Open(file) => {
-                // `/proc/self/fd/N`: the same thing, opened anew.
-                let description = self.os.files.get(file).ok_or(Errno::ENOENT)?.clone();
-                if let Some(node) = description.node.filter(|node| !matches!(node, Node::Open(_))) {
-                    return self.open_kind(node, flags);
-                }
-                let (Kind::PipeIn(pipe) | Kind::PipeOut(pipe) | Kind::PipeBoth(pipe)) = description.kind
-                else {
-                    return if matches!(description.kind, Kind::Device(_)) {
-                        Ok(description.kind)
-                    } else {
-                        Err(Errno::ENXIO)
-                    };
-                };
-                return Ok(self.open_pipe(pipe, flags));
-            }
-        };
-        match &mut self.os.vfs.get_mut(ino)?.body {
-            Body::File(_) => Ok(Kind::File(ino)),
-            Body::Folder(_) => Ok(Kind::Folder(node)),
-            Body::Link(_) => Err(Errno::ELOOP),
-            Body::Device(device) => Ok(Kind::Device(*device)),
-            Body::Socket => Err(Errno::ENXIO),
-            Body::Text(text) => {
-                let text = *text;
-                Ok(Kind::Text(self.os.text(text)))
-            }
-            Body::Pipe(Some(pipe)) => {
-                let pipe = *pipe;
-                let readers = self.os.pipes.get(pipe).map_or(0, |pipe| pipe.readers);
-                if flags & (O_ACCMODE | O_NONBLOCK) == O_WRONLY | O_NONBLOCK && readers == 0 {
-                    return Err(Errno::ENXIO);
-                }
-                Ok(self.open_pipe(pipe, flags))
-            }
-            Body::Pipe(None) => {
-                if flags & (O_ACCMODE | O_NONBLOCK) == O_WRONLY | O_NONBLOCK {
-                    return Err(Errno::ENXIO);
-                }
-                let pipe = self.os.new_pipe()?;
-                self.os.vfs.get_mut(ino)?.body = Body::Pipe(Some(pipe));
-                if let Some(pipe) = self.os.pipes.get_mut(pipe) {
-                    pipe.ino = Some(ino);
-                }
-                Ok(self.open_pipe(pipe, flags))
-            }
-        }
-    }
-
-    fn open_pipe(&mut self, id: u32, flags: u32) -> Kind {
-        let (reads, writes) = (flags & O_ACCMODE != O_WRONLY, flags & O_ACCMODE != 0);
-        if let Some(pipe) = self.os.pipes.get_mut(id) {
-            pipe.readers += u32::from(reads);
-            pipe.writers += u32::from(writes);
-        }
-        self.os.notify(Key::Pipe(id), Ready::ALL);
-        match (reads, writes) {
-            (true, true) => Kind::PipeBoth(id),
-            (true, false) => Kind::PipeIn(id),
-            _ => Kind::PipeOut(id),
-        }
-    }
-
     /// The file behind a descriptor, for `mmap`: none for what reads as zeros.
     pub(crate) fn mapped_file(&mut self, fd: u64) -> Result<Option<Ino>, Errno> {
         match self.description(fd)?.kind {
@@ -378,7 +225,13 @@ impl Turn<'_> {
         const FIOCLEX: u64 = 0x5451;
         let file = self.file(fd)?;
         let kind = self.description(fd)?.kind.clone();
-        match request & 0xffff_ffff {
+        let request = request & 0xffff_ffff;
+        if let Kind::Terminal(end) = kind
+            && ![FIONREAD, FIONBIO, FIOASYNC, FIONCLEX, FIOCLEX].contains(&request)
+        {
+            return self.terminal_ioctl(end, request, arg);
+        }
+        match request {
             FIONBIO | FIOASYNC => {
                 let (flag, is_on) =
                     (if request == FIONBIO { O_NONBLOCK } else { O_ASYNC }, self.read_u32(arg)? != 0);
@@ -391,7 +244,7 @@ impl Turn<'_> {
             FIONREAD => {
                 let len = match kind {
                     Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id) => self.os.pipe_len(id),
-                    Kind::Device(Device::Terminal) => self.terminal_len(),
+                    Kind::Terminal(end) => self.os.terminal_len(end),
                     Kind::Socket(id) => self.os.socket_len(id),
                     Kind::Watch(id) => self.os.inotify.unread(id),
                     Kind::File(ino) => {
@@ -404,12 +257,12 @@ impl Turn<'_> {
                 self.write_u32(arg, len as u32)?;
                 Ok(0)
             }
-            request if matches!(kind, Kind::Device(Device::Terminal)) => self.terminal_ioctl(request, arg),
+
             request @ 0x8910..=0x8942 if matches!(kind, Kind::Socket(_)) => {
                 self.interface_ioctl(request, arg)
             }
             // Questions whether it is a terminal need no report.
-            0x5401..=0x5480 => Err(Errno::ENOTTY.into()),
+            _ if request & 0xff00 == 0x5400 => Err(Errno::ENOTTY.into()),
             other => {
                 self.miss(format!("ioctl({other:#x})"), [fd, request, arg, 0, 0, 0]);
                 Err(Errno::ENOTTY.into())
@@ -430,6 +283,9 @@ impl Turn<'_> {
     }
 
     fn resize(&mut self, ino: Ino, size: u64) -> Answer {
+        if size > self.os.vfs.stat(ino)?.size {
+            self.room_from(size - 1)?;
+        }
         self.os.resize_file(ino, size, self.back)?;
         let now = self.os.wall_clock();
         self.os.vfs.touch(ino, now);
@@ -485,7 +341,7 @@ impl Turn<'_> {
             }
         }
         if mode & KEEP_SIZE == 0 && end > size {
-            self.os.resize_file(ino, end, self.back)?;
+            self.resize(ino, end)?;
         }
         Ok(0)
     }
@@ -503,6 +359,16 @@ impl Turn<'_> {
     pub(crate) fn getcwd(&mut self, to: u64, len: u64) -> Answer {
         let folder = self.process().folder;
         let mut path = self.os.path_of(folder);
+        if !path.starts_with(b"/") {
+            return Err(Errno::ENOENT.into());
+        }
+        let root = self.process().root;
+        if root != super::ROOT
+            && let Some(within) = path.strip_prefix(&self.os.path_of(Node::File(root))[..])
+            && within.first().is_none_or(|&byte| byte == b'/')
+        {
+            path = if within.is_empty() { b"/" } else { within }.to_vec();
+        }
         path.push(0);
         if path.len() as u64 > len {
             return Err(Errno::ERANGE.into());
@@ -529,6 +395,16 @@ impl Turn<'_> {
         self.os.vfs.hold(node);
         let before = core::mem::replace(&mut self.process().folder, node);
         self.os.vfs.let_go(before);
+        Ok(0)
+    }
+
+    pub(crate) fn chroot(&mut self, node: Node) -> Answer {
+        let Node::File(ino) = node else { return Err(Errno::ENOTDIR.into()) };
+        self.os.vfs.folder(ino)?;
+        if !self.process().is_privileged() {
+            return Err(Errno::EPERM.into());
+        }
+        self.process().root = ino;
         Ok(0)
     }
 

@@ -11,6 +11,8 @@ use crate::errno::Errno;
 use crate::inotify;
 use crate::kernel::Libos;
 use crate::map::{Mapped, PAGE, page_up};
+use crate::process::LIMIT_FILE_SIZE;
+use crate::signal::{self, Info, SIGXFSZ};
 use crate::turn::Turn;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -299,6 +301,16 @@ impl Turn<'_> {
         let len = page_up(self.os.contents(ino)?.size);
         self.os.objects.insert(object, Mapped { is_file: true, len });
         Ok(object)
+    }
+
+    /// How many bytes a file may have from an offset on, by `RLIMIT_FSIZE`. None is an error, and a signal.
+    pub(crate) fn room_from(&mut self, offset: u64) -> Result<u64, Errno> {
+        let room = self.process().limits[LIMIT_FILE_SIZE][0].saturating_sub(offset);
+        if room == 0 {
+            signal::send_task(self.os, self.id, Info::kernel(SIGXFSZ));
+            return Err(Errno::EFBIG);
+        }
+        Ok(room)
     }
 
     /// An object of no file.

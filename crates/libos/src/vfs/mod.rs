@@ -11,6 +11,7 @@ pub(crate) mod calls;
 pub(crate) mod contents;
 mod image;
 mod names;
+mod open;
 pub(crate) mod path;
 pub(crate) mod proc;
 pub(crate) mod saved;
@@ -64,7 +65,13 @@ pub(crate) enum Device {
     Zero,
     Full,
     Random,
-    Terminal,
+    Console,
+    /// `/dev/tty`.
+    OwnTerminal,
+    /// `/dev/ptmx`.
+    Master,
+    /// A pseudo-terminal, by its number among terminals.
+    Pty(u32),
     /// A number that nothing stands for.
     None(u64),
 }
@@ -77,7 +84,10 @@ impl Device {
             Self::Zero => 0x105,
             Self::Full => 0x107,
             Self::Random => 0x109,
-            Self::Terminal => 0x500,
+            Self::OwnTerminal => 0x500,
+            Self::Console => 0x501,
+            Self::Master => 0x502,
+            Self::Pty(id) => 0x8800 + u64::from(id) - 1,
             Self::None(number) => number,
         }
     }
@@ -88,7 +98,9 @@ impl Device {
             0x105 => Self::Zero,
             0x107 => Self::Full,
             0x108 | 0x109 => Self::Random,
-            0x500 | 0x501 => Self::Terminal,
+            0x500 => Self::OwnTerminal,
+            0x501 => Self::Console,
+            0x502 => Self::Master,
             _ => Self::None(number),
         }
     }

@@ -51,6 +51,9 @@ impl Turn<'_> {
         let (uid, gid, umask) = (process.uid[1], process.gid[1], process.umask);
         let now = self.os.wall_clock();
         let above = self.os.vfs.get(folder)?;
+        if above.nlink < 2 {
+            return Err(Errno::ENOENT);
+        }
         let (above_mode, above_gid) = (above.mode, above.gid);
         let mode = if mode & S_IFMT == S_IFLNK { mode } else { mode & !umask };
         let ino = self.os.vfs.add_beside(folder, mode, body, now);

@@ -56,6 +56,10 @@ impl Libos {
         if granted & bits == bits { Ok(()) } else { Err(Errno::EACCES) }
     }
 
+    fn root_of(&self, pid: u32) -> Ino {
+        self.processes.get(&pid).map_or(ROOT, |process| process.root)
+    }
+
     /// What has this name in a folder.
     fn look_up(&self, pid: u32, folder: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
         match folder {
@@ -63,7 +67,7 @@ impl Libos {
                 let found = self.vfs.folder(ino)?;
                 self.may(pid, ino, 1)?;
                 if name == b".." {
-                    return Ok(Some(Node::File(found.parent)));
+                    return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { found.parent })));
                 }
                 let entry = found.entries.get(name).map(|entry| Node::File(entry.ino));
                 if entry.is_none() && found.has_processes {
@@ -104,7 +108,7 @@ impl Libos {
         }
         let mut rest: Vec<u8> = path.to_vec();
         let mut links = 0;
-        let mut at = if path[0] == b'/' { Node::File(ROOT) } else { start };
+        let mut at = if path[0] == b'/' { Node::File(self.root_of(pid)) } else { start };
         let mut folder = at;
         let mut name = Vec::new();
         let mut wants_folder = false;
@@ -147,7 +151,7 @@ impl Libos {
                     if target.is_empty() {
                         return Err(Errno::ENOENT);
                     }
-                    at = if target[0] == b'/' { Node::File(ROOT) } else { folder };
+                    at = if target[0] == b'/' { Node::File(self.root_of(pid)) } else { folder };
                     rest = [&target[..], &tail[..]].concat();
                     continue;
                 }
@@ -165,15 +169,18 @@ impl Libos {
         }
     }
 
-    fn file_path(&self, ino: Ino) -> Option<Vec<u8>> {
+    pub(crate) fn file_path(&self, ino: Ino) -> Option<Vec<u8>> {
         let mut parts = Vec::new();
         let mut at = ino;
         while at != ROOT {
-            let folder = self.vfs.folder(at).ok()?;
-            let above = self.vfs.folder(folder.parent).ok()?;
-            let (name, _) = above.entries.iter().find(|(_, entry)| entry.ino == at)?;
+            let (folder, name) = self.vfs.newest_name(at).or_else(|| {
+                let parent = self.vfs.folder(at).ok()?.parent;
+                let (name, _) =
+                    self.vfs.folder(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == at)?;
+                Some((parent, name.clone()))
+            })?;
             parts.push(name);
-            at = folder.parent;
+            at = folder;
         }
         let path: Vec<u8> = parts.iter().rev().flat_map(|part| [b"/", &part[..]].concat()).collect();
         Some(if path.is_empty() { b"/".to_vec() } else { path })

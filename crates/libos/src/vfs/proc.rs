@@ -1,6 +1,6 @@
 //! What the kernel says of itself and of processes: `/proc`, as far as programs read it.
 //!
-//! Invariant: a text is made when it is opened, from the state, and so is the same on every replica. What names the host in
+//! Invariant: a text is made when it is read, from the state, and so is the same on every replica. What names the host in
 //! a real `/proc` (CPU model, frequencies, load) is fixed here.
 
 use super::saved::device;
@@ -11,6 +11,7 @@ use crate::errno::Errno;
 use crate::kernel::Libos;
 use crate::map::Kind;
 use crate::process::Process;
+use crate::signal::IGNORE;
 use crate::task::State;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -202,7 +203,15 @@ pub(crate) fn stat(os: &Libos, at: Proc) -> Stat {
     // Any number will do that says which one it is.
     let ino =
         path(at).iter().fold(1 << 40, |sum: u64, &byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte)));
-    Stat { dev: 2, ino, mode, nlink: 1, times: [os.setup.epoch_ns; 3], ..Stat::default() }
+    let (Proc::Own(pid)
+    | Proc::Process(pid)
+    | Proc::Tasks(pid)
+    | Proc::Task(pid, _)
+    | Proc::Fds(pid)
+    | Proc::Fd(pid, _)
+    | Proc::Item(pid, _)) = at;
+    let (uid, gid) = os.processes.get(&pid).map_or((0, 0), |process| (process.uid[1], process.gid[1]));
+    Stat { dev: 2, ino, uid, gid, mode, nlink: 1, times: [os.setup.epoch_ns; 3], ..Stat::default() }
 }
 
 impl Libos {
@@ -257,6 +266,20 @@ impl Libos {
                 format!("{a}-{b}-4{c}-8{d}-{e}\n").into_bytes()
             }
         }
+    }
+
+    /// An open text that is read from its start is made anew: monitors keep theirs open.
+    pub(crate) fn renew_text(&mut self, file: u32) -> Option<Vec<u8>> {
+        let text = match self.files.get(file)?.node? {
+            Node::Proc(Proc::Item(pid, item)) => self.process_text(pid, item).ok()?,
+            Node::File(ino) => match self.vfs.get(ino).ok()?.body {
+                super::Body::Text(text) => self.text(text),
+                _ => return None,
+            },
+            _ => return None,
+        };
+        self.files.get_mut(file)?.kind = crate::file::Kind::Text(text.clone());
+        Some(text)
     }
 
     /// A line for each volume, made of its number and its place.
@@ -327,7 +350,7 @@ impl Libos {
         let (pid, parent, group, session) = (process.id, process.parent, process.group, process.session);
         let name = String::from_utf8_lossy(self.process_name(process)).into_owned();
         let (state, threads) = (self.state_letter(process), process.tasks.len());
-        let ticks = process.ran_ns[0] / 10_000_000;
+        let ticks = self.process_ran_ns(pid) / 10_000_000;
         let pages = self.mapped_pages(process);
         let started = process.started_ns / 10_000_000;
         format!(
@@ -342,11 +365,21 @@ impl Libos {
         let (state, kilobytes) = (self.state_letter(process), self.mapped_pages(process) * 4);
         let [uid, euid, suid] = process.uid;
         let [gid, egid, sgid] = process.gid;
+        let task = process.tasks.first().and_then(|id| self.tasks.get(id));
+        let (pending, blocked) = task.map_or((0, 0), |task| (task.pending.set, task.mask));
+        let (shared, ignored, caught) = (
+            process.pending.set,
+            process.signals_with(|handler| handler == IGNORE),
+            process.signals_with(|handler| handler > IGNORE),
+        );
+        let groups: String = process.groups.iter().map(|group| group.to_string() + " ").collect();
         let caps = if euid == 0 { 0x1ff_ffff_ffffu64 } else { 0 };
         format!(
             "Name:\t{name}\nUmask:\t{:04o}\nState:\t{state}\nTgid:\t{pid}\nNgid:\t0\nPid:\t{pid}\nPPid:\t{}\nTracerPid:\t0\n\
-             Uid:\t{uid}\t{euid}\t{suid}\t{euid}\nGid:\t{gid}\t{egid}\t{sgid}\t{egid}\nFDSize:\t{}\nGroups:\t\n\
+             Uid:\t{uid}\t{euid}\t{suid}\t{euid}\nGid:\t{gid}\t{egid}\t{sgid}\t{egid}\nFDSize:\t{}\nGroups:\t{groups}\n\
              VmPeak:\t{kilobytes:>8} kB\nVmSize:\t{kilobytes:>8} kB\nVmRSS:\t{kilobytes:>8} kB\nThreads:\t{}\n\
+             SigPnd:\t{pending:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n\
+             SigIgn:\t{ignored:016x}\nSigCgt:\t{caught:016x}\n\
              CapInh:\t{:016x}\nCapPrm:\t{caps:016x}\nCapEff:\t{caps:016x}\nCapBnd:\t000001ffffffffff\nCapAmb:\t{:016x}\n\
              NoNewPrivs:\t{}\nSeccomp:\t0\nCpus_allowed:\t1\nCpus_allowed_list:\t0\nMems_allowed:\t1\nMems_allowed_list:\t0\n",
             process.umask,

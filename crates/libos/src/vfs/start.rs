@@ -57,15 +57,16 @@ const LIVE: [(&str, Text); 6] = [
     ("/proc/uptime", Text::Uptime),
 ];
 
-const DEVICES: [(&str, Device); 8] = [
+const DEVICES: [(&str, Device); 9] = [
     ("/dev/null", Device::Null),
     ("/dev/zero", Device::Zero),
     ("/dev/full", Device::Full),
     ("/dev/random", Device::Random),
     ("/dev/urandom", Device::Random),
-    ("/dev/tty", Device::Terminal),
-    ("/dev/console", Device::Terminal),
-    ("/dev/tty0", Device::Terminal),
+    ("/dev/tty", Device::OwnTerminal),
+    ("/dev/ptmx", Device::Master),
+    ("/dev/console", Device::Console),
+    ("/dev/tty0", Device::Console),
 ];
 
 const LINKS: [(&str, &str); 6] = [
@@ -78,8 +79,9 @@ const LINKS: [(&str, &str); 6] = [
 ];
 
 /// Folders that are there whatever the image has, and their permissions.
-const FOLDERS: [(&str, u32); 7] = [
+const FOLDERS: [(&str, u32); 8] = [
     ("/dev", 0o755),
+    ("/dev/pts", 0o755),
     ("/dev/shm", 0o1777),
     ("/proc", 0o555),
     ("/sys", 0o555),
