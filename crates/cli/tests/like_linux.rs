@@ -2,6 +2,7 @@
 //! the same program.
 
 mod common;
+mod pieces;
 
 use common::POLLUX;
 use std::fs::Permissions;
@@ -147,9 +148,9 @@ fn programs_are_told_what_this_hosts_kernel_tells_them() {
         std::fs::create_dir_all(work).expect("room");
         std::fs::set_permissions(work, Permissions::from_mode(0o777)).expect("it is ours");
     }
-    let mut text = HEAD.to_owned();
+    let mut text = HEAD.to_owned() + pieces::HEAD;
     let mut calls = String::new();
-    for (number, (name, body)) in PIECES.iter().enumerate() {
+    for (number, (name, body)) in PIECES.iter().chain(pieces::PIECES).enumerate() {
         text += &format!("static void piece{number}(void)\n{{{body}}}\n");
         calls += &format!("puts(\"-- {name}\"); fflush(stdout); piece{number}();\n");
     }

@@ -119,8 +119,9 @@ impl Turn<'_> {
             Sys::InotifyInit1 => self.inotify(a),
             Sys::InotifyAddWatch => self.inotify_add(a, b, c as u32),
             Sys::InotifyRmWatch => self.inotify_remove(a, b as u32),
-            Sys::Splice => self.splice(args),
-            Sys::Tee | Sys::Vmsplice => Err(Errno::EINVAL.into()),
+            Sys::Splice => self.splice(args, false),
+            Sys::Tee => self.splice([a, 0, b, 0, c, d], true),
+            Sys::Vmsplice => self.vmsplice(a, b, c, d),
             Sys::MemfdCreate => self.memfd_create(a, b),
             _ => self.name_call(sys, [a, b, c, d, e, f]),
         }
@@ -290,7 +291,8 @@ impl Turn<'_> {
                         Some(VirtTime(self.os.now.0.saturating_add(us.saturating_mul(1000))))
                     }
                 };
-                self.select(a, [b, c, d], deadline)
+                let answer = self.select(a, [b, c, d], deadline);
+                self.tell_time_left(answer, e, 1000)
             }
             Sys::Pselect6 => {
                 let deadline = self.read_timeout(e)?;
@@ -298,12 +300,20 @@ impl Turn<'_> {
                     let bytes = self.read(f, 16)?;
                     self.wait_with_mask(get_u64(&bytes, 0), get_u64(&bytes, 8))?;
                 }
-                self.select(a, [b, c, d], deadline)
+                let answer = self.select(a, [b, c, d], deadline);
+                self.tell_time_left(answer, e, 1)
             }
             Sys::Nanosleep => self.sleep(1, 0, a, b),
             Sys::ClockNanosleep => self.sleep(a, b, c, d),
             Sys::Pause => Err(Halt::Wait(Interrupted::Never)),
             Sys::SchedYield => Err(Halt::Yield),
+            _ => self.clock_call(sys, args),
+        }
+    }
+
+    fn clock_call(&mut self, sys: Sys, args: [u64; 6]) -> Answer {
+        let [a, b, c, d, ..] = args;
+        match sys {
             Sys::ClockGettime => self.clock_gettime(a, b),
             Sys::ClockGetres => self.clock_getres(a, b),
             Sys::ClockSettime | Sys::Settimeofday | Sys::Adjtimex | Sys::ClockAdjtime => {
@@ -426,13 +436,12 @@ impl Turn<'_> {
             Sys::Getcpu => self.getcpu(a, b),
             Sys::SchedGetaffinity => self.sched_getaffinity(a, b, c),
             Sys::SchedSetaffinity => self.sched_setaffinity(a, b, c),
-            Sys::SchedGetscheduler | Sys::SchedSetscheduler | Sys::SchedSetparam => {
-                self.check_task(a)?;
-                Ok(0)
-            }
+            Sys::SchedGetscheduler => Ok(u64::from(self.check_task(a)?.policy.0)),
+            Sys::SchedSetscheduler => self.set_policy(a, Some(b as u32), c),
+            Sys::SchedSetparam => self.set_policy(a, None, b),
             Sys::SchedGetparam => {
-                self.check_task(a)?;
-                self.write_u32(b, 0)?;
+                let (_, priority) = self.check_task(a)?.policy;
+                self.write_u32(b, priority)?;
                 Ok(0)
             }
             Sys::SchedGetPriorityMax | Sys::SchedGetPriorityMin if !matches!(a, 0..=3 | 5..=7) => {

@@ -240,13 +240,16 @@ impl Turn<'_> {
         if own == file {
             return Err(Errno::EINVAL.into());
         }
-        if matches!(kind, Kind::File(_) | Kind::Folder(_) | Kind::Path | Kind::Text(_)) {
+        if matches!(kind, Kind::File(_) | Kind::Folder(_) | Kind::Path | Kind::Text(_) | Kind::Device(_)) {
             return Err(Errno::EPERM.into());
         }
         let watched = (fd as u32, file);
         let epoll = self.os.epolls.table.get(id).ok_or(Errno::EBADF)?;
         let before = epoll.watches.get(&watched).copied();
         match (op, before) {
+            (ADD, _) if events & EPOLLEXCLUSIVE != 0 && matches!(kind, Kind::Epoll(_)) => {
+                return Err(Errno::EINVAL.into());
+            }
             (ADD, Some(_)) => return Err(Errno::EEXIST.into()),
             (MOD | DEL, None) => return Err(Errno::ENOENT.into()),
             (MOD, Some(watch)) if (events | watch.events) & EPOLLEXCLUSIVE != 0 => {

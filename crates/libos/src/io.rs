@@ -135,7 +135,7 @@ impl Turn<'_> {
     }
 
     /// Whether a descriptor was opened for reading, or writing.
-    fn may_transfer(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
+    pub(crate) fn may_transfer(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
         let description = self.description(fd)?;
         let mode = description.flags & O_ACCMODE;
         let may = if writes { mode != 0 } else { mode != O_WRONLY };
@@ -246,7 +246,7 @@ impl Turn<'_> {
     }
 
     /// Up to `max` bytes of what comes when it comes.
-    fn take_stream(&mut self, kind: &Kind, flags: u32, max: usize) -> Result<Vec<u8>, Halt> {
+    pub(crate) fn take_stream(&mut self, kind: &Kind, flags: u32, max: usize) -> Result<Vec<u8>, Halt> {
         let waits = flags & O_NONBLOCK == 0;
         let (taken, key) = match *kind {
             Kind::PipeIn(pipe) | Kind::PipeBoth(pipe) => (self.os.read_pipe(pipe, max)?, Key::Pipe(pipe)),
@@ -421,7 +421,7 @@ impl Turn<'_> {
             if read == 0 {
                 break;
             }
-            match self.give_all(to, &buffer[..read]) {
+            match self.give_all(to, &buffer[..read], 0) {
                 Ok(0) => break,
                 Ok(written) => done += written,
                 Err(Halt::Error(_)) if done > 0 => break,
@@ -440,48 +440,8 @@ impl Turn<'_> {
         Ok(done)
     }
 
-    /// From a file into a pipe, or from a pipe into a file. Between others it is as if one of them could not: programs copy then.
-    pub(crate) fn splice(&mut self, [from, from_place, to, to_place, count, flags]: [u64; 6]) -> Answer {
-        /// `SPLICE_F_NONBLOCK`.
-        const NOW: u64 = 2;
-        self.may_transfer(from, false)?;
-        self.may_transfer(to, true)?;
-        let (source, target) = (self.description(from)?.clone(), self.description(to)?.clone());
-        let count = count.min(BUFFER as u64);
-        match (&source.kind, &target.kind) {
-            (Kind::PipeIn(_) | Kind::PipeBoth(_), _) if from_place != 0 => Err(Errno::ESPIPE.into()),
-            (_, Kind::PipeOut(_) | Kind::PipeBoth(_)) if to_place != 0 => Err(Errno::ESPIPE.into()),
-            (Kind::File(_), Kind::PipeOut(_) | Kind::PipeBoth(_)) => {
-                self.sendfile(to, from, from_place, count)
-            }
-            (Kind::PipeIn(pipe) | Kind::PipeBoth(pipe), Kind::File(ino)) if target.flags & O_APPEND == 0 => {
-                let at = if to_place == 0 { target.offset } else { self.read_u64(to_place)? };
-                if at > i64::MAX as u64 {
-                    return Err(Errno::EINVAL.into());
-                }
-                self.wait_for_room(*ino)?;
-                // What the file does not take stays in the pipe.
-                let bytes = self.os.peek_pipe(*pipe, count as usize);
-                if !bytes.is_empty() {
-                    self.os.write_file(*ino, at, &bytes, self.back)?;
-                    let now = self.os.wall_clock();
-                    self.os.vfs.touch(*ino, now);
-                }
-                let waits = if flags & NOW == 0 { source.flags } else { source.flags | O_NONBLOCK };
-                let len = self.take_stream(&source.kind, waits, count as usize)?.len() as u64;
-                if to_place == 0 {
-                    self.description(to)?.offset = at + len;
-                } else {
-                    self.write_u64(to_place, at + len)?;
-                }
-                Ok(len)
-            }
-            _ => Err(Errno::EINVAL.into()),
-        }
-    }
-
     /// Writes bytes of the machine's own to a descriptor, as many as go.
-    fn give_all(&mut self, to: u64, bytes: &[u8]) -> Answer {
+    pub(crate) fn give_all(&mut self, to: u64, bytes: &[u8], more_flags: u32) -> Answer {
         let file = self.file(to)?;
         let description = self.description(to)?;
         let (kind, flags, offset) = (description.kind.clone(), description.flags, description.offset);
@@ -500,7 +460,7 @@ impl Turn<'_> {
             _ => return Err(Errno::EINVAL.into()),
         };
         match taken {
-            Ok(0) if flags & O_NONBLOCK == 0 => Err(self.wait(key)),
+            Ok(0) if (flags | more_flags) & O_NONBLOCK == 0 => Err(self.wait(key)),
             Ok(0) => Err(Errno::EAGAIN.into()),
             Ok(taken) => Ok(taken as u64),
             Err(errno) => self.after_giving(Err(errno), 0, 1, false, key),

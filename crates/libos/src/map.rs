@@ -280,6 +280,11 @@ impl Turn<'_> {
             return Err(Errno::EACCES);
         }
         let ino = self.mapped_file(fd)?;
+        let writes =
+            writes && ino.is_none_or(|ino| self.os.seals(ino) & crate::vfs::contents::SEAL_WRITES == 0);
+        if is_shared && bits & PROT_WRITE != 0 && !writes {
+            return Err(Errno::EPERM);
+        }
         Ok((ino.map(|ino| (ino, offset)), is_shared && !writes))
     }
 

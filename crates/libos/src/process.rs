@@ -406,7 +406,7 @@ impl Turn<'_> {
         }
         let mut task = Task::new(id, pid, regs);
         let parent = self.task();
-        (task.mask, task.name) = (parent.mask, parent.name);
+        (task.mask, task.name, task.policy) = (parent.mask, parent.name, parent.policy);
         if wanted.flags & (CLONE_VM | CLONE_VFORK) != CLONE_VM {
             task.stack = parent.stack;
         }

@@ -8,7 +8,7 @@
 use crate::arch::{put_u32, put_u64};
 use crate::backend::{ObjectId, Protection};
 use crate::errno::Errno;
-use crate::ipc::{IPC_RMID, IPC_SET, IPC_STAT, Object, Objects, Use};
+use crate::ipc::{IPC_INFO, IPC_RMID, IPC_SET, IPC_STAT, Object, Objects, Use};
 use crate::map::{Area, Kind, PAGE, page_up};
 use crate::turn::{Answer, Turn};
 
@@ -22,6 +22,11 @@ const SHM_HUGETLB: u64 = 0o4000;
 const SHM_RDONLY: u64 = 0o10000;
 const SHM_RND: u64 = 0o20000;
 const SHM_REMAP: u64 = 0o40000;
+
+const SHM_LOCK: u32 = 11;
+const SHM_UNLOCK: u32 = 12;
+const SHM_STAT: u32 = 13;
+const SHM_INFO: u32 = 14;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
@@ -131,7 +136,24 @@ impl Turn<'_> {
         Ok(0)
     }
 
+    /// The limits, or what is used of them; and the highest id.
+    fn segments_info(&mut self, is_limits: bool, place: u64) -> Answer {
+        let (all, bytes, most) = (&self.os.segments.all, self.os.setup.memory_max, SEGMENTS_MAX as u64);
+        let pages = all.values().map(|segment| segment.body.size.div_ceil(PAGE)).sum();
+        let words = if is_limits {
+            [bytes, 1, most, most, bytes / PAGE, 0]
+        } else {
+            [all.len() as u64, pages, pages, 0, 0, 0]
+        };
+        let highest = all.last_key_value().map_or(0, |last| u64::from(*last.0));
+        self.write(place, words.map(u64::to_le_bytes).as_flattened())?;
+        Ok(highest)
+    }
+
     pub(crate) fn shmctl(&mut self, id: u64, command: u64, place: u64) -> Answer {
+        if matches!(command as u32, IPC_INFO | SHM_INFO) {
+            return self.segments_info(command as u32 == IPC_INFO, place);
+        }
         let found = self
             .segment(id, if matches!(command as u32, IPC_RMID | IPC_SET) { Use::Own } else { Use::Read })?;
         let (segment, mut bytes) = (found.body.clone(), found.status(112));
@@ -148,7 +170,8 @@ impl Turn<'_> {
                 segment.set(&wanted);
                 segment.body.times[2] = now;
             }
-            IPC_STAT => {
+            SHM_LOCK | SHM_UNLOCK => {}
+            IPC_STAT | SHM_STAT => {
                 let begins = |area: &Area| area.kind == Kind::Shared(segment.object, 0);
                 let maps = self.os.spaces.values().flat_map(|space| space.areas.iter());
                 let attached = maps.filter(|(_, area)| begins(area)).count() as u64;
@@ -158,6 +181,7 @@ impl Turn<'_> {
                 segment.pids.iter().enumerate().for_each(|(i, &pid)| put_u32(&mut bytes, 80 + i * 4, pid));
                 put_u64(&mut bytes, 88, attached);
                 self.write(place, &bytes)?;
+                return Ok(if command as u32 == SHM_STAT { id } else { 0 });
             }
             _ => {
                 self.miss(alloc::format!("shmctl({command})"), [id, command, place, 0, 0, 0]);

@@ -1,12 +1,10 @@
-//! Calls about the machine and about who a process is: names, limits, ids, scheduling, `prctl`.
-//!
-//! There is one CPU, and nobody goes before others: what asks for priorities is taken and changes nothing.
+//! Calls about the machine and about who a process is: names, limits, ids, `prctl`.
 
 use crate::arch::{get_u32, get_u64, put_u32, put_u64};
-use crate::backend::TaskId;
+
 use crate::errno::Errno;
 use crate::exit::usage_bytes;
-use crate::process::{FILES_MAX, LIMIT_FILES, Process};
+use crate::process::{FILES_MAX, LIMIT_FILES};
 use crate::signal::SIGNALS;
 use crate::turn::{Answer, Halt, Turn};
 use alloc::format;
@@ -121,6 +119,8 @@ impl Turn<'_> {
             }
             // Dumpable, timer slack, secure bits, THP: nothing here differs by them.
             3 => return Ok(1),
+            41 if b | c | d != 0 => return Err(Errno::EINVAL.into()),
+            42 if a | b | c | d != 0 => return Err(Errno::EINVAL.into()),
             4 | 27 | 29 | 41 | 42 => {}
             7 => return Ok(u64::from(self.process().keeps_privilege)),
             8 => self.process().keeps_privilege = a != 0,
@@ -299,75 +299,6 @@ impl Turn<'_> {
         const CAP_SETUID: u32 = 1 << 7;
         let permitted = self.read_u32s(data, 2)?[1];
         self.process().has_kept_privilege &= permitted & CAP_SETUID != 0;
-        Ok(0)
-    }
-
-    /// A task that a scheduling call names; 0 is the own one.
-    pub(crate) fn check_task(&mut self, id: u64) -> Result<(), Errno> {
-        let is_there = id as i32 == 0 || self.os.tasks.contains_key(&TaskId(id as u32));
-        if id as i32 >= 0 && is_there { Ok(()) } else { Err(Errno::ESRCH) }
-    }
-
-    /// The processes that `getpriority` and `setpriority` mean: one, a group, a user's.
-    fn meant(&mut self, which: u64, who: u64) -> Result<Vec<u32>, Errno> {
-        let who = who as u32;
-        let own = self.process();
-        let wanted = match which {
-            _ if who != 0 => who,
-            0 => own.id,
-            1 => own.group,
-            _ => own.uid[0],
-        };
-        let is_meant = |process: &&Process| match which {
-            0 => process.id == wanted || process.tasks.contains(&TaskId(wanted)),
-            1 => process.group == wanted,
-            _ => process.uid[0] == wanted,
-        };
-        if which > 2 {
-            return Err(Errno::EINVAL);
-        }
-        let found: Vec<u32> = self.os.processes.values().filter(is_meant).map(|process| process.id).collect();
-        if found.is_empty() { Err(Errno::ESRCH) } else { Ok(found) }
-    }
-
-    /// 20 less the niceness, for a call's results are not negative.
-    pub(crate) fn getpriority(&mut self, which: u64, who: u64) -> Answer {
-        let meant = self.meant(which, who)?;
-        let least =
-            meant.iter().filter_map(|pid| self.os.processes.get(pid)).map(|process| process.nice).min();
-        Ok((20 - least.unwrap_or(0)) as u64)
-    }
-
-    pub(crate) fn setpriority(&mut self, which: u64, who: u64, nice: u64) -> Answer {
-        let (nice, is_root) = ((nice as i32).clamp(-20, 19), self.process().uid[1] == 0);
-        for pid in self.meant(which, who)? {
-            let Some(process) = self.os.processes.get_mut(&pid) else { continue };
-            if nice < process.nice && !is_root {
-                return Err(Errno::EACCES.into());
-            }
-            process.nice = nice;
-        }
-        Ok(0)
-    }
-
-    pub(crate) fn sched_getaffinity(&mut self, id: u64, len: u64, to: u64) -> Answer {
-        self.check_task(id)?;
-        if len < 8 || !len.is_multiple_of(8) {
-            return Err(Errno::EINVAL.into());
-        }
-        self.write_u64(to, 1)?;
-        Ok(8)
-    }
-
-    pub(crate) fn sched_setaffinity(&mut self, id: u64, len: u64, from: u64) -> Answer {
-        self.check_task(id)?;
-        let mask = self.read(from, len.min(128) as usize)?;
-        if mask.first().is_none_or(|byte| byte & 1 == 0) { Err(Errno::EINVAL.into()) } else { Ok(0) }
-    }
-
-    pub(crate) fn getcpu(&mut self, cpu: u64, node: u64) -> Answer {
-        self.write_if(cpu, &[0; 4])?;
-        self.write_if(node, &[0; 4])?;
         Ok(0)
     }
 

@@ -59,6 +59,8 @@ pub(crate) struct Task {
     pub(crate) clear_id: u64,
     pub(crate) robust_list: u64,
     pub(crate) name: [u8; 16],
+    /// `SCHED_OTHER` or its like, and its priority.
+    pub(crate) policy: (u32, u32),
     /// Nanoseconds that it has run, but for its present turn.
     pub(crate) ran_ns: u64,
 }
@@ -82,6 +84,7 @@ impl Task {
             clear_id: 0,
             robust_list: 0,
             name: [0; 16],
+            policy: (0, 0),
             ran_ns: 0,
         }
     }

@@ -254,6 +254,19 @@ impl Turn<'_> {
         Err(Halt::Wait(Interrupted::Never))
     }
 
+    /// `select` says how much of its time is left: who makes it again after each signal counts on that.
+    pub(crate) fn tell_time_left(&mut self, answer: Answer, place: u64, unit_ns: u64) -> Answer {
+        let ends = !matches!(answer, Err(Halt::Wait(_))) || self.has_signal();
+        if let Some(deadline) = self.task().progress.deadline.filter(|_| ends) {
+            let left_ns = deadline.0.saturating_sub(self.os.now.0);
+            let mut bytes = time_bytes(left_ns);
+            put_u64(&mut bytes, 8, left_ns % 1_000_000_000 / unit_ns);
+            // As Linux: it may be in memory that cannot be written.
+            let _ = self.write(place, &bytes);
+        }
+        answer
+    }
+
     pub(crate) fn setitimer(&mut self, which: u64, new: u64, old: u64) -> Answer {
         let now = self.os.now;
         let (alarm, mut interval) = self.process().interval;

@@ -68,11 +68,13 @@ impl Turn<'_> {
         }
         let size = match &kind {
             // Their position is taken and means nothing.
-            Kind::Event(_) | Kind::Timer(_) | Kind::Epoll(_) | Kind::Signals(_) => return Ok(0),
+            Kind::Event(_) | Kind::Timer(_) | Kind::Epoll(_) | Kind::Signals(_) | Kind::Device(_) => {
+                return Ok(0);
+            }
             Kind::File(ino) => self.os.vfs.stat(*ino)?.size,
             Kind::Text(text) => text.len() as u64,
             Kind::Folder(_) if whence == 2 => return Err(Errno::EINVAL.into()),
-            Kind::Folder(_) | Kind::Device(Device::Null | Device::Zero | Device::Full | Device::Random) => 0,
+            Kind::Folder(_) => 0,
             Kind::Path => return Err(Errno::EBADF.into()),
             _ => return Err(Errno::ESPIPE.into()),
         };
@@ -207,9 +209,15 @@ impl Turn<'_> {
             9 | 11 => Ok(0),
             1031 => self.pipe_capacity(&kind, Some(arg)),
             1032 => self.pipe_capacity(&kind, None),
-            // Seals: none, and none can be added.
-            1034 if matches!(kind, Kind::File(_)) => Ok(0),
-            1033 if matches!(kind, Kind::File(_)) => Ok(0),
+            1033 if flags & O_ACCMODE == 0 => Err(Errno::EPERM.into()),
+            1033 | 1034 => {
+                let Kind::File(ino) = kind else { return Err(Errno::EINVAL.into()) };
+                Ok(u64::from(if command == 1033 {
+                    self.os.seal(ino, arg as u32).map(|()| 0)?
+                } else {
+                    self.os.seals(ino)
+                }))
+            }
             _ => {
                 self.miss(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
                 Err(Errno::EINVAL.into())

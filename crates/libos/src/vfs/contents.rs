@@ -22,6 +22,13 @@ use core::ops::Range;
 /// The largest file.
 pub(crate) const SIZE_MAX: u64 = 1 << 43;
 
+const SEAL_SEAL: u32 = 1;
+const SEAL_SHRINK: u32 = 2;
+const SEAL_GROW: u32 = 4;
+const SEAL_WRITE: u32 = 8;
+/// With `F_SEAL_FUTURE_WRITE`, which spares the mappings that there are.
+pub(crate) const SEAL_WRITES: u32 = SEAL_WRITE | 0x10;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contents {
     pub(crate) size: u64,
@@ -29,11 +36,25 @@ pub(crate) struct Contents {
     image: Range<usize>,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     object: Option<ObjectId>,
+    /// What may not be done to it, if it can be sealed.
+    seals: Option<u32>,
 }
 
 impl Contents {
     pub(crate) fn of_image(range: Range<usize>) -> Self {
         Self { size: range.len() as u64, image: range, ..Self::default() }
+    }
+
+    pub(super) fn of_memfd(allows_seals: bool) -> Self {
+        Self { seals: allows_seals.then_some(0), ..Self::default() }
+    }
+
+    /// Whether its seals allow a size, and something else that a seal forbids.
+    fn allows(&self, size: u64, seal: u32) -> Result<(), Errno> {
+        let seal = seal
+            | if size < self.size { SEAL_SHRINK } else { 0 }
+            | if size > self.size { SEAL_GROW } else { 0 };
+        if self.seals.unwrap_or(0) & seal == 0 { Ok(()) } else { Err(Errno::EPERM) }
     }
 
     pub(crate) fn of_bytes(bytes: &[u8]) -> Self {
@@ -120,6 +141,31 @@ impl Libos {
         }
     }
 
+    pub(crate) fn seals(&mut self, ino: Ino) -> u32 {
+        self.contents(ino).ok().and_then(|contents| contents.seals).unwrap_or(SEAL_SEAL)
+    }
+
+    /// `F_ADD_SEALS`.
+    pub(crate) fn seal(&mut self, ino: Ino, more: u32) -> Result<(), Errno> {
+        let (before, object) = (self.seals(ino), self.contents(ino)?.object);
+        if more > 0x1f {
+            return Err(Errno::EINVAL);
+        }
+        if before & SEAL_SEAL != 0 {
+            return Err(Errno::EPERM);
+        }
+        let may_write = |area: &crate::map::Area| {
+            !area.never_writes && matches!(area.kind, crate::map::Kind::Shared(of, _) if Some(of) == object)
+        };
+        if more & SEAL_WRITE != 0
+            && self.spaces.values().any(|space| space.areas.iter().any(|(_, area)| may_write(area)))
+        {
+            return Err(Errno::EBUSY);
+        }
+        self.contents(ino)?.seals = Some(before | more);
+        Ok(())
+    }
+
     /// Reads from a file: how many bytes there were.
     pub(crate) fn read_file(
         &mut self,
@@ -156,6 +202,7 @@ impl Libos {
         let room = self.vfs.room(ino);
         self.vfs.mark_data(ino, offset..end);
         let contents = self.contents(ino)?;
+        contents.allows(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
             if end > contents.size {
                 self.resize_file(ino, end, back)?;
@@ -195,6 +242,7 @@ impl Libos {
             return Err(Errno::EFBIG);
         }
         let contents = self.contents(ino)?;
+        contents.allows(size, 0)?;
         let (object, before, cost) = (contents.object, contents.size, contents.cost());
         let more = size.div_ceil(PAGE).saturating_sub(cost);
         if object.is_some() && volume_of(ino).is_some() && more > self.vfs.room(ino) {

@@ -133,7 +133,7 @@ impl Turn<'_> {
         }
         let name = self.read_string(name, 250)?.ok_or(Errno::EINVAL)?;
         let now = self.os.wall_clock();
-        let ino = self.os.vfs.add(S_IFREG | 0o777, Body::File(Contents::default()), now);
+        let ino = self.os.vfs.add(S_IFREG | 0o777, Body::File(Contents::of_memfd(flags & 2 != 0)), now);
         self.own(ino)?;
         let name = [b"/memfd:", &name[..], b" (deleted)"].concat();
         let file = self.os.open_file(Kind::File(ino), O_RDWR | O_LARGEFILE, Some(Node::File(ino)), name)?;
