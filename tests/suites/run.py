@@ -83,7 +83,7 @@ def run(words, folder, log, seconds):
 
 def commands(script, pollux):
     """How a script is run on each side. A shell stays the first process, which has rules of its own for signals."""
-    words = ["/usr/bin/env", "-i", *ENV, "/bin/sh", "-c", f"cd /tmp; {script}; exit $?"]
+    words = ["/usr/bin/env", "-i", "--default-signal", *ENV, "/bin/sh", "-c", f"cd /tmp; {script}; exit $?"]
     # One CPU, as the machine has.
     cpu = str(max(os.sched_getaffinity(0)))
     chroot = shlex.join(["exec", "taskset", "-c", cpu, "chroot", f"--userspec={USER}", ".", *words])
