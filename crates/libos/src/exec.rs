@@ -516,7 +516,7 @@ impl Libos {
             task.alarm = Some(alarm);
         }
         self.current = None;
-        self.poll_net();
+        self.poll_net(None);
     }
 
     /// A process lives in its space no more.

@@ -394,7 +394,8 @@ impl Libos {
             Alarm::Cpu(process, which) => self.cpu_timer_due(process, which),
             Alarm::Posix(process, number) => self.posix_due(process, number),
             Alarm::Descriptor(timer) => self.timer_due(timer),
-            Alarm::Net => self.poll_net(),
+            Alarm::Net => self.poll_net(None),
+            Alarm::Tcp(id) => self.poll_connection(id, None),
             Alarm::Disks => self.disks_due(),
         }
     }

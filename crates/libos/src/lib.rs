@@ -89,6 +89,7 @@ mod splice;
 mod system;
 mod table;
 mod task;
+mod tcp;
 mod terminal;
 mod terminal_calls;
 mod timer;

@@ -100,7 +100,7 @@ pub(crate) enum Link {
     None,
     /// Another socket of this machine.
     Peer(u32),
-    Tcp(SocketHandle),
+    Tcp(u32),
     Udp(SocketHandle),
 }
 
@@ -129,8 +129,8 @@ pub(crate) struct Socket {
     pub(crate) timeouts_ns: [u64; 2],
     /// Who connected, or listened.
     pub(crate) peer_who: [u32; 3],
-    /// Listeners of the network stack behind a listening socket.
-    pub(crate) doors: Vec<SocketHandle>,
+    /// Connections from outside that are being made to a listener.
+    pub(crate) handshakes: Vec<u32>,
     /// The file that it is bound to.
     pub(crate) ino: Option<Ino>,
     /// Its permissions, which nobody asks about but `fstat`.
@@ -156,7 +156,7 @@ impl Socket {
             options: BTreeMap::new(),
             timeouts_ns: [0; 2],
             peer_who: [0; 3],
-            doors: Vec::new(),
+            handshakes: Vec::new(),
             ino: None,
             mode: 0o777,
         }
@@ -184,6 +184,7 @@ pub(crate) struct Sockets {
     pub(crate) ports: alloc::collections::BTreeSet<(u32, u16, u32)>,
     next_port: u16,
     pub(crate) net: Option<Net>,
+    pub(crate) connections: crate::tcp::Connections,
 }
 
 impl Sockets {
@@ -195,6 +196,7 @@ impl Sockets {
             ports: alloc::collections::BTreeSet::new(),
             next_port: 32768,
             net: card.map(|card| Net::new(card, seed)),
+            connections: Default::default(),
         }
     }
 
@@ -569,7 +571,7 @@ impl Libos {
             Link::Udp(handle) => self.close_udp(handle),
             Link::None => {}
         }
-        socket.doors.iter().for_each(|&door| self.close_tcp(door, true));
+        socket.handshakes.iter().for_each(|&id| self.close_tcp(id, true));
         if let State::Listening { queue, .. } = socket.state {
             queue.into_iter().for_each(|waiting| self.close_socket(waiting));
         }

@@ -264,7 +264,6 @@ impl Turn<'_> {
         socket.peer_who = who;
         if socket.family != AF_UNIX {
             self.os.bind_any(id)?;
-            self.os.open_doors(id);
         } else if socket.local == Address::None {
             socket.state = State::Idle;
             return Err(Errno::EINVAL.into());

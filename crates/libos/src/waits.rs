@@ -110,6 +110,8 @@ pub(crate) enum Alarm {
     Descriptor(u32),
     /// The network has something to do.
     Net,
+    /// So has a connection.
+    Tcp(u32),
     /// Volumes have changed for long enough.
     Disks,
 }
