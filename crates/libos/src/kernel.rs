@@ -353,7 +353,8 @@ impl Libos {
         self.trace.as_mut()?.pop_front()
     }
 
-    pub(crate) fn random_bytes(&mut self, len: usize) -> Vec<u8> {
+    /// The next bytes of the machine's own chance.
+    pub fn random_bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = alloc::vec![0; len];
         self.random.fill(&mut bytes);
         bytes

@@ -254,6 +254,7 @@ impl<'a> Turn<'a> {
 }
 
 /// A `timespec` of some nanoseconds.
+#[inline]
 pub(crate) fn time_bytes(ns: u64) -> [u8; 16] {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&(ns / 1_000_000_000).to_le_bytes());

@@ -189,6 +189,11 @@ impl Libos {
         }
     }
 
+    /// Whether the next call has nothing to do for the disks.
+    pub(crate) fn disks_rest(&self) -> bool {
+        !self.disks.has_news && (self.disks.is_armed || !self.vfs.volumes.iter().any(Saved::may_differ))
+    }
+
     pub(crate) fn disks_due(&mut self) {
         self.disks.is_armed = false;
         for index in 0..self.disks.list.len() {

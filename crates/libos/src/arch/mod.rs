@@ -16,6 +16,7 @@ use core::ops::Range;
 
 /// The integer registers of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[repr(C)]
 pub struct Regs {
     /// By number. riscv64: `x0` to `x31`. x86-64: as instructions encode them (`rax rcx rdx rbx rsp rbp rsi rdi r8` to
     /// `r15`), then `rflags`, `fs_base`, `gs_base`.
@@ -110,6 +111,7 @@ pub(crate) fn get_u32(from: &[u8], at: usize) -> u32 {
 impl Arch {
     /// The call with this number.
     #[must_use]
+    #[inline]
     pub fn call(self, number: u64) -> Option<Sys> {
         let table = match self {
             Self::Riscv64 => &numbers::RISCV64,
@@ -171,6 +173,7 @@ impl Arch {
     }
 
     /// The number that a call was made with.
+    #[inline]
     pub(crate) fn number(self, regs: &Regs) -> u64 {
         match self {
             Self::Riscv64 => regs.general[riscv64::A7],
@@ -179,6 +182,7 @@ impl Arch {
     }
 
     /// Its arguments.
+    #[inline]
     pub(crate) fn arguments(self, regs: &Regs) -> [u64; 6] {
         let places = match self {
             Self::Riscv64 => riscv64::ARGUMENTS,
@@ -188,6 +192,7 @@ impl Arch {
     }
 
     /// Gives a call its result.
+    #[inline]
     pub(crate) fn set_result(self, regs: &mut Regs, result: u64) {
         match self {
             Self::Riscv64 => regs.general[riscv64::A0] = result,

@@ -292,6 +292,17 @@ impl Board {
         Ok(())
     }
 
+    /// Writes to memory of the running task's own, if that needs nothing but a store. `writable`: where that was so last.
+    #[inline]
+    pub(crate) fn store(&self, writable: &mut Range<u64>, addr: u64, bytes: [u8; 16]) -> bool {
+        if !writable.contains(&addr) {
+            let found = self.spaces.get(&self.space).and_then(|regions| regions.at(addr));
+            let found = found.filter(|(_, region)| region.object.is_none() && self.granted(region).write);
+            *writable = found.map_or(0..0, |(range, _)| range.start..range.end - bytes.len() as u64);
+        }
+        writable.contains(&addr).then(|| memory::write(addr, &bytes)).is_some()
+    }
+
     /// Whether an address is mapped, and its object ends before it.
     pub(crate) fn is_beyond(&self, addr: u64) -> bool {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.at(addr));

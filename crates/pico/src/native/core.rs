@@ -22,13 +22,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const TURN_STEPS: u64 = 1000;
 /// With this many outputs a run ends, or so many steps after the first of them: whoever waits for them waits no longer.
 const OUTPUTS_MAX: usize = 64;
-const OUTPUT_STEPS: u64 = 64;
+const OUTPUT_STEPS: u64 = 256;
 
 /// Places of registers in [`Regs`].
 const RAX: usize = 0;
 const RCX: usize = 1;
 const RDX: usize = 2;
 const RBX: usize = 3;
+const RSP: usize = 4;
 
 /// What a task does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -60,6 +61,12 @@ pub(crate) struct Core {
     said_at: u64,
     /// What the library OS was asked and answered, folded into a number.
     answers: u64,
+}
+
+/// Adds an answer to a number for all before it.
+fn fold(answers: u64, regs: &Regs) -> u64 {
+    let said = regs.pc ^ regs.general[RAX].rotate_left(21) ^ regs.general[RSP].rotate_left(42);
+    (answers.rotate_left(7) ^ said).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl Core {
@@ -161,9 +168,7 @@ impl Core {
             Next::Blocked => State::Waits,
             Next::Exit { .. } => State::Ended,
         };
-        let said =
-            self.regs.pc ^ self.regs.general[RAX].rotate_left(21) ^ self.regs.general[4].rotate_left(42);
-        self.answers = (self.answers.rotate_left(7) ^ said).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.answers = fold(self.answers, self.regs);
     }
 
     /// Takes out what the library OS says.
@@ -277,15 +282,15 @@ impl Core {
                 self.tick();
                 continue;
             }
-            if !self.run_guest() {
+            if !self.run_guest(until) {
                 return if self.outputs.is_empty() { Stop::Until } else { Stop::Output };
             }
         }
     }
 
     /// Runs guest code to the next step, and answers that. `false`: it has computed for long.
-    fn run_guest(&mut self) -> bool {
-        let trap = enter::run(self.regs, self.door);
+    fn run_guest(&mut self, until: Icount) -> bool {
+        let trap = self.run_quickly(until);
         match trap.signal {
             ASKED => return false,
             INTERRUPTED => {
@@ -297,6 +302,35 @@ impl Core {
             _ => self.answer_trap(trap),
         }
         true
+    }
+
+    /// Runs guest code, and answers its quick calls, up to a step behind which [`Core::run`] may have something to do.
+    fn run_quickly(&mut self, until: Icount) -> Trap {
+        let ends = [
+            self.notes.then_some(0),
+            self.os.has_others().then_some(self.turn_end),
+            (!self.outputs.is_empty()).then_some(self.said_at + OUTPUT_STEPS),
+        ];
+        let end = ends.into_iter().flatten().fold(until.0, u64::min);
+        let (mut known, mut writable) = (None, 0..0);
+        enter::run(
+            self.regs,
+            self.door,
+            #[inline(always)]
+            |regs, door| {
+                let step = Icount(self.board.steps.0 + 1);
+                let store = |addr, bytes| self.board.store(&mut writable, addr, bytes);
+                if step.0 >= end || !self.os.quick(&mut known, regs, self.board.clock.at(step), store) {
+                    return false;
+                }
+                (self.board.steps, self.is_amid, regs.again) = (step, false, regs.pc.wrapping_sub(2));
+                self.answers = fold(self.answers, regs);
+                if door.place != 0 {
+                    regs.pc = Stubs::back_of(std::mem::take(&mut door.place));
+                }
+                true
+            },
+        )
     }
 
     /// The running task's turn is over, or somebody's wait may be.

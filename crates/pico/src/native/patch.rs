@@ -1,13 +1,15 @@
 //! System calls that come back without a signal: the place of the call is made to jump.
 //!
 //! A call costs a signal the first time. Then the code around it is changed, where it has one of two forms that compilers
-//! and libraries use, into a jump to a *stub*, which leaves the guest with every register as it was (never a call: whoever
+//! and libraries use, into a jump to a *stub*, which leaves the guest with the registers as they were (never a call: whoever
 //! made the system call may keep things below its stack pointer). Places of other forms go on as they were.
 //!
 //! ```text
 //! before:  mov $nr, %eax ; syscall            behind:  syscall ; cmp $-4095, %rax
 //!          jmp stub      ; syscall                     jmp stub ; (rest of the cmp)
 //! ```
+//!
+//! In the first form a move to or from the stack may stand for the `mov`: all calls that can wait look so from glibc 2.41 on.
 //!
 //! Invariant: whoever jumps into the middle of a changed place finds what was there, or a byte that is no instruction, whose
 //! trap [`Stubs::way_back`] answers. In the first form the `syscall` stays; in the second the byte where the `cmp` began is
@@ -96,16 +98,14 @@ impl Stubs {
         // `mov $nr, %eax` without a prefix that would make it another register, or `mov $nr, %rax`.
         let plain = is_number && before[3] == 0xb8 && !(0x40..0x50).contains(&before[2]);
         let wide = is_number && before[1..4] == [0x48, 0xc7, 0xc0];
-        let compare = match behind[2..] {
-            [0x48, 0x3d, ..] => 6,
-            [0x3d, ..] => 5,
-            _ => 0,
-        };
-        let place = match (plain, wide) {
-            (true, _) => site - 5,
-            (_, true) => site - 7,
-            _ if compare == 6 => site,
-            _ => return None,
+        // `mov` between a register and `disp8(%rsp)`.
+        let spills =
+            matches!(before[3..], [0x48 | 0x4c, 0x89 | 0x8b, modrm, 0x24, _] if modrm & 0xc7 == 0x44);
+        let place = match () {
+            () if plain || spills => site - 5,
+            () if wide => site - 7,
+            () if behind[2..].starts_with(&[0x48, 0x3d]) => site,
+            () => return None,
         };
         let is_behind = place == site;
         let (number_of_stub, distance) = match self.made.get(&(site, *code)) {
@@ -114,11 +114,15 @@ impl Stubs {
         };
         let stub = address(number_of_stub);
         let pc = site + 2;
-        let mut bytes = [store(PC_PLACE, pc as u32), store(PC_PLACE + 4, (pc >> 32) as u32)].concat();
+        // `movabs $pc, %rcx; mov %rcx, %gs:PC_PLACE`: a system call leaves its address there, too.
+        let mut bytes =
+            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x65, 0x48, 0x89, 0x0c, 0x25], &PC_PLACE.to_le_bytes()]
+                .concat();
         if is_behind {
             bytes.extend(store(SITE_PLACE, number_of_stub as u32));
         } else {
-            bytes.extend([&[0xb8], &(number as u32).to_le_bytes()[..]].concat());
+            // First, so that a fault of it finds the context untouched.
+            bytes.splice(0..0, before[BEFORE - (site - place) as usize..].iter().copied());
         }
         bytes.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_PLACE.to_le_bytes()[..]].concat());
         if is_behind {
@@ -172,6 +176,15 @@ mod tests {
         assert!(stubs.patch(SITE, &code, 0xcb).is_none(), "the number came from elsewhere");
         let other = self::code(&[0x41, 0xb8, 0xca, 0, 0, 0], &SYSCALL);
         assert!(stubs.patch(SITE, &other, 0xca).is_none(), "another register");
+    }
+
+    #[test]
+    fn a_move_from_or_to_the_stack_before_a_call_is_made_by_the_stub() {
+        for spill in [[0x48, 0x8b, 0x44, 0x24, 0x10], [0x4c, 0x89, 0x5c, 0x24, 0x08]] {
+            let patch =
+                Stubs::default().patch(SITE, &code(&spill, &SYSCALL), 0).expect("a form that is known");
+            assert_eq!((patch.place.0, &patch.stub.1[..5]), (SITE - 5, &spill[..]));
+        }
     }
 
     #[test]

@@ -26,6 +26,8 @@ use std::time::{Duration, Instant};
 pub(crate) const PROBE_PORT: u16 = 9_999;
 /// How often a guest that is there is asked for its port.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
+/// The same for one that has just appeared: a program without a kernel listens within milliseconds.
+const PROBE_SOONEST: Duration = Duration::from_millis(5);
 /// How often somebody is asked for who is not there.
 const SEEK_EVERY: Duration = Duration::from_millis(500);
 /// After so long without an answer it is asked less often.
@@ -180,13 +182,15 @@ impl Reach {
             if now < door.ask_at || !ports || door.guest.ip().is_unspecified() {
                 continue;
             }
-            let eager = now.saturating_duration_since(door.since) < EAGER_FOR;
+            let waited = now.saturating_duration_since(door.since);
+            let eager = waited < EAGER_FOR;
             match mac.filter(|_| is_there) {
                 Some(mac) => {
                     self.sequence = self.sequence.wrapping_add(1);
                     let from = SocketAddrV4::new(own.1, PROBE_PORT);
                     packet::emit_syn(&mut stack.queues, (mac, own.0), from, door.guest, self.sequence);
-                    door.ask_at = now + if eager { PROBE_EVERY } else { PATIENT_EVERY };
+                    door.ask_at = now
+                        + if eager { (waited / 8).clamp(PROBE_SOONEST, PROBE_EVERY) } else { PATIENT_EVERY };
                 }
                 None => {
                     packet::emit_arp_request(&mut stack.queues, own.0, own.1, *door.guest.ip());

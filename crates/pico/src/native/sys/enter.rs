@@ -37,6 +37,10 @@ const MXCSR_AT_FIRST: u32 = 0x1f80;
 
 /// The flag by which the CPU remembers that an instruction has trapped before.
 const RESUMES: u64 = 1 << 16;
+/// All flags but the six of arithmetic and the two that are always set. `popf` is slow, and needed for these alone.
+const RARE_FLAGS: u32 = !0xad7;
+/// Trap number of a page fault.
+pub(crate) const PAGE_FAULT: u64 = 14;
 
 /// Why the guest came back.
 #[derive(Clone, Copy, Debug, Default)]
@@ -68,16 +72,17 @@ pub(crate) struct Door {
     /// Which patched place was jumped from, if it is one of those with a way back of their own (`patch`).
     pub(crate) place: u32,
     host_stack: u64,
+    host_pc: u64,
     host_thread: u64,
     leave: u64,
 }
 
-/// What GS points to.
+/// What GS points to. `pollux gdb` expects the registers first.
 #[repr(C, align(64))]
 struct Context {
+    regs: Regs,
     low: Low,
     door: Door,
-    regs: Regs,
 }
 
 static CONTEXT: AtomicPtr<Context> = AtomicPtr::new(std::ptr::null_mut());
@@ -132,12 +137,41 @@ pub(crate) fn open(place: usize) -> bool {
 }
 
 /// Runs guest code from these registers on until it comes back, and leaves what they are then.
-pub(crate) fn run(regs: &mut Regs, door: &mut Door) -> Trap {
-    std::hint::black_box((&mut *regs, &mut *door));
-    // SAFETY: `prepare` has made what GS points to, and these are the only ways in. Guest code can do what it likes to
-    // this process, as a program can do to itself; what must not be hurt by it is in others (`sandbox`).
-    unsafe { enter() };
-    std::hint::black_box((regs, &mut *door));
+///
+/// A system call from a patched place goes to `quick` first; if that has answered it, the guest goes on. FS and `mxcsr` are the
+/// guest's meanwhile, because switching them takes longer than such a call: `quick` must use no variable of this thread (so it
+/// must not allocate) and no floating point.
+#[inline(always)]
+pub(crate) fn run(
+    regs: &mut Regs,
+    door: &mut Door,
+    mut quick: impl FnMut(&mut Regs, &mut Door) -> bool,
+) -> Trap {
+    const MXCSR_PLACE: usize = offset_of!(Context, low) + offset_of!(Low, mxcsr);
+    // `clone` takes any number as a thread pointer, and the CPU only addresses.
+    let thread = regs.general[17] & ((1 << 47) - 1);
+    // SAFETY: `prepare` has made what GS points to, and this is the only way in. All registers are put back or declared.
+    // Guest code can do what it likes to this process, as a program can do to itself; what must not be hurt by it is in
+    // others (`sandbox`).
+    unsafe {
+        asm!("wrfsbase {}", "ldmxcsr gs:[{}]", in(reg) thread, const MXCSR_PLACE, options(nostack));
+        loop {
+            // Jumps, not a call: the guest's own returns would all be mispredicted.
+            asm!(
+                "push rbp", "push rbx", "lea rax, [rip + 2f]", "mov gs:[{host_pc}], rax", "jmp {enter}",
+                "2:", "pop rbx", "pop rbp",
+                host_pc = const DOOR + offset_of!(Door, host_pc),
+                enter = sym enter,
+                in("rdi") &raw mut *regs, in("rsi") &raw mut *door,
+                out("r12") _, out("r13") _, out("r14") _, out("r15") _, clobber_abi("sysv64"),
+            );
+            if door.trap.signal != 0 || !quick(regs, door) {
+                break;
+            }
+        }
+        asm!("wrfsbase {}", "stmxcsr gs:[{}]", "ldmxcsr [{}]",
+            in(reg) door.host_thread, const MXCSR_PLACE, in(reg) &MXCSR_AT_FIRST, options(nostack));
+    }
     door.trap
 }
 
@@ -146,19 +180,17 @@ pub(crate) fn forget_request(door: &Door) {
     door.asked.store(0, Ordering::Relaxed);
 }
 
-/// From Rust into guest code. Returns when it has come back.
+/// From [`run`] into guest code.
 ///
 /// A signal between `pollux_pico_entering` and `pollux_pico_entered` finds the guest's registers whole in the context still,
 /// and has this turn back.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn enter() {
     naked_asm!(
-        "push rbp", "push rbx", "push r12", "push r13", "push r14", "push r15",
         "mov gs:[{host_stack}], rsp",
         ".globl pollux_pico_entering", "pollux_pico_entering:",
         "mov qword ptr gs:[{signal}], {ASKED}",
         "cmp dword ptr gs:[{asked}], 0", "jne pollux_pico_turned_back",
-        "ldmxcsr gs:[{mxcsr}]",
         "movaps xmm0, gs:[{xmm}]", "movaps xmm1, gs:[{xmm}+16]",
         "movaps xmm2, gs:[{xmm}+32]", "movaps xmm3, gs:[{xmm}+48]",
         "movaps xmm4, gs:[{xmm}+64]", "movaps xmm5, gs:[{xmm}+80]",
@@ -167,30 +199,32 @@ unsafe extern "sysv64" fn enter() {
         "movaps xmm10, gs:[{xmm}+160]", "movaps xmm11, gs:[{xmm}+176]",
         "movaps xmm12, gs:[{xmm}+192]", "movaps xmm13, gs:[{xmm}+208]",
         "movaps xmm14, gs:[{xmm}+224]", "movaps xmm15, gs:[{xmm}+240]",
-        "mov rax, gs:[{fs}]", "wrfsbase rax",
-        "push qword ptr gs:[{flags}]", "popfq",
+        "mov ecx, gs:[{flags}]", "test ecx, {RARE_FLAGS}", "jnz 3f",
+        // The overflow flag by an addition, the other five from `ah`.
+        "mov eax, ecx", "shr eax, 11", "add al, 0x7f", "mov ah, cl", "sahf",
+        "2:",
         "mov rcx, gs:[{g}+8]", "mov rdx, gs:[{g}+16]", "mov rbx, gs:[{g}+24]", "mov rbp, gs:[{g}+40]",
         "mov rsi, gs:[{g}+48]", "mov rdi, gs:[{g}+56]", "mov r8, gs:[{g}+64]", "mov r9, gs:[{g}+72]",
         "mov r10, gs:[{g}+80]", "mov r11, gs:[{g}+88]", "mov r12, gs:[{g}+96]", "mov r13, gs:[{g}+104]",
         "mov r14, gs:[{g}+112]", "mov r15, gs:[{g}+120]",
         "mov rax, gs:[{g}]", "mov rsp, gs:[{g}+32]",
         "jmp qword ptr gs:[{pc}]",
+        "3:", "push rcx", "popfq", "jmp 2b",
         ".globl pollux_pico_entered", "pollux_pico_entered:",
         "ud2",
         ".globl pollux_pico_turned_back", "pollux_pico_turned_back:",
         "mov rsp, gs:[{host_stack}]",
-        "jmp {back}",
+        "jmp qword ptr gs:[{host_pc}]",
         host_stack = const DOOR + offset_of!(Door, host_stack),
         signal = const DOOR + offset_of!(Door, trap) + offset_of!(Trap, signal),
         ASKED = const ASKED,
         asked = const DOOR + offset_of!(Door, asked),
-        mxcsr = const offset_of!(Context, low) + offset_of!(Low, mxcsr),
         xmm = const offset_of!(Context, low) + offset_of!(Low, xmm),
-        fs = const general(17),
+        RARE_FLAGS = const RARE_FLAGS,
         flags = const general(16),
         g = const general(0),
         pc = const PC,
-        back = sym back,
+        host_pc = const DOOR + offset_of!(Door, host_pc),
     )
 }
 
@@ -203,10 +237,11 @@ unsafe extern "sysv64" fn leave() {
         "mov gs:[{g}+64], r8", "mov gs:[{g}+72], r9", "mov gs:[{g}+80], r10", "mov gs:[{g}+88], r11",
         "mov gs:[{g}+96], r12", "mov gs:[{g}+104], r13", "mov gs:[{g}+112], r14", "mov gs:[{g}+120], r15",
         "mov rsp, gs:[{host_stack}]",
-        "pushfq", "pop qword ptr gs:[{flags}]",
-        "cld",
+        "pushfq", "pop rax", "mov gs:[{flags}], rax",
         "mov qword ptr gs:[{signal}], 0",
-        "jmp {landed}",
+        "test eax, {RARE_FLAGS}", "jz {landed}",
+        "push 0x202", "popfq", "jmp {landed}",
+        RARE_FLAGS = const RARE_FLAGS,
         g = const general(0),
         flags = const general(16),
         host_stack = const DOOR + offset_of!(Door, host_stack),
@@ -227,24 +262,9 @@ unsafe extern "sysv64" fn landed() {
         "movaps gs:[{xmm}+160], xmm10", "movaps gs:[{xmm}+176], xmm11",
         "movaps gs:[{xmm}+192], xmm12", "movaps gs:[{xmm}+208], xmm13",
         "movaps gs:[{xmm}+224], xmm14", "movaps gs:[{xmm}+240], xmm15",
-        "stmxcsr gs:[{mxcsr}]",
-        "jmp {back}",
+        "jmp qword ptr gs:[{host_pc}]",
         xmm = const offset_of!(Context, low) + offset_of!(Low, xmm),
-        mxcsr = const offset_of!(Context, low) + offset_of!(Low, mxcsr),
-        back = sym back,
-    )
-}
-
-/// Returns from [`enter`]: the stack is as that left it.
-#[unsafe(naked)]
-unsafe extern "sysv64" fn back() {
-    naked_asm!(
-        "mov rax, gs:[{host_thread}]", "wrfsbase rax",
-        "push {MXCSR_AT_FIRST}", "ldmxcsr [rsp]", "pop rax",
-        "pop r15", "pop r14", "pop r13", "pop r12", "pop rbx", "pop rbp",
-        "ret",
-        host_thread = const DOOR + offset_of!(Door, host_thread),
-        MXCSR_AT_FIRST = const MXCSR_AT_FIRST,
+        host_pc = const DOOR + offset_of!(Door, host_pc),
     )
 }
 
@@ -296,7 +316,9 @@ pub(crate) extern "C" fn caught(signal: i32, _: *mut libc::siginfo_t, frame: *mu
         error: word(libc::REG_ERR),
         addr: word(libc::REG_CR2),
     };
-    if GUEST.contains(&pc) {
+    // A jump to where there is no code, a null pointer's for one, is the program's fault and not the machine's end.
+    let is_astray = LOW.contains(&pc) || HIGH.contains(&pc) || trap.number == PAGE_FAULT && trap.addr == pc;
+    if GUEST.contains(&pc) || signal != ASK && is_astray && context.door.trap.signal == ASKED {
         for (register, place) in ORDER.iter().enumerate() {
             context.regs.general[register] = word(*place);
         }
@@ -311,13 +333,7 @@ pub(crate) extern "C" fn caught(signal: i32, _: *mut libc::siginfo_t, frame: *mu
         context.door.asked.store(1, Ordering::Relaxed);
         return;
     } else {
-        super::sandbox::die(
-            signal,
-            pc,
-            word(libc::REG_RAX),
-            trap.addr,
-            LOW.contains(&pc) || HIGH.contains(&pc),
-        );
+        super::sandbox::die(signal, pc, word(libc::REG_RAX), trap.addr);
     }
     registers[libc::REG_RSP as usize] = context.door.host_stack as i64;
     registers[libc::REG_EFL as usize] = 0x202;

@@ -163,13 +163,12 @@ impl std::fmt::Write for Line {
 }
 
 /// Code that is not the guest's was hit by a signal: the guest has spoiled its process, or this is a bug.
-pub(crate) fn die(signal: i32, pc: u64, call: u64, addr: u64, is_patch: bool) -> ! {
+pub(crate) fn die(signal: i32, pc: u64, call: u64, addr: u64) -> ! {
     let mut line = Line { bytes: [0; 200], len: 0 };
-    let place = if is_patch { "a patched call" } else { "the library OS" };
     let _ = std::fmt::Write::write_fmt(
         &mut line,
         format_args!(
-            "the guest's process ends: signal {signal} in {place} at {pc:#x} (address {addr:#x}, rax {call:#x})\n"
+            "the guest's process ends: signal {signal} in the library OS at {pc:#x} (address {addr:#x}, rax {call:#x})\n"
         ),
     );
     // SAFETY: it writes bytes that are there, and ends the process.
