@@ -153,6 +153,9 @@ pub struct VmArgs {
     /// Where the program begins [default: /, or what the image says]
     #[arg(long, value_name = "FOLDER", help_heading = PROGRAMS)]
     pub workdir: Option<PathBuf>,
+    /// The CPU that it is shown: host, x86-64-v3 or x86-64-v2. Every backup needs its features [default: host]
+    #[arg(long, value_name = "MODEL", help_heading = PROGRAMS)]
+    pub cpu: Option<pollux_pico::CpuModel>,
     /// What stands before the program's words, in place of what the image says: a key of the file alone.
     #[arg(skip)]
     pub entrypoint: Vec<String>,
@@ -349,6 +352,7 @@ impl VmArgs {
             env: base.env.into_iter().chain(self.env).collect(),
             user: self.user.or(base.user),
             workdir: self.workdir.or(base.workdir),
+            cpu: self.cpu.or(base.cpu),
             entrypoint: base.entrypoint,
             command: base.command,
             native: base.native,

@@ -142,6 +142,12 @@ pub trait Backend {
     /// Copies memory into a space, whatever its protection. If it is executable, what executes is what was written.
     fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), NoMemory>;
 
+    /// The same for bytes that the root image has at `_at`, into whole pages that are all zero. They are the same each time, so
+    /// a back end may share them among spaces.
+    fn load(&mut self, space: SpaceId, addr: u64, _at: u64, from: &[u8]) -> Result<(), NoMemory> {
+        self.write(space, addr, from)
+    }
+
     /// Carries a change of a map out.
     fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), NoMemory>;
 
@@ -149,7 +155,7 @@ pub trait Backend {
     /// one says [`NoMemory`], and `fork` and its kin answer `ENOSYS`.
     fn make_space(&mut self, space: SpaceId, of: Option<SpaceId>) -> Result<(), NoMemory>;
 
-    /// An address space is needed no more.
+    /// An address space is needed no more, with all that is mapped in it.
     fn drop_space(&mut self, space: SpaceId);
 
     /// Makes an object of `len` bytes, a multiple of 4096, all zero; or gives one another length.

@@ -6,7 +6,7 @@
 //! Source: the System V ABI, "Object Files", "Process Initialization"; Linux, `fs/binfmt_elf.c`.
 
 use crate::arch::{Arch, RISCV64_TRAMPOLINE, Regs, get_u32, get_u64, put_u64};
-use crate::backend::{Backend, MapChange, Protection, SpaceId, TaskId};
+use crate::backend::{Backend, Protection, SpaceId, TaskId};
 use crate::errno::Errno;
 use crate::file::{Fd, Kind, O_RDWR};
 use crate::kernel::{Libos, Next};
@@ -528,11 +528,6 @@ impl Libos {
             return;
         }
         let Some(space) = self.spaces.remove(&id) else { return };
-        // Objects are let go by who maps them.
-        for (range, _) in space.areas.iter() {
-            let (start, len) = (range.start, range.end - range.start);
-            let _ = back.change_map(id, MapChange::Unmap { start, len });
-        }
         back.drop_space(id);
         for (_, area) in space.areas.iter() {
             if let crate::map::Kind::Shared(object, _) = area.kind {

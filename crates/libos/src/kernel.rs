@@ -313,6 +313,12 @@ impl Libos {
         !self.outputs.is_empty()
     }
 
+    /// Bytes that files in memory take: at most [`Setup::memory_max`].
+    #[must_use]
+    pub fn file_bytes(&self) -> u64 {
+        self.vfs.pages * crate::map::PAGE
+    }
+
     /// What the machine was built from.
     #[must_use]
     pub fn setup(&self) -> &Setup {

@@ -307,7 +307,8 @@ impl<M: Machine> Live<M> {
         }
         let began = ports.now();
         if self.may_deliver()
-            && let Some(clock) = self.pacer.poll_adjustment(began, self.machine.time())
+            && let Some(clock) =
+                self.pacer.poll_adjustment(began, self.machine.time(), self.machine.is_amid())
         {
             self.admit(ports, RecordBody::Input(clock));
         }

@@ -40,7 +40,7 @@ impl Run {
 
     /// A slice of a guest that takes `ps` picoseconds for a step, on a host that first does `pause` ns of other things.
     fn slice(&mut self, ps: u64, pause: u64) {
-        let due = self.pacer.poll_adjustment(HostTime(self.host), VirtTime(self.virt()));
+        let due = self.pacer.poll_adjustment(HostTime(self.host), VirtTime(self.virt()), false);
         self.adjust(due, true);
         let steps = self.pacer.steps_in(200_000).max(1000);
         let spent = pause + steps * ps / 1000;
@@ -177,11 +177,18 @@ fn a_time_that_never_comes_is_the_end_of_time() {
 #[test]
 fn adjustments_are_at_least_a_millisecond_apart_by_one_of_the_clocks() {
     let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
-    assert!(pacer.poll_adjustment(HostTime(2_000_000), VirtTime(0)).is_some());
-    assert!(pacer.poll_adjustment(HostTime(2_900_000), VirtTime(900_000)).is_none());
+    assert!(pacer.poll_adjustment(HostTime(2_000_000), VirtTime(0), false).is_some());
+    assert!(pacer.poll_adjustment(HostTime(2_900_000), VirtTime(900_000), false).is_none());
     assert!(
-        pacer.poll_adjustment(HostTime(2_900_000), VirtTime(1_000_000)).is_some(),
+        pacer.poll_adjustment(HostTime(2_900_000), VirtTime(1_000_000), false).is_some(),
         "its own has run ahead"
     );
-    assert!(pacer.poll_adjustment(HostTime(3_900_000), VirtTime(1_000_000)).is_some());
+    assert!(pacer.poll_adjustment(HostTime(3_900_000), VirtTime(1_000_000), false).is_some());
+}
+
+#[test]
+fn the_clock_of_a_machine_that_computes_without_steps_keeps_up() {
+    let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
+    let due = pacer.poll_adjustment(HostTime(4_000_000), VirtTime(0), true);
+    assert!(matches!(due, Some(Input::Clock { time: VirtTime(4_000_000), .. })), "{due:?}");
 }

@@ -36,7 +36,7 @@ fn machine(root: &Arc<Vec<u8>>, args: &[String]) -> NativeMachine {
         is_terminal: false,
         volumes: Vec::new(),
     };
-    NativeMachine::new(setup).unwrap_or_else(|error| {
+    NativeMachine::new(setup, pollux_pico::CpuModel::Host).unwrap_or_else(|error| {
         eprintln!("{error}");
         std::process::exit(1);
     })

@@ -40,6 +40,14 @@ pub(crate) fn new() -> io::Result<File> {
     Ok(file)
 }
 
+/// The first byte of a part that has ever been touched.
+pub(crate) fn next_data(file: &File, part: Range<u64>) -> Option<u64> {
+    if part.is_empty() {
+        return None;
+    }
+    rustix::fs::seek(file, SeekFrom::Data(part.start)).ok().filter(|start| part.contains(start))
+}
+
 /// Looks for what has ever been touched. To find where that ends takes as long as it is large, so the last answer is kept for
 /// the parts that lie in it, too.
 pub(crate) struct Search<'a> {
@@ -55,7 +63,7 @@ impl<'a> Search<'a> {
     /// The first that has been touched of a part, if any has.
     pub(crate) fn first(&mut self, part: Range<u64>) -> Option<Range<u64>> {
         if !self.found.contains(&part.start) {
-            let start = rustix::fs::seek(self.file, SeekFrom::Data(part.start)).ok()?;
+            let start = next_data(self.file, part.clone())?;
             let end = rustix::fs::seek(self.file, SeekFrom::Hole(start)).unwrap_or(part.end);
             self.found = start..end;
         }

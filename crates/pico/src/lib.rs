@@ -9,13 +9,16 @@
 //!                                                sys::enter ── guest code
 //! ```
 //!
-//! Map: `machine`, `snapshot` and `talk` are the node's; `file` says where in the machine's memory what is,
-//! `slice` ends the turn of who keeps others waiting, and `watchdog` names who cannot be stopped. In `native/`, `core` is the machine's loop; `board` what the library OS calls; `patch` makes system calls jump instead of trap;
-//! `code` reads machine code, for `cpuid`; `cpu` says what that answers; `sys` has all that is `unsafe`.
+//! Map: `machine`, `process`, `snapshot` and `talk` are the node's; `file` says where in the machine's memory what is, `slice`
+//! ends the turn of who keeps others waiting, and `watchdog` names who cannot be stopped. In `native/`, `core` is the machine's
+//! loop; `board` what the library OS calls; `patch` makes system calls jump instead of trap; `code` finds instructions that would
+//! show the host; `cpu` says what `cpuid` answers, by a `model`; `sys` has all that is `unsafe`.
 //!
 //! Not here: system calls (`pollux-libos`), the snapshot of a machine that has not begun (`pollux-recipe`).
 mod file;
 mod machine;
+mod model;
+mod process;
 mod slice;
 mod snapshot;
 mod talk;
@@ -34,8 +37,10 @@ mod native {
 }
 
 pub use machine::{BuildError, NativeMachine};
+pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
 use native::{serve::serve, sys::program::start_over_without_chance as start_over};
+pub use process::{ROOT_PLACE, process_of};
 pub use snapshot::{Builder, is_native};
 pub use talk::serve_if_asked;
 
@@ -45,8 +50,8 @@ pub fn read_anything(bytes: &[u8]) {
     let mut link = talk::Link::new(std::io::Cursor::new(bytes.to_vec()));
     while link.receive::<talk::Answer>().is_ok() {}
     #[cfg(target_arch = "x86_64")]
-    for place in native::code::cpuids(bytes) {
-        assert_eq!(bytes[place..place + 2], native::code::CPUID);
+    for (place, _) in native::code::leaks(bytes) {
+        assert_eq!(bytes[place], 0x0f);
     }
 }
 

@@ -4,9 +4,11 @@
 //! What enters the machine is kept until it runs the next time, for it changes nothing before that.
 
 use crate::file;
-use crate::slice::{ENDS, SLICE, SLICE_BYTES_MAX, Slices, pieces};
+use crate::model::CpuModel;
+use crate::process::Process;
+use crate::slice::{ENDS, SLICE, SLICE_BYTES_MAX, STARVED, Slices, pieces};
 use crate::snapshot::{Builder, Frozen, Root, Standing};
-use crate::talk::{Answer, Ask, Link, Stopped, WORD};
+use crate::talk::{Answer, Ask, Link, Stopped};
 use crate::watchdog::Watchdog;
 use pollux_libos::desk::{DESK, DESK_ROOM};
 use pollux_libos::{Arch, Setup};
@@ -16,19 +18,15 @@ use pollux_vocab::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input,
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the node waits for a run's end before it looks at the world. Guest code that computes comes back sooner, by itself;
-/// a step may take longer (a large program is loaded, a process copied), and so may a busy host.
-const PATIENCE: Duration = Duration::from_millis(10);
-/// The C library of the guest's process leaves the upper halves of vector registers alone (`sys::enter`).
-const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
-
+/// How often in a row the node may wait in vain, 10 ms each time, before it takes the library OS for broken.
+const SILENCES_MAX: u32 = 6000;
+/// How often it looks at the machine's memory.
+const WEIGH_EVERY: Duration = Duration::from_millis(5);
 /// Bytes of a program's last words.
 const SAID_MAX: usize = 2000;
 
@@ -54,7 +52,7 @@ pub struct NativeMachine {
     hardware: Hardware,
     /// Nothing has happened to it since its start.
     is_new: bool,
-    _process: Process,
+    process: Process,
     link: Link<UnixStream>,
     memory: Arc<File>,
     root: Root,
@@ -85,47 +83,11 @@ pub struct NativeMachine {
     watchdog: Watchdog,
     /// What programs have said last on the console.
     said: VecDeque<u8>,
-    /// What to do when the guest's process is gone.
-    lost: fn(&str) -> !,
-}
-
-/// A guest's process, which ends with this.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // It ends by itself when it sees that nobody asks any more; this only makes sure, and leaves no zombie.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// The guest's process is part of this host: without it this process has nothing to do, and a backup has.
-fn end(why: &str) -> ! {
-    tracing::error!("the guest's process is gone: {why}");
-    std::process::exit(1)
-}
-
-/// Starts a guest's process with a machine's memory, and has its first answer.
-fn start(memory: &File, ask: &Ask) -> Result<(Process, Link<UnixStream>, Answer), BuildError> {
-    let (here, there) = UnixStream::pair()?;
-    let process = Command::new("/proc/self/exe")
-        .arg(WORD)
-        .env_clear()
-        .env("GLIBC_TUNABLES", TUNABLES)
-        .stdin(OwnedFd::from(there))
-        .stdout(Stdio::from(memory.try_clone()?))
-        .spawn()
-        .map(Process)?;
-    let mut link = Link::new(here);
-    link.send(ask)?;
-    match link.receive()? {
-        Answer::Refused { why } => Err(BuildError::Refused(why)),
-        answer => {
-            link.stream.set_read_timeout(Some(PATIENCE))?;
-            Ok((process, link, answer))
-        }
-    }
+    /// How often the node has waited in vain since the last answer. `None`: whoever reads its trace may hold it up.
+    silences: Option<u32>,
+    /// What its files take, and when its memory was looked at.
+    file_bytes: u64,
+    weighed: Instant,
 }
 
 fn confused() -> BuildError {
@@ -134,18 +96,23 @@ fn confused() -> BuildError {
 
 impl NativeMachine {
     /// A machine with `setup`'s program loaded and no step taken.
-    pub fn new(setup: Setup) -> Result<Self, BuildError> {
+    pub fn new(setup: Setup, model: CpuModel) -> Result<Self, BuildError> {
         let hardware = Hardware { ram_bytes: setup.memory_max, more: Vec::new() };
-        Self::begin(setup, hardware, None)
+        Self::begin(setup, hardware, None, model)
     }
 
-    fn begin(setup: Setup, mut hardware: Hardware, cpu: Option<Vec<u8>>) -> Result<Self, BuildError> {
+    fn begin(
+        setup: Setup,
+        mut hardware: Hardware,
+        cpu: Option<Vec<u8>>,
+        model: CpuModel,
+    ) -> Result<Self, BuildError> {
         let memory = file::new()?;
         let root = (*setup.root).as_ref();
         memory.write_all_at(root, file::ROOT)?;
         let root_bytes = root.len() as u64;
-        let ask = Ask::Begin { sheet: Box::new(Sheet::of(&setup, &hardware)), cpu, root_bytes };
-        let (process, link, answer) = start(&memory, &ask)?;
+        let ask = Ask::Begin { sheet: Box::new(Sheet::of(&setup, &hardware)), cpu, model, root_bytes };
+        let (process, link, answer) = Process::start(&memory, &ask)?;
         let Answer::Began { cpu } = answer else { return Err(confused()) };
         hardware.more = cpu;
         let root = Root { bytes: root_bytes, sum: None };
@@ -156,7 +123,7 @@ impl NativeMachine {
     pub(crate) fn resume(standing: Standing, memory: File, root: Root) -> Result<Self, BuildError> {
         let (setup, hardware) = standing.sheet.parts(Arch::X86_64, Arc::new([]));
         let ask = Ask::Resume { identity: standing.identity, root_bytes: root.bytes };
-        let (process, link, answer) = start(&memory, &ask)?;
+        let (process, link, answer) = Process::start(&memory, &ask)?;
         let Answer::Resumed { steps, clock, is_amid, room } = answer else { return Err(confused()) };
         let mut machine = Self::of(setup, hardware, (process, link), (memory, root));
         let (base_icount, base, rate) = clock;
@@ -182,7 +149,7 @@ impl NativeMachine {
             setup,
             hardware,
             is_new: true,
-            _process: process,
+            process,
             link,
             memory: Arc::new(memory),
             root,
@@ -204,7 +171,9 @@ impl NativeMachine {
             pieces: VecDeque::new(),
             watchdog: Watchdog::default(),
             said: VecDeque::new(),
-            lost: end,
+            silences: Some(0),
+            file_bytes: 0,
+            weighed: Instant::now(),
         }
     }
 
@@ -216,8 +185,9 @@ impl NativeMachine {
 
     /// Writes system calls down on the standard error from now on, or no more.
     pub fn trace(&mut self, is_on: bool) {
+        self.silences = (!is_on).then_some(0);
         if !matches!(self.ask(&Ask::Trace(is_on)), Answer::Done) {
-            (self.lost)("it answers something else");
+            self.process.lose("it answers something else");
         }
     }
 
@@ -225,7 +195,7 @@ impl NativeMachine {
     pub fn missing(&mut self) -> Vec<(String, String, u64)> {
         match self.ask(&Ask::Missing) {
             Answer::Missing(missing) => missing,
-            _ => (self.lost)("it answers something else"),
+            _ => self.process.lose("it answers something else"),
         }
     }
 
@@ -244,17 +214,36 @@ impl NativeMachine {
 
     fn send(&mut self, ask: &Ask) {
         if let Err(error) = self.link.send(ask) {
-            (self.lost)(&error.to_string());
+            self.process.lose(&error.to_string());
         }
     }
 
-    /// Waits for the answer. `None`: there is none within [`PATIENCE`].
+    /// Waits for the answer. `None`: there is none yet.
     fn receive(&mut self) -> Option<Answer> {
-        match self.link.receive() {
+        let answer = match self.link.receive() {
             Ok(answer) => Some(answer),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Err(error) => (self.lost)(&error.to_string()),
+            Err(error) => self.process.lose(&error.to_string()),
+        };
+        let is_silent = answer.is_none() && !self.process.is_stopped();
+        self.silences = self.silences.map(|silences| if is_silent { silences + 1 } else { 0 });
+        if self.silences > Some(SILENCES_MAX) {
+            self.process.lose("its library OS has not answered for a minute");
         }
+        answer
+    }
+
+    /// Whether its programs use more memory than it has. The root image and files, which have a bound of their own, do not count.
+    fn is_starved(&mut self) -> bool {
+        if self.weighed.elapsed() < WEIGH_EVERY || self.why == Stopped::Halted {
+            return false;
+        }
+        self.weighed = Instant::now();
+        let used = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
+        // A snapshot that is being taken keeps as much again, at most.
+        let bound =
+            self.setup.memory_max.saturating_mul(if self.frozen.is_some() || self.thaws { 2 } else { 1 });
+        used.saturating_sub(self.root.bytes).saturating_sub(self.file_bytes) > bound
     }
 
     /// Asks between two runs, and waits for the answer.
@@ -286,8 +275,8 @@ impl NativeMachine {
     }
 
     /// Something is wrong with this process's own files.
-    fn read<T>(&self, read: io::Result<T>) -> T {
-        read.unwrap_or_else(|error| (self.lost)(&error.to_string()))
+    fn read<T>(&mut self, read: io::Result<T>) -> T {
+        read.unwrap_or_else(|error| self.process.lose(&error.to_string()))
     }
 
     /// Whether a request is one that the library OS makes: a false one must not make this host hold or read too much.
@@ -325,14 +314,14 @@ impl NativeMachine {
         self.computed[0] += begun.elapsed();
         self.is_busy = answer.is_none();
         let Some(answer) = answer else { return };
-        let Answer::Ran { why, steps, is_amid, noted, computing, outputs, room } = answer else {
-            (self.lost)("it answers something else");
+        let Answer::Ran { why, steps, is_amid, noted, file_bytes, computing, outputs, room } = answer else {
+            self.process.lose("it answers something else");
         };
         if steps < self.steps || steps > self.until.max(self.steps) {
-            (self.lost)("it has lost count");
+            self.process.lose("it has lost count");
         }
         if outputs.iter().any(|output| matches!(output, Output::Disk(request) if !self.may_ask(request))) {
-            (self.lost)("it asks for what no disk has");
+            self.process.lose("it asks for what no disk has");
         }
         match is_amid && steps == self.steps {
             true => self.computed[1] = self.computed[1].max(self.computed[0]),
@@ -343,6 +332,7 @@ impl NativeMachine {
         if let Some(told) = self.watchdog.look(steps, computing, Instant::now()) {
             tracing::warn!("{told}");
         }
+        self.file_bytes = file_bytes.min(self.setup.memory_max);
         self.outputs.extend(outputs);
         self.console_room = room as usize;
     }
@@ -397,6 +387,12 @@ impl Machine for NativeMachine {
             Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.console_room = self.console_room.saturating_sub(bytes.len());
+            }
+            Input::Console { console: SLICE, bytes } if *bytes == [STARVED] => {
+                let mib = self.setup.memory_max >> 20;
+                tracing::error!(
+                    "out of memory: the programs use more than {mib} MiB, and are ended; give more with --memory"
+                );
             }
             Input::Console { console: SLICE, bytes } => {
                 let ends = bytes.first().is_some_and(|mark| mark & ENDS != 0);
@@ -464,19 +460,26 @@ impl Machine for NativeMachine {
         if let Some(piece) = next(&mut self.pieces) {
             return Some(piece);
         }
+        let starved = Input::Console { console: SLICE, bytes: vec![STARVED] };
+        if self.inputs.last() == Some(&starved) {
+            return None;
+        }
+        if !self.is_busy && self.is_starved() {
+            return Some(starved);
+        }
         if self.is_busy || !self.is_amid || !self.slices.is_due(self.computed[0], rests) {
             return None;
         }
         let begun = Instant::now();
         let Answer::Slice(slice) = self.ask(&Ask::Slice { rests }) else {
-            (self.lost)("it answers something else")
+            self.process.lose("it answers something else")
         };
         let Some(slice) = slice else {
             self.slices.refused(self.computed[0]);
             return None;
         };
         if slice.len() as u64 > SLICE_BYTES_MAX * 2 {
-            (self.lost)("it has more to say than there is");
+            self.process.lose("it has more to say than there is");
         }
         self.slices.taken(slice.len(), begun.elapsed());
         self.pieces = pieces(&slice);
@@ -487,7 +490,7 @@ impl Machine for NativeMachine {
         let inputs = self.take_inputs();
         match self.ask(&Ask::Digest { inputs }) {
             Answer::Digest(digest) => digest,
-            _ => (self.lost)("it answers something else"),
+            _ => self.process.lose("it answers something else"),
         }
     }
 }
@@ -499,7 +502,7 @@ impl Remake for NativeMachine {
 
     fn remake(setup: Setup, hardware: Hardware, _memory: Box<dyn MemorySource>) -> Result<Self, BuildError> {
         let cpu = hardware.more.clone();
-        Self::begin(setup, hardware, Some(cpu))
+        Self::begin(setup, hardware, Some(cpu), CpuModel::Host)
     }
 }
 
@@ -511,7 +514,7 @@ impl Freeze for NativeMachine {
         }
         let inputs = self.take_inputs();
         let Answer::Frozen { identity } = self.ask(&Ask::Freeze { inputs }) else {
-            (self.lost)("it answers something else")
+            self.process.lose("it answers something else")
         };
         self.thaws = false;
         let sheet = Sheet::of(&self.setup, &self.hardware);

@@ -25,6 +25,8 @@ const PIECE_BYTES: usize = 8 << 20;
 /// Marks of the first piece, and of the last.
 pub(crate) const BEGINS: u8 = 1;
 pub(crate) const ENDS: u8 = 2;
+/// No piece: the programs use more memory than the machine has, and it ends. How much they use, only a host can tell.
+pub(crate) const STARVED: u8 = 4;
 
 /// How long a thread computes, at least, before it has to let others in.
 const SHORTEST: Duration = Duration::from_millis(10);

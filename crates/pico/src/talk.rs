@@ -58,8 +58,9 @@ pub(crate) enum Ask {
     /// Make the machine. Its memory (`file`) is this process's standard output, with the root image in it.
     Begin {
         sheet: Box<Sheet>,
-        /// The CPU that its programs know, as the guest's process has written it down; at first the host's.
+        /// The CPU that its programs know, as the guest's process has written it down; at first the host's as `model`.
         cpu: Option<Vec<u8>>,
+        model: crate::CpuModel,
         root_bytes: u64,
     },
     /// Go on with the machine whose memory this process's standard output is.
@@ -123,6 +124,8 @@ pub(crate) enum Answer {
         is_amid: bool,
         /// How many pages have changed since that began to be noted, if it is.
         noted: Option<u64>,
+        /// What files take of the machine's memory.
+        file_bytes: u64,
         /// Whoever ran it, if others wait for a step.
         computing: Option<Computing>,
         outputs: Vec<Output>,

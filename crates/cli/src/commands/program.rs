@@ -50,6 +50,7 @@ impl NativeArgs {
             || !args.entrypoint.is_empty()
             || [&args.root, &args.workdir].into_iter().any(Option::is_some)
             || args.user.is_some()
+            || args.cpu.is_some()
             || !args.env.is_empty();
         ensure!(
             is_native || !is_used,

@@ -97,7 +97,7 @@ pub fn run(args: RunArgs) -> Result<u8> {
 /// A machine for the program of `--native`.
 pub fn start_native(args: &NativeArgs, vm: &Vm) -> Result<Guest> {
     let setup = program::setup(&args.command, vm, Arch::X86_64)?;
-    let mut machine = NativeMachine::new(setup)?;
+    let mut machine = NativeMachine::new(setup, vm.args.cpu.unwrap_or_default())?;
     if args.trace {
         machine.trace(true);
     }

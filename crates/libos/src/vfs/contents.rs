@@ -373,6 +373,16 @@ impl Turn<'_> {
     /// Copies what a file has from `offset` on to fresh memory: a private mapping.
     pub(crate) fn load_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
         const PIECE: usize = 64 << 10;
+        let image = self.os.vfs.image.clone();
+        let contents = self.os.contents(ino)?;
+        if contents.pages.is_empty() && offset < contents.image.len() as u64 {
+            let at = contents.image.start + offset as usize;
+            let bytes = (*image).as_ref().get(at..contents.image.end.min(at.saturating_add(len as usize)));
+            return self
+                .back
+                .load(self.space, start, at as u64, bytes.ok_or(Errno::EIO)?)
+                .map_err(|_| Errno::ENOMEM);
+        }
         let mut buffer = vec![0; PIECE.min(len as usize)];
         let mut done = 0;
         while done < len {

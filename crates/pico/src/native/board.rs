@@ -1,16 +1,19 @@
 //! What the library OS finds under it: address spaces, shared pages, and the tasks' vector registers.
 //!
 //! All memory is one file ([`Ram`]); a space is a map from addresses to parts of it. The space whose task runs is mapped for
-//! real. Invariant: each part belongs to one region, but for shared objects, whose parts are theirs, and the first, which is
-//! the stubs' (`patch`).
+//! real. Invariant: each part belongs to one region, but for shared objects, whose parts are theirs, what is lent (`sharing`),
+//! and the first, which is the stubs' (`patch`).
+
+mod backend;
+mod sharing;
 
 use crate::file::{OBJECTS, PAGE};
 use crate::native::code;
 use crate::native::sys::enter::{Low, Vectors};
 use crate::native::sys::memory::{self, GUEST, HIGH, LOW, Ram};
 use crate::slice::Changed;
-use pollux_libos::{Backend, Cut, MapChange, NoMemory, ObjectId, Protection, Ranges, SpaceId, TaskId};
-use pollux_vocab::{Clock, Icount, VirtTime};
+use pollux_libos::{Cut, NoMemory, ObjectId, Protection, Ranges, SpaceId, TaskId};
+use pollux_vocab::{Clock, Icount};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -23,7 +26,7 @@ const HUGE_PAGE: u64 = 2 << 20;
 const DIGEST_PAGES: u64 = 1024;
 
 /// What is mapped somewhere.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Region {
     /// Where its bytes are in the file.
     offset: u64,
@@ -31,6 +34,8 @@ struct Region {
     object: Option<ObjectId>,
     /// Its code has been looked at, and may run.
     is_open: bool,
+    /// Others may have the same part of the file.
+    is_lent: bool,
 }
 
 impl Cut for Region {
@@ -42,7 +47,16 @@ impl Cut for Region {
 impl Region {
     /// What the CPU lets the guest do: code runs only after it has been looked at.
     fn granted(&self) -> Protection {
-        Protection { execute: self.protection.execute && self.is_open, ..self.protection }
+        Protection {
+            execute: self.protection.execute && self.is_open,
+            write: self.protection.write && !self.is_lent,
+            ..self.protection
+        }
+    }
+
+    /// Its part of the file, if it is mapped at `range`.
+    fn part(&self, range: &Range<u64>) -> Range<u64> {
+        self.offset..self.offset + (range.end - range.start)
     }
 }
 
@@ -57,6 +71,11 @@ pub(crate) struct Board {
     ram: Ram,
     spaces: BTreeMap<SpaceId, Ranges<Region>>,
     objects: BTreeMap<ObjectId, Object>,
+    sharing: sharing::Sharing,
+    /// There has been more than one space.
+    has_forked: bool,
+    /// What is still mapped of a space that is gone.
+    left: Ranges<Region>,
     /// Places of objects that are gone, and how many there ever were.
     free_objects: Vec<u64>,
     objects_made: u64,
@@ -91,6 +110,9 @@ impl Board {
             ram,
             spaces: BTreeMap::new(),
             objects: BTreeMap::new(),
+            sharing: sharing::Sharing::default(),
+            has_forked: false,
+            left: Ranges::default(),
             free_objects: Vec::new(),
             objects_made: 0,
             next: (LOW.end - LOW.start) + (HIGH.end - HIGH.start),
@@ -114,6 +136,7 @@ impl Board {
     pub(crate) fn take_up(&mut self, ram: Ram) -> std::io::Result<()> {
         // The old one's descriptor was another process's.
         std::mem::forget(std::mem::replace(&mut self.ram, ram));
+        self.forget_left();
         show_stubs(&self.ram)?;
         self.show_all().map_err(|NoMemory| std::io::ErrorKind::OutOfMemory)?;
         if let Some(vectors) = self.task.and_then(|task| self.vectors.remove(&task)) {
@@ -157,21 +180,31 @@ impl Board {
     }
 
     /// Lets the guest do with its memory what it may now.
-    fn grant_all(&self) {
-        for (range, region) in self.shown() {
-            let there = self.there(&range, &region);
-            if region.protection.write && there > 0 {
-                Ram::protect(range.start..range.start + there, self.granted(&region))
-                    .expect("what is mapped can be protected");
-            }
+    fn grant_all(&mut self) {
+        self.forget_left();
+        for (range, region) in self.shown().iter().filter(|(_, region)| region.granted().write) {
+            self.grant(self.space, range, region).expect("what is mapped can be protected");
         }
     }
 
-    /// The guest wants to write to what a snapshot still needs: keeps that first. `false`: it may not, or had another reason to
-    /// fault.
+    /// The same for one region, if its space is the one that is mapped.
+    fn grant(&self, space: SpaceId, range: &Range<u64>, region: &Region) -> Result<(), NoMemory> {
+        match self.there(range, region) {
+            there @ 1.. if space == self.space => {
+                Ram::protect(range.start..range.start + there, self.granted(region)).map_err(sorry)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The guest wants to write to what another process or a snapshot still needs: copies that first. `false`: it may not, or
+    /// had another reason to fault.
     pub(crate) fn release(&mut self, addr: u64) -> bool {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.at(addr));
         let Some((range, &region)) = found else { return false };
+        if region.protection.write && region.is_lent {
+            return self.own(self.space, addr..addr + 1).is_ok();
+        }
         if !region.protection.write || !self.ram.is_held(region.offset) || self.is_beyond(addr) {
             return false;
         }
@@ -218,6 +251,25 @@ impl Board {
         self.ram.write(offset, bytes).is_ok()
     }
 
+    /// Changes code, for all processes that have it. A file that is mapped shared stays as it is.
+    pub(crate) fn patch(&self, addr: u64, bytes: &[u8]) {
+        let found = self.spaces.get(&self.space).and_then(|regions| regions.at(addr));
+        if let Some((range, region)) = found
+            && region.object.is_none()
+            && addr + bytes.len() as u64 <= range.end
+        {
+            // Without it the call traps as before.
+            let _ = self.ram.write(region.offset + (addr - range.start), bytes);
+        }
+    }
+
+    /// Makes the instructions trap that would show the host. `code` is what the file has from `offset` on.
+    fn set_traps(&self, offset: u64, code: &[u8]) -> std::io::Result<()> {
+        code::leaks(code)
+            .into_iter()
+            .try_for_each(|(at, trap)| self.ram.write(offset + at as u64 + 1, &[trap]))
+    }
+
     /// Fresh bytes of the file, all zero.
     fn fresh(&mut self, len: u64) -> Result<u64, NoMemory> {
         let offset = self.next;
@@ -243,11 +295,14 @@ impl Board {
     }
 
     /// Gives back what belonged to regions that are gone.
-    fn give_back(&self, gone: &[(Range<u64>, Region)]) -> Result<(), NoMemory> {
-        for (range, region) in gone.iter().filter(|(_, region)| region.object.is_none()) {
-            self.ram.forget(region.offset..region.offset + (range.end - range.start)).map_err(sorry)?;
-        }
-        Ok(())
+    fn give_back(&mut self, gone: &[(Range<u64>, Region)]) -> Result<(), NoMemory> {
+        let mut own = gone.iter().filter(|(_, region)| region.object.is_none());
+        own.try_for_each(|(range, region)| self.leave(region.part(range)))
+    }
+
+    /// A part of the file has a user less.
+    fn leave(&mut self, part: Range<u64>) -> Result<(), NoMemory> {
+        self.sharing.count(part, -1).into_iter().try_for_each(|free| self.ram.forget(free)).map_err(sorry)
     }
 
     fn regions(&mut self, space: SpaceId) -> Result<&mut Ranges<Region>, NoMemory> {
@@ -260,7 +315,7 @@ impl Board {
             return Err(NoMemory);
         }
         let gone = self.regions(space)?.take(range.clone());
-        if space == self.space && !gone.is_empty() {
+        if space == self.space && !gone.is_empty() && region.object.is_some() {
             Ram::unmap(range.clone()).map_err(sorry)?;
         }
         self.give_back(&gone)?;
@@ -313,7 +368,7 @@ impl Board {
     /// than so many bytes.
     pub(crate) fn changed(&self, bytes_max: u64) -> Option<Vec<Changed>> {
         let (mut all, mut sum) = (Vec::new(), 0);
-        for (range, region) in self.shown().iter().filter(|(_, region)| region.protection.write) {
+        for (range, region) in self.shown().iter().filter(|(_, region)| region.granted().write) {
             let end = region.offset + self.there(range, region);
             for part in self.ram.changed(region.offset..end) {
                 let len = part.end - part.start;
@@ -361,13 +416,13 @@ impl Board {
         let mut code = Vec::new();
         for touched in self.ram.touched(region.offset..end) {
             code.resize((touched.end - touched.start) as usize, 0);
-            if self.ram.read(touched.start, &mut code).is_err() {
+            if self
+                .ram
+                .read(touched.start, &mut code)
+                .and_then(|()| self.set_traps(touched.start, &code))
+                .is_err()
+            {
                 return false;
-            }
-            for place in code::cpuids(&code) {
-                if self.ram.write(touched.start + place as u64, &code::TRAP).is_err() {
-                    return false;
-                }
             }
         }
         let region = Region { is_open: true, ..region };
@@ -404,201 +459,5 @@ impl Board {
     /// One for the vector registers of the running task.
     pub(crate) fn hash_vectors(&self) -> u64 {
         xxh3_64_with_seed(Vectors::save(self.low).frame(), 0)
-    }
-}
-
-impl Backend for Board {
-    fn now(&self) -> VirtTime {
-        self.clock.at(self.steps)
-    }
-
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), NoMemory> {
-        self.each(space, (addr, to.len()), false, |place, range| match place {
-            Ok(addr) => {
-                memory::read(addr, &mut to[range]);
-                Ok(())
-            }
-            Err(offset) => self.ram.read(offset, &mut to[range]),
-        })
-    }
-
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), NoMemory> {
-        self.each(space, (addr, from.len()), true, |place, range| match place {
-            Ok(addr) => {
-                memory::write(addr, &from[range]);
-                Ok(())
-            }
-            Err(offset) => self.ram.write(offset, &from[range]),
-        })
-    }
-
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), NoMemory> {
-        let is_open = false;
-        match change {
-            MapChange::Anonymous { start, len, protection } => {
-                let offset = self.fresh(len)?;
-                self.put(space, start..start + len, Region { offset, protection, object: None, is_open })
-            }
-            MapChange::Shared { start, len, protection, object, offset } => {
-                let offset = self.objects.get(&object).ok_or(NoMemory)?.offset + offset;
-                let region = Region { offset, protection, object: Some(object), is_open };
-                self.put(space, start..start + len, region)
-            }
-            MapChange::Protect { start, len, protection } => {
-                let is_shown = space == self.space;
-                let mut changed = self.regions(space)?.take(start..start + len);
-                for (range, region) in &mut changed {
-                    region.protection = protection;
-                    let there = self.there(range, region);
-                    if is_shown && there > 0 {
-                        Ram::protect(range.start..range.start + there, self.granted(region))
-                            .map_err(sorry)?;
-                    }
-                    self.regions(space)?.put(range.clone(), *region);
-                }
-                Ok(())
-            }
-            MapChange::Unmap { start, len } => {
-                let gone = self.regions(space)?.take(start..start + len);
-                if space == self.space && !gone.is_empty() {
-                    Ram::unmap(start..start + len).map_err(sorry)?;
-                }
-                self.give_back(&gone)
-            }
-            MapChange::Zero { start, len } => {
-                let end = start + len;
-                let parts: Vec<_> = self
-                    .regions(space)?
-                    .over(start..end)
-                    .filter(|(_, region)| region.object.is_none())
-                    .map(|(range, region)| {
-                        let from = range.start.max(start);
-                        (from..range.end.min(end), region.behind(from - range.start))
-                    })
-                    .collect();
-                parts.iter().try_for_each(|(range, region)| {
-                    self.ram.clear(region.offset..region.offset + (range.end - range.start)).map_err(sorry)
-                })
-            }
-            MapChange::Move { from, to, len } => {
-                let moved = self.regions(space)?.take(from..from + len);
-                if space == self.space && !moved.is_empty() {
-                    Ram::unmap(from..from + len).map_err(sorry)?;
-                }
-                for (range, region) in moved {
-                    let range = range.start - from + to..range.end - from + to;
-                    self.regions(space)?.put(range.clone(), region);
-                    self.show(space, &range, &region)?;
-                }
-                Ok(())
-            }
-        }
-    }
-
-    fn make_space(&mut self, id: SpaceId, of: Option<SpaceId>) -> Result<(), NoMemory> {
-        let mut regions = of.map_or(Ok(Ranges::default()), |of| self.regions(of).cloned())?;
-        let own: Vec<_> =
-            regions.iter().filter(|(_, region)| region.object.is_none()).map(|(r, _)| r).collect();
-        for range in own {
-            let len = range.end - range.start;
-            let offset = self.fresh(len)?;
-            let Some((_, &region)) = regions.at(range.start) else { continue };
-            self.ram.copy(region.offset..region.offset + len, offset).map_err(sorry)?;
-            regions.put(range, Region { offset, ..region });
-        }
-        self.spaces.insert(id, regions);
-        Ok(())
-    }
-
-    fn drop_space(&mut self, id: SpaceId) {
-        let regions: Vec<_> =
-            self.spaces.remove(&id).iter().flat_map(Ranges::iter).map(|(r, v)| (r, *v)).collect();
-        // What cannot be given back stays until the machine ends.
-        let _ = self.give_back(&regions);
-    }
-
-    fn size_object(&mut self, id: ObjectId, len: u64) -> Result<(), NoMemory> {
-        let offset = match self.objects.get(&id) {
-            Some(object) => object.offset,
-            None => match self.free_objects.pop() {
-                Some(offset) => offset,
-                None => {
-                    self.objects_made += 1;
-                    let offset = OBJECTS + (self.objects_made - 1) * OBJECT_BYTES;
-                    if offset + OBJECT_BYTES > OBJECTS * 2 {
-                        return Err(NoMemory);
-                    }
-                    offset
-                }
-            },
-        };
-        let before = self.objects.insert(id, Object { offset, len }).map_or(0, |object| object.len);
-        if len < before {
-            self.ram.clear(offset + len..offset + before).map_err(sorry)?;
-        }
-        let is_mapped = |(_, region): &(Range<u64>, &Region)| region.object == Some(id);
-        let shown: Vec<_> = self
-            .spaces
-            .get(&self.space)
-            .map(|regions| regions.iter().filter(is_mapped).map(|(r, v)| (r, *v)).collect())
-            .unwrap_or_default();
-        for (range, region) in shown {
-            Ram::unmap(range.clone()).map_err(sorry)?;
-            self.show(self.space, &range, &region)?;
-        }
-        Ok(())
-    }
-
-    fn read_object(&mut self, id: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), NoMemory> {
-        let object = self.objects.get(&id).ok_or(NoMemory)?;
-        self.ram.read(object.offset + offset, to).map_err(sorry)
-    }
-
-    fn write_object(&mut self, id: ObjectId, offset: u64, from: &[u8]) -> Result<(), NoMemory> {
-        let object = self.objects.get(&id).ok_or(NoMemory)?;
-        self.ram.write(object.offset + offset, from).map_err(sorry)
-    }
-
-    fn drop_object(&mut self, id: ObjectId) {
-        if let Some(object) = self.objects.remove(&id)
-            && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
-        {
-            self.free_objects.push(object.offset);
-        }
-    }
-
-    fn switch(&mut self, task: TaskId, space: SpaceId) {
-        if self.task != Some(task) {
-            if let Some(before) = self.task.take() {
-                self.vectors.insert(before, Vectors::save(self.low));
-            }
-            self.vectors.remove(&task).unwrap_or_else(Vectors::first).load(self.low);
-            self.task = Some(task);
-        }
-        if self.space != space {
-            Ram::unmap(GUEST).expect("what the guest has mapped can be unmapped");
-            self.space = space;
-            self.show_all().expect("what was mapped before can be mapped again");
-        }
-    }
-
-    fn copy_task(&mut self, child: TaskId) {
-        self.vectors.insert(child, Vectors::save(self.low));
-    }
-
-    fn drop_task(&mut self, task: TaskId) {
-        self.vectors.remove(&task);
-        if self.task == Some(task) {
-            self.task = None;
-        }
-    }
-
-    fn vectors(&mut self) -> Vec<u8> {
-        Vectors::save(self.low).frame().to_vec()
-    }
-
-    fn set_vectors(&mut self, vectors: &[u8]) -> bool {
-        let vectors = if vectors.is_empty() { Some(Vectors::first()) } else { Vectors::from_frame(vectors) };
-        vectors.inspect(|vectors| vectors.load(self.low)).is_some()
     }
 }

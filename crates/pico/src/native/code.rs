@@ -1,16 +1,17 @@
-//! Reads x86-64 machine code as far as it must be patched: how long an instruction is, and where `cpuid` is.
+//! Reads x86-64 machine code as far as it must be patched: how long an instruction is, and where those are that
+//! would show the host (`cpuid`, `xgetbv`, `rdrand`, `rdseed`, `rdpid`).
 //!
 //! Invariant: bytes that only look like the instruction are left alone. An instruction is believed to begin at a place if
-//! reading from nearly every place before it comes by there.
+//! reading from nearly every place before it comes by there, and what is around it reads like a program.
 //!
 //! Source: Intel SDM, volume 2, chapter 2 and the opcode maps of appendix A.
 
 use std::ops::Range;
 
-/// `cpuid`.
-pub(crate) const CPUID: [u8; 2] = [0x0f, 0xa2];
-/// What stands in its place: as long, and no instruction on any CPU.
-pub(crate) const TRAP: [u8; 2] = [0x0f, 0x04];
+/// What stands behind `0f` in their place: no instruction on any CPU. The last is for the three that begin with `0f c7`.
+pub(crate) const CPUID: u8 = 0x04;
+pub(crate) const XGETBV: u8 = 0x0a;
+pub(crate) const RANDOM: u8 = 0x0c;
 
 /// How far before a candidate reading begins, in bytes: near enough to be quick, and far enough that whoever begins amid an
 /// instruction has found the next one.
@@ -181,16 +182,50 @@ fn begins_at(code: &[u8], place: usize) -> bool {
     hits * 4 >= starts.len() * 3
 }
 
-/// Where `code` has `cpuid`.
-pub(crate) fn cpuids(code: &[u8]) -> Vec<usize> {
+/// Whether these bytes are a table among the code, as libraries of cryptography have them. Of random bytes every fifth
+/// instruction is none, or one that no program has: for ports, segments, interrupts.
+fn is_data(code: &[u8], part: Range<usize>) -> bool {
+    let (mut at, mut odd) = (part.start, 0);
+    while at < part.end.min(code.len()) {
+        let len = length(&code[at..]);
+        let is_rare = matches!(code[at], 0x6c..=0x6f | 0x8c | 0x8e | 0xa0..=0xa3 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf)
+            || matches!(code[at], 0xd7 | 0xe0 | 0xe1 | 0xe4..=0xe7 | 0xec..=0xef | 0xf1 | 0xf5 | 0xfa | 0xfb);
+        odd += usize::from(is_rare || len.is_none());
+        at += len.unwrap_or(1);
+    }
+    odd >= 3
+}
+
+/// Whether the opcode of an instruction is at `place`.
+fn is_opcode(code: &[u8], place: usize) -> bool {
+    let prefixes =
+        code[..place].iter().rev().take(2).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3));
+    let is_in_table =
+        is_data(code, place.saturating_sub(STARTS.end)..place) && is_data(code, place..place + STARTS.end);
+    !is_in_table && (place - prefixes.count()..=place).any(|start| begins_at(code, start))
+}
+
+/// Where `code` has instructions that would show the host, and what is to stand behind their `0f`.
+pub(crate) fn leaks(code: &[u8]) -> Vec<(usize, u8)> {
+    const BLOCK: usize = 256;
     let mut found = Vec::new();
-    let mut at = 0;
-    while let Some(next) = code.get(at..).and_then(|rest| rest.windows(2).position(|pair| pair == CPUID)) {
-        at += next;
-        if begins_at(code, at) {
-            found.push(at);
+    for start in (0..code.len()).step_by(BLOCK) {
+        let end = code.len().min(start + BLOCK);
+        // Without a branch, so that it becomes vector instructions: nearly no block has any.
+        let is_near =
+            |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
+        if !code[start..end].iter().zip(&code[start + 1..]).fold(false, is_near) {
+            continue;
         }
-        at += 2;
+        for at in start..end {
+            let trap = match code[at..] {
+                [0x0f, 0xa2, ..] => CPUID,
+                [0x0f, 0x01, 0xd0, ..] => XGETBV,
+                [0x0f, 0xc7, 0xf0..=0xff, ..] => RANDOM,
+                _ => continue,
+            };
+            found.extend(is_opcode(code, at).then_some((at, trap)));
+        }
     }
     found
 }
@@ -213,6 +248,7 @@ mod tests {
             };
             let (mut code, mut lengths, mut start, mut cpuids_there) =
                 (Vec::new(), Vec::new(), None, Vec::new());
+            let mut bad = Vec::new();
             for line in String::from_utf8_lossy(&listed.stdout).lines() {
                 let mut parts = line.split('\t');
                 let (Some(addr), Some(bytes), text) = (parts.next(), parts.next(), parts.next()) else {
@@ -223,6 +259,7 @@ mod tests {
                     bytes.split_whitespace().filter_map(|b| u8::from_str_radix(b, 16).ok()).collect();
                 let at = addr - *start.get_or_insert(addr);
                 code.resize(at, 0);
+                bad.extend(text.is_some_and(|text| text.contains("(bad)")).then_some(at));
                 if text.is_some_and(|text| text.trim() == "cpuid") {
                     cpuids_there.push(at);
                 }
@@ -241,7 +278,19 @@ mod tests {
                 lengths.len(),
                 &wrong[..wrong.len().min(20)]
             );
-            assert_eq!(cpuids(&code), cpuids_there, "{name}");
+            // `objdump` reads tables as code, too: there it finds what is no instruction.
+            cpuids_there.retain(|at| !bad.iter().any(|bad| (*at..at + STARTS.end).contains(bad)));
+            let found = leaks(&code).into_iter().filter(|(_, trap)| *trap == CPUID).map(|(at, _)| at);
+            assert_eq!(found.collect::<Vec<_>>(), cpuids_there, "{name}");
         }
+    }
+
+    #[test]
+    fn a_table_among_the_code_is_left_alone() {
+        let table: Vec<u8> = (0..1u64 << 19)
+            .flat_map(|i| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes()).to_le_bytes())
+            .collect();
+        assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 40);
+        assert_eq!(leaks(&table), []);
     }
 }

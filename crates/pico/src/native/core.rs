@@ -6,14 +6,15 @@
 //!
 //! Not here: how the node reaches it (`talk`, `serve`).
 
+mod traps;
+
 use crate::native::board::Board;
-use crate::native::code;
 use crate::native::cpu::Cpu;
 use crate::native::patch::{BEFORE, BEHIND, Stubs};
 use crate::native::sys::enter::{self, ASKED, INTERRUPTED, Parts, Trap};
-use crate::slice::{BEGINS, ENDS, SLICE, SLICE_BYTES_MAX, Slice};
+use crate::slice::{BEGINS, ENDS, SLICE, SLICE_BYTES_MAX, STARVED, Slice};
 use crate::watchdog::Computing;
-use pollux_libos::{Access, Backend, Fault, FaultKind, Libos, Next, Regs, Setup};
+use pollux_libos::{Backend, Libos, Next, Regs, Setup};
 use pollux_machine::Stop;
 use pollux_vocab::{Clock, Digest, Icount, Input, Output};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -26,9 +27,6 @@ const OUTPUT_STEPS: u64 = 256;
 
 /// Places of registers in [`Regs`].
 const RAX: usize = 0;
-const RCX: usize = 1;
-const RDX: usize = 2;
-const RBX: usize = 3;
 const RSP: usize = 4;
 
 /// What a task does.
@@ -190,6 +188,12 @@ impl Core {
             Input::Clock { time, rate } => {
                 self.board.clock = self.board.clock.adjusted(self.board.steps, *time, *rate);
             }
+            Input::Console { console: SLICE, bytes } if *bytes == [STARVED] => {
+                // Volumes are not written: amid two steps no replica knows what is in their mapped files.
+                self.listen();
+                self.outputs.push(Output::PowerOff { status: 128 + libc::SIGKILL });
+                self.state = State::Ended;
+            }
             Input::Console { console: SLICE, bytes } => self.take_piece(bytes),
             _ => self.os.apply(input, self.board.now()),
         }
@@ -298,7 +302,7 @@ impl Core {
                 return false;
             }
             0 => self.answer_call(false),
-            signal if signal == libc::SIGSYS as u64 => self.answer_call(true),
+            signal if signal == libc::SIGSYS as u64 => self.answer_trapped_call(),
             _ => self.answer_trap(trap),
         }
         true
@@ -357,10 +361,10 @@ impl Core {
     fn answer_call(&mut self, by_signal: bool) {
         self.step();
         let pc = self.regs.pc;
-        self.regs.again = pc - 2;
+        self.regs.again = pc.wrapping_sub(2);
         let place = std::mem::take(&mut self.door.place);
         if by_signal {
-            self.patch(pc - 2);
+            self.patch(pc.wrapping_sub(2));
         }
         let next = self.os.syscall(self.regs, &mut self.board);
         self.follow(next);
@@ -379,14 +383,13 @@ impl Core {
     fn patch(&mut self, site: u64) {
         let mut code = [0; BEFORE + BEHIND];
         let space = self.board.space;
-        if self.board.read(space, site - BEFORE as u64, &mut code).is_err() {
+        if self.board.read(space, site.wrapping_sub(BEFORE as u64), &mut code).is_err() {
             return;
         }
         let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else { return };
         let (stub, bytes) = patch.stub;
         if self.board.write_stub(stub, &bytes) {
-            // What has just been read can be written.
-            let _ = self.board.write(space, patch.place.0, &patch.place.1);
+            self.board.patch(patch.place.0, &patch.place.1);
         }
     }
 
@@ -403,83 +406,6 @@ impl Core {
         };
         let found = self.stubs.way_back(self.regs.pc, jumps);
         found.inspect(|&pc| self.regs.pc = pc).is_some()
-    }
-
-    fn answer_trap(&mut self, trap: Trap) {
-        const INVALID: u64 = 6;
-        const PROTECTION: u64 = 13;
-        const PAGE: u64 = 14;
-        const FETCH: u64 = 1 << 4;
-        const STORE: u64 = 1 << 1;
-        let is_fetch = trap.number == PAGE && trap.error & FETCH != 0;
-        let is_store = trap.number == PAGE && trap.error & STORE != 0;
-        let is_ours = is_fetch && self.board.open(trap.addr) || is_store && self.board.release(trap.addr);
-        if is_ours || trap.number == INVALID && self.find_way_back() {
-            // No step, but guest code has run.
-            self.is_amid = true;
-            return;
-        }
-        self.step();
-        let pc = self.regs.pc;
-        let mut code = [0; 3];
-        let space = self.board.space;
-        let read =
-            (0..3).take_while(|&i| self.board.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
-        let emulated = match &code[..read] {
-            [0x0f, 0x31, ..] if trap.number == PROTECTION => {
-                self.set_time();
-                2
-            }
-            [0x0f, 0x01, 0xf9] if trap.number == PROTECTION => {
-                self.set_time();
-                self.regs.general[RCX] = 0;
-                3
-            }
-            [a, b, ..] if trap.number == INVALID && [*a, *b] == code::TRAP => {
-                let asked = [RAX, RCX].map(|register| self.regs.general[register] as u32);
-                let said = self.cpu.answer(asked[0], asked[1]);
-                for (register, word) in [RAX, RBX, RCX, RDX].into_iter().zip(said) {
-                    self.regs.general[register] = u64::from(word);
-                }
-                2
-            }
-            _ => 0,
-        };
-        if emulated > 0 {
-            self.regs.pc += emulated;
-        } else {
-            self.regs.again = pc;
-            let fault = self.fault_of(trap);
-            let next = self.os.fault(fault, self.regs, &mut self.board);
-            self.follow(next);
-        }
-        self.end_turn();
-    }
-
-    /// `rdtsc`: nanoseconds of the machine's time.
-    fn set_time(&mut self) {
-        let time = self.board.now().0;
-        self.regs.general[RAX] = time & 0xffff_ffff;
-        self.regs.general[RDX] = time >> 32;
-    }
-
-    /// What a program has done wrong.
-    fn fault_of(&self, trap: Trap) -> Fault {
-        let pc = self.regs.pc;
-        let (kind, addr) = match trap.number {
-            0 | 16 | 19 => (FaultKind::Arithmetic, pc),
-            1 | 3 => (FaultKind::Breakpoint, pc),
-            6 => (FaultKind::Illegal, pc),
-            17 => (FaultKind::Misaligned, 0),
-            14 if self.board.is_beyond(trap.addr) => (FaultKind::Beyond, trap.addr),
-            14 if trap.error & 1 << 4 != 0 => (FaultKind::Page(Access::Fetch), trap.addr),
-            14 if trap.error & 2 != 0 => (FaultKind::Page(Access::Store), trap.addr),
-            14 => (FaultKind::Page(Access::Load), trap.addr),
-            _ => (FaultKind::Page(Access::Load), 0),
-        };
-        // Whether the page was there depends on what the host's kernel had mapped by then.
-        let error = if trap.number == 14 { trap.error & !1 } else { trap.error };
-        Fault { kind, addr, code: [trap.number, error] }
     }
 
     /// A digest of the state at this step. Not amid two.

@@ -6,6 +6,7 @@
 //!
 //! Source: Intel SDM, volume 2, `CPUID`; AMD APM, volume 3, appendix E.
 
+use crate::model::CpuModel;
 use crate::native::sys::enter::{components, cpuid};
 use serde::{Deserialize, Serialize};
 
@@ -92,6 +93,44 @@ impl Cpu {
         Self { answers, components: components() }
     }
 
+    /// This CPU with the features of a model, whether it has them or not.
+    pub(crate) fn as_model(&self, model: CpuModel) -> Self {
+        let bits = |bits: &[u32]| bits.iter().fold(0, |all, bit| all | 1 << bit);
+        let v3 = |more: &[u32]| if model == CpuModel::V3 { bits(more) } else { 0 };
+        let mut cpu = self.clone();
+        if model == CpuModel::Host {
+            return cpu;
+        }
+        cpu.components = u64::from(bits(&[0, 1]) | v3(&[2]));
+        for (leaf, part, said) in &mut cpu.answers {
+            let [a, b, ..] = *said;
+            *said = match (*leaf, *part) {
+                // SSE3, PCLMULQDQ, SSSE3, CX16, SSE4.1, SSE4.2, POPCNT, AES; FMA, MOVBE, XSAVE, OSXSAVE, AVX, F16C.
+                // FPU, TSC, CX8, CMOV, CLFLUSH, MMX, FXSR, SSE, SSE2.
+                (1, _) => [
+                    a,
+                    b,
+                    bits(&[0, 1, 9, 13, 19, 20, 23, 25]) | v3(&[12, 22, 26, 27, 28, 29]),
+                    bits(&[0, 4, 8, 15, 19, 23, 24, 25, 26]),
+                ],
+                // BMI1, AVX2, BMI2.
+                (7, 0) => [0, v3(&[3, 5, 8]), 0, 0],
+                // LAHF; LZCNT. SYSCALL, NX, LM.
+                (0x8000_0001, _) => [a, b, bits(&[0]) | v3(&[5]), bits(&[11, 20, 29])],
+                (0x8000_0008, _) => [a, 0, 0, 0],
+                // Without leaf 0xd the C library uses `fxsave`. `xsave` would write what the host has, whatever is said here.
+                (7 | 0xd, _) => [0; 4],
+                _ => *said,
+            };
+        }
+        cpu
+    }
+
+    /// What `xgetbv` answers.
+    pub(crate) fn components(&self) -> u64 {
+        self.components
+    }
+
     /// As the build sheet has it.
     pub(crate) fn written(&self) -> Vec<u8> {
         let Self { answers, components } = self.clone();
@@ -111,7 +150,7 @@ impl Cpu {
         found.map_or([0; 4], |answer| answer.2)
     }
 
-    /// Whether `host` has every feature that this names, and the same state in its registers.
+    /// Whether `host` has every feature that this names, and the same state in its registers where programs save that.
     pub(crate) fn is_within(&self, host: &Self) -> bool {
         let features = |cpu: &Self| {
             let [_, _, c1, d1] = cpu.answer(1, 0);
@@ -122,7 +161,8 @@ impl Cpu {
         let vendor = |cpu: &Self| cpu.answer(0, 0)[1..].to_vec();
         // Some instructions round as their maker likes (`rcpps`).
         vendor(self) == vendor(host)
-            && self.components == host.components
+            && self.components & !host.components == 0
+            && (self.components == host.components || self.answer(0xd, 0) == [0; 4])
             && features(self).iter().zip(features(host)).all(|(&wanted, there)| wanted & !there == 0)
     }
 }
@@ -143,6 +183,16 @@ mod tests {
         less.answers.iter_mut().filter(|answer| answer.0 == 1).for_each(|answer| answer.2[3] &= !(1 << 26));
         assert!(less.is_within(&cpu) && !cpu.is_within(&less));
     }
+
+    #[test]
+    fn a_model_fits_a_host_with_more_registers_and_a_hosts_own_cpu_does_not() {
+        let host = Cpu::of_host();
+        let wider = Cpu { components: host.components | 1 << 17, ..host.clone() };
+        let [v2, v3] = [CpuModel::V2, CpuModel::V3].map(|model| host.as_model(model));
+        assert!(v2.is_within(&wider) && !host.is_within(&wider));
+        assert!(v2.is_within(&v3) && !v3.is_within(&v2));
+    }
+
     #[test]
     fn a_cpu_is_written_as_its_version_says() {
         const GOLDEN: &[u8] = &[2, 1, 0, 3, 0, 128, 2, 255, 255, 255, 255, 15, 7, 2, 4, 5, 6, 7, 231, 1];

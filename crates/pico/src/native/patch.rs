@@ -17,7 +17,7 @@
 
 use crate::native::sys::enter::{LEAVE_PLACE, PC_PLACE, SITE_PLACE};
 use crate::native::sys::memory::{HIGH, LOW};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Bytes of a stub, and where in it the way back begins.
 const STUB_BYTES: u64 = 64;
@@ -45,8 +45,8 @@ pub(crate) struct Stubs {
     used: Vec<bool>,
     /// By place, and the bytes that were there.
     made: BTreeMap<(u64, [u8; BEFORE + BEHIND]), u64>,
-    /// Ways back, by where the guest goes on.
-    backs: BTreeMap<u64, u64>,
+    /// Ways back: where the guest goes on, and the stub. Two programs may have other calls at one address.
+    backs: BTreeSet<(u64, usize)>,
 }
 
 /// All stubs' numbers, and their addresses.
@@ -131,7 +131,7 @@ impl Stubs {
             // The compare is six bytes long, and so is what is left of `behind`.
             let back = self::distance(stub + BACK + 6, pc + 6)?;
             bytes.extend(jump(back));
-            self.backs.insert(pc, number_of_stub as u64);
+            self.backs.insert((pc, number_of_stub));
         }
         self.used[number_of_stub] = true;
         self.made.insert((site, *code), number_of_stub as u64);
@@ -146,11 +146,13 @@ impl Stubs {
     /// Where a guest goes on that would go on at `pc`, if that is in the middle of a changed place; `jumps` says what the five
     /// bytes are that begin at an address.
     pub(crate) fn way_back(&self, pc: u64, jumps: impl FnOnce(u64) -> Option<[u8; 5]>) -> Option<u64> {
-        let number = *self.backs.get(&pc)? as usize;
-        let site = pc - 2;
-        // Another program may have something else there.
-        let is_there = jumps(site)? == jump(distance(site, address(number))?)[..];
-        is_there.then(|| address(number) + BACK)
+        let mut stubs =
+            self.backs.range((pc, 0)..=(pc, usize::MAX)).map(|&(_, number)| address(number)).peekable();
+        stubs.peek()?;
+        let there = jumps(pc - 2)?;
+        stubs
+            .find(|&stub| distance(pc - 2, stub).is_some_and(|far| there == jump(far)[..]))
+            .map(|stub| stub + BACK)
     }
 }
 

@@ -23,7 +23,7 @@ type Made = Result<(&'static mut Core, Answer), String>;
 
 pub(crate) fn serve(link: &mut Link<File>) -> io::Result<()> {
     let made = match link.receive()? {
-        Ask::Begin { sheet, cpu, root_bytes } => begin(&sheet, cpu, root_bytes),
+        Ask::Begin { sheet, cpu, model, root_bytes } => begin(&sheet, cpu, model, root_bytes),
         Ask::Resume { identity, root_bytes } => resume(identity, root_bytes),
         _ => return Err(io::Error::other("the node asks for something before there is a machine")),
     };
@@ -96,6 +96,7 @@ fn ran(core: &mut Core, stop: Stop) -> Answer {
         steps: core.steps(),
         is_amid: core.is_amid,
         noted: core.noted(),
+        file_bytes: core.os().file_bytes(),
         computing: core.computing(),
         outputs: std::mem::take(&mut core.outputs),
         room: core.os_mut().console_room() as u64,
@@ -128,18 +129,24 @@ fn open(place: usize) -> Result<(), String> {
     sandbox::confine().map_err(told("cannot confine the guest's process"))
 }
 
-/// Whether this host has what the machine's programs know of.
+/// Whether this host has what the machine's programs know of. If so, it has no more from now on.
 fn check(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
     if cpu.is_within(host) {
+        enter::limit_components(cpu.components());
         return Ok(());
     }
-    Err("this host's CPU lacks features that the machine's programs know of: both hosts of a pair need CPUs of one maker, and the one that starts it the older one".into())
+    Err("this host's CPU lacks features that the machine's programs know of: both hosts of a pair need CPUs of one maker, and a --cpu that both have (x86-64-v3, x86-64-v2)".into())
 }
 
-fn begin(sheet: &pollux_recipe::Sheet, wanted: Option<Vec<u8>>, root_bytes: u64) -> Made {
+fn begin(
+    sheet: &pollux_recipe::Sheet,
+    wanted: Option<Vec<u8>>,
+    model: crate::CpuModel,
+    root_bytes: u64,
+) -> Made {
     let host = Cpu::of_host();
     let cpu = match wanted {
-        None => host.clone(),
+        None => host.as_model(model),
         Some(bytes) => Cpu::read(&bytes)
             .ok_or("the machine's snapshot names no CPU that this version knows; write the snapshot again")?,
     };

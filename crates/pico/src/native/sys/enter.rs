@@ -421,9 +421,16 @@ impl Vectors {
     }
 }
 
+/// What [`components`] says; 0 until it is asked.
+static FOUND: AtomicU32 = AtomicU32::new(0);
+
+/// The guest has no more state components than these. Before it runs.
+pub(crate) fn limit_components(wanted: u64) {
+    FOUND.store((components() & wanted) as u32, Ordering::Relaxed);
+}
+
 /// Which state components the guest has: what this CPU and its kernel have of those that programs may have.
 pub(crate) fn components() -> u64 {
-    static FOUND: AtomicU32 = AtomicU32::new(0);
     let found = FOUND.load(Ordering::Relaxed);
     if found != 0 {
         return u64::from(found);

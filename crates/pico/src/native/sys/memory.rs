@@ -24,9 +24,6 @@ pub(crate) const HIGH: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
 /// Where the root image is mapped, in every process that has this machine: the library OS remembers it by its address.
 const ROOT: usize = 0x6800_0000_0000;
 
-/// Bytes that are copied at once.
-const PIECE: usize = 1 << 20;
-
 /// The file, what a snapshot still needs of it, and what has changed.
 ///
 /// While there is an image, what it needs is kept before it changes: the guest's own stores fault for that ([`Ram::is_held`]),
@@ -237,7 +234,9 @@ impl Ram {
 
     /// Gives back the memory of a part that nobody will look at again.
     pub(crate) fn forget(&self, part: Range<u64>) -> io::Result<()> {
-        if let Some(image) = &mut *self.image.borrow_mut() {
+        if let Some(image) = &mut *self.image.borrow_mut()
+            && was_there(part.start, image.next)
+        {
             image.gone.push(part);
             return Ok(());
         }
@@ -265,15 +264,17 @@ impl Ram {
 
     /// Copies what has been touched of a part to another place, where nothing has.
     pub(crate) fn copy(&self, part: Range<u64>, to: u64) -> io::Result<()> {
-        let mut buffer = Vec::new();
-        for touched in self.touched(part.clone()) {
-            let mut at = touched.start;
-            while at < touched.end {
-                buffer.resize(PIECE.min((touched.end - at) as usize), 0);
-                self.read(at, &mut buffer)?;
-                self.write(to + (at - part.start), &buffer)?;
-                at += buffer.len() as u64;
-            }
+        let (mut buffer, mut at) = ([0; CHUNK as usize], part.start);
+        // Not by `touched`: to find where data ends takes as long as there is data, however little of it is wanted.
+        while let Some(start) = file::next_data(&self.file, at..part.end) {
+            let piece = &mut buffer[..CHUNK.min(part.end - start) as usize];
+            self.read(start, piece)?;
+            let last = piece.chunks(PAGE as usize).rposition(|page| page != [0; PAGE as usize]);
+            self.write(
+                to + (start - part.start),
+                &piece[..last.map_or(0, |last| (last + 1) * PAGE as usize)],
+            )?;
+            at = start + piece.len() as u64;
         }
         Ok(())
     }

@@ -1,0 +1,26 @@
+//! Which CPU a machine's programs are shown. Source: the System V ABI for AMD64, 3.1.1, "Micro-Architecture Levels".
+
+use serde::{Deserialize, Serialize};
+
+/// The fewer features, the more hosts can be a machine's backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum CpuModel {
+    /// All features of the host on which the machine begins.
+    #[default]
+    #[serde(rename = "host")]
+    Host,
+    /// Up to SSE4.2; and AES and PCLMULQDQ, which servers have had as long.
+    #[serde(rename = "x86-64-v2")]
+    V2,
+    /// Also AVX2, FMA, BMI1 and BMI2.
+    #[serde(rename = "x86-64-v3")]
+    V3,
+}
+
+impl std::str::FromStr for CpuModel {
+    type Err = serde::de::value::Error;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(serde::de::value::StrDeserializer::new(name))
+    }
+}
