@@ -61,6 +61,8 @@ enum Command {
     Exec(commands::exec::ExecArgs),
     /// Show what the programs of such a machine have said
     Logs(commands::exec::LogsArgs),
+    /// Attach this host's gdb to the program of a native machine
+    Gdb(commands::gdb::GdbArgs),
     /// Give a VM that runs a backup, which takes over when its host dies
     Protect(commands::protect::ProtectArgs),
     /// Let a VM run on without its backup
@@ -156,6 +158,7 @@ fn run(command: Command) -> anyhow::Result<u8> {
         Command::Console(args) => commands::status::console(&args),
         Command::Exec(args) => commands::exec::exec(&args),
         Command::Logs(args) => commands::exec::logs(&args),
+        Command::Gdb(args) => commands::gdb::run(&args),
         Command::Protect(args) => commands::protect::protect(&args),
         Command::Unprotect(args) => commands::cluster::unprotect(&args),
         Command::Switchover(args) => commands::cluster::switchover(&args),

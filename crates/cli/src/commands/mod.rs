@@ -11,6 +11,7 @@ pub mod disk;
 pub mod door;
 pub mod drill;
 pub mod exec;
+pub mod gdb;
 pub mod host;
 pub mod image;
 pub mod image_cache;

@@ -1,0 +1,215 @@
+/* Does to its machine what its argument names. */
+#define _GNU_SOURCE
+#include <cpuid.h>
+#include <errno.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <sys/time.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+#define PAGE 4096L
+#define STUBS 0x60000L
+#define LIBRARY_OS 0x600000000000L
+#define must(what) ((what) ? (void)0 : (printf("line %d: %s\n", __LINE__, #what), exit(9)))
+
+static char *map(long bytes, int rights)
+{
+    return mmap(0, bytes, rights, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+}
+
+static int status_of_child(void)
+{
+    int status = -1;
+    wait(&status);
+    return status;
+}
+
+static void null_call(void)
+{
+    void (*volatile nothing)(void) = 0;
+    if (!fork())
+        nothing();
+    must(WTERMSIG(status_of_child()) == SIGSEGV);
+}
+
+static void wild_stores(void)
+{
+    memset((void *)LIBRARY_OS, 0xa5, 16 << 20);
+}
+
+static void into_stubs(void)
+{
+    getppid();
+    for (long at = STUBS; at < STUBS + 256; at++) {
+        if (!fork()) {
+            ualarm(20000, 0);
+            ((void (*)(void))at)();
+            _exit(0);
+        }
+        wait(0);
+    }
+}
+
+static void odd_places(void)
+{
+    /* mov $39, %eax; syscall; ret: at a mapping's beginning, over a page's end, at a mapping's end. */
+    static const char code[8] = "\xb8\x27\0\0\0\x0f\x05\xc3";
+    char *pages = map(2 * PAGE, PROT_READ | PROT_WRITE | PROT_EXEC);
+    long places[] = {0, PAGE - 6, 2 * PAGE - 8}, result;
+    for (int i = 0; i < 3; i++) {
+        long (*call)(void) = memcpy(pages + places[i], code, sizeof code);
+        must(call() == getpid() && call() == getpid());
+    }
+    must(labs(((long (*)(long))0xffffffffff600400)(0) - time(0)) < 60);
+    if (!fork()) {
+        /* 39 is mkdir there, and must not be taken for getpid. */
+        asm volatile("int $0x80" : "=a"(result) : "a"(39), "b"(0));
+        _exit(0);
+    }
+    must(WTERMSIG(status_of_child()) == SIGSEGV);
+}
+
+/* Finds a system call in the host's code, which the filter lets through, and asks for a folder by it. */
+static void escape(void)
+{
+    long *stack = 0, word;
+    for (long at = 0; !stack; at += 8) {
+        asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
+        if (at > 600 && word >> 32 == 0x7fff)
+            stack = (long *)word;
+    }
+    while (*stack >> 24 != 0x7ffff7 || memcmp((char *)*stack - 2, "\xff\xd0", 2))
+        stack++;
+    void *call = memmem((void *)*stack, 1 << 20, "\x0f\x05", 2);
+    asm volatile("jmp *%0" : : "r"(call), "a"(SYS_mkdir), "D"("escaped"), "S"(0777));
+}
+
+static void own_seccomp(void)
+{
+    struct sock_filter all = BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
+    struct sock_fprog program = {1, &all};
+    must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program) < 0);
+    must(prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program) < 0);
+}
+
+static volatile long caught;
+
+static void count(int signal)
+{
+    caught += signal > 0;
+}
+
+static void signal_storm(void)
+{
+    sigset_t one;
+    long queued = 0;
+    signal(SIGRTMIN, count), signal(SIGSYS, count), signal(SIGVTALRM, count);
+    sigemptyset(&one), sigaddset(&one, SIGRTMIN), sigprocmask(SIG_BLOCK, &one, 0);
+    for (int i = 0; i < 100000; i++)
+        queued += sigqueue(getpid(), SIGRTMIN, (union sigval){0}) == 0;
+    sigprocmask(SIG_UNBLOCK, &one, 0);
+    must(caught > 0 && caught <= queued && caught < 100000);
+    caught = 0;
+    for (int i = 0; i < 5000; i++)
+        raise(SIGSYS), raise(SIGVTALRM);
+    must(caught == 10000);
+}
+
+static void map_bomb(void)
+{
+    char *at = (char *)(1L << 40);
+    while (mmap(at, PAGE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) != MAP_FAILED)
+        at += 2 * PAGE;
+    must(errno == ENOMEM);
+}
+
+static void memory_bomb(void)
+{
+    for (volatile char *at = map(1L << 40, PROT_READ | PROT_WRITE);; at += PAGE)
+        *at = 1;
+}
+
+static void fork_bomb(void)
+{
+    for (;;)
+        if (fork() == 0)
+            memset(malloc(1 << 16), 1, 1 << 16);
+}
+
+/* Each process of a tree changes its memory in all ways, and nobody sees what another has done. */
+static void forks(void)
+{
+    enum { PAGES = 200 };
+    volatile char *memory = map(PAGES * PAGE, PROT_READ | PROT_WRITE);
+    char model[PAGES] = {0};
+    int children = 0;
+    for (int round = 1; round < 120; round++) {
+        int page = rand() % PAGES, ends[2];
+        char *at = (char *)memory + page * PAGE;
+        model[page] = round;
+        switch (rand() % 4) {
+        case 0:
+            madvise(at, PAGE, MADV_DONTNEED), model[page] = 0;
+            break;
+        case 1:
+            pipe(ends), write(ends[1], &model[page], 1), read(ends[0], at, 1), close(ends[0]), close(ends[1]);
+            break;
+        case 2:
+            mprotect(at, PAGE, PROT_READ), sched_yield(), mprotect(at, PAGE, PROT_READ | PROT_WRITE);
+        default:
+            *at = round;
+        }
+        if (round % 30 == 0)
+            fork() ? children++ : (srand(getpid()), children = 0);
+        sched_yield();
+        for (page = 0; page < PAGES; page++)
+            must(memory[page * PAGE] == model[page]);
+    }
+    while (children--)
+        must(status_of_child() == 0);
+}
+
+static void flags(void)
+{
+    for (long wanted = 0, found, result; wanted < 0x1000; wanted++) {
+        asm volatile("sub $128, %%rsp; push %2; popf; mov $110, %%eax; syscall; pushf; pop %0; cld; add $128, %%rsp"
+                     : "=d"(found), "=&a"(result) : "D"(wanted & 0xcd5) : "rcx", "r11");
+        must((found & 0xcd5) == (wanted & 0xcd5));
+    }
+}
+
+static void cpu(void)
+{
+    unsigned a, b, c, d;
+    unsigned long drawn, seed;
+    __cpuid(1, a, b, c, d);
+    asm volatile("xgetbv" : "=a"(a), "=d"(d) : "c"(0));
+    asm volatile("1: rdrand %%r9; jnc 1b; mov %%r9, %0; rdseed %k1" : "=r"(drawn), "=r"(seed) : : "r9");
+    must(drawn != seed && seed >> 32 == 0);
+    printf("sse4.2 %d, avx %d, xcr0 %x, drawn %lx %lx\n", !!(c & bit_SSE4_2), !!(c & bit_AVX), a, drawn, seed);
+}
+
+static void sleeper(void)
+{
+    for (puts("asleep"), fflush(stdout);; count(7))
+        usleep(10000);
+}
+
+int main(int, char **words)
+{
+#define DEED(name) if (!strcmp(words[1], #name)) return name(), 0
+    DEED(null_call); DEED(wild_stores); DEED(into_stubs); DEED(odd_places); DEED(escape); DEED(own_seccomp);
+    DEED(signal_storm); DEED(map_bomb); DEED(memory_bomb); DEED(fork_bomb); DEED(forks); DEED(flags); DEED(cpu);
+    DEED(sleeper);
+    return 2;
+}
