@@ -202,6 +202,7 @@ def compare(names, loads, rounds):
         root = all_of_them.folder
         said("tar", "-xf", root_image(PACKAGES), "-C", root)
         add_ours(root)
+        said("cp", "-a", "/dev/null", "/dev/urandom", root / "dev")
         said("cc", *CFLAGS, WORKLOADS / "workloads.c", "-lgcc", "-o", root / "bench/workloads")
         systems = [all_of_them.enter_context(System()).start(name, root) for name in names]
         print("| time (speed) | " + " | ".join(names) + " |\n|---|" + "---:|" * len(names))
