@@ -431,6 +431,7 @@ impl Turn<'_> {
         self.back.write(self.space, stack, &bytes).map_err(|_| Errno::ENOMEM)?;
         let process = self.process();
         (process.command_line, process.environment) = (arg_bytes, env_bytes);
+        process.command_line_at = words[1];
 
         process.auxv = vec![0; auxv.len() * 8];
         auxv.iter().enumerate().for_each(|(i, &word)| put_u64(&mut process.auxv, i * 8, word));

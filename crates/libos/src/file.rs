@@ -231,15 +231,17 @@ impl Turn<'_> {
     }
 
     /// The lowest free descriptor from `least` on.
-    pub(crate) fn new_fd(&mut self, file: u32, closes_on_exec: bool, least: usize) -> Result<u64, Errno> {
+    pub(crate) fn free_fd(&mut self, least: usize) -> Result<usize, Errno> {
         let process = self.process();
-        let limit = process.limits[LIMIT_FILES][0] as usize;
-        let fds = &mut process.fds;
+        let fds = &process.fds;
         let fd = (least..fds.len()).find(|&fd| fds[fd].is_none()).unwrap_or(fds.len().max(least));
-        if fd >= limit {
-            self.os.close_file(file);
-            return Err(Errno::EMFILE);
-        }
+        if fd < process.limits[LIMIT_FILES][0] as usize { Ok(fd) } else { Err(Errno::EMFILE) }
+    }
+
+    /// Gives that to an open file, which is closed if there is none.
+    pub(crate) fn new_fd(&mut self, file: u32, closes_on_exec: bool, least: usize) -> Result<u64, Errno> {
+        let fd = self.free_fd(least).inspect_err(|_| self.os.close_file(file))?;
+        let fds = &mut self.process().fds;
         if fd >= fds.len() {
             fds.resize(fd + 1, None);
         }

@@ -187,7 +187,7 @@ impl Turn<'_> {
         let read = match kind {
             Kind::File(ino) => self.read_from_file(ino, from, &pieces)?,
             Kind::Text(text) => {
-                let text = if from == 0 { self.os.renew_text(file).unwrap_or(text) } else { text };
+                let text = if from == 0 { self.os.renew_text(file, self.back).unwrap_or(text) } else { text };
                 let rest = text.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
                 let len = rest.len().min(total(&pieces) as usize);
                 self.scatter(&pieces, &rest[..len])?;
@@ -313,7 +313,11 @@ impl Turn<'_> {
                 }
                 if flags & O_DSYNC != 0 { self.save(ino, written) } else { Ok(written) }
             }
-            Kind::Text(_) => Ok(total(&pieces)),
+            Kind::Text(_) => {
+                let bytes = self.gather(&window(&pieces, 0, 64))?;
+                self.os.write_text(file, &bytes)?;
+                Ok(total(&pieces))
+            }
             Kind::Device(Device::Null | Device::Zero | Device::Random) => Ok(total(&pieces)),
             Kind::Device(Device::Full) => Err(Errno::ENOSPC.into()),
             Kind::Device(Device::None(_)) => Err(Errno::ENXIO.into()),
@@ -353,7 +357,10 @@ impl Turn<'_> {
                     taken => Ok(taken? as u64),
                 };
             }
-            Kind::Socket(socket) => (self.os.send_bytes(socket, &bytes), Key::Socket(socket)),
+            Kind::Socket(socket) => {
+                self.os.socket_timeout(socket, false).into_iter().for_each(|limit| self.wait_until(limit));
+                (self.os.send_bytes(socket, &bytes), Key::Socket(socket))
+            }
             _ => return Err(Errno::EINVAL.into()),
         };
         self.after_giving(taken, done, total(pieces), flags & O_NONBLOCK == 0, key)
@@ -381,7 +388,7 @@ impl Turn<'_> {
         if done >= len {
             return Ok(done);
         }
-        if !waits || done > 0 && self.has_signal() {
+        if !waits || self.task().progress.is_late || done > 0 && self.has_signal() {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;

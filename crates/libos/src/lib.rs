@@ -49,6 +49,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod ancillary;
 pub mod arch;
 mod backend;
 mod call;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an open file in a message is held by it, and by nobody once the message is gone unread.
 
-use crate::arch::{get_u32, get_u64, put_u32, put_u64};
+use crate::arch::{get_u32, get_u64};
 use crate::errno::Errno;
 use crate::file::{O_NONBLOCK, Ready};
 use crate::io::{Pieces, total, window};
@@ -13,19 +13,16 @@ use crate::waits::Key;
 use alloc::vec;
 use alloc::vec::Vec;
 
-const SOL_SOCKET: u32 = 1;
-const SCM_RIGHTS: u32 = 1;
-const SCM_CREDENTIALS: u32 = 2;
-const SO_PASSCRED: (u32, u32) = (SOL_SOCKET, 16);
+const MSG_OOB: u32 = 1;
 const MSG_PEEK: u32 = 2;
 const MSG_CTRUNC: u32 = 8;
 const MSG_TRUNC: u32 = 0x20;
 const MSG_DONTWAIT: u32 = 0x40;
 const MSG_WAITALL: u32 = 0x100;
+const MSG_ERRQUEUE: u32 = 0x2000;
 const MSG_NOSIGNAL: u32 = 0x4000;
 const MSG_CMSG_CLOEXEC: u32 = 0x4000_0000;
-/// Most open files in one message.
-const RIGHTS_MAX: usize = 253;
+
 /// Most bytes of one call.
 const MESSAGE_MAX: u64 = 1 << 20;
 
@@ -71,44 +68,18 @@ impl Turn<'_> {
         self.send(fd, header, flags as u32)
     }
 
-    /// The open files that a control message sends along.
-    fn read_rights(&mut self, header: &Header) -> Result<Vec<u32>, Errno> {
-        if header.control == 0 || header.control_len == 0 {
-            return Ok(Vec::new());
-        }
-        let control = self.read(header.control, header.control_len.min(10240) as usize)?;
-        let mut files = Vec::new();
-        let mut at = 0;
-        while at + 16 <= control.len() {
-            let len = get_u64(&control, at) as usize;
-            if len < 16 || len > control.len() - at {
-                return Err(Errno::EINVAL);
-            }
-            let (level, kind) = (get_u32(&control, at + 8), get_u32(&control, at + 12));
-            if (level, kind) == (SOL_SOCKET, SCM_RIGHTS) {
-                for fd in control[at + 16..at + len].chunks_exact(4) {
-                    files.push(self.file(u64::from(get_u32(fd, 0)))?);
-                }
-            } else if (level, kind) != (SOL_SOCKET, SCM_CREDENTIALS) {
-                return Err(Errno::EINVAL);
-            }
-            at += len.next_multiple_of(8);
-        }
-        if files.len() > RIGHTS_MAX {
-            return Err(Errno::EINVAL);
-        }
-        files.iter().for_each(|&file| self.os.files.share(file));
-        Ok(files)
-    }
-
     fn send(&mut self, fd: u64, header: Header, flags: u32) -> Answer {
         let (id, open_flags) = self.socket_of(fd)?;
         let waits = open_flags & O_NONBLOCK == 0 && flags & MSG_DONTWAIT == 0;
         let (family, kind) = (self.os.socket(id)?.family, self.os.socket(id)?.kind);
         let to = match header.name {
             0 => None,
+            _ if header.name_len == 0 => None,
             _ => Some(self.read_address(header.name, u64::from(header.name_len), family)?),
         };
+        if flags & MSG_OOB != 0 {
+            self.miss("urgent data (MSG_OOB)".into(), [fd, 0, 0, 0, 0, 0]);
+        }
         let len = total(&header.pieces);
         let pieces = if len == 0 { Vec::new() } else { self.usable(header.pieces.clone(), false)? };
         let done = self.task().progress.done;
@@ -117,15 +88,17 @@ impl Turn<'_> {
         if is_late {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
-        let files = if done == 0 { self.read_rights(&header)? } else { Vec::new() };
-        let (who, sent_files) = (self.who(), files.clone());
-        let sent = match to.filter(|_| kind == DATAGRAM) {
-            Some(Address::Unix(name)) => {
-                let target = self.named_socket(&name)?;
-                self.send_to_socket(id, target, &bytes, files, who)
-            }
-            Some(address) => self.os.send_datagram(id, &address, &bytes, files, who),
-            None => self.os.send_message(id, &bytes, files, who),
+        let target = match &to {
+            Some(Address::Unix(name)) if kind == DATAGRAM => Some(self.named_socket(name)?),
+            _ => None,
+        };
+        let (files, who) =
+            self.read_ancillary(header.control, if done == 0 { header.control_len } else { 0 }, family)?;
+        let sent_files = files.clone();
+        let sent = match (target, to.filter(|_| kind == DATAGRAM)) {
+            (Some(target), _) => self.send_to_socket(id, target, &bytes, files, who),
+            (_, Some(address)) => self.os.send_datagram(id, &address, &bytes, files, who),
+            _ => self.os.send_message(id, &bytes, files, who),
         };
         let is_whole = kind != STREAM && sent == Ok(bytes.len());
         if !matches!(sent, Ok(sent) if sent > 0 || is_whole && bytes.is_empty()) {
@@ -140,7 +113,7 @@ impl Turn<'_> {
         if waits && let Some(limit) = self.os.socket_timeout(id, false) {
             self.wait_until(limit);
         }
-        self.after_giving(sent, done, total(&pieces), waits, Key::Socket(id))
+        self.after_giving(sent, done, total(&pieces), waits, Key::Socket(target.unwrap_or(id)))
     }
 
     /// A message for a UNIX datagram socket by its file.
@@ -158,7 +131,7 @@ impl Turn<'_> {
             return Err(Errno::EPROTOTYPE);
         }
         if !other.has_room(bytes.len()) {
-            return Err(Errno::EAGAIN);
+            return if bytes.is_empty() { Err(Errno::EAGAIN) } else { Ok(0) };
         }
         other.inbox.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, who });
         other.inbox_bytes += bytes.len();
@@ -178,10 +151,12 @@ impl Turn<'_> {
         let family = self.socket_of(fd).and_then(|(id, _)| Ok(self.os.socket(id)?.family))?;
         let pieces = vec![(addr, len.min(TRANSFER_MAX))];
         let (message, whole) = self.receive(fd, &pieces, flags as u32)?;
-        if message.from != Address::None || place != 0 && family == AF_UNIX {
-            self.write_address(&message.from, family, place, len_place)?;
-        }
         self.drop_files(message.files);
+        if message.from != Address::None {
+            self.write_address(&message.from, family, place, len_place)?;
+        } else if place != 0 {
+            self.write_u32(len_place, 0)?;
+        }
         let taken = message.bytes.len() as u64;
         Ok(if flags as u32 & MSG_TRUNC != 0 { whole } else { taken })
     }
@@ -193,7 +168,14 @@ impl Turn<'_> {
     /// Takes a message into the guest's memory; and how long it was.
     fn receive(&mut self, fd: u64, pieces: &Pieces, flags: u32) -> Result<(Message, u64), Halt> {
         let (id, open_flags) = self.socket_of(fd)?;
-        let kind = self.os.socket(id)?.kind;
+        let (family, kind) = (self.os.socket(id)?.family, self.os.socket(id)?.kind);
+        // Nothing is ever urgent, and no error is queued.
+        if flags & MSG_OOB != 0 && kind == STREAM {
+            return Err(Errno::EINVAL.into());
+        }
+        if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX {
+            return Err(Errno::EAGAIN.into());
+        }
         let pieces = if total(pieces) == 0 { Vec::new() } else { self.usable(pieces.clone(), true)? };
         let done = if kind == STREAM { self.task().progress.done } else { 0 };
         let left = window(&pieces, done, MESSAGE_MAX);
@@ -218,13 +200,21 @@ impl Turn<'_> {
             }
             return Err(self.wait(Key::Socket(id)));
         };
+        if kind == STREAM && family != AF_UNIX {
+            message.from = Address::None;
+        }
         let whole = message.bytes.len() as u64;
         message.bytes.truncate(max);
         self.scatter(&left, message.bytes.make_contiguous())?;
         if done > 0 || flags & MSG_WAITALL != 0 && kind == STREAM && !peeks && whole > 0 && whole < max as u64
         {
             let all = done + whole;
-            if whole > 0 && all < total(&pieces) && waits {
+            if whole > 0
+                && all < total(&pieces)
+                && waits
+                && message.files.is_empty()
+                && !self.os.socket(id)?.is_ended
+            {
                 self.task().progress.done = all;
                 return Err(self.wait(Key::Socket(id)));
             }
@@ -238,11 +228,15 @@ impl Turn<'_> {
         let header = self.read_header(place)?;
         let (id, _) = self.socket_of(fd)?;
         let socket = self.os.socket(id)?;
-        let (family, kind, passes) =
-            (socket.family, socket.kind, socket.options.get(&SO_PASSCRED) == Some(&1));
+        let (family, kind) = (socket.family, socket.kind);
         let (message, whole) = self.receive(fd, &header.pieces, flags as u32)?;
         let taken = message.bytes.len() as u64;
         let mut out_flags = if kind != STREAM && whole > taken { MSG_TRUNC } else { 0 };
+        let room = if header.control == 0 { 0 } else { header.control_len as usize };
+        let control = self.ancillary(id, &message, room, flags as u32 & MSG_CMSG_CLOEXEC != 0)?;
+        if control.is_cut {
+            out_flags |= MSG_CTRUNC;
+        }
         let name = match &message.from {
             Address::None => Vec::new(),
             from => address_bytes(from, family),
@@ -251,36 +245,8 @@ impl Turn<'_> {
             self.write(header.name, &name[..name.len().min(header.name_len as usize)])?;
             self.write_u32(place + 8, name.len() as u32)?;
         }
-        let room = if header.control == 0 { 0 } else { header.control_len as usize };
-        let mut control = Vec::new();
-        if passes && room >= 32 {
-            let mut record = vec![0; 32];
-            put_u64(&mut record, 0, 28);
-            put_u64(&mut record, 8, u64::from(SOL_SOCKET) | u64::from(SCM_CREDENTIALS) << 32);
-            message.who.iter().enumerate().for_each(|(i, &id)| put_u32(&mut record, 16 + i * 4, id));
-            control.extend(record);
-        }
-        if !message.files.is_empty() {
-            let fits = room.saturating_sub(control.len() + 16) / 4;
-            let closes = flags as u32 & MSG_CMSG_CLOEXEC != 0;
-            let (kept, dropped) = message.files.split_at(fits.min(message.files.len()));
-            if !dropped.is_empty() {
-                out_flags |= MSG_CTRUNC;
-                self.drop_files(dropped.to_vec());
-            }
-            if !kept.is_empty() {
-                let mut record = vec![0; (16 + kept.len() * 4).next_multiple_of(8)];
-                put_u64(&mut record, 0, 16 + kept.len() as u64 * 4);
-                put_u64(&mut record, 8, u64::from(SOL_SOCKET) | u64::from(SCM_RIGHTS) << 32);
-                for (i, &file) in kept.iter().enumerate() {
-                    let fd = self.new_fd(file, closes, 0)?;
-                    put_u32(&mut record, 16 + i * 4, fd as u32);
-                }
-                control.extend(record);
-            }
-        }
-        self.write(header.control, &control[..control.len().min(room)])?;
-        self.write_u64(place + 40, control.len().min(room) as u64)?;
+        self.write(header.control, &control.bytes)?;
+        self.write_u64(place + 40, control.bytes.len() as u64)?;
         self.write_u32(place + 48, out_flags)?;
         Ok(if flags as u32 & MSG_TRUNC != 0 { whole } else { taken })
     }

@@ -77,6 +77,7 @@ pub(crate) struct Process {
     pub(crate) limits: [[u64; 2]; 16],
     pub(crate) exe: Vec<u8>,
     pub(crate) command_line: Vec<u8>,
+    pub(crate) command_line_at: u64,
     pub(crate) environment: Vec<u8>,
     /// What `wait4` says, once it has ended.
     pub(crate) ended: Option<i32>,
@@ -93,6 +94,8 @@ pub(crate) struct Process {
     pub(crate) timers: BTreeMap<u32, PosixTimer>,
     /// Its niceness, which changes nothing.
     pub(crate) nice: i32,
+    /// Nor does `oom_score_adj`.
+    pub(crate) oom_score: i16,
     /// Nanoseconds that ended tasks have run, and ended children.
     pub(crate) ran_ns: [u64; 2],
     pub(crate) started_ns: u64,
@@ -154,6 +157,8 @@ impl Process {
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
             nice: 0,
+            oom_score: 0,
+            command_line_at: 0,
             ran_ns: [0; 2],
             started_ns: 0,
             auxv: Vec::new(),
@@ -210,6 +215,8 @@ impl Process {
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
             nice: self.nice,
+            oom_score: self.oom_score,
+            command_line_at: self.command_line_at,
             ran_ns: [0; 2],
             started_ns: 0,
             auxv: self.auxv.clone(),

@@ -59,6 +59,15 @@ impl Ip {
         self.0 == [0; 16] || self.as_v4() == Some([0; 4])
     }
 
+    /// As a destination: no address in particular is the loopback one.
+    pub(crate) fn or_loopback(self) -> Self {
+        match self.as_v4() {
+            _ if !self.is_any() => self,
+            Some(_) => Self::v4([127, 0, 0, 1]),
+            None => Self(1u128.to_be_bytes()),
+        }
+    }
+
     pub(crate) fn is_loopback(&self) -> bool {
         self.as_v4().is_some_and(|ip| ip[0] == 127) || u128::from_be_bytes(self.0) == 1
     }
@@ -206,6 +215,29 @@ impl Sockets {
         there.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
     }
 
+    /// Who gets what is sent to an address, of those that would: one that is bound to it before one bound to any.
+    pub(crate) fn receiver(
+        &self,
+        kind: u32,
+        (ip, port): (Ip, u16),
+        would: impl Fn(&Socket) -> bool,
+    ) -> Option<u32> {
+        let rank = |socket: &Socket| match socket.local {
+            Address::Inet(own, _) if own == ip => Some(0),
+            Address::Inet(own, _) if own.is_any() && own.as_v4().is_some() == ip.as_v4().is_some() => Some(1),
+            // Unless it has `IPV6_V6ONLY`.
+            Address::Inet(own, _) if own == Ip::default() && socket.options.get(&(41, 26)) != Some(&1) => {
+                Some(2)
+            }
+            _ => None,
+        };
+        let willing = self.bound(kind, port).filter(|(_, socket)| would(socket));
+        willing
+            .filter_map(|(id, socket)| Some((socket.remote == Address::None, rank(socket)?, id)))
+            .min()
+            .map(|best| best.2)
+    }
+
     /// A port that nobody has.
     pub(crate) fn free_port(&mut self, kind: u32) -> Result<u16, Errno> {
         for _ in 0..28232 {
@@ -240,6 +272,14 @@ impl Libos {
         ip.is_loopback() || ip.is_any() || self.sockets.net.as_ref().is_some_and(|net| net.has_address(ip))
     }
 
+    /// The address that this machine has for another.
+    pub(crate) fn source_for(&self, to: Ip) -> Option<Ip> {
+        if self.is_own(to) {
+            return Some(to.or_loopback());
+        }
+        to.as_v4().and(self.sockets.net.as_ref()?.own_address()).map(|own| Ip::v4(own.0))
+    }
+
     /// Joins two sockets.
     pub(crate) fn join_sockets(&mut self, a: u32, b: u32) {
         for (id, peer) in [(a, b), (b, a)] {
@@ -257,6 +297,7 @@ impl Libos {
         peeks: bool,
     ) -> Result<Option<Vec<u8>>, Errno> {
         Ok(self.receive_message(id, max, peeks)?.map(|mut message| {
+            message.files.into_iter().for_each(|file| self.close_file(file));
             message.bytes.truncate(max);
             message.bytes.into()
         }))
@@ -301,6 +342,7 @@ impl Libos {
         } else {
             // More of the stream, but nothing from behind files that are on their way.
             while message.bytes.len() < max
+                && message.files.is_empty()
                 && let Some(next) = socket.inbox.front_mut().filter(|next| next.files.is_empty())
             {
                 let len = next.bytes.len().min(max - message.bytes.len());
@@ -312,6 +354,10 @@ impl Libos {
             socket.inbox_bytes -= message.bytes.len();
         }
         self.told_room(id);
+        if !is_stream {
+            // Who sends to it by its name waits here.
+            self.wake_all(Key::Socket(id));
+        }
         Ok(Some(message))
     }
 
@@ -327,7 +373,9 @@ impl Libos {
 
     /// Sends to the other end: how many bytes were taken.
     pub(crate) fn send_bytes(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
-        self.send_message(id, bytes, Vec::new(), [0; 3])
+        let process = self.current.and_then(|id| self.processes.get(&self.tasks.get(&id)?.process));
+        let who = process.map_or([0; 3], |process| [process.id, process.uid[1], process.gid[1]]);
+        self.send_message(id, bytes, Vec::new(), who)
     }
 
     pub(crate) fn send_message(
@@ -432,14 +480,16 @@ impl Libos {
         let target = match to {
             Address::Unix(name) => self.sockets.names.get(name).copied().ok_or(Errno::ECONNREFUSED)?,
             Address::Inet(ip, port) => {
-                self.bind_any(id)?;
+                let own = self.bind_any(id)?;
                 if !self.is_own(*ip) {
                     return self.send_udp(id, *ip, *port, bytes);
                 }
-                let Some((target, _)) = self.sockets.bound(DATAGRAM, *port).next() else {
+                let hears = |socket: &Socket| !matches!(socket.remote, Address::Inet(_, peer) if peer != own);
+                let Some(target) = self.sockets.receiver(DATAGRAM, (ip.or_loopback(), *port), hears) else {
                     // An ICMP message would say so; the next call hears of it if the socket is connected.
                     let socket = self.socket_mut(id)?;
                     socket.error = (socket.remote != Address::None).then_some(Errno::ECONNREFUSED);
+                    self.notify(Key::Socket(id), Ready::ERR);
                     return Ok(bytes.len());
                 };
                 target
@@ -452,7 +502,7 @@ impl Libos {
         if let (Address::Inet(ip, _), Address::Inet(to, _)) = (&mut from, to)
             && ip.is_any()
         {
-            *ip = if to.is_any() { Ip::v4([127, 0, 0, 1]) } else { *to };
+            *ip = to.or_loopback();
         }
         let Some(other) = self.sockets.table.get_mut(target) else { return Err(Errno::ECONNREFUSED) };
         if !other.has_room(bytes.len()) {

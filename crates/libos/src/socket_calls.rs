@@ -181,7 +181,10 @@ impl Turn<'_> {
     pub(crate) fn bind(&mut self, fd: u64, place: u64, len: u64) -> Answer {
         let (id, _) = self.socket_of(fd)?;
         let (family, kind) = (self.os.socket(id)?.family, self.os.socket(id)?.kind);
-        let address = self.read_address(place, len, family)?;
+        let address = match self.read_address(place, len, family)? {
+            Address::None if family == AF_UNIX => Address::Unix(format!("\0{id:05x}").into_bytes()),
+            address => address,
+        };
         if self.os.socket(id)?.local != Address::None {
             return Err(Errno::EINVAL.into());
         }
@@ -199,27 +202,7 @@ impl Turn<'_> {
                     return Err(Errno::EADDRNOTAVAIL.into());
                 }
                 let port = if port == 0 { self.os.sockets.free_port(kind)? } else { port };
-                let reuses =
-                    |socket: &Socket| socket.options.get(&(SOL_SOCKET, 2)).is_some_and(|&on| on != 0);
-                let shares =
-                    |socket: &Socket| socket.options.get(&(SOL_SOCKET, 15)).is_some_and(|&on| on != 0);
-                let own = self.os.socket(id)?;
-                let clashes = self.os.sockets.bound(kind, port).any(|(_, other)| {
-                    let Address::Inet(other_ip, _) = other.local else { return false };
-                    let meets = other_ip == ip || other_ip.is_any() || ip.is_any();
-                    // `::` with `IPV6_V6ONLY` leaves `0.0.0.0` free.
-                    let only_v6 = |socket: &Socket, ip: Ip| {
-                        ip.as_v4().is_none() && socket.options.get(&(41, 26)) == Some(&1)
-                    };
-                    let apart = only_v6(other, other_ip) && ip.as_v4().is_some()
-                        || only_v6(own, ip) && other_ip.as_v4().is_some();
-                    let is_quiet = !matches!(other.state, State::Listening { .. }) && kind == STREAM;
-                    meets
-                        && !apart
-                        && !(shares(own) && shares(other))
-                        && !(reuses(own) && reuses(other) && (is_quiet || kind == DATAGRAM))
-                });
-                if clashes {
+                if self.is_taken(self.os.socket(id)?, ip, port) {
                     return Err(Errno::EADDRINUSE.into());
                 }
                 self.os.sockets.ports.insert((kind, port, id));
@@ -233,6 +216,28 @@ impl Turn<'_> {
         }
         self.os.socket_mut(id)?.local = address;
         Ok(0)
+    }
+
+    /// Whether another socket keeps this one from an address.
+    fn is_taken(&self, own: &Socket, ip: Ip, port: u16) -> bool {
+        let reuses = |socket: &Socket| socket.options.get(&(SOL_SOCKET, 2)).is_some_and(|&on| on != 0);
+        let shares = |socket: &Socket| socket.options.get(&(SOL_SOCKET, 15)).is_some_and(|&on| on != 0);
+        let kind = own.kind;
+        self.os.sockets.bound(kind, port).any(|(_, other)| {
+            let Address::Inet(other_ip, _) = other.local else { return false };
+            let covers = |a: Ip, b: Ip| a.is_any() && (a.as_v4().is_none() || b.as_v4().is_some());
+            let meets = other_ip == ip || covers(other_ip, ip) || covers(ip, other_ip);
+            // `::` with `IPV6_V6ONLY` leaves `0.0.0.0` free.
+            let only_v6 =
+                |socket: &Socket, ip: Ip| ip.as_v4().is_none() && socket.options.get(&(41, 26)) == Some(&1);
+            let apart = only_v6(other, other_ip) && ip.as_v4().is_some()
+                || only_v6(own, ip) && other_ip.as_v4().is_some();
+            let is_quiet = !matches!(other.state, State::Listening { .. }) && kind == STREAM;
+            meets
+                && !apart
+                && !(shares(own) && shares(other))
+                && !(reuses(own) && reuses(other) && (is_quiet || kind == DATAGRAM))
+        })
     }
 
     fn bind_file(&mut self, id: u32, path: &[u8]) -> Result<(), Errno> {
@@ -277,6 +282,8 @@ impl Turn<'_> {
             return Err(Errno::EINVAL.into());
         }
         let (id, flags) = self.socket_of(fd)?;
+        // Without a descriptor for it, a connection stays in the queue.
+        self.free_fd(0)?;
         let socket = self.os.socket_mut(id)?;
         let family = socket.family;
         let State::Listening { queue, .. } = &mut socket.state else {
@@ -325,7 +332,10 @@ impl Turn<'_> {
         if let Some(error) = self.os.socket_mut(id)?.error.take() {
             return Err(error.into());
         }
-        let address = self.read_address(place, len, family)?;
+        let address = match self.read_address(place, len, family)? {
+            Address::Inet(ip, port) => Address::Inet(ip.or_loopback(), port),
+            address => address,
+        };
         if kind == DATAGRAM && matches!(family, AF_INET | AF_INET6) {
             return self.aim(id, address);
         }
@@ -335,8 +345,7 @@ impl Turn<'_> {
             Address::Unix(name) => self.named_socket(name)?,
             Address::Inet(ip, port) if self.os.is_own(*ip) => {
                 let listens = |socket: &Socket| matches!(socket.state, State::Listening { .. });
-                let found = self.os.sockets.bound(STREAM, *port).find(|(_, socket)| listens(socket));
-                found.map(|(id, _)| id).ok_or(Errno::ECONNREFUSED)?
+                self.os.sockets.receiver(STREAM, (*ip, *port), listens).ok_or(Errno::ECONNREFUSED)?
             }
             Address::Inet(ip, port) => {
                 self.os.connect_tcp(id, *ip, *port)?;
@@ -374,22 +383,16 @@ impl Turn<'_> {
 
     /// `connect` of a datagram socket: where it sends from then on.
     fn aim(&mut self, id: u32, address: Address) -> Answer {
-        if address != Address::None {
+        if let Address::Inet(to, _) = address {
             self.os.bind_any(id)?;
+            let own = self.os.source_for(to).ok_or(Errno::ENETUNREACH)?;
+            if let Address::Inet(ip, _) = &mut self.os.socket_mut(id)?.local
+                && ip.is_any()
+            {
+                *ip = own;
+            }
         }
-        let own = self.os.sockets.net.as_ref().and_then(|net| net.own_address()).map(|own| Ip::v4(own.0));
-        let is_own = matches!(&address, Address::Inet(ip, _) if self.os.is_own(*ip));
-        if !is_own && address != Address::None && own.is_none() {
-            return Err(Errno::ENETUNREACH.into());
-        }
-        let socket = self.os.socket_mut(id)?;
-        if let Address::Inet(ip, _) = &mut socket.local
-            && ip.is_any()
-            && address != Address::None
-        {
-            *ip = if is_own { Ip::v4([127, 0, 0, 1]) } else { own.unwrap_or_default() };
-        }
-        socket.remote = address;
+        self.os.socket_mut(id)?.remote = address;
         Ok(0)
     }
 
@@ -405,7 +408,9 @@ impl Turn<'_> {
         if kind != self.os.socket(id)?.kind {
             return Err(Errno::EPROTOTYPE.into());
         }
-        if queue.len() > *backlog {
+        // TCP would try again by itself for who does not wait: so that one is let in.
+        let backlog = if family != AF_UNIX && flags & O_NONBLOCK != 0 { BACKLOG_MAX } else { *backlog };
+        if queue.len() > backlog {
             return Err(if flags & O_NONBLOCK != 0 {
                 Errno::EAGAIN.into()
             } else {
@@ -419,7 +424,7 @@ impl Turn<'_> {
         if let (Address::Inet(ip, _), Address::Inet(to, _)) = (&mut socket.local, &address)
             && ip.is_any()
         {
-            *ip = if to.is_any() { Ip::v4([127, 0, 0, 1]) } else { *to };
+            *ip = *to;
         }
         (socket.remote, socket.peer_who) = (address.clone(), listener_who);
         let mut new = Socket::new(family, kind);

@@ -32,7 +32,7 @@ const TCP_MAXSEG: u32 = 2;
 const TCP_INFO: u32 = 11;
 
 /// Options that are kept: level, name, value at first.
-const KEPT: [(u32, u32, u32); 39] = [
+const KEPT: &[(u32, u32, u32)] = &[
     (SOL_SOCKET, 2, 0),
     (SOL_SOCKET, 5, 0),
     (SOL_SOCKET, 6, 0),
@@ -58,6 +58,8 @@ const KEPT: [(u32, u32, u32); 39] = [
     (IPPROTO_IP, 11, 0),
     (IPPROTO_IP, 15, 0),
     (IPPROTO_IP, 24, 0),
+    (IPPROTO_IP, 33, 1),
+    (IPPROTO_IP, 34, 1),
     (IPPROTO_TCP, 1, 0),
     (IPPROTO_TCP, TCP_MAXSEG, 1460),
     (IPPROTO_TCP, 3, 0),
@@ -65,12 +67,22 @@ const KEPT: [(u32, u32, u32); 39] = [
     (IPPROTO_TCP, 5, 75),
     (IPPROTO_TCP, 6, 9),
     (IPPROTO_TCP, 7, 6),
+    (IPPROTO_TCP, 8, 60),
+    (IPPROTO_TCP, 10, 0),
     (IPPROTO_TCP, 9, 0),
     (IPPROTO_TCP, 12, 1),
     (IPPROTO_TCP, 18, 0),
     (IPPROTO_TCP, 23, 0),
+    (IPPROTO_TCP, 25, 0),
+    (IPPROTO_IPV6, 16, 64),
+    (IPPROTO_IPV6, 18, 1),
+    (IPPROTO_IPV6, 19, 1),
+    (IPPROTO_IPV6, 23, 1),
     (IPPROTO_IPV6, 25, 0),
     (IPPROTO_IPV6, 26, 0),
+    (IPPROTO_IPV6, 49, 0),
+    (IPPROTO_IPV6, 51, 0),
+    (IPPROTO_IPV6, 66, 0),
     (IPPROTO_IPV6, 67, 0),
 ];
 

@@ -157,4 +157,42 @@ pub(crate) const PIECES: &[(&str, &str)] = &[
             say(syscall(SYS_getcwd, room, 99)));
         "#,
     ),
+    (
+        "a listener has its own address, and keeps a connection for which there is no descriptor",
+        r#"
+        struct sockaddr_in at = { AF_INET, 0, htonl(INADDR_LOOPBACK) }, other;
+        int fd = socket(AF_INET, SOCK_STREAM, 0), len = sizeof at;
+        bind(fd, (void *)&at, len), listen(fd, 1), getsockname(fd, (void *)&at, &len);
+        other = at, other.sin_addr.s_addr = htonl(INADDR_LOOPBACK + 1);
+        say(connect(socket(AF_INET, SOCK_STREAM, 0), (void *)&other, len));
+        say(connect(socket(AF_INET, SOCK_STREAM, 0), (void *)&at, len));
+        IN_CHILD(setrlimit(RLIMIT_NOFILE, &(struct rlimit){ 0 }); say(accept(fd, 0, 0)));
+        say(ready(fd, 60000));
+        "#,
+    ),
+    (
+        "a datagram says where it was sent to, and is no queued error",
+        r#"
+        struct sockaddr_in at = { AF_INET, 0, htonl(INADDR_LOOPBACK) };
+        int fd = socket(AF_INET, SOCK_DGRAM, 0), len = sizeof at, beside[16];
+        struct msghdr message = { .msg_control = beside, .msg_controllen = sizeof beside };
+        bind(fd, (void *)&at, len), getsockname(fd, (void *)&at, &len), setsockopt(fd, 0, IP_PKTINFO, &len, 4);
+        sendto(fd, "a", 1, 0, (void *)&at, len);
+        say(recv(fd, room, 1, MSG_ERRQUEUE));
+        say((recvmsg(fd, &message, 0), message.msg_controllen));
+        for (int i = 0; i < 7; i++)
+            say(beside[i]);
+        "#,
+    ),
+    (
+        "a write to a socket waits no longer than it may, and a program changes its title",
+        r#"
+        socketpair(AF_UNIX, SOCK_STREAM, 0, ends);
+        setsockopt(ends[0], SOL_SOCKET, SO_SNDTIMEO, &(struct timeval){ 0, 1000 }, 16);
+        while (write(ends[0], room, sizeof room) > 0) {}
+        say(errno);
+        program_invocation_name[0] = 'x';
+        say((read(open("/proc/self/cmdline", O_RDONLY), room, 1), room[0]));
+        "#,
+    ),
 ];

@@ -204,9 +204,14 @@ impl Turn<'_> {
                 Ok(0)
             }
             5..=7 | 36..=38 => self.record_lock(file, command, arg),
-            // Owners and signals of `O_ASYNC`, leases, directory notices.
-            8 | 10 | 1024 | 1026 => Ok(0),
+            // Owners and signals of `O_ASYNC`.
+            8 | 10 => Ok(0),
             9 | 11 => Ok(0),
+            // Leases, and notices of folders: taken, and no signal ever comes.
+            1024 | 1026 => {
+                self.miss(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
+                Ok(0)
+            }
             1031 => self.pipe_capacity(&kind, Some(arg)),
             1032 => self.pipe_capacity(&kind, None),
             1033 if flags & O_ACCMODE == 0 => Err(Errno::EPERM.into()),
@@ -269,6 +274,8 @@ impl Turn<'_> {
             request @ 0x8910..=0x8942 if matches!(kind, Kind::Socket(_)) => {
                 self.interface_ioctl(request, arg)
             }
+            // `FICLONE`, which `cp` tries first: as on most file systems.
+            0x4004_9409 => Err(Errno::EOPNOTSUPP.into()),
             // Questions whether it is a terminal need no report.
             _ if request & 0xff00 == 0x5400 => Err(Errno::ENOTTY.into()),
             other => {
@@ -434,7 +441,7 @@ impl Turn<'_> {
     }
 
     pub(crate) fn faccessat(&mut self, fd: u64, path: u64, mode: u64, flags: u64) -> Answer {
-        if mode & !7 != 0 {
+        if mode & !7 != 0 || flags as u32 & !0x1300 != 0 {
             return Err(Errno::EINVAL.into());
         }
         let node = self.find_at(fd, path, flags)?;

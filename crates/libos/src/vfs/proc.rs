@@ -6,7 +6,7 @@
 use super::saved::device;
 use super::{Node, S_IFDIR, S_IFLNK, S_IFREG};
 use crate::arch::Stat;
-use crate::backend::TaskId;
+use crate::backend::{Backend, TaskId};
 use crate::errno::Errno;
 use crate::kernel::Libos;
 use crate::map::Kind;
@@ -269,8 +269,9 @@ impl Libos {
     }
 
     /// An open text that is read from its start is made anew: monitors keep theirs open.
-    pub(crate) fn renew_text(&mut self, file: u32) -> Option<Vec<u8>> {
+    pub(crate) fn renew_text(&mut self, file: u32, back: &mut dyn Backend) -> Option<Vec<u8>> {
         let text = match self.files.get(file)?.node? {
+            Node::Proc(Proc::Item(pid, Item::CommandLine)) => self.title(pid, back)?,
             Node::Proc(Proc::Item(pid, item)) => self.process_text(pid, item).ok()?,
             Node::File(ino) => match self.vfs.get(ino).ok()?.body {
                 super::Body::Text(text) => self.text(text),
@@ -280,6 +281,42 @@ impl Libos {
         };
         self.files.get_mut(file)?.kind = crate::file::Kind::Text(text.clone());
         Some(text)
+    }
+
+    /// A process's arguments as they are in its memory: servers write there what they do, and on into the environment.
+    fn title(&self, pid: u32, back: &mut dyn Backend) -> Option<Vec<u8>> {
+        let process = self.processes.get(&pid)?;
+        let (at, len) = (process.command_line_at, process.command_line.len());
+        let there = self.spaces.get(&process.space)?.accessible(
+            &self.objects,
+            at,
+            (len + process.environment.len()) as u64,
+            false,
+        );
+        let mut bytes = alloc::vec![0; there as usize];
+        back.read(process.space, at, &mut bytes).ok()?;
+        let is_longer = *bytes.get(len.checked_sub(1)?)? != 0;
+        bytes.truncate(if is_longer { bytes.iter().position(|&byte| byte == 0)? + 1 } else { len });
+        Some(bytes)
+    }
+
+    /// What is written to a text changes nothing, but for one that programs read back.
+    pub(crate) fn write_text(&mut self, file: u32, bytes: &[u8]) -> Result<(), Errno> {
+        if let Some(Node::Proc(Proc::Item(pid, Item::OomScoreAdj))) =
+            self.files.get(file).and_then(|file| file.node)
+        {
+            let score: i16 = String::from_utf8_lossy(bytes)
+                .trim_matches(['\0', '\n', ' '])
+                .parse()
+                .map_err(|_| Errno::EINVAL)?;
+            let process = self.processes.get_mut(&pid).ok_or(Errno::ESRCH)?;
+            match score {
+                -1000..0 if process.uid[1] != 0 => return Err(Errno::EACCES),
+                -1000..=1000 => process.oom_score = score,
+                _ => return Err(Errno::EINVAL),
+            }
+        }
+        Ok(())
     }
 
     /// A line for each volume, made of its number and its place.
@@ -298,7 +335,7 @@ impl Libos {
             Item::Comm => return Ok([self.process_name(process), b"\n"].concat()),
             Item::Cgroup => "0::/\n".into(),
             Item::CoredumpFilter => "00000033\n".into(),
-            Item::OomScoreAdj => "0\n".into(),
+            Item::OomScoreAdj => format!("{}\n", process.oom_score),
             Item::MountInfo => {
                 "1 0 0:1 / / rw,relatime - tmpfs root rw\n2 1 0:2 / /proc rw,relatime - proc proc rw\n\
                  3 1 0:3 / /sys ro,relatime - sysfs sysfs ro\n"
