@@ -42,12 +42,17 @@ class Root:
         """`apt-get WORDS` from the archive that the image is from, into `../downloads`."""
         (self.downloads / "lists/partial").mkdir(parents=True, exist_ok=True)
         binary = (self.apt / "sources.list").read_text()
-        (self.downloads / "sources.list").write_text(binary + re.sub(r"(?m)^deb ", "deb-src ", binary))
+        source = re.sub(r"(?m)^deb ", "deb-src ", binary)
+        security = re.sub(r"/? (\w+) main", r"-security \1-security main", source)
         apt = ["apt-get", "-qq", "-c", self.apt / "apt.conf", f"-oDir::Cache={self.downloads}"]
         apt += [f"-oDir::Etc::sourcelist={self.downloads}/sources.list", f"-oDir::State::lists={self.downloads}/lists"]
-        # Of a source package only the makers' archive is needed; who unpacks it finds out if it is missing.
-        for command in (["update"], words):
-            subprocess.run([*apt, *command], cwd=self.downloads, check=False, stdout=subprocess.DEVNULL)
+        # A version may be in the archive of security updates alone. Who unpacks a file finds out if it is missing.
+        for sources in (source, security):
+            (self.downloads / "sources.list").write_text(binary + sources)
+            for command in (["update"], words):
+                done = subprocess.run([*apt, *command], cwd=self.downloads, stdout=subprocess.DEVNULL)
+            if done.returncode == 0:
+                return
 
 
 def prepare(suite, folder, pollux):

@@ -247,7 +247,7 @@ impl Turn<'_> {
         }
         self.write(header.control, &control.bytes)?;
         self.write_u64(place + 40, control.bytes.len() as u64)?;
-        self.write_u32(place + 48, out_flags)?;
+        self.write_u32(place + 48, out_flags | flags as u32 & MSG_CMSG_CLOEXEC)?;
         Ok(if flags as u32 & MSG_TRUNC != 0 { whole } else { taken })
     }
 

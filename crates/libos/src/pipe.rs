@@ -38,13 +38,21 @@ pub(crate) struct Pipe {
     pub(crate) desk: Option<(u64, bool)>,
 }
 
+/// A copy of a queue's first bytes, made by slices.
+pub(crate) fn front(bytes: &VecDeque<u8>, max: usize) -> Vec<u8> {
+    let (first, second) = bytes.as_slices();
+    let first = &first[..max.min(first.len())];
+    [first, &second[..(max - first.len()).min(second.len())]].concat()
+}
+
 impl Pipe {
     fn is_full(&self) -> bool {
         self.pages.len() >= self.capacity / PAGE
     }
 
     fn take(&mut self, max: usize) -> Vec<u8> {
-        let taken: Vec<u8> = self.bytes.drain(..max.min(self.bytes.len())).collect();
+        let taken = front(&self.bytes, max);
+        self.bytes.drain(..taken.len());
         let mut left = taken.len();
         while let Some((begin, end)) = self.pages.front_mut().filter(|_| left > 0) {
             let piece = left.min(*end - *begin);
@@ -96,7 +104,7 @@ impl Libos {
     /// `None`: nothing there yet.
     /// What a read would take, left where it is.
     pub(crate) fn peek_pipe(&self, id: u32, max: usize) -> Vec<u8> {
-        self.pipes.get(id).map(|pipe| pipe.bytes.iter().take(max).copied().collect()).unwrap_or_default()
+        self.pipes.get(id).map(|pipe| front(&pipe.bytes, max)).unwrap_or_default()
     }
 
     pub(crate) fn read_pipe(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {

@@ -121,6 +121,8 @@ pub(crate) struct Socket {
     pub(crate) link: Link,
     pub(crate) local: Address,
     pub(crate) remote: Address,
+    /// What it was bound to before `connect` chose one of the machine's addresses.
+    pub(crate) wildcard: Option<Ip>,
     pub(crate) inbox: VecDeque<Message>,
     pub(crate) inbox_bytes: usize,
     /// The other end sends no more.
@@ -154,6 +156,7 @@ impl Socket {
             state: State::Idle,
             link: Link::None,
             local: Address::None,
+            wildcard: None,
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             inbox: VecDeque::new(),
             inbox_bytes: 0,
@@ -326,16 +329,20 @@ impl Libos {
             return Ok(is_over.then(Message::default));
         }
         if peeks {
-            let mut message = socket.inbox.front().cloned().unwrap_or_default();
-            message.files.clear();
-            message.bytes.truncate(max);
-            return Ok(Some(message));
+            return Ok(socket.inbox.front().map(|first| Message {
+                bytes: crate::pipe::front(&first.bytes, max).into(),
+                files: Vec::new(),
+                from: first.from.clone(),
+                who: first.who,
+            }));
         }
         let Some(mut message) = socket.inbox.pop_front() else { return Ok(None) };
         if !is_stream {
             socket.inbox_bytes -= message.bytes.len();
         } else if message.bytes.len() > max {
-            let rest = message.bytes.split_off(max);
+            let taken = crate::pipe::front(&message.bytes, max).into();
+            let mut rest = core::mem::replace(&mut message.bytes, taken);
+            rest.drain(..max);
             let (from, who) = (message.from.clone(), message.who);
             socket.inbox.push_front(Message { bytes: rest, files: Vec::new(), from, who });
             socket.inbox_bytes -= max;
@@ -419,7 +426,7 @@ impl Libos {
                 match other.inbox.back_mut().filter(|_| is_more) {
                     Some(last) => last.bytes.extend(&bytes[..len]),
                     None => other.inbox.push_back(Message {
-                        bytes: bytes[..len].iter().copied().collect(),
+                        bytes: bytes[..len].to_vec().into(),
                         files,
                         from,
                         who,
@@ -509,7 +516,7 @@ impl Libos {
             // UDP drops what nobody reads; a UNIX socket makes its sender wait.
             return Ok(if matches!(to, Address::Inet(..)) { bytes.len() } else { 0 });
         }
-        other.inbox.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, who });
+        other.inbox.push_back(Message { bytes: bytes.to_vec().into(), files, from, who });
         other.inbox_bytes += bytes.len();
         self.notify(Key::Socket(target), Ready::IN);
         Ok(bytes.len())

@@ -383,16 +383,20 @@ impl Turn<'_> {
 
     /// `connect` of a datagram socket: where it sends from then on.
     fn aim(&mut self, id: u32, address: Address) -> Answer {
-        if let Address::Inet(to, _) = address {
-            self.os.bind_any(id)?;
-            let own = self.os.source_for(to).ok_or(Errno::ENETUNREACH)?;
-            if let Address::Inet(ip, _) = &mut self.os.socket_mut(id)?.local
-                && ip.is_any()
-            {
-                *ip = own;
+        let own = match address {
+            Address::Inet(to, _) => {
+                self.os.bind_any(id)?;
+                Some(self.os.source_for(to).ok_or(Errno::ENETUNREACH)?)
             }
+            _ => None,
+        };
+        let socket = self.os.socket_mut(id)?;
+        if let Address::Inet(ip, _) = &mut socket.local
+            && let Some(wildcard) = socket.wildcard.or(ip.is_any().then_some(*ip))
+        {
+            (socket.wildcard, *ip) = (Some(wildcard), own.unwrap_or(wildcard));
         }
-        self.os.socket_mut(id)?.remote = address;
+        socket.remote = address;
         Ok(0)
     }
 

@@ -182,6 +182,9 @@ pub(crate) const PIECES: &[(&str, &str)] = &[
         say((recvmsg(fd, &message, 0), message.msg_controllen));
         for (int i = 0; i < 7; i++)
             say(beside[i]);
+        fd = socket(AF_INET, SOCK_DGRAM, 0);
+        connect(fd, (void *)&at, len), connect(fd, &(struct sockaddr){ AF_UNSPEC }, len);
+        say((getsockname(fd, (void *)&at, &len), at.sin_addr.s_addr));
         "#,
     ),
     (
