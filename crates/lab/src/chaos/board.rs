@@ -23,6 +23,8 @@ pub struct Violation {
 pub struct Board {
     /// Where chance started.
     pub seed: u64,
+    /// Whether the guest was a program without a kernel: its "instructions" are system calls.
+    pub native: bool,
     /// Whether the hosts had a network of their own, or all was on the loopback device.
     pub namespaces: bool,
     /// How many there were.
@@ -157,8 +159,9 @@ impl Board {
         // Where links cannot fail, other faults are drawn.
         let loopback = if self.namespaces { "" } else { " --no-netns" };
         let strategy = self.strategy.map_or_else(String::new, |one| format!(" --strategy {}", one.name()));
+        let native = if self.native { " --native" } else { "" };
         format!(
-            "pollux chaos --seed {seed} --round {round} --hosts {hosts} --arbiter {arbiter}{strategy}{loopback}"
+            "pollux chaos{native} --seed {seed} --round {round} --hosts {hosts} --arbiter {arbiter}{strategy}{loopback}"
         )
     }
 
@@ -176,7 +179,12 @@ impl Board {
         if self.lives > 0 {
             row("VMs that lived through them", self.lives.to_string());
         }
-        row("guest instructions", format!("{:.1} billion", self.counts.instructions as f64 / 1e9));
+        match self.native {
+            true => row("system calls", self.counts.instructions.to_string()),
+            false => {
+                row("guest instructions", format!("{:.1} billion", self.counts.instructions as f64 / 1e9))
+            }
+        }
         for (name, count) in &self.injected {
             let [gap, allowed] = self.longest_ms.get(name).copied().unwrap_or_default();
             row(&format!("  {name}"), format!("{count:<6} longest wait {gap:.0} of {allowed:.0} ms"));

@@ -12,7 +12,7 @@ use super::log::Log;
 use super::plan::ArbiterLoss;
 use super::strategy::Strategy;
 use super::umpire::{Kind, Umpire, Way};
-use crate::guest_files::GuestFiles;
+use crate::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
 use crate::processes::{spawn_saying_into, status_of, wait_for};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_host::control::{Request, ask};
@@ -96,6 +96,34 @@ pub struct Setup<'a> {
     pub arbiter: Kind,
 }
 
+impl Setup<'_> {
+    /// Makes a host's disk.
+    fn make_disk(&self, disk: &Path) -> Result<()> {
+        if self.guest.program.is_some() {
+            return Ok(pollux_host::volume::create(disk, VOLUME_BYTES, None)?);
+        }
+        let source = self.base.map(|base| &base.disk).or(self.guest.disk.as_ref());
+        pollux_image::fresh_disk_copy(source.context("the guest has no disk")?, disk)
+            .with_context(|| format!("cannot copy the disk to {}", disk.display()))
+    }
+
+    /// What the first primary is told of its guest. It comes last: a program's words end a command.
+    fn say_guest(&self, command: &mut Command, disk: &Path) {
+        if let Some((root, words)) = &self.guest.program {
+            command.args(["--native", "--memory", self.memory, "--root"]).arg(root);
+            command.arg("--volume").arg(format!("{}:{VOLUME_AT}", disk.display())).arg("--").args(*words);
+            return;
+        }
+        command.arg("--disk").arg(disk);
+        match self.base {
+            Some(base) => {
+                command.args(["--memory", self.memory, "--snapshot"]).arg(&base.snapshot);
+            }
+            None => from_reset(command, self.guest, self.memory, self.harts),
+        }
+    }
+}
+
 /// What every replica is told.
 struct Words {
     folder: PathBuf,
@@ -156,7 +184,7 @@ impl Words {
         command.env(pollux_store::fault::VARIABLE, self.arbiter_fault(host));
         command.envs(self.trust.iter().map(|trust| ("POLLUX_TRUST", trust)));
         command.args(["--trust-disks", "--disk-hang-ms", &DISK_HANG_MS.to_string()]);
-        command.args(["--net", &self.net, "--arbiter", &self.arbiter, "--disk"]).arg(self.path(host, ".img"));
+        command.args(["--net", &self.net, "--arbiter", &self.arbiter]);
         command.arg("--console").arg(format!("file={}", self.path(host, ".console").display()));
     }
 
@@ -166,6 +194,7 @@ impl Words {
         let child = spawn_saying_into(&self.folder, NAMES[host], wrapper, said, |c| {
             c.args(["backup", "--listen", &self.addresses[host], "--instance", NAMES[host]]);
             self.say(c, host);
+            c.arg("--disk").arg(self.path(host, ".img"));
             if self.addresses.len() > PARTS.len() {
                 c.args(["--backup", &self.others(host)]);
             }
@@ -196,13 +225,9 @@ impl<'a> Hosts<'a> {
             folder,
             trust,
         };
-        let source = setup.base.map(|base| &base.disk).or(setup.guest.disk.as_ref());
-        let source = source.context("the guest has no disk")?;
         let mut logs = Vec::new();
         for host in 0..setup.hosts {
-            let disk = words.path(host, ".img");
-            pollux_image::fresh_disk_copy(source, &disk)
-                .with_context(|| format!("cannot copy the disk to {}", disk.display()))?;
+            setup.make_disk(&words.path(host, ".img"))?;
             logs.push(Log::start(&words.path(host, ".log"))?);
         }
         let wrapper = |host| cable.map(|cable| cable.wrapper(host)).unwrap_or_default();
@@ -213,12 +238,7 @@ impl<'a> Hosts<'a> {
             c.args(["run", "--name", VM, "--backup", &words.others(0)]);
             words.say(c, 0);
             c.args(["--digest-s", &(setup.digest_ms as f64 / 1e3).to_string()]);
-            match setup.base {
-                Some(base) => {
-                    c.args(["--memory", setup.memory, "--snapshot"]).arg(&base.snapshot);
-                }
-                None => from_reset(c, setup.guest, setup.memory, setup.harts),
-            }
+            setup.say_guest(c, &words.path(0, ".img"));
         })?;
         let children = [RefCell::new(first)].into_iter().chain(waiting);
         let hosts = children.zip(logs).map(|(child, log)| Host { child, log }).collect();

@@ -72,6 +72,9 @@ pub struct ChaosArgs {
     /// Keep every pair one VM in this way [default: another one each round]
     #[arg(long, value_enum)]
     pub strategy: Option<Strategy>,
+    /// Debian's redis for x86-64 with a volume, on the host's own CPU and without a kernel, in place of a VM
+    #[arg(long, conflicts_with = "kernel")]
+    pub native: bool,
     /// All hosts on the loopback device: needs no root, and leaves the faults of the link out
     #[arg(long)]
     pub no_netns: bool,
@@ -112,6 +115,10 @@ struct Run<'a> {
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     args.source.patience()?;
     ensure!(args.minutes.is_none_or(|m| (0.0..=1e6).contains(&m)), "--minutes must be 0 to 1000000");
+    ensure!(
+        !args.native || args.strategy.is_none_or(|one| one == one.for_programs()),
+        "--strategy checkpoint and journal are for VMs with a kernel: --native has lockstep and epoch"
+    );
     if let Some(why) = umpire::obstacle(args.arbiter) {
         bail!("{why}");
     }
@@ -127,7 +134,11 @@ pub fn run(args: &ChaosArgs) -> Result<bool> {
             bail!("{why}; --no-netns runs all hosts on the loopback device, without link faults")
         }
     };
-    let guest = GuestFiles::debian(&args.source, say)?;
+    let guest = if args.native {
+        GuestFiles::native(&args.source, say)
+    } else {
+        GuestFiles::debian(&args.source, say)
+    }?;
     say(&format!("seed {seed}"));
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
@@ -138,7 +149,7 @@ pub fn run(args: &ChaosArgs) -> Result<bool> {
     let stalls = Stalls::watch(&work).with_context(|| format!("cannot write to {}", work.display()))?;
     let ground = Ground { args, seed, guest, cable, interrupted, work, stalls };
     let mut board = Board::new(seed, ground.cable.is_some(), hosts, args.arbiter);
-    board.strategy = args.strategy;
+    (board.strategy, board.native) = (args.strategy, args.native);
     let mut run = Run { ground: &ground, bases: BTreeMap::new(), board, begun: Instant::now() };
     run.rounds()?;
     run.board.seconds = run.begun.elapsed().as_secs_f64();
@@ -172,7 +183,12 @@ impl Ground<'_> {
     fn plan(&self, number: u64) -> Plan {
         let draw = if self.args.hosts > 2 { Plan::draw_of_life } else { Plan::draw };
         let plan = draw(self.seed, number, self.cable.is_some());
-        Plan { strategy: self.args.strategy.unwrap_or(plan.strategy), ..plan }
+        let strategy = self.args.strategy.unwrap_or(plan.strategy);
+        match self.args.native {
+            // A program starts at once, and needs no snapshot to start from.
+            true => Plan { strategy: strategy.for_programs(), harts: 1, boots: true, ..plan },
+            false => Plan { strategy, ..plan },
+        }
     }
 
     fn folder(&self) -> Result<tempfile::TempDir> {

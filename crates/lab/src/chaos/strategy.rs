@@ -35,6 +35,14 @@ impl Strategy {
         Random::new(seed, &format!("chaos strategy {round}")).pick(Self::value_variants())
     }
 
+    /// What takes its place for a program without a kernel, whose machine makes no checkpoints.
+    pub fn for_programs(self) -> Self {
+        match self {
+            Self::Lockstep | Self::Checkpoint => Self::Lockstep,
+            Self::Epoch | Self::Journal => Self::Epoch,
+        }
+    }
+
     /// The stable name.
     pub fn name(self) -> &'static str {
         match self {
