@@ -6,7 +6,8 @@
  *
  * Works in the current folder, which should be empty. Prints a line for each call from number FIRST on (all by default),
  * and at the end what all of them come to. KINDS is a sum of 1 (files), 2 (pipes and sockets), 4 (epoll), 8 (memory) and
- * 16 (signals); all by default. Numbers that a kernel may choose (inodes, times, process ids) are left out.
+ * 16 (signals), which are the default, and 32 (TCP over 127.0.0.1, which a busy kernel may deliver late).
+ * Numbers that a kernel may choose (inodes, times, process ids) are left out.
  * No C library, so that it is the same program for every architecture.
  */
 #include "linux.h"
@@ -18,7 +19,8 @@ enum { READ = 0, WRITE = 1, CLOSE = 3, FSTAT = 5, LSEEK = 8, MMAP = 9, MPROTECT 
        KILL = 62, FCNTL = 72, FLOCK = 73, FTRUNCATE = 77, FCHDIR = 81, FCHMOD = 91, UMASK = 95, SIGPENDING = 127,
        GETDENTS = 217, EPOLL_CTL = 233, OPENAT = 257, MKDIRAT = 258, STATAT = 262, UNLINKAT = 263, LINKAT = 265,
        SYMLINKAT = 266, READLINKAT = 267, ACCESSAT = 269, PPOLL = 271, EPOLL_PWAIT = 281, FALLOCATE = 285, EVENTFD = 290,
-       EPOLL_CREATE = 291, DUP3 = 292, PIPE = 293, PRLIMIT = 302, RENAMEAT2 = 316, COPY_RANGE = 326, CLOSE_RANGE = 436 };
+       EPOLL_CREATE = 291, DUP3 = 292, PIPE = 293, PRLIMIT = 302, RENAMEAT2 = 316, COPY_RANGE = 326, CLOSE_RANGE = 436,
+       BIND = 49, NEW_SOCKET = 41, CONNECT = 42, LISTEN = 50, GETSOCKNAME = 51, SETSOCKOPT = 54, GETSOCKOPT = 55, ACCEPT = 288 };
 #else
 enum { READ = 63, WRITE = 64, CLOSE = 57, FSTAT = 80, LSEEK = 62, MMAP = 222, MPROTECT = 226, MUNMAP = 215, SIGACTION = 134,
        SIGPROCMASK = 135, IOCTL = 29, PREAD = 67, PWRITE = 68, READV = 65, WRITEV = 66, MREMAP = 216, MSYNC = 227,
@@ -26,13 +28,16 @@ enum { READ = 63, WRITE = 64, CLOSE = 57, FSTAT = 80, LSEEK = 62, MMAP = 222, MP
        EXIT = 93, KILL = 129, FCNTL = 25, FLOCK = 32, FTRUNCATE = 46, FCHDIR = 50, FCHMOD = 52, UMASK = 166, SIGPENDING = 136,
        GETDENTS = 61, EPOLL_CTL = 21, OPENAT = 56, MKDIRAT = 34, STATAT = 79, UNLINKAT = 35, LINKAT = 37, SYMLINKAT = 36,
        READLINKAT = 78, ACCESSAT = 48, PPOLL = 73, EPOLL_PWAIT = 22, FALLOCATE = 47, EVENTFD = 19, EPOLL_CREATE = 20,
-       DUP3 = 24, PIPE = 59, PRLIMIT = 261, RENAMEAT2 = 276, COPY_RANGE = 285, CLOSE_RANGE = 436 };
+       DUP3 = 24, PIPE = 59, PRLIMIT = 261, RENAMEAT2 = 276, COPY_RANGE = 285, CLOSE_RANGE = 436,
+       BIND = 200, NEW_SOCKET = 198, CONNECT = 203, LISTEN = 201, GETSOCKNAME = 204, SETSOCKOPT = 208, GETSOCKOPT = 209, ACCEPT = 242 };
 #endif
 
-enum { HERE = -100, FDS = 13, NAMES = 10, BUFFER = 16384, REGION = 16 * 4096, RDONLY = 0, BAD = 1 };
+enum { HERE = -100, FDS = 13, NAMES = 10, BUFFER = 16384, REGION = 16 * 4096, RDONLY = 0, RDHUP = 0x2000 };
+/* O_NONBLOCK, which means nothing to a plain file. */
+enum { WAS_MAPPED = 04000 };
 
 static u64 state;
-static u64 number, first, sum = 14695981039346656037ul;
+static u64 number, first, kinds, sum = 14695981039346656037ul;
 static u8 buffer[BUFFER];
 static const char *const names[NAMES] = { "a", "b", "c", "d", "d/e", "d/f", "a/x", "missing/y", ".", "d/../b" };
 
@@ -56,7 +61,8 @@ static u64 length(const char *text)
 
 static void say(const char *text) { call(WRITE, 1, (i64)text, length(text), 0, 0, 0); }
 
-static char line[512];
+/* Lines go out many at a time. */
+static char line[16384];
 static u32 filled;
 
 static void put(const char *text)
@@ -100,7 +106,6 @@ static void note(const char *name, i64 a, i64 b, i64 c, i64 result, u64 effect)
     fold(effect);
     if (number < first)
         return;
-    filled = 0;
     put_number(number);
     put(" ");
     put(name);
@@ -118,7 +123,10 @@ static void note(const char *name, i64 a, i64 b, i64 c, i64 result, u64 effect)
     }
     line[filled++] = '\n';
     line[filled] = 0;
-    say(line);
+    if (filled > sizeof line - 512) {
+        say(line);
+        filled = 0;
+    }
 }
 
 static void fill(u64 len)
@@ -179,6 +187,44 @@ static u32 kind_of(i64 fd)
 #endif
 }
 
+static u64 inode_of(i64 fd)
+{
+    static u64 stat[32];
+    return call(FSTAT, fd, (i64)stat, 0, 0, 0, 0) ? 0 : stat[1];
+}
+
+static i64 option(i64 fd, i64 name)
+{
+    int value = 0, len = sizeof value;
+    i64 result = call(GETSOCKOPT, fd, 1, name, (i64)&value, (i64)&len, 0);
+    return result ? result : value;
+}
+
+static int is_tcp(i64 fd) { return option(fd, 39) == 2; }
+
+#if defined(__x86_64__)
+struct __attribute__((packed)) event { u32 events; u64 data; };
+#else
+struct event { u32 events; u64 data; };
+#endif
+enum { EVENTS = 256 };
+static struct event events[EVENTS];
+static i64 epoll = -1;
+
+/* Reads or writes. An edge-triggered watch may be told again of what it knows, and nobody promises when: after a write that
+ * failed, and after a read of a part of what a socket holds, edges are taken and not looked at. */
+static i64 transfer(i64 how, i64 fd, i64 place, i64 len, i64 flags)
+{
+    int left = 0, writes = how == WRITE || how == WRITEV || how == SENDTO;
+    /* Whether an empty packet counts as unread at a close differs from version to version. */
+    i64 result = call(how, fd, place, writes && !len && option(fd, 3) == 5 ? 1 : len, flags, 0, 0);
+    if (!writes && kind_of(fd) == SOCKET)
+        call(IOCTL, fd, 0x541b, (i64)&left, 0, 0, 0);
+    if (left || (writes && result < 0 && kind_of(fd)))
+        call(EPOLL_PWAIT, epoll, (i64)events, EVENTS, 0, 0, 8);
+    return result;
+}
+
 static void files(void)
 {
     i64 fd = some_fd(), place, result;
@@ -186,7 +232,7 @@ static void files(void)
     /* How much a socket holds is counted by each kernel in its own way. */
     if (kind_of(fd) == SOCKET)
         len %= 300;
-    switch (below(34)) {
+    switch (below(36)) {
     case 0: case 1: case 2: {
         static const u32 ways[] = { 0, 1, 2, 0100 | 2, 0100 | 1, 0100 | 2 | 02000, 0100 | 0200 | 2, 01000 | 2, 0200000, 0400000,
                                     0100 | 2 | 01000, 010000000, 0100 | 2 | 02000000, 0200000 | 0400000 };
@@ -199,16 +245,19 @@ static void files(void)
         note("openat", *(char *)name, way, mode, result, 0);
         break;
     }
-    case 3: result = call(CLOSE, fd, 0, 0, 0, 0, 0); note("close", fd, 0, 0, result, 0); break;
+    /* As often as something is opened, or no descriptor would be free. */
+    case 3: case 34: case 35: result = call(CLOSE, fd, 0, 0, 0, 0, 0); note("close", fd, 0, 0, result, 0); break;
     case 4: case 5:
         place = some_place();
-        result = call(READ, fd, place, len, 0, 0, 0);
+        result = transfer(READ, fd, place, len, 0);
         note("read", fd, len, place == 64, result, result > 0 ? hash(buffer, result) : 0);
         break;
     case 6: case 7: case 8:
         fill(len);
-        place = some_place();
-        result = call(WRITE, fd, place, len, 0, 0, 0);
+        /* Whether a socket looks at its peer or at the bytes first differs from version to version; whether a file
+         * grows up to where a write fails, from file system to file system. */
+        place = kind_of(fd) == SOCKET || call(LSEEK, fd, 0, 1, 0, 0, 0) > 0 ? (i64)buffer : some_place();
+        result = transfer(WRITE, fd, place, len, 0);
         note("write", fd, len, place == 64, result, 0);
         break;
     case 9: {
@@ -348,6 +397,9 @@ static void files(void)
         /* Between what is no file, kernels differ from version to version. */
         if (kind_of(fd) != PLAIN || kind_of(to) == SOCKET)
             break;
+        /* A pipe is lent the file's pages, and shows later changes; so does a copy over its own source. */
+        if (kind_of(to) == PIPES || inode_of(to) == inode_of(fd))
+            len = 0;
         result = call(SENDFILE, to, fd, 0, len, 0, 0);
         note("sendfile", to, fd, len, result, 0);
         break;
@@ -363,18 +415,42 @@ static void files(void)
         i64 count = below(20) ? below(4) : 2000, writes = below(2);
         if (writes)
             fill(BUFFER);
-        if (kind_of(fd) != PLAIN && kind_of(fd) != PIPES)
+        if (kind_of(fd) == SOCKET)
+            pieces[3] %= 300;
+        else if (kind_of(fd) != PLAIN && kind_of(fd) != PIPES)
             break;
-        result = call(writes ? WRITEV : READV, fd, (i64)pieces, count, 0, 0, 0);
+        result = transfer(writes ? WRITEV : READV, fd, (i64)pieces, count, 0);
         note(writes ? "writev" : "readv", fd, pieces[1], count, result, 0);
     }
     }
 }
 
+/* Two ends of a connection, which send at once and never wait. */
+static i64 tcp_pair(int *pair)
+{
+    static i64 door = -1;
+    static u8 address[16] = { 2, 0, 0, 0, 127, 0, 0, 1 };
+    int len = sizeof address, on = 1;
+    if (door < 0) {
+        i64 low = call(NEW_SOCKET, 2, 1, 0, 0, 0, 0);
+        door = call(FCNTL, low, 0, FDS + 6, 0, 0, 0);
+        call(CLOSE, low, 0, 0, 0, 0, 0);
+        call(BIND, door, (i64)address, len, 0, 0, 0);
+        call(LISTEN, door, 1, 0, 0, 0, 0);
+        call(GETSOCKNAME, door, (i64)address, (i64)&len, 0, 0, 0);
+    }
+    pair[0] = call(NEW_SOCKET, 2, 1 | 04000, 0, 0, 0, 0);
+    call(CONNECT, pair[0], (i64)address, len, 0, 0, 0);
+    pair[1] = call(ACCEPT, door, 0, 0, 04000, 0, 0);
+    for (u32 i = 0; i < 2; i++)
+        call(SETSOCKOPT, pair[i], 6, 1, (i64)&on, sizeof on, 0);
+    return call(CONNECT, pair[0], (i64)address, len, 0, 0, 0);
+}
+
 static void streams(void)
 {
     i64 fd = some_fd(), result;
-    switch (below(12)) {
+    switch (below(13)) {
     case 0: {
         int pair[2] = { -1, -1 };
         result = call(PIPE, (i64)pair, below(10) ? 04000 : 1, 0, 0, 0, 0);
@@ -386,9 +462,9 @@ static void streams(void)
     }
     case 1: {
         int pair[2] = { -1, -1 };
-        i64 kind = below(3);
-        kind = kind == 0 ? 1 : kind == 1 ? 2 : 5;
-        result = call(SOCKETPAIR, 1, kind | 04000, 0, (i64)pair, 0, 0);
+        i64 kind = below(kinds & 32 ? 5 : 3);
+        kind = kind == 0 ? 1 : kind == 1 ? 2 : kind == 2 ? 5 : 0;
+        result = !kind ? tcp_pair(pair) : call(SOCKETPAIR, 1, kind | 04000, 0, (i64)pair, 0, 0);
         note("socketpair", kind, 0, 0, result, (u32)pair[0] << 8 | (u32)pair[1]);
         for (u32 i = 0; i < 2; i++)
             if (pair[i] >= FDS)
@@ -405,27 +481,28 @@ static void streams(void)
     }
     case 3: {
         u64 value = below(10) ? below(5) : ~0ul;
-        result = call(WRITE, fd, (i64)&value, 8, 0, 0, 0);
+        result = transfer(WRITE, fd, (i64)&value, 8, 0);
         note("write8", fd, value, 0, result, 0);
         break;
     }
     case 4: {
         u64 value = 0;
-        result = call(READ, fd, (i64)&value, 8, 0, 0, 0);
+        result = transfer(READ, fd, (i64)&value, 8, 0);
         note("read8", fd, 0, 0, result, result == 8 ? value : 0);
         break;
     }
     case 5: {
         u64 len = below(2000);
         fill(len);
-        result = call(SENDTO, fd, (i64)buffer, len, 0x4040, 0, 0);
+        result = transfer(SENDTO, fd, (i64)buffer, len, 0x4040);
         note("sendto", fd, len, 0, result, 0);
         break;
     }
     case 6: {
         u64 len = below(2000), flags = 0x40 | (below(3) ? 0 : 2) | (below(4) ? 0 : 0x20);
-        result = call(RECVFROM, fd, (i64)buffer, len, flags, 0, 0);
-        u64 there = result > (i64)len ? len : (u64)result;
+        result = transfer(RECVFROM, fd, (i64)buffer, len, flags);
+        /* TCP throws away what MSG_TRUNC takes. */
+        u64 there = flags & 0x20 && is_tcp(fd) ? 0 : result > (i64)len ? len : (u64)result;
         note("recvfrom", fd, len, flags, result, result > 0 ? hash(buffer, there) : 0);
         break;
     }
@@ -436,16 +513,16 @@ static void streams(void)
         break;
     }
     case 8: case 9: {
-        struct { int fd; short events, revents; } fds[6];
-        u64 none[2] = { 0, 0 }, effect = 0;
-        for (u32 i = 0; i < 6; i++) {
+        struct { int fd; short events, revents; } fds[3];
+        u64 none[2] = { 0, 0 }, effect = 1;
+        for (u32 i = 0; i < 3; i++) {
             fds[i].fd = below(10) ? (int)some_fd() : -1;
-            fds[i].events = below(8);
+            fds[i].events = below(8) | RDHUP;
             fds[i].revents = 0x77;
         }
-        result = call(PPOLL, (i64)fds, 6, (i64)none, 0, 0, 0);
-        for (u32 i = 0; i < 6; i++)
-            effect = effect * 64 + (u16)fds[i].revents;
+        result = call(PPOLL, (i64)fds, 3, (i64)none, 0, 0, 0);
+        for (u32 i = 0; i < 3; i++)
+            effect = effect * 100000 + (u16)fds[i].revents;
         note("ppoll", fds[0].fd, fds[1].fd, fds[2].fd, result, effect);
         break;
     }
@@ -455,12 +532,13 @@ static void streams(void)
         note("ioctl FIONREAD", fd, 0, 0, result, result ? 0 : available);
         break;
     }
+    case 11: note("error", fd, 0, 0, option(fd, 4), 0); break;
     default: {
         i64 way = (below(2) + 1) | 4;
         if (below(3) == 0)
             way = 8;
         /* What has no file of its own shares one, and which is the kernel's to say. */
-        if (kind_of(fd) == 0)
+        if (kind_of(fd) == 0 || (kind_of(fd) == PLAIN && call(FCNTL, fd, 3, 0, 0, 0, 0) & WAS_MAPPED))
             break;
         result = call(FLOCK, fd, way, 0, 0, 0, 0);
         note("flock", fd, way, 0, result, 0);
@@ -470,13 +548,8 @@ static void streams(void)
 
 static void epolls(void)
 {
-    static i64 epoll = -1;
     i64 fd = some_fd(), result;
-#if defined(__x86_64__)
-    struct __attribute__((packed)) event { u32 events; u64 data; } event, events[8];
-#else
-    struct event { u32 events; u64 data; } event, events[8];
-#endif
+    struct event event;
     if (epoll < 0) {
         i64 low = call(EPOLL_CREATE, 0, 0, 0, 0, 0, 0);
         epoll = call(FCNTL, low, 0, FDS + 5, 0, 0, 0);
@@ -484,18 +557,21 @@ static void epolls(void)
     }
     if (below(2)) {
         i64 op = below(10) ? below(3) + 1 : 7;
-        event.events = below(8) | (below(3) ? 0 : 1u << 31) | (below(4) ? 0 : 1u << 30);
+        event.events = below(8) & 5;
+        event.events |= below(3) ? 0 : RDHUP;
+        /* TCP has edges whenever an acknowledgement comes. */
+        event.events |= below(3) || is_tcp(fd) ? 0 : 1u << 31;
+        event.events |= below(4) ? 0 : 1u << 30;
         event.data = fd;
         result = call(EPOLL_CTL, epoll, op, fd, (i64)&event, 0, 0);
         note("epoll_ctl", op, fd, event.events, result, 0);
     } else {
-        i64 max = below(8) + 1;
         u64 effect = 0;
-        result = call(EPOLL_PWAIT, epoll, (i64)events, max, 0, 0, 8);
-        /* The order is not promised. */
+        result = call(EPOLL_PWAIT, epoll, (i64)events, EVENTS, 0, 0, 8);
+        /* The order is not promised: each descriptor has five bits. */
         for (i64 i = 0; i < result; i++)
-            effect += (events[i].data + 1) * (events[i].events + 7) * 2654435761ul;
-        note("epoll_pwait", max, 0, 0, result, result == max ? 1 : effect);
+            effect += (u64)(events[i].events % 32 + events[i].events / RDHUP * 2) << (events[i].data - 3) * 5;
+        note("epoll_pwait", 0, 0, 0, result, effect);
     }
 }
 
@@ -514,6 +590,11 @@ static void memory(void)
          * file that changes is nobody's promise. */
         if (!anonymous && (kind_of(fd) == SOCKET || !shared))
             break;
+        /* On Linux a mapping keeps its file open, and so its lock; in the library OS it does not. */
+        if (!anonymous && kind_of(fd) == PLAIN) {
+            call(FLOCK, fd, 8, 0, 0, 0, 0);
+            call(FCNTL, fd, 4, call(FCNTL, fd, 3, 0, 0, 0, 0) | WAS_MAPPED, 0, 0, 0);
+        }
         result = call(MMAP, (i64)place, pages * 4096, 1 | writes * 2, 0x10 | (shared ? 1 : 2) | (anonymous ? 0x20 : 0),
                       anonymous ? -1 : fd, 0);
         note("mmap", page, pages, shared | writes * 2 | anonymous * 4, result < 0 && result > -4096 ? result : 0, 0);
@@ -632,7 +713,7 @@ __attribute__((noreturn, used)) static void begin(i64 *stack)
     state = parse(args[1]) * 2654435761ul + 88172645463325252ul;
     u64 count = parse(args[2]);
     first = stack[0] > 3 ? parse(args[3]) : 0;
-    u64 kinds = stack[0] > 4 ? parse(args[4]) : 31;
+    kinds = stack[0] > 4 ? parse(args[4]) : 31;
     call(CLOSE_RANGE, 3, ~0u, 0, 0, 0, 0);
     call(UMASK, 022, 0, 0, 0, 0, 0);
     /* A write to a pipe that nobody reads is an error, and no end. */
@@ -645,7 +726,6 @@ __attribute__((noreturn, used)) static void begin(i64 *stack)
         if (kinds >> which & 1)
             all[which]();
     }
-    filled = 0;
     put("all ");
     put_number(sum >> 1);
     put("\n");

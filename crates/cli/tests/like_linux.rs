@@ -29,6 +29,43 @@ const PIECES: &[(&str, &str)] = &[
         "#,
     ),
     (
+        "TCP's other end hears that nothing more comes, and learns by a reset that nobody reads",
+        r#"
+        struct sockaddr_in at = { AF_INET, 0, { htonl(INADDR_LOOPBACK) } };
+        int door = socket(AF_INET, SOCK_STREAM, 0), one = socket(AF_INET, SOCK_STREAM, 0), len = sizeof at;
+        bind(door, (void *)&at, len), listen(door, 1), getsockname(door, (void *)&at, &len);
+        connect(one, (void *)&at, len);
+        int other = accept(door, 0, 0);
+        shutdown(other, SHUT_RD);
+        say(send(one, "a", 1, MSG_NOSIGNAL));
+        close(one), close(other);
+        connect(one = socket(AF_INET, SOCK_STREAM, 0), (void *)&at, len);
+        close(accept(door, 0, 0));
+        struct pollfd end = { one, POLLRDHUP }, reset = { one };
+        say((poll(&end, 1, -1), end.revents));
+        say(send(one, "a", 1, MSG_NOSIGNAL));
+        poll(&reset, 1, -1);
+        say(read(one, &len, 1));
+        say(send(one, "a", 1, MSG_NOSIGNAL));
+        say(shutdown(one, SHUT_WR));
+        "#,
+    ),
+    (
+        "who sends more datagrams than fit goes on when they are read",
+        r#"
+        struct sockaddr_un at = { AF_UNIX, "datagrams" };
+        int to = socket(AF_UNIX, SOCK_DGRAM, 0), from = socket(AF_UNIX, SOCK_DGRAM, 0), all = 0;
+        static char room[30000];
+        bind(to, (void *)&at, sizeof at), connect(from, (void *)&at, sizeof at);
+        int child = fork();
+        for (int i = 0; i < 30; i++)
+            all += child ? read(to, room, sizeof room) : write(from, room, sizeof room);
+        if (!child)
+            _exit(0);
+        say((waitpid(child, 0, 0), all));
+        "#,
+    ),
+    (
         "a socket's file belongs to who binds it",
         r#"
         struct sockaddr_un at = { AF_UNIX, "socket" };

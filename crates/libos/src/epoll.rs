@@ -25,6 +25,8 @@ const EPOLLONESHOT: u32 = 1 << 30;
 const EPOLLET: u32 = 1 << 31;
 /// Bits that say how, and not what.
 const HOW: u32 = 0xf000_0000;
+/// Errors and the end are told whether they are asked for or not.
+const ALWAYS: u32 = Ready::ERR.0 | Ready::HUP.0;
 /// Most files of one `poll`.
 const POLL_MAX: u64 = 1 << 16;
 /// Epolls within epolls, at most.
@@ -35,6 +37,7 @@ type Watched = (u32, u32);
 
 #[derive(Clone, Copy, Debug)]
 struct Watch {
+    /// With [`ALWAYS`], unless it was for one shot that has been fired.
     events: u32,
     data: u64,
     key: Option<Key>,
@@ -75,10 +78,7 @@ impl Epolls {
         for (id, watched) in watching {
             let Some(epoll) = self.table.get_mut(id) else { continue };
             let events = epoll.watches.get(&watched).map_or(0, |watch| watch.events);
-            // Errors and the end are always told.
-            let wants = ready.with_bands().0 & (events | Ready::ERR.0 | Ready::HUP.0) & !HOW != 0
-                && events & !HOW != 0;
-            if wants {
+            if ready.with_bands().0 & events & !HOW != 0 {
                 epoll.enlist(watched);
                 if told.last() != Some(&id) {
                     told.push(id);
@@ -89,7 +89,13 @@ impl Epolls {
     }
 
     fn remove(&mut self, id: u32, watched: Watched) -> Option<Watch> {
-        let watch = self.table.get_mut(id)?.watches.remove(&watched)?;
+        let epoll = self.table.get_mut(id)?;
+        let watch = epoll.watches.remove(&watched)?;
+        if watch.is_listed
+            && let Some(at) = epoll.list.iter().position(|listed| *listed == watched)
+        {
+            epoll.list.remove(at);
+        }
         if let Some(key) = watch.key {
             self.by_key.remove(&(key, id, watched));
         }
@@ -162,7 +168,7 @@ impl Libos {
             let Some(watch) = epoll.watches.get(watched) else { return false };
             match self.files.get(watched.1).map(|file| &file.kind) {
                 Some(Kind::Epoll(inner)) => self.has_ready(*inner, depth + 1),
-                _ => self.ready(watched.1).0.with_bands().0 & (watch.events | 0x18) & !HOW != 0,
+                _ => self.ready(watched.1).0.with_bands().0 & watch.events & !HOW != 0,
             }
         })
     }
@@ -190,8 +196,8 @@ impl Libos {
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };
             let Some(watch) = epoll.watches.get_mut(&watched) else { continue };
             watch.is_listed = false;
-            let happened = ready.0 & (watch.events | Ready::ERR.0 | Ready::HUP.0) & !HOW;
-            if happened == 0 || watch.events & !HOW == 0 {
+            let happened = ready.0 & watch.events & !HOW;
+            if happened == 0 {
                 continue;
             }
             events.push((happened, watch.data));
@@ -230,7 +236,7 @@ impl Turn<'_> {
             DEL => (0, 0),
             _ => {
                 let bytes = self.read(event, if packed { 12 } else { 16 })?;
-                (get_u32(&bytes, 0), get_u64(&bytes, if packed { 4 } else { 8 }))
+                (get_u32(&bytes, 0) | ALWAYS, get_u64(&bytes, if packed { 4 } else { 8 }))
             }
         };
         let own = self.file(epoll)?;
@@ -263,6 +269,12 @@ impl Turn<'_> {
             (ADD | MOD, _) => {}
             _ => return Err(Errno::EINVAL.into()),
         }
+        // The ends of a pipe share their news, and that of the other one is no edge.
+        let events = match kind {
+            Kind::PipeIn(_) => events & !Ready::OUT.with_bands().0,
+            Kind::PipeOut(_) => events & !Ready::IN.with_bands().0,
+            _ => events,
+        };
         let (ready, key) = self.os.ready(file);
         let is_listed = before.is_some_and(|watch| watch.is_listed);
         let epolls = &mut self.os.epolls;
@@ -272,7 +284,7 @@ impl Turn<'_> {
         epolls.by_file.insert((file, id, fd as u32));
         let Some(epoll) = epolls.table.get_mut(id) else { return Err(Errno::EBADF.into()) };
         epoll.watches.insert(watched, Watch { events, data, key, is_listed });
-        if ready.with_bands().0 & (events | 0x18) & !HOW != 0 {
+        if ready.with_bands().0 & events & !HOW != 0 {
             epoll.enlist(watched);
             self.os.notify(Key::Epoll(id), Ready::IN);
         }
@@ -347,7 +359,7 @@ impl Turn<'_> {
                 Ok(file) => {
                     let (ready, key) = self.os.ready(file);
                     keys.extend(key);
-                    ready.with_bands().0 & (events | 0x18) & 0xffff
+                    ready.with_bands().0 & (events | ALWAYS) & 0xffff
                 }
             };
             entry[6..8].copy_from_slice(&(happened as u16).to_le_bytes());

@@ -173,11 +173,13 @@ impl Turn<'_> {
             // Where there is nothing, nobody looks where it would go.
             Err(Errno::EFAULT) if !self.os.has_data(file) => Vec::new(),
             Err(Errno::EFAULT) => {
-                // A message that does not find its place is lost.
-                if let Kind::Socket(socket) = kind
-                    && self.os.socket(socket)?.kind != STREAM
-                {
-                    self.os.receive_bytes(socket, 0, false)?;
+                // A message or a count that does not find its place is lost.
+                let is_lost = match kind {
+                    Kind::Socket(socket) => self.os.socket(socket)?.kind != STREAM,
+                    _ => matches!(kind, Kind::Event(_) | Kind::Timer(_)),
+                };
+                if is_lost && self.take_stream(&kind, flags, wanted as usize)?.is_empty() {
+                    return Ok(0);
                 }
                 return Err(Errno::EFAULT.into());
             }
@@ -379,7 +381,8 @@ impl Turn<'_> {
             Ok(taken) => done + taken as u64,
             Err(_) if done > 0 => return Ok(done),
             Err(errno) => {
-                if errno == Errno::EPIPE {
+                let is_message = matches!(key, Key::Socket(id) if self.os.socket(id)?.kind != STREAM);
+                if errno == Errno::EPIPE && !is_message {
                     signal::send_task(self.os, self.id, Info::kernel(SIGPIPE));
                 }
                 return Err(errno.into());
@@ -401,21 +404,23 @@ impl Turn<'_> {
         self.may_transfer(to, true)?;
         let target = self.description(to)?;
         let (into, target_flags) = (target.kind.clone(), target.flags);
+        // As Linux: the target is looked at even if there is nothing to send.
+        if let Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) = into {
+            let ready = self.os.pipe_ready(pipe, false, true);
+            if ready.0 != Ready::OUT.0 {
+                let taken = if ready.0 & Ready::ERR.0 != 0 { Err(Errno::EPIPE) } else { Ok(0) };
+                return self.after_giving(taken, 0, 1, target_flags & O_NONBLOCK == 0, Key::Pipe(pipe));
+            }
+        } else if target_flags & O_APPEND != 0 {
+            return Err(Errno::EINVAL.into());
+        }
         if count == 0 {
             return Ok(0);
-        }
-        if let Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) = into
-            && self.os.pipes.get(pipe).is_some_and(|pipe| pipe.readers == 0)
-        {
-            return self.after_giving(Err(Errno::EPIPE), 0, 1, false, Key::Pipe(pipe));
         }
         let description = self.description(from)?;
         let (Kind::File(ino), offset) = (description.kind.clone(), description.offset) else {
             return Err(Errno::EINVAL.into());
         };
-        if target_flags & O_APPEND != 0 {
-            return Err(Errno::EINVAL.into());
-        }
         let start = if place == 0 { offset } else { self.read_u64(place)? };
         if start > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());

@@ -86,6 +86,7 @@ mod signal;
 mod signal_calls;
 mod socket;
 mod socket_calls;
+mod socket_ends;
 mod socket_options;
 mod splice;
 mod system;

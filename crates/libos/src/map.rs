@@ -350,7 +350,11 @@ impl Turn<'_> {
             return Err(Errno::ENOMEM.into());
         }
         let protection = protection(bits);
-        if protection.write && self.map().areas.over(addr..end).any(|(_, area)| area.never_writes) {
+        let refused =
+            self.map().areas.over(addr..end).find(|(_, area)| protection.write && area.never_writes);
+        if let Some((range, _)) = refused {
+            // As Linux: what lies before it is changed.
+            self.mprotect(addr, range.start.saturating_sub(addr), bits)?;
             return Err(Errno::EACCES.into());
         }
         if self.map().areas.len() >= AREAS_MAX {

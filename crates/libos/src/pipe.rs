@@ -112,8 +112,10 @@ impl Libos {
         if pipe.bytes.is_empty() {
             return Ok((pipe.writers == 0 || max == 0).then(Vec::new));
         }
-        let (taken, desk) = (pipe.take(max), pipe.desk);
-        self.notify(Key::Pipe(id), Ready::OUT);
+        let (was_full, taken, desk) = (pipe.is_full(), pipe.take(max), pipe.desk);
+        if was_full {
+            self.notify(Key::Pipe(id), Ready::OUT);
+        }
         if let Some((session, true)) = desk {
             self.feed(session);
         }
@@ -216,6 +218,10 @@ impl Turn<'_> {
             }
             pipe.capacity = capacity;
         }
-        Ok(pipe.capacity as u64)
+        let capacity = pipe.capacity as u64;
+        if wanted.is_some() {
+            self.os.notify(Key::Pipe(id), Ready::OUT);
+        }
+        Ok(capacity)
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: two sockets of this machine that are connected, over whatever family, are a pair of queues; TCP is spoken
 //! only with others (`net`). What a socket holds is bounded, and so is what a listener keeps for who accepts.
 //!
-//! Not here: the calls (`socket_calls`), options (`socket_options`).
+//! Not here: the calls (`socket_calls`), options (`socket_options`), how connections end (`socket_ends`).
 
 use crate::errno::Errno;
 use crate::file::Ready;
@@ -29,6 +29,8 @@ pub(crate) const SEQPACKET: u32 = 5;
 const INBOX_MAX: usize = 208 << 10;
 /// Messages that wait in one socket, at most.
 const MESSAGES_MAX: usize = 1024;
+/// Room that makes a socket ready to be written to.
+const WRITABLE: usize = 4096;
 /// Most sockets of a machine.
 const SOCKETS_MAX: usize = 1 << 17;
 /// Longest queue of a listener (`somaxconn`).
@@ -125,6 +127,8 @@ pub(crate) struct Socket {
     pub(crate) wildcard: Option<Ip>,
     pub(crate) inbox: VecDeque<Message>,
     pub(crate) inbox_bytes: usize,
+    /// A sender has found too little room, and has not heard of more.
+    pub(crate) was_full: bool,
     /// The other end sends no more.
     pub(crate) is_ended: bool,
     /// The other end is closed, and nobody has been told by a send.
@@ -160,6 +164,7 @@ impl Socket {
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             inbox: VecDeque::new(),
             inbox_bytes: 0,
+            was_full: false,
             is_ended: false,
             has_lost_peer: false,
             shut: [false; 2],
@@ -178,7 +183,7 @@ impl Socket {
         self.inbox.is_empty() || self.inbox_bytes + bytes <= INBOX_MAX && self.inbox.len() < MESSAGES_MAX
     }
 
-    fn port(&self) -> Option<u16> {
+    pub(crate) fn port(&self) -> Option<u16> {
         match self.local {
             Address::Inet(_, port) => Some(port),
             _ => None,
@@ -321,10 +326,12 @@ impl Libos {
         if is_stream && matches!(socket.state, State::Idle | State::Listening { .. }) && !socket.is_ended {
             return Err(if socket.family == AF_UNIX { Errno::EINVAL } else { Errno::ENOTCONN });
         }
+        // A stream's error stands behind its bytes; a reset behind its end is for who writes.
+        let is_first = !is_stream || socket.inbox.is_empty();
+        if let Some(error) = socket.error.take_if(|error| is_first && *error != Errno::EPIPE) {
+            return Err(error);
+        }
         if socket.inbox.is_empty() {
-            if let Some(error) = socket.error.take() {
-                return Err(error);
-            }
             let is_over = socket.is_ended || socket.shut[0] && socket.kind != DATAGRAM;
             return Ok(is_over.then(Message::default));
         }
@@ -373,8 +380,8 @@ impl Libos {
         let link = self.socket(id).map_or(Link::None, |socket| socket.link);
         if let Link::Peer(peer) = link {
             self.notify(Key::Socket(peer), Ready::OUT);
-        } else {
-            self.notify(Key::Socket(id), Ready::OUT);
+        } else if self.socket_mut(id).is_ok_and(|socket| core::mem::take(&mut socket.was_full)) {
+            self.senders_to(id).into_iter().for_each(|sender| self.notify(Key::Socket(sender), Ready::OUT));
         }
     }
 
@@ -395,13 +402,14 @@ impl Libos {
         if let Some(error) = self.refusal(id) {
             return Err(error);
         }
-        let socket = self.socket_mut(id)?;
-        if (socket.kind, socket.link) == (STREAM, Link::None) && socket.family != AF_UNIX {
-            // The answer is that there is nobody any more, which the next one who sends is told.
-            socket.shut[1] = true;
-            self.notify(Key::Socket(id), Ready::ALL);
+        if self.sends_in_vain(id) {
+            if !bytes.is_empty() {
+                self.reset(id);
+                files.into_iter().for_each(|file| self.close_file(file));
+            }
             return Ok(bytes.len());
         }
+        let socket = self.socket_mut(id)?;
         let (kind, from, remote) = (socket.kind, socket.local.clone(), socket.remote.clone());
         match socket.link {
             Link::Tcp(handle) => self.send_tcp(id, handle, bytes),
@@ -414,6 +422,8 @@ impl Libos {
                 } else {
                     bytes.len()
                 };
+                other.was_full |=
+                    other.inbox_bytes + len + WRITABLE > INBOX_MAX || other.inbox.len() + 1 >= MESSAGES_MAX;
                 if !other.has_room(len) || len < bytes.len() && len == 0 {
                     return Ok(0);
                 }
@@ -437,38 +447,6 @@ impl Libos {
                 Ok(len)
             }
             Link::Udp(_) | Link::None => self.send_datagram(id, &remote, bytes, files, who),
-        }
-    }
-
-    /// Why nothing can be sent to the other end, whatever it is.
-    pub(crate) fn refusal(&mut self, id: u32) -> Option<Errno> {
-        let Ok(socket) = self.socket_mut(id) else { return Some(Errno::EBADF) };
-        let (family, kind) = (socket.family, socket.kind);
-        if (family, kind) != (AF_UNIX, STREAM)
-            && !matches!(socket.link, Link::Tcp(_))
-            && let Some(error) = socket.error.take()
-        {
-            return Some(error);
-        }
-        if socket.shut[1] {
-            return Some(Errno::EPIPE);
-        }
-        match (socket.link, family) {
-            (Link::Tcp(_), _) => None,
-            (Link::Peer(peer), _) => {
-                self.socket(peer).is_ok_and(|other| other.shut[0]).then_some(Errno::EPIPE)
-            }
-            (_, AF_UNIX) if kind != DATAGRAM && socket.is_ended => Some(Errno::EPIPE),
-            (_, AF_UNIX) if core::mem::take(&mut socket.has_lost_peer) => {
-                // What the lost one had sent is lost, too.
-                let lost = core::mem::take(&mut socket.inbox);
-                socket.inbox_bytes = 0;
-                lost.into_iter().flat_map(|message| message.files).for_each(|file| self.close_file(file));
-                Some(Errno::ECONNREFUSED)
-            }
-            (_, AF_UNIX) => Some(Errno::ENOTCONN),
-            _ if kind != DATAGRAM => (!socket.is_ended).then_some(Errno::EPIPE),
-            _ => (socket.remote == Address::None).then_some(Errno::EDESTADDRREQ),
         }
     }
 
@@ -553,11 +531,8 @@ impl Libos {
             (State::Idle, _) if socket.kind != DATAGRAM => Ready::OUT.and(Ready::HUP).and(reads).and(error),
             (_, Link::Peer(peer)) => {
                 let other = self.sockets.table.get(peer);
-                let writes = Ready::OUT.when(other.is_none_or(|other| other.has_room(4096)));
+                let writes = Ready::OUT.when(other.is_none_or(|other| other.has_room(WRITABLE)));
                 reads.and(writes).and(over).and(error)
-            }
-            (State::Connected, _) if socket.kind != DATAGRAM => {
-                reads.and(Ready::OUT).and(Ready::HUP).and(error)
             }
             _ => reads.and(Ready::OUT).and(over).and(error),
         }
@@ -577,62 +552,5 @@ impl Libos {
     pub(crate) fn socket_timeout(&self, id: u32, is_read: bool) -> Option<VirtTime> {
         let limit = self.sockets.table.get(id)?.timeouts_ns[usize::from(!is_read)];
         (limit > 0).then(|| VirtTime(self.now.0.saturating_add(limit)))
-    }
-
-    /// Datagram sockets that were connected to one that is closed have lost it.
-    fn leave_datagram_peers(&mut self, id: u32) {
-        let ports: Vec<u32> =
-            self.sockets.table.iter().filter(|(_, s)| s.link == Link::Peer(id)).map(|s| s.0).collect();
-        for peer in ports {
-            if let Some(socket) = self.sockets.table.get_mut(peer) {
-                (socket.link, socket.has_lost_peer) = (Link::None, true);
-            }
-            self.notify(Key::Socket(peer), Ready::ALL);
-        }
-    }
-
-    pub(crate) fn close_socket(&mut self, id: u32) {
-        let Some(socket) = self.sockets.table.remove(id) else { return };
-        if let Some(port) = socket.port() {
-            self.sockets.ports.remove(&(socket.kind, port, id));
-        }
-        if let Address::Unix(name) = &socket.local
-            && self.sockets.names.get(name) == Some(&id)
-        {
-            self.sockets.names.remove(name);
-        }
-        if let Some(ino) = socket.ino {
-            self.sockets.files.remove(&ino);
-        }
-        if socket.kind == DATAGRAM && socket.family == AF_UNIX {
-            self.leave_datagram_peers(id);
-        }
-        match socket.link {
-            Link::Peer(peer) => {
-                if let Some(other) =
-                    self.sockets.table.get_mut(peer).filter(|other| other.link == Link::Peer(id))
-                {
-                    other.is_ended = socket.kind != DATAGRAM;
-                    // Over TCP nobody knows yet that it takes nothing more, unless it had not read all.
-                    let is_told = socket.family == AF_UNIX || !socket.inbox.is_empty();
-                    other.shut[1] |= socket.kind != DATAGRAM && is_told;
-                    other.link = Link::None;
-                    other.has_lost_peer = true;
-                    if !socket.inbox.is_empty() && socket.kind != DATAGRAM {
-                        other.error = Some(Errno::ECONNRESET);
-                    }
-                    self.notify(Key::Socket(peer), Ready::ALL);
-                }
-            }
-            Link::Tcp(handle) => self.close_tcp(handle, socket.options.get(&(1, 13)) == Some(&1)),
-            Link::Udp(handle) => self.close_udp(handle),
-            Link::None => {}
-        }
-        socket.handshakes.iter().for_each(|&id| self.close_tcp(id, true));
-        if let State::Listening { queue, .. } = socket.state {
-            queue.into_iter().for_each(|waiting| self.close_socket(waiting));
-        }
-        let files = socket.inbox.into_iter().flat_map(|message| message.files);
-        files.collect::<Vec<_>>().into_iter().for_each(|file| self.close_file(file));
     }
 }

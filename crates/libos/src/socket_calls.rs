@@ -462,34 +462,4 @@ impl Turn<'_> {
         self.write_address(&address, family, place, len_place)?;
         Ok(0)
     }
-
-    pub(crate) fn shutdown(&mut self, fd: u64, how: u64) -> Answer {
-        let (id, _) = self.socket_of(fd)?;
-        if how > 2 {
-            return Err(Errno::EINVAL.into());
-        }
-        let socket = self.os.socket_mut(id)?;
-        if socket.family != AF_UNIX && socket.state != State::Connected && socket.remote == Address::None {
-            return Err(Errno::ENOTCONN.into());
-        }
-        let (reads, writes) = (how != 1, how != 0);
-        socket.shut = [socket.shut[0] || reads, socket.shut[1] || writes];
-        let link = socket.link;
-        match link {
-            Link::Tcp(handle) if writes => self.os.finish_tcp(handle),
-            Link::Peer(peer) => {
-                // The other end can neither read what is not sent nor send what is not read.
-                if let Ok(other) = self.os.socket_mut(peer)
-                    && other.kind != DATAGRAM
-                {
-                    other.is_ended |= writes;
-                    other.shut[1] |= reads;
-                }
-                self.os.notify(Key::Socket(peer), Ready::ALL);
-            }
-            _ => {}
-        }
-        self.os.notify(Key::Socket(id), Ready::ALL);
-        Ok(0)
-    }
 }

@@ -97,8 +97,7 @@ fn random_calls_are_answered_as_this_hosts_kernel_answers_them() {
         println!("SKIPPED: no C compiler for x86-64 Linux, and so no kernel to compare with");
         return;
     };
-    // Files, memory and signals; of pipes, sockets and epoll not all is the same yet (docs/native.md).
-    let kinds = std::env::var("POLLUX_CALL_KINDS").unwrap_or("25".into());
+    let kinds = std::env::var("POLLUX_CALL_KINDS").unwrap_or("31".into());
     let total: u64 = std::env::var("POLLUX_CALLS").map_or(3_000, |calls| calls.parse().expect("a number"));
     let count = total.min(1_000).to_string();
     for seed in 1..=total.div_ceil(1_000) {

@@ -213,6 +213,11 @@ impl Turn<'_> {
         if is_busy(source.node) || is_busy(target.node) {
             return Err(Errno::EBUSY.into());
         }
+        match (flags, target.node) {
+            (NOREPLACE, Some(_)) => return Err(Errno::EEXIST.into()),
+            (EXCHANGE, None) => return Err(Errno::ENOENT.into()),
+            _ => {}
+        }
         let is_folder = self.os.vfs.folder(ino).is_ok();
         if !is_folder && (source.wants_folder || target.wants_folder) {
             return Err(Errno::ENOTDIR.into());
@@ -221,7 +226,6 @@ impl Turn<'_> {
             return Err(Errno::EINVAL.into());
         }
         if let Some(Node::File(there)) = target.node
-            && flags & NOREPLACE == 0
             && self.os.vfs.folder(there).is_ok()
             && self.os.vfs.is_within(old_folder, there)
         {
@@ -230,9 +234,6 @@ impl Turn<'_> {
         self.may_remove(old_folder, ino)?;
         self.os.may(self.pid, new_folder, 3)?;
         if let Some(Node::File(there)) = target.node {
-            if flags & NOREPLACE != 0 {
-                return Err(Errno::EEXIST.into());
-            }
             if there == ino {
                 return Ok(0);
             }
@@ -250,8 +251,6 @@ impl Turn<'_> {
                 _ => {}
             }
             self.take_name(new_folder, new_name)?;
-        } else if flags & EXCHANGE != 0 {
-            return Err(Errno::ENOENT.into());
         }
         self.move_names(&[(ino, old, new)])
     }
