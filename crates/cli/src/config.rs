@@ -503,6 +503,7 @@ impl VmArgs {
             },
             disk_modes: disks.iter().map(|(slot, spec)| (*slot, spec.mode.into())).collect(),
             digest_every_ns: (digest_s * 1e9) as u64,
+            digest_every_steps: 0,
         })
     }
 }

@@ -56,6 +56,7 @@ struct Visitors {
 
 /// Serves the desk of the machine that `ports` belong to.
 pub fn serve(ports: &mut HostPorts, instance: &str) -> Result<Door> {
+    crate::commands::build::with_status(ports, |status| status.without_kernel = true);
     let folder = control::make_run_folder().context("cannot use the run folder")?;
     let path = path(&folder, instance);
     let listener = listen::bind(&path).with_context(|| format!("cannot serve {}", path.display()))?;

@@ -55,7 +55,7 @@ impl Guest {
     pub fn prepare(&mut self, engine: Option<Engine>, strategy: Strategy) -> Result<()> {
         ensure!(
             strategy.executes() && !matches!(strategy, Strategy::Chosen(_)) || self.computer().is_some(),
-            "--strategy auto, checkpoint and journal are for VMs with a kernel: programs without one are in lockstep"
+            pollux_host::control::NEEDS_KERNEL
         );
         self.set_engine(engine)
     }

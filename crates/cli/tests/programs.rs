@@ -217,28 +217,62 @@ fn a_snapshot_has_threads_processes_connections_timers_and_mapped_files() {
     moves_amid_its_work(folder);
 }
 
+/// A number of the environment's.
+fn asked(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |number| number.parse().expect("a number"))
+}
+
 #[test]
 fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
     let keep = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
-    let folder = keep.path();
-    let Some(program) = Kind::Native.program(folder, "calls") else { return };
-    let (root, above) = (folder.join("root"), folder.join("above"));
-    [root.join("work"), above.join("work")].iter().for_each(|folder| {
-        std::fs::create_dir_all(folder).expect("a folder");
-    });
-    std::fs::copy(&program, root.join("calls")).expect("room");
-    // Files, memory and signals; of pipes, sockets and epoll not all is the same yet (docs/native.md).
-    let args = ["4", "1000", "0", "25"];
-    let there = Command::new(&program).args(args).current_dir(above.join("work")).output().expect("it runs");
-    let mut more = named(folder, "here");
-    more.extend(strings(&["--root", &root.display().to_string(), "--workdir", "/work"]));
-    let mut here = spawn(folder, "here", &[], &Kind::Native.words(None, &more, Path::new("/calls"), &args));
-    assert!(here.wait(PATIENCE).expect("it ends").success(), "{}", here.log());
-    let (there, here) = (there.stdout, std::fs::read(folder.join("here.console")).expect("a console"));
-    let [there, here] = [there, here].map(|said| String::from_utf8(said).expect("text"));
-    let different = here.lines().zip(there.lines()).find(|(ours, kernels)| ours != kernels);
-    assert_eq!(different, None, "the machine's answer, and the kernel's");
-    assert_eq!(here.lines().count(), there.lines().count());
+    let root = keep.path().join("root");
+    std::fs::create_dir_all(root.join("above/work")).expect("a folder");
+    let Some(program) = Kind::Native.program(&root, "calls") else { return };
+    let (wanted, kinds) = (asked("POLLUX_CALLS", 10_000), asked("POLLUX_CALL_KINDS", 31).to_string());
+    let (mut seed, mut equal, mut different) = (0, 0, Vec::new());
+    while equal < wanted && different.len() < 20 {
+        seed += 1;
+        let own = tempfile::tempdir_in(keep.path()).expect("a folder");
+        // Programs go up from their folder, too.
+        let (folder, work) = (own.path(), own.path().join("above/work"));
+        std::fs::create_dir_all(&work).expect("a folder");
+        let args = [&seed.to_string(), "5000", "0", &kinds];
+        let there = Command::new(&program).args(args).current_dir(work).output().expect("it runs");
+        let mut more = named(folder, "here");
+        more.extend(strings(&["--root", &root.display().to_string(), "--workdir", "/above/work"]));
+        let mut here =
+            spawn(folder, "here", &[], &Kind::Native.words(None, &more, Path::new("/calls"), &args));
+        assert!(here.wait(PATIENCE).expect("it ends").success(), "{}", here.log());
+        let (there, here) = (there.stdout, std::fs::read(folder.join("here.console")).expect("a console"));
+        let [there, here] = [there, here].map(|said| String::from_utf8(said).expect("text"));
+        let same = here.lines().zip(there.lines()).take_while(|(ours, kernels)| ours == kernels).count();
+        equal += same as u64;
+        if here != there {
+            let [ours, kernels] = [&here, &there].map(|said| said.lines().nth(same).unwrap_or_default());
+            different.push(format!("seed {seed}: the machine says {ours}, the kernel {kernels}"));
+        }
+    }
+    println!("{equal} calls of {seed} programs are answered alike");
+    assert!(different.is_empty(), "{}", different.join("\n"));
+}
+
+/// `POLLUX_SOAK` says how many calls.
+#[test]
+fn a_soak_of_threads_signals_and_pipes_is_replayed_with_equal_digests() {
+    let keep = tempfile::tempdir().expect("a folder");
+    let (folder, calls) = (keep.path(), asked("POLLUX_SOAK", 200_000));
+    let Some(program) = Kind::Native.program(folder, "soak") else { return };
+    let (log, every) = (folder.join("rec"), calls.isqrt() * 3);
+    let more = [named(folder, "vm"), strings(&["--digest-steps", &every.to_string()])].concat();
+    let words = Kind::Native.words(Some(&log), &more, &program, &[&calls.to_string()]);
+    let mut recorded = spawn(folder, "vm", &[], &words);
+    let patience = PATIENCE + Duration::from_micros(10 * calls);
+    assert!(recorded.wait(patience).expect("it ends").success(), "{}", recorded.log());
+    let (code, said) = common::pollux(folder, &["replay", "--json", &log.display().to_string()]);
+    println!("{said}");
+    assert_eq!((code, said.lines().next()), (Some(0), sum(folder, "vm").as_deref()));
+    let said: serde_json::Value = serde_json::from_str(said.lines().nth(1).expect("a result")).expect("JSON");
+    assert!(said["icount"].as_u64() >= Some(calls) && said["digests_equal"].as_u64() >= Some(calls / every));
 }
 
 /// Its parent computes until its child, which sleeps in between, has counted to five in memory that they share.
@@ -294,6 +328,16 @@ fn a_thread_that_computes_keeps_nobody_waiting_and_is_replayed() {
     let status = machine.wait(PATIENCE).expect("it ends");
     assert_eq!(status.code(), Some(5), "{}", machine.log());
     assert_eq!(replayed(folder, &[]), replayed(folder, &[]));
+}
+
+#[test]
+fn a_thread_that_computes_ends_its_epoch() {
+    let keep = tempfile::tempdir().expect("a folder");
+    let folder = keep.path();
+    let Some(program) = compiled(folder, "spins", SPINS) else { return };
+    let more = [named(folder, "vm"), strings(&["--strategy", "epoch"])].concat();
+    let mut machine = spawn(folder, "vm", &[], &Kind::Native.words(None, &more, &program, &[]));
+    assert_eq!(machine.wait(PATIENCE).expect("it ends").code(), Some(5), "{}", machine.log());
 }
 
 /// A client that counts along (`guests/linux/counter.c`), with one connection.
@@ -360,6 +404,8 @@ fn program_outlives_its_hosts(kind: Kind, folder: &Path, program: &Path, args: &
     more.extend(strings(&["--arbiter", &arbiter, "--backup", &listen]));
     let primary = spawn(folder, "vm", &[], &kind.words(None, &more, program, args));
     let mut client = Client::connect(service);
+    let (code, said) = common::pollux(folder, &["strategy", "vm", "checkpoint"]);
+    assert!(code != Some(0) && said.contains("for VMs with a kernel"), "{said}");
     let mut live = primary;
     for _ in 0..5 {
         assert!(client.count_by_halves(), "answer {}\n{}", client.counted, live.log());

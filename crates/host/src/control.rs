@@ -233,6 +233,11 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
         {
             refused("the VM is paused; `pollux resume` lets it go on")
         }
+        Ok(Request::Strategy { checkpoints: Some(_), .. } | Request::ChooseStrategy)
+            if lock(status).without_kernel =>
+        {
+            refused(NEEDS_KERNEL)
+        }
         Ok(Request::Stop) => told(events, Event::Stop),
         Ok(Request::Findings { mut findings }) => {
             findings.truncate(FINDINGS_MAX);
@@ -305,6 +310,9 @@ fn ordered(orders: &Orders, order: Order) -> String {
     }
     refused("this VM runs without an arbiter, so that it can have no backup; start it with --arbiter FOLDER")
 }
+
+/// Why a program without a kernel is not kept one by checkpoints.
+pub const NEEDS_KERNEL: &str = "the strategies auto, checkpoint and journal are for VMs with a kernel: programs without one have lockstep and epoch";
 
 /// Whether the VM executes; how the two sides are kept one from now on, or that this is chosen by itself.
 fn steer(request: &Request, events: &EventSender) -> String {

@@ -31,6 +31,9 @@ pub struct Status {
     /// An operator has made the guest stand still.
     #[serde(default)]
     pub paused: bool,
+    /// The guest is a program without a kernel.
+    #[serde(default)]
+    pub without_kernel: bool,
     /// The folder of this side's `--journal`.
     #[serde(default)]
     pub journal: Option<String>,

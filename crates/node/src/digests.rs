@@ -9,7 +9,7 @@ use crate::live::Live;
 use crate::ports::Ports;
 use pollux_machine::Machine;
 use pollux_protocol::HostTime;
-use pollux_vocab::RecordBody;
+use pollux_vocab::{Icount, RecordBody};
 
 /// When the last one was taken, and how far the next one is.
 #[derive(Debug)]
@@ -19,11 +19,13 @@ pub(crate) struct Digests {
     taken_at: HostTime,
     /// When the work on the next one began.
     begun_at: Option<HostTime>,
+    /// Where the last one of those was taken that are counted in steps.
+    counted_at: Icount,
 }
 
 impl Digests {
     pub(crate) fn new(every_ns: u64, now: HostTime) -> Self {
-        Self { every_ns, taken_at: now, begun_at: None }
+        Self { every_ns, taken_at: now, begun_at: None, counted_at: Icount(0) }
     }
 
     /// When the next one is due.
@@ -51,9 +53,19 @@ impl<M: Machine> Live<M> {
         self.digests.next().filter(|_| !self.protocol.makes_checkpoints())
     }
 
+    /// Where the next one is due, if they are counted in steps.
+    pub(crate) fn digest_icount(&self) -> Option<Icount> {
+        let every = self.settings.digest_every_steps;
+        (every > 0).then(|| self.digests.counted_at.after(every))
+    }
+
     /// When one is due: hashes a portion of its pages, or, if that was the last one, takes the digest. True if
     /// there is more to do. A guest that writes to pages faster than they are hashed ahead gets one interval's grace.
     pub(crate) fn work_on_digest(&mut self, ports: &mut impl Ports, now: HostTime) -> bool {
+        if self.digest_icount().is_some_and(|at| self.machine.icount() >= at) && !self.machine.is_amid() {
+            self.digests.counted_at = self.machine.icount();
+            self.take_digest(ports);
+        }
         if !self.digests.is_due(now) {
             return false;
         }

@@ -65,6 +65,8 @@ pub struct Settings {
     pub disk_modes: Vec<(SlotId, DiskMode)>,
     /// Host nanoseconds between state digests in the log; 0 for none.
     pub digest_every_ns: u64,
+    /// Steps between further ones, for which the machine waits; 0 for none.
+    pub digest_every_steps: u64,
 }
 
 /// What to do after a step.

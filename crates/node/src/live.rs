@@ -39,7 +39,7 @@ pub struct Live<M> {
     pub(crate) protocol: Primary,
     pacer: Pacer,
     pub(crate) disks: Disks,
-    settings: Settings,
+    pub(crate) settings: Settings,
     pub(crate) inbox: Inbox,
     pub(crate) digests: Digests,
     pub(crate) checkpoints: Checkpoints,
@@ -285,10 +285,14 @@ impl<M: Machine> Live<M> {
         None
     }
 
-    /// Whether events may be delivered where the machine stands. Where it was idle it waited for them.
+    /// Whether events may be delivered where the machine stands. Where it was idle it waited for them. A program that
+    /// computes takes no steps, and would never reach the end of an epoch.
     pub(crate) fn may_deliver(&self) -> bool {
         let at = self.machine.icount();
-        !self.machine.is_busy() && (self.protocol.strategy().delivers_at(at) || self.awake_at == Some(at))
+        !self.machine.is_busy()
+            && (self.protocol.strategy().delivers_at(at)
+                || self.awake_at == Some(at)
+                || self.machine.is_amid())
     }
 
     /// The one way in: the protocol logs it, the machine applies it, here and now.
@@ -320,6 +324,7 @@ impl<M: Machine> Live<M> {
         let from = self.machine.icount();
         let steps = self.pacer.steps_in(SLICE_NS).max(SLICE_STEPS_MIN);
         let slice = from.after(if core::mem::take(&mut self.wants_rest) { 1 } else { steps });
+        let slice = self.digest_icount().map_or(slice, |at| at.clamp(from.after(1), slice));
         let until = self.protocol.strategy().runs_to(from, slice);
         loop {
             let stop = self.machine.run(until);

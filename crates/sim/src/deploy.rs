@@ -66,6 +66,7 @@ impl Recipe {
             pacing: Pacing::RealTime,
             disk_modes: vec![(DISK, mode)],
             digest_every_ns: plan.digest_every_ns,
+            digest_every_steps: 0,
         };
         let image = match plan.machine {
             MachineKind::Model => (0..plan.keys).flat_map(|_| pattern(0)).collect(),

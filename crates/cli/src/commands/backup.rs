@@ -431,6 +431,7 @@ fn settings(hello: &Hello, disks: &[(u8, DiskSpec)]) -> Settings {
         pacing: Pacing::RealTime,
         disk_modes: disks.iter().map(|(slot, spec)| (*slot, mode(spec))).collect(),
         digest_every_ns: 1_000_000_000,
+        digest_every_steps: 0,
     }
 }
 

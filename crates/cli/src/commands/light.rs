@@ -37,7 +37,9 @@ pub fn run(mut args: LightArgs) -> Result<u8> {
     };
     let (file, ignore_mark, native) = (None, Vec::new(), NativeArgs::default());
     match log {
-        Some(log) => record::record_guest(RecordArgs { log, file, vm, ignore_mark, native }, start),
+        Some(log) => {
+            record::record_guest(RecordArgs { log, file, vm, ignore_mark, digest_steps: None, native }, start)
+        }
         None => {
             let args = RunArgs {
                 file,

@@ -31,6 +31,9 @@ pub struct RecordArgs {
     /// Use a disk image whose mark is against it: VM@GENERATION, as the refusal names it; may be repeated
     #[arg(long, value_name = "MARK")]
     pub ignore_mark: Vec<MarkName>,
+    /// Write a state digest every so many steps as well, for a replay to compare: slow, and finds where the two part
+    #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
+    pub digest_steps: Option<u64>,
     #[command(flatten)]
     pub native: NativeArgs,
 }
@@ -60,6 +63,7 @@ pub fn record_guest(args: RecordArgs, start: impl FnOnce(&Vm) -> Result<Guest>) 
         vm.args.arbiter.is_none() && vm.args.backups()?.is_empty(),
         "a VM that is recorded runs alone, and no arbiter would know of it: leave --arbiter and --backup out, and record a copy of its disk"
     );
+    vm.settings.digest_every_steps = args.digest_steps.unwrap_or(0);
     trusted::settle_vm(&mut vm)?;
     let (images, _) = build::open_disks(&vm.disks, false)?;
     marks::begin_alone(&vm.disks, &args.ignore_mark)?;

@@ -250,6 +250,7 @@ pub(crate) fn settings() -> Settings {
         pacing: Pacing::RealTime,
         disk_modes: Vec::new(),
         digest_every_ns: 0,
+        digest_every_steps: 0,
     }
 }
 

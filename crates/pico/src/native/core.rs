@@ -417,7 +417,8 @@ impl Core {
         Digest {
             harts: vec![registers],
             devices: vec![self.answers, self.os.state_hash()],
-            ram: self.board.hash(self.board.steps.0),
+            // Hashed, or digests at even intervals would look at the same pages each time.
+            ram: self.board.hash(xxh3_64_with_seed(&[], self.board.steps.0)),
             changed: Vec::new(),
         }
     }
