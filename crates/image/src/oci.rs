@@ -353,18 +353,20 @@ pub(crate) fn open(
     if copied == LAYERS_BYTES_MAX { Err(OciError::TooLarge) } else { Source::archive(unpacked) }
 }
 
-/// Takes any bytes for a container image: for fuzzing.
+/// Takes any bytes for a container image, and says whether they are one: for fuzzing.
 #[doc(hidden)]
-pub fn read_any_image(bytes: &[u8]) {
-    let Ok(mut source) = Source::archive(Cursor::new(bytes)) else { return };
+pub fn read_any_image(bytes: &[u8]) -> bool {
+    let Ok(mut source) = Source::archive(Cursor::new(bytes)) else { return false };
     let memory = || {
         let file = rustix::fs::memfd_create("layer", rustix::fs::MemfdFlags::CLOEXEC)?;
         Ok(File::from(file))
     };
     let mut written = Vec::new();
-    if convert(&mut source, memory, &mut written).is_ok() {
+    let is_one = convert(&mut source, memory, &mut written).is_ok();
+    if is_one {
         Tree::default().add_layer(Cursor::new(&written[..])).expect("what was written can be read");
     }
+    is_one
 }
 
 /// Takes any bytes for a layer over itself: for fuzzing.

@@ -27,10 +27,11 @@ fn no_call_with_whatever_arguments_makes_the_library_os_panic_or_hang() {
 }
 
 #[test]
-fn no_root_image_makes_the_library_os_panic() {
-    for seed in 0..200 {
-        let mut image = bytes(seed, 2000);
-        image[0] |= 1;
-        drive::check(&image);
+fn no_damage_to_a_root_image_a_program_or_a_request_of_netlink_makes_the_library_os_panic() {
+    for kind in (1..16).step_by(2) {
+        assert!(drive::check(&[kind]), "without damage kind {kind} gets to its end");
+        for seed in 0..200 {
+            drive::check(&[vec![kind], bytes(seed, 4 + seed as usize % 40)].concat());
+        }
     }
 }

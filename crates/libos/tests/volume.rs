@@ -151,7 +151,7 @@ const ROOM: u64 = 1 << 20;
 impl Machine {
     /// A program that runs, with a volume at `/data`.
     fn start(disk: Disk) -> Self {
-        let mut setup = drive::setup(drive::image());
+        let mut setup = drive::setup(drive::image(pollux_libos::Arch::Riscv64));
         setup.volumes = vec![Volume { slot: 0, bytes: disk.safe.len() as u64, at: b"/data".to_vec() }];
         let (mut back, mut regs) = (Plain::default(), Regs::default());
         let mut os = Libos::new(setup).expect("a good image");

@@ -1,10 +1,14 @@
 //! A hostile guest, from bytes: any call, with any arguments and any memory, between inputs, faults and alarms.
 //!
-//! Held true: no panic, and no call that does not come back. Bytes that begin with an odd one are read as a root image
-//! instead. The fuzz target `libos` and the test beside this share it.
+//! Held true: no panic, and no call that does not come back. Bytes that begin with an odd one are damage instead: to a root
+//! image, to a program and its interpreter, or to requests of netlink. The fuzz target `libos` and the test beside this share it.
+
+#[path = "../../../../tests/tar.rs"]
+mod tar;
 
 use pollux_libos::{
-    Arch, Backend, Fault, FaultKind, Libos, MapChange, Next, NoMemory, ObjectId, Regs, Setup, SpaceId, TaskId,
+    Arch, Backend, Card, Fault, FaultKind, Libos, MapChange, Next, NoMemory, ObjectId, Regs, Setup, SpaceId,
+    TaskId,
 };
 use pollux_vocab::{ConsoleId, Input, VirtTime};
 use std::collections::BTreeMap;
@@ -142,7 +146,7 @@ impl Backend for Plain {
 }
 
 /// A program of no instructions.
-pub(crate) fn image() -> Vec<u8> {
+fn program(arch: Arch) -> Vec<u8> {
     let mut elf = vec![0; 4096];
     elf[..16].copy_from_slice(b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0");
     let words: [(usize, u64); 9] = [
@@ -157,17 +161,14 @@ pub(crate) fn image() -> Vec<u8> {
         (88, 0),
     ];
     words.iter().for_each(|(at, word)| elf[*at..at + 8].copy_from_slice(&word.to_le_bytes()));
-    elf[16..20].copy_from_slice(&[2, 0, 243, 0]);
+    elf[16..20].copy_from_slice(&[2, 0, if arch == Arch::X86_64 { 62 } else { 243 }, 0]);
     elf[52..58].copy_from_slice(&[64, 0, 56, 0, 1, 0]);
-    let mut header = vec![0; 512];
-    header[..7].copy_from_slice(b"program");
-    header[100..107].copy_from_slice(b"0000755");
-    header[124..135].copy_from_slice(b"00000010000");
-    header[148..156].fill(b' ');
-    header[156] = b'0';
-    let sum: u32 = header.iter().map(|&byte| u32::from(byte)).sum();
-    header[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
-    [header, elf, vec![0; 1024]].concat()
+    elf
+}
+
+/// A root image with that alone.
+pub(crate) fn image(arch: Arch) -> Vec<u8> {
+    tar::entry("program", b'0', "", &program(arch))
 }
 
 pub(crate) fn setup(root: Vec<u8>) -> Setup {
@@ -194,25 +195,108 @@ fn argument(bytes: &[u8], stack: u64) -> u64 {
     match bytes[0] % 6 {
         0 | 1 => value % 16,
         2 => 0x10000 + value % 8192,
+        3 if bytes[0] < 192 => stack - value % 256 * 8,
         3 => stack.wrapping_sub(value),
         4 => value << (bytes[0] / 6),
         _ => (value as i16 as i64) as u64,
     }
 }
 
-/// One guest: what it asks, and when.
-pub(crate) fn check(bytes: &[u8]) {
-    let Some((first, rest)) = bytes.split_first() else { return };
-    if first % 2 == 1 {
-        let _ = Libos::new(setup(rest.to_vec()));
-        return;
+/// A machine whose program has been loaded.
+struct Guest {
+    os: Libos,
+    regs: Regs,
+    back: Plain,
+}
+
+impl Guest {
+    fn start(arch: Arch, root: Vec<u8>) -> Option<Self> {
+        let net = Some(Card { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
+        let os = Libos::new(Setup { arch, net, ..setup(root) }).ok()?;
+        let mut guest = Self { os, regs: Regs::default(), back: Plain::default() };
+        guest.os.start(&mut guest.regs, &mut guest.back).ok().map(|_| guest)
     }
-    let mut back = Plain::default();
-    let mut os = Libos::new(setup(image())).expect("a good image");
-    let mut regs = Regs::default();
-    let mut next = os.start(&mut regs, &mut back).expect("a good program");
-    let stack = regs.general[2];
-    for step in rest.chunks_exact(20) {
+
+    /// Which registers have the stack, a call's number, and its arguments.
+    fn registers(&self) -> (usize, usize, [usize; 6]) {
+        match self.os.setup().arch {
+            Arch::Riscv64 => (2, 17, [10, 11, 12, 13, 14, 15]),
+            Arch::X86_64 => (4, 0, [7, 6, 2, 10, 8, 9]),
+        }
+    }
+
+    fn stack(&self) -> u64 {
+        self.regs.general[self.registers().0]
+    }
+
+    fn call(&mut self, number: u64, args: &[u64]) -> Next {
+        let (_, first, places) = self.registers();
+        self.regs.general[first] = number;
+        places.iter().zip(args).for_each(|(&place, &arg)| self.regs.general[place] = arg);
+        self.os.syscall(&mut self.regs, &mut self.back)
+    }
+
+    /// Into the memory of every process.
+    fn store(&mut self, addr: u64, bytes: &[u8]) {
+        for space in self.back.spaces.keys().copied().collect::<Vec<_>>() {
+            let _ = self.back.write(space, addr, bytes);
+        }
+    }
+}
+
+/// Whether a program starts that may lie anywhere and has an interpreter, with damage to the headers of both.
+fn load_program(arch: Arch, damage: &[u8]) -> bool {
+    const HEADERS: usize = 256;
+    let mut interpreter = program(arch);
+    interpreter[16] = 3;
+    let mut main = interpreter.clone();
+    // A second segment, `PT_INTERP`: where its path is, and how long.
+    (main[56], main[120], main[128], main[152]) = (2, 3, 240, 4);
+    main[240..243].copy_from_slice(b"/ld");
+    let both = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), damage);
+    main[..HEADERS].copy_from_slice(&both[..HEADERS]);
+    interpreter[..HEADERS].copy_from_slice(&both[HEADERS..]);
+    let root = [tar::entry("program", b'0', "", &main), tar::entry("ld", b'0', "", &interpreter)];
+    Guest::start(arch, root.concat()).is_some()
+}
+
+/// Whether netlink answers damaged requests: for all links, addresses and routes, and for one link by its name.
+fn ask_netlink(damage: &[u8]) -> bool {
+    let request =
+        |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
+    let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), damage);
+    let mut guest = Guest::start(Arch::X86_64, image(Arch::X86_64)).expect("a good program");
+    let room = guest.stack() - PAGE;
+    guest.store(room, &requests);
+    // `socket` that never waits, `write`, `read`.
+    guest.call(41, &[16, 0o4003, 0]);
+    guest.call(1, &[3, room, (requests.len() - damage.len() % 4) as u64]);
+    guest.call(0, &[3, room, PAGE]);
+    (1..=PAGE).contains(&guest.regs.general[0])
+}
+
+/// One guest. Whether what was damaged was taken all the same.
+pub(crate) fn check(bytes: &[u8]) -> bool {
+    let Some((first, rest)) = bytes.split_first() else { return false };
+    let arch = if first & 8 == 0 { Arch::Riscv64 } else { Arch::X86_64 };
+    match first % 8 {
+        1 => Guest::start(arch, [image(arch), tar::sealed(rest.to_vec())].concat()).is_some(),
+        3 => Guest::start(arch, [image(arch), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat())
+            .is_some(),
+        5 => load_program(arch, rest),
+        7 => ask_netlink(rest),
+        _ => {
+            make_calls(Guest::start(arch, image(arch)).expect("a good program"), rest);
+            true
+        }
+    }
+}
+
+/// What a guest asks, and when.
+fn make_calls(mut guest: Guest, steps: &[u8]) {
+    let (stack, mut next) = (guest.stack(), Next::Switch);
+    for step in steps.chunks_exact(20) {
+        let Guest { os, regs, back } = &mut guest;
         // A program may have set an alarm for the end of all time.
         back.now = back.now.saturating_add(u64::from(step[19]) * 1000);
         while os.take_output().is_some() {}
@@ -225,14 +309,17 @@ pub(crate) fn check(bytes: &[u8]) {
                 VirtTime(back.now),
             );
             back.now = back.now.max(os.wake_time().map_or(0, |time| time.0));
-            next = os.tick(&mut regs, &mut back);
+            next = os.tick(regs, back);
         } else if step[0] == 254 {
             let fault = Fault { kind: FaultKind::Illegal, addr: regs.pc, code: [0; 2] };
-            next = os.fault(fault, &mut regs, &mut back);
+            next = os.fault(fault, regs, back);
+        } else if step[0] >= 240 {
+            // Lengths and pointers for the calls to find.
+            let words = step[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
+            guest.store(stack - u64::from(step[1]) * 8, &words.collect::<Vec<_>>());
         } else {
-            regs.general[17] = u64::from(step[0]) + if step[1] % 8 == 0 { 230 } else { 0 };
-            (0..6).for_each(|i| regs.general[10 + i] = argument(&step[1 + i * 3..], stack));
-            next = os.syscall(&mut regs, &mut back);
+            let args: Vec<u64> = step[1..].chunks_exact(3).map(|bytes| argument(bytes, stack)).collect();
+            next = guest.call(u64::from(step[0]) + if step[19] % 4 == 0 { 230 } else { 0 }, &args);
         }
     }
 }
