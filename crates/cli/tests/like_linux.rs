@@ -51,6 +51,15 @@ const PIECES: &[(&str, &str)] = &[
         "#,
     ),
     (
+        "a pipe takes no advice",
+        r#"
+        int ends[2];
+        pipe(ends);
+        say(posix_fadvise(ends[0], 0, 0, POSIX_FADV_SEQUENTIAL));
+        say(readahead(ends[0], 0, 1));
+        "#,
+    ),
+    (
         "who sends more datagrams than fit goes on when they are read",
         r#"
         struct sockaddr_un at = { AF_UNIX, "datagrams" };

@@ -105,7 +105,7 @@ impl Turn<'_> {
             Sys::Fallocate => self.fallocate(a, b, c, d),
             Sys::Fsync | Sys::Fdatasync | Sys::Syncfs | Sys::SyncFileRange => self.fsync(a),
             Sys::Sync => self.save_all(),
-            Sys::Fadvise64 | Sys::Readahead => self.description(a).map(|_| 0).map_err(Halt::from),
+            Sys::Fadvise64 | Sys::Readahead => self.advise(a, sys == Sys::Readahead),
             Sys::Pipe => self.pipe(a, 0),
             Sys::Pipe2 => self.pipe(a, b),
             Sys::Eventfd => self.eventfd(a, 0),

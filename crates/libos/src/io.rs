@@ -134,6 +134,16 @@ impl Turn<'_> {
         }
     }
 
+    /// `fadvise64` and `readahead`: all files are in memory, and need no advice.
+    pub(crate) fn advise(&mut self, fd: u64, reads_ahead: bool) -> Answer {
+        match self.description(fd)?.kind {
+            Kind::File(_) => Ok(0),
+            _ if reads_ahead => Err(Errno::EINVAL.into()),
+            Kind::PipeIn(_) | Kind::PipeOut(_) | Kind::PipeBoth(_) => Err(Errno::ESPIPE.into()),
+            _ => Ok(0),
+        }
+    }
+
     /// Whether a descriptor was opened for reading, or writing.
     pub(crate) fn may_transfer(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
         let description = self.description(fd)?;

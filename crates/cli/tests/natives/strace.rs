@@ -35,11 +35,14 @@ struct Told {
 }
 
 impl Told {
-    /// Takes in `name(arguments) = result`; behind that `--trace` has the path.
+    /// Takes in `name(arguments) = result`; behind that `--trace` has the path. It has no result for a call that
+    /// changes all registers.
     fn add(&mut self, line: &str) -> Option<()> {
-        let (call, result) = line.rsplit_once(" = ")?;
+        let (call, result) = line.rsplit_once(" = ").unwrap_or((line, ""));
         let (name, args) = call.trim_end().strip_suffix(')')?.split_once('(')?;
         let outcome = match result.split(' ').collect::<Vec<_>>()[..] {
+            // These have no result of their own.
+            _ if matches!(name, "exit" | "exit_group" | "rt_sigreturn") => "ok",
             ["?", ..] => return None,
             ["-1", error, ..] => error,
             _ => "ok",
