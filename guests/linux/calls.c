@@ -132,7 +132,8 @@ static void note(const char *name, i64 a, i64 b, i64 c, i64 result, u64 effect)
 static void fill(u64 len)
 {
     u64 value = draw();
-    for (u64 i = 0; i < len; i++)
+    /* One byte at least, which `transfer` may send in place of none. */
+    for (u64 i = 0; i < len || i == 0; i++)
         buffer[i] = value >> (i % 8 * 8) ^ i;
 }
 

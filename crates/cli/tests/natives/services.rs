@@ -83,6 +83,7 @@ require('http').createServer({ keepAliveTimeout: 0 }, (_, answer) => answer.end(
 const JAVA: &str = r#"cat > Counter.java <<END
 public class Counter {
     public static void main(String[] words) throws Exception {
+        java.net.InetAddress.getLocalHost();
         var count = new java.util.concurrent.atomic.AtomicLong();
         var server = com.sun.net.httpserver.HttpServer.create(new java.net.InetSocketAddress("$ADDRESS", $PORT), 0);
         server.setExecutor(java.util.concurrent.Executors.newFixedThreadPool(4));

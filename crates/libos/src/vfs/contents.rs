@@ -33,7 +33,7 @@ pub(crate) const SEAL_WRITES: u32 = SEAL_WRITE | 0x10;
 pub(crate) struct Contents {
     pub(crate) size: u64,
     /// Where it begins in the image, and how much of that still counts.
-    image: Range<usize>,
+    pub(super) image: Range<usize>,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     object: Option<ObjectId>,
     /// What may not be done to it, if it can be sealed.

@@ -105,6 +105,26 @@ fn put(vfs: &mut Vfs, path: &str, mode: u32, body: Body, now_ns: u64) {
     let _ = vfs.link(folder, name, ino, now_ns);
 }
 
+/// Adds the machine's own names to `/etc/hosts`, as container engines do: programs look them up when they start.
+fn name_hosts(vfs: &mut Vfs, setup: &Setup) -> Option<()> {
+    let find = |folder, name: &[u8]| Some(vfs.folder(folder).ok()?.entries.get(name)?.ino);
+    let before = match find(find(ROOT, b"etc")?, b"hosts") {
+        None => &[][..],
+        Some(ino) => match &vfs.get(ino).ok()?.body {
+            Body::File(contents) => (*setup.root).as_ref().get(contents.image.clone())?,
+            _ => return None,
+        },
+    };
+    let mut text = before.to_vec();
+    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &setup.hostname)] {
+        if !before.split(u8::is_ascii_whitespace).any(|word| word == name) {
+            text.extend([&b"\n"[..], address, name, b"\n"].concat());
+        }
+    }
+    put(vfs, "/etc/hosts", S_IFREG | 0o644, Body::File(Contents::of_bytes(&text)), setup.epoch_ns);
+    Some(())
+}
+
 pub(super) fn furnish(vfs: &mut Vfs, setup: &Setup) {
     let now = setup.epoch_ns;
     if let Ok(root) = vfs.get_mut(ROOT) {
@@ -125,6 +145,7 @@ pub(super) fn furnish(vfs: &mut Vfs, setup: &Setup) {
     }
     let hostname = [&setup.hostname[..], b"\n"].concat();
     put(vfs, "/proc/sys/kernel/hostname", S_IFREG | 0o444, Body::File(Contents::of_bytes(&hostname)), now);
+    name_hosts(vfs, setup);
     for (path, text) in LIVE {
         put(vfs, path, S_IFREG | 0o444, Body::Text(text), now);
     }
