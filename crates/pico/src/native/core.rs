@@ -21,6 +21,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Steps of a task's turn, when others want one, too.
 const TURN_STEPS: u64 = 1000;
+/// Who computes for long, and alone, stands still for the node only at one of so many interrupts.
+const INTERRUPTS_PER_RUN: u64 = 4;
 /// With this many outputs a run ends, or so many steps after the first of them: whoever waits for them waits no longer.
 const OUTPUTS_MAX: usize = 64;
 const OUTPUT_STEPS: u64 = 256;
@@ -49,6 +51,8 @@ pub(crate) struct Core {
     turn_end: u64,
     /// Guest code has run since the last step: its memory and registers are of no instant that another machine knows.
     pub(crate) is_amid: bool,
+    /// How often the timer has interrupted it since.
+    interrupts: u64,
     /// From the next step on it is to be noted what changes: see `slice`.
     pub(crate) notes: bool,
     /// What has come of a slice so far.
@@ -89,6 +93,7 @@ impl Core {
             state: State::Waits,
             turn_end: TURN_STEPS,
             is_amid: false,
+            interrupts: 0,
             notes: false,
             slice: Vec::new(),
             outputs: Vec::new(),
@@ -298,8 +303,11 @@ impl Core {
         match trap.signal {
             ASKED => return false,
             INTERRUPTED => {
+                self.interrupts = if self.is_amid { self.interrupts + 1 } else { 0 };
                 self.is_amid = true;
-                return false;
+                let is_long =
+                    self.interrupts > INTERRUPTS_PER_RUN && self.outputs.is_empty() && !self.os.has_others();
+                return is_long && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
             }
             0 => self.answer_call(false),
             signal if signal == libc::SIGSYS as u64 => self.answer_trapped_call(),

@@ -9,12 +9,15 @@
 //!          jmp stub      ; syscall                     jmp stub ; (rest of the cmp)
 //! ```
 //!
-//! In the first form a move to or from the stack may stand for the `mov`: all calls that can wait look so from glibc 2.41 on.
+//! In the first form instructions on registers may stand between the two, and the stub executes them as well; or a move to or from
+//! the stack stands for the `mov`, as in all waiting calls of glibc 2.41 and of musl. In the second, any instruction on registers
+//! of three bytes or more may stand for the `cmp`.
 //!
 //! Invariant: whoever jumps into the middle of a changed place finds what was there, or a byte that is no instruction, whose
 //! trap [`Stubs::way_back`] answers. In the first form the `syscall` stays; in the second the byte where the `cmp` began is
 //! one of [`NO_INSTRUCTION`], for which the stub is chosen.
 
+use crate::native::code::length;
 use crate::native::sys::enter::{LEAVE_PLACE, PC_PLACE, SITE_PLACE};
 use crate::native::sys::memory::{HIGH, LOW};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const STUB_BYTES: u64 = 64;
 const BACK: u64 = 48;
 /// Bytes that are looked at: before the `syscall`, and from it on.
-pub(crate) const BEFORE: usize = 8;
+pub(crate) const BEFORE: usize = 24;
 pub(crate) const BEHIND: usize = 8;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
@@ -74,6 +77,39 @@ fn store(place: u32, value: u32) -> Vec<u8> {
     [&[0x65, 0xc7, 0x04, 0x25][..], &place.to_le_bytes(), &value.to_le_bytes()].concat()
 }
 
+/// The length of the instruction that `code` begins with, if it works on registers alone and so does the same anywhere.
+fn movable(code: &[u8]) -> Option<usize> {
+    let rex = usize::from(code.first()? & 0xf0 == 0x40);
+    match code[rex..] {
+        // `add`, `sub`, `xor`, `cmp`, `movslq`, the same with a constant, `test`, `mov`.
+        [0x01 | 0x29 | 0x31 | 0x39 | 0x63 | 0x81 | 0x83 | 0x85 | 0x89 | 0x8b, 0xc0..=0xff, ..]
+        | [0x3d | 0xb8..=0xbf, ..] => length(code),
+        _ => None,
+    }
+}
+
+/// The instructions right before a call that its stub can execute, of which the first has room for the jump.
+fn lead_in(before: &[u8], number: u64) -> Option<&[u8]> {
+    let last = &before[BEFORE - 5..];
+    // `mov` between a register and `disp8(%rsp)`.
+    if matches!(last, [0x48 | 0x4c, 0x89 | 0x8b, modrm, 0x24, _] if modrm & 0xc7 == 0x44) {
+        return Some(last);
+    }
+    let number = u32::try_from(number).ok()?.to_le_bytes();
+    (1..BEFORE).rev().find_map(|at| {
+        let behind_opcode = match &before[at - 1..] {
+            // `mov $nr, %rax`, or `mov $nr, %eax` without a prefix that would make it another register.
+            [_, 0x48, 0xc7, 0xc0, rest @ ..] | [0..0x40 | 0x50..=0xff, 0xb8, rest @ ..] => rest,
+            _ => return None,
+        };
+        let mut rest = behind_opcode.strip_prefix(&number)?;
+        while !rest.is_empty() {
+            rest = &rest[movable(rest)?..];
+        }
+        Some(&before[at..])
+    })
+}
+
 impl Stubs {
     /// A free stub to which a jump from `from` can go. `is_marked`: the jump's third byte must be no instruction.
     fn choose(&mut self, from: u64, is_marked: bool) -> Option<(usize, i32)> {
@@ -93,19 +129,9 @@ impl Stubs {
         if !behind.starts_with(&SYSCALL) {
             return None;
         }
-        let [.., _, _, _, a, b, c, d] = *before else { return None };
-        let is_number = u64::from(u32::from_le_bytes([a, b, c, d])) == number;
-        // `mov $nr, %eax` without a prefix that would make it another register, or `mov $nr, %rax`.
-        let plain = is_number && before[3] == 0xb8 && !(0x40..0x50).contains(&before[2]);
-        let wide = is_number && before[1..4] == [0x48, 0xc7, 0xc0];
-        // `mov` between a register and `disp8(%rsp)`.
-        let spills =
-            matches!(before[3..], [0x48 | 0x4c, 0x89 | 0x8b, modrm, 0x24, _] if modrm & 0xc7 == 0x44);
-        let place = match () {
-            () if plain || spills => site - 5,
-            () if wide => site - 7,
-            () if behind[2..].starts_with(&[0x48, 0x3d]) => site,
-            () => return None,
+        let (place, moved) = match lead_in(before, number) {
+            Some(moved) => (site - moved.len() as u64, moved),
+            None => (site, &behind[2..2 + movable(&behind[2..]).filter(|&len| len >= 3)?]),
         };
         let is_behind = place == site;
         let (number_of_stub, distance) = match self.made.get(&(site, *code)) {
@@ -122,14 +148,13 @@ impl Stubs {
             bytes.extend(store(SITE_PLACE, number_of_stub as u32));
         } else {
             // First, so that a fault of it finds the context untouched.
-            bytes.splice(0..0, before[BEFORE - (site - place) as usize..].iter().copied());
+            bytes.splice(0..0, moved.iter().copied());
         }
         bytes.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_PLACE.to_le_bytes()[..]].concat());
         if is_behind {
             bytes.resize(BACK as usize, 0xcc);
-            bytes.extend(&behind[2..]);
-            // The compare is six bytes long, and so is what is left of `behind`.
-            let back = self::distance(stub + BACK + 6, pc + 6)?;
+            bytes.extend(moved);
+            let back = self::distance(stub + BACK, pc)?;
             bytes.extend(jump(back));
             self.backs.insert((pc, number_of_stub));
         }
@@ -181,12 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn a_move_from_or_to_the_stack_before_a_call_is_made_by_the_stub() {
-        for spill in [[0x48, 0x8b, 0x44, 0x24, 0x10], [0x4c, 0x89, 0x5c, 0x24, 0x08]] {
-            let patch =
-                Stubs::default().patch(SITE, &code(&spill, &SYSCALL), 0).expect("a form that is known");
-            assert_eq!((patch.place.0, &patch.stub.1[..5]), (SITE - 5, &spill[..]));
+    fn what_stands_between_the_jump_and_the_call_is_executed_by_the_stub() {
+        let forms: [&[u8]; 3] = [
+            &[0x48, 0x8b, 0x44, 0x24, 0x10],
+            &[0x4c, 0x89, 0x5c, 0x24, 0x08],
+            &[0xb8, 3, 0, 0, 0, 0x48, 0x63, 0xff, 0x31, 0xf6],
+        ];
+        for form in forms {
+            let patch = Stubs::default().patch(SITE, &code(form, &SYSCALL), 3).expect("a form that is known");
+            assert_eq!((patch.place.0, &patch.stub.1[..form.len()]), (SITE - form.len() as u64, form));
         }
+        let branches = code(&[0xb8, 3, 0, 0, 0, 0x74, 0x10], &SYSCALL);
+        assert!(Stubs::default().patch(SITE, &branches, 3).is_none());
     }
 
     #[test]
