@@ -141,6 +141,8 @@ impl Queue {
         if waiting.closed || !has_room {
             return false;
         }
+        // Only then may the thread sleep, and to wake it is a system call.
+        let was_empty = waiting.pieces.is_empty();
         waiting.bytes += piece.len();
         // A serial port makes a piece of every character: alone, each would cost many times its size.
         let joined = match waiting.pieces.back_mut() {
@@ -154,7 +156,9 @@ impl Queue {
             waiting.pieces.push_back(piece);
         }
         drop(waiting);
-        self.changed.notify_one();
+        if was_empty {
+            self.changed.notify_one();
+        }
         true
     }
 

@@ -16,7 +16,7 @@
 //! is closed ([`PROBE_EVERY`], [`PROBE_PATIENCE`]).
 
 use crate::config::Config;
-use crate::gateway::stack::Stack;
+use crate::gateway::stack::{PACE, Stack};
 use crate::poller::{Event, Poller, Token, Watch};
 use crate::stats::{GatewayCounters, count};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -35,6 +35,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// may owe the answer: longer than any outage that is not the guest's end.
 const PROBE_EVERY: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(30);
 const PROBE_PATIENCE: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(900);
+/// How long an acknowledgement waits for the client's next request to ride on: a millisecond. By itself it would be one more
+/// event in the guest's log for each answer.
+const ACK_DELAY: smoltcp::time::Duration = smoltcp::time::Duration::from_millis(PACE as u64);
 /// When the host's TCP asks a silent client or server, how often, and how many questions may stay open.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -490,13 +493,13 @@ impl Flow {
     }
 }
 
-/// A socket of smoltcp's that sends what it has at once, acknowledges at once and never gives up by itself:
+/// A socket of smoltcp's that sends what it has at once and never gives up by itself:
 /// who gives up is decided here, in real time.
 fn new_socket(buffer_bytes: usize) -> Socket<'static> {
     let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
     let mut socket = Socket::new(buffer(), buffer());
     socket.set_nagle_enabled(false);
-    socket.set_ack_delay(None);
+    socket.set_ack_delay(Some(ACK_DELAY));
     socket.set_timeout(None);
     socket
 }
@@ -537,6 +540,8 @@ fn keep_alive(host: &TcpStream) -> io::Result<()> {
 
 /// Lets smoltcp find out that the guest has forgotten a connection of which one direction is closed.
 fn probe(socket: &mut Socket<'static>) {
+    // The socket goes with the guest's FIN, which must have been acknowledged by then.
+    socket.set_ack_delay(None);
     socket.set_keep_alive(Some(PROBE_EVERY));
     socket.set_timeout(Some(PROBE_PATIENCE));
 }
