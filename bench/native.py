@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import pathlib
+import shlex
 import shutil
 import signal
 import socket
@@ -32,11 +33,6 @@ door = socket.create_server((sys.argv[1], int(sys.argv[2])))
 client = door.accept()[0]
 for line in client.makefile():
     client.sendall(b"%d" % os.system(line.strip() + " > /dev/null"))
-"""
-# The agent runs whatever it is told: on this host's own network it must listen on no address of the world's.
-START = """#!/bin/sh
-redis-server --protected-mode no --save '' --bind $1 --port $2 > /dev/null &
-exec python3 /bench/agent.py $1 $3
 """
 GETPPIDS = 500_000
 SQL = """create table t(k, v); with recursive n(i) as (select 1 union all select i + 1 from n where i < 20000)
@@ -85,11 +81,6 @@ def root_image(packages):
     return said(POLLUX, "image", "build", "--native", "--packages", packages).split("--root ")[1].split()[0]
 
 
-def add_ours(root):
-    put(root / "bench/agent.py", AGENT)
-    put(root / "bench/start", START)
-
-
 class Processes(contextlib.ExitStack):
     """Processes with a folder; all end with it."""
 
@@ -123,17 +114,22 @@ class Processes(contextlib.ExitStack):
 
 class System(Processes):
     def start(self, name, root):
-        self.name, port = name, free_port()
-        here, ports = ["/bench/start", "127.0.0.1", self.redis, port], [f"{self.redis}-:6380", f"{port}-:7000"]
-        inside = "/bench/start 0.0.0.0 6380 7000"
+        self.name, port, self.serves = name, free_port(), False
+        # The agent runs whatever it is told: on this host's own network it listens on no address of the world's.
+        here, inside = ["python3", "/bench/agent.py", "127.0.0.1", port], "python3 /bench/agent.py 0.0.0.0 7000"
+        ports = [f"{self.redis}-:{self.redis}", f"{port}-:7000"]
         if name == "kernel":
-            self.spawn("unshare", "--root", root, "--mount-proc", *here)
+            self.spawn("unshare", "-pf", "--root", root, "--mount-proc", *here)
         elif name == "gvisor":
-            self.spawn("unshare", "-pf", "--mount-proc", "runsc", "--root=state", "--network=host", "--ignore-cgroups",
-                       "do", "--cwd=/", "--root", root, *here)
+            # Not `runsc do`, which changes this host's network.
+            process = {"args": list(map(str, here)), "cwd": "/", "env": ["PATH=/usr/bin"], "user": {"uid": 0, "gid": 0}}
+            spec = {"ociVersion": "1.0.0", "root": {"path": str(root)}, "process": process, "linux": {}}
+            put(self.folder / "config.json", json.dumps(spec))
+            self.spawn("unshare", "-pf", "--mount-proc", "runsc", f"--root={self.folder}/state", "--network=host",
+                       "--ignore-cgroups", "--overlay2=root:memory", "run", "bench")
         elif name == "vm":
             overlay = self.folder / "overlay"
-            add_ours(overlay)
+            put(overlay / "bench/agent.py", AGENT)
             shutil.copy(WORKLOADS / "workloads.elf", overlay / "bench/workloads")
             put(overlay / "etc/pollux/services/redis", f"#!/bin/sh\nsetsid {inside} &\n")
             put(self.folder / "vm.toml", said(POLLUX, "image", "build", "--init=minimal", "--packages", PACKAGES,
@@ -142,7 +138,6 @@ class System(Processes):
         else:
             self.pollux(name == "protected", ports, "--native", "--root", root, "--", *inside.split())
         self.agent = wait_for(f"{name}'s agent", lambda: connect(port), 60)
-        wait_for(f"{name}'s redis", lambda: answers(self.redis), 60)
         return self
 
     def seconds(self, command):
@@ -152,14 +147,21 @@ class System(Processes):
             raise SystemExit(f"{self.name}: {command} has failed")
         return time.monotonic() - begun
 
+    def start_redis(self):
+        """Only when it is needed: on a native machine its timers would take turns with the jobs."""
+        address = "127.0.0.1" if self.name in ("kernel", "gvisor") else "0.0.0.0"
+        self.seconds(f"{shlex.join(REDIS)} {self.redis} --bind {address} --daemonize yes")
+        return wait_for(f"{self.name}'s redis", lambda: answers(self.redis), 60)
+
     def measure(self, load):
         """Time for one unit of work: nanoseconds a call, milliseconds a job, microseconds a request."""
         if load in JOBS:
             took = self.seconds(JOBS[load])
             took = (took - self.seconds("/bench/workloads nothing")) * 1e9 / GETPPIDS if load == "getppid" else took * 1e3
         else:
+            self.serves = self.serves or self.start_redis()
             words, count = REQUESTS[load]
-            count //= 4 if self.name in ("vm", "gvisor") else 1
+            count //= 10 if self.name in ("vm", "gvisor") else 1
             table = said("redis-benchmark", "-p", self.redis, "-n", count, "--csv", *words.split(), timeout=120)
             took = 1e6 / float(table.splitlines()[-1].split(",")[1].strip('"'))
         if self.name == "protected":
@@ -201,7 +203,7 @@ def compare(names, loads, rounds):
     with Processes() as all_of_them:
         root = all_of_them.folder
         said("tar", "-xf", root_image(PACKAGES), "-C", root)
-        add_ours(root)
+        put(root / "bench/agent.py", AGENT)
         said("cp", "-a", "/dev/null", "/dev/urandom", root / "dev")
         said("cc", *CFLAGS, WORKLOADS / "workloads.c", "-lgcc", "-o", root / "bench/workloads")
         systems = [all_of_them.enter_context(System()).start(name, root) for name in names]
@@ -222,6 +224,7 @@ def main():
     parser.add_argument("--systems", default=",".join(name for name in SYSTEMS if name != "gvisor" or shutil.which("runsc")))
     parser.add_argument("--only", default="", help="beginnings of: " + "; ".join([*JOBS, *REQUESTS, "start"]))
     args = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     names, wanted = args.systems.split(","), tuple(args.only.split(","))
     if not set(names) <= set(SYSTEMS):
         parser.error("the systems are " + ", ".join(SYSTEMS))
