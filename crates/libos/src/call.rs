@@ -424,6 +424,7 @@ impl Turn<'_> {
             Sys::Setgroups => self.setgroups(a, b),
             Sys::Capget => self.capget(a, b),
             Sys::Capset => self.capset(b),
+            Sys::Sethostname | Sys::Setdomainname if self.process().uid[1] != 0 => Err(Errno::EPERM.into()),
             Sys::Uname => self.uname(a),
             Sys::Sysinfo => self.sysinfo(a),
             Sys::Getrlimit => self.prlimit(0, a, 0, b),

@@ -87,6 +87,8 @@ pub(crate) struct Process {
     pub(crate) stopped: Option<(u32, bool)>,
     /// It goes on, and its parent has not heard of it.
     pub(crate) has_continued: bool,
+    /// It has begun a program of its own, which a parent that has `vfork`ed waits for.
+    pub(crate) has_begun: bool,
     /// `ITIMER_REAL`: its alarm, and how often.
     pub(crate) interval: (Option<AlarmId>, u64),
     /// `ITIMER_VIRTUAL` and `ITIMER_PROF`.
@@ -153,6 +155,7 @@ impl Process {
             exit_signal: SIGCHLD,
             stopped: None,
             has_continued: false,
+            has_begun: false,
             interval: (None, 0),
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
@@ -211,6 +214,7 @@ impl Process {
             exit_signal: SIGCHLD,
             stopped: None,
             has_continued: false,
+            has_begun: false,
             interval: (None, 0),
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
@@ -393,7 +397,8 @@ impl Turn<'_> {
     }
 
     fn await_begun(&mut self, child: u32) -> Answer {
-        if self.task().progress.is_woken || !self.os.processes.contains_key(&child) {
+        // Not by having been woken: who is roused by a signal is in no queue for a while.
+        if self.os.processes.get(&child).is_none_or(|child| child.has_begun || child.ended.is_some()) {
             return Ok(u64::from(child));
         }
         self.wait_for(Key::Begun(child));
@@ -511,6 +516,20 @@ impl Turn<'_> {
         let task = self.task();
         task.stack = [0, SS_DISABLE, 0];
         (task.clear_id, task.robust_list) = (0, 0);
+        self.process().has_begun = true;
+        // Whichever thread has begun it, it is the first one.
+        let (before, first) = (self.id, TaskId(self.pid));
+        if before != first
+            && let Some(task) = self.os.tasks.remove(&before)
+        {
+            self.os.tasks.insert(first, Task { id: first, ..task });
+            self.process().tasks = BTreeSet::from([first]);
+            self.os.ready.retain(|&id| id != first);
+            (self.id, self.os.current) = (first, Some(first));
+            self.back.copy_task(first);
+            self.back.switch(first, self.space);
+            self.back.drop_task(before);
+        }
     }
 }
 

@@ -452,7 +452,7 @@ impl Turn<'_> {
         let socket = self.os.socket(id)?;
         let family = socket.family;
         let is_connected = socket.state == State::Connected || socket.remote != Address::None;
-        if is_peer && !is_connected {
+        if is_peer && (!is_connected || socket.is_local_tcp() && socket.is_over()) {
             return Err(Errno::ENOTCONN.into());
         }
         let address = if is_peer { socket.remote.clone() } else { socket.local.clone() };

@@ -13,12 +13,12 @@ use alloc::vec::Vec;
 
 impl Socket {
     /// Whether it stands for TCP, which is not spoken within the machine.
-    fn is_local_tcp(&self) -> bool {
+    pub(crate) fn is_local_tcp(&self) -> bool {
         self.kind == STREAM && self.family != AF_UNIX && !matches!(self.link, Link::Tcp(_))
     }
 
     /// Neither end sends any more.
-    fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.is_ended && self.shut[1]
     }
 }
@@ -109,8 +109,19 @@ impl Libos {
         self.notify(Key::Socket(peer), Ready::ALL);
     }
 
+    /// Who has not been accepted is turned away, and who waits at the socket looks again.
+    fn stop_listening(&mut self, id: u32, socket: &mut Socket) {
+        core::mem::take(&mut socket.handshakes).iter().for_each(|&id| self.close_tcp(id, true));
+        if let State::Listening { queue, .. } = core::mem::replace(&mut socket.state, State::Idle) {
+            queue.into_iter().for_each(|waiting| self.close_socket(waiting));
+            self.notify(Key::Socket(id), Ready::ALL);
+        } else if socket.kind == DATAGRAM {
+            self.wake_all(Key::Socket(id));
+        }
+    }
+
     pub(crate) fn close_socket(&mut self, id: u32) {
-        let Some(socket) = self.sockets.table.remove(id) else { return };
+        let Some(mut socket) = self.sockets.table.remove(id) else { return };
         if let Some(port) = socket.port() {
             self.sockets.ports.remove(&(socket.kind, port, id));
         }
@@ -133,10 +144,7 @@ impl Libos {
             Link::Udp(handle) => self.close_udp(handle),
             Link::Peer(_) | Link::None => {}
         }
-        socket.handshakes.iter().for_each(|&id| self.close_tcp(id, true));
-        if let State::Listening { queue, .. } = socket.state {
-            queue.into_iter().for_each(|waiting| self.close_socket(waiting));
-        }
+        self.stop_listening(id, &mut socket);
         let files = socket.inbox.into_iter().flat_map(|message| message.files);
         files.collect::<Vec<_>>().into_iter().for_each(|file| self.close_file(file));
     }
@@ -149,6 +157,16 @@ impl Turn<'_> {
             return Err(Errno::EINVAL.into());
         }
         let socket = self.os.socket_mut(id)?;
+        // That is how a server gets its thread out of `accept`.
+        if matches!(socket.state, State::Listening { .. }) {
+            if how != 1 {
+                let mut listener = socket.clone();
+                socket.state = State::Idle;
+                socket.handshakes.clear();
+                self.os.stop_listening(id, &mut listener);
+            }
+            return Ok(0);
+        }
         let is_alone = socket.state != State::Connected && socket.remote == Address::None;
         if socket.family != AF_UNIX && is_alone || socket.is_local_tcp() && socket.is_over() {
             return Err(Errno::ENOTCONN.into());

@@ -18,6 +18,10 @@ use pollux_vocab::VirtTime;
 const TCGETS: u64 = 0x5401;
 const TCSETS: u64 = 0x5402;
 const TCSETSF: u64 = 0x5404;
+/// The same with `struct termio`, which has the low halves of the flags, and eight keys.
+const TCGETA: u64 = 0x5405;
+const TCSETA: u64 = 0x5406;
+const TCSETAF: u64 = 0x5408;
 const TCSBRK: u64 = 0x5409;
 const TCXONC: u64 = 0x540a;
 const TCFLSH: u64 = 0x540b;
@@ -38,6 +42,8 @@ const TIOCSPTLCK: u64 = 0x4004_5431;
 const TCGETS2: u64 = 0x802c_542a;
 const TCSETS2: u64 = 0x402c_542b;
 const TCSETSF2: u64 = 0x402c_542d;
+/// Where each byte of `struct termio` is in `struct termios`.
+const TERMIO: [usize; 17] = [0, 1, 4, 5, 8, 9, 12, 13, 16, 17, 18, 19, 20, 21, 22, 23, 24];
 const SPEED: [u8; 4] = 38400u32.to_le_bytes();
 
 impl Libos {
@@ -135,11 +141,13 @@ impl Turn<'_> {
             (TCSETS..=TCSETSF | TCSETS2..=TCSETSF2, _) => {
                 let mut settings = [0; 36];
                 self.read_into(arg, &mut settings)?;
-                let terminal = self.os.terminal(end.id)?;
-                terminal.set(&settings);
-                if matches!(request, TCSETSF | TCSETSF2) {
-                    terminal.forget_input();
-                }
+                self.os.terminal(end.id)?.set(&settings);
+            }
+            (TCGETA, _) => self.write(arg, &TERMIO.map(|at| settings[at]))?,
+            (TCSETA..=TCSETAF, _) => {
+                let mut settings = settings;
+                TERMIO.iter().zip(self.read(arg, TERMIO.len())?).for_each(|(&at, byte)| settings[at] = byte);
+                self.os.terminal(end.id)?.set(&settings);
             }
             (TIOCGWINSZ, _) => self.write(arg, &size)?,
             (TIOCSWINSZ, _) => {
@@ -166,6 +174,9 @@ impl Turn<'_> {
                 return Ok(self.new_fd(file, flags & O_CLOEXEC != 0, 0)?);
             }
             _ => self.session_ioctl(end, request, arg)?,
+        }
+        if matches!(request, TCSETSF | TCSETAF | TCSETSF2) {
+            self.os.terminal(end.id)?.forget_input();
         }
         if matches!(request, TCSETS..=TCFLSH | TCSETS2..=TCSETSF2) {
             self.os.notify(Key::Terminal(end.id), Ready::ALL);

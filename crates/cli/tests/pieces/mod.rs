@@ -10,6 +10,12 @@ static int ends[2], status;
 static int ready(int fd, int ms) { struct pollfd it = { fd, POLLIN }; poll(&it, 1, ms); return it.revents; }
 static void *take_byte(void *none) { read(ends[0], room, 1); _exit(0); }
 static void *lock(void *mutex) { return (void *)(long)pthread_mutex_lock(mutex); }
+static void *begin_again(void *none) { execle("link", "link", NULL, (char *[]){ "AGAIN=1", 0 }); }
+__attribute__((constructor)) static void again(void)
+{
+    if (getenv("AGAIN"))
+        say(gettid() == getpid()), readlink("/proc/self/exe", room, 255), puts(basename(room)), exit(0);
+}
 #define IN_CHILD(...) if (!fork()) { __VA_ARGS__; _exit(0); } wait(&status), say(status)
 "#;
 
@@ -196,6 +202,25 @@ pub(crate) const PIECES: &[(&str, &str)] = &[
         say(errno);
         program_invocation_name[0] = 'x';
         say((read(open("/proc/self/cmdline", O_RDONLY), room, 1), room[0]));
+        "#,
+    ),
+    (
+        "vfork comes back though a signal came meanwhile, and accept when its socket is shut",
+        r#"
+        IN_CHILD(signal(SIGUSR1, (void *)getpid); if (!vfork()) kill(getppid(), SIGUSR1), _exit(0); wait(0));
+        int fd = socket(AF_INET, SOCK_STREAM, 0);
+        listen(fd, 1);
+        if (!fork())
+            shutdown(fd, SHUT_RDWR), _exit(0);
+        say(accept(fd, 0, 0)), wait(0);
+        "#,
+    ),
+    (
+        "a program that a second thread begins by a link is the first thread, and knows its file",
+        r#"
+        pthread_t other;
+        symlink("/proc/self/exe", "link");
+        IN_CHILD(pthread_create(&other, 0, begin_again, 0); pause());
         "#,
     ),
 ];
