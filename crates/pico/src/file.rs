@@ -48,36 +48,12 @@ pub(crate) fn next_data(file: &File, part: Range<u64>) -> Option<u64> {
     rustix::fs::seek(file, SeekFrom::Data(part.start)).ok().filter(|start| part.contains(start))
 }
 
-/// Looks for what has ever been touched. To find where that ends takes as long as it is large, so the last answer is kept for
-/// the parts that lie in it, too.
-pub(crate) struct Search<'a> {
-    file: &'a File,
-    found: Range<u64>,
-}
-
-impl<'a> Search<'a> {
-    pub(crate) fn new(file: &'a File) -> Self {
-        Self { file, found: 0..0 }
-    }
-
-    /// The first that has been touched of a part, if any has.
-    pub(crate) fn first(&mut self, part: Range<u64>) -> Option<Range<u64>> {
-        if !self.found.contains(&part.start) {
-            let start = next_data(self.file, part.clone())?;
-            let end = rustix::fs::seek(self.file, SeekFrom::Hole(start)).unwrap_or(part.end);
-            self.found = start..end;
-        }
-        let found = self.found.start.max(part.start)..self.found.end.min(part.end);
-        (!found.is_empty()).then_some(found)
-    }
-}
-
 /// The parts of a part that have ever been touched.
 pub(crate) fn touched(file: &File, part: Range<u64>) -> Vec<Range<u64>> {
-    let (mut search, mut at, mut all) = (Search::new(file), part.start, Vec::new());
-    while let Some(found) = search.first(at..part.end) {
-        at = found.end;
-        all.push(found);
+    let (mut at, mut all) = (part.start, Vec::new());
+    while let Some(start) = next_data(file, at..part.end) {
+        at = rustix::fs::seek(file, SeekFrom::Hole(start)).map_or(part.end, |end| end.min(part.end));
+        all.push(start..at);
     }
     all
 }

@@ -139,7 +139,9 @@ impl Slices {
             return Some(false);
         }
         let fresh = FRESH.max(faults(self.noted.unwrap_or(0)) * FAULT_TIMES);
-        if self.since.is_some_and(|since| now.saturating_duration_since(since) < fresh) {
+        // Notes end when another process gets its turn.
+        let are_missed = self.computes && self.noted.is_none();
+        if !are_missed && self.since.is_some_and(|since| now.saturating_duration_since(since) < fresh) {
             return None;
         }
         self.since = Some(now);

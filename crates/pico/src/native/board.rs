@@ -14,7 +14,7 @@ use crate::native::sys::memory::{self, GUEST, HIGH, LOW, Ram};
 use crate::slice::Changed;
 use pollux_libos::{Cut, NoMemory, ObjectId, Protection, Ranges, SpaceId, TaskId};
 use pollux_vocab::{Clock, Icount};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -76,6 +76,8 @@ pub(crate) struct Board {
     has_forked: bool,
     /// What is still mapped of a space that is gone.
     left: Ranges<Region>,
+    /// Spaces whose last turn was ended by a slice.
+    pub(crate) computing: BTreeSet<SpaceId>,
     /// Places of objects that are gone, and how many there ever were.
     free_objects: Vec<u64>,
     objects_made: u64,
@@ -113,6 +115,7 @@ impl Board {
             sharing: sharing::Sharing::default(),
             has_forked: false,
             left: Ranges::default(),
+            computing: BTreeSet::new(),
             free_objects: Vec::new(),
             objects_made: 0,
             next: (LOW.end - LOW.start) + (HIGH.end - HIGH.start),
@@ -438,18 +441,21 @@ impl Board {
         let all = || self.spaces.values().flat_map(Ranges::iter).filter(|(_, region)| region.protection.read);
         let pages: u64 = all().map(|(range, region)| self.there(&range, region) / PAGE).sum();
         let every = pages.div_ceil(DIGEST_PAGES).max(1);
-        let (mut page, mut sum, mut search) = ([0; PAGE as usize], 0u64, self.ram.search());
+        let (mut page, mut sum) = ([0; PAGE as usize], 0u64);
         for (range, region) in all() {
             let (mut at, end) = (region.offset, region.offset + self.there(&range, region));
-            while let Some(touched) = search.first(at..end) {
-                at = touched.end;
-                let number = |offset: u64| (range.start + (offset - region.offset)) / PAGE;
-                let skipped = (salt % every + every - number(touched.start) % every) % every;
-                for offset in (touched.start + skipped * PAGE..touched.end).step_by((every * PAGE) as usize) {
-                    // What was only read is all zero, and may be there or not.
-                    if self.ram.read(offset, &mut page).is_ok() && page != [0; PAGE as usize] {
-                        sum = sum.wrapping_add(xxh3_64_with_seed(&page, number(offset)));
-                    }
+            let number = |offset: u64| (range.start + (offset - region.offset)) / PAGE;
+            loop {
+                at += (salt % every + every - number(at) % every) % every * PAGE;
+                if at >= end {
+                    break;
+                }
+                // What was only read is all zero, and may be there or not.
+                if self.ram.read(at, &mut page).is_ok() && page != [0; PAGE as usize] {
+                    sum = sum.wrapping_add(xxh3_64_with_seed(&page, number(at)));
+                    at += PAGE;
+                } else {
+                    at = self.ram.next_data(at + PAGE..end).unwrap_or(end);
                 }
             }
         }

@@ -234,6 +234,7 @@ impl Core {
             return;
         }
         if std::mem::take(&mut self.is_amid) {
+            self.board.computing.insert(self.board.space);
             // As they are where they are loaded from the slice.
             let vectors = self.board.vectors();
             self.board.set_vectors(&vectors);

@@ -120,6 +120,7 @@ impl Backend for Board {
     }
 
     fn drop_space(&mut self, id: SpaceId) {
+        self.computing.remove(&id);
         let regions = self.spaces.remove(&id).unwrap_or_default();
         let gone: Vec<_> = regions.iter().map(|(range, region)| (range, *region)).collect();
         // What cannot be given back stays until the machine ends.
@@ -188,7 +189,14 @@ impl Backend for Board {
             self.task = Some(task);
         }
         if self.space != space {
-            self.show_other(space).expect("what was mapped before can be mapped again");
+            // Noting costs a fault for each page in each turn: only who was stopped amid its work pays that.
+            self.forget_notes();
+            self.gather(space)
+                .and_then(|()| self.show_other(space))
+                .expect("what was mapped before can be mapped again");
+            if self.computing.remove(&space) {
+                self.note();
+            }
         }
     }
 

@@ -17,6 +17,9 @@ const COPY_BYTES: u64 = 128 << 10;
 /// A space with more regions than this gets larger pieces, because the host allows some 65,000 mappings.
 const REGIONS_MANY: usize = 8192;
 const COPY_BYTES_LARGE: u64 = 4 << 20;
+/// So many neighbours are worth being made one region, if that has no more than so many bytes.
+const GATHER_REGIONS: usize = 4;
+const GATHER_BYTES: u64 = 4 << 20;
 /// Bytes of programs that are kept loaded.
 const LOADED_BYTES_MAX: u64 = 32 << 20;
 
@@ -152,6 +155,28 @@ impl Board {
         };
         self.sharing.lend(part);
         self.put(space, addr..addr + len, region)
+    }
+
+    /// Makes one region of small neighbours in a space that is not mapped. Copy-on-write and `brk` leave many, and each costs a
+    /// system call in each of its process's turns.
+    pub(super) fn gather(&mut self, space: SpaceId) -> Result<(), NoMemory> {
+        let is_own = |region: &Region| {
+            region.object.is_none() && region.granted().write && !region.protection.execute && !region.is_open
+        };
+        let own: Vec<_> =
+            self.regions(space)?.iter().filter(|(_, region)| is_own(region)).map(|(r, v)| (r, *v)).collect();
+        let joins = |a: &Range<u64>, b: &Range<u64>| {
+            a.end == b.start && a.start / GATHER_BYTES == (b.end - 1) / GATHER_BYTES
+        };
+        // One at a time: a turn must not begin with a copy of everything.
+        let mut runs = own.chunk_by(|a, b| joins(&a.0, &b.0) && a.1.protection == b.1.protection);
+        let Some(run) = runs.find(|run| run.len() >= GATHER_REGIONS) else { return Ok(()) };
+        let all = run[0].0.start..run[run.len() - 1].0.end;
+        let offset = self.fresh(all.end - all.start)?;
+        for (range, region) in run {
+            self.ram.copy(region.part(range), offset + (range.start - all.start)).map_err(sorry)?;
+        }
+        self.put(space, all, Region { offset, ..run[0].1 })
     }
 
     /// Maps another space, as far as it differs from the one that is mapped.

@@ -252,9 +252,9 @@ impl Ram {
         Ok(rustix::fs::fallocate(&self.file, how, part.start, part.end - part.start)?)
     }
 
-    /// Looks for parts that have ever been touched.
-    pub(crate) fn search(&self) -> file::Search<'_> {
-        file::Search::new(&self.file)
+    /// The first byte of a part that has ever been touched.
+    pub(crate) fn next_data(&self, part: Range<u64>) -> Option<u64> {
+        file::next_data(&self.file, part)
     }
 
     /// The parts of a part that have ever been touched.
@@ -266,7 +266,7 @@ impl Ram {
     pub(crate) fn copy(&self, part: Range<u64>, to: u64) -> io::Result<()> {
         let (mut buffer, mut at) = ([0; CHUNK as usize], part.start);
         // Not by `touched`: to find where data ends takes as long as there is data, however little of it is wanted.
-        while let Some(start) = file::next_data(&self.file, at..part.end) {
+        while let Some(start) = self.next_data(at..part.end) {
             let piece = &mut buffer[..CHUNK.min(part.end - start) as usize];
             self.read(start, piece)?;
             let last = piece.chunks(PAGE as usize).rposition(|page| page != [0; PAGE as usize]);
