@@ -356,7 +356,9 @@ impl Turn<'_> {
     /// Writes to what takes things when there is room.
     fn give_stream(&mut self, kind: &Kind, flags: u32, pieces: &Pieces) -> Answer {
         let done = self.task().progress.done;
-        let bytes = self.gather(&window(pieces, done, STREAM_MAX))?;
+        let max =
+            if let Kind::Socket(id) = *kind { self.os.worth_sending(id, STREAM_MAX) } else { STREAM_MAX };
+        let bytes = self.gather(&window(pieces, done, max))?;
         let (taken, key) = match *kind {
             Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) => (self.os.write_pipe(pipe, &bytes), Key::Pipe(pipe)),
             Kind::Terminal(end) => (self.os.write_terminal(end, &bytes), Key::Terminal(end.id)),

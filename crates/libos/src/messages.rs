@@ -83,7 +83,7 @@ impl Turn<'_> {
         let len = total(&header.pieces);
         let pieces = if len == 0 { Vec::new() } else { self.usable(header.pieces.clone(), false)? };
         let done = self.task().progress.done;
-        let bytes = self.gather(&window(&pieces, done, MESSAGE_MAX))?;
+        let bytes = self.gather(&window(&pieces, done, self.os.worth_sending(id, MESSAGE_MAX)))?;
         let is_late = self.task().progress.is_late;
         if is_late {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };

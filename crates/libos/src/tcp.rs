@@ -312,6 +312,13 @@ impl Libos {
         self.sockets.connections.table.get(id).map_or(0, |connection| connection.tcp().recv_queue())
     }
 
+    /// How much is worth copying out of a program's memory for a socket: a byte more than a connection has room for.
+    pub(crate) fn worth_sending(&self, socket: u32, max: u64) -> u64 {
+        let Ok(&Socket { link: Link::Tcp(id), .. }) = self.socket(socket) else { return max };
+        let connection = self.sockets.connections.table.get(id);
+        connection.map_or(max, |connection| (BUFFER - connection.tcp().send_queue()) as u64 + 1)
+    }
+
     pub(crate) fn send_tcp(&mut self, owner: u32, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
         let socket = self.socket_mut(owner)?;
         if let Some(error) = socket.error.take() {

@@ -21,8 +21,8 @@ const HEAP: Range<usize> = 0x6000_0000_0000..0x6000_0000_0000 + HEAP_BYTES as us
 
 /// Fresh blocks of one size come out of so many bytes.
 const SLAB: usize = 64 << 10;
-/// A block of this size or more gives its pages back when it is free.
-const LARGE: usize = 256 << 10;
+/// A block of this size or more gives its pages back when it is free. The buffer of a call is smaller, and would fault each time.
+const LARGE: usize = 2 << 20;
 /// Sizes: each sixteenth byte up to 128, then four for each doubling.
 const SIXTEENTHS: usize = 8;
 const CLASSES: usize = SIXTEENTHS + 4 * (HEAP_BYTES.ilog2() as usize - 7);
@@ -268,7 +268,7 @@ mod tests {
         };
         let mut blocks: Vec<(Vec<u8>, u8)> = Vec::new();
         for round in 0..5_000u32 {
-            let size = 1 << draw(20) | draw(64);
+            let size = 1 << if round % 100 == 0 { 21 } else { draw(18) } | draw(64);
             let mark = round as u8;
             let block = within(|| {
                 let mut block = vec![0u8; size as usize];
