@@ -160,6 +160,10 @@ impl Machine for Guest {
         any!(self, machine => machine.is_amid())
     }
 
+    fn is_uneven(&self) -> bool {
+        any!(self, machine => machine.is_uneven())
+    }
+
     fn is_busy(&self) -> bool {
         any!(self, machine => machine.is_busy())
     }

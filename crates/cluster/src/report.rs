@@ -17,7 +17,7 @@ pub struct Speaks {
 
 /// What this version understands: machines of its own revision (`pollux_vocab::REVISION`), for two replicas of different ones
 /// would part.
-pub const SPEAKS: Speaks = Speaks { oldest: 3, newest: 3 };
+pub const SPEAKS: Speaks = Speaks { oldest: 4, newest: 4 };
 
 impl Speaks {
     /// Whether there is a version that both understand.

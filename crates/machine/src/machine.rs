@@ -46,6 +46,10 @@ pub trait Machine {
     fn is_busy(&self) -> bool {
         false
     }
+    /// Whether a step may take any time, so that no rate of the clock is right for long.
+    fn is_uneven(&self) -> bool {
+        false
+    }
     /// Whether whoever computes for long since the last step, while others wait, is to stop here; or anyway, if the machine is
     /// needed between two steps (`rests`). Then this is what makes any replica that stands at this step the same machine as this
     /// one: it must enter both, here and now, and so must all that this says until it says nothing.

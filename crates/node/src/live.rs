@@ -312,7 +312,7 @@ impl<M: Machine> Live<M> {
         let began = ports.now();
         if self.may_deliver()
             && let Some(clock) =
-                self.pacer.poll_adjustment(began, self.machine.time(), self.machine.is_amid())
+                self.pacer.poll_adjustment(began, self.machine.time(), self.machine.is_uneven())
         {
             self.admit(ports, RecordBody::Input(clock));
         }

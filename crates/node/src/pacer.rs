@@ -95,7 +95,7 @@ impl Pacer {
     }
 
     /// The adjustment due now for a busy guest whose clock says `virt`, if any.
-    pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, is_amid: bool) -> Option<Input> {
+    pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, is_uneven: bool) -> Option<Input> {
         let spent_ns = now.since(self.adjusted_at);
         let went_ns = virt.0.saturating_sub(self.adjusted_virt.0);
         if self.pacing == Pacing::Virtual || spent_ns.max(went_ns) < ADJUST_EVERY_NS {
@@ -104,7 +104,7 @@ impl Pacer {
         self.measure(spent_ns);
         let target = self.target(now);
         // Of a native machine that computes no steps are counted, so no rate could close the gap.
-        let leaps = self.steps < SAMPLE_STEPS_MIN && is_amid || target.0.saturating_sub(virt.0) > LEAP_NS;
+        let leaps = is_uneven || target.0.saturating_sub(virt.0) > LEAP_NS;
         let time = if leaps { target.max(virt) } else { virt };
         Some(self.adjustment(now, time))
     }

@@ -449,6 +449,10 @@ impl Machine for NativeMachine {
         self.is_amid || self.is_busy
     }
 
+    fn is_uneven(&self) -> bool {
+        true
+    }
+
     fn is_busy(&self) -> bool {
         self.is_busy
     }

@@ -16,11 +16,12 @@ use crate::slice::{BEGINS, ENDS, SLICE, SLICE_BYTES_MAX, STARVED, Slice};
 use crate::watchdog::Computing;
 use pollux_libos::{Backend, Libos, Next, Regs, Setup};
 use pollux_machine::Stop;
-use pollux_vocab::{Clock, Digest, Icount, Input, Output};
+use pollux_vocab::{Clock, Digest, Icount, Input, Output, VirtTime};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Steps of a task's turn, when others want one, too.
+/// Steps of a task's turn, when others want one, too; and its time, for steps may be far apart.
 const TURN_STEPS: u64 = 1000;
+const TURN_NS: u64 = 5_000_000;
 /// Who computes for long, and alone, stands still for the node only at one of so many interrupts.
 const INTERRUPTS_PER_RUN: u64 = 4;
 /// With this many outputs a run ends, or so many steps after the first of them: whoever waits for them waits no longer.
@@ -47,8 +48,9 @@ pub(crate) struct Core {
     cpu: Cpu,
     stubs: Stubs,
     state: State,
-    /// When the turn ends.
+    /// When the turn ends: at this step, or at the first from this time on.
     turn_end: u64,
+    turn_end_time: VirtTime,
     /// Guest code has run since the last step: its memory and registers are of no instant that another machine knows.
     pub(crate) is_amid: bool,
     /// How often the timer has interrupted it since.
@@ -92,6 +94,7 @@ impl Core {
             stubs: Stubs::default(),
             state: State::Waits,
             turn_end: TURN_STEPS,
+            turn_end_time: VirtTime(TURN_NS),
             is_amid: false,
             interrupts: 0,
             notes: false,
@@ -321,7 +324,7 @@ impl Core {
     fn run_quickly(&mut self, until: Icount) -> Trap {
         let ends = [
             self.notes.then_some(0),
-            self.os.has_others().then_some(self.turn_end),
+            self.os.has_others().then(|| self.last_step()),
             (!self.outputs.is_empty()).then_some(self.said_at + OUTPUT_STEPS),
         ];
         let end = ends.into_iter().flatten().fold(until.0, u64::min);
@@ -349,14 +352,20 @@ impl Core {
     /// The running task's turn is over, or somebody's wait may be.
     fn tick(&mut self) {
         self.turn_end = self.board.steps.0 + TURN_STEPS;
+        self.turn_end_time = VirtTime(self.board.now().0.saturating_add(TURN_NS));
         let next = self.os.tick(self.regs, &mut self.board);
         self.follow(next);
         self.find_way_back();
     }
 
+    /// The step with which the turn ends.
+    fn last_step(&self) -> u64 {
+        self.turn_end.min(self.board.clock.icount_reaching(self.turn_end_time).0)
+    }
+
     /// Part of a step, and not of its own: what enters between two steps must not change whose turn it is.
     fn end_turn(&mut self) {
-        if self.state == State::Runs && self.board.steps.0 >= self.turn_end && self.os.has_others() {
+        if self.state == State::Runs && self.os.has_others() && self.board.steps.0 >= self.last_step() {
             self.tick();
         }
     }

@@ -5,7 +5,7 @@ use crate::device::uart;
 use crate::virtio::{blk, queue, rng};
 use pollux_vocab::REVISION;
 
-/// Of revision 2.
+/// Since revision 2.
 const BOUNDS: [(&str, u64, u64); 8] = [
     ("steps of a hart's turn", QUANTUM_STEPS, 20_000),
     ("characters that the UART keeps", uart::INPUT_MAX as u64, 64),
@@ -25,5 +25,5 @@ fn a_build_whose_machine_does_something_else_has_another_revision() {
             "{what}: raise pollux_vocab::REVISION, or older builds will be taken for replicas"
         );
     }
-    assert_eq!(REVISION, 3, "write the new revision's bounds down here");
+    assert_eq!(REVISION, 4, "write the new revision's bounds down here");
 }
