@@ -203,9 +203,19 @@ fn run(command: Command) -> anyhow::Result<u8> {
     }
 }
 
+/// `pollux status | head` is no bug: `println!` panics when its reader has gone, where other programs end without a word.
+fn end_with_reader() {
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| match panic.payload_as_str() {
+        Some(text) if text.starts_with("failed printing to stdout: Broken pipe") => {}
+        _ => usual(panic),
+    }));
+}
+
 fn main() -> ExitCode {
     pollux_pico::serve_if_asked();
     commands::image_machine::end_with_parent();
+    end_with_reader();
     let cli = Cli::parse();
     let log = logs::Log::init(cli.verbose);
     let code = match run(cli.command) {
