@@ -141,7 +141,7 @@ pub struct VmArgs {
     #[arg(long)]
     pub insecure: bool,
     /// A program's root file system, instead of a kernel: a folder, or a tar archive of one; without it, the program
-    /// alone, which must be static
+    /// alone, with the libraries that this host has for it
     #[arg(long, value_name = "FOLDER|TAR", help_heading = PROGRAMS)]
     pub root: Option<PathBuf>,
     /// A variable for the program's environment; may be repeated

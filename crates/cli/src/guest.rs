@@ -64,9 +64,7 @@ impl Guest {
     pub fn say_missing(&mut self) {
         let missing = match self {
             Self::Computer(_) => return,
-            Self::Light(machine) => {
-                machine.report().missing().into_iter().map(|m| (m.what, m.program, m.count)).collect()
-            }
+            Self::Light(machine) => machine.report().missing(),
             Self::Native(machine) => {
                 let computed = machine.computed_at_most();
                 if computed >= LONG {
@@ -79,8 +77,8 @@ impl Guest {
                 machine.missing()
             }
         };
-        for (what, program, times) in missing {
-            tracing::warn!(what, program, times, "a program asked for what is not there");
+        for missing in missing {
+            tracing::warn!("{missing}");
         }
     }
 

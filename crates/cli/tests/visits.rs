@@ -344,4 +344,8 @@ fn a_program_is_looked_at_and_tried_before_it_is_run() {
     let (text, status) = check(&["--try=1", "--", "/needy"]);
     assert!(status == Some(1) && text.contains("libc.so.6 is not in the root image"), "{text}");
     assert!(text.contains("news of changed files") && !text.contains("socket("), "it is not run: {text}");
+    let needy = root.join("needy").display().to_string();
+    let alone = pollux(folder, &["run", "--native", "--check", "--try=1", "--", &needy], "");
+    let text = String::from_utf8_lossy(&alone.stderr);
+    assert!(text.contains("first with 0x11, "), "without --root it has this host's libraries: {alone:?}");
 }

@@ -101,8 +101,8 @@ pub enum Say {
     Ended(i32),
     /// It cannot be.
     Refused(String),
-    /// What, which program, how often.
-    Missing(Vec<(String, String, u64)>),
+    /// What programs have asked for in vain.
+    Missing(Vec<crate::Missing>),
 }
 
 /// A message of a session, as bytes.
@@ -215,8 +215,8 @@ impl Libos {
                 self.tell_log(id);
             }
             Ask::Missing => {
-                let missing = self.report.missing().into_iter().map(|m| (m.what, m.program, m.count));
-                self.tell(id, &Say::Missing(missing.collect()));
+                let missing = self.report.missing();
+                self.tell(id, &Say::Missing(missing));
             }
             Ask::Leave => self.leave_desk(id),
             Ask::ConsoleEnds => self.end_typing(),

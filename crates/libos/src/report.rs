@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 const ENTRIES_MAX: usize = 256;
 
 /// Something that is not there.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Missing {
     /// The call, and which part of it: `prctl(37)`, `socket(family 16)`.
     pub what: String,
@@ -18,6 +18,19 @@ pub struct Missing {
     pub args: [u64; 6],
     /// How often it was asked for.
     pub count: u64,
+}
+
+impl core::fmt::Display for Missing {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        // A program chooses its own name.
+        let (program, what) = (self.program.escape_debug(), self.what.escape_debug());
+        let args = self.args.map(|arg| alloc::format!("{arg:#x}")).join(", ");
+        write!(
+            f,
+            "{program} has asked for {what}, which is not there ({} times, first with {args})",
+            self.count
+        )
+    }
 }
 
 /// All that is missing.

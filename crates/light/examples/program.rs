@@ -154,10 +154,7 @@ fn main() {
     let loaded = begun.elapsed();
     let status = drive(&mut machines);
     for machine in &machines {
-        for missing in machine.report().missing() {
-            let (what, count, program) = (missing.what, missing.count, missing.program);
-            eprintln!("missing: {what} ({count}x, first by {program}, {:x?})", missing.args);
-        }
+        machine.report().missing().iter().for_each(|missing| eprintln!("{missing}"));
         eprintln!("{} steps, loaded in {loaded:?}, all in {:?}", machine.icount(), begun.elapsed());
     }
     std::process::exit(status);

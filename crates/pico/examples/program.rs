@@ -187,9 +187,7 @@ fn main() {
     let loaded = begun.elapsed();
     let mut course = Course::default();
     let status = first(&mut machine, &mut course, is_twice || moves);
-    for (what, program, count) in machine.missing() {
-        eprintln!("missing: {what} ({count}x, first by {program})");
-    }
+    machine.missing().iter().for_each(|missing| eprintln!("{missing}"));
     eprintln!("{} steps, loaded in {loaded:?}, all in {:?}", machine.icount(), begun.elapsed());
     if is_twice || moves {
         second(self::machine(&root, &args[1..]), &course, moves);

@@ -192,7 +192,7 @@ impl NativeMachine {
     }
 
     /// What programs have asked for that is not there: what, which program, how often.
-    pub fn missing(&mut self) -> Vec<(String, String, u64)> {
+    pub fn missing(&mut self) -> Vec<pollux_libos::Missing> {
         match self.ask(&Ask::Missing) {
             Answer::Missing(missing) => missing,
             _ => self.process.lose("it answers something else"),

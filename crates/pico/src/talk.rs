@@ -136,8 +136,7 @@ pub(crate) enum Answer {
     /// A `Slice`, written. `None`: nobody keeps others waiting, or too much has changed.
     Slice(Option<serde_bytes::ByteBuf>),
     Done,
-    /// What, which program, how often.
-    Missing(Vec<(String, String, u64)>),
+    Missing(Vec<pollux_libos::Missing>),
 }
 
 /// One end of the socket.

@@ -217,7 +217,7 @@ pub fn logs(args: &LogsArgs) -> Result<u8> {
 
 /// What the programs of an instance have asked for that is not there: what, which program, how often. Nothing if it does not
 /// say so at once.
-pub fn missing(folder: &Path, instance: &str) -> Vec<(String, String, u64)> {
+pub fn missing(folder: &Path, instance: &str) -> Vec<pollux_libos::Missing> {
     let asked = || -> Option<Vec<_>> {
         let stream = listen::connect_within(&desk::path(folder, instance), PATIENCE).ok()?;
         stream.set_read_timeout(Some(PATIENCE)).ok()?;

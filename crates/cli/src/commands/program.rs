@@ -78,7 +78,7 @@ fn read_root(root: Option<&Path>, program: &Path) -> Result<Vec<u8>> {
                 "there is no program {}; --root names the folder or archive that it is in",
                 program.display()
             );
-            tar.args(["-C", "/", "-chf", "-"]).arg(program.strip_prefix("/")?)
+            tar.args(["-chf", "-"]).arg(program).args(needs(program))
         }
     };
     let output = tar.output().context("cannot start tar, which packs the root folder")?;
@@ -88,6 +88,19 @@ fn read_root(root: Option<&Path>, program: &Path) -> Result<Vec<u8>> {
         String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(output.stdout)
+}
+
+/// What a program of this host's needs to begin: its libraries, as the host's `ldd` finds them, and the locale of `LANG`.
+fn needs(program: &Path) -> Vec<PathBuf> {
+    let listed = Command::new("ldd").arg(program).output().map(|output| output.stdout).unwrap_or_default();
+    let listed = String::from_utf8_lossy(&listed);
+    let mut needs: Vec<PathBuf> =
+        listed.split_whitespace().filter(|word| word.starts_with('/')).map(Into::into).collect();
+    if !needs.is_empty() {
+        needs.extend(["/etc/ld.so.cache", "/usr/lib/locale/C.utf8"].map(Into::into));
+    }
+    needs.retain(|path| path.exists());
+    needs
 }
 
 /// A file's path from the root on, without detours through folders that the archive will not have.

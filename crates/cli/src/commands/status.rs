@@ -9,6 +9,7 @@ use pollux_daemon::Folder;
 use pollux_host::console::RawTerminal;
 use pollux_host::control::{ControlError, Request, ask, ask_within, own_run_folder, run_folder};
 use pollux_host::status::Status;
+use pollux_libos::Missing;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -144,7 +145,7 @@ pub fn status(args: &StatusArgs) -> Result<u8> {
         let missing = if is_live { missing(&folder_of(&name)?, &name) } else { Vec::new() };
         if args.json {
             let mut object = as_json(&name, answer);
-            let entry = |(what, program, times)| json!({ "what": what, "program": program, "times": times });
+            let entry = |Missing { what, program, args, count }| json!({ "what": what, "program": program, "arguments": args, "times": count });
             object["missing"] = missing.into_iter().map(entry).collect();
             println!("{object}");
         } else {
@@ -155,8 +156,8 @@ pub fn status(args: &StatusArgs) -> Result<u8> {
                 );
             }
             show(&name, answer)?;
-            for (what, program, times) in missing {
-                println!("  {program} has asked for {what}, which is not there ({times} times)");
+            for missing in missing {
+                println!("  {missing}");
             }
         }
         shown += 1;

@@ -31,7 +31,7 @@ is their estimate. Their disk loads took about twice the time. These numbers wer
 
 const SHAPE: &str = "\
 The original protocol's curve has the paper's shape, a fixed cost for each epoch, and lies higher. Their processor
-took 0.6 ms for 32,000 instructions; this one takes some 15 µs, and a message and its answer have not gained as much.
+took 0.6 ms for 32,000 instructions; this one is far faster, and a message and its answer have not gained as much.
 The revised protocol's curve is flat, which theirs was not: this machine counts its instructions anyway, and runs
 through the end of an epoch at which nothing waits.";
 

@@ -76,10 +76,7 @@ pub(crate) fn serve(link: &mut Link<File>) -> io::Result<()> {
                 core.os_mut().trace(is_on);
                 Answer::Done
             }
-            Ask::Missing => {
-                let missing = core.os().report().missing();
-                Answer::Missing(missing.into_iter().map(|m| (m.what, m.program, m.count)).collect())
-            }
+            Ask::Missing => Answer::Missing(core.os().report().missing()),
         };
         link.send(&answer)?;
     }
