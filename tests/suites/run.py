@@ -18,6 +18,8 @@ TARGET = HERE.parent.parent / "target"
 USER = "65534:65534"
 ENV = ["PATH=/usr/bin:/usr/sbin", "HOME=/tmp", "LANG=C.UTF-8"]
 LATE = "(not done in time)"
+# A line of Pollux's own log, which may stand in the middle of a program's.
+OURS = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z +[A-Z]+ .*\n")
 # The same files under the host's kernel. The namespaces take mounts, changes and processes along when they end.
 CHROOT = """set -e
 mount -t tmpfs tmpfs scratch && cd scratch && mkdir upper work all
@@ -108,7 +110,7 @@ def known(name):
 
 def judge(suite, part, logs):
     """The tests that pass on the host, and those of them that do not in the machine."""
-    texts = {side: log.read_text(errors="replace").replace("\r", "") for side, log in logs.items()}
+    texts = {side: OURS.sub("", log.read_text(errors="replace")) for side, log in logs.items()}
     passed = {side: {f"{part}:{test}" for test in suite.passed(text)} for side, text in texts.items()}
     late = "".join(f" ({side}: not done in time)" for side, text in texts.items() if LATE in text)
     return passed["host"], sorted(passed["host"] - passed["native"]), late
