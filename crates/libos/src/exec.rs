@@ -491,9 +491,9 @@ impl Libos {
         Ok(Next::Switch)
     }
 
-    /// A folder by its path, as the first program sees it; empty: the one that everything is in.
+    /// A folder by its path, from the machine's root; empty: the one that everything is in.
     pub(crate) fn folder_named(&self, path: &[u8]) -> Result<Node, Errno> {
-        let path = if path.is_empty() { b"/" } else { path };
+        let path = &[b"./", path].concat();
         let node = self.walk(1, Node::File(ROOT), path, true)?.found()?;
         if let Node::File(ino) = node {
             self.vfs.folder(ino)?;

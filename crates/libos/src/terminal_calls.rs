@@ -36,6 +36,7 @@ const TIOCGETD: u64 = 0x5424;
 const TCSBRKP: u64 = 0x5425;
 const TIOCGSID: u64 = 0x5429;
 const TIOCGPTPEER: u64 = 0x5441;
+const TIOCGLCKTRMIOS: u64 = 0x5456;
 const TIOCGPTN: u64 = 0x8004_5430;
 const TIOCSPTLCK: u64 = 0x4004_5431;
 /// The same as without the 2, with two speeds behind.
@@ -137,6 +138,7 @@ impl Turn<'_> {
         match (request, arg as u32) {
             _ if terminal.is_over => return Err(Errno::EIO.into()),
             (TCGETS, _) => self.write(arg, &settings)?,
+            (TIOCGLCKTRMIOS, _) => self.write(arg, &[0; 36])?,
             (TCGETS2, _) => self.write(arg, &[&settings[..], &SPEED, &SPEED].concat())?,
             (TCSETS..=TCSETSF | TCSETS2..=TCSETSF2, _) => {
                 let mut settings = [0; 36];

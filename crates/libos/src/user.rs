@@ -91,7 +91,8 @@ impl Libos {
             bytes.truncate(read);
             bytes
         };
-        let (passwd, group) = (read(b"/etc/passwd"), read(b"/etc/group"));
+        // From the machine's root, whichever the first process has by now.
+        let (passwd, group) = (read(b"etc/passwd"), read(b"etc/group"));
         find(name, &passwd, &group).ok_or(Errno::ESRCH)
     }
 }

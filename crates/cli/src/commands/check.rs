@@ -38,18 +38,18 @@ const HINTS: &[(&[&str], &str)] = &[
     ),
     (&["fanotify_init", "fanotify_mark"], "news of changed files by fanotify: refused; inotify is there"),
     (
-        &["semget", "semop", "msgget", "msgsnd", "mq_open"],
-        "semaphores or message queues of System V, or POSIX message queues: refused; shared memory is there",
+        &["msgget", "msgsnd", "mq_open"],
+        "message queues of System V or POSIX: refused; shared memory and semaphores are there",
     ),
     (
-        &["unshare", "setns", "mount", "umount", "umount2", "pivot_root", "chroot"],
+        &["unshare", "setns", "mount", "umount", "umount2", "pivot_root"],
         "other namespaces or mounts: refused; start it without its own sandbox",
     ),
     (
         &["setxattr", "lsetxattr", "fsetxattr"],
         "extended attributes: refused, as by a file system without them",
     ),
-    (&["pthread_mutexattr_setprotocol"], "priority inheritance: not there"),
+    (&["pthread_mutexattr_setprotocol"], "priority inheritance: such locks are plain ones"),
     (&["io_uring_queue_init", "io_uring_queue_init_params"], "io_uring: refused; epoll is there"),
     (
         &["pcap_create", "pcap_open_live", "libusb_init", "cuInit"],
