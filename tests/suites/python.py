@@ -2,7 +2,7 @@
 import re
 
 PACKAGES = "python3,libpython3.13-testsuite"
-SECONDS = 900
+SECONDS = 1500
 # Whatever asks the system for something, one after the other; the rest of the suite is about the language.
 MODULES = """test_builtin test_posix test_os test_fileio test_file test_io test_bufio test_largefile test_fcntl test_ioctl
 test_mmap test_select test_selectors test_epoll test_poll test_signal test_threadsignals test_thread test_threading

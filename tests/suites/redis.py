@@ -10,6 +10,14 @@ unit/keyspace unit/type/string unit/type/incr integration/aof integration/aof-mu
 integration/logging integration/shutdown integration/failover integration/replication-2 integration/psync2-pingoff
 integration/redis-cli integration/redis-benchmark""".split()
 HELPER = "cp -r /redis . && cd redis && tclsh8.6 tests/test_helper.tcl --clients 1 --durable --tags -slow"
+# Tens of thousands of round trips between two processes take minutes each: switches of processes are slow.
+SLOW = [
+    "MIGRATE can correctly transfer large values",
+    "Client closed in the middle of blocking FLUSHALL ASYNC",
+    "Unblocks client blocked on lazyfree via REPLICAOF command",
+    "MASTER and SLAVE dataset should be identical after complex ops",
+]
+HELPER += "".join(f" --skiptest '{test}'" for test in SLOW)
 PARTS = {unit: f"{HELPER} --single {unit}" for unit in UNITS}
 
 

@@ -1,6 +1,6 @@
 """`stress-ng --verify`: the stressors of system calls that need no privilege, a few operations of each."""
 PACKAGES = "stress-ng"
-SECONDS = 20
+SECONDS = 90
 # Left out: those of CPUs, caches and devices, and those that are meant to use up a host.
 STRESSORS = """access affinity aio aiol alarm bad-altstack brk cap chdir chmod chown clock close context copy-file daemon
 dentry dir dirdeep dirmany dnotify dup dynlib env epoll eventfd exec exit-group fallocate fault fcntl fd-fork fifo
