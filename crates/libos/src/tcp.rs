@@ -119,6 +119,12 @@ impl Libos {
         self.sockets.connections.table.get_mut(id)
     }
 
+    /// Whether the buffers of connections could take twice the machine's memory.
+    fn has_all_connections(&self) -> bool {
+        self.sockets.connections.table.len() as u64
+            >= (self.setup.memory_max / BUFFER as u64).max(HANDSHAKES_MAX as u64)
+    }
+
     /// A frame comes in. Whether it was for a connection or a listener.
     pub(crate) fn receive_segment(&mut self, frame: &[u8]) -> bool {
         let Some((ends, opens)) = ends_of(frame) else { return false };
@@ -143,7 +149,7 @@ impl Libos {
         };
         let is_full =
             matches!(&listener.state, State::Listening { queue, backlog } if queue.len() > *backlog);
-        if is_full || listener.handshakes.len() >= HANDSHAKES_MAX {
+        if is_full || self.has_all_connections() || listener.handshakes.len() >= HANDSHAKES_MAX {
             // No answer, as from Linux: the client asks again.
             return true;
         }
@@ -168,6 +174,10 @@ impl Libos {
             return;
         };
         let (now, owner) = (self.now, connection.owner);
+        if owner != Owner::Nobody && connection.state == tcp::State::TimeWait && connection.alarm.is_none() {
+            // At the end of TIME-WAIT smoltcp would drop what the program has not read yet.
+            return;
+        }
         let is_late = connection.deadline.take_if(|deadline| *deadline <= now).is_some();
         if is_late {
             connection.tcp_mut().abort();
@@ -257,6 +267,9 @@ impl Libos {
 
     /// Calls somebody who is not of this machine.
     pub(crate) fn connect_tcp(&mut self, owner: u32, ip: Ip, port: u16) -> Result<(), Errno> {
+        if self.has_all_connections() {
+            return Err(Errno::ENOBUFS);
+        }
         let local = self.bind_any(owner)?;
         let remote = endpoint(ip, port)?;
         let net = self.sockets.net.as_mut().ok_or(Errno::ENETUNREACH)?;
@@ -349,6 +362,7 @@ impl Libos {
     /// No more is sent.
     pub(crate) fn finish_tcp(&mut self, id: u32) {
         if let Some(connection) = self.connection(id) {
+            connection.tcp_mut().set_ack_delay(None);
             connection.tcp_mut().close();
             self.poll_connection(id, None);
         }

@@ -4,7 +4,7 @@
 #[allow(dead_code)]
 mod drive;
 
-use pollux_libos::{Backend, Card, Libos, Regs, SpaceId};
+use pollux_libos::{Arch, Backend, Card, Libos, Regs, SpaceId};
 use pollux_vocab::{Input, Output, VirtTime};
 
 const SOCKET: u64 = 198;
@@ -12,6 +12,7 @@ const BIND: u64 = 200;
 const LISTEN: u64 = 201;
 const CONNECT: u64 = 203;
 const ACCEPT4: u64 = 242;
+const SHUTDOWN: u64 = 210;
 const CLOSE: u64 = 57;
 const READ: u64 = 63;
 const WRITE: u64 = 64;
@@ -29,7 +30,7 @@ struct Machine {
 
 impl Machine {
     fn new(number: u8) -> Self {
-        let mut setup = drive::setup(drive::image());
+        let mut setup = drive::setup(drive::image(Arch::Riscv64));
         let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
         setup.net = Some(Card { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
         let (mut back, mut regs) = (drive::Plain::default(), Regs::default());
@@ -64,18 +65,39 @@ fn pass(ms: u64, a: &mut Machine, b: &mut Machine) {
     }
 }
 
-#[test]
-fn hundreds_connect_at_once_are_silent_for_an_hour_and_part_in_order() {
+/// A server and a client with so many connections, which were made at once, and the descriptors of each.
+fn connected<const N: usize>() -> [(Machine, [u64; N]); 2] {
     let (mut server, mut client) = (Machine::new(1), Machine::new(2));
     let listener = server.call(SOCKET, &[2, 1 | NONBLOCK, 0]);
     assert_eq!(server.call(BIND, &[listener, server.room, 16]), 0);
     assert_eq!(server.call(LISTEN, &[listener, 511]), 0);
-    let near = [(); 300].map(|()| client.call(SOCKET, &[2, 1 | NONBLOCK, 0]));
+    let near = [(); N].map(|()| client.call(SOCKET, &[2, 1 | NONBLOCK, 0]));
     for fd in near {
         client.call(CONNECT, &[fd, client.room, 16]);
     }
     pass(1, &mut server, &mut client);
     let far = near.map(|_| server.call(ACCEPT4, &[listener, 0, 0, NONBLOCK]));
+    [(server, far), (client, near)]
+}
+
+#[test]
+fn what_came_before_the_end_of_a_connection_can_be_read_long_after() {
+    let [(mut server, [far]), (mut client, [near])] = connected();
+    client.call(SHUTDOWN, &[near, 1]);
+    pass(1, &mut server, &mut client);
+    assert_eq!(server.call(WRITE, &[far, server.room - 50_000, 50_000]), 50_000);
+    server.call(CLOSE, &[far]);
+    pass(100, &mut server, &mut client);
+    pass(60_000, &mut server, &mut client);
+    assert_eq!(
+        [(); 3].map(|()| client.call(READ, &[near, client.room - 50_000, 30_000])),
+        [30_000, 20_000, 0]
+    );
+}
+
+#[test]
+fn hundreds_connect_at_once_are_silent_for_an_hour_and_part_in_order() {
+    let [(mut server, far), (mut client, near)] = connected::<300>();
     pass(3_600_000, &mut server, &mut client);
     for fd in near {
         assert_eq!((client.call(WRITE, &[fd, client.room, 5]), client.call(CLOSE, &[fd])), (5, 0));
