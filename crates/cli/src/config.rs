@@ -44,7 +44,7 @@ pub struct VmArgs {
     /// Firmware (ELF or flat image) started in M-mode; with --kernel, OpenSBI hands over to that
     #[arg(long, value_name = "FILE")]
     pub bios: Option<PathBuf>,
-    /// RAM, e.g. 512M or 2G [default: 512M]
+    /// RAM, e.g. 512M or 2G [default: 512M; 2G with --native]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<String>,
     /// Number of harts, 1 to 8 [default: 1]
@@ -399,7 +399,8 @@ impl VmArgs {
     pub fn resolve(self, default_name: &str, disk_bytes: impl Fn(&DiskSpec) -> Result<u64>) -> Result<Vm> {
         let name = self.name.clone().unwrap_or_else(|| default_name.into());
         pollux_arbiter::validate_name(&name).map_err(|e| anyhow::anyhow!("--name {name:?}: {e}"))?;
-        let ram_bytes = parse_size(self.memory.as_deref().unwrap_or("512M"))?;
+        let ram_bytes =
+            parse_size(self.memory.as_deref().unwrap_or(if self.native { "2G" } else { "512M" }))?;
         ensure!(
             RAM_BYTES.contains(&ram_bytes) && ram_bytes.is_multiple_of(2 << 20),
             "--memory must be a multiple of 2M from 16M to 64G, not {ram_bytes} bytes"

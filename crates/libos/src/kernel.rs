@@ -313,10 +313,13 @@ impl Libos {
         !self.outputs.is_empty()
     }
 
-    /// Bytes that files in memory take: at most [`Setup::memory_max`].
+    /// Bytes of the files whose pages the back end has.
     #[must_use]
-    pub fn file_bytes(&self) -> u64 {
-        self.vfs.pages * crate::map::PAGE
+    pub fn mapped_file_bytes(&self) -> u64 {
+        self.objects
+            .values()
+            .filter(|object| object.is_file)
+            .fold(0, |sum, object| sum.saturating_add(object.len))
     }
 
     /// What the machine was built from.

@@ -85,8 +85,8 @@ pub struct NativeMachine {
     said: VecDeque<u8>,
     /// How often the node has waited in vain since the last answer. `None`: whoever reads its trace may hold it up.
     silences: Option<u32>,
-    /// What its files take, and when its memory was looked at.
-    file_bytes: u64,
+    /// What the library OS and its files take, and when its memory was looked at.
+    system_bytes: u64,
     weighed: Instant,
 }
 
@@ -172,7 +172,7 @@ impl NativeMachine {
             watchdog: Watchdog::default(),
             said: VecDeque::new(),
             silences: Some(0),
-            file_bytes: 0,
+            system_bytes: u64::MAX,
             weighed: Instant::now(),
         }
     }
@@ -233,17 +233,17 @@ impl NativeMachine {
         answer
     }
 
-    /// Whether its programs use more memory than it has. The root image and files, which have a bound of their own, do not count.
+    /// Whether its programs use more memory than it has. The root image and the library OS's own do not count.
     fn is_starved(&mut self) -> bool {
         if self.weighed.elapsed() < WEIGH_EVERY || self.why == Stopped::Halted {
             return false;
         }
         self.weighed = Instant::now();
         let used = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        // A snapshot that is being taken keeps as much again, at most.
+        // A snapshot that is being taken keeps what is overwritten, and what is unmapped.
         let bound =
-            self.setup.memory_max.saturating_mul(if self.frozen.is_some() || self.thaws { 2 } else { 1 });
-        used.saturating_sub(self.root.bytes).saturating_sub(self.file_bytes) > bound
+            self.setup.memory_max.saturating_mul(if self.frozen.is_some() || self.thaws { 3 } else { 1 });
+        used.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes) > bound
     }
 
     /// Asks between two runs, and waits for the answer.
@@ -314,7 +314,8 @@ impl NativeMachine {
         self.computed[0] += begun.elapsed();
         self.is_busy = answer.is_none();
         let Some(answer) = answer else { return };
-        let Answer::Ran { why, steps, is_amid, noted, file_bytes, computing, outputs, room } = answer else {
+        let Answer::Ran { why, steps, is_amid, noted, system_bytes, computing, outputs, room } = answer
+        else {
             self.process.lose("it answers something else");
         };
         if steps < self.steps || steps > self.until.max(self.steps) {
@@ -332,7 +333,9 @@ impl NativeMachine {
         if let Some(told) = self.watchdog.look(steps, computing, Instant::now()) {
             tracing::warn!("{told}");
         }
-        self.file_bytes = file_bytes.min(self.setup.memory_max);
+        // Files may take as much as the programs, mapped files as well, connections twice that; and a slice comes in.
+        self.system_bytes =
+            system_bytes.min(self.setup.memory_max.saturating_mul(4).saturating_add(4 * SLICE_BYTES_MAX));
         self.outputs.extend(outputs);
         self.console_room = room as usize;
     }
@@ -362,8 +365,7 @@ impl Machine for NativeMachine {
             if !self.outputs.is_empty() {
                 return Stop::Output;
             }
-            let was_busy = self.is_busy;
-            if !was_busy {
+            if !self.is_busy {
                 if let Some(stop) = self.stands(until) {
                     return stop;
                 }
@@ -374,8 +376,8 @@ impl Machine for NativeMachine {
                 self.send(&Ask::Run { inputs, until, thaws, notes });
             }
             self.end_run();
-            // What an earlier run has come to is not what this one is asked for.
-            if self.is_busy || !was_busy && self.outputs.is_empty() {
+            // Also after a run that began earlier: if all runs are long, this is the node's only chance to let something in.
+            if self.is_busy || self.outputs.is_empty() && self.inputs.is_empty() {
                 return if self.is_busy { Stop::Until } else { self.why.into() };
             }
         }

@@ -124,8 +124,8 @@ pub(crate) enum Answer {
         is_amid: bool,
         /// How many pages have changed since that began to be noted, if it is.
         noted: Option<u64>,
-        /// What files take of the machine's memory.
-        file_bytes: u64,
+        /// What the library OS and its files take of the machine's memory, at most.
+        system_bytes: u64,
         /// Whoever ran it, if others wait for a step.
         computing: Option<Computing>,
         outputs: Vec<Output>,

@@ -56,6 +56,7 @@ pub fn record_guest(args: RecordArgs, start: impl FnOnce(&Vm) -> Result<Guest>) 
         .unwrap_or("recorded")
         .to_owned();
     let mut flags = args.vm.merged_with(args.file.as_deref())?;
+    flags.native |= args.native.native;
     build::prepare_volumes(&flags)?;
     let published = publish::plan(&mut flags, &default_name)?;
     let mut vm = flags.resolve(&default_name, build::disk_bytes)?;

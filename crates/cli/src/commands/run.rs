@@ -110,6 +110,7 @@ pub fn run_guest(args: RunArgs, start: impl FnOnce(&Vm) -> Result<Guest>) -> Res
     let default_name = stem.map(str::to_owned).or_else(|| args.native.name()).unwrap_or_else(|| "vm".into());
     let is_left_alone = detach::is_detached();
     let mut flags = args.vm.merged_with(args.file.as_deref())?;
+    flags.native |= args.native.native;
     if is_left_alone && flags.console.is_none() {
         flags.console = Some("socket".into());
     }

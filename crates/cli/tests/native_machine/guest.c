@@ -179,6 +179,58 @@ static void forks(void)
         must(status_of_child() == 0);
 }
 
+static void *set_later(void *nothing)
+{
+    usleep(400000);
+    caught = 1;
+    return nothing;
+}
+
+/* Spins until a thread has slept enough. */
+static void spin(void)
+{
+    pthread_t thread;
+    pthread_create(&thread, 0, set_later, 0);
+    for (usleep(1000); !caught;)
+        ;
+}
+
+/* A replica gets these writes in another order, and so copies other pieces. Then they become code. */
+static void cut_code(void)
+{
+    enum { PIECE = 128 << 10 };
+    char *code = mmap((void *)(1L << 28), 3 * PIECE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    memset(code, 0x90, 3 * PIECE), memcpy(code + 2 * PIECE + 999, "\x0f\xa2", 2);
+    if (!fork())
+        code[PIECE] = code[2 * PIECE] = 1, pause();
+    pthread_t thread;
+    pthread_create(&thread, 0, set_later, 0), usleep(1000);
+    for (code[2 * PIECE] = 0xc3, code[0] = 0xc3, code[PIECE] = 0xc3; !caught;)
+        ;
+    mprotect(code, 3 * PIECE, PROT_READ | PROT_EXEC);
+    ((void (*)(void))code + PIECE)();
+    write(1, "...", code[2 * PIECE + 1000] & 3);
+}
+
+static void moved_code(void)
+{
+    char *code = map(3 * PAGE, PROT_READ | PROT_WRITE);
+    memset(code, 0x90, PAGE), memcpy(code + 64, "\xb8\x27\0\0\0\x0f\x05\xc3", 8), mprotect(code, PAGE, PROT_EXEC);
+    if (!fork())
+        ((void (*)(void))mremap(code, PAGE, PAGE, MREMAP_MAYMOVE | MREMAP_FIXED, code + 2 * PAGE))(), _exit(0);
+    must(status_of_child() == 0 && ((long (*)(void))code)() == getpid());
+}
+
+/* Of 64 MiB it uses 40; files that it writes, maps and deletes are not its memory. */
+static void files(void)
+{
+    char *memory = memset(map(40 << 20, PROT_READ | PROT_WRITE), 1, 40 << 20);
+    int file = memfd_create("file", 0);
+    must(write(file, memory, 30 << 20) == 30 << 20), usleep(20000);
+    munmap(mmap(0, PAGE, PROT_READ, MAP_SHARED, file, 0), PAGE), usleep(20000);
+    close(file), usleep(20000);
+}
+
 static void flags(void)
 {
     for (long wanted = 0, found, result; wanted < 0x1000; wanted++) {
@@ -210,6 +262,6 @@ int main(int, char **words)
 #define DEED(name) if (!strcmp(words[1], #name)) return name(), 0
     DEED(null_call); DEED(wild_stores); DEED(into_stubs); DEED(odd_places); DEED(escape); DEED(own_seccomp);
     DEED(signal_storm); DEED(map_bomb); DEED(memory_bomb); DEED(fork_bomb); DEED(forks); DEED(flags); DEED(cpu);
-    DEED(sleeper);
+    DEED(spin); DEED(cut_code); DEED(moved_code); DEED(files); DEED(sleeper);
     return 2;
 }

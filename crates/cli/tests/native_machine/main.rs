@@ -53,14 +53,19 @@ impl Guest {
 #[test]
 fn what_would_not_hurt_linux_does_not_hurt_the_machine_and_is_replayed() {
     let guest = Guest::new();
-    for deed in ["null_call", "odd_places", "own_seccomp", "signal_storm", "map_bomb", "flags"] {
+    for deed in
+        ["null_call", "odd_places", "own_seccomp", "signal_storm", "map_bomb", "flags", "spin", "files"]
+    {
         guest.twice(deed, 0, &[]);
     }
 }
 
 #[test]
 fn processes_that_share_pages_see_nothing_of_each_others_writes() {
-    Guest::new().twice("forks", 0, &[]);
+    let guest = Guest::new();
+    for deed in ["forks", "cut_code", "moved_code"] {
+        guest.twice(deed, 0, &[]);
+    }
 }
 
 #[test]

@@ -309,8 +309,9 @@ impl Core {
             INTERRUPTED => {
                 self.interrupts = if self.is_amid { self.interrupts + 1 } else { 0 };
                 self.is_amid = true;
-                let is_long =
-                    self.interrupts > INTERRUPTS_PER_RUN && self.outputs.is_empty() && !self.os.has_others();
+                let is_long = self.interrupts > INTERRUPTS_PER_RUN
+                    && self.outputs.is_empty()
+                    && self.computing().is_none();
                 return is_long && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
             }
             0 => self.answer_call(false),

@@ -93,7 +93,7 @@ fn ran(core: &mut Core, stop: Stop) -> Answer {
         steps: core.steps(),
         is_amid: core.is_amid,
         noted: core.noted(),
-        file_bytes: core.os().file_bytes(),
+        system_bytes: heap::extent().saturating_add(core.os().mapped_file_bytes()),
         computing: core.computing(),
         outputs: std::mem::take(&mut core.outputs),
         room: core.os_mut().console_room() as u64,

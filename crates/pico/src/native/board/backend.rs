@@ -17,7 +17,14 @@ impl Board {
         let regions = self.regions(space)?;
         regions.change(range.clone(), |region| region.protection = protection);
         let changed: Vec<_> = regions.over(range).map(|(range, region)| (range, *region)).collect();
-        changed.iter().try_for_each(|(range, region)| self.grant(space, range, region))
+        // Code is looked at region by region, and copy-on-write may have cut a replica's elsewhere.
+        let merges = protection.execute && self.has_forked;
+        let runs =
+            changed.chunk_by(|a, b| merges && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
+        runs.into_iter().try_for_each(|run| match run {
+            [(range, region)] => self.grant(space, range, region),
+            _ => self.merge(space, run),
+        })
     }
 
     fn zero(&mut self, space: SpaceId, all: Range<u64>) -> Result<(), NoMemory> {
@@ -98,6 +105,10 @@ impl Backend for Board {
             }
             MapChange::Zero { start, len } => self.zero(space, start..start + len),
             MapChange::Move { from, to, len } => {
+                if self.regions(space)?.over(from..from + len).any(|(_, region)| region.protection.execute) {
+                    // A patch is right for one address only.
+                    self.own(space, from..from + len)?;
+                }
                 let moved = self.regions(space)?.take(from..from + len);
                 if space == self.space && !moved.is_empty() {
                     Ram::unmap(from..from + len).map_err(sorry)?;

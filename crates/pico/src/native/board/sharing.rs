@@ -171,12 +171,21 @@ impl Board {
         // One at a time: a turn must not begin with a copy of everything.
         let mut runs = own.chunk_by(|a, b| joins(&a.0, &b.0) && a.1.protection == b.1.protection);
         let Some(run) = runs.find(|run| run.len() >= GATHER_REGIONS) else { return Ok(()) };
+        self.merge(space, run)
+    }
+
+    /// Makes one region of neighbours that are a space's own.
+    pub(super) fn merge(&mut self, space: SpaceId, run: &[(Range<u64>, Region)]) -> Result<(), NoMemory> {
         let all = run[0].0.start..run[run.len() - 1].0.end;
         let offset = self.fresh(all.end - all.start)?;
         for (range, region) in run {
             self.ram.copy(region.part(range), offset + (range.start - all.start)).map_err(sorry)?;
         }
-        self.put(space, all, Region { offset, ..run[0].1 })
+        self.put(
+            space,
+            all,
+            Region { offset, is_open: run.iter().all(|(_, region)| region.is_open), ..run[0].1 },
+        )
     }
 
     /// Maps another space, as far as it differs from the one that is mapped.

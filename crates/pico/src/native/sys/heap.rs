@@ -84,6 +84,12 @@ pub(crate) fn left() -> [usize; 2] {
     unsafe { (*head()).left }
 }
 
+/// Bytes that have ever been used.
+pub(crate) fn extent() -> u64 {
+    // SAFETY: as for `leave`.
+    unsafe { (*head()).next.saturating_sub(HEAP.start) as u64 }
+}
+
 /// What [`leave`] has named, as what it is.
 ///
 /// Whoever calls has compared identities (`program`) and asks for what was left. A heap that says something false makes this process do

@@ -169,7 +169,7 @@ impl Ram {
             }
             let mut bytes = [0; CHUNK as usize];
             self.file.read_exact_at(&mut bytes, offset)?;
-            self.file.write_all_at(&bytes, KEPT + offset)?;
+            self.write_sparse(KEPT + offset, &bytes)?;
             // Before the original changes: see `file::read_kept`.
             self.file.write_all_at(&[1], MARKS + chunk)?;
         }
@@ -232,6 +232,16 @@ impl Ram {
         self.file.write_all_at(from, offset)
     }
 
+    /// Writes whole pages to where nothing is. Those that are all zero take no memory.
+    fn write_sparse(&self, mut offset: u64, from: &[u8]) -> io::Result<()> {
+        let (pages, _) = from.as_chunks::<{ PAGE as usize }>();
+        for run in pages.split(|page| page == &[0; PAGE as usize]) {
+            self.file.write_all_at(run.as_flattened(), offset)?;
+            offset += (run.len() as u64 + 1) * PAGE;
+        }
+        Ok(())
+    }
+
     /// Gives back the memory of a part that nobody will look at again.
     pub(crate) fn forget(&self, part: Range<u64>) -> io::Result<()> {
         if let Some(image) = &mut *self.image.borrow_mut()
@@ -269,11 +279,7 @@ impl Ram {
         while let Some(start) = self.next_data(at..part.end) {
             let piece = &mut buffer[..CHUNK.min(part.end - start) as usize];
             self.read(start, piece)?;
-            let last = piece.chunks(PAGE as usize).rposition(|page| page != [0; PAGE as usize]);
-            self.write(
-                to + (start - part.start),
-                &piece[..last.map_or(0, |last| (last + 1) * PAGE as usize)],
-            )?;
+            self.write_sparse(to + (start - part.start), piece)?;
             at = start + piece.len() as u64;
         }
         Ok(())
