@@ -8,6 +8,7 @@ the rounds, and the median of each round's speed against the first system's. Roo
 """
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -77,8 +78,8 @@ def put(path, text):
     path.chmod(0o755)
 
 
-def root_image(packages):
-    return said(POLLUX, "image", "build", "--native", "--packages", packages).split("--root ")[1].split()[0]
+def root_image(packages, *more):
+    return said(POLLUX, "image", "build", "--native", "--packages", packages, *more).split("--root ")[1].split()[0]
 
 
 class Processes(contextlib.ExitStack):
@@ -180,8 +181,8 @@ def cpu_seconds(pid):
 
 def redis_alone(rounds):
     """What redis takes to start, what it costs while idle, and how long one client's answers are held."""
-    root = root_image("redis-server")
-    for protected in False, True:
+    roots = root_image("redis-server"), root_image("redis-server", "--only=/usr/bin/redis-server")
+    for root, protected in itertools.product(roots, (False, True)):
         starts = []
         for left in reversed(range(rounds)):
             with Processes() as vm:
@@ -195,7 +196,8 @@ def redis_alone(rounds):
                 time.sleep(5)
                 idle = (cpu_seconds(vm.groups[-1]) - before) / 5
                 said("redis-benchmark", "-p", vm.redis, *"-t SET -c 1 -n 5000".split(), timeout=120)
-                print(f"redis {'protected' if protected else 'alone'}: first answer after {median(starts):.2f} s, idle "
+                print(f"redis {'protected' if protected else 'alone'}, root of {os.path.getsize(root) >> 20} MiB: "
+                      f"first answer after {median(starts):.2f} s, idle "
                       f"{idle:.1%} of a core, outputs held {vm.status()['hold_ns'][0] / 1e6:.2f} ms (p50)")
 
 

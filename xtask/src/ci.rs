@@ -37,7 +37,7 @@ const fn full(name: &'static str, what: &'static str, work: Work) -> Step {
     Step { name, what, always: false, work }
 }
 
-const STEPS: [Step; 18] = [
+const STEPS: [Step; 19] = [
     always("format", "format", Work::Shell("cargo fmt --all --check")),
     always("lints", "lints", Work::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     always("tidy", "house rules", Work::Own(crate::tidy::run)),
@@ -59,6 +59,7 @@ const STEPS: [Step; 18] = [
     full("seeds", "three hundred fresh seeds of the simulator", Work::Shell(SEEDS)),
     full("tiny", "demo on the embedded guest", Work::Shell("cargo run --release -- demo --guest tiny")),
     full("demo", "demo: the README's command", Work::Shell("cargo run --release -- demo")),
+    full("native", "demo of a program without a kernel", Work::Shell("cargo run --release -- demo --native")),
     full(
         "cluster",
         "a cluster made as docs/cluster.md tells: on a folder, an etcd, a witness",

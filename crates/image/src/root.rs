@@ -9,6 +9,7 @@ use crate::words::Words;
 use crate::{
     BuildOptions, ImageError, OciError, Progress, apt, assemble, cache, io_error, lock, name_for, oci,
 };
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,25 @@ const ARCHITECTURE: &str = "amd64";
 const FIRST_BYTES: u64 = 2 << 20;
 /// What every root has, and what that depends on.
 const BASE: [&str; 6] = ["base-files", "base-passwd", "bash", "coreutils", "dash", "libc-bin"];
+/// What even the smallest root has.
+const LOADER: &str = "usr/lib64/ld-linux-x86-64.so.2";
+const ALWAYS: [&str; 9] = ["bin", "sbin", "lib", "lib64", "etc", "tmp", "var", "usr/lib/locale", LOADER];
 
 /// Builds the archive with the packages of `options`, or finds it in the cache.
 pub fn build_root(options: &BuildOptions, progress: &mut dyn Progress) -> Result<PathBuf, ImageError> {
+    build_root_of(options, &[], progress)
+}
+
+/// The same with `only` these programs, files and folders, if any are named, and what the programs need to begin. Each new backup
+/// is sent the archive, so its size is time without protection.
+pub fn build_root_of(
+    options: &BuildOptions,
+    only: &[String],
+    progress: &mut dyn Progress,
+) -> Result<PathBuf, ImageError> {
     let cache = options.cache()?;
     let folder = cache.join("roots");
-    let name = name_for(ARCHITECTURE, &format!("{RECIPE} {}", options.packages.join(" ")));
+    let name = name_for(ARCHITECTURE, &format!("{RECIPE} {}", [&options.packages, only].concat().join(" ")));
     let archive = folder.join(name).with_extension("tar");
     if archive.is_file() {
         cache::mark_used(&archive);
@@ -38,7 +52,7 @@ pub fn build_root(options: &BuildOptions, progress: &mut dyn Progress) -> Result
     let staging = archive.with_extension("new");
     let made = match archive.is_file() {
         true => Ok(()),
-        false => make(options, &cache, &staging, &archive, progress),
+        false => make(options, only, &cache, &staging, &archive, progress),
     };
     progress.finish();
     let _ = fs::remove_dir_all(&staging);
@@ -47,6 +61,7 @@ pub fn build_root(options: &BuildOptions, progress: &mut dyn Progress) -> Result
 
 fn make(
     options: &BuildOptions,
+    only: &[String],
     cache: &Path,
     staging: &Path,
     archive: &Path,
@@ -77,8 +92,51 @@ fn make(
         .arg(&root)
         .arg("-cf")
         .arg(&packed);
-    run("packing the root file system", tar.arg("."))?;
+    run("packing the root file system", tar.arg("--").args(kept(&root, only)?))?;
     fs::rename(&packed, archive).map_err(io_error("cannot rename to", archive))
+}
+
+/// What of `root` goes into the archive.
+fn kept(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, ImageError> {
+    if only.is_empty() {
+        return Ok([".".into()].into());
+    }
+    let root = root.canonicalize().map_err(io_error("cannot find", root))?;
+    let libraries = root.join("usr/lib/x86_64-linux-gnu");
+    let names = ALWAYS.into_iter().chain(only.iter().map(|name| name.trim_start_matches('/')));
+    let mut wanted: Vec<PathBuf> = names.map(|name| root.join(name)).collect();
+    for file in wanted.clone() {
+        // The image's own loader, which runs nothing of the program for this. Of what is no program it lists nothing.
+        let mut loader = std::process::Command::new(root.join(LOADER));
+        loader.args(["--inhibit-cache", "--library-path"]).arg(&libraries).arg("--list").arg(file);
+        let listed = tools::output("looking for libraries", &mut loader, &mut || ())?.stdout;
+        let listed = String::from_utf8_lossy(&listed);
+        let paths = listed.lines().filter_map(|line| Some(line.split_once(" => ")?.1.rsplit_once(" (")?.0));
+        wanted.extend(paths.map(PathBuf::from));
+    }
+    let mut kept = BTreeSet::new();
+    while let Some(path) = wanted.pop() {
+        let real = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+        let found = real().filter(|real| real.symlink_metadata().is_ok());
+        let Some(name) = found.as_ref().and_then(|real| real.strip_prefix(&root).ok()) else {
+            let name = Path::new("/").join(path.strip_prefix(&root).unwrap_or(&path));
+            return Err(io_error("--only: the packages do not have", &name)(
+                std::io::ErrorKind::NotFound.into(),
+            ));
+        };
+        // `/bin` and its like stay links alone.
+        if kept.insert(name.to_owned())
+            && name.iter().count() > 1
+            && let Ok(target) = path.read_link()
+        {
+            wanted.push(
+                target
+                    .strip_prefix("/")
+                    .map_or_else(|_| path.with_file_name(&target), |rest| root.join(rest)),
+            );
+        }
+    }
+    Ok(kept)
 }
 
 /// Makes the archive of the container image at `path`, a file or a folder, or finds it in the cache; also says what runs

@@ -192,7 +192,7 @@ impl GuestFiles {
     pub fn native(source: &GuestSource, say: impl Fn(&str)) -> Result<Self> {
         say("looking for Debian's amd64 packages (the first time they are fetched)");
         let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
-        let root = pollux_image::build_root(&options, &mut Bar::default())
+        let root = pollux_image::build_root_of(&options, &[REDIS[0].into()], &mut Bar::default())
             .context("cannot fetch redis from Debian")?;
         let forward = "tcp:127.0.0.1:0-:6379";
         let program = Some((root, &REDIS[..]));

@@ -42,6 +42,15 @@ struct BuildArgs {
     /// Take the root file system from a container image, as `docker save` or `skopeo copy` write it: a file or a folder
     #[arg(long, value_name = "IMAGE.tar", requires = "native", conflicts_with_all = ["packages", "mirror", "keyring"])]
     from_oci: Option<PathBuf>,
+    /// With --native: keep only these programs, with their libraries, and these files and folders, beside /etc and /var
+    #[arg(
+        long,
+        value_name = "PATH,...",
+        value_delimiter = ',',
+        requires = "native",
+        conflicts_with = "from_oci"
+    )]
+    only: Vec<String>,
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
     #[arg(long)]
     size: Option<String>,
@@ -191,7 +200,7 @@ fn build_root(args: BuildArgs) -> Result<u8> {
         ..BuildOptions::default()
     };
     let Some(container) = args.from_oci else {
-        let root = pollux_image::build_root(&options, &mut Bar::default())?;
+        let root = pollux_image::build_root_of(&options, &args.only, &mut Bar::default())?;
         if args.json {
             println!("{}", serde_json::json!({ "root": root }));
         } else {

@@ -26,7 +26,7 @@ pub fn wait_ready(fleet: &Fleet, patience: Duration) -> Result<Duration> {
             return Ok(fleet.uptime());
         }
         ensure!(fleet.uptime() < patience, "no answer from redis within {patience:?}");
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

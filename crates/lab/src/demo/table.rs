@@ -26,7 +26,7 @@ const COLUMNS: [Column; 9] = [
 pub fn print(v: &Verdict) {
     let row = |name: &str, value: String| println!("  {name:<34} {value}");
     println!();
-    row("boot to first answer", format!("{:.1} s", v.boot_s));
+    row("boot to first answer", format!("{:.2} s", v.boot_s));
     row("requests answered", v.requests.to_string());
     row("request time, median", format!("{:.2} ms", v.request_ms_p50));
     let [protected, cloned] = v.requests_per_s;
