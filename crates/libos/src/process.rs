@@ -113,6 +113,7 @@ pub(crate) struct Process {
 const INFINITE: u64 = u64::MAX;
 pub(crate) const LIMIT_FILE_SIZE: usize = 1;
 pub(crate) const LIMIT_STACK: usize = 3;
+const LIMIT_TASKS: usize = 6;
 pub(crate) const LIMIT_FILES: usize = 7;
 /// Most descriptors of a process.
 pub(crate) const FILES_MAX: u64 = 1 << 16;
@@ -125,7 +126,7 @@ impl Process {
         limits[LIMIT_FILES] = [1024, FILES_MAX];
         // Core files, processes, locked memory, pending signals, message queues, niceness, real-time priority.
         limits[4] = [0, INFINITE];
-        limits[6] = [TASKS_MAX as u64; 2];
+        limits[LIMIT_TASKS] = [TASKS_MAX as u64; 2];
         limits[8] = [8 << 20; 2];
         limits[11] = [1024; 2];
         limits[12] = [819_200; 2];
@@ -382,7 +383,7 @@ impl Turn<'_> {
             self.miss(format!("clone({flags:#x})"), [flags, 0, 0, 0, 0, 0]);
             return Err(Errno::EINVAL.into());
         }
-        if self.os.tasks.len() >= TASKS_MAX {
+        if self.os.tasks.len() >= TASKS_MAX || self.has_all_tasks() {
             return Err(Errno::EAGAIN.into());
         }
         let id = self.os.new_id();
@@ -394,6 +395,16 @@ impl Turn<'_> {
             return self.await_begun(id);
         }
         Ok(u64::from(id))
+    }
+
+    /// Whether the user has as many tasks as `RLIMIT_NPROC` allows.
+    fn has_all_tasks(&mut self) -> bool {
+        let (uid, limit) = (self.process().uid, self.process().limits[LIMIT_TASKS][0]);
+        let own = self.os.processes.values().filter(|process| process.uid[0] == uid[0]);
+        uid[0] != 0
+            && uid[1] != 0
+            && self.os.tasks.len() as u64 >= limit
+            && own.map(|process| process.tasks.len() as u64).sum::<u64>() >= limit
     }
 
     fn await_begun(&mut self, child: u32) -> Answer {

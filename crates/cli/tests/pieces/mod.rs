@@ -16,6 +16,11 @@ __attribute__((constructor)) static void again(void)
     if (getenv("AGAIN"))
         say(gettid() == getpid()), readlink("/proc/self/exe", room, 255), puts(basename(room)), exit(0);
 }
+static void *read_name(void *none)
+{
+    prctl(PR_SET_NAME, "two"), sprintf(room, "/proc/self/task/%d/comm", gettid());
+    say(read(open(room, O_RDONLY), room, 99));
+}
 #define IN_CHILD(...) if (!fork()) { __VA_ARGS__; _exit(0); } wait(&status), say(status)
 "#;
 
@@ -221,6 +226,14 @@ pub(crate) const PIECES: &[(&str, &str)] = &[
         pthread_t other;
         symlink("/proc/self/exe", "link");
         IN_CHILD(pthread_create(&other, 0, begin_again, 0); pause());
+        "#,
+    ),
+    (
+        "a thread has texts of its own, and a user no more tasks than allowed",
+        r#"
+        pthread_t other;
+        pthread_create(&other, 0, read_name, 0), pthread_join(other, 0);
+        IN_CHILD(setuid(7); setrlimit(RLIMIT_NPROC, &(struct rlimit){ 0 }); say(fork()));
         "#,
     ),
 ];

@@ -12,7 +12,7 @@ use crate::kernel::Libos;
 use crate::map::Kind;
 use crate::process::Process;
 use crate::signal::IGNORE;
-use crate::task::State;
+use crate::task::{State, Task};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -40,6 +40,7 @@ pub(crate) enum Proc {
     Task(u32, u32),
     Fds(u32),
     Fd(u32, u32),
+    /// By the id of a process; what differs by thread also by that of a task.
     Item(u32, Item),
 }
 
@@ -111,6 +112,8 @@ pub(super) fn look_up(os: &Libos, at: Proc, name: &[u8]) -> Result<Option<Node>,
         (Proc::Task(pid, _), b"..") => Some(Proc::Tasks(pid)),
         (Proc::Process(pid), b"task") => Some(Proc::Tasks(pid)),
         (Proc::Process(pid) | Proc::Task(pid, _), b"fd") => Some(Proc::Fds(pid)),
+        (Proc::Task(_, id), b"status") => Some(Proc::Item(id, Item::Status)),
+        (Proc::Task(_, id), b"comm") => Some(Proc::Item(id, Item::Comm)),
         (Proc::Process(pid) | Proc::Task(pid, _), _) => {
             ITEMS.iter().find(|(item, _)| *item == name).map(|(_, item)| Proc::Item(pid, *item))
         }
@@ -327,12 +330,14 @@ impl Libos {
 
     /// What a file of a process says.
     pub(crate) fn process_text(&self, pid: u32, item: Item) -> Result<Vec<u8>, Errno> {
-        let process = self.processes.get(&pid).ok_or(Errno::ESRCH)?;
+        let task = self.tasks.get(&TaskId(pid));
+        let process = self.processes.get(&task.map_or(pid, |task| task.process)).ok_or(Errno::ESRCH)?;
+        let task = task.or_else(|| self.tasks.get(process.tasks.first()?));
         let text = match item {
             Item::Auxv => return Ok(process.auxv.clone()),
             Item::CommandLine => return Ok(process.command_line.clone()),
             Item::Environment => return Ok(process.environment.clone()),
-            Item::Comm => return Ok([self.process_name(process), b"\n"].concat()),
+            Item::Comm => return Ok([task.map_or(&[][..], Task::name), b"\n"].concat()),
             Item::Cgroup => "0::/\n".into(),
             Item::CoredumpFilter => "00000033\n".into(),
             Item::OomScoreAdj => format!("{}\n", process.oom_score),
@@ -354,7 +359,7 @@ impl Libos {
             Item::Smaps => self.maps(process, true),
             Item::Stat => self.stat_line(process),
             Item::Statm => format!("{0} {0} 0 0 0 {0} 0\n", self.mapped_pages(process)),
-            Item::Status => self.status(process),
+            Item::Status => self.status(process, task),
             Item::Cwd | Item::Exe | Item::Root => return Err(Errno::EINVAL),
         };
         Ok(text.into_bytes())
@@ -397,12 +402,13 @@ impl Libos {
         )
     }
 
-    fn status(&self, process: &Process) -> String {
-        let name = String::from_utf8_lossy(self.process_name(process)).into_owned();
+    fn status(&self, process: &Process, task: Option<&Task>) -> String {
+        let name = String::from_utf8_lossy(task.map_or(&[], Task::name));
+        let id = task.map_or(process.id, |task| task.id.0);
         let (state, kilobytes) = (self.state_letter(process), self.mapped_pages(process) * 4);
         let [uid, euid, suid] = process.uid;
         let [gid, egid, sgid] = process.gid;
-        let task = process.tasks.first().and_then(|id| self.tasks.get(id));
+
         let (pending, blocked) = task.map_or((0, 0), |task| (task.pending.set, task.mask));
         let (shared, ignored, caught) = (
             process.pending.set,
@@ -412,7 +418,7 @@ impl Libos {
         let groups: String = process.groups.iter().map(|group| group.to_string() + " ").collect();
         let caps = if euid == 0 { 0x1ff_ffff_ffffu64 } else { 0 };
         format!(
-            "Name:\t{name}\nUmask:\t{:04o}\nState:\t{state}\nTgid:\t{pid}\nNgid:\t0\nPid:\t{pid}\nPPid:\t{}\nTracerPid:\t0\n\
+            "Name:\t{name}\nUmask:\t{:04o}\nState:\t{state}\nTgid:\t{pid}\nNgid:\t0\nPid:\t{id}\nPPid:\t{}\nTracerPid:\t0\n\
              Uid:\t{uid}\t{euid}\t{suid}\t{euid}\nGid:\t{gid}\t{egid}\t{sgid}\t{egid}\nFDSize:\t{}\nGroups:\t{groups}\n\
              VmPeak:\t{kilobytes:>8} kB\nVmSize:\t{kilobytes:>8} kB\nVmRSS:\t{kilobytes:>8} kB\nThreads:\t{}\n\
              SigPnd:\t{pending:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\n\

@@ -197,6 +197,8 @@ fn argument(bytes: &[u8], stack: u64) -> u64 {
         2 => 0x10000 + value % 8192,
         3 if bytes[0] < 192 => stack - value % 256 * 8,
         3 => stack.wrapping_sub(value),
+        // What is asked of terminals.
+        4 if bytes[0] > 220 => 0x5400 + value % 0x60,
         4 => value << (bytes[0] / 6),
         _ => (value as i16 as i64) as u64,
     }
@@ -234,6 +236,17 @@ impl Guest {
         self.regs.general[first] = number;
         places.iter().zip(args).for_each(|(&place, &arg)| self.regs.general[place] = arg);
         self.os.syscall(&mut self.regs, &mut self.back)
+    }
+
+    /// Both ends of a pseudo-terminal, whose path chance would never spell.
+    fn open_pty(&mut self) {
+        let (openat, ioctl) = if self.os.setup().arch == Arch::X86_64 { (257, 16) } else { (56, 29) };
+        let room = self.stack() - PAGE;
+        self.store(room, b"/dev/ptmx\0\0\0\0");
+        // Neither waits. `TIOCSPTLCK`, `TIOCGPTPEER`.
+        self.call(openat, &[0, room, 0o4002]);
+        self.call(ioctl, &[3, 0x4004_5431, room + 9]);
+        self.call(ioctl, &[3, 0x5441, 0o4002]);
     }
 
     /// Into the memory of every process.
@@ -295,6 +308,7 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
 /// What a guest asks, and when.
 fn make_calls(mut guest: Guest, steps: &[u8]) {
     let (stack, mut next) = (guest.stack(), Next::Switch);
+    guest.open_pty();
     for step in steps.chunks_exact(20) {
         let Guest { os, regs, back } = &mut guest;
         // A program may have set an alarm for the end of all time.
