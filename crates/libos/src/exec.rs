@@ -142,7 +142,7 @@ impl Turn<'_> {
                 PT_LOAD => {
                     let fits = addr.checked_add(memory).is_some_and(|last| last < end) && file <= memory;
                     let after = elf.segments.last().is_none_or(|last| last.addr + last.memory <= addr);
-                    if !fits || !after || offset % PAGE != addr % PAGE || offset.checked_add(file).is_none() {
+                    if !fits || !after || offset % PAGE != addr % PAGE || offset > i64::MAX as u64 {
                         return Err(Errno::ENOEXEC);
                     }
                     let protection =
@@ -335,7 +335,7 @@ impl Turn<'_> {
             let (start, end) = interpreter.span();
             let free = self.map().free.clone();
             let place = self.map().areas.highest_gap(free, end - start).ok_or(Errno::ENOMEM)?;
-            base = if interpreter.is_fixed { 0 } else { place - start };
+            base = if interpreter.is_fixed { 0 } else { place.wrapping_sub(start) };
             self.load_segments(interpreter, base)?;
             entry = interpreter.entry.wrapping_add(base);
         }
@@ -373,6 +373,9 @@ impl Turn<'_> {
         for segment in &elf.segments {
             let addr = segment.addr.wrapping_add(bias);
             let (start, end) = (addr & !(PAGE - 1), page_up(addr + segment.memory));
+            if !self.map().allows(start, end - start) {
+                return Err(Errno::ENOMEM);
+            }
             let within = addr - start;
             let from_file = if segment.file == 0 { 0 } else { page_up(within + segment.file) };
             let offset = segment.offset - within;

@@ -35,3 +35,16 @@ fn no_damage_to_a_root_image_a_program_or_a_request_of_netlink_makes_the_library
         }
     }
 }
+
+#[test]
+fn a_segment_lies_within_the_guests_addresses_or_nowhere() {
+    let end = drive::ADDRESSES_END;
+    // As long as all addresses; an interpreter's at the last ones.
+    for (at, word) in [(104u16, end - 0x20_0000), (256 + 80, end - 0x4000)] {
+        let damage =
+            (at..).zip(word.to_le_bytes()).flat_map(|(at, byte)| [at as u8, (at >> 8) as u8, byte, 0]);
+        drive::check(&[13].into_iter().chain(damage).collect::<Vec<_>>());
+    }
+    // A program for address 0.
+    drive::check(&[13, 16, 0, 2, 0, 82, 0, 0, 0]);
+}

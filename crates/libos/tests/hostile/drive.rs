@@ -16,6 +16,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const PAGE: u64 = 4096;
+/// No architecture has addresses for its guests beyond.
+pub(crate) const ADDRESSES_END: u64 = 0x5000_0000_0000;
 /// Pages that the guest may have.
 const PAGES_MAX: usize = 4096;
 
@@ -74,6 +76,10 @@ impl Backend for Plain {
             | MapChange::Unmap { start, len }
             | MapChange::Zero { start, len } => {
                 assert!(start.is_multiple_of(PAGE) && len.is_multiple_of(PAGE) && len > 0);
+                assert!(
+                    start >= PAGE && start + len <= ADDRESSES_END,
+                    "{start:#x} is not the guest's"
+                );
                 space.retain(|&page, _| !(start / PAGE..(start + len) / PAGE).contains(&page));
             }
             MapChange::Protect { start, len, .. } => {
@@ -150,10 +156,10 @@ fn program(arch: Arch) -> Vec<u8> {
     let mut elf = vec![0; 4096];
     elf[..16].copy_from_slice(b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0");
     let words: [(usize, u64); 9] = [
-        (24, 0x10000),
+        (24, 0x10_0000),
         (32, 64),
         (64, 5 << 32 | 1),
-        (80, 0x10000),
+        (80, 0x10_0000),
         (96, 4096),
         (104, 8192),
         (112, 4096),
@@ -194,7 +200,7 @@ fn argument(bytes: &[u8], stack: u64) -> u64 {
     let value = u64::from(bytes[1]) | u64::from(bytes[2]) << 8;
     match bytes[0] % 6 {
         0 | 1 => value % 16,
-        2 => 0x10000 + value % 8192,
+        2 => 0x10_0000 + value % 8192,
         3 if bytes[0] < 192 => stack - value % 256 * 8,
         3 => stack.wrapping_sub(value),
         // What is asked of terminals.
