@@ -270,7 +270,9 @@ impl NativeMachine {
     /// From now on it is more than its build sheet.
     fn has_begun(&mut self) {
         if std::mem::take(&mut self.is_new) {
-            self.setup.root = Arc::new([]);
+            // Giving back hundreds of megabytes takes long, and a backup waits for this side's first word.
+            let root = std::mem::replace(&mut self.setup.root, Arc::new([]));
+            let _ = std::thread::Builder::new().name("root-image".into()).spawn(move || drop(root));
         }
     }
 

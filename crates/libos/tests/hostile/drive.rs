@@ -76,10 +76,7 @@ impl Backend for Plain {
             | MapChange::Unmap { start, len }
             | MapChange::Zero { start, len } => {
                 assert!(start.is_multiple_of(PAGE) && len.is_multiple_of(PAGE) && len > 0);
-                assert!(
-                    start >= PAGE && start + len <= ADDRESSES_END,
-                    "{start:#x} is not the guest's"
-                );
+                assert!(start >= PAGE && start + len <= ADDRESSES_END, "{start:#x} is not the guest's");
                 space.retain(|&page, _| !(start / PAGE..(start + len) / PAGE).contains(&page));
             }
             MapChange::Protect { start, len, .. } => {
