@@ -233,11 +233,6 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
         {
             refused("the VM is paused; `pollux resume` lets it go on")
         }
-        Ok(Request::Strategy { checkpoints: Some(_), .. } | Request::ChooseStrategy)
-            if lock(status).without_kernel =>
-        {
-            refused(NEEDS_KERNEL)
-        }
         Ok(Request::Stop) => told(events, Event::Stop),
         Ok(Request::Findings { mut findings }) => {
             findings.truncate(FINDINGS_MAX);
@@ -280,7 +275,7 @@ fn answer(mut stream: UnixStream, status: &Mutex<Status>, events: &EventSender, 
         Ok(
             request @ (Request::Strategy { .. } | Request::ChooseStrategy | Request::Pause | Request::Resume),
         ) => match role(status).as_str() {
-            "primary" | "solo" => steer(&request, events),
+            "primary" | "solo" => steer(&request, status, events),
             role => refused(&format!("this instance is {role}: the order is for the one that runs the VM")),
         },
         Ok(Request::VerifyDisks) => match events.verifier().verify(events, || role(status) == "primary") {
@@ -315,11 +310,16 @@ fn ordered(orders: &Orders, order: Order) -> String {
 pub const NEEDS_KERNEL: &str = "the strategies auto, checkpoint and journal are for VMs with a kernel: programs without one have lockstep and epoch";
 
 /// Whether the VM executes; how the two sides are kept one from now on, or that this is chosen by itself.
-fn steer(request: &Request, events: &EventSender) -> String {
+fn steer(request: &Request, status: &Mutex<Status>, events: &EventSender) -> String {
     let strategy = match request {
         Request::Pause | Request::Resume => return told(events, Event::Pause(*request == Request::Pause)),
         Request::Strategy { epochs: Some(_), checkpoints: Some(_) } => {
             return refused("a VM has epochs or checkpoints, not both");
+        }
+        Request::Strategy { checkpoints: Some(_), .. } | Request::ChooseStrategy
+            if lock(status).without_kernel =>
+        {
+            return refused(NEEDS_KERNEL);
         }
         Request::Strategy { epochs: Some(epochs), .. } => Strategy::Epoch(*epochs),
         Request::Strategy { checkpoints: Some(checkpoints), .. } => Strategy::Checkpoint(*checkpoints),
