@@ -20,22 +20,30 @@ static void handler(int signal) { stir(signal); }
 
 __attribute__((naked)) static void restore(void) { __asm__("mov $15, %eax; syscall"); }
 
+/* In the form that C libraries have, which the native machine answers without a signal. */
+__attribute__((noinline)) static void ask(i64 number, i64 a, i64 b, i64 c, i64 d)
+{
+    register i64 r10 __asm__("r10") = d;
+    __asm__ volatile("syscall; cmp $-4095, %%rax" : "+a"(number) : "D"(a), "S"(b), "d"(c), "r"(r10) : "rcx", "r11", "memory");
+    stir(number);
+}
+
 static void one_call(void)
 {
     static const u64 nap[2] = { 0, 20000 };
     static const i64 plain[4] = { GETPID, GETPPID, GETTID, UMASK };
     u64 room[2] = { sum, 0 }, mask = 1 << (SIGUSR1 - 1), dice = sum >> 32;
     switch (dice >> 24) {
-    case 0: stir(call(KILL, process, SIGUSR1, 0, 0, 0, 0)); break;
-    case 1: stir(call(YIELD, 0, 0, 0, 0, 0, 0)); break;
-    case 2: stir(call(FUTEX, (i64)&word, 128, dice & 3, (i64)nap, 0, 0)); break;
-    case 3 ... 6: stir(call(FUTEX, (i64)&word, 129, 1, 0, 0, 0)); break;
-    case 7 ... 10: stir(call(WRITE, ends[1], (i64)room, 1 + dice % 16, 0, 0, 0)); break;
-    case 11 ... 14: stir(call(READ, ends[0], (i64)room, 1 + dice % 16, 0, 0, 0)); break;
-    case 15: stir(call(GETRANDOM, (i64)room, 8, 0, 0, 0, 0)); break;
-    case 16 ... 19: stir(call(SIGPROCMASK, dice & 1, (i64)&mask, (i64)room, 8, 0, 0)); break;
-    case 20 ... 39: stir(call(CLOCK, dice & 1, (i64)room, 0, 0, 0, 0)); break;
-    default: stir(call(plain[dice & 3], dice & 0777, 0, 0, 0, 0, 0));
+    case 0: ask(KILL, process, SIGUSR1, 0, 0); break;
+    case 1: ask(YIELD, 0, 0, 0, 0); break;
+    case 2: ask(FUTEX, (i64)&word, 128, dice & 3, (i64)nap); break;
+    case 3 ... 6: ask(FUTEX, (i64)&word, 129, 1, 0); break;
+    case 7 ... 10: ask(WRITE, ends[1], (i64)room, 1 + dice % 16, 0); break;
+    case 11 ... 14: ask(READ, ends[0], (i64)room, 1 + dice % 16, 0); break;
+    case 15: ask(GETRANDOM, (i64)room, 8, 0, 0); break;
+    case 16 ... 19: ask(SIGPROCMASK, dice & 1, (i64)&mask, (i64)room, 8); break;
+    case 20 ... 39: ask(CLOCK, dice & 1, (i64)room, 0, 0); break;
+    default: ask(plain[dice & 3], dice & 0777, 0, 0, 0);
     }
     stir(room[0] + room[1]);
 }
