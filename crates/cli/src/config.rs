@@ -355,7 +355,7 @@ impl VmArgs {
             cpu: self.cpu.or(base.cpu),
             entrypoint: base.entrypoint,
             command: base.command,
-            native: base.native,
+            native: self.native || base.native,
             forward: base.forward,
             watch: base.watch,
             source: self.source,

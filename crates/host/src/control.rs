@@ -98,7 +98,9 @@ pub enum Request {
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// Nobody listens.
-    #[error("no instance answers at {path}: {source}; `pollux status` lists those that run")]
+    #[error(
+        "no instance answers at {path}: {source}; `pollux status` lists those that run, and one that was started with -d has its .log beside that"
+    )]
     Connect {
         /// The socket.
         path: PathBuf,

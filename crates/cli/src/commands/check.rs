@@ -212,7 +212,7 @@ pub fn run(args: &RunArgs) -> Result<bool> {
     // Nothing is made or opened for a look.
     (flags.disk, flags.volume, flags.net, flags.publish) = Default::default();
     let vm = flags.resolve("check", |_| Ok(0))?;
-    Ok(say(&look(&program::setup(&args.native.command, &vm, Arch::X86_64)?)?))
+    Ok(say(&look(&program::setup(&args.native.command, &vm, Arch::X86_64)?)?, args.check.r#try.is_some()))
 }
 
 /// Ends this process's VM after a while, as somebody at the keyboard would.
@@ -225,7 +225,7 @@ pub fn stop_after(time: Duration) -> Result<()> {
 }
 
 /// Says what is known. Whether the program can begin.
-fn say(found: &Found) -> bool {
+fn say(found: &Found, is_tried: bool) -> bool {
     if let Some(program) = found.files.first() {
         let others: String = found.files[1..].iter().map(|name| format!(", run by {name}")).collect();
         println!("{program}{others}, with {} libraries", found.libraries.len());
@@ -237,6 +237,7 @@ fn say(found: &Found) -> bool {
         println!("  missing  {lack}");
     }
     match found.lacks.is_empty() {
+        true if is_tried => println!("It can begin, and is run now."),
         true => {
             println!("It can begin; --check --try runs it, and names what it asks for that is not there.")
         }

@@ -204,7 +204,7 @@ pub fn exec(args: &ExecArgs) -> Result<u8> {
     })?;
     match visit.listen(&input)? {
         Some(status) => Ok(status as u8),
-        None => bail!("the machine has ended, or this host runs it no more: then the program goes on there"),
+        None => bail!("the machine has ended, or another host runs it now, and the program with it"),
     }
 }
 

@@ -35,7 +35,10 @@ pub fn run(GdbArgs { instance, words }: &GdbArgs) -> Result<u8> {
     std::fs::write(&script, known + include_str!("gdb.py"))?;
     // Ctrl-C is for gdb.
     signal_hook::flag::register(signal_hook::consts::SIGINT, Default::default())?;
-    let ended =
-        Command::new("gdb").args(["-q", "-p", &pid.to_string(), "-x"]).arg(script).args(words).status();
+    let ended = Command::new("gdb")
+        .args(["-q", "-iex", "set auto-load python-scripts off", "-p", &pid.to_string(), "-x"])
+        .arg(script)
+        .args(words)
+        .status();
     Ok(u8::from(!ended.context("cannot start gdb; Debian's package of that name has it")?.success()))
 }

@@ -55,8 +55,7 @@ pub fn record_guest(args: RecordArgs, start: impl FnOnce(&Vm) -> Result<Guest>) 
         .and_then(|s| s.to_str())
         .unwrap_or("recorded")
         .to_owned();
-    let mut flags = args.vm.merged_with(args.file.as_deref())?;
-    flags.native |= args.native.native;
+    let mut flags = VmArgs { native: args.native.native, ..args.vm }.merged_with(args.file.as_deref())?;
     build::prepare_volumes(&flags)?;
     let published = publish::plan(&mut flags, &default_name)?;
     let mut vm = flags.resolve(&default_name, build::disk_bytes)?;

@@ -82,7 +82,8 @@ pub fn run(args: RunArgs) -> Result<u8> {
         None if args.check.check => return Ok(0),
         None => {}
     }
-    run_guest(args, |vm| match native.is_meant(&vm.args)? {
+    let is_tried = args.check.check;
+    let status = run_guest(args, |vm| match native.is_meant(&vm.args)? {
         true => {
             ensure!(
                 snapshot.is_none(),
@@ -91,7 +92,13 @@ pub fn run(args: RunArgs) -> Result<u8> {
             start_native(&native, vm)
         }
         false => start_machine(vm, snapshot.as_deref()).map(|machine| Guest::Computer(Box::new(machine))),
-    })
+    })?;
+    if is_tried {
+        println!(
+            "The trial is over. If no warning says so, nothing was missing, and nobody computed for long."
+        );
+    }
+    Ok(status)
 }
 
 /// A machine for the program of `--native`.
@@ -109,8 +116,7 @@ pub fn run_guest(args: RunArgs, start: impl FnOnce(&Vm) -> Result<Guest>) -> Res
     let stem = args.file.as_deref().and_then(Path::file_stem).and_then(|stem| stem.to_str());
     let default_name = stem.map(str::to_owned).or_else(|| args.native.name()).unwrap_or_else(|| "vm".into());
     let is_left_alone = detach::is_detached();
-    let mut flags = args.vm.merged_with(args.file.as_deref())?;
-    flags.native |= args.native.native;
+    let mut flags = VmArgs { native: args.native.native, ..args.vm }.merged_with(args.file.as_deref())?;
     if is_left_alone && flags.console.is_none() {
         flags.console = Some("socket".into());
     }
