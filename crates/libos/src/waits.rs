@@ -136,8 +136,9 @@ impl Alarms {
         self.queue.remove(&id);
     }
 
+    /// The end of all time never comes: an interval that is due then would be due again at once.
     pub(crate) fn first(&self) -> Option<VirtTime> {
-        self.queue.first_key_value().map(|((time, _), _)| *time)
+        self.queue.first_key_value().map(|((time, _), _)| *time).filter(|time| time.0 < u64::MAX)
     }
 
     pub(crate) fn take_due(&mut self, now: VirtTime) -> Option<Alarm> {
@@ -145,5 +146,17 @@ impl Alarms {
             return None;
         }
         self.queue.pop_first().map(|(_, alarm)| alarm)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alarm_for_the_end_of_time_is_never_due() {
+        let mut alarms = Alarms::default();
+        alarms.set(VirtTime(u64::MAX), Alarm::Interval(1));
+        assert_eq!(alarms.take_due(VirtTime(u64::MAX)), None);
     }
 }
