@@ -63,14 +63,17 @@ impl Turn<'_> {
             Ok(value) => write!(line, ") = {value:#x}"),
             Err(Halt::Error(errno)) => write!(line, ") = -1 {}", errno.name()),
             Err(Halt::Wait(_)) => write!(line, ") waits"),
-            Err(_) => write!(line, ")"),
+            Err(_) => write!(line, ") = done"),
         };
         if matches!(
             sys,
             Sys::Openat | Sys::Open | Sys::Execve | Sys::Newfstatat | Sys::Readlinkat | Sys::Faccessat
         ) {
             let place = if matches!(sys, Sys::Open | Sys::Execve) { args[0] } else { args[1] };
-            if let Ok(path) = self.read_path(place) {
+            // The memory in which `execve` had its path is gone.
+            let is_new = sys == Sys::Execve && matches!(answer, Err(Halt::Done));
+            let exe = || self.os.processes.get(&self.pid).map(|process| process.exe.clone());
+            if let Some(path) = if is_new { exe() } else { self.read_path(place).ok() } {
                 let _ = write!(line, "  {}", String::from_utf8_lossy(&path));
             }
         }

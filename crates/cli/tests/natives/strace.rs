@@ -17,7 +17,7 @@ const KNOWN: &str = include_str!("strace.known");
 /// Runs in namespaces of its own, which take mounts and processes with them. Words: root image, user, the command.
 const ON_HOST: &str = r#"
 mkdir root; mount -t tmpfs -o mode=755 none root; tar -C root -xf "$0"; user=$1; shift
-mkdir -p root/proc root/sys root/dev root/tmp; chmod 1777 root/tmp; hostname localhost
+mkdir -p root/proc root/sys root/dev root/tmp; chmod 1777 root/tmp; hostname vm; echo 127.0.1.1 vm >> root/etc/hosts
 mount -t proc none root/proc; mount --rbind /sys root/sys; mount --rbind /dev root/dev; mount -t tmpfs none root/dev/shm
 exec strace -f -qq -e signal=none -e 'raw=!openat' -o strace.log chroot --userspec "$user" root \
     /usr/bin/env -i PATH=/usr/sbin:/usr/bin LANG=C.UTF-8 TERM=xterm JAVA_TOOL_OPTIONS=-Xbatch "$@"
@@ -35,10 +35,9 @@ struct Told {
 }
 
 impl Told {
-    /// Takes in `name(arguments) = result`; behind that `--trace` has the path. It has no result for a call that
-    /// changes all registers.
+    /// Takes in `name(arguments) = result`; behind that `--trace` has the path.
     fn add(&mut self, line: &str) -> Option<()> {
-        let (call, result) = line.rsplit_once(" = ").unwrap_or((line, ""));
+        let (call, result) = line.rsplit_once(" = ")?;
         let (name, args) = call.trim_end().strip_suffix(')')?.split_once('(')?;
         let outcome = match result.split(' ').collect::<Vec<_>>()[..] {
             // These have no result of their own.
