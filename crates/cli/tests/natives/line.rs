@@ -36,6 +36,13 @@ impl Line {
         (self.stream.read_line(&mut line).ok()? > 0).then(|| line.trim_end().to_owned())
     }
 
+    /// Whether anything comes within so many seconds.
+    pub fn hears_within(&mut self, seconds: u64) -> Option<()> {
+        self.stream.get_ref().set_read_timeout(Some(Duration::from_secs(seconds))).ok()?;
+        self.stream.fill_buf().ok()?;
+        self.stream.get_ref().set_read_timeout(Some(ANSWER_PATIENCE)).ok()
+    }
+
     pub fn bytes(&mut self, len: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; len];
         self.stream.read_exact(&mut bytes).ok()?;

@@ -61,7 +61,6 @@ pub struct Seen {
 
 /// Loads the program that `process` runs.
 pub fn load(service: &Service, at: SocketAddr, process: &mut Process, blow: fn(&Process)) -> Seen {
-    // ZooKeeper never answers, nor closes, a connection that comes before it has a database: then this waits for long once.
     let (mut line, first) = wait_for("the program answers", || {
         assert!(process.is_running(), "the program has ended");
         let mut line = Line::open(at)?;

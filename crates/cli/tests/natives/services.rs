@@ -245,6 +245,8 @@ pub const SERVICES: &[Service] = &[
         greet: |line| {
             let hello = [&[0; 12][..], &30_000u32.to_be_bytes(), &[0; 8], &jute(&[0; 16])].concat();
             line.say(&jute(&hello))?;
+            // It neither answers nor closes a connection that comes before it has a database, on Linux as here.
+            line.hears_within(10)?;
             let len = line.bytes(4)?;
             line.bytes(u32::from_be_bytes(len.try_into().ok()?) as usize).map(drop)
         },
