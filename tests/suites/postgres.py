@@ -21,8 +21,6 @@ def prepare(root):
         cp .{HOME}/lib/autoinc.so .{HOME}/lib/refint.so regress
         ln -sf /usr/share/zoneinfo/UTC etc/localtime
         echo 'jit = off' >regress/settings""")
-    # With the usual 128 MB a process that spins could not be stopped (docs/native.md, "What is not there").
-    root.sh("echo 'shared_buffers = 24MB' >>regress/settings")
 
 
 def passed(text):

@@ -354,8 +354,8 @@ impl<M: Machine> Live<M> {
         spent
     }
 
-    /// Stops whoever computes amid a step, if the machine says that it is time. What that has come to enters in pieces, with
-    /// nothing in between.
+    /// Stops whoever computes amid a step, if the machine says that it is time. What that has come to enters in pieces, over
+    /// several turns if it is large; the machine stands still meanwhile.
     fn cut_step(&mut self, ports: &mut impl Ports, must_rest: bool) -> bool {
         let mut is_cut = false;
         while let Some(piece) = self.machine.interrupt(must_rest) {

@@ -6,7 +6,7 @@
 use crate::file;
 use crate::model::CpuModel;
 use crate::process::Process;
-use crate::slice::{ENDS, SLICE, SLICE_BYTES_MAX, STARVED, Slices, pieces};
+use crate::slice::{Cutting, ENDS, PIECE_BYTES, SLICE, SLICE_BYTES, STARVED, Slices, bytes_max};
 use crate::snapshot::{Builder, Frozen, Root, Standing};
 use crate::talk::{Answer, Ask, Link, Stopped};
 use crate::watchdog::Watchdog;
@@ -78,8 +78,7 @@ pub struct NativeMachine {
     /// The guest's process keeps what an image needs, and there is none any more.
     thaws: bool,
     slices: Slices,
-    /// What is left of a slice that enters.
-    pieces: VecDeque<Vec<u8>>,
+    cutting: Option<Cutting>,
     watchdog: Watchdog,
     /// What programs have said last on the console.
     said: VecDeque<u8>,
@@ -168,7 +167,7 @@ impl NativeMachine {
             frozen: None,
             thaws: false,
             slices: Slices::default(),
-            pieces: VecDeque::new(),
+            cutting: None,
             watchdog: Watchdog::default(),
             said: VecDeque::new(),
             silences: Some(0),
@@ -299,10 +298,30 @@ impl NativeMachine {
             && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
     }
 
+    /// Asks for a piece of a slice.
+    fn cut(&mut self, ask: &Ask) -> Option<Input> {
+        let (begun, before) = self.cutting.take().map_or((Instant::now(), 0), |cut| (cut.begun, cut.bytes));
+        let Answer::Slice(piece) = self.ask(ask) else { self.process.lose("it answers something else") };
+        let Some(piece) = piece else {
+            self.slices.refused(self.computed[0]);
+            return None;
+        };
+        let bytes = before + piece.len();
+        if piece.len() as u64 > 2 * PIECE_BYTES || bytes as u64 > 2 * bytes_max(self.computed[0]) {
+            self.process.lose("it has more to say than there is");
+        }
+        match piece.first().is_some_and(|mark| mark & ENDS != 0) {
+            true => self.slices.taken(bytes, begun.elapsed()),
+            false => self.cutting = Some(Cutting { begun, bytes, pauses: true }),
+        }
+        Some(Input::Console { console: SLICE, bytes: piece.into_vec() })
+    }
+
     /// Why the machine would not go on if it were asked to.
     fn stands(&self, until: Icount) -> Option<Stop> {
         match self.why {
             Stopped::Halted => Some(Stop::Halted),
+            _ if self.cutting.is_some() => Some(Stop::Until),
             _ if !self.inputs.is_empty() => None,
             Stopped::Until if until > self.steps => None,
             why => Some(why.into()),
@@ -337,7 +356,7 @@ impl NativeMachine {
         }
         // Files may take as much as the programs, mapped files as well, connections twice that; and a slice comes in.
         self.system_bytes =
-            system_bytes.min(self.setup.memory_max.saturating_mul(4).saturating_add(4 * SLICE_BYTES_MAX));
+            system_bytes.min(self.setup.memory_max.saturating_mul(4).saturating_add(4 * SLICE_BYTES));
         self.outputs.extend(outputs);
         self.console_room = room as usize;
     }
@@ -410,6 +429,11 @@ impl Machine for NativeMachine {
                     let mark = Input::Console { console: SLICE, bytes: vec![ENDS] };
                     return self.inputs.extend(ends.then_some(mark));
                 }
+                if !ends {
+                    // All pieces would not fit into one message.
+                    let inputs = self.take_inputs();
+                    self.ask(&Ask::Take { inputs });
+                }
             }
             Input::DiskDone { slot, request, .. } => {
                 self.asked.retain(|asked| (asked.slot, asked.request) != (*slot, *request));
@@ -462,11 +486,8 @@ impl Machine for NativeMachine {
     }
 
     fn interrupt(&mut self, rests: bool) -> Option<Input> {
-        let next = |pieces: &mut VecDeque<Vec<u8>>| {
-            pieces.pop_front().map(|bytes| Input::Console { console: SLICE, bytes })
-        };
-        if let Some(piece) = next(&mut self.pieces) {
-            return Some(piece);
+        if let Some(cutting) = &mut self.cutting {
+            return if std::mem::take(&mut cutting.pauses) { None } else { self.cut(&Ask::Piece) };
         }
         let starved = Input::Console { console: SLICE, bytes: vec![STARVED] };
         if self.inputs.last() == Some(&starved) {
@@ -478,20 +499,7 @@ impl Machine for NativeMachine {
         if self.is_busy || !self.is_amid || !self.slices.is_due(self.computed[0], rests) {
             return None;
         }
-        let begun = Instant::now();
-        let Answer::Slice(slice) = self.ask(&Ask::Slice { rests }) else {
-            self.process.lose("it answers something else")
-        };
-        let Some(slice) = slice else {
-            self.slices.refused(self.computed[0]);
-            return None;
-        };
-        if slice.len() as u64 > SLICE_BYTES_MAX * 2 {
-            self.process.lose("it has more to say than there is");
-        }
-        self.slices.taken(slice.len(), begun.elapsed());
-        self.pieces = pieces(&slice);
-        next(&mut self.pieces)
+        self.cut(&Ask::Slice { rests, bytes_max: bytes_max(self.computed[0]) })
     }
 
     fn digest(&mut self) -> Digest {

@@ -13,15 +13,14 @@
 
 use pollux_vocab::ConsoleId;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// A slice enters the machine as if it were typed there.
 pub(crate) const SLICE: ConsoleId = ConsoleId::Virtio(10);
-/// More memory than this does not go into the log at once: the thread computes on, and the log says who it is.
-pub(crate) const SLICE_BYTES_MAX: u64 = 96 << 20;
-/// It enters in pieces, as a record may not be as large as it.
-const PIECE_BYTES: usize = 8 << 20;
+/// So much memory may always go into the log; more only of a thread that has computed for as long as that takes.
+pub(crate) const SLICE_BYTES: u64 = 96 << 20;
+/// It enters in pieces, one in each of the node's turns: heartbeats go on, and the log's window holds.
+pub(crate) const PIECE_BYTES: u64 = 2 << 20;
 /// Marks of the first piece, and of the last.
 pub(crate) const BEGINS: u8 = 1;
 pub(crate) const ENDS: u8 = 2;
@@ -44,7 +43,7 @@ const FRESH: Duration = Duration::from_millis(200);
 /// For so long after a thread has computed while others waited, changes are noted for the next time.
 const READY: Duration = Duration::from_secs(5);
 
-/// What guest code has come to since the last step.
+/// A piece of what guest code has come to since the last step. It enters with its marks before it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Slice {
     /// As `Regs` has them, and where it goes on.
@@ -64,12 +63,18 @@ pub(crate) struct Changed {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A slice as it enters: each piece has a mark before it.
-pub(crate) fn pieces(slice: &[u8]) -> VecDeque<Vec<u8>> {
-    let count = slice.len().div_ceil(PIECE_BYTES);
-    let mark = |index| if index == 0 { BEGINS } else { 0 } | if index + 1 == count { ENDS } else { 0 };
-    let pieces = slice.chunks(PIECE_BYTES).enumerate();
-    pieces.map(|(index, piece)| [&[mark(index)], piece].concat()).collect()
+/// The most memory that is taken of who has computed for so long.
+pub(crate) fn bytes_max(computed: Duration) -> u64 {
+    SLICE_BYTES.max((computed.as_nanos() / u128::from(NS_PER_BYTE)) as u64)
+}
+
+/// A slice of which not all pieces have entered. The guest stands still.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cutting {
+    pub(crate) begun: Instant,
+    pub(crate) bytes: usize,
+    /// This turn has had its piece.
+    pub(crate) pauses: bool,
 }
 
 /// The node's side.
@@ -196,14 +201,5 @@ mod tests {
         let then = Instant::now().checked_sub(READY).expect("a host that runs for long");
         slices.look(true, 20 * MS, Some(1), then);
         assert_eq!((slices.notes(), slices.notes()), (Some(false), None));
-    }
-
-    #[test]
-    fn pieces_are_marked_and_come_to_the_whole() {
-        let slice: Vec<u8> = (0..PIECE_BYTES * 2 + 1).map(|at| at as u8).collect();
-        let pieces = pieces(&slice);
-        assert_eq!(pieces.iter().map(|piece| piece[0]).collect::<Vec<_>>(), [BEGINS, 0, ENDS]);
-        assert!(pieces.iter().flat_map(|piece| &piece[1..]).eq(&slice));
-        assert_eq!(super::pieces(&[7]), [vec![BEGINS | ENDS, 7]]);
     }
 }

@@ -81,7 +81,11 @@ pub(crate) enum Ask {
     /// Take these in. Then keep what memory is, whatever it becomes, until a run thaws it.
     Freeze { inputs: Vec<Input> },
     /// Say what whoever computes has come to: see `slice`. `rests`: also if nobody waits for that.
-    Slice { rests: bool },
+    Slice { rests: bool, bytes_max: u64 },
+    /// Say the next piece of that.
+    Piece,
+    /// Take these in.
+    Take { inputs: Vec<Input> },
     /// Take these in, and say what the state comes to.
     Digest { inputs: Vec<Input> },
     /// Say what programs have asked for that is not there.
@@ -133,7 +137,7 @@ pub(crate) enum Answer {
         room: u64,
     },
     Digest(Digest),
-    /// A `Slice`, written. `None`: nobody keeps others waiting, or too much has changed.
+    /// A piece as it enters. `None`: nobody keeps others waiting, or too much has changed.
     Slice(Option<serde_bytes::ByteBuf>),
     Done,
     Missing(Vec<pollux_libos::Missing>),

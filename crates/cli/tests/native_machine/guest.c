@@ -195,6 +195,12 @@ static void spin(void)
         ;
 }
 
+static void large_spin(void)
+{
+    memset(map(110 << 20, PROT_READ | PROT_WRITE), 1, 110 << 20);
+    spin();
+}
+
 /* A replica gets these writes in another order, and so copies other pieces. Then they become code. */
 static void cut_code(void)
 {
@@ -262,6 +268,6 @@ int main(int, char **words)
 #define DEED(name) if (!strcmp(words[1], #name)) return name(), 0
     DEED(null_call); DEED(wild_stores); DEED(into_stubs); DEED(odd_places); DEED(escape); DEED(own_seccomp);
     DEED(signal_storm); DEED(map_bomb); DEED(memory_bomb); DEED(fork_bomb); DEED(forks); DEED(flags); DEED(cpu);
-    DEED(spin); DEED(cut_code); DEED(moved_code); DEED(files); DEED(sleeper);
+    DEED(spin); DEED(large_spin); DEED(cut_code); DEED(moved_code); DEED(files); DEED(sleeper);
     return 2;
 }

@@ -28,7 +28,8 @@ impl Guest {
     }
 
     fn start(&self, deed: &str, words: &[&str]) -> Process {
-        let rest = ["--native", "--name=vm", "--memory=64M", "--", &self.path("guest"), deed];
+        let memory = if deed.starts_with("large") { "--memory=256M" } else { "--memory=64M" };
+        let rest = ["--native", "--name=vm", memory, "--", &self.path("guest"), deed];
         spawn(self.0.path(), deed, &[], &strings(&[words, &rest].concat()))
     }
 
@@ -58,6 +59,11 @@ fn what_would_not_hurt_linux_does_not_hurt_the_machine_and_is_replayed() {
     {
         guest.twice(deed, 0, &[]);
     }
+}
+
+#[test]
+fn a_thread_that_spins_is_stopped_however_much_memory_it_has() {
+    Guest::new().twice("large_spin", 0, &[]);
 }
 
 #[test]

@@ -11,7 +11,6 @@ use crate::file::{OBJECTS, PAGE};
 use crate::native::code;
 use crate::native::sys::enter::{Low, Vectors};
 use crate::native::sys::memory::{self, GUEST, HIGH, LOW, Ram};
-use crate::slice::Changed;
 use pollux_libos::{Cut, NoMemory, ObjectId, Protection, Ranges, SpaceId, TaskId};
 use pollux_vocab::{Clock, Icount};
 use std::collections::{BTreeMap, BTreeSet};
@@ -369,7 +368,7 @@ impl Board {
 
     /// The pages that the guest may write and that have changed since [`Board::note`], or ever if nothing is noted. `None`: more
     /// than so many bytes.
-    pub(crate) fn changed(&self, bytes_max: u64) -> Option<Vec<Changed>> {
+    pub(crate) fn changed(&self, bytes_max: u64) -> Option<Vec<Range<u64>>> {
         let (mut all, mut sum) = (Vec::new(), 0);
         for (range, region) in self.shown().iter().filter(|(_, region)| region.granted().write) {
             let end = region.offset + self.there(range, region);
@@ -379,9 +378,8 @@ impl Board {
                 if sum > bytes_max {
                     return None;
                 }
-                let mut bytes = vec![0; len as usize];
-                self.ram.read(part.start, &mut bytes).ok()?;
-                all.push(Changed { addr: range.start + (part.start - region.offset), bytes });
+                let addr = range.start + (part.start - region.offset);
+                all.push(addr..addr + len);
             }
         }
         Some(all)

@@ -12,11 +12,12 @@ use crate::native::board::Board;
 use crate::native::cpu::Cpu;
 use crate::native::patch::{BEFORE, BEHIND, Stubs};
 use crate::native::sys::enter::{self, ASKED, INTERRUPTED, Parts, Trap};
-use crate::slice::{BEGINS, ENDS, SLICE, SLICE_BYTES_MAX, STARVED, Slice};
+use crate::slice::{BEGINS, Changed, ENDS, PIECE_BYTES, SLICE, STARVED, Slice};
 use crate::watchdog::Computing;
 use pollux_libos::{Backend, Libos, Next, Regs, Setup};
 use pollux_machine::Stop;
 use pollux_vocab::{Clock, Digest, Icount, Input, Output, VirtTime};
+use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Steps of a task's turn, when others want one, too; and its time, for steps may be far apart.
@@ -58,7 +59,7 @@ pub(crate) struct Core {
     /// From the next step on it is to be noted what changes: see `slice`.
     pub(crate) notes: bool,
     /// What has come of a slice so far.
-    slice: Vec<u8>,
+    slice: Vec<Slice>,
     /// What has been said and nobody has taken.
     pub(crate) outputs: Vec<Output>,
     /// When the first of them was said.
@@ -207,23 +208,38 @@ impl Core {
         }
     }
 
-    /// What the running task has come to since the last step, if others wait for the next one, or anyway: see `slice`.
-    pub(crate) fn slice(&mut self, rests: bool) -> Option<Slice> {
-        if !self.is_amid || !rests && self.computing().is_none() {
-            return None;
-        }
-        let changed = self.board.changed(SLICE_BYTES_MAX)?;
-        let registers = self.regs.general.iter().chain([&self.regs.pc]).copied().collect();
-        Some(Slice { registers, vectors: self.board.vectors(), opened: self.board.opened(), changed })
+    /// The memory that the running task may have changed since the last step, if others wait for the next one, or anyway: see `slice`.
+    pub(crate) fn slice(&self, rests: bool, bytes_max: u64) -> Option<Vec<Range<u64>>> {
+        (self.is_amid && (rests || self.computing().is_some())).then(|| self.board.changed(bytes_max))?
     }
 
-    /// A piece of a slice.
+    /// Takes a piece out of that.
+    pub(crate) fn piece(&mut self, mark: u8, left: &mut Vec<Range<u64>>) -> Option<Vec<u8>> {
+        let (mut changed, mut room) = (Vec::new(), PIECE_BYTES);
+        while room > 0
+            && let Some(range) = left.pop()
+        {
+            let len = room.min(range.end - range.start);
+            let mut bytes = vec![0; len as usize];
+            self.board.read(self.board.space, range.start, &mut bytes).ok()?;
+            changed.push(Changed { addr: range.start, bytes });
+            left.extend(Some(range.start + len..range.end).filter(|rest| !rest.is_empty()));
+            room -= len;
+        }
+        let registers = self.regs.general.iter().chain([&self.regs.pc]).copied().collect();
+        let slice = Slice { registers, vectors: self.board.vectors(), opened: self.board.opened(), changed };
+        postcard::to_extend(&slice, vec![mark | if left.is_empty() { ENDS } else { 0 }]).ok()
+    }
+
+    /// A piece of a slice. Nothing changes before the last one, for the primary may die in between.
     fn take_piece(&mut self, piece: &[u8]) {
         let Some((mark, piece)) = piece.split_first() else { return };
-        if mark & BEGINS != 0 || self.slice.len() as u64 > SLICE_BYTES_MAX * 2 {
+        // No slice has more than the programs' memory and their mapped files.
+        if mark & BEGINS != 0 || self.slice.len() as u64 > self.os.setup().memory_max / PIECE_BYTES * 8 + 256
+        {
             self.slice.clear();
         }
-        self.slice.extend_from_slice(piece);
+        self.slice.extend(postcard::from_bytes::<Slice>(piece));
         if mark & ENDS != 0 {
             let slice = std::mem::take(&mut self.slice);
             self.end_slice(&slice);
@@ -232,7 +248,7 @@ impl Core {
 
     /// The running task's turn ends amid its work. Here, if it was here that it worked; else this machine is given what that has
     /// come to.
-    fn end_slice(&mut self, slice: &[u8]) {
+    fn end_slice(&mut self, slice: &[Slice]) {
         if self.state != State::Runs {
             return;
         }
@@ -242,19 +258,19 @@ impl Core {
             let vectors = self.board.vectors();
             self.board.set_vectors(&vectors);
         } else {
-            let Ok(Slice { registers, vectors, opened, changed }) = postcard::from_bytes(slice) else {
+            let Some(Slice { registers, vectors, opened, .. }) = slice.last() else {
                 return;
             };
             let Some((pc, general)) = registers.split_last() else { return };
             let space = self.board.space;
-            for pages in changed {
+            for pages in slice.iter().flat_map(|piece| &piece.changed) {
                 // What is not mapped here is the other machine's lie.
                 let _ = self.board.write(space, pages.addr, &pages.bytes);
             }
-            opened.into_iter().for_each(|addr| self.board.open_again(addr));
+            opened.iter().for_each(|&addr| self.board.open_again(addr));
             self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
             self.regs.pc = *pc;
-            self.board.set_vectors(&vectors);
+            self.board.set_vectors(vectors);
         }
         self.tick();
     }

@@ -10,6 +10,7 @@ use crate::native::sys::heap::{self, within};
 use crate::native::sys::memory::{Ram, Root, is_free};
 use crate::native::sys::program::identity;
 use crate::native::sys::sandbox;
+use crate::slice::BEGINS;
 use crate::snapshot::OTHER_BUILD;
 use crate::talk::{Answer, Ask, Link, Stopped, owned};
 use pollux_libos::Arch;
@@ -34,6 +35,12 @@ pub(crate) fn serve(link: &mut Link<File>) -> io::Result<()> {
         }
         Err(why) => return link.send(&Answer::Refused { why }),
     };
+    answer_all(link, core)
+}
+
+fn answer_all(link: &mut Link<File>, core: &mut Core) -> io::Result<()> {
+    // What has not been said of a slice.
+    let mut left = None;
     loop {
         let answer = match link.receive()? {
             Ask::Begin { .. } | Ask::Resume { .. } => {
@@ -64,9 +71,14 @@ pub(crate) fn serve(link: &mut Link<File>) -> io::Result<()> {
                 Answer::Frozen { identity: identity() }
             }
             // What is made here is not the machine's.
-            Ask::Slice { rests } => {
-                let slice = core.slice(rests).and_then(|slice| postcard::to_allocvec(&slice).ok());
-                Answer::Slice(slice.map(Into::into))
+            Ask::Slice { rests, bytes_max } => {
+                left = core.slice(rests, bytes_max);
+                Answer::Slice(left.as_mut().and_then(|left| core.piece(BEGINS, left)).map(Into::into))
+            }
+            Ask::Piece => Answer::Slice(left.as_mut().and_then(|left| core.piece(0, left)).map(Into::into)),
+            Ask::Take { inputs } => {
+                within(|| inputs.iter().for_each(|input| core.apply(input)));
+                Answer::Done
             }
             Ask::Digest { inputs } => Answer::Digest(within(|| {
                 inputs.iter().for_each(|input| core.apply(input));
