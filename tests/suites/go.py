@@ -10,7 +10,7 @@ PARTS = {
 }
 # A gigabyte between three processes, again and again, takes too long: switches of processes are slow.
 PARTS["net"] += " -test.skip Splice//big"
-# In several processes: after the tests that make the heap large, a thread that spins could not be stopped any more
+# In several processes: after the tests that make the heap large, a thread that spins keeps the others waiting for long
 # (docs/native.md, "What is not there"). The one that is skipped looks for its source where it was compiled.
 RUNTIME = PARTS.pop("runtime") + " -test.skip TracebackSystem$"
 PARTS |= {f"runtime/{first}": f"{RUNTIME} -test.run '^Test[{first}]'" for first in "A-F G H-O P Q-S T-Z".split()}

@@ -26,6 +26,8 @@ const SAMPLE_WEIGHT: u64 = 2;
 const SAMPLE_STEPS_MIN: u64 = 1000;
 /// Speeds that are believed, in picoseconds per step.
 const PS_PER_STEP: core::ops::RangeInclusive<u64> = 50..=10_000_000;
+/// What is assumed of system calls that are too far apart to be measured. Programs that see one microsecond ten times go wrong.
+const PS_PER_STEP_SPARSE: u64 = 500_000;
 /// What is assumed before anything was measured: 100 million steps per second.
 const PS_PER_STEP_AT_FIRST: u64 = 10_000;
 
@@ -102,6 +104,9 @@ impl Pacer {
             return None;
         }
         self.measure(spent_ns);
+        if is_uneven && self.steps < SAMPLE_STEPS_MIN {
+            self.samples = [PS_PER_STEP_SPARSE; 3];
+        }
         let target = self.target(now);
         // Of a native machine that computes no steps are counted, so no rate could close the gap.
         let leaps = is_uneven || target.0.saturating_sub(virt.0) > LEAP_NS;
