@@ -26,6 +26,8 @@ use pollux_vocab::{DiskStatus, DiskStep, Icount, Output, RecordBody, RequestId, 
 
 /// Host time a run lasts before the world is looked at again.
 const SLICE_NS: u64 = 200_000;
+/// The same for a native machine, whose every run wakes two processes.
+const SLICE_UNEVEN_NS: u64 = 1_000_000;
 /// A run never has fewer steps than this, however slow the host.
 const SLICE_STEPS_MIN: u64 = 1_000;
 /// A slice that took longer than this did not execute all the time, but was held up by the host: a VM that is slowed
@@ -322,7 +324,8 @@ impl<M: Machine> Live<M> {
             return 0;
         }
         let from = self.machine.icount();
-        let steps = self.pacer.steps_in(SLICE_NS).max(SLICE_STEPS_MIN);
+        let slice_ns = if self.machine.is_uneven() { SLICE_UNEVEN_NS } else { SLICE_NS };
+        let steps = self.pacer.steps_in(slice_ns).max(SLICE_STEPS_MIN);
         let slice = from.after(if core::mem::take(&mut self.wants_rest) { 1 } else { steps });
         let slice = self.digest_icount().map_or(slice, |at| at.clamp(from.after(1), slice));
         let until = self.protocol.strategy().runs_to(from, slice);
