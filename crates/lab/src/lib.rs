@@ -23,4 +23,4 @@ pub mod score;
 
 pub use bar::Bar;
 pub use guest_files::{GuestFiles, GuestSource};
-pub use processes::PARENT;
+pub use processes::{PARENT, free};

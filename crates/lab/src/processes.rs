@@ -4,9 +4,12 @@ use anyhow::{Context, Result, bail};
 use pollux_host::control::{Request, ask};
 use pollux_host::status::Status;
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::fs::File;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a helper process may take to be ready.
@@ -21,6 +24,22 @@ pub fn end_with_us(command: &mut Command) {
     if std::thread::current().name() == Some("main") {
         command.env(PARENT, std::process::id().to_string());
     }
+}
+
+/// An address that nobody has, nor was given lately: the kernel may name a port again that nobody listens at yet.
+pub fn free() -> Result<String> {
+    const REMEMBERED: usize = 512;
+    static GIVEN: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
+    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    for _ in 0..REMEMBERED {
+        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        if !given.contains(&address) {
+            given.push_front(address);
+            given.truncate(REMEMBERED);
+            return Ok(address.to_string());
+        }
+    }
+    bail!("this host has no free port")
 }
 
 /// What an instance says of itself.
@@ -83,5 +102,14 @@ pub fn wait_for<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -
             bail!("{name} is not ready after {START_PATIENCE:?}");
         }
         std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_two_hosts_are_given_one_address() {
+        let all: std::collections::BTreeSet<_> = (0..400).map(|_| super::free().expect("a port")).collect();
+        assert_eq!(all.len(), 400);
     }
 }

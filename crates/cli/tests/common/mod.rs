@@ -12,7 +12,7 @@ use pollux_host::status::Status;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeWriter};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -354,8 +354,7 @@ pub fn arbiter(folder: &Path) -> String {
 
 /// An address that nobody has.
 pub fn free() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("bound").to_string()
+    pollux_lab::free().expect("a port")
 }
 
 /// What gdb prints for these commands, a line each. It kills the debugged machine at its end, and `pollux debug` ends.

@@ -13,7 +13,7 @@ use super::plan::ArbiterLoss;
 use super::strategy::Strategy;
 use super::umpire::{Kind, Umpire, Way};
 use crate::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
-use crate::processes::{spawn_saying_into, status_of, wait_for};
+use crate::processes::{free, spawn_saying_into, status_of, wait_for};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_host::control::{Request, ask};
 use pollux_host::status::Status;
@@ -21,7 +21,7 @@ use pollux_switch::{Config, Stats, Stopper, Switch, SwitchAddr};
 use pollux_trust::Policy;
 use rustix::process::{Pid, Signal, kill_process};
 use std::cell::RefCell;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -150,11 +150,6 @@ pub struct Hosts<'a> {
     hosts: Vec<Host>,
     /// Which host has which part.
     seats: [usize; PARTS.len()],
-}
-
-/// The address of a host's backup, if all is on the loopback device.
-fn free() -> Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
 impl Words {

@@ -3,7 +3,7 @@
 
 use super::DemoArgs;
 use crate::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
-use crate::processes::{spawn, status_of, wait_for};
+use crate::processes::{free, spawn, status_of, wait_for};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_host::control::{Request, ask};
 use pollux_host::status::Status;
@@ -12,7 +12,7 @@ use pollux_store::ArbiterPlace;
 use pollux_trust::Policy;
 use std::cell::RefCell;
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -65,11 +65,6 @@ pub struct Seat {
     pub backup: &'static str,
     /// What the live side says of itself.
     pub status: Status,
-}
-
-/// An address that nobody has.
-fn free() -> Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
 /// What `pollux run` is told of the guest.
