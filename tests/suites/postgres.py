@@ -19,7 +19,6 @@ def prepare(root):
         dpkg-deb -x ../downloads/postgresql-server-dev-17_*.deb ../downloads/dev
         cc -shared -fPIC -D_GNU_SOURCE -I../downloads/dev/usr/include/postgresql/17/server -o regress/regress.so regress/regress.c
         cp .{HOME}/lib/autoinc.so .{HOME}/lib/refint.so regress
-        ln -sf /usr/share/zoneinfo/UTC etc/localtime
         echo 'jit = off' >regress/settings""")
 
 

@@ -15,7 +15,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Changes whenever the same packages give another archive.
-const RECIPE: u32 = 1;
+const RECIPE: u32 = 2;
 const ARCHITECTURE: &str = "amd64";
 /// As much of an archive has what it says of itself.
 const FIRST_BYTES: u64 = 2 << 20;
@@ -85,6 +85,12 @@ fn make(
         run(&format!("unpacking {name}"), command("dpkg-deb").arg("-x").arg(deb).arg(&root))?;
     }
     assemble::furnish(&root)?;
+    let (zone, link) = (Path::new("usr/share/zoneinfo/Etc/UTC"), root.join("etc/localtime"));
+    if root.join(zone).exists() && !link.is_symlink() {
+        // tzdata's script would make it. PostgreSQL cannot list time zones without it.
+        std::os::unix::fs::symlink(Path::new("/").join(zone), &link)
+            .map_err(io_error("cannot make", &link))?;
+    }
     progress.step("packing the root file system", 4, 4);
     let packed = staging.join("root.tar");
     let mut tar = command("tar");
