@@ -323,7 +323,7 @@ impl Turn<'_> {
                 {
                     description.offset = from + written;
                 }
-                if flags & O_DSYNC != 0 { self.save(ino, written) } else { Ok(written) }
+                self.end_write(fd, written)
             }
             Kind::Text(_) => {
                 let bytes = self.gather(&window(&pieces, 0, 64))?;
@@ -351,6 +351,16 @@ impl Turn<'_> {
         }
         self.os.vfs.touch(ino, now);
         Ok(done)
+    }
+
+    /// The end of every call that writes to a descriptor: with `O_SYNC` it comes back when that is durable.
+    pub(crate) fn end_write(&mut self, fd: u64, written: u64) -> Answer {
+        match *self.description(fd)? {
+            Description { kind: Kind::File(ino), flags, .. } if flags & O_DSYNC != 0 => {
+                self.save(ino, written)
+            }
+            _ => Ok(written),
+        }
     }
 
     /// Writes to what takes things when there is room.
@@ -461,7 +471,7 @@ impl Turn<'_> {
         } else {
             self.write_u64(place, start + done)?;
         }
-        Ok(done)
+        self.end_write(to, done)
     }
 
     /// Writes bytes of the machine's own to a descriptor, as many as go.
@@ -534,6 +544,6 @@ impl Turn<'_> {
                 self.write_u64(place, end)?;
             }
         }
-        Ok(done)
+        self.end_write(to, done)
     }
 }

@@ -73,7 +73,7 @@ impl Turn<'_> {
         if !is_tee {
             self.take_stream(&source.kind, O_NONBLOCK, given as usize)?;
         }
-        Ok(given)
+        self.end_write(to, given)
     }
 
     /// What a read would take.

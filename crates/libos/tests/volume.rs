@@ -544,3 +544,29 @@ fn a_damaged_volume_is_refused_by_name_and_ends_the_machine() {
         machine.said
     );
 }
+
+#[test]
+fn what_is_copied_into_a_file_with_o_sync_is_safe_when_the_call_comes_back() {
+    const PIPE: u64 = 59;
+    const SENDFILE: u64 = 71;
+    const SPLICE: u64 = 76;
+    const COPY: u64 = 285;
+    for call in [SENDFILE, SPLICE, COPY] {
+        let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+        let from = machine.open("/from", O_RDWR_CREAT) as u64;
+        let to = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
+        let data = machine.put(1, b"something");
+        machine.call(PWRITE, &[from, data, 9, 0]);
+        let copied = match call {
+            SENDFILE => machine.call(SENDFILE, &[to, from, 0, 9]),
+            COPY => machine.call(COPY, &[from, 0, to, 0, 9]),
+            _ => {
+                machine.call(PIPE, &[data]);
+                machine.call(SENDFILE, &[to + 2, from, 0, 9]);
+                machine.call(SPLICE, &[to + 1, 0, to, 0, 9])
+            }
+        };
+        let left = Machine::start(Disk::new(machine.disk.safe.clone(), 2)).view().remove("/data/a");
+        assert_eq!((copied, left.map(|file| file.1)), (9, Some(b"something".to_vec())), "call {call}");
+    }
+}
