@@ -31,7 +31,7 @@ mod words;
 pub use copy::fresh_disk_copy;
 pub use import::{import, resize};
 pub use oci::{OciError, read_any_image, read_any_layer};
-pub use root::{build_root, build_root_of, import_container};
+pub use root::{build_root, build_root_of, import_container, listed_libraries};
 pub use stage2::{Boot, Runner};
 pub use system::{Access, System};
 pub use tools::{interrupt, is_interrupted};

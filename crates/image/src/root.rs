@@ -102,6 +102,22 @@ fn make(
     fs::rename(&packed, archive).map_err(io_error("cannot rename to", archive))
 }
 
+/// The libraries in what `ldd` or a loader's `--list` prints. A program chooses the names of what it needs, and so can make that
+/// name any file of the host's: only ELF files are believed.
+#[must_use]
+pub fn listed_libraries(listed: &[u8]) -> Vec<PathBuf> {
+    let is_elf = |path: &&Path| {
+        let mut magic = [0; 4];
+        path.is_absolute()
+            && path.is_file()
+            && fs::File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+            && magic == *b"\x7fELF"
+    };
+    let listed = String::from_utf8_lossy(listed);
+    let paths = listed.lines().filter_map(|line| line.trim().rsplit_once(" (0x")?.0.rsplit(" => ").next());
+    paths.map(Path::new).filter(is_elf).map(Into::into).collect()
+}
+
 /// What of `root` goes into the archive.
 fn kept(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, ImageError> {
     if only.is_empty() {
@@ -116,9 +132,7 @@ fn kept(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, ImageError> {
         let mut loader = std::process::Command::new(root.join(LOADER));
         loader.args(["--inhibit-cache", "--library-path"]).arg(&libraries).arg("--list").arg(file);
         let listed = tools::output("looking for libraries", &mut loader, &mut || ())?.stdout;
-        let listed = String::from_utf8_lossy(&listed);
-        let paths = listed.lines().filter_map(|line| Some(line.split_once(" => ")?.1.rsplit_once(" (")?.0));
-        wanted.extend(paths.map(PathBuf::from));
+        wanted.extend(listed_libraries(&listed));
     }
     let mut kept = BTreeSet::new();
     while let Some(path) = wanted.pop() {
@@ -177,4 +191,15 @@ pub fn import_container(
     let kept = file.persist(&archive).map_err(|error| OciError::Io(error.error));
     kept.map_err(refused)?;
     Ok((archive, words))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_cannot_pass_a_file_or_folder_of_the_hosts_off_as_a_library() {
+        let listed = b"\tx /etc/passwd y => not found\n\ta => /etc/passwd (0x1)\n\t/etc (0x2)\n\tb => /bin/sh (0x3)\n\t/bin/ls (0x4)\n";
+        assert_eq!(listed_libraries(listed), ["/bin/sh", "/bin/ls"].map(PathBuf::from));
+    }
 }

@@ -93,9 +93,7 @@ fn read_root(root: Option<&Path>, program: &Path) -> Result<Vec<u8>> {
 /// What a program of this host's needs to begin: its libraries, as the host's `ldd` finds them, and the locale of `LANG`.
 fn needs(program: &Path) -> Vec<PathBuf> {
     let listed = Command::new("ldd").arg(program).output().map(|output| output.stdout).unwrap_or_default();
-    let listed = String::from_utf8_lossy(&listed);
-    let mut needs: Vec<PathBuf> =
-        listed.split_whitespace().filter(|word| word.starts_with('/')).map(Into::into).collect();
+    let mut needs = pollux_image::listed_libraries(&listed);
     if !needs.is_empty() {
         needs.extend(["/etc/ld.so.cache", "/usr/lib/locale/C.utf8"].map(Into::into));
     }
