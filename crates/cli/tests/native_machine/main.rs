@@ -90,6 +90,7 @@ fn a_program_that_attacks_the_library_os_ends_no_more_than_its_own_machine() {
         let (status, said) = guest.run(deed, &["run"]);
         let is_named = status == 1 && said.contains("the guest's process is gone");
         assert!(is_named || deed == "into_stubs" && status == 0, "{deed}: {status}: {said}");
+        assert!(deed != "escape" || said.contains("signal 31 "), "the filter has not ended it: {said}");
     }
     assert!(!std::path::Path::new("escaped").exists());
 }
