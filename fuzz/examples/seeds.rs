@@ -6,7 +6,7 @@ mod chance;
 
 use pollux_codec::snapshot;
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Stop};
-use pollux_vocab::{ClockRate, ConsoleId, DiskOp, DiskStatus, Icount, Input, Output};
+use pollux_types::{ClockRate, ConsoleId, DiskOp, DiskStatus, Icount, Input, Output};
 use std::path::Path;
 
 const TINY: &[u8] = include_bytes!("../../guests/tiny/tiny.elf");

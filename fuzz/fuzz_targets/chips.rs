@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::Choices;
 use pollux_riscv::board::{Board, CLINT_BASE, FINISHER_BASE, PLIC_BASE, ROM_BASE, RTC_BASE, UART_BASE};
 use pollux_riscv::{Config, DeviceConfig, Ram};
-use pollux_vocab::{ConsoleId, Input, VirtTime};
+use pollux_types::{ConsoleId, Input, VirtTime};
 
 /// Accesses of one story.
 const DEEDS_MAX: usize = 400;

@@ -16,7 +16,7 @@ mod engine;
 mod files;
 #[path = "../../crates/cli/src/net_spec.rs"]
 mod net_spec;
-#[path = "../../crates/switch/src/config.rs"]
+#[path = "../../crates/host/switch/src/config.rs"]
 mod switch_config;
 #[path = "../../crates/cli/src/volume_spec.rs"]
 mod volume_spec;

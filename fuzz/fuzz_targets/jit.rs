@@ -5,29 +5,29 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
 
-#[path = "../../crates/jit/tests/fuzz/asm.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/asm.rs"]
 mod asm;
-#[path = "../../crates/jit/tests/fuzz/boot.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/boot.rs"]
 mod boot;
 #[path = "../../tests/chance.rs"]
 mod chance;
-#[path = "../../crates/jit/tests/fuzz/choose.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/choose.rs"]
 mod choose;
-#[path = "../../crates/jit/tests/fuzz/duel.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/duel.rs"]
 mod duel;
-#[path = "../../crates/jit/tests/fuzz/layout.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/layout.rs"]
 mod layout;
-#[path = "../../crates/jit/tests/fuzz/numbers.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/numbers.rs"]
 mod numbers;
-#[path = "../../crates/jit/tests/fuzz/privileged.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/privileged.rs"]
 mod privileged;
-#[path = "../../crates/jit/tests/fuzz/program.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/program.rs"]
 mod program;
-#[path = "../../crates/jit/tests/fuzz/straight.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/straight.rs"]
 mod straight;
-#[path = "../../crates/jit/tests/fuzz/tangled.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/tangled.rs"]
 mod tangled;
-#[path = "../../crates/jit/tests/fuzz/trace.rs"]
+#[path = "../../crates/riscv/jit/tests/fuzz/trace.rs"]
 mod trace;
 
 /// Chance, from the fuzzer's bytes for as long as there are any, then from a seed.

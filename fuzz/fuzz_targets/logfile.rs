@@ -7,7 +7,7 @@
 use libfuzzer_sys::fuzz_target;
 use pollux_codec::logfile::{LogEnd, LogError, LogHeader, LogItem, LogReader};
 use pollux_fuzz::seal;
-use pollux_vocab::Record;
+use pollux_types::Record;
 
 type Read = (Option<LogHeader>, Vec<u8>, Vec<Record>, Result<LogEnd, LogError>);
 

@@ -6,7 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use pollux_host::mark::{self, MarkName, Start};
-use pollux_vocab::Generation;
+use pollux_types::Generation;
 use std::path::PathBuf;
 
 fn folder() -> PathBuf {

@@ -6,8 +6,8 @@ use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::seal;
 
 fuzz_target!(|bytes: &[u8]| {
-    let _ = pollux_pico::read_any_snapshot(bytes);
+    let _ = pollux_native::read_any_snapshot(bytes);
     let mut sealed = bytes.to_vec();
     seal::snapshot(&mut sealed);
-    let _ = pollux_pico::read_any_snapshot(&sealed);
+    let _ = pollux_native::read_any_snapshot(&sealed);
 });

@@ -10,7 +10,7 @@ use pollux_observer::Kernel;
 use pollux_observer::detect::Thresholds;
 use pollux_observer::detect::watch::Watch;
 
-#[path = "../../crates/observer/tests/toy/mod.rs"]
+#[path = "../../crates/debug/observer/tests/toy/mod.rs"]
 mod toy;
 
 /// Lies in one kernel.

@@ -8,27 +8,27 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
 
-#[path = "../../crates/switch/src/config.rs"]
+#[path = "../../crates/host/switch/src/config.rs"]
 mod config;
-#[path = "../../crates/switch/src/fabric.rs"]
+#[path = "../../crates/host/switch/src/fabric.rs"]
 mod fabric;
-#[path = "../../crates/switch/src/gateway/mod.rs"]
+#[path = "../../crates/host/switch/src/gateway/mod.rs"]
 mod gateway;
-#[path = "../../crates/switch/src/greeter.rs"]
+#[path = "../../crates/host/switch/src/greeter.rs"]
 mod greeter;
-#[path = "../../crates/switch/src/owners.rs"]
+#[path = "../../crates/host/switch/src/owners.rs"]
 mod owners;
-#[path = "../../crates/switch/src/poller.rs"]
+#[path = "../../crates/host/switch/src/poller.rs"]
 mod poller;
-#[path = "../../crates/switch/src/port.rs"]
+#[path = "../../crates/host/switch/src/port.rs"]
 mod port;
-#[path = "../../crates/switch/src/stats.rs"]
+#[path = "../../crates/host/switch/src/stats.rs"]
 mod stats;
-#[path = "../../crates/switch/src/stream.rs"]
+#[path = "../../crates/host/switch/src/stream.rs"]
 mod stream;
-#[path = "../../crates/switch/src/switch.rs"]
+#[path = "../../crates/host/switch/src/switch.rs"]
 mod switch;
-#[path = "../../crates/switch/src/wire.rs"]
+#[path = "../../crates/host/switch/src/wire.rs"]
 mod wire;
 
 use config::{Config, SwitchAddr};

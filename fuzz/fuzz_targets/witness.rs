@@ -9,7 +9,7 @@ use pollux_arbiter::registry::Registry;
 use pollux_arbiter::{Claim, Decision, Secret};
 use pollux_store::FileArbiter;
 use pollux_store::witness::answer_bytes;
-use pollux_vocab::Generation;
+use pollux_types::Generation;
 use std::path::PathBuf;
 
 fn claim(holder: &str) -> Claim {

@@ -13,7 +13,7 @@ use crate::driver::*;
 use crate::{Choices, bounds};
 use pollux_riscv::board::{Board, VIRTIO_BASE};
 use pollux_riscv::{DeviceConfig, RAM_BASE};
-use pollux_vocab::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Input, Output, VirtTime};
+use pollux_types::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Input, Output, VirtTime};
 
 /// Bytes of the disk that is fuzzed.
 pub const DISK_BYTES: u64 = 1 << 20;

@@ -3,7 +3,7 @@
 use crate::record::{RAM_BASE, RAM_BYTES, RECORDS};
 use pollux_jit::{CODE_BYTES, Jit};
 use pollux_riscv::{Boot, Computer, Config, Machine, Stop};
-use pollux_vocab::{GuestAddr, Icount, Output};
+use pollux_types::{GuestAddr, Icount, Output};
 
 /// Steps in which any batch is through.
 const STEPS_MAX: u64 = 50_000_000;

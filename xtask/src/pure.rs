@@ -35,7 +35,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         .args(["check", "--lib", "--target", &target])
         .env(flags, format!("--sysroot={}", sysroot.display()));
     cargo.env("CARGO_TARGET_DIR", root.join("target/pure"));
-    for name in PURE {
+    for directory in PURE {
+        let name = directory.rsplit('/').next().unwrap_or(directory);
         cargo.args(["-p", &format!("pollux-{name}")]);
     }
     ensure!(

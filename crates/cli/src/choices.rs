@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use pollux_protocol::Strategy;
-use pollux_vocab::{Checkpoints, Epochs};
+use pollux_types::{Checkpoints, Epochs};
 use serde::Deserialize;
 use std::num::NonZeroU32;
 

@@ -7,7 +7,7 @@ use crate::volume_spec::{self, VolumeSpec};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_host::console::ConsoleTarget;
-use pollux_node::{DiskMode, Pacing};
+use pollux_replica::{DiskMode, Pacing};
 use pollux_riscv::config::RNG_SEED_BYTES;
 use pollux_riscv::{Config, DeviceConfig, OnPanic, OnReset};
 use pollux_store::ArbiterPlace;
@@ -155,7 +155,7 @@ pub struct VmArgs {
     pub workdir: Option<PathBuf>,
     /// The CPU that it is shown: host, x86-64-v3 or x86-64-v2. Every backup needs its features [default: host]
     #[arg(long, value_name = "MODEL", help_heading = PROGRAMS)]
-    pub cpu: Option<pollux_pico::CpuModel>,
+    pub cpu: Option<pollux_native::CpuModel>,
     /// What stands before the program's words, in place of what the image says: a key of the file alone.
     #[arg(skip)]
     pub entrypoint: Vec<String>,
@@ -289,7 +289,7 @@ pub struct Vm {
     /// The console.
     pub console: ConsoleTarget,
     /// How the node behaves.
-    pub settings: pollux_node::Settings,
+    pub settings: pollux_replica::Settings,
     /// What starts.
     pub args: VmArgs,
 }
@@ -466,7 +466,7 @@ impl VmArgs {
     }
 
     /// The node's settings for these disks.
-    pub fn settings(&self, disks: &[(u8, DiskSpec)]) -> Result<pollux_node::Settings> {
+    pub fn settings(&self, disks: &[(u8, DiskSpec)]) -> Result<pollux_replica::Settings> {
         let mut protocol = pollux_protocol::Settings::default();
         let ms = |value: u64| value.saturating_mul(1_000_000);
         if let Some(failure) = self.failure_ms {
@@ -496,7 +496,7 @@ impl VmArgs {
         protocol.outlasts_lease = disks.iter().any(|(_, spec)| spec.mode == DiskSpecMode::Shared);
         let digest_s = self.digest_s.unwrap_or(1.0);
         ensure!((0.0..=86_400.0).contains(&digest_s), "--digest-s must be 0 to 86400 seconds");
-        Ok(pollux_node::Settings {
+        Ok(pollux_replica::Settings {
             protocol,
             pacing: match self.clock.unwrap_or(ClockMode::Real) {
                 ClockMode::Real => Pacing::RealTime,

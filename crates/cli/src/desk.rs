@@ -10,7 +10,7 @@ use pollux_host::outlet::{Outlet, Unit};
 use pollux_host::ports::HostPorts;
 use pollux_host::{control, listen};
 use pollux_libos::desk::{Ask, DESK, Messages, Say, message};
-use pollux_node::Event;
+use pollux_replica::Event;
 use pollux_trust::Places;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

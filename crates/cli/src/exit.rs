@@ -1,8 +1,8 @@
 //! Exit statuses: stable, so that scripts and supervisors may rely on them.
 
 pub use pollux_host::exit::{DISK, DIVERGED, FAILED, HALTED, RESET};
-use pollux_node::{DiskFault, HaltCause, Outcome};
 use pollux_protocol::HaltReason;
+use pollux_replica::{DiskFault, HaltCause, Outcome};
 
 /// Another replica holds the VM: it must not be started here.
 #[derive(Debug)]

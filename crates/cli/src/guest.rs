@@ -6,11 +6,11 @@ use crate::engine::{self, Engine};
 use anyhow::{Result, ensure};
 use pollux_light::LightMachine;
 use pollux_machine::{Build, DeviceState, Freeze, Inspect, Machine, MemorySource, Parts, Restore, Stop};
-use pollux_pico::NativeMachine;
+use pollux_native::NativeMachine;
 use pollux_protocol::Strategy;
 use pollux_recipe::is_of;
 use pollux_riscv::{Computer, DeviceConfig};
-use pollux_vocab::{ConsoleId, Digest, GuestAddr, Icount, Input, Output, SlotId, VirtTime};
+use pollux_types::{ConsoleId, Digest, GuestAddr, Icount, Input, Output, SlotId, VirtTime};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -260,7 +260,7 @@ pub struct Builder {
 enum Kind {
     Computer(<Computer as Restore>::Builder),
     Light(pollux_recipe::Builder<LightMachine>),
-    Native(pollux_pico::Builder),
+    Native(pollux_native::Builder),
 }
 
 /// Why a snapshot of any kind is refused.
@@ -285,7 +285,7 @@ impl Builder {
         if let Some(memory) = self.memory.take() {
             self.builder = Some(if is_of::<LightMachine>(&self.first) {
                 Kind::Light(LightMachine::builder(memory))
-            } else if pollux_pico::is_native(&self.first) {
+            } else if pollux_native::is_native(&self.first) {
                 Kind::Native(NativeMachine::builder(memory))
             } else {
                 Kind::Computer(Computer::builder(memory))

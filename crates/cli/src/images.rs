@@ -1,8 +1,8 @@
 //! Disk images as a copy of a VM has them: to read, and never to write.
 
 use anyhow::{Context, Result};
-use pollux_travel::trial::Disks;
-use pollux_vocab::SlotId;
+use pollux_replay::trial::Disks;
+use pollux_types::SlotId;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

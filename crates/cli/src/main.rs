@@ -213,7 +213,7 @@ fn end_with_reader() {
 }
 
 fn main() -> ExitCode {
-    pollux_pico::serve_if_asked();
+    pollux_native::serve_if_asked();
     commands::image_machine::end_with_parent();
     end_with_reader();
     let cli = Cli::parse();

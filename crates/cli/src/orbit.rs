@@ -1,6 +1,6 @@
 //! `--orbit`: what the copy of a replica's process does with its machine.
 //!
-//! Not here: when a copy is made (`pollux_host::orbit`), how its task runs (`pollux_travel::orbit`).
+//! Not here: when a copy is made (`pollux_host::orbit`), how its task runs (`pollux_replay::orbit`).
 
 use crate::config::DiskSpec;
 use crate::engine::{self, Engine};
@@ -12,9 +12,9 @@ use pollux_codec::orbit::Ending;
 use pollux_host::orbit::Orbits;
 use pollux_host::ports::HostPorts;
 use pollux_machine::Freeze;
+use pollux_replay::trial::Trial;
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
-use pollux_travel::trial::Trial;
-use pollux_vocab::{ConsoleId, SlotId};
+use pollux_types::{ConsoleId, SlotId};
 
 /// The tasks of a machine, if it has the port for them.
 pub fn serve(
@@ -27,7 +27,7 @@ pub fn serve(
     let (port, disks) = (ConsoleId::Virtio(slot as SlotId), disks.to_vec());
     let runner = move |guest: &mut Guest, limits| match set_apart(guest, &disks, engine) {
         Ok(mut trial) => {
-            let outcome = pollux_travel::orbit::run(&mut trial, port, limits);
+            let outcome = pollux_replay::orbit::run(&mut trial, port, limits);
             // The process ends next; the caller need not wait until the memory is given back.
             std::mem::forget(trial);
             outcome

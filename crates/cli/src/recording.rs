@@ -7,9 +7,9 @@ use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
 use pollux_light::LightMachine;
 use pollux_machine::{Build, OwnMemory, Restore};
 use pollux_recipe::{FIRST_BYTES, is_of};
+use pollux_replay::{Halt, Records, Timeline};
 use pollux_riscv::Computer;
-use pollux_travel::{Halt, Records, Timeline};
-use pollux_vocab::{Icount, Record};
+use pollux_types::{Icount, Record};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -199,7 +199,7 @@ pub fn timeline(path: &PathBuf, memory: u64, by: ReplayEngine) -> Result<Timelin
     // What cannot be read is said below.
     let first = first_bytes(path).unwrap_or_default();
     ensure!(
-        !is_of::<LightMachine>(&first) && !pollux_pico::is_native(&first),
+        !is_of::<LightMachine>(&first) && !pollux_native::is_native(&first),
         "{} is of a program without a kernel: `pollux replay` runs it again, and there is nothing else to see",
         path.display()
     );

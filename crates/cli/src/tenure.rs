@@ -10,12 +10,12 @@ use pollux_codec::message::{Greet, Hello};
 use pollux_host::arbiter::Claimant;
 use pollux_host::mark::Start;
 use pollux_host::recruit::Introduction;
-use pollux_node::Outcome;
 use pollux_protocol::ending::{Part, to_spend};
+use pollux_replica::Outcome;
 use pollux_store::random::random_bytes;
 use pollux_store::{AnyArbiter, ArbiterPlace};
 use pollux_trust::Policy;
-use pollux_vocab::Generation;
+use pollux_types::Generation;
 
 /// One process's dealings with the arbiter over one VM.
 #[derive(Clone, Debug)]

@@ -408,7 +408,7 @@ fn cloud_disk(image: &pollux_image::Image, folder: &Path) -> PathBuf {
     const START: u64 = 16 * MIB;
     let root = fresh_disk(image, folder.join("root.img"));
     // Of the machine's own, what names the root disk; what comes later in an initial RAM disk replaces what was there.
-    let init = include_str!("../../image/src/guest/init").replace("/dev/vda", "/dev/vda2");
+    let init = include_str!("../../host/image/src/guest/init").replace("/dev/vda", "/dev/vda2");
     let entry = |name: &str, mode: u32, content: &[u8]| {
         let fields = [1, mode, 0, 0, 1, 0, content.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0];
         let mut bytes = b"070701".to_vec();

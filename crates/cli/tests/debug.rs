@@ -6,7 +6,7 @@ mod common;
 use common::*;
 use pollux_machine::{Build, OwnMemory, Restore};
 use pollux_riscv::Computer;
-use pollux_vocab::GuestAddr;
+use pollux_types::GuestAddr;
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;

@@ -11,7 +11,7 @@ use pollux_machine::{Build, Freeze, OwnMemory, Restore};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::{Frozen, Kernel, Look, Registers};
 use pollux_riscv::Computer;
-use pollux_vocab::Icount;
+use pollux_types::Icount;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};

@@ -4,7 +4,7 @@ mod common;
 
 use common::{Client, POLLUX, Process, TINY, arbiter, eventually, free, full_disk, spawn, status, strings};
 use pollux_host::mark::{self, Mark};
-use pollux_vocab::Generation;
+use pollux_types::Generation;
 use rustix::process::Signal;
 use std::cell::Cell;
 use std::fs::File;

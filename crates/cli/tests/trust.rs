@@ -134,7 +134,7 @@ fn an_attacker_on_the_network_gets_nothing_and_a_pair_does_not_notice() {
     client.wait_ready();
     // Without a key, in Pollux's own protocol.
     let greeting =
-        pollux_codec::message::Wire::Heartbeat { generation: pollux_vocab::Generation(1) }.encode();
+        pollux_codec::message::Wire::Heartbeat { generation: pollux_types::Generation(1) }.encode();
     let heard = answer(&three.listen, &greeting);
     assert!(heard.len() < 32, "at most that this is not TLS: {heard:?}");
     // With a key, but not one that is known here.

@@ -7,7 +7,7 @@ use pollux_arbiter::registry::{Change, Registry};
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_store::FileArbiter;
 use pollux_store::witness::{Plain, WitnessArbiter, WitnessError};
-use pollux_vocab::Generation;
+use pollux_types::Generation;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};

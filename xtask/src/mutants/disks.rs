@@ -1,11 +1,11 @@
-//! The mutants of the map of changes (`crates/codec/src/changes.rs`), by which a host that was away gets only what differs.
+//! The mutants of the map of changes (`crates/core/codec/src/changes.rs`), by which a host that was away gets only what differs.
 //! The simulator alone judges them: the model has no disks.
 
 use super::table::{Judge, Mutant, SIM};
 
 pub(super) const JUDGES: [Judge; 1] = [SIM];
 
-const CHANGES: &str = "crates/codec/src/changes.rs";
+const CHANGES: &str = "crates/core/codec/src/changes.rs";
 
 pub(super) const MUTANTS: [Mutant; 2] = [
     Mutant {

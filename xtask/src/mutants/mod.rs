@@ -6,7 +6,7 @@
 //! mutant, must satisfy the judge.
 //!
 //! The mutants are tables, each with its judges (`table`; `start` for the start and the end of a pair). Not here:
-//! what the judges look for (`crates/sim`).
+//! what the judges look for (`crates/dev/sim`).
 
 mod disks;
 mod start;

@@ -20,12 +20,12 @@ pub(super) const JUDGES: [Judge; 3] = [
     },
 ];
 
-const PRIMARY: &str = "crates/protocol/src/pairing/primary.rs";
-const BACKUP: &str = "crates/protocol/src/pairing/backup.rs";
-const ENDING: &str = "crates/protocol/src/ending.rs";
-const ARBITER: &str = "crates/arbiter/src/lib.rs";
+const PRIMARY: &str = "crates/core/protocol/src/pairing/primary.rs";
+const BACKUP: &str = "crates/core/protocol/src/pairing/backup.rs";
+const ENDING: &str = "crates/core/protocol/src/ending.rs";
+const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
-/// The rules of `crates/protocol/src/pairing/mod.rs` and of the end.
+/// The rules of `crates/core/protocol/src/pairing/mod.rs` and of the end.
 pub(super) const MUTANTS: [Mutant; 13] = [
     Mutant {
         name: "greets-unclaimed",

@@ -4,14 +4,14 @@
 use super::table::{Judge, Mutant};
 
 pub(super) const JUDGES: [Judge; 1] = [Judge {
-    name: "node",
-    build: &["test", "-p", "pollux-node", "--test", "all", "--no-run"],
-    run: &["test", "-p", "pollux-node", "--test", "all"],
+    name: "replica",
+    build: &["test", "-p", "pollux-replica", "--test", "all", "--no-run"],
+    run: &["test", "-p", "pollux-replica", "--test", "all"],
     found: 101,
 }];
 
-const EPOCH: &str = "crates/protocol/src/strategy/epoch.rs";
-const STANDBY: &str = "crates/node/src/standby.rs";
+const EPOCH: &str = "crates/core/protocol/src/strategy/epoch.rs";
+const STANDBY: &str = "crates/core/replica/src/standby.rs";
 
 pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
@@ -40,7 +40,7 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         rule: "P4: a backup takes no interrupts of its own",
         file: STANDBY,
         old: "Event::Network { reached } =>",
-        new: "Event::Packet { slot, frame } => self.machine.apply(&pollux_vocab::Input::Packet { slot, frame }), \
+        new: "Event::Packet { slot, frame } => self.machine.apply(&pollux_types::Input::Packet { slot, frame }), \
               Event::Network { reached } =>",
     },
     Mutant {
@@ -67,7 +67,7 @@ pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
         name: "warm-writes-twice",
         rule: "a checkpoint's requests that a warm backup has made itself are not made again",
-        file: "crates/node/src/installing.rs",
+        file: "crates/core/replica/src/installing.rs",
         old: ".map_or(0, |last| last + 1)",
         new: ".map_or(0, |_| 0)",
     },

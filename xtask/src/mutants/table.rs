@@ -60,18 +60,18 @@ pub(crate) const SIM: Judge = Judge {
     found: 10,
 };
 
-const PRIMARY: &str = "crates/protocol/src/primary.rs";
-const BACKUP: &str = "crates/protocol/src/backup.rs";
-const PEER: &str = "crates/protocol/src/peer.rs";
-const STALL: &str = "crates/protocol/src/stall.rs";
-const NETWORK: &str = "crates/protocol/src/primary/network.rs";
-const CHECKPOINTS: &str = "crates/protocol/src/primary/checkpoints.rs";
-const HELD: &str = "crates/protocol/src/backup/checkpoints.rs";
-const JOINING: &str = "crates/protocol/src/primary/joining.rs";
-const JOINER: &str = "crates/protocol/src/backup/joining.rs";
-const HANDOVER: &str = "crates/protocol/src/primary/handover.rs";
-const GATE: &str = "crates/protocol/src/output_gate.rs";
-const ARBITER: &str = "crates/arbiter/src/lib.rs";
+const PRIMARY: &str = "crates/core/protocol/src/primary.rs";
+const BACKUP: &str = "crates/core/protocol/src/backup.rs";
+const PEER: &str = "crates/core/protocol/src/peer.rs";
+const STALL: &str = "crates/core/protocol/src/stall.rs";
+const NETWORK: &str = "crates/core/protocol/src/primary/network.rs";
+const CHECKPOINTS: &str = "crates/core/protocol/src/primary/checkpoints.rs";
+const HELD: &str = "crates/core/protocol/src/backup/checkpoints.rs";
+const JOINING: &str = "crates/core/protocol/src/primary/joining.rs";
+const JOINER: &str = "crates/core/protocol/src/backup/joining.rs";
+const HANDOVER: &str = "crates/core/protocol/src/primary/handover.rs";
+const GATE: &str = "crates/core/protocol/src/output_gate.rs";
+const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
 /// The rules of DESIGN 5, in its order, and what `docs/protocol.md` adds to them.
 pub(crate) const MUTANTS: [Mutant; 49] = [
@@ -253,7 +253,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "going live: through the last mark",
         file: BACKUP,
         old: "            && self.settings.strategy.may_go_live(self.log.len())\n        {",
-        new: "            && self.log.iter().all(|record| record.body == pollux_vocab::RecordBody::Mark)\n        {\n            \
+        new: "            && self.log.iter().all(|record| record.body == pollux_types::RecordBody::Mark)\n        {\n            \
               self.log.clear();\n            self.log_bytes = 0;",
     },
     Mutant {

@@ -61,8 +61,13 @@ fn unnamed(metadata: &Metadata, sources: &[Source]) -> Problems {
     for package in &metadata.packages {
         let crate_name = short(&package.name);
         let inside = |source: &&Source| {
-            let rest = source.path.strip_prefix("crates/").unwrap_or(&source.path);
-            rest.strip_prefix(crate_name).is_some_and(|rest| rest.starts_with('/'))
+            // A crate is at `NAME`, `crates/NAME` or `crates/GROUP/NAME`.
+            let parts: Vec<&str> = source.path.split('/').collect();
+            match parts[..] {
+                ["crates", "cli", ..] => crate_name == "cli",
+                ["crates", _, name, ..] | [name, ..] => name == crate_name,
+                [] => false,
+            }
         };
         let texts: Vec<&str> = sources.iter().filter(inside).map(|source| source.text.as_str()).collect();
         for dependency in &package.dependencies {
@@ -107,13 +112,13 @@ mod tests {
     }
 
     fn source(text: &str) -> Source {
-        Source::parse("crates/codec/src/lib.rs", text).expect("Rust")
+        Source::parse("crates/core/codec/src/lib.rs", text).expect("Rust")
     }
 
     #[test]
     fn a_dependency_without_its_line_is_found_and_so_is_a_line_without_its_dependency() {
         let metadata = metadata(&[("crc", None), ("stray", None)]);
-        let manifest = "[workspace.dependencies]\ncrc = '3'\nidle = '1'\npollux-vocab = { path = 'v' }";
+        let manifest = "[workspace.dependencies]\ncrc = '3'\nidle = '1'\npollux-types = { path = 'v' }";
         let page = "| `crc` | codec | checksums |\n| `gone` | codec | nothing |\n";
         let found =
             check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("TOML");

@@ -121,7 +121,7 @@ mod tests {
         Metadata { packages: vec![Package { name: from.into(), dependencies: vec![dependency] }] }
     }
 
-    const PAGE: &str = "text\n```edges\nnode -> machine\nmachine ->\n```\nmore";
+    const PAGE: &str = "text\n```edges\nreplica -> machine\nmachine ->\n```\nmore";
 
     fn problems(from: &str, to: &str, kind: Option<&str>) -> String {
         check(&metadata(from, to, kind), PAGE).expect("a graph").join("\n")
@@ -129,17 +129,19 @@ mod tests {
 
     #[test]
     fn an_arrow_that_is_not_drawn_is_found() {
-        assert!(!problems("pollux-node", "pollux-machine", None).contains("must not"));
-        assert!(problems("pollux-machine", "pollux-node", None).contains("must not depend on node"));
-        assert!(!problems("pollux-machine", "pollux-node", Some("dev")).contains("must not"));
+        assert!(!problems("pollux-replica", "pollux-machine", None).contains("must not"));
+        assert!(problems("pollux-machine", "pollux-replica", None).contains("must not depend on replica"));
+        assert!(!problems("pollux-machine", "pollux-replica", Some("dev")).contains("must not"));
         assert!(!problems("pollux-tests", "pollux-host", None).contains("host"));
         assert!(problems("pollux-novelty", "pollux-machine", None).contains("novelty is not in the graph"));
     }
 
     #[test]
     fn an_arrow_or_a_crate_that_is_drawn_and_not_there_is_found() {
-        assert!(problems("pollux-node", "pollux-machine", Some("dev")).contains("node -> machine is drawn"));
-        assert!(problems("pollux-node", "pollux-machine", None).contains("there is no crate machine"));
+        assert!(
+            problems("pollux-replica", "pollux-machine", Some("dev")).contains("replica -> machine is drawn")
+        );
+        assert!(problems("pollux-replica", "pollux-machine", None).contains("there is no crate machine"));
     }
 
     #[test]

@@ -2,10 +2,24 @@
 
 use super::{Problems, Source};
 
-/// The crates whose folders these are.
-pub(crate) const PURE: [&str; 16] = [
-    "vocab", "codec", "isa", "machine", "riscv", "codegen", "protocol", "arbiter", "node", "libos", "light",
-    "volume", "recipe", "cluster", "observer", "travel",
+/// The directories of the pure crates, below `crates/`.
+pub(crate) const PURE: &[&str] = &[
+    "core/types",
+    "core/codec",
+    "core/machine",
+    "core/protocol",
+    "core/arbiter",
+    "core/replica",
+    "riscv/isa",
+    "riscv/riscv",
+    "riscv/codegen",
+    "linux/libos",
+    "linux/light",
+    "linux/recipe",
+    "linux/volume",
+    "control/cluster",
+    "debug/observer",
+    "debug/replay",
 ];
 
 /// Pure crates whose root lacks an attribute.
@@ -13,7 +27,10 @@ pub(crate) fn check(sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for name in PURE {
         let path = format!("crates/{name}/src/lib.rs");
-        let Some(source) = sources.iter().find(|source| source.path == path) else { continue };
+        let Some(source) = sources.iter().find(|source| source.path == path) else {
+            problems.push(format!("{path}: not found; update the list of pure crates"));
+            continue;
+        };
         if !source.file.attrs.iter().any(|attr| attr.path().is_ident("no_std")) {
             problems.push(format!("{path}:1: lacks `#![no_std]`; this crate is pure"));
         }
@@ -37,10 +54,13 @@ mod tests {
     #[test]
     fn a_pure_crate_without_its_attributes_is_found() {
         let check = |name: &str, text| {
-            super::check(&[Source::parse(&format!("crates/{name}/src/lib.rs"), text).expect("Rust")]).len()
+            super::check(&[Source::parse(&format!("crates/{name}/src/lib.rs"), text).expect("Rust")])
+                .iter()
+                .filter(|problem| problem.contains("lacks"))
+                .count()
         };
-        assert_eq!(check("vocab", "#![no_std]\n#![forbid(unsafe_code)]"), 0);
-        assert_eq!(check("vocab", "#![cfg_attr(not(test), no_std)]\n#![deny(unsafe_code)]"), 2);
-        assert_eq!(check("host", ""), 0);
+        assert_eq!(check("core/types", "#![no_std]\n#![forbid(unsafe_code)]"), 0);
+        assert_eq!(check("core/types", "#![cfg_attr(not(test), no_std)]\n#![deny(unsafe_code)]"), 2);
+        assert_eq!(check("host/switch", ""), 0);
     }
 }

@@ -58,7 +58,7 @@ mod tests {
             found(&format!("{prose}This.\n\n{prose}That.")),
             ["p.md:3: begins like line 1: say it once, or in other words"]
         );
-        let table = "| crate | what |\n|---|---|\n| `node` | a loop |\n| `node` | the loop |\n";
+        let table = "| crate | what |\n|---|---|\n| `replica` | a loop |\n| `replica` | the loop |\n";
         assert_eq!(found(table).len(), 1);
         assert_eq!(found("| `a` | b |\n\n| `a` | c |"), [""; 0], "two tables");
         assert_eq!(found(&format!("```\n{prose}\n{prose}\n```\n`{prose}`\n`{prose}`\nab\nab")), [""; 0]);

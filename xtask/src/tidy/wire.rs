@@ -9,7 +9,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The code that is described.
-const CODEC: &str = "crates/codec/src/";
+const CODEC: &str = "crates/core/codec/src/";
 /// The page's line, before the hash.
 const LINE: &str = "Codec sources: `";
 
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn comments_and_layout_do_not_count_and_code_does() {
-        let of = |text| hash(&[Source::parse("crates/codec/src/a.rs", text).expect("Rust")]);
+        let of = |text| hash(&[Source::parse("crates/core/codec/src/a.rs", text).expect("Rust")]);
         let code = of("//! Head.\n/// Doc.\nconst A: u8 = 1;");
         assert_eq!(code, of("//! Other head.\n// Why.\n/// Other\n/// doc.\nconst A: u8\n    = 1;"));
         assert_ne!(code, of("//! Head.\n/// Doc.\nconst A: u8 = 2;"));
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn the_page_must_carry_the_hash() {
-        let sources = [Source::parse("crates/codec/src/a.rs", "const A: u8 = 1;").expect("Rust")];
+        let sources = [Source::parse("crates/core/codec/src/a.rs", "const A: u8 = 1;").expect("Rust")];
         let line = format!("{LINE}{:016x}`", hash(&sources));
         assert!(check(&sources, &format!("# Wire\n\n{line}\n")).is_empty());
         assert_eq!(check(&sources, "# Wire\n").len(), 1);

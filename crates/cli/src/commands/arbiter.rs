@@ -88,7 +88,7 @@ fn end(arbiter: &mut AnyArbiter, vm: &str) -> Result<Option<Claim>> {
 mod tests {
     use super::*;
     use pollux_arbiter::Secret;
-    use pollux_vocab::Generation;
+    use pollux_types::Generation;
 
     #[test]
     fn a_vm_whose_host_died_may_be_started_behind_its_last_generation_and_not_at_the_first() {

@@ -30,9 +30,9 @@ use pollux_host::sys::merged_memory::MergedMemory;
 use pollux_host::why;
 use pollux_host::{clock, drive, pairing, recruit};
 use pollux_machine::MemorySource;
-use pollux_node::{DiskMode, HaltCause, Node, Outcome, Pacing, Ports, Settings, Standby};
 use pollux_protocol::Backup;
 use pollux_protocol::ending::waits_again;
+use pollux_replica::{DiskMode, HaltCause, Node, Outcome, Pacing, Ports, Settings, Standby};
 use pollux_store::{AnyArbiter, ArbiterPlace};
 use pollux_trust::Role;
 use std::net::{SocketAddr, TcpListener};
@@ -440,11 +440,11 @@ mod tests {
     use super::*;
     use clap::Parser;
     use pollux_arbiter::Claim;
-    use pollux_node::Event;
     use pollux_protocol::HostTime;
     use pollux_protocol::pairing::{BackupAction, BackupInput, BackupStart, Greeting, Refusal, Word};
+    use pollux_replica::Event;
     use pollux_trust::Policy;
-    use pollux_vocab::Generation;
+    use pollux_types::Generation;
 
     #[derive(Parser)]
     struct Line {

@@ -173,7 +173,7 @@ mod tests {
 
     fn greet() -> Greet {
         let (vm, holder) = ("vm".into(), "a".into());
-        let generation = pollux_vocab::Generation(1);
+        let generation = pollux_types::Generation(1);
         Greet { vm, generation, arbiter: [0; 16], holder, nonce: [0; 32] }
     }
 
@@ -194,7 +194,7 @@ mod tests {
         let hello = Hello {
             software: String::new(),
             vm: "vm".into(),
-            generation: pollux_vocab::Generation(1),
+            generation: pollux_types::Generation(1),
             harts: 1,
             ram_bytes: 1,
             disks: Vec::new(),

@@ -4,7 +4,7 @@
 //! What was gone before the copy was made is missed by neither. The copies run by their own clocks, as fast as this host can,
 //! and an idle guest's minutes cost nothing. The VM itself notices nothing.
 //!
-//! Not here: how a copy runs (`pollux_travel::trial`), what is wrong (`pollux_observer::detect`).
+//! Not here: how a copy runs (`pollux_replay::trial`), what is wrong (`pollux_observer::detect`).
 
 use super::build;
 use super::cluster::At;
@@ -23,7 +23,7 @@ use pollux_machine::{Freeze, Restore};
 use pollux_observer::Frozen;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_travel::trial::{Ended, Saved, Trial};
+use pollux_replay::trial::{Ended, Saved, Trial};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -20,7 +20,7 @@ pub struct GdbArgs {
 
 pub fn run(GdbArgs { instance, words }: &GdbArgs) -> Result<u8> {
     let status = ask(&folder_of(instance)?.join(format!("{instance}.sock")), Request::Status)?;
-    let pid = status["pid"].as_u64().and_then(pollux_pico::process_of);
+    let pid = status["pid"].as_u64().and_then(pollux_native::process_of);
     let pid = pid.with_context(|| {
         format!("{instance} is no native machine; `pollux debug` is for a VM with a kernel")
     })?;
@@ -31,7 +31,7 @@ pub fn run(GdbArgs { instance, words }: &GdbArgs) -> Result<u8> {
     let folder = tempfile::tempdir().context("cannot make a folder for the program's symbols")?;
     let script = folder.path().join("pollux.py");
     let known =
-        format!("FOLDER, ROOT = {}, {}\n", serde_json::to_string(folder.path())?, pollux_pico::ROOT_PLACE);
+        format!("FOLDER, ROOT = {}, {}\n", serde_json::to_string(folder.path())?, pollux_native::ROOT_PLACE);
     std::fs::write(&script, known + include_str!("gdb.py"))?;
     // Ctrl-C is for gdb.
     signal_hook::flag::register(signal_hook::consts::SIGINT, Default::default())?;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use pollux_host::seat::{READ_BYTES_MAX, SCRAP_BYTES, SCRAPS_MAX, Window};
 use pollux_observer::{Look, Registers};
-use pollux_vocab::Icount;
+use pollux_types::Icount;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;

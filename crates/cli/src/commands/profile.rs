@@ -9,7 +9,7 @@ use crate::recording;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_observer::{Frozen, Kernel, Look};
-use pollux_vocab::Icount;
+use pollux_types::Icount;
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::path::PathBuf;

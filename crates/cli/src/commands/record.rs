@@ -15,7 +15,7 @@ use pollux_host::ports::HostPorts;
 use pollux_host::recorder::Recorder;
 use pollux_machine::Pieces;
 use pollux_protocol::Primary;
-use pollux_vocab::{Generation, Lsn};
+use pollux_types::{Generation, Lsn};
 use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]

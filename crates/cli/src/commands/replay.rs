@@ -9,12 +9,12 @@ use pollux_codec::logfile::LogEnd;
 use pollux_host::outfile::{self, Content};
 use pollux_light::LightMachine;
 use pollux_machine::{Build, Freeze, OwnMemory, Pieces, Restore};
-use pollux_node::Divergence;
-use pollux_node::replay::{Replay, Replayed, SLICE_STEPS};
-use pollux_pico::NativeMachine;
+use pollux_native::NativeMachine;
 use pollux_recipe::is_of;
+use pollux_replica::Divergence;
+use pollux_replica::replay::{Replay, Replayed, SLICE_STEPS};
 use pollux_riscv::Computer;
-use pollux_vocab::{Digest, Icount, Input, Output, Record, RecordBody};
+use pollux_types::{Digest, Icount, Input, Output, Record, RecordBody};
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -95,7 +95,7 @@ pub fn run(args: &ReplayArgs) -> Result<u8> {
     let first = first_bytes(&args.log).unwrap_or_default();
     if is_of::<LightMachine>(&first) {
         run_of::<LightMachine>(args)
-    } else if pollux_pico::is_native(&first) {
+    } else if pollux_native::is_native(&first) {
         run_of::<NativeMachine>(args)
     } else {
         run_of::<Computer>(args)
@@ -164,7 +164,7 @@ fn play<M: Replayable>(
         if let Some((_, addr)) = flip.take_if(|(at, _)| record.icount.0 >= *at)
             && let Some(computer) = replay.machine().computer()
         {
-            computer.flip_ram_bit(pollux_vocab::GuestAddr(addr), 0);
+            computer.flip_ram_bit(pollux_types::GuestAddr(addr), 0);
         }
         count += 1;
         tracing::trace!(lsn = %record.lsn, icount = %record.icount, body = ?Brief(&record.body), "record");

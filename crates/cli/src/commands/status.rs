@@ -295,7 +295,7 @@ pub fn console(args: &ConsoleArgs) -> Result<u8> {
 mod tests {
     use super::*;
     use pollux_host::{control, events};
-    use pollux_node::Event;
+    use pollux_replica::Event;
     use std::sync::{Arc, Mutex};
 
     #[test]

@@ -1,0 +1,125 @@
+//! Parts of checkpoints as bytes: the payload of a Checkpoint frame, behind its LSN.
+//!
+//! Layout: `docs/wire.md`, "Checkpoints". Not here: what the machine's bytes mean (their owner, as with snapshots).
+
+use crate::varint::{self, Cursor};
+use alloc::vec::Vec;
+use pollux_types::{CheckpointPart, DiskOp, DiskRange, DiskRequest, DiskStep};
+
+mod part {
+    pub(super) const DISKS: u8 = 0;
+    pub(super) const MACHINE: u8 = 1;
+    pub(super) const END: u8 = 2;
+}
+
+mod step {
+    pub(super) const READ: u8 = 0;
+    pub(super) const WRITE: u8 = 1;
+    pub(super) const FLUSH: u8 = 2;
+    pub(super) const ZERO: u8 = 3;
+    pub(super) const UNMAP: u8 = 4;
+    pub(super) const UNKNOWN: u8 = 5;
+    pub(super) const SUM: u8 = 6;
+}
+
+/// Fewest bytes that a step takes.
+const STEP_BYTES_MIN: usize = 3;
+
+pub(crate) fn put(out: &mut Vec<u8>, what: &CheckpointPart) {
+    match what {
+        CheckpointPart::Disks(steps) => {
+            out.push(part::DISKS);
+            varint::put(out, steps.len() as u64);
+            steps.iter().for_each(|step| put_step(out, step));
+        }
+        CheckpointPart::Machine(bytes) => {
+            out.push(part::MACHINE);
+            out.extend_from_slice(bytes);
+        }
+        CheckpointPart::End => out.push(part::END),
+    }
+}
+
+fn put_step(out: &mut Vec<u8>, step: &DiskStep) {
+    match step {
+        DiskStep::Request(DiskRequest { slot, request, op }) => {
+            let tag = match op {
+                DiskOp::Read { .. } => step::READ,
+                DiskOp::Write { .. } => step::WRITE,
+                DiskOp::Flush => step::FLUSH,
+                DiskOp::Zero { unmap: false, .. } => step::ZERO,
+                DiskOp::Zero { unmap: true, .. } => step::UNMAP,
+            };
+            out.extend([tag, *slot]);
+            varint::put(out, *request);
+            match op {
+                DiskOp::Read { offset, len } => {
+                    varint::put(out, *offset);
+                    varint::put(out, u64::from(*len));
+                }
+                DiskOp::Write { offset, data } => {
+                    varint::put(out, *offset);
+                    varint::put_bytes(out, data);
+                }
+                DiskOp::Flush => {}
+                DiskOp::Zero { offset, len, .. } => {
+                    varint::put(out, *offset);
+                    varint::put(out, *len);
+                }
+            }
+        }
+        DiskStep::Unknown { slot, offset, len } => {
+            out.extend([step::UNKNOWN, *slot]);
+            varint::put(out, *offset);
+            varint::put(out, *len);
+        }
+        DiskStep::Sum(DiskRange { id, slot, offset, len }) => {
+            out.extend([step::SUM, *slot]);
+            out.extend(id.to_le_bytes());
+            varint::put(out, *offset);
+            varint::put(out, *len);
+        }
+    }
+}
+
+/// The inverse of [`put`]; `None` if it is no part.
+pub(crate) fn part(cursor: &mut Cursor<'_>) -> Option<CheckpointPart> {
+    Some(match cursor.u8()? {
+        part::DISKS => {
+            let count = cursor.count(STEP_BYTES_MIN)?;
+            CheckpointPart::Disks((0..count).map(|_| step(cursor)).collect::<Option<_>>()?)
+        }
+        part::MACHINE => CheckpointPart::Machine(cursor.rest().to_vec()),
+        part::END => CheckpointPart::End,
+        _ => return None,
+    })
+}
+
+fn step(cursor: &mut Cursor<'_>) -> Option<DiskStep> {
+    let (tag, slot) = (cursor.u8()?, cursor.u8()?);
+    let request = match tag {
+        step::UNKNOWN => {
+            return Some(DiskStep::Unknown { slot, offset: cursor.varint()?, len: cursor.varint()? });
+        }
+        step::SUM => {
+            let id = cursor.u64()?;
+            return Some(DiskStep::Sum(DiskRange {
+                id,
+                slot,
+                offset: cursor.varint()?,
+                len: cursor.varint()?,
+            }));
+        }
+        _ => cursor.varint()?,
+    };
+    let op = match tag {
+        step::READ => DiskOp::Read { offset: cursor.varint()?, len: u32::try_from(cursor.varint()?).ok()? },
+        step::WRITE => DiskOp::Write { offset: cursor.varint()?, data: cursor.bytes()?.to_vec() },
+        step::FLUSH => DiskOp::Flush,
+        step::ZERO | step::UNMAP => {
+            DiskOp::Zero { offset: cursor.varint()?, len: cursor.varint()?, unmap: tag == step::UNMAP }
+        }
+        _ => return None,
+    };
+    Some(DiskStep::Request(DiskRequest { slot, request, op }))
+}

@@ -1,0 +1,410 @@
+//! A kernel of a few pages: what an observer follows in a real one, and nothing else. Its types are described here, so
+//! that their offsets are nobody else's.
+
+use pollux_observer::btf::Btf;
+use pollux_observer::{Look, Registers};
+use pollux_types::Icount;
+use std::ops::Range;
+
+const RAM: u64 = 0x8000_0000;
+/// Where the kernel sees it.
+const KERNEL: u64 = 0xffff_ffff_8000_0000;
+const BYTES: usize = 1 << 20;
+const PAGE: usize = 4096;
+const ROOT: usize = PAGE;
+
+/// Structures: name, then each field and its type, one behind the other.
+const TYPES: &[(&str, &str)] = &[
+    ("list_head", "next u64 prev u64"),
+    ("hlist_node", "next u64 pprev u64"),
+    ("kthread", "full_name u64 data u64"),
+    ("percpu_counter", "count u64 counters u64"),
+    ("maple_tree", "lock u64 ma_root u64"),
+    ("maple_range_64", "parent u64 pivot u64*15 slot u64*16"),
+    ("maple_arange_64", "parent u64 pivot u64*9 slot u64*10"),
+    (
+        "vm_area_struct",
+        "vm_start u64 vm_end u64 vm_flags u64 vm_pgoff u64 vm_file u64 vm_ops u64 vm_private_data u64",
+    ),
+    ("vm_special_mapping", "name u64"),
+    (
+        "mm_struct",
+        "mm_mt maple_tree pgd u64 arg_start u64 arg_end u64 total_vm u64 locked_vm u64 rss_stat percpu_counter*4 \
+         start_brk u64 brk u64 start_stack u64",
+    ),
+    ("upid", "nr u32 pad u32"),
+    ("pid", "count u64 numbers upid*1"),
+    (
+        "signal_struct",
+        "thread_head list_head nr_threads u32 pad u32 pids u64*4 tty u64 sum_sched_runtime u64",
+    ),
+    ("cred", "euid u32 pad u32"),
+    ("thread_struct", "ra u64 sp u64 s u64*12"),
+    ("sched_entity", "sum_exec_runtime u64 exec_start u64"),
+    ("rq", "clock u64 clock_task u64"),
+    (
+        "task_struct",
+        "__state u32 flags u32 on_cpu u32 exit_state u32 pid u32 tgid u32 static_prio u32 pad u32 comm u8*16 tasks list_head \
+         thread_node list_head se sched_entity mm u64 signal u64 real_parent u64 real_cred u64 worker_private u64 \
+         start_boottime u64 files u64 fs u64 thread thread_struct",
+    ),
+    ("module_memory", "base u64 size u32 pad u32"),
+    ("module", "list list_head name u8*56 refcnt u32 pad u32 source_list list_head mem module_memory*2"),
+    ("module_use", "source_list list_head source u64"),
+    ("prb_desc_ring", "count_bits u32 pad u32 descs u64 infos u64 head_id u64 tail_id u64"),
+    ("prb_data_ring", "size_bits u32 pad u32 data u64"),
+    ("printk_ringbuffer", "desc_ring prb_desc_ring text_data_ring prb_data_ring"),
+    ("prb_data_blk_lpos", "begin u64 next u64"),
+    ("prb_desc", "state_var u64 text_blk_lpos prb_data_blk_lpos"),
+    ("printk_info", "seq u64 ts_nsec u64 text_len u16 level u8 pad u8*5"),
+    ("file_system_type", "name u64"),
+    ("super_block", "s_type u64 s_flags u64"),
+    ("vfsmount", "mnt_root u64 mnt_sb u64 mnt_flags u32 pad u32"),
+    (
+        "mount",
+        "mnt vfsmount mnt_parent u64 mnt_mountpoint u64 mnt_mounts list_head mnt_child list_head mnt_devname u64 mnt_id u64",
+    ),
+    ("path", "mnt u64 dentry u64"),
+    ("fs_struct", "root path"),
+    ("qstr", "hash u64 name u64"),
+    ("dentry", "d_hash hlist_node d_parent u64 d_name qstr d_sb u64"),
+    ("inode", "i_ino u64 i_sb u64"),
+    ("files_struct", "fdt u64"),
+    ("fdtable", "max_fds u32 pad u32 fd u64"),
+    ("file", "f_mode u32 pad u32 f_inode u64 f_path path f_pos u64 private_data u64"),
+    ("socket", "sk u64"),
+    (
+        "sock_common",
+        "skc_family u16 skc_state u8 pad u8 skc_num u16 skc_dport u16 skc_rcv_saddr u32 skc_daddr u32 skc_nulls_node hlist_node",
+    ),
+    ("sock", "__sk_common sock_common sk_protocol u16 sk_type u16 sk_ack_backlog u32 sk_max_ack_backlog u64"),
+    ("inet_ehash_bucket", "chain u64"),
+    ("inet_hashinfo", "ehash u64 ehash_mask u64"),
+];
+
+/// The kinds of BTF that are used.
+const INT: u32 = 1 << 24;
+const ARRAY: u32 = 3 << 24;
+const STRUCT: u32 = 4 << 24;
+const SIZES: [(&str, u32); 4] = [("u8", 1), ("u16", 2), ("u32", 4), ("u64", 8)];
+
+/// The description of [`TYPES`].
+fn btf() -> Vec<u8> {
+    let (mut words, mut strings) = (Vec::<u32>::new(), vec![0u8]);
+    // Every type so far: its name, number and size.
+    let mut known: Vec<(String, u32, u32)> = Vec::new();
+    let mut count = 0;
+    let mut name_of = |name: &str| {
+        strings.extend(name.bytes().chain([0]));
+        (strings.len() - name.len() - 1) as u32
+    };
+    for (name, size) in SIZES {
+        words.extend([name_of(name), INT, size, size * 8]);
+        count += 1;
+        known.push((name.into(), count, size));
+    }
+    for (name, fields) in TYPES {
+        let (mut members, mut at) = (Vec::new(), 0);
+        let fields: Vec<&str> = fields.split_whitespace().collect();
+        for field in fields.chunks(2) {
+            let (of, len) = field[1].split_once('*').map_or((field[1], None), |(of, len)| (of, Some(len)));
+            let (_, mut number, mut size) =
+                known.iter().find(|known| known.0 == of).expect("a known type").clone();
+            if let Some(len) = len.map(|len| len.parse::<u32>().expect("a length")) {
+                words.extend([0, ARRAY, 0, number, 1, len]);
+                count += 1;
+                (number, size) = (count, size * len);
+            }
+            members.extend([name_of(field[0]), number, at * 8]);
+            at += size;
+        }
+        words.extend([name_of(name), STRUCT | (members.len() / 3) as u32, at]);
+        words.extend(members);
+        count += 1;
+        known.push(((*name).into(), count, at));
+    }
+    let bytes = words.len() as u32 * 4;
+    let header = [0x0001_eb9f, 24, 0, bytes, bytes, strings.len() as u32];
+    header.iter().chain(&words).flat_map(|word| word.to_le_bytes()).chain(strings).collect()
+}
+
+/// Memory with a kernel in it.
+pub(crate) struct Toy {
+    pub(crate) ram: Vec<u8>,
+    btf: Btf,
+    next: usize,
+    symbols: Vec<(&'static str, u64)>,
+}
+
+impl Toy {
+    fn put(&mut self, bytes: &[u8]) -> u64 {
+        let at = self.next;
+        self.ram[at..at + bytes.len()].copy_from_slice(bytes);
+        self.next = (at + bytes.len()).next_multiple_of(16);
+        KERNEL + at as u64
+    }
+
+    fn text(&mut self, text: &str) -> u64 {
+        self.put(&[text.as_bytes(), &[0]].concat())
+    }
+
+    /// Room for a structure.
+    fn room(&mut self, of: &str) -> u64 {
+        self.put(&vec![0; self.btf.size_of(of).expect("a type") as usize])
+    }
+
+    fn addr(&self, of: &str, at: u64, path: &str) -> u64 {
+        at + u64::from(self.btf.place(of, path).expect("a field").offset)
+    }
+
+    fn set(&mut self, of: &str, at: u64, fields: &[(&str, u64)]) {
+        for (path, value) in fields {
+            let size = self.btf.place(of, path).expect("a field").size.min(8) as usize;
+            let from = (self.addr(of, at, path) - KERNEL) as usize;
+            self.ram[from..from + size].copy_from_slice(&value.to_le_bytes()[..size]);
+        }
+    }
+
+    fn make(&mut self, of: &str, fields: &[(&str, u64)]) -> u64 {
+        let at = self.room(of);
+        self.set(of, at, fields);
+        at
+    }
+
+    fn write(&mut self, at: u64, bytes: &[u8]) {
+        let from = (at - KERNEL) as usize;
+        self.ram[from..from + bytes.len()].copy_from_slice(bytes);
+    }
+
+    /// Joins heads of lists to a ring.
+    fn ring(&mut self, heads: &[u64]) {
+        for (index, head) in heads.iter().enumerate() {
+            self.write(*head, &heads[(index + 1) % heads.len()].to_le_bytes());
+        }
+    }
+
+    fn task(&mut self, pid: u64, comm: &str, more: &[(&str, u64)]) -> u64 {
+        let cred = self.make("cred", &[("euid", 100)]);
+        let signal = self.make("signal_struct", &[("nr_threads", 1)]);
+        let fields =
+            [("pid", pid), ("tgid", pid), ("static_prio", 120), ("real_cred", cred), ("signal", signal)];
+        let task = self.make("task_struct", &fields);
+        self.ring(&[
+            self.addr("signal_struct", signal, "thread_head"),
+            self.addr("task_struct", task, "thread_node"),
+        ]);
+        self.write(self.addr("task_struct", task, "comm"), comm.as_bytes());
+        self.set("task_struct", task, more);
+        task
+    }
+
+    /// `/` and `/run`; returns the `path` of `/run/lock`.
+    fn mounts(&mut self) -> (u64, [(&'static str, u64); 2]) {
+        let name = self.text("ext4");
+        let kind = self.make("file_system_type", &[("name", name)]);
+        let block = self.make("super_block", &[("s_type", kind)]);
+        let dentry = |toy: &mut Self, name: &str, parent: u64| {
+            let name = toy.text(name);
+            let entry = toy.make(
+                "dentry",
+                &[("d_parent", parent), ("d_name.name", name), ("d_sb", block), ("d_hash.pprev", 1)],
+            );
+            if parent == 0 {
+                toy.set("dentry", entry, &[("d_parent", entry)]);
+            }
+            entry
+        };
+        let (root, other) = (dentry(self, "/", 0), dentry(self, "/", 0));
+        let (run, lock) = (dentry(self, "run", root), dentry(self, "lock", other));
+        let mut mounts = [(root, "/dev/vda"), (other, "tmpfs")].map(|(root, device)| {
+            let device = self.text(device);
+            self.make("mount", &[("mnt.mnt_root", root), ("mnt.mnt_sb", block), ("mnt_devname", device)])
+        });
+        self.set("mount", mounts[0], &[("mnt_parent", mounts[0]), ("mnt_id", 1)]);
+        self.set("mount", mounts[1], &[("mnt_parent", mounts[0]), ("mnt_mountpoint", run), ("mnt_id", 2)]);
+        let children = mounts.map(|mount| self.addr("mount", mount, "mnt_mounts"));
+        self.ring(&[children[0], self.addr("mount", mounts[1], "mnt_child")]);
+        self.ring(&[children[1]]);
+        mounts = mounts.map(|mount| self.addr("mount", mount, "mnt"));
+        (
+            self.make("fs_struct", &[("root.mnt", mounts[0])]),
+            [("f_path.mnt", mounts[1]), ("f_path.dentry", lock)],
+        )
+    }
+
+    /// A process's memory: two pages of a file, its heap, its stack, in a tree of two levels.
+    fn mapped(&mut self, file: u64) -> u64 {
+        let areas = [
+            (0x1000, 0x3000, 0x5, file),
+            (0x3000, 0x8000, 0x3, 0),
+            (0x9000, 0xa000, 0x83, 0),
+            (0xe000, 0xf000, 0x3, 0),
+        ];
+        let areas = areas.map(|(start, end, flags, file)| {
+            let fields = [("vm_start", start), ("vm_end", end), ("vm_flags", flags), ("vm_file", file)];
+            self.make("vm_area_struct", &[&fields[..], &[("vm_pgoff", 2)]].concat())
+        });
+        let (name, operations) = (self.text("[vdso]"), self.room("list_head"));
+        let special = self.make("vm_special_mapping", &[("name", name)]);
+        let fields = [("vm_file", 0), ("vm_ops", operations), ("vm_private_data", special)];
+        self.set("vm_area_struct", areas[2], &fields);
+        self.symbols.push(("special_mapping_vmops", operations));
+        let [low, high] = [0, 1].map(|half| {
+            let leaf = self.node("maple_range_64");
+            // Between two mappings is an entry without one. The last pivot is the node's end, or none.
+            let pivots = [[0xfff, 0x2fff, 0x7fff, 0], [0x8fff, 0x9fff, 0xdfff, 0xefff]][half];
+            let slots = [[0, areas[0], areas[1], 0], [0, areas[2], 0, areas[3]]][half];
+            self.write(self.addr("maple_range_64", leaf, "pivot"), &pivots.map(u64::to_le_bytes).concat());
+            self.write(self.addr("maple_range_64", leaf, "slot"), &slots.map(u64::to_le_bytes).concat());
+            // Where the last slot would be stands how many are in use.
+            self.write(self.addr("maple_range_64", leaf, "slot") + 15 * 8, &[3]);
+            leaf | 1 << 3 | 4
+        });
+        let root = self.node("maple_arange_64");
+        self.write(self.addr("maple_arange_64", root, "pivot"), &0x7fffu64.to_le_bytes());
+        self.write(self.addr("maple_arange_64", root, "slot"), &[low, high].map(u64::to_le_bytes).concat());
+        let ends = [("start_brk", 0x3000), ("brk", 0x7000), ("start_stack", 0xe800)];
+        self.make("mm_struct", &[&ends[..], &[("mm_mt.ma_root", root | 3 << 3 | 2)]].concat())
+    }
+
+    /// Room for a node of a maple tree, whose address is a multiple of 256.
+    fn node(&mut self, of: &str) -> u64 {
+        self.next = self.next.next_multiple_of(256);
+        self.room(of)
+    }
+
+    /// A listening TCP socket on a port, in the kernel's table.
+    fn socket(&mut self, port: u64) {
+        let fields =
+            [("__sk_common.skc_family", 2), ("__sk_common.skc_state", 10), ("__sk_common.skc_num", port)];
+        let sock = self.make("sock", &[&fields[..], &[("sk_protocol", 6)]].concat());
+        self.set("sock", sock, &[("__sk_common.skc_nulls_node.next", 1)]);
+        let node = self.addr("sock", sock, "__sk_common.skc_nulls_node");
+        let table = self.make("inet_ehash_bucket", &[("chain", node)]);
+        let table = self.make("inet_hashinfo", &[("ehash", table)]);
+        self.symbols.push(("tcp_hashinfo", table));
+    }
+
+    fn log(&mut self, text: &str) {
+        let data = self.put(&[&[0; 8], text.as_bytes()].concat());
+        let block =
+            [("text_blk_lpos.next", text.len().next_multiple_of(8) as u64 + 8), ("state_var", 2 << 62)];
+        let desc = self.make("prb_desc", &block);
+        let info = self.make(
+            "printk_info",
+            &[("text_len", text.len() as u64), ("level", 6), ("ts_nsec", 1_500_000_000)],
+        );
+        let places = [("desc_ring.descs", desc), ("desc_ring.infos", info), ("text_data_ring.data", data)];
+        let ring = self.make("printk_ringbuffer", &places);
+        self.set("printk_ringbuffer", ring, &[("text_data_ring.size_bits", 12)]);
+        let prb = self.put(&ring.to_le_bytes());
+        self.symbols.push(("prb", prb));
+    }
+
+    fn module(&mut self, name: &str) {
+        let module = self.make("module", &[("refcnt", 1)]);
+        self.write(self.addr("module", module, "name"), name.as_bytes());
+        self.write(self.addr("module", module, "mem"), &(KERNEL + 0x8_0000).to_le_bytes());
+        self.write(self.addr("module", module, "mem") + 8, &0x2000u32.to_le_bytes());
+        self.ring(&[self.addr("module", module, "source_list")]);
+        let head = self.room("list_head");
+        self.ring(&[head, self.addr("module", module, "list")]);
+        self.symbols.push(("modules", head));
+    }
+
+    /// Writes the symbols' tables, and the page that names them.
+    fn finish(&mut self) {
+        self.symbols.sort_by_key(|(_, at)| *at);
+        let symbols = self.symbols.clone();
+        // Every byte stands for itself.
+        let tokens: Vec<u8> = (0..=255u8).flat_map(|byte| [byte.max(1), 0]).collect();
+        let index: Vec<u8> = (0..256u16).flat_map(|token| (token * 2).to_le_bytes()).collect();
+        let name = |name: &str| [&[name.len() as u8 + 1, b'D'], name.as_bytes()].concat();
+        let offset = |at: &u64| ((at - KERNEL) as u32).to_le_bytes();
+        let tables = [
+            ("kallsyms_names", symbols.iter().flat_map(|(symbol, _)| name(symbol)).collect()),
+            ("kallsyms_num_syms", (symbols.len() as u64).to_le_bytes().to_vec()),
+            ("kallsyms_token_table", tokens),
+            ("kallsyms_token_index", index),
+            ("kallsyms_offsets", symbols.iter().flat_map(|(_, at)| offset(at)).collect()),
+            ("kallsyms_relative_base", KERNEL.to_le_bytes().to_vec()),
+        ];
+        let mut text = String::from("OSRELEASE=6.12-toy\n");
+        for (name, table) in tables {
+            text += &format!("SYMBOL({name})={:x}\n", self.put(&table));
+        }
+        self.next = self.next.next_multiple_of(PAGE);
+        self.put(text.as_bytes());
+        // One page of 1 GiB.
+        let entry = ((RAM / 4096) << 10) | 0xf;
+        self.ram[ROOT + 510 * 8..][..8].copy_from_slice(&entry.to_le_bytes());
+    }
+
+    /// A guest with three processes, one of them stuck, a module, two mounts, a line in its log, an open file and a socket.
+    pub(crate) fn guest() -> Self {
+        let blob = btf();
+        let btf = Btf::parse(&blob).expect("BTF");
+        let mut toy = Self { ram: vec![0; BYTES], btf, next: 4 * PAGE, symbols: Vec::new() };
+        toy.symbols.extend([
+            ("_stext", KERNEL + 0x2000),
+            ("handle_exception", KERNEL + 0x2100),
+            ("_etext", KERNEL + 0x3000),
+        ]);
+        let start = toy.put(&blob);
+        toy.symbols.extend([("__start_BTF", start), ("__stop_BTF", start + blob.len() as u64)]);
+        toy.symbols.push(("swapper_pg_dir", KERNEL + ROOT as u64));
+        let banner = toy.text("Linux version 6.12-toy");
+        toy.symbols.push(("linux_banner", banner));
+        let (fs, path) = toy.mounts();
+        let file = toy.make("file", &[&path[..], &[("f_mode", 3), ("f_pos", 7)]].concat());
+        let pointers = toy.put(&[0, file].map(u64::to_le_bytes).concat());
+        let table = toy.make("fdtable", &[("max_fds", 2), ("fd", pointers)]);
+        let files = toy.make("files_struct", &[("fdt", table)]);
+        let mapped = toy.mapped(file);
+        let idle = toy.task(0, "swapper", &[]);
+        // It sleeps in `handle_exception`, which it was called from, too.
+        let stack = toy.put(&[0, KERNEL + 0x2108].map(u64::to_le_bytes).concat());
+        let init = [
+            ("fs", fs),
+            ("mm", mapped),
+            ("files", files),
+            ("__state", 1),
+            ("thread.ra", KERNEL + 0x2104),
+            ("thread.s", stack + 16),
+        ];
+        let init = toy.task(1, "init", &init);
+        let thread =
+            toy.task(2, "kthreadd", &[("flags", 0x0020_0000), ("__state", 0x402), ("real_parent", idle)]);
+        let stuck = toy.task(3, "touch", &[("__state", 2), ("se.exec_start", 8_000_000_000)]);
+        let queue = toy.make("rq", &[("clock", 21_000_000_000), ("clock_task", 20_000_000_000)]);
+        toy.symbols.push(("runqueues", queue));
+        toy.ring(&[idle, init, thread, stuck].map(|task| toy.addr("task_struct", task, "tasks")));
+        toy.symbols.push(("init_task", idle));
+        toy.module("castor");
+        toy.log("Linux is up");
+        toy.socket(6379);
+        toy.finish();
+        toy
+    }
+}
+
+impl Look for Toy {
+    fn icount(&self) -> Icount {
+        Icount(7)
+    }
+
+    fn memory(&self) -> Range<u64> {
+        RAM..RAM + self.ram.len() as u64
+    }
+
+    fn read(&self, addr: u64, to: &mut [u8]) -> bool {
+        let from = addr.checked_sub(RAM).and_then(|from| self.ram.get(from as usize..)?.get(..to.len()));
+        from.map(|from| to.copy_from_slice(from)).is_some()
+    }
+
+    fn harts(&self) -> Vec<Registers> {
+        let satp = (8 << 60) | ((RAM + ROOT as u64) / 4096);
+        let registers = [("satp", satp), ("stvec", KERNEL + 0x2100), ("mode", 0)];
+        vec![Registers(registers.map(|(name, value)| (name.into(), value)).to_vec())]
+    }
+}

@@ -1,0 +1,88 @@
+//! Random numbers for programs: ChaCha20 from the machine's seed, so that they are the same on every replica.
+//!
+//! Written here, and not taken from a crate: those choose by the CPU which vector instructions they use, and a native machine
+//! runs this where a guest's vector registers are (`pollux-native`).
+//!
+//! Source: D. J. Bernstein, "ChaCha, a variant of Salsa20", with its 64-bit counter and a nonce of zeros.
+
+const ROUNDS: usize = 20;
+const BLOCK: usize = 64;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Random {
+    key: [u32; 8],
+    /// The next block's number.
+    counter: u64,
+    block: [u8; BLOCK],
+    /// Bytes of the block that have been given out.
+    used: usize,
+}
+
+fn quarter(s: &mut [u32; 16], [a, b, c, d]: [usize; 4]) {
+    for (x, y, z, by) in [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)] {
+        s[x] = s[x].wrapping_add(s[y]);
+        s[z] = (s[z] ^ s[x]).rotate_left(by);
+    }
+}
+
+impl Random {
+    pub(crate) fn new(seed: &[u8; 32]) -> Self {
+        let word = |i: usize| u32::from_le_bytes(core::array::from_fn(|byte| seed[i * 4 + byte]));
+        Self { key: core::array::from_fn(word), counter: 0, block: [0; BLOCK], used: BLOCK }
+    }
+
+    fn next_block(&mut self) {
+        let mut first = [0; 16];
+        first[..4].copy_from_slice(&[0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574]);
+        first[4..12].copy_from_slice(&self.key);
+        (first[12], first[13]) = (self.counter as u32, (self.counter >> 32) as u32);
+        let mut state = first;
+        for _ in 0..ROUNDS / 2 {
+            (0..4).for_each(|i| quarter(&mut state, [i, i + 4, i + 8, i + 12]));
+            (0..4).for_each(|i| {
+                quarter(&mut state, [i, (i + 1) % 4 + 4, (i + 2) % 4 + 8, (i + 3) % 4 + 12]);
+            });
+        }
+        for ((bytes, word), first) in self.block.chunks_exact_mut(4).zip(state).zip(first) {
+            bytes.copy_from_slice(&word.wrapping_add(first).to_le_bytes());
+        }
+        self.counter += 1;
+        self.used = 0;
+    }
+
+    pub(crate) fn fill(&mut self, to: &mut [u8]) {
+        for byte in to {
+            if self.used == BLOCK {
+                self.next_block();
+            }
+            *byte = self.block[self.used];
+            self.used += 1;
+        }
+    }
+
+    /// How many bytes have been given out.
+    pub(crate) fn position(&self) -> u64 {
+        (self.counter * BLOCK as u64).wrapping_sub((BLOCK - self.used) as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first block of a key and a nonce of zeros: RFC 8439, A.1, test vector 1.
+    #[test]
+    fn the_stream_is_chacha20s() {
+        let mut random = Random::new(&[0; 32]);
+        assert_eq!(random.position(), 0);
+        let mut bytes = [0; 70];
+        random.fill(&mut bytes);
+        let first =
+            [0x76, 0xb8, 0xe0, 0xad, 0xa0, 0xf1, 0x3d, 0x90, 0x40, 0x5d, 0x6a, 0xe5, 0x53, 0x86, 0xbd, 0x28];
+        assert_eq!(bytes[..16], first);
+        assert_eq!(bytes[60..64], [0xb2, 0xee, 0x65, 0x86]);
+        // Test vector 2: the block behind it.
+        assert_eq!(bytes[64..], [0x9f, 0x07, 0xe7, 0xbe, 0x55, 0x51]);
+        assert_eq!(random.position(), 70);
+    }
+}
