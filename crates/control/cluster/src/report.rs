@@ -17,7 +17,7 @@ pub struct Speaks {
 
 /// What this version understands: machines of its own revision (`pollux_types::REVISION`), for two replicas of different ones
 /// would part.
-pub const SPEAKS: Speaks = Speaks { oldest: 4, newest: 4 };
+pub const SPEAKS: Speaks = Speaks { oldest: 5, newest: 5 };
 
 impl Speaks {
     /// Whether there is a version that both understand.

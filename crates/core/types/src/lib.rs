@@ -23,7 +23,7 @@ pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
 
 /// What machines of this build do, as a number: it rises with every change after which one does anything else at the same
 /// input, be it a bound of a device. Two builds whose numbers differ make no pair, and say so when they meet.
-pub const REVISION: u32 = 4;
+pub const REVISION: u32 = 5;
 
 /// Bytes in a guest physical page. Every page-granular mechanism (flags, digest, snapshot) uses it.
 pub const PAGE_BYTES: u64 = 4096;

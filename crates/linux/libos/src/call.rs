@@ -32,10 +32,23 @@ impl Turn<'_> {
             self.miss(format!("call {number}"), args);
             return Err(Errno::ENOSYS.into());
         };
-        let answer = match self.task().progress.saving.take() {
+        let task = self.task();
+        let (saving, pinned) = (task.progress.saving.take(), core::mem::take(&mut task.pinned));
+        self.os.files.pinned = pinned;
+        self.os.files.resolved.clear();
+        let answer = match saving {
             Some(saving) => self.go_on_saving(saving),
             None => self.file_call(sys, args),
         };
+        // Linux's `poll` and `select` look their descriptors up again at every wake-up.
+        if matches!(answer, Err(Halt::Wait(_)))
+            && !matches!(sys, Sys::Poll | Sys::Ppoll | Sys::Select | Sys::Pselect6)
+        {
+            self.pin_files();
+        } else {
+            let pinned = core::mem::take(&mut self.os.files.pinned);
+            self.os.unpin(pinned, self.back);
+        }
         // Who does not wait after all is in no queue.
         let is_left = |task: &crate::task::Task| !task.tickets.is_empty() || task.alarm.is_some();
         if !matches!(answer, Err(Halt::Wait(_))) && self.os.tasks.get(&self.id).is_some_and(is_left) {
@@ -85,14 +98,14 @@ impl Turn<'_> {
         match sys {
             Sys::Read => self.sys_read(a, b, c),
             Sys::Write => self.sys_write(a, b, c),
-            Sys::Readv => self.readv(a, b, c, None),
-            Sys::Writev => self.writev(a, b, c, None),
+            Sys::Readv => self.readv(a, b, c, None, 0),
+            Sys::Writev => self.writev(a, b, c, None, 0),
             Sys::Pread64 => self.pread(a, b, c, d),
             Sys::Pwrite64 => self.pwrite(a, b, c, d),
-            Sys::Preadv => self.readv(a, b, c, Some(d)),
-            Sys::Pwritev => self.writev(a, b, c, Some(d)),
-            Sys::Preadv2 => self.readv(a, b, c, (d != u64::MAX).then_some(d)),
-            Sys::Pwritev2 => self.pwritev2(args),
+            Sys::Preadv => self.readv(a, b, c, Some(d), 0),
+            Sys::Pwritev => self.writev(a, b, c, Some(d), 0),
+            Sys::Preadv2 => self.readv(a, b, c, (d != u64::MAX).then_some(d), f as u32),
+            Sys::Pwritev2 => self.writev(a, b, c, (d != u64::MAX).then_some(d), f as u32),
             Sys::Close => self.close(a),
             Sys::CloseRange => self.close_range(a, b, c),
             Sys::Dup => self.dup(a, 0, false),

@@ -220,6 +220,7 @@ impl Libos {
             process.ran_ns[0] += task.ran_ns + turn_ns;
         }
         task.opening.into_iter().for_each(|file| self.close_file(file));
+        self.unpin(task.pinned, back);
         signal::pass_on(self, task.process, !task.mask);
         back.drop_task(id);
     }

@@ -1,8 +1,9 @@
 //! Open files: descriptors, the descriptions that they share, and who is told when one becomes ready.
 //!
-//! Invariant: a description lives as long as a descriptor of some process, or a message on its way, refers to it; what it
-//! is of (a pipe's end, a socket) ends with it.
+//! Invariant: a description lives as long as a descriptor of some process, a message on its way, or a blocked syscall
+//! refers to it; what it is of (a pipe's end, a socket) ends with it.
 
+use crate::backend::Backend;
 use crate::errno::Errno;
 use crate::inotify;
 use crate::kernel::Libos;
@@ -32,6 +33,16 @@ pub(crate) const O_NOATIME: u32 = 0o1_000_000;
 pub(crate) const O_CLOEXEC: u32 = 0o2_000_000;
 pub(crate) const O_PATH: u32 = 0o10_000_000;
 pub(crate) const O_TMPFILE: u32 = 0o20_000_000;
+
+/// Whether open flags allow reading. Access mode 3 allows neither reading nor writing (open(2), NOTES).
+pub(crate) fn is_readable(flags: u32) -> bool {
+    matches!(flags & O_ACCMODE, 0 | O_RDWR)
+}
+
+/// Whether open flags allow writing.
+pub(crate) fn is_writable(flags: u32) -> bool {
+    matches!(flags & O_ACCMODE, O_WRONLY | O_RDWR)
+}
 
 /// What a file is ready for, as `poll` and `epoll` have it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -110,10 +121,22 @@ pub(crate) struct Fd {
     pub(crate) closes_on_exec: bool,
 }
 
+/// A descriptor number, and the open file that it referred to when a syscall looked it up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Resolved {
+    fd: u32,
+    file: u32,
+}
+
 /// All open files.
 #[derive(Default)]
 pub(crate) struct Descriptions {
     table: Table<Description>,
+    /// What the running syscall resolved before it blocked. Each entry counts as a reference. A restarted syscall finds
+    /// its files here, because another thread may have closed or reused the numbers since.
+    pub(crate) pinned: Vec<Resolved>,
+    /// What the running syscall has resolved in this attempt. These become pinned only if it blocks.
+    pub(crate) resolved: Vec<Resolved>,
 }
 
 /// Most open files of a machine.
@@ -195,6 +218,14 @@ impl Libos {
         }
     }
 
+    /// Drops the references of a syscall that no longer blocks.
+    pub(crate) fn unpin(&mut self, pinned: Vec<Resolved>, back: &mut dyn Backend) {
+        if !pinned.is_empty() {
+            pinned.into_iter().for_each(|entry| self.close_file(entry.file));
+            self.sweep(back);
+        }
+    }
+
     /// All of a process's.
     pub(crate) fn close_all(&mut self, pid: u32) {
         let fds =
@@ -221,8 +252,29 @@ impl Turn<'_> {
 
     /// The same of any descriptor, also one opened with `O_PATH`.
     pub(crate) fn any_file(&mut self, fd: u64) -> Result<u32, Errno> {
-        let fd = usize::try_from(fd as u32).map_err(|_| Errno::EBADF)?;
-        self.process().fds.get(fd).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
+        if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd as u32) {
+            return Ok(entry.file);
+        }
+        let file = self.installed_file(fd)?;
+        self.os.files.resolved.push(Resolved { fd: fd as u32, file });
+        Ok(file)
+    }
+
+    /// The open file that the descriptor table has under this number now, whatever the syscall has pinned.
+    pub(crate) fn installed_file(&mut self, fd: u64) -> Result<u32, Errno> {
+        self.process().fds.get(fd as u32 as usize).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
+    }
+
+    /// The syscall blocks: its task keeps every open file that it has resolved.
+    pub(crate) fn pin_files(&mut self) {
+        let mut pinned = core::mem::take(&mut self.os.files.pinned);
+        while let Some(entry) = self.os.files.resolved.pop() {
+            if pinned.iter().all(|other| other.fd != entry.fd) {
+                self.os.files.share(entry.file);
+                pinned.push(entry);
+            }
+        }
+        self.task().pinned = pinned;
     }
 
     pub(crate) fn description(&mut self, fd: u64) -> Result<&mut Description, Errno> {
@@ -256,7 +308,7 @@ impl Turn<'_> {
     }
 
     pub(crate) fn close(&mut self, fd: u64) -> Answer {
-        let file = self.any_file(fd)?;
+        let file = self.installed_file(fd)?;
         self.process().fds[fd as u32 as usize] = None;
         let (pid, inode) = (self.pid, self.os.files.get(file).and_then(|file| file.node));
         if let Some(Node::File(ino)) = inode {

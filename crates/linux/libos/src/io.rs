@@ -4,7 +4,9 @@
 //! and cut where they end. A write that waits remembers what it has written already.
 
 use crate::errno::Errno;
-use crate::file::{Description, Kind, O_ACCMODE, O_APPEND, O_DSYNC, O_NONBLOCK, O_PATH, O_WRONLY, Ready};
+use crate::file::{
+    Description, Kind, O_APPEND, O_DSYNC, O_NONBLOCK, O_PATH, Ready, is_readable, is_writable,
+};
 use crate::inotify;
 use crate::signal::{self, Info, SIGPIPE};
 use crate::socket::STREAM;
@@ -18,6 +20,30 @@ use alloc::vec::Vec;
 const BUFFER: usize = 64 << 10;
 /// Most bytes that one call moves of what is no file.
 const STREAM_MAX: u64 = 1 << 20;
+
+/// A hint to poll for completion, which has no effect on buffered I/O.
+const RWF_HIPRI: u32 = 1;
+const RWF_DSYNC: u32 = 2;
+const RWF_SYNC: u32 = 4;
+const RWF_NOWAIT: u32 = 8;
+const RWF_APPEND: u32 = 0x10;
+const RWF_NOAPPEND: u32 = 0x20;
+
+/// The open flags that hold for one transfer with these flags of `preadv2` or `pwritev2`.
+fn transfer_flags(mut flags: u32, rwf: u32) -> Result<u32, Errno> {
+    if rwf & !(RWF_HIPRI | RWF_DSYNC | RWF_SYNC | RWF_NOWAIT | RWF_APPEND | RWF_NOAPPEND) != 0 {
+        return Err(Errno::EOPNOTSUPP);
+    }
+    if rwf & RWF_APPEND != 0 && rwf & RWF_NOAPPEND != 0 {
+        return Err(Errno::EINVAL);
+    }
+    for (given, flag) in [(RWF_DSYNC | RWF_SYNC, O_DSYNC), (RWF_NOWAIT, O_NONBLOCK), (RWF_APPEND, O_APPEND)] {
+        if rwf & given != 0 {
+            flags |= flag;
+        }
+    }
+    Ok(if rwf & RWF_NOAPPEND != 0 { flags & !O_APPEND } else { flags })
+}
 
 /// Pieces of guest memory: address and length.
 pub(crate) type Pieces = Vec<(u64, u64)>;
@@ -89,49 +115,38 @@ impl Turn<'_> {
     }
 
     pub(crate) fn sys_read(&mut self, fd: u64, addr: u64, len: u64) -> Answer {
-        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None)
+        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None, 0)
     }
 
     pub(crate) fn sys_write(&mut self, fd: u64, addr: u64, len: u64) -> Answer {
-        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None)
+        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None, 0)
     }
 
     pub(crate) fn pread(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> Answer {
-        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at))
+        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at), 0)
     }
 
     pub(crate) fn pwrite(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> Answer {
-        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at))
+        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at), 0)
     }
 
     /// `readv`, `preadv` and `preadv2`, where an offset of -1 is none.
-    pub(crate) fn readv(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>) -> Answer {
+    pub(crate) fn readv(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>, rwf: u32) -> Answer {
         self.may_transfer(fd, false)?;
         let pieces = self.read_pieces(pieces, count)?;
         if total(&pieces) == 0 {
             return Ok(0);
         }
-        self.read_pieces_of(fd, pieces, at)
+        self.read_pieces_of(fd, pieces, at, rwf)
     }
 
-    pub(crate) fn writev(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>) -> Answer {
+    pub(crate) fn writev(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>, rwf: u32) -> Answer {
         self.may_transfer(fd, true)?;
         let pieces = self.read_pieces(pieces, count)?;
         if total(&pieces) == 0 {
             return Ok(0);
         }
-        self.write_pieces_of(fd, pieces, at)
-    }
-
-    /// `writev` with an offset, or -1 for none, and flags for this one write.
-    pub(crate) fn pwritev2(&mut self, [fd, pieces, count, at, _, flags]: [u64; 6]) -> Answer {
-        /// `RWF_DSYNC` and `RWF_SYNC`.
-        const SYNC: u64 = 2 | 4;
-        let written = self.writev(fd, pieces, count, (at != u64::MAX).then_some(at))?;
-        match self.description(fd)?.kind {
-            Kind::File(ino) if flags & SYNC != 0 => self.save(ino, written),
-            _ => Ok(written),
-        }
+        self.write_pieces_of(fd, pieces, at, rwf)
     }
 
     /// `fadvise64` and `readahead`: all files are in memory, and need no advice.
@@ -147,8 +162,7 @@ impl Turn<'_> {
     /// Whether a descriptor was opened for reading, or writing.
     pub(crate) fn may_transfer(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
         let description = self.description(fd)?;
-        let mode = description.flags & O_ACCMODE;
-        let may = if writes { mode != 0 } else { mode != O_WRONLY };
+        let may = if writes { is_writable(description.flags) } else { is_readable(description.flags) };
         if may && !is_path(description) { Ok(()) } else { Err(Errno::EBADF) }
     }
 
@@ -164,12 +178,13 @@ impl Turn<'_> {
         }
     }
 
-    fn read_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>) -> Answer {
+    fn read_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>, rwf: u32) -> Answer {
         self.check_offset(fd, at)?;
         self.may_transfer(fd, false)?;
         let file = self.file(fd)?;
         let description = self.description(fd)?;
-        let (kind, flags, offset) = (description.kind.clone(), description.flags, description.offset);
+        let (kind, offset) = (description.kind.clone(), description.offset);
+        let flags = transfer_flags(description.flags, rwf)?;
         if total(&pieces) == 0
             && !matches!(kind, Kind::Folder(_) | Kind::Event(_) | Kind::Timer(_) | Kind::Signals(_))
         {
@@ -287,12 +302,13 @@ impl Turn<'_> {
         }
     }
 
-    pub(crate) fn write_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>) -> Answer {
+    pub(crate) fn write_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>, rwf: u32) -> Answer {
         self.check_offset(fd, at)?;
         self.may_transfer(fd, true)?;
         let file = self.file(fd)?;
         let description = self.description(fd)?;
-        let (kind, flags, offset) = (description.kind.clone(), description.flags, description.offset);
+        let (kind, offset) = (description.kind.clone(), description.offset);
+        let flags = transfer_flags(description.flags, rwf)?;
         if total(&pieces) == 0
             && matches!(kind, Kind::File(_) | Kind::Device(_) | Kind::PipeOut(_) | Kind::PipeBoth(_))
         {
@@ -313,6 +329,8 @@ impl Turn<'_> {
             (usable, _) => usable?,
         };
         match kind {
+            // A write to a file may have to wait for its volume. Linux refuses this for buffered writes, too.
+            Kind::File(_) if rwf & RWF_NOWAIT != 0 => Err(Errno::EOPNOTSUPP.into()),
             Kind::File(ino) => {
                 let size = self.os.vfs.stat(ino)?.size;
                 self.wait_for_room(ino)?;
@@ -323,7 +341,7 @@ impl Turn<'_> {
                 {
                     description.offset = from + written;
                 }
-                self.end_write(fd, written)
+                if flags & O_DSYNC != 0 { self.save(ino, written) } else { Ok(written) }
             }
             Kind::Text(_) => {
                 let bytes = self.gather(&window(&pieces, 0, 64))?;
@@ -353,7 +371,7 @@ impl Turn<'_> {
         Ok(done)
     }
 
-    /// The end of every call that writes to a descriptor: with `O_SYNC` it comes back when that is durable.
+    /// The end of a syscall that copies into a descriptor: with `O_SYNC` it comes back when that is durable.
     pub(crate) fn end_write(&mut self, fd: u64, written: u64) -> Answer {
         match *self.description(fd)? {
             Description { kind: Kind::File(ino), flags, .. } if flags & O_DSYNC != 0 => {
@@ -513,10 +531,7 @@ impl Turn<'_> {
         let (Kind::File(ino), Kind::File(into)) = (source.kind, target.kind) else {
             return Err(Errno::EINVAL.into());
         };
-        if target.flags & O_APPEND != 0
-            || target.flags & O_ACCMODE == 0
-            || source.flags & O_ACCMODE == O_WRONLY
-        {
+        if target.flags & O_APPEND != 0 || !is_writable(target.flags) || !is_readable(source.flags) {
             return Err(Errno::EBADF.into());
         }
         let start = if from_place == 0 { source.offset } else { self.read_u64(from_place)? };

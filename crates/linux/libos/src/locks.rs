@@ -5,7 +5,7 @@
 
 use crate::arch::{get_u32, get_u64, put_u32, put_u64};
 use crate::errno::Errno;
-use crate::file::{Kind, O_ACCMODE, O_WRONLY, Ready};
+use crate::file::{Kind, Ready, is_readable, is_writable};
 use crate::kernel::Libos;
 use crate::turn::{Answer, Halt, Interrupted, Turn};
 use crate::vfs::{Ino, Node};
@@ -141,11 +141,10 @@ impl Turn<'_> {
     }
 
     /// `F_GETLK` to `F_SETLKW`, and the same for open files (`F_OFD_...`).
-    pub(crate) fn record_lock(&mut self, file: u32, command: u64, place: u64) -> Answer {
+    pub(crate) fn record_lock(&mut self, fd: u64, file: u32, command: u64, place: u64) -> Answer {
         let (is_open_file, which) = (command >= 36, if command >= 36 { command - 36 } else { command - 5 });
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
-        let (kind, offset, mode) =
-            (description.kind.clone(), description.offset, description.flags & O_ACCMODE);
+        let (kind, offset, flags) = (description.kind.clone(), description.offset, description.flags);
         let ino = self.locked_ino(file)?;
         let bytes = self.read(place, 32)?;
         let (lock_kind, whence) = (get_u32(&bytes, 0) as u16, get_u32(&bytes, 0) >> 16);
@@ -187,8 +186,8 @@ impl Turn<'_> {
             return Ok(0);
         }
         let is_allowed = match lock_kind {
-            F_RDLCK => mode != O_WRONLY,
-            F_WRLCK => mode != 0,
+            F_RDLCK => is_readable(flags),
+            F_WRLCK => is_writable(flags),
             _ => true,
         };
         if !is_allowed {
@@ -200,6 +199,10 @@ impl Turn<'_> {
             }
             self.wait_for(Key::Lock);
             return Err(Halt::Wait(Interrupted::Again));
+        }
+        // Closing the descriptor has dropped the process's locks; one granted now would never be dropped.
+        if !is_open_file && self.installed_file(fd) != Ok(file) {
+            return Err(Errno::EBADF.into());
         }
         self.os.put_lock(wanted, lock_kind != F_UNLCK)?;
         Ok(0)

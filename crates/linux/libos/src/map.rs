@@ -6,7 +6,7 @@
 use crate::arch::Arch;
 use crate::backend::{MapChange, ObjectId, Protection};
 use crate::errno::Errno;
-use crate::file::O_PATH;
+use crate::file::{O_PATH, is_readable, is_writable};
 use crate::ranges::{Cut, Ranges};
 use crate::turn::{Answer, Halt, Turn};
 use crate::vfs::Ino;
@@ -36,6 +36,9 @@ const MAP_FIXED: u64 = 0x10;
 const MAP_ANONYMOUS: u64 = 0x20;
 const MAP_HUGETLB: u64 = 0x4_0000;
 const MAP_FIXED_NOREPLACE: u64 = 0x10_0000;
+/// The flags that `MAP_SHARED_VALIDATE` accepts (`include/linux/mman.h`). `MAP_SYNC` is not among them: a database that
+/// is granted it takes the file for persistent memory and stops calling `fsync`.
+const LEGACY_MAP_MASK: u64 = 0x7c07_f9f3;
 
 /// What an area's pages are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -235,7 +238,14 @@ impl Turn<'_> {
             return Err(Errno::EOVERFLOW.into());
         }
         let is_shared = match flags & MAP_TYPE {
-            MAP_SHARED | MAP_SHARED_VALIDATE => true,
+            MAP_SHARED => true,
+            MAP_SHARED_VALIDATE if flags & MAP_ANONYMOUS == 0 => {
+                self.file(fd)?;
+                if flags & !LEGACY_MAP_MASK != 0 {
+                    return Err(Errno::EOPNOTSUPP.into());
+                }
+                true
+            }
             MAP_PRIVATE => false,
             _ => return Err(Errno::EINVAL.into()),
         };
@@ -275,7 +285,7 @@ impl Turn<'_> {
         if flags & O_PATH != 0 {
             return Err(Errno::EBADF);
         }
-        let (reads, writes) = (flags & 3 != 1, flags & 3 != 0);
+        let (reads, writes) = (is_readable(flags), is_writable(flags));
         if !reads || is_shared && bits & PROT_WRITE != 0 && !writes {
             return Err(Errno::EACCES);
         }

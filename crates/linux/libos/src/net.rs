@@ -9,7 +9,7 @@
 use crate::errno::Errno;
 use crate::file::Ready;
 use crate::kernel::Libos;
-use crate::socket::{Address, DATAGRAM, Ip, Link, Message};
+use crate::socket::{Address, DATAGRAM, Ip, Link, Message, Socket};
 use crate::vfs::contents::Contents;
 use crate::vfs::{Body, ROOT, S_IFREG};
 use crate::waits::{Alarm, AlarmId, Key};
@@ -25,7 +25,7 @@ use smoltcp::socket::{dhcpv4, udp};
 use smoltcp::time::Instant;
 use smoltcp::wire::{
     ArpOperation, ArpPacket, EthernetAddress, EthernetFrame, EthernetProtocol, IpAddress, IpCidr, IpEndpoint,
-    Ipv4Address,
+    Ipv4Address, Ipv4Packet,
 };
 
 /// Bytes of each direction of a datagram socket.
@@ -179,6 +179,17 @@ impl Net {
         own.is_some() && own == ip.as_v4()
     }
 
+    /// Whether a frame from the NIC has addresses that only this machine may use (RFC 1122, 3.2.1.3).
+    fn is_martian(&self, frame: &[u8]) -> bool {
+        let frame =
+            EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Ipv4);
+        let Some(packet) = frame.as_ref().and_then(|f| Ipv4Packet::new_checked(f.payload()).ok()) else {
+            return false;
+        };
+        let (from, to) = (packet.src_addr(), packet.dst_addr());
+        from.is_loopback() || to.is_loopback() || self.has_address(Ip::v4(from.octets()))
+    }
+
     /// Address and length of the prefix, once there is one.
     pub(crate) fn own_address(&self) -> Option<([u8; 4], u8)> {
         self.interface.ip_addrs().first().map(|cidr| {
@@ -223,7 +234,7 @@ fn configure(interface: &mut Interface, address: Option<(Ipv4Address, u8)>, gate
 impl Libos {
     /// A frame comes in.
     pub(crate) fn receive(&mut self, frame: &[u8]) {
-        if self.sockets.net.is_none() || self.receive_segment(frame) {
+        if self.sockets.net.as_ref().is_none_or(|net| net.is_martian(frame)) || self.receive_segment(frame) {
             return;
         }
         self.poll_net(Some(frame));
@@ -292,6 +303,9 @@ impl Libos {
 
     pub(crate) fn send_udp(&mut self, id: u32, ip: Ip, port: u16, bytes: &[u8]) -> Result<usize, Errno> {
         let remote = endpoint(ip, port)?;
+        if self.socket(id)?.is_on_loopback() {
+            return Err(Errno::EINVAL);
+        }
         let Link::Udp(handle) = self.socket(id)?.link else { return Err(Errno::ENETUNREACH) };
         let net = self.sockets.net.as_mut().ok_or(Errno::ENETUNREACH)?;
         if net.own_address().is_none() {
@@ -309,26 +323,28 @@ impl Libos {
         }
     }
 
-    /// Datagrams that have come go to their sockets.
+    /// Delivers received datagrams. smoltcp matches by port alone, so the receiver is chosen here, by address.
     fn udp_news(&mut self) {
         let Some(net) = &mut self.sockets.net else { return };
-        let ports = self.sockets.ports.range((DATAGRAM, 0, 0)..=(DATAGRAM, u16::MAX, u32::MAX));
-        let mut told = Vec::new();
-        for &(.., id) in ports {
-            let Some(socket) = self.sockets.table.get_mut(id) else { continue };
-            let Link::Udp(handle) = socket.link else { continue };
-            let udp = net.set.get_mut::<udp::Socket<'_>>(handle);
-            while let Ok((bytes, meta)) = udp.recv() {
-                let from = address(meta.endpoint);
-                let is_meant = socket.remote == Address::None || socket.remote == from;
-                if is_meant && socket.has_room(bytes.len()) {
-                    socket.inbox_bytes += bytes.len();
-                    let bytes = bytes.iter().copied().collect();
-                    socket.inbox.push_back(Message { bytes, from, ..Message::default() });
-                    told.push(id);
-                }
+        let mut received = Vec::new();
+        for &(_, port, id) in self.sockets.ports.range((DATAGRAM, 0, 0)..=(DATAGRAM, u16::MAX, u32::MAX)) {
+            let Some(Link::Udp(handle)) = self.sockets.table.get(id).map(|socket| socket.link) else {
+                continue;
+            };
+            while let Ok((bytes, meta)) = net.set.get_mut::<udp::Socket<'_>>(handle).recv() {
+                let Some(IpAddress::Ipv4(to)) = meta.local_address else { continue };
+                let (bytes, from) = (bytes.iter().copied().collect(), address(meta.endpoint));
+                received.push(((Ip::v4(to.octets()), port), Message { bytes, from, ..Message::default() }));
             }
         }
-        told.into_iter().for_each(|id| self.notify(Key::Socket(id), Ready::IN));
+        for (to, message) in received {
+            let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == message.from;
+            let Some(id) = self.sockets.receiver(DATAGRAM, to, accepts) else { continue };
+            if let Some(socket) = self.sockets.table.get_mut(id).filter(|s| s.has_room(message.bytes.len())) {
+                socket.inbox_bytes += message.bytes.len();
+                socket.inbox.push_back(message);
+                self.notify(Key::Socket(id), Ready::IN);
+            }
+        }
     }
 }

@@ -319,9 +319,11 @@ impl Turn<'_> {
         let task = self.task();
         let (mask, own) = (task.mask, task.pending.set);
         task.progress = Default::default();
+        let pinned = core::mem::take(&mut task.pinned);
         if let Some(file) = task.opening.take() {
             self.os.close_file(file);
         }
+        self.os.unpin(pinned, self.back);
         let waiting = (own | self.shared_signals()) & !mask;
         let action = self.process().action(waiting.trailing_zeros() + 1);
         let is_handled = action.handler > IGNORE;

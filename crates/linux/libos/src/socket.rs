@@ -183,6 +183,24 @@ impl Socket {
         self.inbox.is_empty() || self.inbox_bytes + bytes <= INBOX_MAX && self.inbox.len() < MESSAGES_MAX
     }
 
+    /// How closely its bound address matches a destination: 0 is exact. `None`: it must not receive what is sent there.
+    pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
+        match self.local {
+            Address::Inet(own, _) if own == to => Some(0),
+            Address::Inet(own, _) if own.is_any() && own.as_v4().is_some() == to.as_v4().is_some() => Some(1),
+            // Unless it has `IPV6_V6ONLY`.
+            Address::Inet(own, _) if own == Ip::default() && self.options.get(&(41, 26)) != Some(&1) => {
+                Some(2)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether `bind` gave it a loopback address, so that it cannot use the NIC.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        self.wildcard.is_none() && matches!(self.local, Address::Inet(ip, _) if ip.is_loopback())
+    }
+
     pub(crate) fn port(&self) -> Option<u16> {
         match self.local {
             Address::Inet(_, port) => Some(port),
@@ -230,18 +248,9 @@ impl Sockets {
         (ip, port): (Ip, u16),
         would: impl Fn(&Socket) -> bool,
     ) -> Option<u32> {
-        let rank = |socket: &Socket| match socket.local {
-            Address::Inet(own, _) if own == ip => Some(0),
-            Address::Inet(own, _) if own.is_any() && own.as_v4().is_some() == ip.as_v4().is_some() => Some(1),
-            // Unless it has `IPV6_V6ONLY`.
-            Address::Inet(own, _) if own == Ip::default() && socket.options.get(&(41, 26)) != Some(&1) => {
-                Some(2)
-            }
-            _ => None,
-        };
         let willing = self.bound(kind, port).filter(|(_, socket)| would(socket));
         willing
-            .filter_map(|(id, socket)| Some((socket.remote == Address::None, rank(socket)?, id)))
+            .filter_map(|(id, socket)| Some((socket.remote == Address::None, socket.address_rank(ip)?, id)))
             .min()
             .map(|best| best.2)
     }

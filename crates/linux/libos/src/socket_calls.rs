@@ -207,7 +207,7 @@ impl Turn<'_> {
                 }
                 self.os.sockets.ports.insert((kind, port, id));
                 self.os.socket_mut(id)?.local = Address::Inet(ip, port);
-                if kind == DATAGRAM {
+                if kind == DATAGRAM && !ip.is_loopback() {
                     self.os.open_udp(id, port);
                 }
                 return Ok(0);
@@ -336,6 +336,11 @@ impl Turn<'_> {
             Address::Inet(ip, port) => Address::Inet(ip.or_loopback(), port),
             address => address,
         };
+        if matches!(address, Address::Inet(ip, _) if !self.os.is_own(ip))
+            && self.os.socket(id)?.is_on_loopback()
+        {
+            return Err(Errno::EINVAL.into());
+        }
         if kind == DATAGRAM && matches!(family, AF_INET | AF_INET6) {
             return self.aim(id, address);
         }

@@ -91,7 +91,7 @@ impl Turn<'_> {
 
     pub(crate) fn vmsplice(&mut self, fd: u64, pieces: u64, count: u64, flags: u64) -> Answer {
         match self.description(fd)?.kind {
-            Kind::PipeIn(_) => self.readv(fd, pieces, count, None),
+            Kind::PipeIn(_) => self.readv(fd, pieces, count, None, 0),
             Kind::PipeOut(_) | Kind::PipeBoth(_) => {
                 let pieces = self.read_pieces(pieces, count).and_then(|pieces| self.usable(pieces, false))?;
                 let bytes = self.gather(&crate::io::window(&pieces, 0, SPLICE_MAX))?;

@@ -46,6 +46,8 @@ pub(crate) struct Task {
     pub(crate) progress: Progress,
     /// The named pipe that it has open while it waits for the other end.
     pub(crate) opening: Option<u32>,
+    /// The open files that its blocked syscall refers to.
+    pub(crate) pinned: Vec<crate::file::Resolved>,
     pub(crate) tickets: Vec<Ticket>,
     pub(crate) alarm: Option<AlarmId>,
     /// Blocked signals.
@@ -74,6 +76,7 @@ impl Task {
             regs,
             call: None,
             opening: None,
+            pinned: Vec::new(),
             progress: Progress::default(),
             tickets: Vec::new(),
             alarm: None,

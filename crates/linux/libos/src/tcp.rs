@@ -104,14 +104,14 @@ fn new_socket() -> tcp::Socket<'static> {
     socket
 }
 
-/// The ends of a TCP segment, and whether it opens a connection. smoltcp checks all else.
-fn ends_of(frame: &[u8]) -> Option<(Ends, bool)> {
+/// The ends of a TCP segment, its destination address, and whether it opens a connection. smoltcp checks all else.
+fn ends_of(frame: &[u8]) -> Option<(Ends, Ip, bool)> {
     let frame = EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Ipv4)?;
     let packet =
         Ipv4Packet::new_checked(frame.payload()).ok().filter(|p| p.next_header() == IpProtocol::Tcp)?;
     let segment = TcpPacket::new_checked(packet.payload()).ok()?;
     let remote = IpEndpoint::new(packet.src_addr().into(), segment.src_port());
-    Some(((segment.dst_port(), remote), segment.syn() && !segment.ack()))
+    Some(((segment.dst_port(), remote), Ip::v4(packet.dst_addr().octets()), segment.syn() && !segment.ack()))
 }
 
 impl Libos {
@@ -127,7 +127,7 @@ impl Libos {
 
     /// A frame comes in. Whether it was for a connection or a listener.
     pub(crate) fn receive_segment(&mut self, frame: &[u8]) -> bool {
-        let Some((ends, opens)) = ends_of(frame) else { return false };
+        let Some((ends, to, opens)) = ends_of(frame) else { return false };
         let connections = &self.sockets.connections;
         let is_replaced = |id| opens && connections.table.get(id).is_some_and(|old| !old.tcp().is_open());
         if let Some(&id) = connections.by_ends.get(&ends).filter(|&&id| !is_replaced(id)) {
@@ -135,8 +135,7 @@ impl Libos {
             return true;
         }
         let listens = |socket: &Socket| {
-            matches!(socket.state, State::Listening { .. })
-                && matches!(socket.local, Address::Inet(ip, _) if !ip.is_loopback())
+            matches!(socket.state, State::Listening { .. }) && socket.address_rank(to).is_some()
         };
         let listeners: Vec<_> =
             self.sockets.bound(STREAM, ends.0).filter(|(_, s)| opens && listens(s)).collect();

@@ -4,7 +4,7 @@ use super::proc;
 use super::{Device, Ino, Node, S_IFCHR, S_IFDIR, S_IFIFO, S_IFMT, S_IFSOCK};
 use crate::arch::{Stat, put_u64};
 use crate::errno::Errno;
-use crate::file::{Kind, O_ACCMODE, O_APPEND, O_ASYNC, O_DIRECT, O_LARGEFILE, O_NOATIME, O_NONBLOCK};
+use crate::file::{Kind, O_APPEND, O_ASYNC, O_DIRECT, O_LARGEFILE, O_NOATIME, O_NONBLOCK, is_writable};
 use crate::kernel::Libos;
 use crate::turn::{Answer, Turn};
 use crate::vfs::contents::SIZE_MAX;
@@ -203,7 +203,7 @@ impl Turn<'_> {
                 }
                 Ok(0)
             }
-            5..=7 | 36..=38 => self.record_lock(file, command, arg),
+            5..=7 | 36..=38 => self.record_lock(fd, file, command, arg),
             // Owners and signals of `O_ASYNC`.
             8 | 10 => Ok(0),
             9 | 11 => Ok(0),
@@ -214,7 +214,7 @@ impl Turn<'_> {
             }
             1031 => self.pipe_capacity(&kind, Some(arg)),
             1032 => self.pipe_capacity(&kind, None),
-            1033 if flags & O_ACCMODE == 0 => Err(Errno::EPERM.into()),
+            1033 if !is_writable(flags) => Err(Errno::EPERM.into()),
             1033 | 1034 => {
                 let Kind::File(ino) = kind else { return Err(Errno::EINVAL.into()) };
                 Ok(u64::from(if command == 1033 {
@@ -292,7 +292,7 @@ impl Turn<'_> {
         let description = self.description(fd)?;
         let (kind, flags) = (description.kind.clone(), description.flags);
         match kind {
-            Kind::File(ino) if flags & O_ACCMODE != 0 => self.resize(ino, size),
+            Kind::File(ino) if is_writable(flags) => self.resize(ino, size),
             _ => Err(Errno::EINVAL.into()),
         }
     }
@@ -312,8 +312,12 @@ impl Turn<'_> {
         if size > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        match self.find_at(AT_FDCWD, path, 0)? {
-            Node::File(ino) => {
+        let node = self.find_at(AT_FDCWD, path, 0)?;
+        if self.os.is_folder(node) {
+            return Err(Errno::EISDIR.into());
+        }
+        match self.named(node) {
+            Some(Node::File(ino)) => {
                 self.os.may(self.pid, ino, 2)?;
                 self.resize(ino, size)
             }
@@ -336,7 +340,7 @@ impl Turn<'_> {
         if mode & !(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE) != 0 || is_odd {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        if flags & O_ACCMODE == 0 {
+        if !is_writable(flags) {
             return Err(Errno::EBADF.into());
         }
         let ino = match kind {

@@ -52,16 +52,11 @@ impl Turn<'_> {
             let file = self.os.open_file(kind, O_PATH, self.named(node), name)?;
             return Ok(self.new_fd(file, flags & O_CLOEXEC != 0, 0)?);
         }
-        if is_folder && (flags & O_ACCMODE != 0 || flags & O_CREAT != 0) {
+        if is_folder && (flags & (O_ACCMODE | O_CREAT | O_TRUNC) != 0) {
             return Err(Errno::EISDIR.into());
         }
-        if let (Node::File(ino), false) = (node, is_new) {
-            let wanted = match flags & O_ACCMODE {
-                O_WRONLY => 2,
-                O_RDWR => 6,
-                _ => 4,
-            };
-            self.os.may(self.pid, ino, wanted)?;
+        if !is_new {
+            self.may_open(node, flags)?;
         }
         let kind = self.open_kind(node, flags)?;
         if let (Kind::File(ino), true) = (&kind, flags & O_TRUNC != 0 && !is_new) {
@@ -72,8 +67,20 @@ impl Turn<'_> {
         self.await_other_end(file, flags)
     }
 
+    /// Checks the permissions that the access mode and `O_TRUNC` need.
+    fn may_open(&mut self, node: Node, flags: u32) -> Result<(), Errno> {
+        let Some(Node::File(ino)) = self.named(node) else { return Ok(()) };
+        // `/dev/stdout` must lead every user to the console that the workload was started with.
+        if matches!(node, Node::Open(_)) && matches!(self.os.vfs.get(ino)?.body, Body::Device(_)) {
+            return Ok(());
+        }
+        let read = if flags & O_ACCMODE != O_WRONLY { 4 } else { 0 };
+        let write = if flags & (O_ACCMODE | O_TRUNC) != 0 { 2 } else { 0 };
+        self.os.may(self.pid, ino, read | write)
+    }
+
     /// What is opened by way of `/proc/self/fd` may outlive that descriptor.
-    fn named(&self, node: Node) -> Option<Node> {
+    pub(super) fn named(&self, node: Node) -> Option<Node> {
         match node {
             Node::Open(file) => self.os.files.get(file)?.node,
             _ => Some(node),

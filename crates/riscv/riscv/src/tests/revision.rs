@@ -25,5 +25,5 @@ fn a_build_whose_machine_does_something_else_has_another_revision() {
             "{what}: raise pollux_types::REVISION, or older builds will be taken for replicas"
         );
     }
-    assert_eq!(REVISION, 4, "write the new revision's bounds down here");
+    assert_eq!(REVISION, 5, "write the new revision's bounds down here");
 }

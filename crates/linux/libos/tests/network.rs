@@ -1,0 +1,211 @@
+//! Two machines on one cable, in virtual time: many connections at once, long silence, and bound addresses.
+
+#[path = "hostile/drive.rs"]
+#[allow(dead_code)]
+mod drive;
+
+use pollux_libos::{Arch, Backend, Card, Libos, Regs, SpaceId};
+use pollux_types::{Input, Output, VirtTime};
+
+const SOCKET: u64 = 198;
+const BIND: u64 = 200;
+const LISTEN: u64 = 201;
+const CONNECT: u64 = 203;
+const ACCEPT4: u64 = 242;
+const SHUTDOWN: u64 = 210;
+const CLOSE: u64 = 57;
+const READ: u64 = 63;
+const WRITE: u64 = 64;
+const SENDTO: u64 = 206;
+const SETSOCKOPT: u64 = 208;
+const EAGAIN: u64 = -11i64 as u64;
+const EINVAL: u64 = -22i64 as u64;
+const NONBLOCK: u64 = 0o4000;
+/// 10.0.0.1:80.
+const SERVER: [u8; 16] = [2, 0, 0, 80, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
+
+struct Machine {
+    os: Libos,
+    back: drive::Plain,
+    regs: Regs,
+    /// Where [`SERVER`] is in its memory.
+    room: u64,
+}
+
+impl Machine {
+    fn new(number: u8) -> Self {
+        let mut setup = drive::setup(drive::image(Arch::Riscv64));
+        let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
+        setup.net = Some(Card { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
+        let (mut back, mut regs) = (drive::Plain::default(), Regs::default());
+        let mut os = Libos::new(setup).expect("a good image");
+        os.start(&mut regs, &mut back).expect("a good program");
+        let room = regs.general[2] - 4096;
+        back.write(SpaceId(1), room, &SERVER).expect("the stack");
+        Self { os, back, regs, room }
+    }
+
+    fn call(&mut self, number: u64, args: &[u64]) -> u64 {
+        self.regs.general[17] = number;
+        self.regs.general[10..10 + args.len()].copy_from_slice(args);
+        self.os.syscall(&mut self.regs, &mut self.back);
+        self.regs.general[10]
+    }
+
+    fn send_to(&mut self, other: &mut Self) {
+        self.os.tick(&mut self.regs, &mut self.back);
+        while let Some(Output::Packet { slot, frame }) = self.os.take_output() {
+            other.os.apply(&Input::Packet { slot, frame }, VirtTime(other.back.now));
+        }
+    }
+}
+
+fn pass(ms: u64, a: &mut Machine, b: &mut Machine) {
+    for _ in 0..20 {
+        a.back.now += ms * 50_000;
+        b.back.now = a.back.now;
+        a.send_to(b);
+        b.send_to(a);
+    }
+}
+
+/// A server and a client with so many connections, which were made at once, and the descriptors of each.
+fn connected<const N: usize>() -> [(Machine, [u64; N]); 2] {
+    let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+    let listener = server.call(SOCKET, &[2, 1 | NONBLOCK, 0]);
+    assert_eq!(server.call(BIND, &[listener, server.room, 16]), 0);
+    assert_eq!(server.call(LISTEN, &[listener, 511]), 0);
+    let near = [(); N].map(|()| client.call(SOCKET, &[2, 1 | NONBLOCK, 0]));
+    for fd in near {
+        client.call(CONNECT, &[fd, client.room, 16]);
+    }
+    pass(1, &mut server, &mut client);
+    let far = near.map(|_| server.call(ACCEPT4, &[listener, 0, 0, NONBLOCK]));
+    [(server, far), (client, near)]
+}
+
+#[test]
+fn what_came_before_the_end_of_a_connection_can_be_read_long_after() {
+    let [(mut server, [far]), (mut client, [near])] = connected();
+    client.call(SHUTDOWN, &[near, 1]);
+    pass(1, &mut server, &mut client);
+    assert_eq!(server.call(WRITE, &[far, server.room - 50_000, 50_000]), 50_000);
+    server.call(CLOSE, &[far]);
+    pass(100, &mut server, &mut client);
+    pass(60_000, &mut server, &mut client);
+    assert_eq!(
+        [(); 3].map(|()| client.call(READ, &[near, client.room - 50_000, 30_000])),
+        [30_000, 20_000, 0]
+    );
+}
+
+#[test]
+fn hundreds_connect_at_once_are_silent_for_an_hour_and_part_in_order() {
+    let [(mut server, far), (mut client, near)] = connected::<300>();
+    pass(3_600_000, &mut server, &mut client);
+    for fd in near {
+        assert_eq!((client.call(WRITE, &[fd, client.room, 5]), client.call(CLOSE, &[fd])), (5, 0));
+    }
+    pass(1, &mut server, &mut client);
+    for fd in far {
+        assert_eq!([(); 2].map(|()| server.call(READ, &[fd, server.room, 16])), [5, 0]);
+        server.call(CLOSE, &[fd]);
+    }
+    pass(100, &mut server, &mut client);
+    assert_eq!((server.os.wake_time(), client.os.wake_time()), (None, None), "nothing is left of them");
+}
+
+const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
+const STREAM: u64 = 1;
+const DGRAM: u64 = 2;
+
+/// A `sockaddr_in` with port 80.
+fn v4(ip: [u8; 4]) -> Vec<u8> {
+    [&SERVER[..4], &ip, &[0; 8]].concat()
+}
+
+/// A `sockaddr_in6` with port 80.
+fn v6(ip: u128) -> Vec<u8> {
+    [&[10, 0, 0, 80, 0, 0, 0, 0][..], &ip.to_be_bytes(), &[0; 4]].concat()
+}
+
+impl Machine {
+    /// Copies bytes into guest memory and returns their address.
+    fn put(&mut self, bytes: &[u8]) -> u64 {
+        self.back.write(SpaceId(1), self.room + 64, bytes).expect("the stack");
+        self.room + 64
+    }
+
+    /// A non-blocking socket with this address and `SO_REUSEADDR`. IPv6 sockets get `IPV6_V6ONLY`.
+    fn bound(&mut self, kind: u64, address: &[u8]) -> u64 {
+        let fd = self.call(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]);
+        let on = self.put(&1u32.to_le_bytes());
+        assert_eq!(self.call(SETSOCKOPT, &[fd, 1, 2, on, 4]), 0);
+        if address[0] == 10 {
+            assert_eq!(self.call(SETSOCKOPT, &[fd, 41, 26, on, 4]), 0);
+        }
+        let at = self.put(address);
+        assert_eq!(self.call(BIND, &[fd, at, address.len() as u64]), 0);
+        fd
+    }
+
+    fn send_datagram(&mut self, fd: u64, to: [u8; 4]) -> u64 {
+        let at = self.put(&v4(to));
+        self.call(SENDTO, &[fd, self.room, 5, 0, at, 16])
+    }
+
+    fn receive(&mut self, fd: u64) -> u64 {
+        self.call(READ, &[fd, self.room + 128, 16])
+    }
+}
+
+#[test]
+fn udp_loopback() {
+    let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+    let private = [v4(LOOPBACK), v6(1), v6(0)].map(|address| server.bound(DGRAM, &address));
+    let sender = client.bound(DGRAM, &v4([0; 4]));
+    assert_eq!(client.send_datagram(sender, [10, 0, 0, 1]), 5);
+    pass(10, &mut server, &mut client);
+    assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
+
+    let public = server.bound(DGRAM, &v4([10, 0, 0, 1]));
+    for to in [[10, 0, 0, 1], [10, 0, 0, 255]] {
+        assert_eq!(client.send_datagram(sender, to), 5);
+    }
+    pass(10, &mut server, &mut client);
+    assert_eq!([(); 2].map(|()| server.receive(public)), [5, EAGAIN], "the unicast, not the broadcast");
+    assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
+    assert_eq!(server.send_datagram(private[0], [10, 0, 0, 2]), EINVAL);
+}
+
+#[test]
+fn tcp_loopback() {
+    for (address, is_reachable) in [(v4(LOOPBACK), false), (v6(1), false), (v6(0), false), (v4([0; 4]), true)]
+    {
+        let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+        let listener = server.bound(STREAM, &address);
+        assert_eq!(server.call(LISTEN, &[listener, 1]), 0);
+        let private = client.bound(STREAM, &v4(LOOPBACK));
+        assert_eq!(client.call(CONNECT, &[private, client.room, 16]), EINVAL);
+        let fd = client.call(SOCKET, &[2, STREAM | NONBLOCK, 0]);
+        client.call(CONNECT, &[fd, client.room, 16]);
+        pass(10, &mut server, &mut client);
+        assert_eq!(server.call(ACCEPT4, &[listener, 0, 0, 0]) != EAGAIN, is_reachable, "{address:?}");
+    }
+}
+
+#[test]
+fn nic_drops_packets_with_local_addresses() {
+    let (own, peer) = ([10, 0, 0, 1], [10, 0, 0, 2]);
+    let mut server = Machine::new(1);
+    let fd = server.bound(DGRAM, &v4([0; 4]));
+    for (from, to, expected) in
+        [(peer, own, 1), (LOOPBACK, own, EAGAIN), (own, own, EAGAIN), (peer, LOOPBACK, EAGAIN)]
+    {
+        let mut ip = [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &from, &to].concat();
+        smoltcp::wire::Ipv4Packet::new_unchecked(&mut ip).fill_checksum();
+        let (ethernet, udp) = ([2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0], [0, 9, 0, 80, 0, 9, 0, 0, b'x']);
+        server.os.apply(&Input::Packet { slot: 0, frame: [&ethernet[..], &ip, &udp].concat() }, VirtTime(0));
+        assert_eq!(server.receive(fd), expected, "from {from:?} to {to:?}");
+    }
+}
