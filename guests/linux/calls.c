@@ -8,11 +8,10 @@
  * and at the end what all of them come to. KINDS is a sum of 1 (files), 2 (pipes and sockets), 4 (epoll), 8 (memory) and
  * 16 (signals), which are the default, and 32 (TCP over 127.0.0.1, which a busy kernel may deliver late).
  * Numbers that a kernel may choose (inodes, times, process ids) are left out.
- * No C library, so that it is the same program for every architecture.
+ * No C library, so that every syscall is one that this file makes.
  */
 #include "linux.h"
 
-#if defined(__x86_64__)
 enum { READ = 0, WRITE = 1, CLOSE = 3, FSTAT = 5, LSEEK = 8, MMAP = 9, MPROTECT = 10, MUNMAP = 11, SIGACTION = 13,
        SIGPROCMASK = 14, IOCTL = 16, PREAD = 17, PWRITE = 18, READV = 19, WRITEV = 20, MREMAP = 25, MSYNC = 26, MADVISE = 28,
        DUP = 32, GETPID = 39, SENDFILE = 40, SENDTO = 44, RECVFROM = 45, SHUTDOWN = 48, SOCKETPAIR = 53, EXIT = 60,
@@ -21,16 +20,6 @@ enum { READ = 0, WRITE = 1, CLOSE = 3, FSTAT = 5, LSEEK = 8, MMAP = 9, MPROTECT 
        SYMLINKAT = 266, READLINKAT = 267, ACCESSAT = 269, PPOLL = 271, EPOLL_PWAIT = 281, FALLOCATE = 285, EVENTFD = 290,
        EPOLL_CREATE = 291, DUP3 = 292, PIPE = 293, PRLIMIT = 302, RENAMEAT2 = 316, COPY_RANGE = 326, CLOSE_RANGE = 436,
        BIND = 49, NEW_SOCKET = 41, CONNECT = 42, LISTEN = 50, GETSOCKNAME = 51, SETSOCKOPT = 54, GETSOCKOPT = 55, ACCEPT = 288 };
-#else
-enum { READ = 63, WRITE = 64, CLOSE = 57, FSTAT = 80, LSEEK = 62, MMAP = 222, MPROTECT = 226, MUNMAP = 215, SIGACTION = 134,
-       SIGPROCMASK = 135, IOCTL = 29, PREAD = 67, PWRITE = 68, READV = 65, WRITEV = 66, MREMAP = 216, MSYNC = 227,
-       MADVISE = 233, DUP = 23, GETPID = 172, SENDFILE = 71, SENDTO = 206, RECVFROM = 207, SHUTDOWN = 210, SOCKETPAIR = 199,
-       EXIT = 93, KILL = 129, FCNTL = 25, FLOCK = 32, FTRUNCATE = 46, FCHDIR = 50, FCHMOD = 52, UMASK = 166, SIGPENDING = 136,
-       GETDENTS = 61, EPOLL_CTL = 21, OPENAT = 56, MKDIRAT = 34, STATAT = 79, UNLINKAT = 35, LINKAT = 37, SYMLINKAT = 36,
-       READLINKAT = 78, ACCESSAT = 48, PPOLL = 73, EPOLL_PWAIT = 22, FALLOCATE = 47, EVENTFD = 19, EPOLL_CREATE = 20,
-       DUP3 = 24, PIPE = 59, PRLIMIT = 261, RENAMEAT2 = 276, COPY_RANGE = 285, CLOSE_RANGE = 436,
-       BIND = 200, NEW_SOCKET = 198, CONNECT = 203, LISTEN = 201, GETSOCKNAME = 204, SETSOCKOPT = 208, GETSOCKOPT = 209, ACCEPT = 242 };
-#endif
 
 enum { HERE = -100, FDS = 13, NAMES = 10, BUFFER = 16384, REGION = 16 * 4096, RDONLY = 0, RDHUP = 0x2000 };
 /* O_NONBLOCK, which means nothing to a plain file. */
@@ -160,11 +149,7 @@ static u64 stat_effect(i64 result, u32 shows_links)
 {
     if (result)
         return 0;
-#if defined(__x86_64__)
     u32 mode = *(u32 *)(buffer + 24), links = *(u64 *)(buffer + 16);
-#else
-    u32 mode = *(u32 *)(buffer + 16), links = *(u32 *)(buffer + 20);
-#endif
     u64 size = *(u64 *)(buffer + 48);
     /* Only of plain files and links all kernels say the same size. */
     u32 kind = mode & 0170000;
@@ -181,11 +166,7 @@ static u32 kind_of(i64 fd)
     static u8 stat[256];
     if (call(FSTAT, fd, (i64)stat, 0, 0, 0, 0))
         return 0;
-#if defined(__x86_64__)
     return *(u32 *)(stat + 24) & 0170000;
-#else
-    return *(u32 *)(stat + 16) & 0170000;
-#endif
 }
 
 static u64 inode_of(i64 fd)
@@ -203,11 +184,7 @@ static i64 option(i64 fd, i64 name)
 
 static int is_tcp(i64 fd) { return option(fd, 39) == 2; }
 
-#if defined(__x86_64__)
 struct __attribute__((packed)) event { u32 events; u64 data; };
-#else
-struct event { u32 events; u64 data; };
-#endif
 enum { EVENTS = 256 };
 static struct event events[EVENTS];
 static i64 epoll = -1;
@@ -645,9 +622,7 @@ static volatile u64 handled;
 
 static void handler(int signal) { handled = handled * 67 + signal; }
 
-#if defined(__x86_64__)
 __attribute__((naked)) static void restore(void) { __asm__("mov $15, %eax; syscall"); }
-#endif
 
 static void signals(void)
 {
@@ -656,13 +631,8 @@ static void signals(void)
     i64 result;
     switch (below(5)) {
     case 0: {
-#if defined(__x86_64__)
         u64 action[4] = { 0, 0x04000000, (u64)restore, 0 };
         u32 mask = 3;
-#else
-        u64 action[3] = { 0, 0, 0 };
-        u32 mask = 2;
-#endif
         u32 way = below(4);
         action[0] = way == 0 ? 1 : (u64)handler;
         action[1] |= way == 1 ? 0x40000000 : 0;

@@ -9,13 +9,8 @@
  */
 #include "linux.h"
 
-#if defined(__x86_64__)
 enum { READ = 0, WRITE = 1, CLOSE = 3, OPENAT = 257, PREAD = 17, PWRITE = 18, FDATASYNC = 75,
        SOCKET = 41, ACCEPT = 43, BIND = 49, LISTEN = 50, EXIT = 60 };
-#else
-enum { READ = 63, WRITE = 64, CLOSE = 57, OPENAT = 56, PREAD = 67, PWRITE = 68, FDATASYNC = 83,
-       SOCKET = 198, ACCEPT = 202, BIND = 200, LISTEN = 201, EXIT = 93 };
-#endif
 
 static u64 count, rounds;
 static i64 file = -1;

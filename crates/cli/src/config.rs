@@ -53,7 +53,7 @@ pub struct VmArgs {
     /// A disk image: PATH[,mode=replicated|shared][,readonly][,serial=TEXT]; may be repeated
     #[arg(long, value_name = "SPEC")]
     pub disk: Vec<DiskSpec>,
-    /// A folder of a program's that outlives the machine, for `--native` and `pollux light`: IMAGE:/FOLDER[,size=SIZE]. The
+    /// A folder of a program's that outlives the machine, for `--native`: IMAGE:/FOLDER[,size=SIZE]. The
     /// disk image is made at first use; a host's folder in its place is copied into FOLDER.volume then; may be repeated
     #[arg(long, value_name = "IMAGE:/FOLDER")]
     pub volume: Vec<VolumeSpec>,

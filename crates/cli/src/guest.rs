@@ -4,11 +4,9 @@
 
 use crate::engine::{self, Engine};
 use anyhow::{Result, ensure};
-use pollux_light::LightMachine;
 use pollux_machine::{Build, DeviceState, Freeze, Inspect, Machine, MemorySource, Parts, Restore, Stop};
 use pollux_native::NativeMachine;
 use pollux_protocol::Strategy;
-use pollux_recipe::is_of;
 use pollux_riscv::{Computer, DeviceConfig};
 use pollux_types::{ConsoleId, Digest, GuestAddr, Icount, Input, Output, SlotId, VirtTime};
 use std::ops::Range;
@@ -21,8 +19,6 @@ const LONG: Duration = Duration::from_millis(200);
 pub enum Guest {
     /// Boots a kernel.
     Computer(Box<Computer>),
-    /// Runs a RISC-V program.
-    Light(Box<LightMachine>),
     /// Runs an x86-64 program on the host's CPU.
     Native(Box<NativeMachine>),
 }
@@ -32,7 +28,6 @@ macro_rules! any {
     ($guest:expr, $machine:ident => $what:expr) => {
         match $guest {
             Guest::Computer($machine) => $what,
-            Guest::Light($machine) => $what,
             Guest::Native($machine) => $what,
         }
     };
@@ -43,7 +38,6 @@ impl Guest {
     pub fn set_engine(&mut self, wanted: Option<Engine>) -> Result<()> {
         match self {
             Self::Computer(machine) => machine.set_engine(engine::choose(wanted)?),
-            Self::Light(machine) => machine.set_engine(engine::choose(wanted)?),
             Self::Native(_) => {
                 ensure!(wanted.is_none(), "--engine is for RISC-V; the host's CPU runs this program")
             }
@@ -64,7 +58,6 @@ impl Guest {
     pub fn say_missing(&mut self) {
         let missing = match self {
             Self::Computer(_) => return,
-            Self::Light(machine) => machine.report().missing(),
             Self::Native(machine) => {
                 let computed = machine.computed_at_most();
                 if computed >= LONG {
@@ -103,7 +96,6 @@ impl Guest {
                 };
                 machine.config().devices.iter().enumerate().filter_map(net).collect()
             }
-            Self::Light(machine) => machine.card().into_iter().collect(),
             Self::Native(machine) => machine.card().into_iter().collect(),
         }
     }
@@ -218,7 +210,7 @@ impl Guest {
     pub fn computer(&self) -> Option<&Computer> {
         match self {
             Self::Computer(machine) => Some(machine),
-            Self::Light(_) | Self::Native(_) => None,
+            Self::Native(_) => None,
         }
     }
 }
@@ -259,7 +251,6 @@ pub struct Builder {
 
 enum Kind {
     Computer(<Computer as Restore>::Builder),
-    Light(pollux_recipe::Builder<LightMachine>),
     Native(pollux_native::Builder),
 }
 
@@ -283,9 +274,7 @@ impl Builder {
     /// The builder, once it is known whose.
     fn choose(&mut self) -> Option<&mut Kind> {
         if let Some(memory) = self.memory.take() {
-            self.builder = Some(if is_of::<LightMachine>(&self.first) {
-                Kind::Light(LightMachine::builder(memory))
-            } else if pollux_native::is_native(&self.first) {
+            self.builder = Some(if pollux_native::is_native(&self.first) {
                 Kind::Native(NativeMachine::builder(memory))
             } else {
                 Kind::Computer(Computer::builder(memory))
@@ -301,14 +290,13 @@ impl Build for Builder {
 
     fn push(&mut self, bytes: &[u8]) -> Result<(), BadSnapshot> {
         self.first.extend_from_slice(bytes);
-        if self.memory.is_some() && self.first.len() < pollux_recipe::FIRST_BYTES {
+        if self.memory.is_some() && self.first.len() < pollux_native::FIRST_BYTES {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.first);
         self.first.clone_from(&bytes);
         let pushed = match self.choose() {
             Some(Kind::Computer(builder)) => builder.push(&bytes).map_err(refused),
-            Some(Kind::Light(builder)) => builder.push(&bytes).map_err(refused),
             Some(Kind::Native(builder)) => builder.push(&bytes).map_err(refused),
             None => Ok(()),
         };
@@ -319,9 +307,6 @@ impl Build for Builder {
     fn finish(mut self) -> Result<Guest, BadSnapshot> {
         self.choose();
         match self.builder {
-            Some(Kind::Light(builder)) => {
-                builder.finish().map(|m| Guest::Light(Box::new(m))).map_err(refused)
-            }
             Some(Kind::Native(builder)) => {
                 builder.finish().map(|m| Guest::Native(Box::new(m))).map_err(refused)
             }

@@ -47,8 +47,6 @@ struct Cli {
 enum Command {
     /// Start a VM, alone or protected by a backup
     Run(Box<commands::run::RunArgs>),
-    /// Run a RISC-V Linux program without a kernel under it, in a machine that starts at once
-    Light(Box<commands::light::LightArgs>),
     /// Wait for a primary, replay it, take over when it dies
     Backup(commands::backup::BackupArgs),
     /// Run the user-space network switch with its gateway (DHCP, NAT, port forwards)
@@ -57,7 +55,7 @@ enum Command {
     Status(commands::status::StatusArgs),
     /// Attach to a VM's console socket
     Console(commands::status::ConsoleArgs),
-    /// Run a program in the machine of another one (`pollux run --native`, `pollux light`), and wait for its end
+    /// Run a program in the machine of another one (`pollux run --native`), and wait for its end
     Exec(commands::exec::ExecArgs),
     /// Show what the programs of such a machine have said
     Logs(commands::exec::LogsArgs),
@@ -151,7 +149,6 @@ enum Command {
 fn run(command: Command) -> anyhow::Result<u8> {
     match command {
         Command::Run(args) => commands::run::run(*args),
-        Command::Light(args) => commands::light::run(*args),
         Command::Backup(args) => commands::backup::run(args),
         Command::Switch(args) => commands::switch::run(args),
         Command::Status(args) => commands::status::status(&args),

@@ -4,9 +4,8 @@ use crate::engine::{self, ReplayEngine};
 use crate::files::read_pieces;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
-use pollux_light::LightMachine;
 use pollux_machine::{Build, OwnMemory, Restore};
-use pollux_recipe::{FIRST_BYTES, is_of};
+use pollux_native::FIRST_BYTES;
 use pollux_replay::{Halt, Records, Timeline};
 use pollux_riscv::Computer;
 use pollux_types::{Icount, Record};
@@ -199,7 +198,7 @@ pub fn timeline(path: &PathBuf, memory: u64, by: ReplayEngine) -> Result<Timelin
     // What cannot be read is said below.
     let first = first_bytes(path).unwrap_or_default();
     ensure!(
-        !is_of::<LightMachine>(&first) && !pollux_native::is_native(&first),
+        !pollux_native::is_native(&first),
         "{} is of a program without a kernel: `pollux replay` runs it again, and there is nothing else to see",
         path.display()
     );

@@ -1,4 +1,4 @@
-//! Programs without a kernel, on the RISC-V board (`pollux light`) and on the host's own CPU (`pollux run --native`): they are
+//! Programs without a kernel, on the host's own CPU (`pollux run --native`): they are
 //! recorded, replayed and protected as VMs are, in real processes, and their connections outlive their hosts.
 
 mod common;
@@ -15,52 +15,36 @@ const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/linux")
 /// As long as a busy host may need for a test's program.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What runs programs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
-    Light,
-    Native,
+/// A program of `guests/linux`. `None`: this host cannot make one.
+fn guest_program(folder: &Path, name: &str) -> Option<PathBuf> {
+    let source = Path::new(SOURCES).join(name);
+    compile(folder, name, &source.with_extension("c"))
 }
 
-impl Kind {
-    /// A program of `guests/linux` that this kind can run. `None`: this host cannot make one.
-    fn program(self, folder: &Path, name: &str) -> Option<PathBuf> {
-        let source = Path::new(SOURCES).join(name);
-        if self == Self::Light {
-            return Some(source.with_extension("elf"));
-        }
-        self.compiled(folder, name, &source.with_extension("c"))
+/// A program made of any source. `None`: this host cannot make one.
+fn compile(folder: &Path, name: &str, source: &Path) -> Option<PathBuf> {
+    let program = folder.join(name);
+    let flags = ["-O2", "-ffreestanding", "-nostdlib", "-static", "-fno-builtin", "-fno-stack-protector"];
+    let more = ["-no-pie", "-fno-pie", "-fno-tree-loop-distribute-patterns", "-o"];
+    let mut cc = Command::new("cc");
+    let built = cc.args(flags).arg("-I").arg(SOURCES).args(more).arg(&program).arg(source).status();
+    let is_made =
+        cfg!(all(target_arch = "x86_64", target_os = "linux")) && built.is_ok_and(|status| status.success());
+    if !is_made {
+        println!("SKIPPED: no C compiler for x86-64 Linux, and so no native program");
     }
+    is_made.then_some(program)
+}
 
-    /// A program made of any source. `None`: this host cannot make one.
-    fn compiled(self, folder: &Path, name: &str, source: &Path) -> Option<PathBuf> {
-        let program = folder.join(name);
-        let flags = ["-O2", "-ffreestanding", "-nostdlib", "-static", "-fno-builtin", "-fno-stack-protector"];
-        let more = ["-no-pie", "-fno-pie", "-fno-tree-loop-distribute-patterns", "-o"];
-        let mut cc = Command::new("cc");
-        let built = cc.args(flags).arg("-I").arg(SOURCES).args(more).arg(&program).arg(source).status();
-        let is_made = cfg!(all(target_arch = "x86_64", target_os = "linux"))
-            && built.is_ok_and(|status| status.success());
-        if !is_made {
-            println!("SKIPPED: no C compiler for x86-64 Linux, and so no native program");
-        }
-        is_made.then_some(program)
-    }
-
-    /// The words that start a program in a machine; `log`: and record it.
-    fn words(self, log: Option<&Path>, more: &[String], program: &Path, args: &[&str]) -> Vec<String> {
-        let log = log.map(|log| log.display().to_string());
-        let mut words = strings(match (self, &log) {
-            (Self::Light, _) => &["light"],
-            (Self::Native, None) => &["run", "--native"],
-            (Self::Native, Some(_)) => &["record", "--native"],
-        });
-        words.extend(log.into_iter().flat_map(|log| ["--log".into(), log]));
-        words.extend_from_slice(more);
-        words.extend([["--"].map(String::from).to_vec(), vec![program.display().to_string()]].concat());
-        words.extend(strings(args));
-        words
-    }
+/// The words that start a program in a machine; `log`: and record it.
+fn command_line(log: Option<&Path>, more: &[String], program: &Path, args: &[&str]) -> Vec<String> {
+    let log = log.map(|log| log.display().to_string());
+    let mut words = strings(&[if log.is_some() { "record" } else { "run" }, "--native"]);
+    words.extend(log.into_iter().flat_map(|log| ["--log".into(), log]));
+    words.extend_from_slice(more);
+    words.extend([["--"].map(String::from).to_vec(), vec![program.display().to_string()]].concat());
+    words.extend(strings(args));
+    words
 }
 
 /// `--name` and a console that is a file of that name.
@@ -85,12 +69,13 @@ fn backup(folder: &Path, name: &str, arbiter: &str, more: &[String]) -> (Process
     (process, listen)
 }
 
-fn is_replayed(kind: Kind) {
+#[test]
+fn a_native_program_is_replayed_from_its_recording() {
     let keep = tempfile::tempdir().expect("a folder");
     let folder = keep.path();
-    let Some(program) = kind.program(folder, "calls") else { return };
+    let Some(program) = guest_program(folder, "calls") else { return };
     let log = folder.join("rec");
-    let words = kind.words(Some(&log), &named(folder, "recorded"), &program, &["3", "2000", "2000"]);
+    let words = command_line(Some(&log), &named(folder, "recorded"), &program, &["3", "2000", "2000"]);
     let mut recorded = spawn(folder, "recorded", &[], &words);
     let status = recorded.wait(PATIENCE).expect("it ends");
     assert!(status.success(), "{}", recorded.log());
@@ -98,16 +83,6 @@ fn is_replayed(kind: Kind) {
     let mut replayed = spawn(folder, "replayed", &[], &strings(&["replay", &log.display().to_string()]));
     assert!(replayed.wait(PATIENCE).expect("it ends").success(), "{}", replayed.log());
     assert!(replayed.log().contains(&said), "{}", replayed.log());
-}
-
-#[test]
-fn a_program_without_a_kernel_is_replayed_from_its_recording() {
-    is_replayed(Kind::Light);
-}
-
-#[test]
-fn a_native_program_is_replayed_from_its_recording() {
-    is_replayed(Kind::Native);
 }
 
 /// What a replay comes to, and at which step: all of a recording, or from a snapshot on.
@@ -142,9 +117,9 @@ fn moves_amid_its_work(folder: &Path) {
 fn a_native_machine_goes_on_from_a_snapshot_of_any_instant() {
     let keep = tempfile::tempdir().expect("a folder");
     let folder = keep.path();
-    let Some(program) = Kind::Native.program(folder, "calls") else { return };
+    let Some(program) = guest_program(folder, "calls") else { return };
     let words =
-        Kind::Native.words(Some(&folder.join("rec")), &named(folder, "vm"), &program, &["7", "3000", "3000"]);
+        command_line(Some(&folder.join("rec")), &named(folder, "vm"), &program, &["7", "3000", "3000"]);
     let mut recorded = spawn(folder, "vm", &[], &words);
     assert!(recorded.wait(PATIENCE).expect("it ends").success(), "{}", recorded.log());
     moves_amid_its_work(folder);
@@ -208,8 +183,7 @@ fn a_snapshot_has_threads_processes_connections_timers_and_mapped_files() {
     let Some(root) = root else { return println!("SKIPPED: this host has no Python to try") };
     let mut more = named(folder, "vm");
     more.extend(strings(&["--root", &root.display().to_string()]));
-    let words =
-        Kind::Native.words(Some(&folder.join("rec")), &more, Path::new("/usr/bin/python3"), &["-c", BUSY]);
+    let words = command_line(Some(&folder.join("rec")), &more, Path::new("/usr/bin/python3"), &["-c", BUSY]);
     let mut recorded = spawn(folder, "vm", &[], &words);
     assert!(recorded.wait(PATIENCE).expect("it ends").success(), "{}", recorded.log());
     let said = std::fs::read_to_string(folder.join("vm.console")).expect("a console");
@@ -227,7 +201,7 @@ fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
     let keep = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
     let root = keep.path().join("root");
     std::fs::create_dir_all(root.join("above/work")).expect("a folder");
-    let Some(program) = Kind::Native.program(&root, "calls") else { return };
+    let Some(program) = guest_program(&root, "calls") else { return };
     let (wanted, kinds) = (asked("POLLUX_CALLS", 10_000), asked("POLLUX_CALL_KINDS", 31).to_string());
     let (mut seed, mut equal, mut different) = (0, 0, Vec::new());
     while equal < wanted && different.len() < 20 {
@@ -240,8 +214,7 @@ fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
         let there = Command::new(&program).args(args).current_dir(work).output().expect("it runs");
         let mut more = named(folder, "here");
         more.extend(strings(&["--root", &root.display().to_string(), "--workdir", "/above/work"]));
-        let mut here =
-            spawn(folder, "here", &[], &Kind::Native.words(None, &more, Path::new("/calls"), &args));
+        let mut here = spawn(folder, "here", &[], &command_line(None, &more, Path::new("/calls"), &args));
         assert!(here.wait(PATIENCE).expect("it ends").success(), "{}", here.log());
         let (there, here) = (there.stdout, std::fs::read(folder.join("here.console")).expect("a console"));
         let [there, here] = [there, here].map(|said| String::from_utf8(said).expect("text"));
@@ -261,10 +234,10 @@ fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
 fn a_soak_of_threads_signals_and_pipes_is_replayed_with_equal_digests() {
     let keep = tempfile::tempdir().expect("a folder");
     let (folder, calls) = (keep.path(), asked("POLLUX_SOAK", 200_000));
-    let Some(program) = Kind::Native.program(folder, "soak") else { return };
+    let Some(program) = guest_program(folder, "soak") else { return };
     let (log, every) = (folder.join("rec"), calls.isqrt() * 3);
     let more = [named(folder, "vm"), strings(&["--digest-steps", &every.to_string()])].concat();
-    let words = Kind::Native.words(Some(&log), &more, &program, &[&calls.to_string()]);
+    let words = command_line(Some(&log), &more, &program, &[&calls.to_string()]);
     let mut recorded = spawn(folder, "vm", &[], &words);
     let patience = PATIENCE + Duration::from_micros(10 * calls);
     assert!(recorded.wait(patience).expect("it ends").success(), "{}", recorded.log());
@@ -315,7 +288,7 @@ void begin(const u64 *stack)
 fn compiled(folder: &Path, name: &str, text: &str) -> Option<PathBuf> {
     let source = folder.join(name).with_extension("c");
     std::fs::write(&source, text).expect("room");
-    Kind::Native.compiled(folder, name, &source)
+    compile(folder, name, &source)
 }
 
 #[test]
@@ -323,7 +296,7 @@ fn a_thread_that_computes_keeps_nobody_waiting_and_is_replayed() {
     let keep = tempfile::tempdir().expect("a folder");
     let folder = keep.path();
     let Some(program) = compiled(folder, "spins", SPINS) else { return };
-    let words = Kind::Native.words(Some(&folder.join("rec")), &named(folder, "vm"), &program, &[]);
+    let words = command_line(Some(&folder.join("rec")), &named(folder, "vm"), &program, &[]);
     let mut machine = spawn(folder, "vm", &[], &words);
     let status = machine.wait(PATIENCE).expect("it ends");
     assert_eq!(status.code(), Some(5), "{}", machine.log());
@@ -336,7 +309,7 @@ fn a_thread_that_computes_ends_its_epoch() {
     let folder = keep.path();
     let Some(program) = compiled(folder, "spins", SPINS) else { return };
     let more = [named(folder, "vm"), strings(&["--strategy", "epoch"])].concat();
-    let mut machine = spawn(folder, "vm", &[], &Kind::Native.words(None, &more, &program, &[]));
+    let mut machine = spawn(folder, "vm", &[], &command_line(None, &more, &program, &[]));
     assert_eq!(machine.wait(PATIENCE).expect("it ends").code(), Some(5), "{}", machine.log());
 }
 
@@ -381,14 +354,14 @@ impl Client {
 }
 
 /// `args`: the program's; `answers`: how many are counted before and after each death.
-fn outlives_its_hosts(kind: Kind, args: &[&str], answers: u64) {
+fn outlives_its_hosts(args: &[&str], answers: u64) {
     let keep = tempfile::tempdir().expect("a folder");
-    if let Some(program) = kind.program(keep.path(), "counter") {
-        program_outlives_its_hosts(kind, keep.path(), &program, args, answers);
+    if let Some(program) = guest_program(keep.path(), "counter") {
+        program_outlives_its_hosts(keep.path(), &program, args, answers);
     }
 }
 
-fn program_outlives_its_hosts(kind: Kind, folder: &Path, program: &Path, args: &[&str], answers: u64) {
+fn program_outlives_its_hosts(folder: &Path, program: &Path, args: &[&str], answers: u64) {
     let (address, bound) = (format!("unix:{}", folder.join("switch.sock").display()), folder.join("bound"));
     let forward =
         ["--forward", "tcp:127.0.0.1:0-:7000", "--bound", &bound.display().to_string()].map(String::from);
@@ -402,7 +375,7 @@ fn program_outlives_its_hosts(kind: Kind, folder: &Path, program: &Path, args: &
     let (first, listen) = backup(folder, "host1", &arbiter, &net);
     let mut more = [named(folder, "vm"), net.clone()].concat();
     more.extend(strings(&["--arbiter", &arbiter, "--backup", &listen]));
-    let primary = spawn(folder, "vm", &[], &kind.words(None, &more, program, args));
+    let primary = spawn(folder, "vm", &[], &command_line(None, &more, program, args));
     let mut client = Client::connect(service);
     let (code, said) = common::pollux(folder, &["strategy", "vm", "checkpoint"]);
     assert!(code != Some(0) && said.contains("for VMs with a kernel"), "{said}");
@@ -437,24 +410,19 @@ fn program_outlives_its_hosts(kind: Kind, folder: &Path, program: &Path, args: &
 }
 
 #[test]
-fn a_program_without_a_kernel_outlives_its_hosts_and_keeps_its_connection() {
-    outlives_its_hosts(Kind::Light, &["7000"], 200);
-}
-
-#[test]
 fn a_native_program_outlives_its_hosts_and_keeps_its_connection() {
-    outlives_its_hosts(Kind::Native, &["7000"], 200);
+    outlives_its_hosts(&["7000"], 200);
 }
 
 #[test]
 fn a_native_program_that_computes_between_its_answers_outlives_its_hosts() {
-    outlives_its_hosts(Kind::Native, &["7000", "5000000"], 40);
+    outlives_its_hosts(&["7000", "5000000"], 40);
 }
 
 #[test]
 fn a_native_program_beside_a_thread_that_computes_for_ever_outlives_its_hosts() {
     let keep = tempfile::tempdir().expect("a folder");
     if let Some(program) = compiled(keep.path(), "beside", BESIDE) {
-        program_outlives_its_hosts(Kind::Native, keep.path(), &program, &["7000"], 30);
+        program_outlives_its_hosts(keep.path(), &program, &["7000"], 30);
     }
 }

@@ -17,11 +17,8 @@ const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/linux")
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The program that counts (`guests/linux/counter.c`), and the words that run it: on the host's own CPU, if that can be.
-fn counter(folder: &Path, native: bool) -> Option<(Vec<String>, PathBuf)> {
+fn counter(folder: &Path) -> Option<(Vec<String>, PathBuf)> {
     let source = Path::new(SOURCES).join("counter.c");
-    if !native {
-        return Some((strings(&["light"]), source.with_extension("elf")));
-    }
     let program = folder.join("counter");
     let flags = ["-O2", "-ffreestanding", "-nostdlib", "-static", "-fno-builtin", "-fno-stack-protector"];
     let more = ["-no-pie", "-fno-pie", "-fno-tree-loop-distribute-patterns", "-o"];
@@ -127,9 +124,10 @@ impl Place {
 }
 
 /// Either host dies, then both lose their power: every answer that a client has had is in what is left.
-fn outlives_both_hosts(native: bool) {
+#[test]
+fn what_a_native_program_has_acknowledged_outlives_both_of_its_hosts() {
     let place = Place::new();
-    let Some(how) = counter(place.keep.path(), native) else { return };
+    let Some(how) = counter(place.keep.path()) else { return };
     let [first, second] = &place.images;
     let (backup, listen) = place.backup("other", second);
     let primary = place.run("vm", &how, first, &["--backup", &listen]);
@@ -150,16 +148,6 @@ fn outlives_both_hosts(native: bool) {
     pollux(place.keep.path(), &["disk", "cp", &format!("{second}:/count"), &out.display().to_string()]);
     let copied = std::fs::read(&out).expect("a number");
     assert_eq!(copied, later.counted.to_le_bytes(), "while the machine runs");
-}
-
-#[test]
-fn what_a_native_program_has_acknowledged_outlives_both_of_its_hosts() {
-    outlives_both_hosts(true);
-}
-
-#[test]
-fn what_a_program_without_a_kernel_has_acknowledged_outlives_both_of_its_hosts() {
-    outlives_both_hosts(false);
 }
 
 /// Counts along on a thread of its own, as long as it is left.
@@ -196,7 +184,7 @@ impl Counting {
 fn a_volume_is_copied_while_a_program_writes_to_it_and_has_all_that_was_acknowledged() {
     let place = Place::new();
     let folder = place.keep.path();
-    let Some(how) = counter(folder, true) else { return };
+    let Some(how) = counter(folder) else { return };
     let mut live = place.run("vm", &how, &place.images[0], &[]);
     let mut counting = Counting::start(Client::connect(place.service));
     let (mut name, mut image) = ("vm".to_owned(), String::new());
@@ -225,7 +213,7 @@ fn a_volume_is_copied_while_a_program_writes_to_it_and_has_all_that_was_acknowle
 #[test]
 fn the_images_of_both_hosts_are_equal_after_an_orderly_end() {
     let place = Place::new();
-    let Some(how) = counter(place.keep.path(), true) else { return };
+    let Some(how) = counter(place.keep.path()) else { return };
     let (mut backup, listen) = place.backup("other", &place.images[1]);
     let mut primary = place.run("vm", &how, &place.images[0], &["--backup", &listen]);
     let mut client = Client::connect(place.service);
@@ -243,7 +231,7 @@ fn the_images_of_both_hosts_are_equal_after_an_orderly_end() {
 #[test]
 fn a_folder_of_the_hosts_is_copied_into_a_volume_at_first_use() {
     let keep = tempfile::tempdir().expect("a folder");
-    let Some((words, program)) = counter(keep.path(), true) else { return };
+    let Some((words, program)) = counter(keep.path()) else { return };
     let folder = keep.path().join("data");
     std::fs::create_dir(&folder).expect("room");
     std::fs::write(folder.join("count"), 41u64.to_le_bytes()).expect("room");

@@ -14,8 +14,6 @@ pub(crate) const PURE: &[&str] = &[
     "riscv/riscv",
     "riscv/codegen",
     "linux/libos",
-    "linux/light",
-    "linux/recipe",
     "linux/volume",
     "control/cluster",
     "debug/observer",

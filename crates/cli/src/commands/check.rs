@@ -11,7 +11,7 @@ use clap::Args;
 use object::read::elf::{ElfFile64, FileHeader, ProgramHeader};
 use object::{Endianness, NameOrOrdinal, Object, elf};
 use pollux_image::Tree;
-use pollux_libos::{Arch, Setup};
+use pollux_libos::Setup;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -212,7 +212,7 @@ pub fn run(args: &RunArgs) -> Result<bool> {
     // Nothing is made or opened for a look.
     (flags.disk, flags.volume, flags.net, flags.publish) = Default::default();
     let vm = flags.resolve("check", |_| Ok(0))?;
-    Ok(say(&look(&program::setup(&args.native.command, &vm, Arch::X86_64)?)?, args.check.r#try.is_some()))
+    Ok(say(&look(&program::setup(&args.native.command, &vm)?)?, args.check.r#try.is_some()))
 }
 
 /// Ends this process's VM after a while, as somebody at the keyboard would.

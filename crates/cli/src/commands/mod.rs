@@ -17,7 +17,6 @@ pub mod image;
 pub mod image_cache;
 pub mod image_import;
 pub mod image_machine;
-pub mod light;
 mod metrics;
 pub mod observe;
 pub mod observe_core;

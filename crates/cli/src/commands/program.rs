@@ -1,4 +1,4 @@
-//! A program in place of a VM: what `pollux light`, `run --native` and `record --native` have in common.
+//! A program in place of a VM: what `run --native` and `record --native` have in common.
 //!
 //! What runs, and as whom, is said in three places: in the root image, as container images have it, in the VM file, and by
 //! flags. The later one wins; variables are added up.
@@ -8,7 +8,7 @@ use crate::config::{DiskSpec, Vm, VmArgs};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_image::Words;
-use pollux_libos::{Arch, Card, Setup, Volume};
+use pollux_libos::{Card, Setup, Volume};
 use pollux_riscv::DeviceConfig;
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -168,7 +168,7 @@ fn help_jvm(root: &[u8], env: &mut Vec<String>) {
 }
 
 /// The build sheet of the machine that `vm` describes, for a program and its arguments.
-pub fn setup(command: &[OsString], vm: &Vm, arch: Arch) -> Result<Setup> {
+pub fn setup(command: &[OsString], vm: &Vm) -> Result<Setup> {
     let args = &vm.args;
     ensure!(
         args.disk.is_empty() && args.kernel.is_none() && args.bios.is_none(),
@@ -200,7 +200,6 @@ pub fn setup(command: &[OsString], vm: &Vm, arch: Arch) -> Result<Setup> {
     });
     let folder = args.workdir.clone().unwrap_or_else(|| image.workdir.into());
     Ok(Setup {
-        arch,
         root: Arc::new(root),
         args: words.into_iter().map(OsString::into_vec).collect(),
         env: env.into_iter().map(String::into_bytes).collect(),

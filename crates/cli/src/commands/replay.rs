@@ -7,10 +7,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_codec::logfile::LogEnd;
 use pollux_host::outfile::{self, Content};
-use pollux_light::LightMachine;
 use pollux_machine::{Build, Freeze, OwnMemory, Pieces, Restore};
 use pollux_native::NativeMachine;
-use pollux_recipe::is_of;
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, Replayed, SLICE_STEPS};
 use pollux_riscv::Computer;
@@ -69,17 +67,6 @@ impl Replayable for Computer {
     }
 }
 
-impl Replayable for LightMachine {
-    fn set_engine(&mut self, wanted: Option<Engine>) -> Result<()> {
-        self.set_engine(engine::choose(wanted)?);
-        Ok(())
-    }
-
-    fn computer(&mut self) -> Option<&mut Computer> {
-        Some(self.computer())
-    }
-}
-
 impl Replayable for NativeMachine {
     fn set_engine(&mut self, _wanted: Option<Engine>) -> Result<()> {
         Ok(())
@@ -93,13 +80,7 @@ impl Replayable for NativeMachine {
 pub fn run(args: &ReplayArgs) -> Result<u8> {
     // What cannot be read is said by the replay itself.
     let first = first_bytes(&args.log).unwrap_or_default();
-    if is_of::<LightMachine>(&first) {
-        run_of::<LightMachine>(args)
-    } else if pollux_native::is_native(&first) {
-        run_of::<NativeMachine>(args)
-    } else {
-        run_of::<Computer>(args)
-    }
+    if pollux_native::is_native(&first) { run_of::<NativeMachine>(args) } else { run_of::<Computer>(args) }
 }
 
 fn run_of<M: Replayable>(args: &ReplayArgs) -> Result<u8> {

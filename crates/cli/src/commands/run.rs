@@ -27,7 +27,6 @@ use pollux_host::proof::start_point;
 use pollux_host::recruit::{Backups, Introduction};
 use pollux_host::why;
 use pollux_host::{clock, drive, pairing, recruit};
-use pollux_libos::Arch;
 use pollux_machine::{Machine, Pieces, Restore};
 use pollux_native::NativeMachine;
 use pollux_protocol::ending::{Part, waits_again};
@@ -103,7 +102,7 @@ pub fn run(args: RunArgs) -> Result<u8> {
 
 /// A machine for the program of `--native`.
 pub fn start_native(args: &NativeArgs, vm: &Vm) -> Result<Guest> {
-    let setup = program::setup(&args.command, vm, Arch::X86_64)?;
+    let setup = program::setup(&args.command, vm)?;
     let mut machine = NativeMachine::new(setup, vm.args.cpu.unwrap_or_default())?;
     if args.trace {
         machine.trace(true);

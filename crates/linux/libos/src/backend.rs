@@ -180,8 +180,7 @@ pub trait Backend {
     /// A task has ended; it may be the running one.
     fn drop_task(&mut self, task: TaskId);
 
-    /// The running task's vector and floating-point registers as a signal frame has them ([`Arch`](crate::Arch) says in
-    /// which format): for riscv64 `f0` to `f31` and `fcsr`, 264 bytes; for x86-64 what `xsave` writes.
+    /// The running task's vector and floating-point registers as a signal frame has them: what `xsave` writes.
     fn vectors(&mut self) -> Vec<u8>;
 
     /// Sets them; empty: those of a program that begins. False: not what the CPU takes.

@@ -1,6 +1,6 @@
 //! Which function answers which call.
 //!
-//! Calls that only x86-64 has (`open`, `pipe`, `dup2`, ...) are newer ones with fewer arguments, and are written here
+//! Older syscalls (`open`, `pipe`, `dup2`, ...) are newer ones with fewer arguments, and are written here
 //! as such. Invariant: a call that is not here is answered `ENOSYS` and reported.
 
 use crate::arch::{Sys, get_u64};
@@ -28,7 +28,7 @@ impl Turn<'_> {
         {
             return answer;
         }
-        let Some(sys) = self.os.setup.arch.call(number) else {
+        let Some(sys) = Sys::from_number(number) else {
             self.miss(format!("call {number}"), args);
             return Err(Errno::ENOSYS.into());
         };
@@ -269,7 +269,6 @@ impl Turn<'_> {
             Sys::Shmat => self.shmat(a, b, c),
             Sys::Shmdt => self.shmdt(a),
             Sys::Shmctl => self.shmctl(a, b, c),
-            Sys::RiscvFlushIcache => Ok(0),
             _ => self.wait_call(sys, args),
         }
     }
@@ -476,12 +475,9 @@ impl Turn<'_> {
             Sys::Personality if a == 0 || a as u32 == u32::MAX => Ok(0),
             Sys::RestartSyscall => Err(Errno::EINTR.into()),
             // As on a kernel that was built without them: programs that ask know what to do instead.
-            Sys::Rseq
-            | Sys::RiscvHwprobe
-            | Sys::IoUringSetup
-            | Sys::Mbind
-            | Sys::GetMempolicy
-            | Sys::SetMempolicy => Err(Errno::ENOSYS.into()),
+            Sys::Rseq | Sys::IoUringSetup | Sys::Mbind | Sys::GetMempolicy | Sys::SetMempolicy => {
+                Err(Errno::ENOSYS.into())
+            }
             _ => {
                 self.miss(sys.name().into(), args);
                 Err(Errno::ENOSYS.into())

@@ -377,7 +377,7 @@ impl Libos {
         let space = SpaceId(self.next_space);
         back.make_space(space, None).map_err(|_| Errno::ENOMEM)?;
         self.next_space += 1;
-        self.spaces.insert(space, Space::new(self.setup.arch));
+        self.spaces.insert(space, Space::new());
         let pid = self.new_id();
         let task = TaskId(pid);
         let mut process = Process::first(space, folder);

@@ -19,6 +19,8 @@ use pollux_types::VirtTime;
 
 const ADD: u64 = 1;
 const DEL: u64 = 2;
+/// `struct epoll_event` is packed on x86-64.
+const EVENT_BYTES: usize = 12;
 const MOD: u64 = 3;
 const EPOLLEXCLUSIVE: u32 = 1 << 28;
 const EPOLLONESHOT: u32 = 1 << 30;
@@ -231,12 +233,11 @@ impl Turn<'_> {
     }
 
     pub(crate) fn epoll_ctl(&mut self, epoll: u64, op: u64, fd: u64, event: u64) -> Answer {
-        let packed = self.os.setup.arch.packs_epoll_events();
         let (events, data) = match op {
             DEL => (0, 0),
             _ => {
-                let bytes = self.read(event, if packed { 12 } else { 16 })?;
-                (get_u32(&bytes, 0) | ALWAYS, get_u64(&bytes, if packed { 4 } else { 8 }))
+                let bytes = self.read(event, EVENT_BYTES)?;
+                (get_u32(&bytes, 0) | ALWAYS, get_u64(&bytes, 4))
             }
         };
         let own = self.file(epoll)?;
@@ -298,8 +299,7 @@ impl Turn<'_> {
         if max <= 0 || max > i32::MAX / 16 {
             return Err(Errno::EINVAL.into());
         }
-        let packed = self.os.setup.arch.packs_epoll_events();
-        let size = if packed { 12 } else { 16 };
+        let size = EVENT_BYTES as u64;
         let room = self.accessible(to, max as u64 * size, true) / size;
         if room == 0 {
             return Err(Errno::EFAULT.into());
@@ -309,7 +309,6 @@ impl Turn<'_> {
             let mut bytes = Vec::with_capacity(events.len() * size as usize);
             for (happened, data) in &events {
                 bytes.extend_from_slice(&happened.to_le_bytes());
-                bytes.resize(bytes.len() + if packed { 0 } else { 4 }, 0);
                 bytes.extend_from_slice(&data.to_le_bytes());
             }
             self.write(to, &bytes)?;

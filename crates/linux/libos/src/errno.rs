@@ -1,6 +1,6 @@
 //! Error numbers, as Linux gives them to programs.
 //!
-//! Source: `asm-generic/errno-base.h` and `errno.h`; riscv64 and x86-64 have the same. Only those that are given are here.
+//! Source: `asm-generic/errno-base.h` and `errno.h`. Only those that are given are here.
 
 /// An error number: what a call returns is its negative.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -5,7 +5,7 @@
 //!
 //! Source: the System V ABI, "Object Files", "Process Initialization"; Linux, `fs/binfmt_elf.c`.
 
-use crate::arch::{Arch, RISCV64_TRAMPOLINE, Regs, get_u32, get_u64, put_u64};
+use crate::arch::{Regs, get_u32, get_u64, put_u64};
 use crate::backend::{Backend, Protection, SpaceId, TaskId};
 use crate::errno::Errno;
 use crate::file::{Fd, Kind, O_RDWR};
@@ -112,7 +112,7 @@ impl Turn<'_> {
         let kind = half(16);
         let is_ours = read == 64
             && header.starts_with(b"\x7fELF\x02\x01\x01")
-            && half(18) == self.os.setup.arch.elf_machine()
+            && half(18) == 62
             && matches!(kind, ET_EXEC | ET_DYN);
         let count = usize::from(half(56));
         if !is_ours || half(54) != 56 || count == 0 || count > HEADERS_MAX {
@@ -123,7 +123,7 @@ impl Turn<'_> {
         if self.os.read_file(ino, place, &mut table, self.back)? < table.len() {
             return Err(Errno::ENOEXEC);
         }
-        let end = self.os.setup.arch.addresses().end;
+        let end = crate::arch::ADDRESSES.end;
         let mut elf = Elf {
             ino,
             is_fixed: kind == ET_EXEC,
@@ -299,13 +299,12 @@ impl Turn<'_> {
 
     /// An address space with nothing in it: the process's own, or a new one if others live in it.
     fn clear_space(&mut self) -> Result<(), Errno> {
-        let arch = self.os.setup.arch;
         if self.map().users > 1 {
             let space = SpaceId(self.os.next_space);
             self.back.make_space(space, None).map_err(|_| Errno::ENOMEM)?;
             self.os.next_space += 1;
             self.map().users -= 1;
-            self.os.spaces.insert(space, Space::new(arch));
+            self.os.spaces.insert(space, Space::new());
             self.process().space = space;
             self.space = space;
             self.back.switch(self.id, space);
@@ -315,16 +314,15 @@ impl Turn<'_> {
         for range in ranges {
             self.unmap(range.start, range.end - range.start)?;
         }
-        *self.map() = Space::new(arch);
+        *self.map() = Space::new();
         Ok(())
     }
 
     fn load(&mut self, program: &Program) -> Result<Regs, Errno> {
         let Program { elf, interpreter, path, args, env } = program;
-        let arch = self.os.setup.arch;
         let bias = match elf.is_fixed {
             true => 0,
-            false => arch.program_start().checked_sub(elf.span().0).ok_or(Errno::ENOMEM)?,
+            false => crate::arch::PIE_BASE.checked_sub(elf.span().0).ok_or(Errno::ENOMEM)?,
         };
         self.load_segments(elf, bias)?;
         let (_, end) = elf.span();
@@ -342,12 +340,6 @@ impl Turn<'_> {
         let top = self.map().stack_end();
         let write = Protection { read: true, write: true, execute: false };
         self.place(top - STACK_BYTES, STACK_BYTES, Area::private(write, "[stack]"))?;
-        if arch == Arch::Riscv64 {
-            let at = arch.addresses().end - PAGE;
-            let run = Protection { read: true, write: false, execute: true };
-            self.place(at, PAGE, Area::private(run, "[vdso]"))?;
-            self.back.write(self.space, at, &RISCV64_TRAMPOLINE).map_err(|_| Errno::ENOMEM)?;
-        }
         let facts = [
             (3, elf.headers.wrapping_add(bias)),
             (4, 56),
@@ -356,13 +348,11 @@ impl Turn<'_> {
             (7, base),
             (8, 0),
             (9, elf.entry.wrapping_add(bias)),
-            (16, arch.hwcap()),
+            (16, crate::arch::HWCAP),
             (17, 100),
         ];
         let stack = self.fill_stack(top, path, args, env, &facts)?;
-        let mut regs = Regs { pc: entry, ..Regs::default() };
-        arch.set_stack(&mut regs, stack);
-        arch.set_first_flags(&mut regs);
+        let regs = Regs::at_entry(entry, stack);
         let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or(path).to_vec();
         self.task().set_name(&name);
         self.process().exe = self.os.file_path(elf.ino).unwrap_or_else(|| path.clone());
@@ -405,7 +395,7 @@ impl Turn<'_> {
         let zeros =
             |strings: &[Vec<u8>]| strings.iter().flat_map(|s| [&s[..], b"\0"].concat()).collect::<Vec<u8>>();
         let (arg_bytes, env_bytes) = (zeros(args), zeros(env));
-        let platform = [self.os.setup.arch.machine().as_bytes(), b"\0"].concat();
+        let platform = [crate::arch::MACHINE.as_bytes(), b"\0"].concat();
         let random = self.os.random_bytes(16);
         let parts = [&random[..], &platform, path, b"\0", &arg_bytes, &env_bytes];
         let all = parts.concat();
@@ -451,7 +441,7 @@ impl Libos {
         back.make_space(space, None).map_err(|_| bad(Errno::ENOMEM))?;
         self.next_space += 1;
         self.next_id = 2;
-        self.spaces.insert(space, Space::new(self.setup.arch));
+        self.spaces.insert(space, Space::new());
         let mut process = Process::first(space, Node::File(ROOT));
         process.tasks.insert(id);
         let file = self.open_file(

@@ -6,7 +6,7 @@
 //!
 //! Not here: what a call does (`call`, and the concepts' own files).
 
-use crate::arch::{Arch, Regs};
+use crate::arch::Regs;
 use crate::backend::{Backend, Fault, FaultKind, ObjectId, SpaceId, TaskId};
 use crate::desk::{DESK, Desk};
 use crate::epoll::Epolls;
@@ -53,8 +53,6 @@ pub struct Volume {
 /// A machine's build sheet: with equal ones, two machines are equal at their start.
 #[derive(Clone)]
 pub struct Setup {
-    /// What the guest's programs are made for.
-    pub arch: Arch,
     /// The root file system: a `tar` archive, read-only; what is changed lives in memory.
     pub root: Image,
     /// The program and its arguments. The first is looked for in `PATH`.
@@ -84,7 +82,7 @@ pub struct Setup {
 impl core::fmt::Debug for Setup {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let args: Vec<_> = self.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        f.debug_struct("Setup").field("arch", &self.arch).field("args", &args).finish_non_exhaustive()
+        f.debug_struct("Setup").field("args", &args).finish_non_exhaustive()
     }
 }
 
@@ -201,13 +199,13 @@ impl Libos {
         self.calls += 1;
         self.advance(back);
         let Some(mut turn) = Turn::new(self, regs, back) else { return self.go_on(regs, back) };
-        let (number, args) = (turn.os.setup.arch.number(turn.regs), turn.os.setup.arch.arguments(turn.regs));
+        let (number, args) = (turn.regs.syscall_number(), turn.regs.arguments());
         turn.task().progress = Default::default();
         let answer = turn.call(number, args);
         if let Ok(value) = answer
             && !turn.has_signal()
         {
-            turn.os.setup.arch.set_result(turn.regs, value);
+            turn.regs.set_result(value);
             return Next::Return;
         }
         self.settle(answer, (number, args), regs, back);
@@ -461,15 +459,14 @@ impl Libos {
         regs: &mut Regs,
         back: &mut dyn Backend,
     ) {
-        let arch = self.setup.arch;
         let Some(mut turn) = Turn::new(self, regs, back) else { return };
         let id = turn.id;
         match answer {
-            Ok(value) => arch.set_result(regs, value),
-            Err(Halt::Error(errno)) => arch.set_result(regs, u64::from(errno.0).wrapping_neg()),
+            Ok(value) => regs.set_result(value),
+            Err(Halt::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
             Err(Halt::Done) => {}
             Err(Halt::Yield) => {
-                arch.set_result(regs, 0);
+                regs.set_result(0);
                 self.put_away(regs);
                 self.ready.push_back(id);
             }

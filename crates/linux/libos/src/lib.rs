@@ -5,8 +5,8 @@
 //!
 //! # The contract
 //!
-//! A **back end** runs the guest's instructions, one task at a time: the RISC-V user board (`pollux-light`) with an
-//! interpreted or translated hart, a native one with the host's CPU. It owns registers that are running, and memory; it
+//! A **back end** runs the guest's instructions, one task at a time: the native machine (`pollux-native`) does
+//! so on the host's CPU. It owns registers that are running, and memory; it
 //! implements [`Backend`]. [`Libos`] owns all else. The back end
 //!
 //! 1. makes the machine: [`Libos::new`], then [`Libos::start`], which loads the program and fills [`Regs`];
@@ -40,7 +40,7 @@
 //!
 //! # Map
 //!
-//! `arch` what differs between riscv64 and x86-64; `kernel` the entry points above; `turn` one call of one task; `call`
+//! `arch` the x86-64 ABI; `kernel` the entry points above; `turn` one call of one task; `call`
 //! which function answers which call; `desk` how somebody outside begins programs; `volume` folders that outlive the
 //! machine. The rest is a concept each.
 #![no_std]
@@ -102,7 +102,7 @@ mod vfs;
 mod volume;
 mod waits;
 
-pub use arch::{Arch, Regs, Sys};
+pub use arch::{Regs, Sys};
 pub use backend::{
     Access, Backend, Fault, FaultKind, MapChange, NoMemory, ObjectId, Protection, SpaceId, TaskId,
 };

@@ -3,7 +3,6 @@
 //! Invariant: the back end's map is this one, for every change goes through [`Turn::change`]. Of a file that is mapped
 //! `MAP_SHARED` the mapped pages *are* its contents (`vfs::contents`); a private mapping is a copy, made at once.
 
-use crate::arch::Arch;
 use crate::backend::{MapChange, ObjectId, Protection};
 use crate::errno::Errno;
 use crate::file::{O_PATH, is_readable, is_writable};
@@ -117,9 +116,9 @@ pub(crate) fn page_up(len: u64) -> u64 {
 }
 
 impl Space {
-    pub(crate) fn new(arch: Arch) -> Self {
-        let all = arch.addresses();
-        // At the top: the trampoline's page, a gap, the stack, a gap.
+    pub(crate) fn new() -> Self {
+        let all = crate::arch::ADDRESSES;
+        // At the top: a gap, the stack, a gap.
         let stack_end = all.end - 16 * PAGE;
         let free = all.start..stack_end - STACK_BYTES - 256 * PAGE;
         Self { areas: Ranges::default(), heap: 0..0, free, all, users: 1 }

@@ -309,8 +309,7 @@ impl Libos {
 
 impl Turn<'_> {
     pub(crate) fn sys_clone(&mut self, args: [u64; 6]) -> Answer {
-        let [flags, stack, parent_place, child_place, thread_pointer] =
-            self.os.setup.arch.clone_arguments(args);
+        let [flags, stack, parent_place, child_place, thread_pointer, _] = args;
         let (flags, exit_signal) = (flags & !0xff, (flags & 0xff) as u32);
         self.begin(Wanted {
             flags,
@@ -418,14 +417,13 @@ impl Turn<'_> {
     }
 
     fn begin_task(&mut self, id: TaskId, pid: u32, space: SpaceId, wanted: &Wanted) -> Result<(), Errno> {
-        let arch = self.os.setup.arch;
         let mut regs = *self.regs;
-        arch.set_result(&mut regs, 0);
+        regs.set_result(0);
         if wanted.stack != 0 {
-            arch.set_stack(&mut regs, wanted.stack);
+            regs.set_stack(wanted.stack);
         }
         if wanted.flags & CLONE_SETTLS != 0 {
-            arch.set_thread_pointer(&mut regs, wanted.thread_pointer);
+            regs.set_thread_pointer(wanted.thread_pointer);
         }
         let mut task = Task::new(id, pid, regs);
         let parent = self.task();

@@ -43,9 +43,8 @@ impl Libos {
         now: VirtTime,
         store: impl FnOnce(u64, [u8; 16]) -> bool,
     ) -> bool {
-        let arch = self.setup.arch;
         let Some(sys @ (Sys::Getpid | Sys::Gettid | Sys::Getppid | Sys::ClockGettime | Sys::Gettimeofday)) =
-            arch.call(arch.number(regs))
+            Sys::from_number(regs.syscall_number())
         else {
             return false;
         };
@@ -62,14 +61,14 @@ impl Libos {
             _ => return false,
         };
         (self.now, self.calls) = (now, self.calls + 1);
-        arch.set_result(regs, u64::from(result));
+        regs.set_result(u64::from(result));
         true
     }
 
     /// Where the time goes, and in which form.
     #[inline]
     fn time_asked(&self, sys: Sys, regs: &Regs, now: VirtTime) -> Option<(u64, [u8; 16])> {
-        let [a, b, ..] = self.setup.arch.arguments(regs);
+        let [a, b, ..] = regs.arguments();
         let wall = self.wall_clock().saturating_add(now.0 - self.now.0);
         let in_us = wall - wall % 1_000_000_000 + wall % 1_000_000_000 / 1000;
         match sys {

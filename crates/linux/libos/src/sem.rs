@@ -5,7 +5,7 @@
 //!
 //! Source: semget(2), semop(2), semctl(2); `asm/sembuf.h`.
 
-use crate::arch::{Arch, put_u64};
+use crate::arch::put_u64;
 use crate::errno::Errno;
 use crate::ipc::{IPC_INFO, IPC_NOWAIT, IPC_RMID, IPC_SET, IPC_STAT, Object, Objects, Use};
 use crate::kernel::Libos;
@@ -146,7 +146,7 @@ impl Turn<'_> {
             }
             IPC_STAT | SEM_STAT => {
                 // x86-64 has an unused word behind each time.
-                let step = if self.os.setup.arch == Arch::X86_64 { 16 } else { 8 };
+                let step = 16;
                 let set = self.semaphores(id, Use::Read)?;
                 let mut bytes = set.status(72 + 2 * step);
                 let words = [set.body.times[0], set.body.times[1], set.body.values.len() as u64];

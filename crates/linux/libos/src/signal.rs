@@ -333,8 +333,7 @@ impl Turn<'_> {
         {
             self.regs.pc = self.regs.again;
         } else {
-            let arch = self.os.setup.arch;
-            arch.set_result(self.regs, u64::from(Errno::EINTR.0).wrapping_neg());
+            self.regs.set_result(u64::from(Errno::EINTR.0).wrapping_neg());
         }
         self.leave_queues();
     }
@@ -379,11 +378,10 @@ impl Turn<'_> {
 
     /// Puts the task into a handler.
     fn handle(&mut self, info: &Info, action: &Action) {
-        let arch = self.os.setup.arch;
         let task = self.task();
         let [base, flags, size] = task.stack;
         let old_mask = task.old_mask.take().unwrap_or(task.mask);
-        let stack = arch.stack(self.regs);
+        let stack = self.regs.stack();
         let is_on = base != 0 && stack.wrapping_sub(base) <= size;
         let uses = action.flags & SA_ONSTACK != 0 && flags & SS_DISABLE == 0 && size != 0;
         let (stack, is_on_now) =
@@ -400,7 +398,7 @@ impl Turn<'_> {
         };
         let vectors = self.back.vectors();
         let mut regs = *self.regs;
-        if arch.push_frame(self, &mut regs, stack, &vectors, &frame).is_none() {
+        if crate::arch::push_frame(self, &mut regs, stack, &vectors, &frame).is_none() {
             // No room for the frame: Linux ends the process with a fault that cannot be handled.
             self.end_process(SIGSEGV as i32);
             return;

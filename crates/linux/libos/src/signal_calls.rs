@@ -4,7 +4,7 @@ use crate::arch::{get_u32, get_u64};
 use crate::backend::TaskId;
 use crate::errno::Errno;
 use crate::signal::{
-    self, Action, IGNORE, Info, SA_RESTORER, SIGCHLD, SIGNALS, SS_AUTODISARM, SS_DISABLE, UNBLOCKABLE, bit,
+    self, Action, IGNORE, Info, SIGCHLD, SIGNALS, SS_AUTODISARM, SS_DISABLE, UNBLOCKABLE, bit,
 };
 use crate::turn::{Answer, Halt, Interrupted, Turn};
 use crate::waits::Key;
@@ -23,28 +23,18 @@ impl Turn<'_> {
         if size != 8 || !(1..=SIGNALS).contains(&signal) || new != 0 && bit(signal) & UNBLOCKABLE != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let has_restorer = self.os.setup.arch.has_restorer();
         let before = self.process().action(signal);
         let wanted = match new {
             0 => None,
             _ => {
-                let bytes = self.read(new, if has_restorer { 32 } else { 24 })?;
+                let bytes = self.read(new, 32)?;
                 let (handler, flags) = (get_u64(&bytes, 0), get_u64(&bytes, 8));
-                let (restorer, mask) = if has_restorer {
-                    (get_u64(&bytes, 16), get_u64(&bytes, 24))
-                } else {
-                    (0, get_u64(&bytes, 16))
-                };
-                let flags = if has_restorer { flags } else { flags & !SA_RESTORER };
+                let (restorer, mask) = (get_u64(&bytes, 16), get_u64(&bytes, 24));
                 Some(Action { handler, flags, restorer, mask: mask & !UNBLOCKABLE })
             }
         };
         if old != 0 {
-            let mut words = Vec::from([before.handler, before.flags]);
-            if has_restorer {
-                words.push(before.restorer);
-            }
-            words.push(before.mask);
+            let words = [before.handler, before.flags, before.restorer, before.mask];
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
@@ -110,7 +100,7 @@ impl Turn<'_> {
     }
 
     pub(crate) fn sigaltstack(&mut self, new: u64, old: u64) -> Answer {
-        let stack = self.os.setup.arch.stack(self.regs);
+        let stack = self.regs.stack();
         let [base, flags, size] = self.task().stack;
         let is_on = size != 0 && stack.wrapping_sub(base) < size;
         let wanted = match new {
@@ -145,8 +135,8 @@ impl Turn<'_> {
     }
 
     pub(crate) fn sigreturn(&mut self) -> Answer {
-        let (arch, regs) = (self.os.setup.arch, *self.regs);
-        let Some(back) = arch.pop_frame(self, &regs) else {
+        let regs = *self.regs;
+        let Some(back) = crate::arch::pop_frame(self, &regs) else {
             self.end_process(signal::SIGSEGV as i32);
             return Err(Halt::Done);
         };

@@ -20,7 +20,7 @@ const CAPABILITIES: u64 = (1 << 41) - 1;
 impl Turn<'_> {
     pub(crate) fn uname(&mut self, to: u64) -> Answer {
         let setup = &self.os.setup;
-        let machine = setup.arch.machine().as_bytes();
+        let machine = crate::arch::MACHINE.as_bytes();
         let texts: [&[u8]; 6] =
             [b"Linux", &setup.hostname, b"6.1.0-pollux", b"#1 SMP PREEMPT_DYNAMIC", machine, b"(none)"];
         let mut bytes = vec![0; 65 * 6];
@@ -163,14 +163,14 @@ impl Turn<'_> {
         const GET_GS: u64 = 0x1004;
         let base = |code| if matches!(code, SET_FS | GET_FS) { 17 } else { 18 };
         match code {
-            SET_FS if addr >= self.os.setup.arch.addresses().end => Err(Errno::EPERM.into()),
+            SET_FS if addr >= crate::arch::ADDRESSES.end => Err(Errno::EPERM.into()),
             SET_GS => {
                 self.miss("arch_prctl(ARCH_SET_GS)".into(), [code, addr, 0, 0, 0, 0]);
                 Err(Errno::EPERM.into())
             }
             SET_FS => {
                 self.regs.general[base(code)] = addr;
-                self.os.setup.arch.set_result(self.regs, 0);
+                self.regs.set_result(0);
                 Err(Halt::Done)
             }
             GET_FS | GET_GS => {

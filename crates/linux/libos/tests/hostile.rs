@@ -28,9 +28,9 @@ fn no_call_with_whatever_arguments_makes_the_library_os_panic_or_hang() {
 
 #[test]
 fn no_damage_to_a_root_image_a_program_or_a_request_of_netlink_makes_the_library_os_panic() {
-    for kind in (1..16).step_by(2) {
+    for kind in (1..8).step_by(2) {
         assert!(drive::check(&[kind]), "without damage kind {kind} gets to its end");
-        for seed in 0..200 {
+        for seed in 0..400 {
             drive::check(&[vec![kind], bytes(seed, 4 + seed as usize % 40)].concat());
         }
     }

@@ -4,20 +4,20 @@
 #[allow(dead_code)]
 mod drive;
 
-use pollux_libos::{Arch, Backend, Card, Libos, Regs, SpaceId};
+use pollux_libos::{Backend, Card, Libos, Regs, SpaceId};
 use pollux_types::{Input, Output, VirtTime};
 
-const SOCKET: u64 = 198;
-const BIND: u64 = 200;
-const LISTEN: u64 = 201;
-const CONNECT: u64 = 203;
-const ACCEPT4: u64 = 242;
-const SHUTDOWN: u64 = 210;
-const CLOSE: u64 = 57;
-const READ: u64 = 63;
-const WRITE: u64 = 64;
-const SENDTO: u64 = 206;
-const SETSOCKOPT: u64 = 208;
+const SOCKET: u64 = 41;
+const BIND: u64 = 49;
+const LISTEN: u64 = 50;
+const CONNECT: u64 = 42;
+const ACCEPT4: u64 = 288;
+const SHUTDOWN: u64 = 48;
+const CLOSE: u64 = 3;
+const READ: u64 = 0;
+const WRITE: u64 = 1;
+const SENDTO: u64 = 44;
+const SETSOCKOPT: u64 = 54;
 const EAGAIN: u64 = -11i64 as u64;
 const EINVAL: u64 = -22i64 as u64;
 const NONBLOCK: u64 = 0o4000;
@@ -34,22 +34,21 @@ struct Machine {
 
 impl Machine {
     fn new(number: u8) -> Self {
-        let mut setup = drive::setup(drive::image(Arch::Riscv64));
+        let mut setup = drive::setup(drive::image());
         let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
         setup.net = Some(Card { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
         let (mut back, mut regs) = (drive::Plain::default(), Regs::default());
         let mut os = Libos::new(setup).expect("a good image");
         os.start(&mut regs, &mut back).expect("a good program");
-        let room = regs.general[2] - 4096;
+        let room = regs.general[drive::RSP] - 4096;
         back.write(SpaceId(1), room, &SERVER).expect("the stack");
         Self { os, back, regs, room }
     }
 
     fn call(&mut self, number: u64, args: &[u64]) -> u64 {
-        self.regs.general[17] = number;
-        self.regs.general[10..10 + args.len()].copy_from_slice(args);
+        drive::set_syscall(&mut self.regs, number, args);
         self.os.syscall(&mut self.regs, &mut self.back);
-        self.regs.general[10]
+        self.regs.general[drive::RAX]
     }
 
     fn send_to(&mut self, other: &mut Self) {

@@ -13,25 +13,25 @@ use pollux_libos::{Backend, Libos, Next, Regs, SpaceId, Volume};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, VirtTime};
 use std::collections::BTreeMap;
 
-const OPENAT: u64 = 56;
-const CLOSE: u64 = 57;
-const GETDENTS: u64 = 61;
-const PREAD: u64 = 67;
-const PWRITE: u64 = 68;
-const READLINK: u64 = 78;
-const FSTATAT: u64 = 79;
-const SYNC: u64 = 81;
-const FSYNC: u64 = 82;
-const FTRUNCATE: u64 = 46;
-const MKDIR: u64 = 34;
-const UNLINK: u64 = 35;
-const SYMLINK: u64 = 36;
-const LINK: u64 = 37;
-const CHMOD: u64 = 53;
-const RENAME: u64 = 276;
-const MMAP: u64 = 222;
-const MSYNC: u64 = 227;
-const EXIT: u64 = 94;
+const OPENAT: u64 = 257;
+const CLOSE: u64 = 3;
+const GETDENTS: u64 = 217;
+const PREAD: u64 = 17;
+const PWRITE: u64 = 18;
+const READLINK: u64 = 267;
+const FSTATAT: u64 = 262;
+const SYNC: u64 = 162;
+const FSYNC: u64 = 74;
+const FTRUNCATE: u64 = 77;
+const MKDIR: u64 = 258;
+const UNLINK: u64 = 263;
+const SYMLINK: u64 = 266;
+const LINK: u64 = 265;
+const CHMOD: u64 = 268;
+const RENAME: u64 = 316;
+const MMAP: u64 = 9;
+const MSYNC: u64 = 26;
+const EXIT: u64 = 231;
 
 const HERE: u64 = -100i64 as u64;
 const O_RDWR_CREAT: u64 = 0o102;
@@ -151,7 +151,7 @@ const ROOM: u64 = 1 << 20;
 impl Machine {
     /// A program that runs, with a volume at `/data`.
     fn start(disk: Disk) -> Self {
-        let mut setup = drive::setup(drive::image(pollux_libos::Arch::Riscv64));
+        let mut setup = drive::setup(drive::image());
         setup.volumes = vec![Volume { slot: 0, bytes: disk.safe.len() as u64, at: b"/data".to_vec() }];
         let (mut back, mut regs) = (Plain::default(), Regs::default());
         let mut os = Libos::new(setup).expect("a good image");
@@ -192,17 +192,15 @@ impl Machine {
             self.os.apply(&answer, VirtTime(self.back.now));
         }
         self.back.now += 1000;
-        self.regs.general[17] = number;
-        self.regs.general[10..16].fill(0);
-        self.regs.general[10..10 + args.len()].copy_from_slice(args);
+        drive::set_syscall(&mut self.regs, number, args);
         self.next = self.os.syscall(&mut self.regs, &mut self.back);
         self.go_on();
-        self.regs.general[10] as i64
+        self.regs.general[drive::RAX] as i64
     }
 
     /// An address with these bytes.
     fn put(&mut self, place: u64, bytes: &[u8]) -> u64 {
-        let at = self.regs.general[2] - ROOM + place * 65536;
+        let at = self.regs.general[drive::RSP] - ROOM + place * 65536;
         self.back.write(SpaceId(1), at, bytes).expect("the stack");
         at
     }
@@ -248,12 +246,12 @@ impl Machine {
     fn stat(&mut self, path: &str) -> Vec<u8> {
         let (name, to) = (self.name(0, path), self.put(1, &[]));
         assert_eq!(self.call(FSTATAT, &[HERE, name, to, NOFOLLOW]), 0, "{path}");
-        self.get(to, 128)
+        self.get(to, 144)
     }
 
     fn look_at(&mut self, path: &str, seen: &mut View) {
         let stat = self.stat(path);
-        let mode = u32::from_le_bytes(stat[16..20].try_into().expect("four bytes"));
+        let mode = u32::from_le_bytes(stat[24..28].try_into().expect("four bytes"));
         let size = u64::from_le_bytes(stat[48..56].try_into().expect("eight bytes"));
         let mut content = Vec::new();
         match mode >> 12 {
@@ -422,7 +420,7 @@ fn what_a_program_writes_to_a_shared_mapping_is_durable_after_msync() {
 
 #[test]
 fn what_a_program_writes_to_a_shared_mapping_is_on_the_disk_within_seconds_without_its_asking() {
-    const GETPID: u64 = 172;
+    const GETPID: u64 = 39;
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
     assert_eq!(machine.call(FTRUNCATE, &[fd, 10_000]), 0);
@@ -480,7 +478,7 @@ fn a_volume_as_full_as_memory_allows_is_read_again_whatever_made_room_for_what()
 
 #[test]
 fn who_asks_what_is_mounted_finds_a_volume_with_its_device_and_the_room_that_it_has() {
-    const STATFS: u64 = 43;
+    const STATFS: u64 = 137;
     let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
     let fd = machine.open("/proc/self/mountinfo", 0) as u64;
     let to = machine.put(1, &[]);
@@ -547,10 +545,10 @@ fn a_damaged_volume_is_refused_by_name_and_ends_the_machine() {
 
 #[test]
 fn what_is_copied_into_a_file_with_o_sync_is_safe_when_the_call_comes_back() {
-    const PIPE: u64 = 59;
-    const SENDFILE: u64 = 71;
-    const SPLICE: u64 = 76;
-    const COPY: u64 = 285;
+    const PIPE: u64 = 22;
+    const SENDFILE: u64 = 40;
+    const SPLICE: u64 = 275;
+    const COPY: u64 = 326;
     for call in [SENDFILE, SPLICE, COPY] {
         let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
         let from = machine.open("/from", O_RDWR_CREAT) as u64;

@@ -5,7 +5,7 @@
 //! `--trace` writes system calls down; `--again` runs it a second time with the same inputs, and compares digests; `--moves`
 //! has that second machine go on in another process, by way of a snapshot, at some of these digests.
 
-use pollux_libos::{Arch, Setup};
+use pollux_libos::Setup;
 use pollux_machine::{Build, Freeze, Machine, OwnMemory, Restore, Stop};
 use pollux_native::NativeMachine;
 use pollux_types::{ClockRate, ConsoleId, Digest, Icount, Input, Output, VirtTime};
@@ -22,7 +22,6 @@ const MOVE_STEPS: u64 = 40;
 fn machine(root: &Arc<Vec<u8>>, args: &[String]) -> NativeMachine {
     let bytes = |text: &str| text.as_bytes().to_vec();
     let setup = Setup {
-        arch: Arch::X86_64,
         root: root.clone(),
         args: args.iter().map(|arg| bytes(arg)).collect(),
         env: vec![bytes("PATH=/usr/sbin:/usr/bin:/sbin:/bin"), bytes("HOME=/root"), bytes("LANG=C.UTF-8")],

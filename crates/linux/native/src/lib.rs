@@ -9,13 +9,15 @@
 //!                                                sys::enter ── guest code
 //! ```
 //!
-//! Map: `machine`, `process`, `snapshot` and `talk` are the node's; `file` says where in the machine's memory what is, `slice`
+//! Map: `machine`, `config`, `process`, `initial`, `snapshot` and `talk` are the node's; `file` says where in the machine's memory what is, `slice`
 //! ends the turn of who keeps others waiting, and `watchdog` names who cannot be stopped. In `native/`, `core` is the machine's
 //! loop; `board` what the library OS calls; `patch` makes system calls jump instead of trap; `code` finds instructions that would
 //! show the host; `cpu` says what `cpuid` answers, by a `model`; `sys` has all that is `unsafe`.
 //!
-//! Not here: system calls (`pollux-libos`), the snapshot of a machine that has not begun (`pollux-recipe`).
+//! Not here: system calls (`pollux-libos`).
+mod config;
 mod file;
+mod initial;
 mod machine;
 mod model;
 mod process;
@@ -41,7 +43,7 @@ pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
 use native::{serve::serve, sys::program::start_over_without_chance as start_over};
 pub use process::{ROOT_PLACE, process_of};
-pub use snapshot::{Builder, is_native};
+pub use snapshot::{Builder, FIRST_BYTES, SnapshotError, is_native};
 pub use talk::serve_if_asked;
 
 /// Reads `bytes` as the node reads what a guest's process says, and as the guest's process reads code: for fuzzing.

@@ -3,17 +3,18 @@
 //! Invariants: the guest's process stands still but from [`Machine::run`] until that, or a later one, has brought its answer.
 //! What enters the machine is kept until it runs the next time, for it changes nothing before that.
 
+use crate::config::{Hardware, MachineConfig, disks};
 use crate::file;
+use crate::initial::InitialSnapshot;
 use crate::model::CpuModel;
 use crate::process::Process;
 use crate::slice::{Cutting, ENDS, PIECE_BYTES, SLICE, SLICE_BYTES, STARVED, Slices, bytes_max};
 use crate::snapshot::{Builder, Frozen, Root, Standing};
 use crate::talk::{Answer, Ask, Link, Stopped};
 use crate::watchdog::Watchdog;
+use pollux_libos::Setup;
 use pollux_libos::desk::{DESK, DESK_ROOM};
-use pollux_libos::{Arch, Setup};
 use pollux_machine::{Freeze, Machine, MemorySource, Parts, Restore, Stop};
-use pollux_recipe::{Hardware, Recipe, Remake, Sheet, disks};
 use pollux_types::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, SlotId, VirtTime};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -73,7 +74,7 @@ pub struct NativeMachine {
     asked: Vec<DiskRequest>,
     console_room: usize,
     /// The image of a machine that has not begun.
-    recipe: Recipe,
+    initial: Option<InitialSnapshot>,
     frozen: Option<Box<Frozen>>,
     /// The guest's process keeps what an image needs, and there is none any more.
     thaws: bool,
@@ -100,7 +101,7 @@ impl NativeMachine {
         Self::begin(setup, hardware, None, model)
     }
 
-    fn begin(
+    pub(crate) fn begin(
         setup: Setup,
         mut hardware: Hardware,
         cpu: Option<Vec<u8>>,
@@ -110,7 +111,8 @@ impl NativeMachine {
         let root = (*setup.root).as_ref();
         memory.write_all_at(root, file::ROOT)?;
         let root_bytes = root.len() as u64;
-        let ask = Ask::Begin { sheet: Box::new(Sheet::of(&setup, &hardware)), cpu, model, root_bytes };
+        let ask =
+            Ask::Begin { sheet: Box::new(MachineConfig::of(&setup, &hardware)), cpu, model, root_bytes };
         let (process, link, answer) = Process::start(&memory, &ask)?;
         let Answer::Began { cpu } = answer else { return Err(confused()) };
         hardware.more = cpu;
@@ -120,7 +122,7 @@ impl NativeMachine {
 
     /// The machine whose memory `memory` is, where that was copied.
     pub(crate) fn resume(standing: Standing, memory: File, root: Root) -> Result<Self, BuildError> {
-        let (setup, hardware) = standing.sheet.parts(Arch::X86_64, Arc::new([]));
+        let (setup, hardware) = standing.sheet.parts(Arc::new([]));
         let ask = Ask::Resume { identity: standing.identity, root_bytes: root.bytes };
         let (process, link, answer) = Process::start(&memory, &ask)?;
         let Answer::Resumed { steps, clock, is_amid, room } = answer else { return Err(confused()) };
@@ -163,7 +165,7 @@ impl NativeMachine {
             outputs: VecDeque::new(),
             asked: Vec::new(),
             console_room: 0,
-            recipe: Recipe::default(),
+            initial: None,
             frozen: None,
             thaws: false,
             slices: Slices::default(),
@@ -511,29 +513,20 @@ impl Machine for NativeMachine {
     }
 }
 
-impl Remake for NativeMachine {
-    const SHEET: u16 = 0x0111;
-    const ARCH: Arch = Arch::X86_64;
-    type Error = BuildError;
-
-    fn remake(setup: Setup, hardware: Hardware, _memory: Box<dyn MemorySource>) -> Result<Self, BuildError> {
-        let cpu = hardware.more.clone();
-        Self::begin(setup, hardware, Some(cpu), CpuModel::Host)
-    }
-}
-
 impl Freeze for NativeMachine {
     fn freeze(&mut self) {
         self.thaw();
         if self.is_new {
-            return self.recipe.freeze::<Self>(self.steps, &self.setup, &self.hardware);
+            let config = MachineConfig::of(&self.setup, &self.hardware);
+            self.initial = Some(InitialSnapshot::new(&config, self.setup.root.clone()));
+            return;
         }
         let inputs = self.take_inputs();
         let Answer::Frozen { identity } = self.ask(&Ask::Freeze { inputs }) else {
             self.process.lose("it answers something else")
         };
         self.thaws = false;
-        let sheet = Sheet::of(&self.setup, &self.hardware);
+        let sheet = MachineConfig::of(&self.setup, &self.hardware);
         let standing = Standing { sheet, identity, asked: self.asked.clone() };
         let frozen = self.read(Frozen::new(&self.memory, &standing, &self.root));
         self.frozen = Some(Box::new(frozen));
@@ -548,7 +541,7 @@ impl Freeze for NativeMachine {
                 }
                 self.read(measured)
             }
-            None => self.recipe.measure(),
+            None => self.initial.as_ref().map(|initial| initial.bytes),
         }
     }
 
@@ -558,12 +551,12 @@ impl Freeze for NativeMachine {
                 let read = frozen.read(pages_max, out);
                 self.read(read)
             }
-            None => self.recipe.read(pages_max, out),
+            None => self.initial.as_mut().is_some_and(|initial| initial.read(pages_max, out)),
         }
     }
 
     fn thaw(&mut self) {
-        self.recipe.thaw();
+        self.initial = None;
         self.thaws |= self.frozen.take().is_some();
     }
 }
@@ -572,8 +565,8 @@ impl Restore for NativeMachine {
     const KIND: &'static str = "x86-64-native";
     type Builder = Builder;
 
-    fn builder(memory: Box<dyn MemorySource>) -> Builder {
-        Builder::new(memory)
+    fn builder(_memory: Box<dyn MemorySource>) -> Builder {
+        Builder::new()
     }
 
     fn parts(&self) -> Parts {

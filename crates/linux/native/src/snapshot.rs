@@ -7,17 +7,18 @@
 //! ```
 //!
 //! The library OS's part is copied when the machine is frozen, for it is small; the guest's is read while the guest goes on,
-//! whose process keeps what it overwrites (`native::sys::memory`). A machine that has not begun has the snapshot of a recipe
-//! (`pollux-recipe`) instead, which every build can read.
+//! whose process keeps what it overwrites (`native::sys::memory`). A machine that has not begun has another snapshot
+//! (`initial`).
 //!
 //! Invariant: what is read here of the machine's file is bytes and no more; a false page makes a false machine, in a process
 //! that may do no more than any guest's.
 
+use crate::config::MachineConfig;
 use crate::file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, read_kept, touched};
+use crate::initial::InitialBuilder;
 use crate::machine::{BuildError, NativeMachine};
-use pollux_codec::snapshot::{HEADER_BYTES, Item, Reader, SECTION_BYTES, SectionSum, header};
-use pollux_machine::{Build, MemorySource};
-use pollux_recipe::{FIRST_BYTES, RecipeError, Sheet, is_of};
+use pollux_codec::snapshot::{ContainerError, HEADER_BYTES, Item, Reader, SECTION_BYTES, SectionSum, header};
+use pollux_machine::Build;
 use pollux_types::DiskRequest;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -26,13 +27,47 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// Section kinds. That of the root image is a recipe's, too.
-mod kind {
+/// Section kinds.
+pub(crate) mod kind {
+    pub(crate) const CONFIG: u16 = 0x0111;
     pub(super) const MACHINE: u16 = 0x0112;
-    pub(super) const ROOT: u16 = 0x0103;
+    pub(crate) const ROOT: u16 = 0x0103;
     pub(super) const MEMORY: u16 = 0x0113;
 }
-const V1: u16 = 1;
+pub(crate) const V1: u16 = 1;
+
+/// How many bytes of a snapshot [`is_native`] needs.
+pub const FIRST_BYTES: usize = HEADER_BYTES + 2;
+
+/// Why a snapshot is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    /// The container is damaged, or the bytes are not a snapshot.
+    #[error(transparent)]
+    Container(#[from] ContainerError),
+    /// A section is missing or damaged.
+    #[error("section {kind:#06x} of the machine's snapshot is missing or damaged; write the snapshot again")]
+    Section {
+        /// The section's kind, as in `docs/wire.md`.
+        kind: u16,
+    },
+    /// Another version of Pollux wrote it.
+    #[error(
+        "section {kind:#06x} of the machine's snapshot has version {found}, and this build reads {known}: use \
+         the build that wrote it, or write the snapshot again"
+    )]
+    Version {
+        /// The section's kind, as in `docs/wire.md`.
+        kind: u16,
+        /// The version in the snapshot.
+        found: u16,
+        /// The version that this build reads.
+        known: u16,
+    },
+    /// The machine cannot be built.
+    #[error(transparent)]
+    Build(BuildError),
+}
 
 /// Why a machine that has begun cannot go on here.
 pub(crate) const OTHER_BUILD: &str = "the machine runs on another build of Pollux, or on a host that does not let Pollux choose its addresses (the system call \"personality\"): have the same program on both hosts, and let it call that";
@@ -45,14 +80,17 @@ const RUN_BYTES: usize = 256 << 10;
 /// Whether a snapshot that begins like this is a native machine's.
 #[must_use]
 pub fn is_native(first: &[u8]) -> bool {
-    is_of::<NativeMachine>(first)
-        || first.get(HEADER_BYTES..FIRST_BYTES) == Some(&kind::MACHINE.to_le_bytes()[..])
+    starts_with(first, kind::CONFIG) || starts_with(first, kind::MACHINE)
+}
+
+fn starts_with(first: &[u8], section: u16) -> bool {
+    first.get(HEADER_BYTES..FIRST_BYTES) == Some(&section.to_le_bytes()[..])
 }
 
 /// What a machine is besides its memory: whatever its node must know to go on with it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    pub(crate) sheet: Sheet,
+    pub(crate) sheet: MachineConfig,
     /// Of the program that its memory belongs to.
     pub(crate) identity: u64,
     /// What its disks have been asked for and have not answered.
@@ -220,45 +258,41 @@ pub struct Builder {
 
 enum Kind {
     /// Too little has come to tell.
-    Unknown(Box<dyn MemorySource>),
-    Recipe(pollux_recipe::Builder<NativeMachine>),
+    Unknown,
+    Initial(InitialBuilder),
     Image(Box<ImageBuilder>),
     /// What came was refused.
     Spoilt,
 }
 
-type Refused = RecipeError<BuildError>;
-
 impl Builder {
     /// One for a machine of which nothing is known.
     #[must_use]
-    pub(crate) fn new(memory: Box<dyn MemorySource>) -> Self {
-        Self { first: Vec::new(), kind: Kind::Unknown(memory) }
+    pub(crate) fn new() -> Self {
+        Self { first: Vec::new(), kind: Kind::Unknown }
     }
 
-    fn choose(&mut self) -> Result<(), Refused> {
-        if let Kind::Unknown(memory) = std::mem::replace(&mut self.kind, Kind::Spoilt) {
-            let is_recipe = is_of::<NativeMachine>(&self.first) || !is_native(&self.first);
-            self.kind = if is_recipe {
-                Kind::Recipe(pollux_recipe::Builder::new(memory))
-            } else {
-                Kind::Image(Box::new(ImageBuilder::new().map_err(lost)?))
-            };
-        }
+    fn choose(&mut self) -> Result<(), SnapshotError> {
+        self.kind = Kind::Spoilt;
+        self.kind = if starts_with(&self.first, kind::MACHINE) {
+            Kind::Image(Box::new(ImageBuilder::new().map_err(lost)?))
+        } else {
+            Kind::Initial(InitialBuilder::default())
+        };
         Ok(())
     }
 }
 
-fn lost(error: io::Error) -> Refused {
-    RecipeError::Build(BuildError::Process(error))
+fn lost(error: io::Error) -> SnapshotError {
+    SnapshotError::Build(BuildError::Process(error))
 }
 
 impl Build for Builder {
     type Machine = NativeMachine;
-    type Error = Refused;
+    type Error = SnapshotError;
 
-    fn push(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        let is_known = !matches!(self.kind, Kind::Unknown(_));
+    fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        let is_known = !matches!(self.kind, Kind::Unknown);
         if !is_known {
             self.first.extend_from_slice(bytes);
             if self.first.len() < FIRST_BYTES {
@@ -269,27 +303,27 @@ impl Build for Builder {
         let first = std::mem::take(&mut self.first);
         let bytes = if is_known { bytes } else { &first };
         match &mut self.kind {
-            Kind::Recipe(builder) => builder.push(bytes),
+            Kind::Initial(builder) => builder.push(bytes),
             Kind::Image(builder) => builder.push(bytes),
-            Kind::Unknown(_) | Kind::Spoilt => Ok(()),
+            Kind::Unknown | Kind::Spoilt => Ok(()),
         }
     }
 
-    fn finish(mut self) -> Result<NativeMachine, Refused> {
+    fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
         let first = std::mem::take(&mut self.first);
-        if matches!(self.kind, Kind::Unknown(_)) {
+        if matches!(self.kind, Kind::Unknown) {
             self.choose()?;
         }
         match self.kind {
-            Kind::Recipe(mut builder) => {
+            Kind::Initial(mut builder) => {
                 builder.push(&first)?;
                 builder.finish()
             }
             Kind::Image(builder) => {
                 let (standing, memory, root) = builder.parts()?;
-                NativeMachine::resume(standing, memory, root).map_err(RecipeError::Build)
+                NativeMachine::resume(standing, memory, root).map_err(SnapshotError::Build)
             }
-            Kind::Unknown(_) | Kind::Spoilt => Err(missing(kind::MACHINE)),
+            Kind::Unknown | Kind::Spoilt => Err(missing(kind::MACHINE)),
         }
     }
 }
@@ -300,8 +334,8 @@ pub(crate) fn read_anything(bytes: &[u8]) -> bool {
     bytes.chunks(1000).try_for_each(|piece| builder.push(piece)).and_then(|()| builder.parts()).is_ok()
 }
 
-fn missing(kind: u16) -> Refused {
-    RecipeError::Section { kind }
+fn missing(kind: u16) -> SnapshotError {
+    SnapshotError::Section { kind }
 }
 
 /// Puts the pages of a snapshot where they belong, as they come.
@@ -333,7 +367,7 @@ impl ImageBuilder {
         })
     }
 
-    fn push(&mut self, mut bytes: &[u8]) -> Result<(), Refused> {
+    fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
         while let Some(item) = self.reader.next(&mut bytes)? {
             match item {
                 Item::Begin { kind, version: V1, .. } => self.section = kind,
@@ -353,7 +387,7 @@ impl ImageBuilder {
         Ok(())
     }
 
-    fn take_pages(&mut self, mut content: &[u8]) -> Result<(), Refused> {
+    fn take_pages(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
             let (some, rest) = content.split_at(content.len().min(ENTRY - self.entry.len()));
             self.entry.extend_from_slice(some);
@@ -379,7 +413,7 @@ impl ImageBuilder {
     }
 
     /// What the machine is made of, once all has come.
-    fn parts(self) -> Result<(Standing, File, Root), Refused> {
+    fn parts(self) -> Result<(Standing, File, Root), SnapshotError> {
         self.reader.finish()?;
         self.file.write_all_at(&self.run.1, self.run.0).map_err(lost)?;
         for kind in [kind::MACHINE, kind::ROOT, kind::MEMORY] {
@@ -392,7 +426,7 @@ impl ImageBuilder {
         }
         // Its checksum is right, so whoever wrote it has other words.
         let standing = postcard::from_bytes(&self.standing)
-            .map_err(|_| RecipeError::Build(BuildError::Refused(OTHER_BUILD.into())))?;
+            .map_err(|_| SnapshotError::Build(BuildError::Refused(OTHER_BUILD.into())))?;
         Ok((standing, self.file, Root { bytes: self.root.len(), sum: Some(self.root) }))
     }
 }

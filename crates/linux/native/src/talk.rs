@@ -4,8 +4,8 @@
 //! bounded, and read by a decoder that any bytes can be given to; all that follows from a false one is a machine that says
 //! and does what its guest likes, which it does anyway.
 
+use crate::config::MachineConfig;
 use crate::watchdog::Computing;
-use pollux_recipe::Sheet;
 use pollux_types::{ClockRate, Digest, Icount, Input, Output, VirtTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ pub(crate) fn owned(fd: impl AsFd) -> io::Result<File> {
 pub(crate) enum Ask {
     /// Make the machine. Its memory (`file`) is this process's standard output, with the root image in it.
     Begin {
-        sheet: Box<Sheet>,
+        sheet: Box<MachineConfig>,
         /// The CPU that its programs know, as the guest's process has written it down; at first the host's as `model`.
         cpu: Option<Vec<u8>>,
         model: crate::CpuModel,

@@ -22,7 +22,6 @@ pub mod digest;
 pub mod engine;
 pub mod hart;
 mod mmu;
-pub mod programs;
 pub mod ram;
 pub mod sbi;
 mod sbi_host;

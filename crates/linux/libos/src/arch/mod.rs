@@ -1,25 +1,31 @@
-//! What differs between the architectures: numbers of calls, registers, layouts of a few structures, signal frames.
+//! The x86-64 Linux ABI: syscall numbers, registers, the address space, `struct stat` and signal frames.
 //!
-//! Invariant: no other file of this crate asks which architecture it is; it asks [`Arch`] for the difference.
-//!
-//! Not here: what a call does. Calls that only x86-64 has are the same as newer ones with fewer arguments (`call`).
+//! Not here: what a syscall does (`call`).
 
 mod numbers;
-mod riscv64;
 mod x86_64;
 
 pub use numbers::Sys;
-pub(crate) use riscv64::TRAMPOLINE as RISCV64_TRAMPOLINE;
+pub(crate) use x86_64::{pop_frame, push_frame, stat};
 
 use alloc::vec::Vec;
 use core::ops::Range;
+
+/// `uname -m`.
+pub(crate) const MACHINE: &str = "x86_64";
+/// `AT_HWCAP`: CPUID.1:EDX of the baseline x86-64 (fpu, tsc, cx8, cmov, mmx, fxsr, sse, sse2).
+pub(crate) const HWCAP: u64 = 1 | 1 << 4 | 1 << 8 | 1 << 15 | 0b111 << 23 | 1 << 26;
+/// What programs may map. The native machine (`pollux-native`) uses the addresses below and above.
+pub(crate) const ADDRESSES: Range<u64> = 0x10_0000..0x5000_0000_0000;
+/// Where a position-independent executable is loaded: within a jump's reach of executables at fixed addresses.
+pub(crate) const PIE_BASE: u64 = 0x4000_0000;
 
 /// The integer registers of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C)]
 pub struct Regs {
-    /// By number. riscv64: `x0` to `x31`. x86-64: as instructions encode them (`rax rcx rdx rbx rsp rbp rsi rdi r8` to
-    /// `r15`), then `rflags`, `fs_base`, `gs_base`.
+    /// In the order in which instructions encode them (`rax rcx rdx rbx rsp rbp rsi rdi r8` to `r15`), then `rflags`,
+    /// `fs_base`, `gs_base`. The rest is unused.
     pub general: [u64; 32],
     /// The next instruction; after a system call, the one behind it.
     pub pc: u64,
@@ -27,16 +33,7 @@ pub struct Regs {
     pub again: u64,
 }
 
-/// An architecture of guests.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Arch {
-    /// RV64GC, with the calls of `asm-generic`.
-    Riscv64,
-    /// x86-64, without the 32-bit and x32 calls.
-    X86_64,
-}
-
-/// What of a file `stat` says, before an architecture has laid it out.
+/// What of a file `stat` says, before it is laid out as `struct stat`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Stat {
     pub(crate) dev: u64,
@@ -108,169 +105,39 @@ pub(crate) fn get_u32(from: &[u8], at: usize) -> u32 {
     from.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
-impl Arch {
-    /// The call with this number.
-    #[must_use]
+impl Regs {
+    /// The registers with which a program starts.
+    pub(crate) fn at_entry(pc: u64, stack: u64) -> Self {
+        let mut regs = Self { pc, ..Self::default() };
+        regs.set_stack(stack);
+        regs.general[x86_64::FLAGS] = x86_64::FIXED_FLAGS;
+        regs
+    }
+
     #[inline]
-    pub fn call(self, number: u64) -> Option<Sys> {
-        let table = match self {
-            Self::Riscv64 => &numbers::RISCV64,
-            Self::X86_64 => &numbers::X86_64,
-        };
-        usize::try_from(number).ok().and_then(|number| *table.get(number)?)
+    pub(crate) fn syscall_number(&self) -> u64 {
+        self.general[x86_64::RAX]
     }
 
-    /// `uname -m`.
-    #[must_use]
-    pub fn machine(self) -> &'static str {
-        match self {
-            Self::Riscv64 => "riscv64",
-            Self::X86_64 => "x86_64",
-        }
-    }
-
-    /// `e_machine` of its programs.
-    pub(crate) fn elf_machine(self) -> u16 {
-        match self {
-            Self::Riscv64 => 243,
-            Self::X86_64 => 62,
-        }
-    }
-
-    /// `AT_HWCAP`.
-    pub(crate) fn hwcap(self) -> u64 {
-        match self {
-            // The letters I, M, A, F, D and C.
-            Self::Riscv64 => "IMAFDC".bytes().fold(0, |bits, letter| bits | 1 << (letter - b'A')),
-            // CPUID.1:EDX of the least x86-64: fpu, tsc, cx8, cmov, mmx, fxsr, sse, sse2.
-            Self::X86_64 => 1 | 1 << 4 | 1 << 8 | 1 << 15 | 0b111 << 23 | 1 << 26,
-        }
-    }
-
-    /// What programs may map.
-    pub(crate) fn addresses(self) -> Range<u64> {
-        match self {
-            Self::Riscv64 => 0x1_0000..1 << 38,
-            // Below and above is what a native machine needs for itself (`pollux-native`).
-            Self::X86_64 => 0x10_0000..0x5000_0000_0000,
-        }
-    }
-
-    /// Where a program goes that can lie anywhere.
-    pub(crate) fn program_start(self) -> u64 {
-        match self {
-            Self::Riscv64 => (self.addresses().end / 3 * 2) & !0xff_ffff,
-            // Within a jump's reach of programs that lie at the bottom.
-            Self::X86_64 => 0x4000_0000,
-        }
-    }
-
-    fn stack_register(self) -> usize {
-        match self {
-            Self::Riscv64 => riscv64::SP,
-            Self::X86_64 => x86_64::RSP,
-        }
-    }
-
-    /// The number that a call was made with.
     #[inline]
-    pub(crate) fn number(self, regs: &Regs) -> u64 {
-        match self {
-            Self::Riscv64 => regs.general[riscv64::A7],
-            Self::X86_64 => regs.general[x86_64::RAX],
-        }
+    pub(crate) fn arguments(&self) -> [u64; 6] {
+        x86_64::ARGUMENTS.map(|register| self.general[register])
     }
 
-    /// Its arguments.
     #[inline]
-    pub(crate) fn arguments(self, regs: &Regs) -> [u64; 6] {
-        let places = match self {
-            Self::Riscv64 => riscv64::ARGUMENTS,
-            Self::X86_64 => x86_64::ARGUMENTS,
-        };
-        places.map(|place| regs.general[place])
+    pub(crate) fn set_result(&mut self, result: u64) {
+        self.general[x86_64::RAX] = result;
     }
 
-    /// Gives a call its result.
-    #[inline]
-    pub(crate) fn set_result(self, regs: &mut Regs, result: u64) {
-        match self {
-            Self::Riscv64 => regs.general[riscv64::A0] = result,
-            Self::X86_64 => regs.general[x86_64::RAX] = result,
-        }
+    pub(crate) fn stack(&self) -> u64 {
+        self.general[x86_64::RSP]
     }
 
-    /// The stack pointer.
-    pub(crate) fn stack(self, regs: &Regs) -> u64 {
-        regs.general[self.stack_register()]
+    pub(crate) fn set_stack(&mut self, stack: u64) {
+        self.general[x86_64::RSP] = stack;
     }
 
-    /// Sets it.
-    pub(crate) fn set_stack(self, regs: &mut Regs, stack: u64) {
-        regs.general[self.stack_register()] = stack;
-    }
-
-    /// The flags that a program begins with, where there are any.
-    pub(crate) fn set_first_flags(self, regs: &mut Regs) {
-        if self == Self::X86_64 {
-            regs.general[x86_64::FLAGS] = x86_64::FIXED_FLAGS;
-        }
-    }
-
-    /// Sets the thread pointer.
-    pub(crate) fn set_thread_pointer(self, regs: &mut Regs, pointer: u64) {
-        match self {
-            Self::Riscv64 => regs.general[riscv64::TP] = pointer,
-            Self::X86_64 => regs.general[x86_64::FS_BASE] = pointer,
-        }
-    }
-
-    /// `clone`'s arguments in the order flags, stack, parent's and child's place for the id, thread pointer.
-    pub(crate) fn clone_arguments(self, a: [u64; 6]) -> [u64; 5] {
-        match self {
-            Self::Riscv64 => [a[0], a[1], a[2], a[4], a[3]],
-            Self::X86_64 => [a[0], a[1], a[2], a[3], a[4]],
-        }
-    }
-
-    /// Whether `struct epoll_event` has no gap between its two fields.
-    pub(crate) fn packs_epoll_events(self) -> bool {
-        self == Self::X86_64
-    }
-
-    /// Whether `struct sigaction` has a field for the restorer.
-    pub(crate) fn has_restorer(self) -> bool {
-        self == Self::X86_64
-    }
-
-    /// `struct stat`.
-    pub(crate) fn stat(self, stat: &Stat) -> Vec<u8> {
-        match self {
-            Self::Riscv64 => riscv64::stat(stat),
-            Self::X86_64 => x86_64::stat(stat),
-        }
-    }
-
-    /// Puts a signal frame below `stack` and the registers into the handler. `None`: the stack is not there.
-    pub(crate) fn push_frame(
-        self,
-        memory: &mut dyn FrameMemory,
-        regs: &mut Regs,
-        stack: u64,
-        vectors: &[u8],
-        frame: &Frame,
-    ) -> Option<()> {
-        match self {
-            Self::Riscv64 => riscv64::push_frame(memory, regs, stack, vectors, frame),
-            Self::X86_64 => x86_64::push_frame(memory, regs, stack, vectors, frame),
-        }
-    }
-
-    /// Takes the frame that the stack pointer points to back. `None`: there is none.
-    pub(crate) fn pop_frame(self, memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Returned> {
-        match self {
-            Self::Riscv64 => riscv64::pop_frame(memory, regs),
-            Self::X86_64 => x86_64::pop_frame(memory, regs),
-        }
+    pub(crate) fn set_thread_pointer(&mut self, pointer: u64) {
+        self.general[x86_64::FS_BASE] = pointer;
     }
 }

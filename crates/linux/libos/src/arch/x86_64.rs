@@ -56,7 +56,8 @@ const MAGIC2: u32 = 0x4650_5845;
 /// The largest area that is taken back: AVX-512 and all that Linux knows fit.
 const XSAVE_BYTES_MAX: usize = 16 << 10;
 
-pub(super) fn stat(s: &Stat) -> Vec<u8> {
+/// `struct stat`.
+pub(crate) fn stat(s: &Stat) -> Vec<u8> {
     let mut to = vec![0; 144];
     put_u64(&mut to, 0, s.dev);
     put_u64(&mut to, 8, s.ino);
@@ -89,7 +90,8 @@ fn framed(vectors: &[u8]) -> Vec<u8> {
     to
 }
 
-pub(super) fn push_frame(
+/// Puts a signal frame below `stack` and points the registers at the handler. `None`: the stack is not mapped.
+pub(crate) fn push_frame(
     memory: &mut dyn FrameMemory,
     regs: &mut Regs,
     stack: u64,
@@ -135,7 +137,8 @@ pub(super) fn push_frame(
     Some(())
 }
 
-pub(super) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Returned> {
+/// Reads the signal frame at the stack pointer. `None`: it is not mapped.
+pub(crate) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Returned> {
     // `ret` has taken the return address.
     let from = memory.get(regs.general[RSP].checked_sub(8)?, FRAME_BYTES)?;
     let mut back = Regs { general: regs.general, pc: get_u64(&from, RIP), again: 0 };

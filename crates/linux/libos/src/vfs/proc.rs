@@ -248,17 +248,12 @@ impl Libos {
             }
             Text::Uptime => format!("{seconds}.{hundredths:02} 0.00\n").into_bytes(),
             Text::LoadAverage => format!("0.00 0.00 0.00 1/{} {}\n", self.tasks.len(), self.next_id).into_bytes(),
-            Text::CpuInfo => match self.setup.arch {
-                crate::Arch::Riscv64 => {
-                    "processor\t: 0\nhart\t\t: 0\nisa\t\t: rv64imafdc\nmmu\t\t: sv39\nuarch\t\t: pollux\n\n".into()
-                }
-                crate::Arch::X86_64 => {
-                    "processor\t: 0\nvendor_id\t: Pollux\ncpu family\t: 6\nmodel\t\t: 0\nmodel name\t: Pollux\nstepping\t: 0\n\
-                     cpu MHz\t\t: 1000.000\ncache size\t: 4096 KB\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\
-                     flags\t\t: fpu tsc cx8 cmov mmx fxsr sse sse2 syscall nx lm\n\n"
-                        .into()
-                }
-            },
+            Text::CpuInfo => {
+                "processor\t: 0\nvendor_id\t: Pollux\ncpu family\t: 6\nmodel\t\t: 0\nmodel name\t: Pollux\nstepping\t: 0\n\
+                 cpu MHz\t\t: 1000.000\ncache size\t: 4096 KB\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\
+                 flags\t\t: fpu tsc cx8 cmov mmx fxsr sse sse2 syscall nx lm\n\n"
+                    .into()
+            }
             Text::Uuid => {
                 let bytes = self.random_bytes(16);
                 let hex: String = bytes.iter().fold(String::new(), |mut hex, byte| {

@@ -157,7 +157,7 @@ pub(super) fn furnish(vfs: &mut Vfs, setup: &Setup) {
     {
         folder.has_processes = true;
     }
-    let version = format!("#1 SMP {}\n", setup.arch.machine());
+    let version = format!("#1 SMP {}\n", crate::arch::MACHINE);
     put(
         vfs,
         "/proc/sys/kernel/version",

@@ -1,6 +1,6 @@
 //! The calls that say what a file is: `fstat`, `newfstatat`, `statx`, `statfs`.
 //!
-//! Not here: what is said (`calls`, `Libos::stat`), how an architecture lays it out (`arch`).
+//! Not here: what is said (`calls`, `Libos::stat`), the layout of `struct stat` (`arch`).
 
 use super::saved::volume_of;
 use super::{Node, ROOT};
@@ -13,7 +13,7 @@ impl Turn<'_> {
     pub(crate) fn fstat(&mut self, fd: u64, to: u64) -> Answer {
         let file = self.any_file(fd)?;
         let stat = self.os.stat(Node::Open(file))?;
-        let bytes = self.os.setup.arch.stat(&stat);
+        let bytes = crate::arch::stat(&stat);
         self.write(to, &bytes)?;
         Ok(0)
     }
@@ -24,7 +24,7 @@ impl Turn<'_> {
         }
         let node = self.find_at(fd, path, flags)?;
         let stat = self.os.stat(node)?;
-        let bytes = self.os.setup.arch.stat(&stat);
+        let bytes = crate::arch::stat(&stat);
         self.write(to, &bytes)?;
         Ok(0)
     }

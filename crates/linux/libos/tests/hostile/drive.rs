@@ -7,8 +7,7 @@
 mod tar;
 
 use pollux_libos::{
-    Arch, Backend, Card, Fault, FaultKind, Libos, MapChange, Next, NoMemory, ObjectId, Regs, Setup, SpaceId,
-    TaskId,
+    Backend, Card, Fault, FaultKind, Libos, MapChange, Next, NoMemory, ObjectId, Regs, Setup, SpaceId, TaskId,
 };
 use pollux_types::{ConsoleId, Input, VirtTime};
 use std::collections::BTreeMap;
@@ -16,10 +15,22 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const PAGE: u64 = 4096;
-/// No architecture has addresses for its guests beyond.
+/// The end of the addresses that a guest may map.
 pub(crate) const ADDRESSES_END: u64 = 0x5000_0000_0000;
 /// Pages that the guest may have.
 const PAGES_MAX: usize = 4096;
+
+/// Indices into [`Regs::general`].
+pub(crate) const RAX: usize = 0;
+pub(crate) const RSP: usize = 4;
+
+/// Loads the registers for a syscall. Missing arguments are zero.
+pub(crate) fn set_syscall(regs: &mut Regs, number: u64, args: &[u64]) {
+    regs.general[RAX] = number;
+    for (index, register) in [7, 6, 2, 10, 8, 9].into_iter().enumerate() {
+        regs.general[register] = args.get(index).copied().unwrap_or(0);
+    }
+}
 
 /// Memory without protection, page by page.
 #[derive(Default)]
@@ -140,7 +151,7 @@ impl Backend for Plain {
     fn drop_task(&mut self, _: TaskId) {}
 
     fn vectors(&mut self) -> Vec<u8> {
-        vec![0; 264]
+        vec![0; 512]
     }
 
     fn set_vectors(&mut self, _: &[u8]) -> bool {
@@ -149,7 +160,7 @@ impl Backend for Plain {
 }
 
 /// A program of no instructions.
-fn program(arch: Arch) -> Vec<u8> {
+fn program() -> Vec<u8> {
     let mut elf = vec![0; 4096];
     elf[..16].copy_from_slice(b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0");
     let words: [(usize, u64); 9] = [
@@ -164,19 +175,18 @@ fn program(arch: Arch) -> Vec<u8> {
         (88, 0),
     ];
     words.iter().for_each(|(at, word)| elf[*at..at + 8].copy_from_slice(&word.to_le_bytes()));
-    elf[16..20].copy_from_slice(&[2, 0, if arch == Arch::X86_64 { 62 } else { 243 }, 0]);
+    elf[16..20].copy_from_slice(&[2, 0, 62, 0]);
     elf[52..58].copy_from_slice(&[64, 0, 56, 0, 1, 0]);
     elf
 }
 
 /// A root image with that alone.
-pub(crate) fn image(arch: Arch) -> Vec<u8> {
-    tar::entry("program", b'0', "", &program(arch))
+pub(crate) fn image() -> Vec<u8> {
+    tar::entry("program", b'0', "", &program())
 }
 
 pub(crate) fn setup(root: Vec<u8>) -> Setup {
     Setup {
-        arch: Arch::Riscv64,
         root: Arc::new(root),
         args: vec![b"/program".to_vec()],
         env: Vec::new(),
@@ -215,35 +225,25 @@ struct Guest {
 }
 
 impl Guest {
-    fn start(arch: Arch, root: Vec<u8>) -> Option<Self> {
+    fn start(root: Vec<u8>) -> Option<Self> {
         let net = Some(Card { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
-        let os = Libos::new(Setup { arch, net, ..setup(root) }).ok()?;
+        let os = Libos::new(Setup { net, ..setup(root) }).ok()?;
         let mut guest = Self { os, regs: Regs::default(), back: Plain::default() };
         guest.os.start(&mut guest.regs, &mut guest.back).ok().map(|_| guest)
     }
 
-    /// Which registers have the stack, a call's number, and its arguments.
-    fn registers(&self) -> (usize, usize, [usize; 6]) {
-        match self.os.setup().arch {
-            Arch::Riscv64 => (2, 17, [10, 11, 12, 13, 14, 15]),
-            Arch::X86_64 => (4, 0, [7, 6, 2, 10, 8, 9]),
-        }
-    }
-
     fn stack(&self) -> u64 {
-        self.regs.general[self.registers().0]
+        self.regs.general[RSP]
     }
 
     fn call(&mut self, number: u64, args: &[u64]) -> Next {
-        let (_, first, places) = self.registers();
-        self.regs.general[first] = number;
-        places.iter().zip(args).for_each(|(&place, &arg)| self.regs.general[place] = arg);
+        set_syscall(&mut self.regs, number, args);
         self.os.syscall(&mut self.regs, &mut self.back)
     }
 
     /// Both ends of a pseudo-terminal, whose path chance would never spell.
     fn open_pty(&mut self) {
-        let (openat, ioctl) = if self.os.setup().arch == Arch::X86_64 { (257, 16) } else { (56, 29) };
+        let (openat, ioctl) = (257, 16);
         let room = self.stack() - PAGE;
         self.store(room, b"/dev/ptmx\0\0\0\0");
         // Neither waits. `TIOCSPTLCK`, `TIOCGPTPEER`.
@@ -261,9 +261,9 @@ impl Guest {
 }
 
 /// Whether a program starts that may lie anywhere and has an interpreter, with damage to the headers of both.
-fn load_program(arch: Arch, damage: &[u8]) -> bool {
+fn load_program(damage: &[u8]) -> bool {
     const HEADERS: usize = 256;
-    let mut interpreter = program(arch);
+    let mut interpreter = program();
     interpreter[16] = 3;
     let mut main = interpreter.clone();
     // A second segment, `PT_INTERP`: where its path is, and how long.
@@ -273,7 +273,7 @@ fn load_program(arch: Arch, damage: &[u8]) -> bool {
     main[..HEADERS].copy_from_slice(&both[..HEADERS]);
     interpreter[..HEADERS].copy_from_slice(&both[HEADERS..]);
     let root = [tar::entry("program", b'0', "", &main), tar::entry("ld", b'0', "", &interpreter)];
-    Guest::start(arch, root.concat()).is_some()
+    Guest::start(root.concat()).is_some()
 }
 
 /// Whether netlink answers damaged requests: for all links, addresses and routes, and for one link by its name.
@@ -281,28 +281,26 @@ fn ask_netlink(damage: &[u8]) -> bool {
     let request =
         |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
     let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), damage);
-    let mut guest = Guest::start(Arch::X86_64, image(Arch::X86_64)).expect("a good program");
+    let mut guest = Guest::start(image()).expect("a good program");
     let room = guest.stack() - PAGE;
     guest.store(room, &requests);
     // `socket` that never waits, `write`, `read`.
     guest.call(41, &[16, 0o4003, 0]);
     guest.call(1, &[3, room, (requests.len() - damage.len() % 4) as u64]);
     guest.call(0, &[3, room, PAGE]);
-    (1..=PAGE).contains(&guest.regs.general[0])
+    (1..=PAGE).contains(&guest.regs.general[RAX])
 }
 
 /// One guest. Whether what was damaged was taken all the same.
 pub(crate) fn check(bytes: &[u8]) -> bool {
     let Some((first, rest)) = bytes.split_first() else { return false };
-    let arch = if first & 8 == 0 { Arch::Riscv64 } else { Arch::X86_64 };
     match first % 8 {
-        1 => Guest::start(arch, [image(arch), tar::sealed(rest.to_vec())].concat()).is_some(),
-        3 => Guest::start(arch, [image(arch), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat())
-            .is_some(),
-        5 => load_program(arch, rest),
+        1 => Guest::start([image(), tar::sealed(rest.to_vec())].concat()).is_some(),
+        3 => Guest::start([image(), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat()).is_some(),
+        5 => load_program(rest),
         7 => ask_netlink(rest),
         _ => {
-            make_calls(Guest::start(arch, image(arch)).expect("a good program"), rest);
+            make_calls(Guest::start(image()).expect("a good program"), rest);
             true
         }
     }

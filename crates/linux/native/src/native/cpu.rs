@@ -27,7 +27,7 @@ pub(crate) struct Cpu {
     components: u64,
 }
 
-/// A CPU as a machine's build sheet has it. Another form needs another version of the sheet (`pollux-recipe`).
+/// A CPU as a machine's config has it. Another form needs another version of the config (`initial`).
 #[derive(Serialize, Deserialize)]
 struct CpuV1 {
     answers: Vec<Answer>,

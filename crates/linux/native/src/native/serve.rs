@@ -13,7 +13,6 @@ use crate::native::sys::sandbox;
 use crate::slice::BEGINS;
 use crate::snapshot::OTHER_BUILD;
 use crate::talk::{Answer, Ask, Link, Stopped, owned};
-use pollux_libos::Arch;
 use pollux_machine::Stop;
 use std::fs::File;
 use std::io;
@@ -148,7 +147,7 @@ fn check(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
 }
 
 fn begin(
-    sheet: &pollux_recipe::Sheet,
+    sheet: &crate::config::MachineConfig,
     wanted: Option<Vec<u8>>,
     model: crate::CpuModel,
     root_bytes: u64,
@@ -167,7 +166,7 @@ fn begin(
     let parts = enter::parts(context).ok_or("there is no memory for the library OS")?;
     let made: Result<&'static mut Core, String> = within(|| {
         // Copies, so that they are in the heap as all that the machine has.
-        let (setup, _) = sheet.clone().parts(Arch::X86_64, Arc::new(root));
+        let (setup, _) = sheet.clone().parts(Arc::new(root));
         Ok(Box::leak(Box::new(Core::new(setup, cpu.clone(), ram, parts)?)))
     });
     let core = made?;

@@ -4,10 +4,10 @@
 #[allow(dead_code)]
 mod tar;
 
-use pollux_libos::{Arch, Setup};
-use pollux_machine::{Machine, Stop};
+use pollux_libos::Setup;
+use pollux_machine::{Build, Machine, OwnMemory, Pieces, Restore, Stop};
 use pollux_native::{CpuModel, NativeMachine};
-use pollux_types::{ClockRate, Icount, Input, Output};
+use pollux_types::{ClockRate, Digest, Icount, Input, Output};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
@@ -26,6 +26,8 @@ const TESTS: &[Test] = &[
     ("map_sync", syscall_case),
     ("trunc_readonly", syscall_case),
     ("rwf_append", syscall_case),
+    ("run_in_pieces_ends_where_one_run_ends", run_in_pieces_ends_where_one_run_ends),
+    ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
 ];
 
 /// Compiles `source`, relative to this crate, into `directory` unless an earlier test has.
@@ -44,7 +46,6 @@ fn machine(program: &Path, args: &[&str]) -> NativeMachine {
     let program = std::fs::read(program).expect("a compiled program");
     let root = [tar::entry("work/", b'5', "", &[]), tar::entry("program", b'0', "", &program)].concat();
     let setup = Setup {
-        arch: Arch::X86_64,
         root: Arc::new(root),
         args: ["/program"].iter().chain(args).map(|arg| arg.as_bytes().to_vec()).collect(),
         env: Vec::new(),
@@ -92,6 +93,50 @@ fn syscall_case(name: &str, directory: &Path) {
     let host = Command::new(&program).arg(name).current_dir(&work).output().expect("it starts");
     assert!(host.status.success(), "on the host's kernel: {host:?}");
     assert_eq!(run(&mut machine(&program, &[name]), END, u64::MAX), (String::new(), Some(0)));
+}
+
+/// A machine that makes 3,000 random syscalls.
+fn random_syscalls(directory: &Path) -> NativeMachine {
+    let flags = [
+        "-O2",
+        "-ffreestanding",
+        "-nostdlib",
+        "-fno-builtin",
+        "-fno-stack-protector",
+        "-no-pie",
+        "-fno-pie",
+        "-fno-tree-loop-distribute-patterns",
+    ];
+    machine(&compile(directory, "../../../guests/linux/calls.c", &flags), &["6", "3000"])
+}
+
+/// Without the list of changed pages, which depends on when the previous digest was taken.
+fn digest(machine: &mut NativeMachine) -> Digest {
+    Digest { changed: Vec::new(), ..machine.digest() }
+}
+
+fn run_in_pieces_ends_where_one_run_ends(_: &str, directory: &Path) {
+    let (mut whole, mut pieces) = (random_syscalls(directory), random_syscalls(directory));
+    let expected = run(&mut whole, END, u64::MAX);
+    assert_eq!(expected.1, Some(0));
+    assert_eq!(run(&mut pieces, END, 7), expected);
+    assert_eq!((pieces.icount(), digest(&mut pieces)), (whole.icount(), digest(&mut whole)));
+}
+
+/// Covers both kinds of snapshot: before the first step, and of a running machine.
+fn restored_machine_continues_like_the_original(_: &str, directory: &Path) {
+    for at in [Icount(0), Icount(1000)] {
+        let mut original = random_syscalls(directory);
+        if at.0 > 0 {
+            assert_eq!(run(&mut original, at, u64::MAX).1, None, "it is still running");
+        }
+        let mut builder = NativeMachine::builder(Box::new(OwnMemory));
+        Pieces::of(&mut original).for_each(|piece| builder.push(&piece).expect("a whole snapshot"));
+        let mut restored = builder.finish().expect("a machine");
+        assert_eq!((restored.icount(), digest(&mut restored)), (at, digest(&mut original)));
+        assert_eq!(run(&mut restored, END, u64::MAX), run(&mut original, END, u64::MAX));
+        assert_eq!(digest(&mut restored), digest(&mut original));
+    }
 }
 
 /// Understands name filters and `--list` as the standard harness does, and ignores other options.

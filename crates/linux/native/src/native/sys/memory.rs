@@ -14,7 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-/// What programs may map (`libos`, `Arch`).
+/// What programs may map (`libos`, `arch::ADDRESSES`).
 pub(crate) const GUEST: Range<u64> = 0x10_0000..0x5000_0000_0000;
 /// Where patched system calls jump to (`patch`): near to programs with fixed addresses, and near to libraries.
 pub(crate) const LOW: Range<u64> = 0x6_0000..0x10_0000;
