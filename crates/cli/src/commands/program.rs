@@ -7,14 +7,13 @@ use super::build;
 use crate::config::{DiskSpec, Vm, VmArgs};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use pollux_image::Words;
+use pollux_image::{Words, rootfs};
 use pollux_libos::{Card, Setup, Volume};
 use pollux_riscv::DeviceConfig;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 /// What programs find in their environment, unless something else is said.
@@ -66,39 +65,20 @@ impl NativeArgs {
     }
 }
 
-/// The root file system as an archive, by the host's own tar.
+/// The root file system as an archive.
 fn read_root(root: Option<&Path>, program: &Path) -> Result<Vec<u8>> {
-    let mut tar = Command::new("tar");
     match root {
-        Some(path) if path.is_dir() => tar.arg("-C").arg(path).args(["-cf", "-", "."]),
-        Some(path) => return build::read_boot_file(path, "root image"),
+        Some(path) if path.is_dir() => Ok(rootfs::pack_directory(path)?),
+        Some(path) => build::read_boot_file(path, "root image"),
         None => {
             ensure!(
                 program.is_file(),
                 "there is no program {}; --root names the folder or archive that it is in",
                 program.display()
             );
-            tar.args(["-chf", "-"]).arg(program).args(needs(program))
+            Ok(rootfs::pack_program(program)?)
         }
-    };
-    let output = tar.output().context("cannot start tar, which packs the root folder")?;
-    ensure!(
-        output.status.success(),
-        "tar cannot pack the root folder: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(output.stdout)
-}
-
-/// What a program of this host's needs to begin: its libraries, as the host's `ldd` finds them, and the locale of `LANG`.
-fn needs(program: &Path) -> Vec<PathBuf> {
-    let listed = Command::new("ldd").arg(program).output().map(|output| output.stdout).unwrap_or_default();
-    let mut needs = pollux_image::listed_libraries(&listed);
-    if !needs.is_empty() {
-        needs.extend(["/etc/ld.so.cache", "/usr/lib/locale/C.utf8"].map(Into::into));
     }
-    needs.retain(|path| path.exists());
-    needs
 }
 
 /// A file's path from the root on, without detours through folders that the archive will not have.

@@ -13,28 +13,18 @@
 //! Invariant: code, data, and every symbol that has a type, is not local, or is referred to stay as they are. A module that
 //! is not understood is left whole. Format: System V ABI, chapter 4 (ELF-64).
 
-/// Bytes of a section header, of a symbol, and of a relocation.
-const SECTION_BYTES: usize = 64;
-const SYMBOL_BYTES: usize = 24;
-const RELA_BYTES: usize = 24;
-/// Kinds of sections.
-const SYMTAB: u32 = 2;
-const RELA: u32 = 4;
-/// Kinds that number symbols in ways that are not rewritten here: REL, GROUP, SYMTAB_SHNDX.
-const FOREIGN: [u32; 3] = [9, 17, 18];
+use object::LittleEndian as LE;
+use object::elf::{self, FileHeader64, Rela64, SectionHeader64, SectionType, Sym64};
+use object::pod::{bytes_of_slice, from_bytes_mut, slice_from_all_bytes_mut, slice_from_bytes_mut};
+use object::read::elf::{FileHeader, SectionHeader};
+
+/// Kinds of sections that number symbols in ways that are not rewritten here.
+const FOREIGN: [SectionType; 3] = [elf::SHT_REL, elf::SHT_GROUP, elf::SHT_SYMTAB_SHNDX];
 /// What follows moves by whole pages, so that alignments are kept.
 const MOVE_BYTES: usize = 4096;
 /// The end of a module that is signed, and bytes of what is before it: the signature's kind and, last, its length.
 const SIGNED: &[u8] = b"~Module signature appended~\n";
 const SIGNATURE_BYTES: usize = 12;
-
-/// What of a section header matters here.
-struct Section {
-    kind: u32,
-    offset: usize,
-    bytes: usize,
-    link: usize,
-}
 
 /// The module without its signature, whose check takes the kernel longer than all else, and smaller if it can be.
 pub(crate) fn without_labels(module: Vec<u8>) -> Vec<u8> {
@@ -50,48 +40,42 @@ fn unsigned(module: &[u8]) -> Option<&[u8]> {
 }
 
 fn shorten(module: &[u8]) -> Option<Vec<u8>> {
-    const RELOCATABLE: u64 = 1;
-    let understood = module.starts_with(b"\x7fELF\x02\x01") && number(module, 16, 2)? == RELOCATABLE;
-    if !understood || number(module, 0x3a, 2)? != SECTION_BYTES as u64 {
+    let header = FileHeader64::<LE>::parse(module).ok()?;
+    let sections = header.section_headers(LE, module).ok()?;
+    let understood = header.is_little_endian() && header.e_type(LE) == elf::ET_REL;
+    if !understood || sections.iter().any(|section| FOREIGN.contains(&section.sh_type(LE))) {
         return None;
     }
-    let (headers, count) =
-        (usize::try_from(number(module, 0x28, 8)?).ok()?, number(module, 0x3c, 2)? as usize);
-    let sections = (0..count).map(|i| section(module, headers.checked_add(i * SECTION_BYTES)?));
-    let sections = sections.collect::<Option<Vec<_>>>()?;
-    if sections.iter().any(|s| FOREIGN.contains(&s.kind)) {
-        return None;
-    }
-    let mut tables = (0..count).filter(|i| sections[*i].kind == SYMTAB);
-    let (at, None) = (tables.next()?, tables.next()) else { return None };
-    let table = &sections[at];
-    let symbols = module.get(table.offset..table.offset.checked_add(table.bytes)?)?;
-    let symbols: Vec<_> = symbols.chunks_exact(SYMBOL_BYTES).collect();
-    let mut keep: Vec<_> = symbols.iter().map(|symbol| symbol[4] != 0).collect();
+    let mut tables =
+        sections.iter().enumerate().filter(|(_, section)| section.sh_type(LE) == elf::SHT_SYMTAB);
+    let ((at, table), None) = (tables.next()?, tables.next()) else { return None };
+    let symbols: &[Sym64<LE>] = table.data_as_array(LE, module).ok()?;
+    let mut keep: Vec<_> = symbols.iter().map(|symbol| symbol.st_info.0 != 0).collect();
     *keep.first_mut()? = true;
-    let relocations = sections.iter().filter(|s| s.kind == RELA);
+    let relocations = sections.iter().filter(|section| section.sh_type(LE) == elf::SHT_RELA);
     for relocation in relocations.clone() {
-        let entries = module.get(relocation.offset..relocation.offset.checked_add(relocation.bytes)?)?;
-        if relocation.link != at {
+        let (entries, link) = relocation.rela(LE, module).ok()??;
+        if link.0 != at {
             return None;
         }
-        for entry in entries.chunks_exact(RELA_BYTES) {
-            *keep.get_mut(number(entry, 12, 4)? as usize)? = true;
+        for entry in entries {
+            *keep.get_mut(entry.r_sym(LE, false) as usize)? = true;
         }
     }
-    let kept: Vec<u8> =
-        symbols.iter().zip(&keep).filter(|(_, keep)| **keep).flat_map(|(s, _)| *s).copied().collect();
-    let locals = symbols.iter().zip(&keep).filter(|(s, keep)| **keep && s[4] >> 4 == 0).count();
-    let gone = (table.bytes - kept.len()) / MOVE_BYTES * MOVE_BYTES;
+    let kept: Vec<_> =
+        symbols.iter().zip(&keep).filter(|(_, keep)| **keep).map(|(symbol, _)| *symbol).collect();
+    let locals = kept.iter().filter(|symbol| symbol.st_bind() == elf::STB_LOCAL).count();
+    let kept = bytes_of_slice(&kept);
+    let gone = (size_of_val(symbols) - kept.len()) / MOVE_BYTES * MOVE_BYTES;
     if gone == 0 {
         return None;
     }
-    let (start, end) = (table.offset, table.offset + table.bytes);
-    let moved = |offset: usize| if offset >= end { offset - gone } else { offset };
-    let mut out = module[..start].to_vec();
-    out.extend_from_slice(&kept);
+    let start = table.sh_offset(LE) as usize;
+    let end = start + size_of_val(symbols);
+    let moved = |offset: u64| if offset >= end as u64 { offset - gone as u64 } else { offset };
+    let mut out = [&module[..start], kept].concat();
     out.resize(end - gone, 0);
-    out.extend_from_slice(module.get(end..)?);
+    out.extend_from_slice(&module[end..]);
     // The same symbols under their new numbers.
     let numbers = keep.iter().scan(0u32, |next, keep| {
         *next += u32::from(*keep);
@@ -99,39 +83,29 @@ fn shorten(module: &[u8]) -> Option<Vec<u8>> {
     });
     let numbers: Vec<_> = numbers.collect();
     for relocation in relocations {
-        let offset = moved(relocation.offset);
-        for entry in out.get_mut(offset..offset + relocation.bytes)?.chunks_exact_mut(RELA_BYTES) {
-            let symbol = number(entry, 12, 4)? as usize;
-            entry[12..16].copy_from_slice(&numbers.get(symbol)?.to_le_bytes());
+        let bytes = out
+            .get_mut(moved(relocation.sh_offset(LE)) as usize..)?
+            .get_mut(..relocation.sh_size(LE) as usize)?;
+        for entry in slice_from_all_bytes_mut::<Rela64<LE>>(bytes).ok()? {
+            entry.set_r_info(
+                LE,
+                false,
+                *numbers.get(entry.r_sym(LE, false) as usize)?,
+                entry.r_type(LE, false),
+            );
         }
     }
-    let new_headers = moved(headers);
-    out.get_mut(0x28..0x30)?.copy_from_slice(&(new_headers as u64).to_le_bytes());
-    for (index, section) in sections.iter().enumerate() {
-        let header = out.get_mut(new_headers + index * SECTION_BYTES..)?.get_mut(..SECTION_BYTES)?;
-        header[24..32].copy_from_slice(&(moved(section.offset) as u64).to_le_bytes());
-        if index == at {
-            header[32..40].copy_from_slice(&(kept.len() as u64).to_le_bytes());
-            header[44..48].copy_from_slice(&(locals as u32).to_le_bytes());
-        }
+    let headers_at = moved(header.e_shoff(LE));
+    from_bytes_mut::<FileHeader64<LE>>(&mut out).ok()?.0.e_shoff.set(LE, headers_at);
+    let (headers, _) =
+        slice_from_bytes_mut::<SectionHeader64<LE>>(out.get_mut(headers_at as usize..)?, sections.len())
+            .ok()?;
+    for section in headers.iter_mut() {
+        section.sh_offset.set(LE, moved(section.sh_offset(LE)));
     }
+    headers[at].sh_size.set(LE, kept.len() as u64);
+    headers[at].sh_info.set(LE, locals as u32);
     Some(out)
-}
-
-fn section(module: &[u8], at: usize) -> Option<Section> {
-    let header = module.get(at..)?.get(..SECTION_BYTES)?;
-    Some(Section {
-        kind: number(header, 4, 4)? as u32,
-        offset: usize::try_from(number(header, 24, 8)?).ok()?,
-        bytes: usize::try_from(number(header, 32, 8)?).ok()?,
-        link: number(header, 40, 4)? as usize,
-    })
-}
-
-/// A little-endian number of `bytes` bytes, up to eight.
-fn number(from: &[u8], at: usize, bytes: usize) -> Option<u64> {
-    let bytes = from.get(at..)?.get(..bytes)?;
-    Some(bytes.iter().rev().fold(0, |n, byte| n << 8 | u64::from(*byte)))
 }
 
 #[cfg(test)]
@@ -139,6 +113,9 @@ mod tests {
     use super::*;
 
     const LABELS: usize = 1000;
+    const SECTION_BYTES: usize = size_of::<SectionHeader64<LE>>();
+    const SYMBOL_BYTES: usize = size_of::<Sym64<LE>>();
+    const RELA_BYTES: usize = size_of::<Rela64<LE>>();
 
     /// A module: labels, of which the relocation refers to the 500th, then a function and a global symbol.
     fn module() -> Vec<u8> {
@@ -156,16 +133,18 @@ mod tests {
         relocations[12..16].copy_from_slice(&500u32.to_le_bytes());
         relocations[36..40].copy_from_slice(&(LABELS as u32 + 2).to_le_bytes());
         let mut out = vec![0; 64];
-        out[..6].copy_from_slice(b"\x7fELF\x02\x01");
+        out[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
         (out[16], out[0x3a], out[0x3c]) = (1, SECTION_BYTES as u8, 3);
         out.extend_from_slice(&symbols);
         let at = out.len();
         out.extend_from_slice(&relocations);
         let headers = out.len();
         out[0x28..0x30].copy_from_slice(&(headers as u64).to_le_bytes());
-        for (kind, offset, bytes, link) in
-            [(0u32, 0, 0, 0u32), (SYMTAB, 64, symbols.len(), 0), (RELA, at, relocations.len(), 1)]
-        {
+        for (kind, offset, bytes, link) in [
+            (0u32, 0, 0, 0u32),
+            (elf::SHT_SYMTAB.0, 64, symbols.len(), 0),
+            (elf::SHT_RELA.0, at, relocations.len(), 1),
+        ] {
             let mut header = [0; SECTION_BYTES];
             header[4..8].copy_from_slice(&kind.to_le_bytes());
             header[24..32].copy_from_slice(&(offset as u64).to_le_bytes());
@@ -180,16 +159,14 @@ mod tests {
     fn a_module_loses_its_labels_and_its_relocations_mean_what_they_meant() {
         let short = without_labels(module());
         assert!(short.len() + MOVE_BYTES * 5 <= module().len(), "{} of {}", short.len(), module().len());
-        let headers = number(&short, 0x28, 8).expect("a number") as usize;
-        let table = section(&short, headers + SECTION_BYTES).expect("a section");
-        let relocations = section(&short, headers + 2 * SECTION_BYTES).expect("a section");
-        assert_eq!(table.bytes, 4 * SYMBOL_BYTES, "none, a label, a function, a global symbol");
-        assert_eq!(number(&short, headers + SECTION_BYTES + 44, 4), Some(3), "three of them local");
-        let meant = |entry: usize| {
-            let symbol = number(&short, relocations.offset + entry * RELA_BYTES + 12, 4).expect("a number");
-            number(&short, table.offset + symbol as usize * SYMBOL_BYTES + 8, 8)
-        };
-        assert_eq!([meant(0), meant(1)], [Some(500), Some(7002)]);
+        let header = FileHeader64::<LE>::parse(&short[..]).expect("a header");
+        let sections = header.section_headers(LE, &short[..]).expect("sections");
+        let symbols: &[Sym64<LE>] = sections[1].data_as_array(LE, &short[..]).expect("symbols");
+        let relocations: &[Rela64<LE>] = sections[2].data_as_array(LE, &short[..]).expect("relocations");
+        assert_eq!(symbols.len(), 4, "none, a label, a function, a global symbol");
+        assert_eq!(sections[1].sh_info(LE), 3, "three of them local");
+        let meant = |entry: usize| symbols[relocations[entry].r_sym(LE, false) as usize].st_value.get(LE);
+        assert_eq!([meant(0), meant(1)], [500, 7002]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! No script of a package is run: what a service's installation would make (users, folders) is there as far as
 //! `assemble::furnish` makes it.
 
+use crate::libraries;
 use crate::tools::{self, command, run};
 use crate::words::Words;
 use crate::{
@@ -93,29 +94,11 @@ fn make(
     }
     progress.step("packing the root file system", 4, 4);
     let packed = staging.join("root.tar");
-    let mut tar = command("tar");
-    tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "-C"])
-        .arg(&root)
-        .arg("-cf")
-        .arg(&packed);
-    run("packing the root file system", tar.arg("--").args(kept(&root, only)?))?;
+    let names = kept(&root, only)?;
+    fs::File::create(&packed)
+        .and_then(|file| crate::rootfs::pack_as_root(&root, &names, std::io::BufWriter::new(file)))
+        .map_err(io_error("cannot write", &packed))?;
     fs::rename(&packed, archive).map_err(io_error("cannot rename to", archive))
-}
-
-/// The libraries in what `ldd` or a loader's `--list` prints. A program chooses the names of what it needs, and so can make that
-/// name any file of the host's: only ELF files are believed.
-#[must_use]
-pub fn listed_libraries(listed: &[u8]) -> Vec<PathBuf> {
-    let is_elf = |path: &&Path| {
-        let mut magic = [0; 4];
-        path.is_absolute()
-            && path.is_file()
-            && fs::File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
-            && magic == *b"\x7fELF"
-    };
-    let listed = String::from_utf8_lossy(listed);
-    let paths = listed.lines().filter_map(|line| line.trim().rsplit_once(" (0x")?.0.rsplit(" => ").next());
-    paths.map(Path::new).filter(is_elf).map(Into::into).collect()
 }
 
 /// What of `root` goes into the archive.
@@ -124,15 +107,12 @@ fn kept(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, ImageError> {
         return Ok([".".into()].into());
     }
     let root = root.canonicalize().map_err(io_error("cannot find", root))?;
-    let libraries = root.join("usr/lib/x86_64-linux-gnu");
-    let names = ALWAYS.into_iter().chain(only.iter().map(|name| name.trim_start_matches('/')));
-    let mut wanted: Vec<PathBuf> = names.map(|name| root.join(name)).collect();
-    for file in wanted.clone() {
-        // The image's own loader, which runs nothing of the program for this. Of what is no program it lists nothing.
-        let mut loader = std::process::Command::new(root.join(LOADER));
-        loader.args(["--inhibit-cache", "--library-path"]).arg(&libraries).arg("--list").arg(file);
-        let listed = tools::output("looking for libraries", &mut loader, &mut || ())?.stdout;
-        wanted.extend(listed_libraries(&listed));
+    let directories = libraries::DEFAULT_DIRECTORIES.map(PathBuf::from);
+    let mut wanted = Vec::new();
+    for name in ALWAYS.into_iter().chain(only.iter().map(|name| name.trim_start_matches('/'))) {
+        wanted.push(root.join(name));
+        let needed = libraries::needed_by(&root, &Path::new("/").join(name), &directories);
+        wanted.extend(needed.into_iter().map(|file| file.host));
     }
     let mut kept = BTreeSet::new();
     while let Some(path) = wanted.pop() {
@@ -191,15 +171,4 @@ pub fn import_container(
     let kept = file.persist(&archive).map_err(|error| OciError::Io(error.error));
     kept.map_err(refused)?;
     Ok((archive, words))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_program_cannot_pass_a_file_or_folder_of_the_hosts_off_as_a_library() {
-        let listed = b"\tx /etc/passwd y => not found\n\ta => /etc/passwd (0x1)\n\t/etc (0x2)\n\tb => /bin/sh (0x3)\n\t/bin/ls (0x4)\n";
-        assert_eq!(listed_libraries(listed), ["/bin/sh", "/bin/ls"].map(PathBuf::from));
-    }
 }

@@ -5,7 +5,7 @@
 //!
 //! Source: the System V ABI, "Object Files", "Process Initialization"; Linux, `fs/binfmt_elf.c`.
 
-use crate::arch::{Regs, get_u32, get_u64, put_u64};
+use crate::arch::{Regs, put_u64};
 use crate::backend::{Backend, Protection, SpaceId, TaskId};
 use crate::errno::Errno;
 use crate::file::{Fd, Kind, O_RDWR};
@@ -21,6 +21,11 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
+use object::LittleEndian as LE;
+use object::elf::{
+    EM_X86_64, ET_DYN, ET_EXEC, FileHeader64, PF_R, PF_W, PF_X, PT_INTERP, PT_LOAD, PT_PHDR, ProgramHeader64,
+};
+use object::read::elf::{FileHeader, ProgramHeader};
 use pollux_types::VirtTime;
 
 /// Bytes of arguments and environment together, at most.
@@ -28,16 +33,11 @@ const STRINGS_MAX: usize = 2 << 20;
 /// Bytes of one of them.
 const STRING_MAX: usize = 128 << 10;
 const HEADERS_MAX: usize = 128;
+const HEADER_BYTES: usize = size_of::<ProgramHeader64<LE>>();
 /// Scripts that name scripts, at most.
 const SCRIPTS_MAX: usize = 4;
 /// How long a program's start waits for the network.
 const NETWORK_WAIT_NS: u64 = 5_000_000_000;
-
-const PT_LOAD: u32 = 1;
-const PT_INTERP: u32 = 3;
-const PT_PHDR: u32 = 6;
-const ET_EXEC: u16 = 2;
-const ET_DYN: u16 = 3;
 
 /// Why a machine cannot begin.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,20 +106,20 @@ pub(crate) struct Program {
 
 impl Turn<'_> {
     fn read_elf(&mut self, ino: Ino) -> Result<Elf, Errno> {
-        let mut header = [0; 64];
-        let read = self.os.read_file(ino, 0, &mut header, self.back)?;
-        let half = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
-        let kind = half(16);
-        let is_ours = read == 64
-            && header.starts_with(b"\x7fELF\x02\x01\x01")
-            && half(18) == 62
+        let mut bytes = [0; size_of::<FileHeader64<LE>>()];
+        let read = self.os.read_file(ino, 0, &mut bytes, self.back)?;
+        let header = FileHeader64::<LE>::parse(&bytes[..read]).map_err(|_| Errno::ENOEXEC)?;
+        let (kind, count, place) = (header.e_type(LE), usize::from(header.e_phnum(LE)), header.e_phoff(LE));
+        let is_ours = header.is_little_endian()
+            && header.e_machine(LE) == EM_X86_64
             && matches!(kind, ET_EXEC | ET_DYN);
-        let count = usize::from(half(56));
-        if !is_ours || half(54) != 56 || count == 0 || count > HEADERS_MAX {
+        if !is_ours
+            || usize::from(header.e_phentsize(LE)) != HEADER_BYTES
+            || !(1..=HEADERS_MAX).contains(&count)
+        {
             return Err(Errno::ENOEXEC);
         }
-        let place = get_u64(&header, 32);
-        let mut table = vec![0; count * 56];
+        let mut table = vec![0; count * HEADER_BYTES];
         if self.os.read_file(ino, place, &mut table, self.back)? < table.len() {
             return Err(Errno::ENOEXEC);
         }
@@ -127,17 +127,17 @@ impl Turn<'_> {
         let mut elf = Elf {
             ino,
             is_fixed: kind == ET_EXEC,
-            entry: get_u64(&header, 24),
+            entry: header.e_entry(LE),
             headers: 0,
             header_count: count as u64,
             segments: Vec::new(),
             interpreter: None,
         };
-        for entry in table.chunks_exact(56) {
-            let flags = get_u32(entry, 4);
-            let (offset, addr, file, memory) =
-                (get_u64(entry, 8), get_u64(entry, 16), get_u64(entry, 32), get_u64(entry, 40));
-            match get_u32(entry, 0) {
+        let entries: &[ProgramHeader64<LE>] =
+            object::pod::slice_from_all_bytes(&table).map_err(|()| Errno::ENOEXEC)?;
+        for entry in entries {
+            let ((offset, file), addr, memory) = (entry.file_range(LE), entry.p_vaddr(LE), entry.p_memsz(LE));
+            match entry.p_type(LE) {
                 PT_LOAD if memory == 0 => {}
                 PT_LOAD => {
                     let fits = addr.checked_add(memory).is_some_and(|last| last < end) && file <= memory;
@@ -145,8 +145,9 @@ impl Turn<'_> {
                     if !fits || !after || offset % PAGE != addr % PAGE || offset > i64::MAX as u64 {
                         return Err(Errno::ENOEXEC);
                     }
-                    let protection =
-                        Protection { read: flags & 4 != 0, write: flags & 2 != 0, execute: flags & 1 != 0 };
+                    let [read, write, execute] =
+                        [PF_R, PF_W, PF_X].map(|flag| entry.p_flags(LE).contains(flag));
+                    let protection = Protection { read, write, execute };
                     if (offset..offset + file).contains(&place) && elf.headers == 0 {
                         elf.headers = addr + (place - offset);
                     }
@@ -342,7 +343,7 @@ impl Turn<'_> {
         self.place(top - STACK_BYTES, STACK_BYTES, Area::private(write, "[stack]"))?;
         let facts = [
             (3, elf.headers.wrapping_add(bias)),
-            (4, 56),
+            (4, HEADER_BYTES as u64),
             (5, elf.header_count),
             (6, PAGE),
             (7, base),

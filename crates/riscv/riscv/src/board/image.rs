@@ -4,13 +4,12 @@
 
 use super::load::BootError;
 use alloc::vec::Vec;
+use object::LittleEndian as LE;
+use object::elf::{ELFMAG, EM_RISCV, FileHeader64, PT_LOAD, ProgramHeader64};
+use object::read::elf::{FileHeader, ProgramHeader};
 
-const ELF_MAGIC: &[u8] = b"\x7fELF";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const LINUX_MAGIC2: &[u8] = b"RSC\x05";
-const EM_RISCV: u16 = 243;
-const PT_LOAD: u32 = 1;
-const PHDR_BYTES: usize = 56;
 /// Program headers that are looked at.
 const PHDRS_MAX: u16 = 64;
 
@@ -32,20 +31,8 @@ pub(super) enum Image<'a> {
     Flat,
 }
 
-fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    array(bytes, at).map(u16::from_le_bytes)
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    array(bytes, at).map(u32::from_le_bytes)
-}
-
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    array(bytes, at).map(u64::from_le_bytes)
+    bytes.get(at..)?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
 /// Refuses what is compressed: the host half unpacks.
@@ -53,7 +40,7 @@ pub(super) fn understand<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Imag
     if bytes.is_empty() {
         return Err(BootError::Empty { what });
     }
-    if bytes.starts_with(ELF_MAGIC) {
+    if bytes.starts_with(&ELFMAG) {
         return elf(what, bytes);
     }
     if bytes.starts_with(GZIP_MAGIC) {
@@ -74,32 +61,30 @@ pub(super) fn understand<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Imag
 
 fn elf<'a>(what: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, BootError> {
     let corrupt = |why| BootError::Corrupt { what, why };
-    if bytes.get(4..6) != Some(&[2, 1]) || u16_at(bytes, 18) != Some(EM_RISCV) {
+    let cut = || corrupt("its ELF headers are cut off");
+    // Padding lets a short file for another machine be named as that, which helps more than "cut off".
+    let mut padded = [0; size_of::<FileHeader64<LE>>()];
+    padded.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+    let (header, _) = object::pod::from_bytes::<FileHeader64<LE>>(&padded).map_err(|()| cut())?;
+    if !header.is_class_64() || !header.is_little_endian() || header.e_machine(LE) != EM_RISCV {
         return Err(corrupt("it is an ELF file, but not for 64-bit little-endian RISC-V"));
     }
-    let cut = || corrupt("its ELF headers are cut off");
-    let entry = u64_at(bytes, 24).ok_or_else(cut)?;
-    let table = u64_at(bytes, 32).ok_or_else(cut)?;
-    let size = u16_at(bytes, 54).ok_or_else(cut)?;
-    let count = u16_at(bytes, 56).ok_or_else(cut)?;
-    if usize::from(size) != PHDR_BYTES || count > PHDRS_MAX {
+    if bytes.len() < padded.len() {
+        return Err(cut());
+    }
+    if usize::from(header.e_phentsize(LE)) != size_of::<ProgramHeader64<LE>>()
+        || header.e_phnum(LE) > PHDRS_MAX
+    {
         return Err(corrupt("its ELF program headers make no sense"));
     }
+    let (entry, segments) = (header.e_entry(LE), header.program_headers(LE, bytes).map_err(|_| cut())?);
     let mut pieces = Vec::new();
     let mut start = None;
-    for index in 0..usize::from(count) {
-        let at =
-            usize::try_from(table).ok().and_then(|t| t.checked_add(index * PHDR_BYTES)).ok_or_else(cut)?;
-        if u32_at(bytes, at).ok_or_else(cut)? != PT_LOAD {
-            continue;
-        }
-        let field = |offset| u64_at(bytes, at + offset).ok_or_else(cut);
-        let (offset, virt, addr) = (field(8)?, field(16)?, field(24)?);
-        let (file_bytes, mem_bytes) = (field(32)?, field(40)?);
-        let end = offset.checked_add(file_bytes).and_then(|end| usize::try_from(end).ok());
-        let content = end.and_then(|end| bytes.get(offset as usize..end));
-        let content = content.ok_or_else(|| corrupt("it is cut off: a segment lies beyond its end"))?;
-        if mem_bytes < file_bytes {
+    for segment in segments.iter().filter(|segment| segment.p_type(LE) == PT_LOAD) {
+        let (virt, addr, mem_bytes) = (segment.p_vaddr(LE), segment.p_paddr(LE), segment.p_memsz(LE));
+        let content =
+            segment.data(LE, bytes).map_err(|()| corrupt("it is cut off: a segment lies beyond its end"))?;
+        if mem_bytes < content.len() as u64 {
             return Err(corrupt("a segment is larger in the file than in memory"));
         }
         // The entry is a virtual address where the two differ, as QEMU's loader has it.

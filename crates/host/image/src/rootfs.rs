@@ -1,0 +1,237 @@
+//! Root file systems of native workloads, packed from the host's files as the tar archives that `pollux-libos` reads.
+
+use crate::libraries::{self, Located};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+use tar::{EntryType, Header};
+
+/// What a dynamically linked program reads at startup besides its libraries.
+const RUNTIME_FILES: [&str; 2] = ["/etc/ld.so.cache", "/usr/lib/locale/C.utf8"];
+
+/// Returns a tar archive of `directory`, sorted by name.
+///
+/// Hard links, symlinks, modes, numeric owners and modification times are kept. Sockets are skipped.
+///
+/// # Errors
+///
+/// Fails if `directory` is not one, or if a file in it cannot be read. The message names the file.
+pub fn pack_directory(directory: &Path) -> io::Result<Vec<u8>> {
+    let mut archive = Archive::new(Vec::new());
+    archive.add(&directory.join("."), Path::new("."))?;
+    archive.finish()
+}
+
+/// Returns a tar archive in which `program` runs under its absolute path.
+///
+/// For a dynamically linked x86-64 program the archive also has the interpreter, the libraries, `/etc/ld.so.cache` and the
+/// `C.utf8` locale. Symlinks are replaced by their targets. A library that the host lacks is left out, and the
+/// interpreter reports it at startup. Nothing is executed.
+///
+/// # Errors
+///
+/// Fails if `program` is not a regular file, or if a file cannot be read. The message names the file.
+pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
+    let program = std::path::absolute(program).map_err(failed(program))?;
+    if !fs::metadata(&program).map_err(failed(&program))?.is_file() {
+        return Err(failed(&program)(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
+    }
+    let root = Path::new("/");
+    let mut files = libraries::needed_by(root, &program, &libraries::host_directories());
+    if !files.is_empty() {
+        let runtime = RUNTIME_FILES.into_iter().map(|path| Located::in_root(root, Path::new(path)));
+        files.extend(runtime.filter(|file| file.host.exists()));
+    }
+    let mut archive = Archive { follows_symlinks: true, ..Archive::new(Vec::new()) };
+    for Located { host, guest } in [Located::in_root(root, &program)].into_iter().chain(files) {
+        let name = archive.resolve_dots(&guest)?;
+        archive.add(&host, &name)?;
+    }
+    archive.finish()
+}
+
+/// Writes a tar archive of `names`, which are relative to `root`, with all files owned by the superuser.
+pub(crate) fn pack_as_root(root: &Path, names: &BTreeSet<PathBuf>, to: impl Write) -> io::Result<()> {
+    let mut archive = Archive { keeps_owners: false, ..Archive::new(to) };
+    names.iter().try_for_each(|name| archive.add(&root.join(name), name))?;
+    archive.finish()?.flush()
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("cannot pack {}: {error}", path.display()))
+}
+
+/// `tar::Builder::append_dir_all` would copy hard links, fail at sockets, and write sparse entries, which libos refuses.
+struct Archive<W: Write> {
+    builder: tar::Builder<W>,
+    follows_symlinks: bool,
+    keeps_owners: bool,
+    names: BTreeSet<PathBuf>,
+    /// The first name of each file that has several, by device and inode number.
+    hard_links: BTreeMap<(u64, u64), PathBuf>,
+}
+
+impl<W: Write> Archive<W> {
+    fn new(to: W) -> Self {
+        let (names, hard_links) = Default::default();
+        Self {
+            builder: tar::Builder::new(to),
+            follows_symlinks: false,
+            keeps_owners: true,
+            names,
+            hard_links,
+        }
+    }
+
+    fn finish(self) -> io::Result<W> {
+        self.builder.into_inner()
+    }
+
+    /// The entry name for an absolute path. Each directory that the path leaves with `..` is added, for the guest walks it.
+    fn resolve_dots(&mut self, path: &Path) -> io::Result<PathBuf> {
+        let mut name = PathBuf::new();
+        for component in path.components() {
+            match component {
+                Component::Normal(part) => name.push(part),
+                Component::ParentDir if name.parent().is_some() => {
+                    let mut header = Header::new_gnu();
+                    header.set_entry_type(EntryType::Directory);
+                    header.set_mode(0o755);
+                    header.set_size(0);
+                    self.builder.append_data(&mut header, &name, io::empty())?;
+                    name.pop();
+                }
+                _ => {}
+            }
+        }
+        Ok(name)
+    }
+
+    /// Adds the file or tree at `path` as `name`, unless that name is in the archive.
+    fn add(&mut self, path: &Path, name: &Path) -> io::Result<()> {
+        let metadata = if self.follows_symlinks { path.metadata() } else { path.symlink_metadata() };
+        let metadata = metadata.map_err(failed(path))?;
+        if metadata.file_type().is_socket() || !self.names.insert(name.to_owned()) {
+            return Ok(());
+        }
+        self.add_entry(path, name, &metadata).map_err(failed(path))?;
+        if metadata.is_dir() {
+            let children: io::Result<BTreeSet<_>> =
+                fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+            let name = name.strip_prefix(".").unwrap_or(name);
+            for child in children.map_err(failed(path))? {
+                self.add(&path.join(&child), &name.join(&child))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
+        let mut header = Header::new_gnu();
+        header.set_metadata(metadata);
+        header.set_mode(metadata.mode() & 0o7777);
+        header.set_size(0);
+        if !self.keeps_owners {
+            header.set_uid(0);
+            header.set_gid(0);
+        }
+        if !metadata.is_dir() && metadata.nlink() > 1 {
+            let first =
+                self.hard_links.entry((metadata.dev(), metadata.ino())).or_insert_with(|| name.into());
+            if first != name {
+                header.set_entry_type(EntryType::Link);
+                return self.builder.append_link(&mut header, name, first);
+            }
+        }
+        if metadata.is_symlink() {
+            return self.builder.append_link(&mut header, name, path.read_link()?);
+        }
+        header.set_device_major(rustix::fs::major(metadata.rdev()))?;
+        header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
+        // The size comes from the bytes that were read, because the file may have changed since `stat`.
+        let content = if metadata.is_file() { fs::read(path)? } else { Vec::new() };
+        header.set_size(content.len() as u64);
+        self.builder.append_data(&mut header, name, &content[..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::process::Command;
+
+    fn entries(archive: &[u8]) -> BTreeMap<PathBuf, (Header, Option<PathBuf>)> {
+        let describe = |entry: io::Result<tar::Entry<'_, &[u8]>>| {
+            let entry = entry.expect("an entry");
+            let link = entry.link_name().expect("a link name").map(Into::into);
+            (entry.path().expect("a path").into(), (entry.header().clone(), link))
+        };
+        tar::Archive::new(archive).entries().expect("an archive").map(describe).collect()
+    }
+
+    #[test]
+    fn directory_keeps_links_modes_and_owners_and_skips_sockets() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (at, long) = (|name: &str| directory.path().join(name), "x".repeat(150));
+        fs::write(at("a"), "data").expect("a file");
+        fs::set_permissions(at("a"), fs::Permissions::from_mode(0o4750)).expect("a mode");
+        fs::hard_link(at("a"), at(&long)).expect("a hard link");
+        fs::create_dir(at("d")).expect("a directory");
+        symlink(format!("../{long}"), at("d/link")).expect("a symlink");
+        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).expect("a socket");
+
+        let found = entries(&pack_directory(directory.path()).expect("an archive"));
+        assert!(found.keys().eq([".", "a", "d", "d/link", &long].map(Path::new)), "{found:?}");
+        let (file, uid) = (&found[Path::new("a")].0, at("a").metadata().expect("a file").uid());
+        assert_eq!(
+            (file.mode().ok(), file.size().ok(), file.uid().ok()),
+            (Some(0o4750), Some(4), Some(uid.into()))
+        );
+        let link = |name: &str| (found[Path::new(name)].0.entry_type(), found[Path::new(name)].1.clone());
+        assert_eq!(link(&long), (EntryType::Link, Some("a".into())));
+        assert_eq!(link("d/link"), (EntryType::Symlink, Some(format!("../{long}").into())));
+        let error = pack_directory(&at("a")).expect_err("a file is not a directory").to_string();
+        assert!(error.starts_with("cannot pack /"), "{error}");
+    }
+
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn program_comes_with_its_libraries_and_no_other_host_files() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let base = directory.path().canonicalize().expect("a directory");
+        let script = r#"set -e; mkdir bin lib
+            echo 'int inner(void) { return 0; }' | cc -xc - -shared -o lib/libinner.so
+            echo 'int inner(); int outer(void) { return inner(); }' |
+                cc -xc - -shared -o lib/libouter.so -Llib -linner -Wl,-rpath,'$ORIGIN'
+            echo 'int bait;' | cc -xc - -shared -o bait.so -Wl,-soname,/etc/passwd
+            echo 'int outer(); int main(void) { return outer(); }' |
+                cc -xc - -xnone -o bin/main -Llib -louter -Wl,--no-as-needed bait.so -Wl,-rpath,'$ORIGIN/../lib'
+            ln -s bin/main link"#;
+        let status = Command::new("sh").args(["-c", script]).current_dir(&base).status();
+        assert!(status.expect("a shell").success());
+
+        // Through the symlink, the guest's `$ORIGIN` is one level higher than the host's.
+        for (program, lib) in [("bin/main", base.join("lib")), ("link", base.with_file_name("lib"))] {
+            let found = entries(&pack_program(&base.join(program)).expect("an archive"));
+            let has = |path: &Path| {
+                found
+                    .get(path.strip_prefix("/").expect("absolute"))
+                    .is_some_and(|entry| entry.0.entry_type().is_file())
+            };
+            for path in [
+                base.join(program),
+                lib.join("libouter.so"),
+                lib.join("libinner.so"),
+                "/lib64/ld-linux-x86-64.so.2".into(),
+            ] {
+                assert!(has(&path), "{path:?} is not among {:?}", found.keys());
+            }
+            assert!(found.keys().any(|name| name.ends_with("libc.so.6")));
+            assert!(!has(Path::new("/etc/passwd")));
+        }
+        assert!(pack_program(&base).is_err() && pack_program(&base.join("missing")).is_err());
+    }
+}
