@@ -7,14 +7,14 @@
 
 use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::life::{live, small};
-use pollux_riscv::{Computer, Machine};
+use pollux_riscv::{Computer, Machine, TrackChanges};
 use std::sync::LazyLock;
 
 /// A machine's snapshot, and what has changed of it since.
 static REAL: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
     let mut machine = small();
     let snapshot = machine.snapshot();
-    assert!(machine.note_changes());
+    machine.note_changes();
     live(&mut machine);
     machine.hold_changes();
     let mut changes = Vec::new();

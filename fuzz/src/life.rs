@@ -1,6 +1,6 @@
 //! A while in the life of a machine whose state somebody else has said: it is run, and the world answers it.
 
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Stop};
+use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, Stop};
 use pollux_types::{ClockRate, ConsoleId, DiskStatus, Input, Output};
 
 /// Steps that it is run for.

@@ -4,12 +4,13 @@
 
 use crate::engine::{self, Engine};
 use anyhow::{Result, ensure};
-use pollux_machine::{Build, DeviceState, Freeze, Inspect, Machine, MemorySource, Parts, Restore, Stop};
+use pollux_machine::{
+    Build, Freeze, Inspect, Machine, MemorySource, Parts, Preempt, Replayable, Restore, Stop, TrackChanges,
+};
 use pollux_native::NativeMachine;
 use pollux_protocol::Strategy;
 use pollux_riscv::{Computer, DeviceConfig};
-use pollux_types::{ConsoleId, Digest, GuestAddr, Icount, Input, Output, SlotId, VirtTime};
-use std::ops::Range;
+use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::time::Duration;
 
 /// A program that computes for longer without a system call is named.
@@ -118,48 +119,12 @@ impl Machine for Guest {
         any!(self, machine => machine.apply(input));
     }
 
-    fn note_changes(&mut self) -> bool {
-        any!(self, machine => machine.note_changes())
-    }
-
-    fn hold_changes(&mut self) {
-        any!(self, machine => machine.hold_changes());
-    }
-
-    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        any!(self, machine => machine.read_changes(pages_max, out))
-    }
-
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        any!(self, machine => machine.take_changes(changes))
-    }
-
-    fn go_on_taking(&mut self, pages_max: usize) -> bool {
-        any!(self, machine => machine.go_on_taking(pages_max))
-    }
-
-    fn forget_changes(&mut self) {
-        any!(self, machine => machine.forget_changes());
-    }
-
     fn restarts(&self) -> u64 {
         any!(self, machine => machine.restarts())
     }
 
     fn is_amid(&self) -> bool {
         any!(self, machine => machine.is_amid())
-    }
-
-    fn is_uneven(&self) -> bool {
-        any!(self, machine => machine.is_uneven())
-    }
-
-    fn is_busy(&self) -> bool {
-        any!(self, machine => machine.is_busy())
-    }
-
-    fn interrupt(&mut self, rests: bool) -> Option<Input> {
-        any!(self, machine => machine.interrupt(rests))
     }
 
     fn take_output(&mut self) -> Option<Output> {
@@ -178,12 +143,25 @@ impl Machine for Guest {
         any!(self, machine => machine.pending())
     }
 
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        any!(self, machine => machine.preemption())
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        any!(self, machine => machine.preemption_mut())
+    }
+}
+
+impl Replayable for Guest {
     fn prepare_digest(&mut self, pages_max: usize) -> bool {
         any!(self, machine => machine.prepare_digest(pages_max))
     }
 
     fn digest(&mut self) -> Digest {
         any!(self, machine => machine.digest())
+    }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        any!(self, machine => machine.change_tracker())
     }
 }
 
@@ -203,6 +181,10 @@ impl Freeze for Guest {
     fn thaw(&mut self) {
         any!(self, machine => machine.thaw());
     }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        any!(self, machine => machine.inspector())
+    }
 }
 
 impl Guest {
@@ -212,33 +194,6 @@ impl Guest {
             Self::Computer(machine) => Some(machine),
             Self::Native(_) => None,
         }
-    }
-}
-
-/// There is a kernel to look at in a computer alone.
-impl Inspect for Guest {
-    fn is_quiet(&self) -> bool {
-        self.computer().is_none_or(|machine| machine.is_quiet())
-    }
-
-    fn frozen_at(&self) -> Option<Icount> {
-        self.computer()?.frozen_at()
-    }
-
-    fn inspect_range(&self) -> Range<u64> {
-        self.computer().map_or(0..0, |machine| machine.inspect_range())
-    }
-
-    fn inspect_memory(&self, addr: GuestAddr, to: &mut [u8]) -> bool {
-        self.computer().is_some_and(|machine| machine.inspect_memory(addr, to))
-    }
-
-    fn inspect_harts(&self) -> Vec<Vec<(String, u64)>> {
-        self.computer().map(|machine| machine.inspect_harts()).unwrap_or_default()
-    }
-
-    fn inspect_devices(&self) -> Vec<DeviceState> {
-        self.computer().map(|machine| machine.inspect_devices()).unwrap_or_default()
     }
 }
 

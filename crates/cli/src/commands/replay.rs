@@ -50,13 +50,13 @@ pub struct ReplayArgs {
 }
 
 /// What a replay asks of a machine besides the contract.
-trait Replayable: Restore + Freeze {
+trait ReplayTarget: Restore + Freeze {
     fn set_engine(&mut self, wanted: Option<Engine>) -> Result<()>;
     /// The computer whose caches can be dropped and whose memory can be damaged, if there is one.
     fn computer(&mut self) -> Option<&mut Computer>;
 }
 
-impl Replayable for Computer {
+impl ReplayTarget for Computer {
     fn set_engine(&mut self, wanted: Option<Engine>) -> Result<()> {
         self.set_engine(engine::choose(wanted)?);
         Ok(())
@@ -67,7 +67,7 @@ impl Replayable for Computer {
     }
 }
 
-impl Replayable for NativeMachine {
+impl ReplayTarget for NativeMachine {
     fn set_engine(&mut self, _wanted: Option<Engine>) -> Result<()> {
         Ok(())
     }
@@ -83,7 +83,7 @@ pub fn run(args: &ReplayArgs) -> Result<u8> {
     if pollux_native::is_native(&first) { run_of::<NativeMachine>(args) } else { run_of::<Computer>(args) }
 }
 
-fn run_of<M: Replayable>(args: &ReplayArgs) -> Result<u8> {
+fn run_of<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     let begun = Instant::now();
     let mut builder = M::builder(Box::new(OwnMemory));
     let mut take = |piece: &[u8]| builder.push(piece).context(STARTS_FROM);
@@ -120,7 +120,7 @@ fn run_of<M: Replayable>(args: &ReplayArgs) -> Result<u8> {
     Ok(0)
 }
 
-fn play<M: Replayable>(
+fn play<M: ReplayTarget>(
     args: &ReplayArgs,
     log: &mut Log,
     replay: &mut Replay<M>,
@@ -170,7 +170,7 @@ fn play<M: Replayable>(
 }
 
 /// Goes to an instant between two records.
-fn approach<M: Replayable>(
+fn approach<M: ReplayTarget>(
     args: &ReplayArgs,
     replay: &mut Replay<M>,
     until: Icount,
@@ -230,7 +230,7 @@ fn show(args: &ReplayArgs, outputs: &mut Vec<Output>) {
     }
 }
 
-fn finish<M: Replayable>(
+fn finish<M: ReplayTarget>(
     args: &ReplayArgs,
     log: &mut Log,
     replay: &mut Replay<M>,

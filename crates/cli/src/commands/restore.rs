@@ -19,7 +19,7 @@ use clap::Args;
 use pollux_host::events::EventSender;
 use pollux_host::image::Image;
 use pollux_host::ports::HostPorts;
-use pollux_machine::{Build, Machine, OwnMemory, Restore};
+use pollux_machine::{Build, Machine, OwnMemory, Replayable, Restore};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, Replayed};
 use pollux_riscv::Computer;

@@ -7,7 +7,7 @@
 //! Order of the stream: all state but memory, then memory page by page, rising, each with its number; pages of zeros are
 //! left out. What a machine's bytes are is its own: they are a versioned, checksummed snapshot (`pollux_codec::snapshot`).
 
-use crate::Machine;
+use crate::Replayable;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -17,7 +17,7 @@ use pollux_types::{GuestAddr, Icount};
 const PIECE_PAGES: usize = 256;
 
 /// A machine of which an image can be frozen, one at a time.
-pub trait Freeze: Machine {
+pub trait Freeze: Replayable {
     /// Freezes an image of the whole state, here and now; caches and resources are left out, and so are outputs that
     /// nobody has taken. An earlier image is let go. Costs no time to speak of.
     fn freeze(&mut self);
@@ -32,6 +32,9 @@ pub trait Freeze: Machine {
 
     /// Lets the image go.
     fn thaw(&mut self);
+
+    /// `Some` if the image has a guest kernel and physical memory to look into.
+    fn inspector(&self) -> Option<&dyn Inspect>;
 }
 
 /// Looks into a frozen image. What [`Freeze::read_frozen`] has let go is not there any more.
@@ -43,7 +46,7 @@ pub trait Inspect: Freeze {
     /// The instant of the image; `None` if there is none, and then there is nothing else.
     fn frozen_at(&self) -> Option<Icount>;
 
-    /// Where the memory is that an image has, in guest physical addresses; empty if nobody can look into this machine.
+    /// Where the memory is that an image has, in guest physical addresses.
     fn inspect_range(&self) -> Range<u64>;
 
     /// Copies memory at a guest physical address. False: not all of it is memory of the image.
@@ -70,12 +73,12 @@ pub struct DeviceState {
 
 /// The snapshot of a machine that stands still, piece by piece.
 #[derive(Debug)]
-pub struct Pieces<'a, M: Freeze> {
+pub struct Pieces<'a, M: Freeze + ?Sized> {
     machine: &'a mut M,
     bytes: u64,
 }
 
-impl<'a, M: Freeze> Pieces<'a, M> {
+impl<'a, M: Freeze + ?Sized> Pieces<'a, M> {
     /// Freezes the machine and measures the image.
     pub fn of(machine: &'a mut M) -> Self {
         machine.freeze();
@@ -99,7 +102,7 @@ impl<'a, M: Freeze> Pieces<'a, M> {
     }
 }
 
-impl<M: Freeze> Iterator for Pieces<'_, M> {
+impl<M: Freeze + ?Sized> Iterator for Pieces<'_, M> {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
@@ -113,7 +116,7 @@ impl<M: Freeze> Iterator for Pieces<'_, M> {
     }
 }
 
-impl<M: Freeze> Drop for Pieces<'_, M> {
+impl<M: Freeze + ?Sized> Drop for Pieces<'_, M> {
     fn drop(&mut self) {
         self.machine.thaw();
     }

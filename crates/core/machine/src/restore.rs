@@ -1,11 +1,11 @@
 //! A machine from a snapshot that comes in pieces, so that nobody holds it twice.
 
-use crate::{Machine, MemorySource};
+use crate::{MemorySource, Replayable};
 use alloc::boxed::Box;
 use pollux_types::SlotId;
 
 /// A machine that can be built from a snapshot.
-pub trait Restore: Machine + Sized {
+pub trait Restore: Replayable + Sized {
     /// Which kind of machine this is, by the name that two hosts agree on.
     const KIND: &'static str;
 

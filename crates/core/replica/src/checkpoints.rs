@@ -11,7 +11,7 @@ use crate::live::Live;
 use crate::ports::{Notice, Ports};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{HoldStats, HoldSummary, HostTime, Strategy};
 use pollux_types::{CheckpointPart, DiskOp, DiskRequest, DiskStep, RecordBody, RequestId, SlotId};
 
@@ -90,13 +90,14 @@ impl Checkpoints {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     /// From here on the VM is kept one in this way; the log has just said so, or is about to. False: this machine cannot be.
     pub(crate) fn begin_strategy(&mut self, ports: &mut impl Ports, strategy: Strategy) -> bool {
         self.end_checkpoints();
         // Those of another interval say nothing of this one.
         self.checkpoints.pauses = HoldStats::default();
-        let is_able = strategy.checkpoint_every_ns().is_none() || self.machine.note_changes();
+        let is_able = strategy.checkpoint_every_ns().is_none()
+            || self.machine.change_tracker().map(|tracker| tracker.note_changes()).is_some();
         if !is_able {
             ports.notice(Notice::StrategyRefused(strategy));
         }
@@ -107,7 +108,9 @@ impl<M: Machine> Live<M> {
     pub(crate) fn end_checkpoints(&mut self) {
         let Checkpoints { count, bytes, pauses, .. } = core::mem::take(&mut self.checkpoints);
         self.checkpoints = Checkpoints { count, bytes, pauses, ..Checkpoints::default() };
-        self.machine.forget_changes();
+        if let Some(tracker) = self.machine.change_tracker() {
+            tracker.forget_changes();
+        }
     }
 
     /// Whether the VM has to wait until what it wrote has been sent.
@@ -182,7 +185,9 @@ impl<M: Machine> Live<M> {
         if self.protocol.begin_checkpoint().is_none() {
             return;
         }
-        self.machine.hold_changes();
+        if let Some(tracker) = self.machine.change_tracker() {
+            tracker.hold_changes();
+        }
         // What is left of the one before is for nobody: its backup has executed that itself.
         self.checkpoints.parts.clear();
         self.checkpoints.take_steps();
@@ -199,7 +204,8 @@ impl<M: Machine> Live<M> {
     /// Reads the next part. False: that was all.
     fn read_part(&mut self) -> bool {
         let mut part = Vec::with_capacity(PART_CAPACITY);
-        let is_more = self.machine.read_changes(PART_PAGES, &mut part);
+        let is_more =
+            self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
         let checkpoints = &mut self.checkpoints;
         if is_more {
             checkpoints.bytes += part.len() as u64;

@@ -21,7 +21,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, Record, RequestId, SlotId};
 
@@ -121,7 +121,7 @@ impl Failures {
     }
 }
 
-impl<M: Machine> Standby<M> {
+impl<M: Replayable> Standby<M> {
     /// The log says that the primary's copy of a request has ended like this.
     pub(crate) fn apply_done(
         &mut self,

@@ -7,7 +7,7 @@
 use crate::DIGEST_PAGES_MAX;
 use crate::live::Live;
 use crate::ports::Ports;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
 use pollux_types::{Icount, RecordBody};
 
@@ -47,7 +47,7 @@ impl Digests {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     /// When an idle machine is to be woken for one. Who makes checkpoints takes it with the next.
     pub(crate) fn digest_at(&self) -> Option<HostTime> {
         self.digests.next().filter(|_| !self.protocol.makes_checkpoints())

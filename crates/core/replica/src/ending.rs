@@ -8,7 +8,7 @@
 use crate::live::Live;
 use crate::ports::Ports;
 use crate::{DIGEST_PAGES_MAX, Next};
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
 use pollux_types::{Control, Output, RecordBody};
 
@@ -48,7 +48,7 @@ impl Ending {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     /// Admits the stop that an operator has asked for. True: the VM has ended with it.
     pub(crate) fn admit_stop(&mut self, ports: &mut impl Ports) -> bool {
         let asked = core::mem::take(&mut self.ending.asked);

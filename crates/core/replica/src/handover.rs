@@ -10,7 +10,7 @@ use crate::Next;
 use crate::live::Live;
 use crate::ports::{DiskCompletion, HandoverCause, Notice, Ports};
 use alloc::collections::BTreeSet;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{RequestId, SlotId};
 
@@ -64,7 +64,7 @@ impl Handover {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     /// Rule: a disk that fails or hangs is its host's trouble, and not the guest's, while a backup is there to go on.
     pub(crate) fn give_up_disk(&mut self, now: HostTime, slot: SlotId) {
         if !self.handover.given_up && self.protocol.report().state == Role::Primary {

@@ -10,7 +10,7 @@ use crate::live::Live;
 use crate::ports::{DiskCompletion, Ports};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Pace, Strategy};
 use pollux_types::{
     Checkpoints, ConsoleId, Control, DiskRange, DiskStatus, DiskStep, Input, RecordBody, RequestId, SlotId,
@@ -90,7 +90,7 @@ impl Inbox {
     }
 
     /// Whether something waits that the machine can take.
-    fn has_something_for(&self, machine: &impl Machine) -> bool {
+    fn has_something_for(&self, machine: &impl Replayable) -> bool {
         !self.completions.is_empty()
             || !self.entropy.is_empty()
             || self.power_button
@@ -101,7 +101,7 @@ impl Inbox {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     pub(crate) fn something_waits(&self) -> bool {
         self.ending.is_asked() || self.inbox.has_something_for(&self.machine)
     }

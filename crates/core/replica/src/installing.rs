@@ -14,7 +14,7 @@ use crate::standby::Standby;
 use crate::{DIGEST_PAGES_MAX, HaltCause, Outcome};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{Checkpoint, HostTime};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, DiskStep, Lsn, Output, RecordBody};
 
@@ -58,7 +58,7 @@ impl Installing {
     }
 }
 
-impl<M: Machine> Standby<M> {
+impl<M: Replayable> Standby<M> {
     /// Takes the newest checkpoint, or goes on with one. `Ok(false)`: nothing may be replayed yet.
     pub(crate) fn install(&mut self, ports: &mut impl Ports) -> Result<bool, Box<Outcome>> {
         if self.installing.is_none()
@@ -68,7 +68,7 @@ impl<M: Machine> Standby<M> {
         }
         let Some(installing) = &self.installing else { return Ok(true) };
         let lsn = installing.lsn;
-        if self.machine.go_on_taking(TAKEN_PAGES_MAX) {
+        if self.machine.change_tracker().is_some_and(|tracker| tracker.go_on_taking(TAKEN_PAGES_MAX)) {
             // Signs of life go out between two portions.
             self.has_more = true;
             return Ok(false);
@@ -100,7 +100,11 @@ impl<M: Machine> Standby<M> {
     ) -> Result<(), Box<Outcome>> {
         let Checkpoint { lsn, steps, machine } = checkpoint;
         let before = self.machine.pending();
-        if let Err(why) = self.machine.take_changes(machine) {
+        let taken = match self.machine.change_tracker() {
+            Some(tracker) => tracker.take_changes(machine),
+            None => Err("this kind of machine does not track changes".into()),
+        };
+        if let Err(why) = taken {
             return Err(self
                 .diverged(alloc::format!("the checkpoint behind record {lsn} does not fit: {why}").into()));
         }

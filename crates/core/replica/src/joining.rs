@@ -14,7 +14,7 @@ use crate::live::Live;
 use crate::ports::Ports;
 use crate::{DIGEST_PAGES_MAX, Node};
 use alloc::vec::Vec;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinEnd, PeerId, Role};
 use pollux_types::{Digest, Generation, Lsn, RecordBody};
 
@@ -43,7 +43,7 @@ pub enum Begun {
     Not,
 }
 
-impl<M: Machine> Node<M> {
+impl<M: Replayable> Node<M> {
     /// A replica is to be made of this one. Call between two steps, until it is no longer `Soon`; `wanted_at`: when that
     /// began.
     pub fn begin_join(&mut self, ports: &mut impl Ports, wanted_at: HostTime) -> Begun {
@@ -109,7 +109,7 @@ impl<M: Machine> Node<M> {
     }
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     fn begin_join(&mut self, ports: &mut impl Ports, wanted_at: HostTime) -> Begun {
         let role = self.protocol.report().state;
         if !matches!(role, Role::Solo | Role::Primary) || self.ending.has_ended() {

@@ -41,7 +41,7 @@ pub use disks::DiskMode;
 pub use joining::{Begun, Copied};
 pub use live::Live;
 pub use pacer::Pacing;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::ending::{Ended, Part};
 use pollux_protocol::{HaltReason, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
@@ -150,7 +150,7 @@ pub enum Node<M> {
     Moving,
 }
 
-impl<M: Machine> Node<M> {
+impl<M: Replayable> Node<M> {
     /// One turn of the loop. It ends with what this side's place is worth until the next one.
     pub fn step(&mut self, ports: &mut impl Ports) -> Next {
         let next = self.turn(ports);

@@ -20,7 +20,7 @@ use crate::ports::{DiskCompletion, DiskFault, Event, Notice, Ports};
 use crate::{EVENTS_PER_STEP_MAX, HaltCause, Next, Outcome, Settings};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use pollux_machine::{Machine, Stop};
+use pollux_machine::{Replayable, Stop};
 use pollux_protocol::{Command, HostTime, Message, Pace, Primary, Strategy};
 use pollux_types::{DiskStatus, DiskStep, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
 
@@ -63,7 +63,7 @@ pub struct Live<M> {
     pub(crate) must_rest: bool,
 }
 
-impl<M: Machine> Live<M> {
+impl<M: Replayable> Live<M> {
     /// A live side around a machine that has not yet run, or has just been taken over. `adopted` are disk
     /// requests that were finished on this host but whose completion no record tells of.
     pub fn new(
@@ -291,7 +291,7 @@ impl<M: Machine> Live<M> {
     /// computes takes no steps, and would never reach the end of an epoch.
     pub(crate) fn may_deliver(&self) -> bool {
         let at = self.machine.icount();
-        !self.machine.is_busy()
+        !self.machine.preemption().is_some_and(|preemption| preemption.is_busy())
             && (self.protocol.strategy().delivers_at(at)
                 || self.awake_at == Some(at)
                 || self.machine.is_amid())
@@ -314,7 +314,7 @@ impl<M: Machine> Live<M> {
         let began = ports.now();
         if self.may_deliver()
             && let Some(clock) =
-                self.pacer.poll_adjustment(began, self.machine.time(), self.machine.is_uneven())
+                self.pacer.poll_adjustment(began, self.machine.time(), self.machine.preemption().is_some())
         {
             self.admit(ports, RecordBody::Input(clock));
         }
@@ -324,7 +324,7 @@ impl<M: Machine> Live<M> {
             return 0;
         }
         let from = self.machine.icount();
-        let slice_ns = if self.machine.is_uneven() { SLICE_UNEVEN_NS } else { SLICE_NS };
+        let slice_ns = if self.machine.preemption().is_some() { SLICE_UNEVEN_NS } else { SLICE_NS };
         let steps = self.pacer.steps_in(slice_ns).max(SLICE_STEPS_MIN);
         let slice = from.after(if core::mem::take(&mut self.wants_rest) { 1 } else { steps });
         let slice = self.digest_icount().map_or(slice, |at| at.clamp(from.after(1), slice));
@@ -361,7 +361,9 @@ impl<M: Machine> Live<M> {
     /// several turns if it is large; the machine stands still meanwhile.
     fn cut_step(&mut self, ports: &mut impl Ports, must_rest: bool) -> bool {
         let mut is_cut = false;
-        while let Some(piece) = self.machine.interrupt(must_rest) {
+        while let Some(piece) =
+            self.machine.preemption_mut().and_then(|preemption| preemption.interrupt(must_rest))
+        {
             self.admit(ports, RecordBody::Input(piece));
             is_cut = true;
         }

@@ -7,7 +7,7 @@ use crate::divergence::compare;
 use crate::ports::Divergence;
 use alloc::format;
 use alloc::vec::Vec;
-use pollux_machine::{Difference, Machine, Stop};
+use pollux_machine::{Difference, Replayable, Stop};
 use pollux_types::{Control, Icount, Output, Record, RecordBody};
 
 /// Steps between two chances for the caller to do something else, if it does not say.
@@ -34,7 +34,7 @@ pub enum Replayed {
     Ended,
 }
 
-impl<M: Machine> Replay<M> {
+impl<M: Replayable> Replay<M> {
     /// A replay from the state that `machine` is in.
     pub fn new(machine: M) -> Self {
         Self { machine, slice_steps: SLICE_STEPS, digests_agreed: 0, records: 0, inputs: 0 }

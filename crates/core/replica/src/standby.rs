@@ -18,7 +18,7 @@ use crate::ports::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, 
 use crate::unconfirmed::Unconfirmed;
 use crate::{DIGEST_PAGES_MAX, EVENTS_PER_STEP_MAX, HaltCause, Next, Outcome, Settings};
 use alloc::collections::BTreeMap;
-use pollux_machine::{Difference, Machine, Stop};
+use pollux_machine::{Difference, Replayable, Stop};
 use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary};
 use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
 
@@ -82,7 +82,7 @@ pub(crate) enum Applied {
     Waits,
 }
 
-impl<M: Machine> Standby<M> {
+impl<M: Replayable> Standby<M> {
     /// A standby around a machine in the state that the pair starts from.
     pub fn new(machine: M, protocol: Backup, settings: Settings) -> Self {
         Self {

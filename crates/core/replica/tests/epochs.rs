@@ -125,8 +125,8 @@ fn a_machine_that_notes_no_changes_stays_in_lockstep_whatever_it_is_told() {
     let every_ms = 10.try_into().expect("not zero");
     let checkpoints = Strategy::Checkpoint(Checkpoints { every_ms, cold: false });
     let protocol = pollux_protocol::Settings { strategy: checkpoints, ..Default::default() };
-    let (mut node, mut world) =
-        (primary(Toy::default(), Settings { protocol, ..settings() }), World::default());
+    let toy = Toy { lacks_change_tracking: true, ..Toy::default() };
+    let (mut node, mut world) = (primary(toy, Settings { protocol, ..settings() }), World::default());
     for _ in 0..3 {
         world.now += 1_000_000;
         node.step(&mut world);

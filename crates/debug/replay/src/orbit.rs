@@ -8,7 +8,7 @@
 use crate::trial::{Disks, Ended, STEP_NS, Trial};
 use alloc::vec::Vec;
 use pollux_codec::orbit::{COPY, Ending, Limits, Outcome, RESULT_BYTES_MAX, Reader, Said};
-use pollux_machine::Machine;
+use pollux_machine::{Machine, TrackChanges};
 use pollux_types::ConsoleId;
 
 /// Steps between two looks at what the task has said and taken.

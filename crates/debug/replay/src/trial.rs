@@ -340,6 +340,7 @@ impl<D: Disks + Clone> Saved<D> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_machine::Replayable;
     use pollux_riscv::{Boot, Config};
 
     /// Two blocks and a half.

@@ -8,7 +8,7 @@ use crate::ports::HostPorts;
 use crate::rate::Rate;
 use crate::seat::Seat;
 use crate::status::Times;
-use pollux_machine::{Inspect, Machine};
+use pollux_machine::{Freeze, Replayable};
 use pollux_protocol::{Role, Strategy};
 use pollux_replica::{Next, Node, Outcome};
 use pollux_types::Checkpoints;
@@ -21,11 +21,7 @@ const STALL_NS: u64 = 100_000_000;
 const STATUS_EVERY_NS: u64 = 100_000_000;
 
 /// Runs `replica` to its end.
-pub fn drive<M: Inspect>(
-    node: &mut Node<M>,
-    ports: &mut HostPorts,
-    mut orbits: Option<Orbits<M>>,
-) -> Outcome {
+pub fn drive<M: Freeze>(node: &mut Node<M>, ports: &mut HostPorts, mut orbits: Option<Orbits<M>>) -> Outcome {
     let (mut status_at, mut stalls) = (0, Rate::default());
     let (mut copying, mut seat) = (Copying::default(), Seat::default());
     let mut journal = ports.recorders.journal.take();
@@ -78,7 +74,7 @@ pub fn drive<M: Inspect>(
     }
 }
 
-fn update_status<M: Machine>(node: &mut Node<M>, ports: &mut HostPorts) {
+fn update_status<M: Replayable>(node: &mut Node<M>, ports: &mut HostPorts) {
     let report = node.report();
     if matches!(node.strategy(), Strategy::Checkpoint(Checkpoints { cold: true, .. }))
         && report.state == Role::Backup

@@ -17,7 +17,7 @@ use crate::memory;
 use crate::ports::HostPorts;
 use crate::recorder::Recorder;
 use pollux_codec::logfile;
-use pollux_machine::Inspect;
+use pollux_machine::Freeze;
 use pollux_replica::{HostTime, Node};
 use pollux_types::{Icount, Lsn, Record, RecordBody};
 use std::io;
@@ -108,7 +108,7 @@ impl Journal {
     }
 
     /// Between two turns. `is_taken`: the machine's image is another one's, or soon will be. Returns when to come back.
-    pub(crate) fn work<M: Inspect>(
+    pub(crate) fn work<M: Freeze>(
         &mut self,
         node: &mut Node<M>,
         ports: &mut HostPorts,
@@ -132,7 +132,7 @@ impl Journal {
             Stage::Resting => self.begin(node, ports, now),
             Stage::Measuring(at, since) | Stage::Reading(at, since, _)
                 if is_taken
-                    || node.machine().frozen_at() != Some(at)
+                    || node.machine().inspector().and_then(|image| image.frozen_at()) != Some(at)
                     || self.is_hopeless(since, now, ports) =>
             {
                 self.give_up(node, ports, is_taken);
@@ -175,8 +175,8 @@ impl Journal {
 
     /// Freezes the machine here and now: what enters it from now on is in the next recording, and in the former one until
     /// that is whole.
-    fn begin<M: Inspect>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, now: HostTime) -> HostTime {
-        if node.machine().inspect_range().is_empty() {
+    fn begin<M: Freeze>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, now: HostTime) -> HostTime {
+        if node.machine().inspector().is_none() {
             tracing::warn!("there is no journal of programs without a kernel");
             self.stage = Stage::Never;
             return now;
@@ -200,7 +200,7 @@ impl Journal {
         }
     }
 
-    fn read<M: Inspect>(
+    fn read<M: Freeze>(
         &mut self,
         node: &mut Node<M>,
         ports: &mut HostPorts,
@@ -237,7 +237,7 @@ impl Journal {
 
     /// Lets the snapshot go; the former recording goes on. The next one is due when it would have been, or soon if this one
     /// was in somebody's way.
-    fn give_up<M: Inspect>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, is_taken: bool) {
+    fn give_up<M: Freeze>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, is_taken: bool) {
         if is_taken {
             self.due_at = self.due_at.min(clock::now().after(1_000_000_000));
         } else {

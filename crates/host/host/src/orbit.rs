@@ -18,7 +18,7 @@ use crate::ports::HostPorts;
 use calls::Calls;
 use pollux_codec::message::Wire;
 use pollux_codec::orbit::{LOST, Limits, Outcome, Reader, Said};
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::Role;
 use pollux_replica::{Event, Node};
 use pollux_types::{ConsoleId, Generation};
@@ -82,7 +82,7 @@ struct Duty {
 }
 
 impl Duty {
-    fn of<M: Machine>(node: &Node<M>) -> Self {
+    fn of<M: Replayable>(node: &Node<M>) -> Self {
         let (report, is_live) = (node.report(), matches!(node, Node::Live(_)));
         let is_backups = matches!(report.state, Role::Primary | Role::Backup) && node.strategy().executes();
         Self { generation: report.generation, is_live, is_ours: is_live != is_backups }
@@ -98,7 +98,7 @@ pub struct Orbits<M> {
     duty: Option<Duty>,
 }
 
-impl<M: Machine> Orbits<M> {
+impl<M: Replayable> Orbits<M> {
     /// Listens to `port` from here on.
     pub fn new(port: ConsoleId, runner: Runner<M>, ports: &mut HostPorts) -> Self {
         ports.ear.port = Some(port);

@@ -19,7 +19,7 @@ use crate::control::request_line;
 use crate::events::EventSender;
 use crate::memory;
 use crate::ports::HostPorts;
-use pollux_machine::Inspect;
+use pollux_machine::{Freeze, Inspect};
 use pollux_replica::{Event, HostTime, Node};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -117,11 +117,15 @@ struct Sitting {
 
 impl Sitting {
     /// Also says whether there is more to do at once.
-    fn hear<M: Inspect>(self, question: Question, machine: &mut M, now: HostTime) -> (Stage, bool) {
+    fn hear<M: Freeze>(self, question: Question, machine: &mut M, now: HostTime) -> (Stage, bool) {
         let bytes = match question {
             Question::Find(from, text) => return (Stage::Searching(self, from, text), true),
-            Question::Read(addr, len) => gather(machine, &[addr], len.min(READ_BYTES_MAX) as usize),
-            Question::Gather(addrs) => gather(machine, &addrs, SCRAP_BYTES),
+            Question::Read(addr, len) => {
+                machine.inspector().and_then(|image| gather(image, &[addr], len.min(READ_BYTES_MAX) as usize))
+            }
+            Question::Gather(addrs) => {
+                machine.inspector().and_then(|image| gather(image, &addrs, SCRAP_BYTES))
+            }
             Question::Snapshot => next_piece(machine),
         };
         (self.answer(Answer::Bytes(bytes), now), false)
@@ -149,7 +153,7 @@ pub(crate) struct Seat {
 impl Seat {
     /// Between two turns. `is_copied`: the image is another one's, or soon will be. Returns until when to come back at the
     /// latest, if there is more to do.
-    pub(crate) fn work<M: Inspect>(
+    pub(crate) fn work<M: Freeze>(
         &mut self,
         node: &mut Node<M>,
         ports: &HostPorts,
@@ -170,14 +174,15 @@ impl Seat {
             Stage::Wanted(visitor, since) => {
                 let machine = node.machine();
                 // A backup that has taken half a checkpoint is of no instant. Who cannot look at all is told at once.
-                let is_whole = !machine.is_amid() || machine.inspect_range().is_empty();
-                let is_time = is_whole && (machine.is_quiet() || now.since(since) > QUIET_WITHIN_NS);
+                let is_time = machine.inspector().is_none_or(|image| {
+                    !machine.is_amid() && (image.is_quiet() || now.since(since) > QUIET_WITHIN_NS)
+                });
                 (if is_time { begin(visitor, machine, now) } else { Stage::Wanted(visitor, since) }, true)
             }
             Stage::Taken(sitting) | Stage::Searching(sitting, ..)
                 if is_copied
                     || now > sitting.ends()
-                    || node.machine().frozen_at() != Some(sitting.at)
+                    || node.machine().inspector().and_then(|image| image.frozen_at()) != Some(sitting.at)
                     || self.is_short(now) =>
             {
                 if !is_copied {
@@ -194,7 +199,8 @@ impl Seat {
                 }
             },
             Stage::Searching(sitting, from, text) => {
-                match search(node.machine(), from, text.as_bytes(), now.after(PORTION_NS)) {
+                let find = |image| search(image, from, text.as_bytes(), now.after(PORTION_NS));
+                match node.machine().inspector().map_or(Ok(None), find) {
                     Ok(found) => (sitting.answer(Answer::Page(found), now), false),
                     // Whoever waits for an answer is not silent.
                     Err(next) => (Stage::Searching(Sitting { asked: now, ..sitting }, next, text), true),
@@ -224,22 +230,22 @@ impl Seat {
 }
 
 /// Freezes an image and tells the visitor of which instant.
-fn begin<M: Inspect>(visitor: Visitor, machine: &mut M, now: HostTime) -> Stage {
-    let memory = machine.inspect_range();
-    if memory.is_empty() {
+fn begin<M: Freeze>(visitor: Visitor, machine: &mut M, now: HostTime) -> Stage {
+    let Some(memory) = machine.inspector().map(|image| image.inspect_range()) else {
         let why = "it runs programs without a kernel: see `pollux logs`";
         let _ = visitor.answers.try_send(Answer::Not(why));
         return Stage::Empty;
-    }
+    };
     machine.freeze();
-    let at = machine.frozen_at().unwrap_or_default();
-    let moment = Moment { icount: at.0, memory: (memory.start, memory.end), harts: machine.inspect_harts() };
+    let Some(image) = machine.inspector() else { return Stage::Empty };
+    let at = image.frozen_at().unwrap_or_default();
+    let moment = Moment { icount: at.0, memory: (memory.start, memory.end), harts: image.inspect_harts() };
     let _ = visitor.answers.try_send(Answer::Moment(moment));
     Stage::Taken(Sitting { visitor, at, begun: now, asked: now })
 }
 
 /// Memory at these addresses, so many bytes at each.
-fn gather<M: Inspect>(machine: &M, addrs: &[u64], each: usize) -> Option<Vec<u8>> {
+fn gather(machine: &dyn Inspect, addrs: &[u64], each: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for addr in addrs.iter().take(SCRAPS_MAX) {
         let from = bytes.len();
@@ -250,14 +256,14 @@ fn gather<M: Inspect>(machine: &M, addrs: &[u64], each: usize) -> Option<Vec<u8>
 }
 
 /// Empty while the image is measured; `None` behind the last.
-fn next_piece<M: Inspect>(machine: &mut M) -> Option<Vec<u8>> {
+fn next_piece<M: Freeze>(machine: &mut M) -> Option<Vec<u8>> {
     let mut piece = Vec::new();
     let is_measured = machine.measure_frozen(8 * PAGES as usize).is_some();
     (!is_measured || machine.read_frozen(PAGES as usize, &mut piece)).then_some(piece)
 }
 
 /// Looks for a page that begins so. `Err`: not yet, go on from there.
-fn search<M: Inspect>(machine: &M, from: u64, first: &[u8], until: HostTime) -> Result<Option<u64>, u64> {
+fn search(machine: &dyn Inspect, from: u64, first: &[u8], until: HostTime) -> Result<Option<u64>, u64> {
     let memory = machine.inspect_range();
     let mut found = vec![0; first.len()];
     let Some(mut page) = from.max(memory.start).checked_next_multiple_of(PAGE_BYTES) else { return Ok(None) };

@@ -6,7 +6,7 @@
 //! has that second machine go on in another process, by way of a snapshot, at some of these digests.
 
 use pollux_libos::Setup;
-use pollux_machine::{Build, Freeze, Machine, OwnMemory, Restore, Stop};
+use pollux_machine::{Build, Freeze, Machine, OwnMemory, Preempt, Replayable, Restore, Stop};
 use pollux_native::NativeMachine;
 use pollux_types::{ClockRate, ConsoleId, Digest, Icount, Input, Output, VirtTime};
 use std::io::{Read, Write};

@@ -14,7 +14,9 @@ use crate::talk::{Answer, Ask, Link, Stopped};
 use crate::watchdog::Watchdog;
 use pollux_libos::Setup;
 use pollux_libos::desk::{DESK, DESK_ROOM};
-use pollux_machine::{Freeze, Machine, MemorySource, Parts, Restore, Stop};
+use pollux_machine::{
+    Freeze, Inspect, Machine, MemorySource, Parts, Preempt, Replayable, Restore, Stop, TrackChanges,
+};
 use pollux_types::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, SlotId, VirtTime};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -479,10 +481,20 @@ impl Machine for NativeMachine {
         self.is_amid || self.is_busy
     }
 
-    fn is_uneven(&self) -> bool {
-        true
+    fn restarts(&self) -> u64 {
+        0
     }
 
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        Some(self)
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        Some(self)
+    }
+}
+
+impl Preempt for NativeMachine {
     fn is_busy(&self) -> bool {
         self.is_busy
     }
@@ -503,6 +515,12 @@ impl Machine for NativeMachine {
         }
         self.cut(&Ask::Slice { rests, bytes_max: bytes_max(self.computed[0]) })
     }
+}
+
+impl Replayable for NativeMachine {
+    fn prepare_digest(&mut self, _pages_max: usize) -> bool {
+        true
+    }
 
     fn digest(&mut self) -> Digest {
         let inputs = self.take_inputs();
@@ -510,6 +528,9 @@ impl Machine for NativeMachine {
             Answer::Digest(digest) => digest,
             _ => self.process.lose("it answers something else"),
         }
+    }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        None
     }
 }
 
@@ -558,6 +579,10 @@ impl Freeze for NativeMachine {
     fn thaw(&mut self) {
         self.initial = None;
         self.thaws |= self.frozen.take().is_some();
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        None
     }
 }
 

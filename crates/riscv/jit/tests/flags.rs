@@ -3,7 +3,7 @@
 use crate::fuzz::asm::Code;
 use crate::guest::*;
 use pollux_isa::Opcode as Op;
-use pollux_riscv::{Computer, Machine, RAM_BASE};
+use pollux_riscv::{Computer, RAM_BASE, Replayable};
 
 const RA: u8 = 1;
 const SP: u8 = 2;

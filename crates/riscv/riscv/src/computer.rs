@@ -25,7 +25,7 @@ use crate::snapshot::frozen::Image;
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use pollux_machine::{Machine, Memory, MemorySource, OwnMemory, Stop};
+use pollux_machine::{Machine, Memory, MemorySource, OwnMemory, Preempt, Replayable, Stop, TrackChanges};
 use pollux_types::{Clock, ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 
 /// Steps in a hart's turn, when there are several.
@@ -418,33 +418,6 @@ impl Machine for Computer {
         }
     }
 
-    fn note_changes(&mut self) -> bool {
-        self.held_state.clear();
-        self.ram.note_changes();
-        true
-    }
-
-    fn hold_changes(&mut self) {
-        self.hold();
-    }
-
-    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        self.read_held(pages_max, out)
-    }
-
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        self.take(changes).map_err(|error| error.to_string())
-    }
-
-    fn go_on_taking(&mut self, pages_max: usize) -> bool {
-        self.take_pages(pages_max)
-    }
-
-    fn forget_changes(&mut self) {
-        self.held_state = Vec::new();
-        self.ram.forget_changes();
-    }
-
     fn is_amid(&self) -> bool {
         self.taking.is_some()
     }
@@ -469,12 +442,53 @@ impl Machine for Computer {
         self.board.pending()
     }
 
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        None
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        None
+    }
+}
+
+impl Replayable for Computer {
     fn prepare_digest(&mut self, pages_max: usize) -> bool {
         self.digester.prepare(&mut self.ram, pages_max)
     }
 
     fn digest(&mut self) -> Digest {
         self.state_digest()
+    }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        Some(self)
+    }
+}
+
+impl TrackChanges for Computer {
+    fn note_changes(&mut self) {
+        self.held_state.clear();
+        self.ram.note_changes();
+    }
+
+    fn hold_changes(&mut self) {
+        self.hold();
+    }
+
+    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
+        self.read_held(pages_max, out)
+    }
+
+    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        self.take(changes).map_err(|error| error.to_string())
+    }
+
+    fn go_on_taking(&mut self, pages_max: usize) -> bool {
+        self.take_pages(pages_max)
+    }
+
+    fn forget_changes(&mut self) {
+        self.held_state = Vec::new();
+        self.ram.forget_changes();
     }
 }
 

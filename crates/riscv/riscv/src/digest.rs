@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::board::Board;
     use crate::config::Config;
-    use pollux_machine::Machine;
+    use pollux_machine::Replayable;
 
     fn machine() -> Computer {
         let config =

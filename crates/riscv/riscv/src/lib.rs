@@ -34,5 +34,5 @@ pub mod virtio;
 pub use computer::Computer;
 pub use config::{Boot, Config, DeviceConfig, OnPanic, OnReset};
 /// What drives it.
-pub use pollux_machine::{Machine, Stop};
+pub use pollux_machine::{Machine, Replayable, Stop, TrackChanges};
 pub use ram::{BadAddress, RAM_BASE, Ram, Stopped, Stops};

@@ -4,7 +4,7 @@
 use crate::world;
 use crate::world::frames::udp;
 use crate::world::{NET, Random};
-use pollux_machine::Freeze;
+use pollux_machine::{Freeze, Replayable, TrackChanges};
 use pollux_riscv::{Boot, Computer, Config, Machine, OnReset};
 use pollux_types::{DiskOp, DiskStatus, Input, Output};
 
@@ -35,7 +35,7 @@ fn read(machine: &mut Computer, pages_max: usize, mut meanwhile: impl FnMut(&mut
 fn a_copy_that_takes_the_changes_is_the_machine_of_the_instant_at_which_they_were_held() {
     let mut world = world::busy("");
     let mut copy = copy(&mut world.machine);
-    assert!(world.machine.note_changes());
+    world.machine.note_changes();
     for key in 2..12 {
         world.send(Input::Packet { slot: NET, frame: udp(&format!("PUT {key} {key} 3 feed\n")) });
         let until = world.machine.icount().after(50_000 * key);
@@ -70,7 +70,7 @@ fn a_copy_follows_a_guest_that_reboots_also_while_its_changes_are_read() {
     let boot = Boot::Kernel { image: REBOOT, initrd: None, command_line: "" };
     let mut machine = Computer::new(&config, boot).expect("a machine");
     let mut copy = copy(&mut machine);
-    assert!(machine.note_changes());
+    machine.note_changes();
     let mut random = Random(0xb007);
     for round in 0..60 {
         let steps = random.below(60_000);

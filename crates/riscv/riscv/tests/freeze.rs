@@ -5,7 +5,7 @@ use crate::world;
 use crate::world::frames::udp;
 use crate::world::{NET, Random};
 use pollux_codec::snapshot as container;
-use pollux_machine::{Build, Freeze, Inspect, Memory, MemorySource, OwnMemory, Pieces, Restore};
+use pollux_machine::{Build, Freeze, Inspect, Memory, MemorySource, OwnMemory, Pieces, Replayable, Restore};
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, RAM_BASE, Stop};
 use pollux_types::{GuestAddr, Input};

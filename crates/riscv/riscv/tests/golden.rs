@@ -10,7 +10,7 @@ use crate::world;
 use crate::world::NET;
 use crate::world::frames::udp;
 use pollux_codec::snapshot as container;
-use pollux_machine::{Build, OwnMemory, Restore};
+use pollux_machine::{Build, OwnMemory, Replayable, Restore};
 use pollux_riscv::{Boot, Computer, Config, Machine, Stop};
 use pollux_types::{ClockRate, GuestAddr, Input};
 use std::path::{Path, PathBuf};

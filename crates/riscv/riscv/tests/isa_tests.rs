@@ -3,7 +3,7 @@
 //!
 //! Each runs once straight through and once cut into odd pieces with cold caches: the end must be the same (DESIGN 2.1).
 
-use pollux_riscv::{Boot, Computer, Config, Machine, Stop};
+use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, Stop};
 use pollux_types::{ClockRate, Icount, Input, Output};
 
 const STEPS_MAX: u64 = 400_000_000;

@@ -1,7 +1,7 @@
 //! A guest that reboots (`guests/reboot`): the machine begins again in place, the same everywhere and however it is run.
 
 use crate::world::Random;
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, OnPanic, OnReset, Stop};
+use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, OnPanic, OnReset, Replayable, Stop};
 use pollux_types::{DiskOp, DiskStatus, Icount, Input, Output};
 use std::collections::BTreeMap;
 

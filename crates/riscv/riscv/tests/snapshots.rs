@@ -9,7 +9,7 @@ use crate::world::frames::udp;
 use crate::world::{NET, Random};
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_riscv::snapshot::SnapshotError;
-use pollux_riscv::{Computer, Config, DeviceConfig, Machine, Stop};
+use pollux_riscv::{Computer, Config, DeviceConfig, Machine, Replayable, Stop};
 use pollux_types::{ClockRate, Input, Output};
 
 const SLOTS: u16 = 6;

@@ -3,7 +3,7 @@
 //! Every file of tests uses its own part of this, hence the `allow`.
 #![allow(dead_code)]
 
-use pollux_machine::{Machine, Stop};
+use pollux_machine::{Machine, Preempt, Replayable, Stop, TrackChanges};
 use pollux_protocol::{Backup, JoinEnd, Message, Primary, Role, Verdict};
 use pollux_replica::{
     Begun, DiskCompletion, Event, HostTime, Live, Next, Node, Notice, Pacing, PeerId, Ports, Settings,
@@ -38,6 +38,7 @@ pub(crate) struct Toy {
     pub(crate) hashed: Vec<usize>,
     /// Pages that every run writes to.
     pub(crate) dirties: usize,
+    pub(crate) lacks_change_tracking: bool,
 }
 
 impl Toy {
@@ -104,11 +105,6 @@ impl Machine for Toy {
             _ => {}
         }
     }
-    /// One byte: where it stands then, with nothing asked for.
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        (self.icount, self.asked) = (changes[0].into(), Vec::new());
-        Ok(())
-    }
     fn take_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -121,6 +117,25 @@ impl Machine for Toy {
     fn pending(&self) -> Vec<Output> {
         self.asked.clone()
     }
+
+    fn is_amid(&self) -> bool {
+        false
+    }
+
+    fn restarts(&self) -> u64 {
+        0
+    }
+
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        None
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        None
+    }
+}
+
+impl Replayable for Toy {
     fn prepare_digest(&mut self, pages_max: usize) -> bool {
         let portion = self.dirty.min(pages_max);
         self.dirty -= portion;
@@ -131,6 +146,29 @@ impl Machine for Toy {
         self.hashed.push(core::mem::take(&mut self.dirty));
         Digest { harts: vec![self.icount], ..Digest::default() }
     }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        if self.lacks_change_tracking { None } else { Some(self) }
+    }
+}
+
+/// The tests write its checkpoints by hand, so it has no changes of its own to report.
+impl TrackChanges for Toy {
+    fn note_changes(&mut self) {}
+    fn hold_changes(&mut self) {}
+    fn read_changes(&mut self, _pages_max: usize, _out: &mut Vec<u8>) -> bool {
+        false
+    }
+
+    /// One byte: where it stands then, with nothing asked for.
+    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        (self.icount, self.asked) = (changes[0].into(), Vec::new());
+        Ok(())
+    }
+    fn go_on_taking(&mut self, _pages_max: usize) -> bool {
+        false
+    }
+
+    fn forget_changes(&mut self) {}
 }
 
 /// A world that remembers everything that was done to it.

@@ -5,7 +5,7 @@ pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
 
-use pollux_machine::{Freeze, Machine, Stop};
+use pollux_machine::{Freeze, Inspect, Machine, Preempt, Replayable, Stop, TrackChanges};
 use pollux_riscv::Computer;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
@@ -81,6 +81,10 @@ impl Observed {
     pub(crate) fn new(inner: Box<dyn Freeze>, tally: Rc<RefCell<Tally>>) -> Self {
         Self { inner, tally, held: Vec::new() }
     }
+
+    fn tracker(&mut self) -> &mut dyn TrackChanges {
+        self.inner.change_tracker().expect("`change_tracker` has checked that the inner machine has one")
+    }
 }
 
 impl Machine for Observed {
@@ -115,42 +119,65 @@ impl Machine for Observed {
     fn pending(&self) -> Vec<Output> {
         self.inner.pending()
     }
-    fn note_changes(&mut self) -> bool {
-        self.inner.note_changes()
+    fn is_amid(&self) -> bool {
+        self.inner.is_amid()
+    }
+
+    fn restarts(&self) -> u64 {
+        self.inner.restarts()
+    }
+
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        self.inner.preemption()
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        self.inner.preemption_mut()
+    }
+}
+
+impl Replayable for Observed {
+    fn prepare_digest(&mut self, pages_max: usize) -> bool {
+        self.inner.prepare_digest(pages_max)
+    }
+    fn digest(&mut self) -> Digest {
+        self.inner.digest()
+    }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        self.inner.change_tracker()?;
+        Some(self)
+    }
+}
+
+impl TrackChanges for Observed {
+    fn note_changes(&mut self) {
+        self.tracker().note_changes();
     }
     fn hold_changes(&mut self) {
-        let made = &self.tally.borrow().made;
+        let tally = Rc::clone(&self.tally);
+        let made = &tally.borrow().made;
         self.held = (made.len() as u64).to_le_bytes().to_vec();
         self.held.extend(made.iter().flat_map(|(at, print)| [at.0, *print]).flat_map(u64::to_le_bytes));
-        self.inner.hold_changes();
+        self.tracker().hold_changes();
     }
     fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
         out.append(&mut self.held);
-        self.inner.read_changes(pages_max, out)
-    }
-    fn go_on_taking(&mut self, pages_max: usize) -> bool {
-        self.inner.go_on_taking(pages_max)
-    }
-    fn forget_changes(&mut self) {
-        self.inner.forget_changes();
-    }
-    fn is_amid(&self) -> bool {
-        self.inner.is_amid()
+        self.tracker().read_changes(pages_max, out)
     }
     fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
         let (words, _) = changes.as_chunks::<8>();
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
         let count = words.next().ok_or("no account")? as usize;
         let made = (0..count).filter_map(|_| Some((Icount(words.next()?), words.next()?))).collect();
-        self.inner.take_changes(changes.get(8 + 16 * count..).unwrap_or_default().to_vec())?;
+        self.tracker().take_changes(changes.get(8 + 16 * count..).unwrap_or_default().to_vec())?;
         self.tally.borrow_mut().made = made;
         Ok(())
     }
-    fn prepare_digest(&mut self, pages_max: usize) -> bool {
-        self.inner.prepare_digest(pages_max)
+    fn go_on_taking(&mut self, pages_max: usize) -> bool {
+        self.tracker().go_on_taking(pages_max)
     }
-    fn digest(&mut self) -> Digest {
-        self.inner.digest()
+    fn forget_changes(&mut self) {
+        self.tracker().forget_changes();
     }
 }
 
@@ -166,5 +193,9 @@ impl Freeze for Observed {
     }
     fn thaw(&mut self) {
         self.inner.thaw();
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        self.inner.inspector()
     }
 }

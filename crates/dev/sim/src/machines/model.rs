@@ -10,7 +10,7 @@ mod image;
 use super::frames::model::{Request, reply};
 use super::{BLOCK, DISK, NET};
 use crate::service::{Answer, Op};
-use pollux_machine::{Machine, Stop};
+use pollux_machine::{Machine, Preempt, Replayable, Stop, TrackChanges};
 use pollux_types::{
     Clock, ConsoleId, Digest, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, RequestId, SlotId,
     VirtTime,
@@ -286,9 +286,40 @@ impl Machine for Model {
         self.waiting.values().map(|(disk, ..)| Output::Disk(disk.clone())).collect()
     }
 
-    fn note_changes(&mut self) -> bool {
-        self.held.clear();
+    fn is_amid(&self) -> bool {
+        false
+    }
+
+    fn restarts(&self) -> u64 {
+        0
+    }
+
+    fn preemption(&self) -> Option<&dyn Preempt> {
+        None
+    }
+
+    fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        None
+    }
+}
+
+impl Replayable for Model {
+    fn prepare_digest(&mut self, _pages_max: usize) -> bool {
         true
+    }
+
+    fn digest(&mut self) -> Digest {
+        let words = [self.icount, self.time().0, self.hash, self.counter, self.left, self.work.len() as u64];
+        Digest { harts: words.to_vec(), devices: vec![self.waiting.len() as u64], ..Digest::default() }
+    }
+    fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
+        Some(self)
+    }
+}
+
+impl TrackChanges for Model {
+    fn note_changes(&mut self) {
+        self.held.clear();
     }
 
     fn hold_changes(&mut self) {
@@ -306,9 +337,12 @@ impl Machine for Model {
         Ok(())
     }
 
-    fn digest(&mut self) -> Digest {
-        let words = [self.icount, self.time().0, self.hash, self.counter, self.left, self.work.len() as u64];
-        Digest { harts: words.to_vec(), devices: vec![self.waiting.len() as u64], ..Digest::default() }
+    fn go_on_taking(&mut self, _pages_max: usize) -> bool {
+        false
+    }
+
+    fn forget_changes(&mut self) {
+        self.held.clear();
     }
 }
 

@@ -9,7 +9,7 @@ use crate::world::World;
 use pollux_arbiter::Secret;
 use pollux_codec::message::Wire;
 use pollux_codec::mirror::Mirror;
-use pollux_machine::Machine;
+use pollux_machine::Replayable;
 use pollux_protocol::pairing::backup::BUSY;
 use pollux_protocol::pairing::{BackupAction, BackupInput, BackupStart, Greeting, Own, OwnDisk, Word};
 use pollux_replica::Event;
@@ -290,7 +290,7 @@ impl World {
                 Some(BackupInput::PluggedIn)
             }
             Do::Digest => {
-                let digest = visit.machine.as_mut().map(Machine::digest);
+                let digest = visit.machine.as_mut().map(Replayable::digest);
                 Some(digest.map_or(BackupInput::Failed, BackupInput::Digested))
             }
             Do::Back => {

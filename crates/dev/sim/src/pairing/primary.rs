@@ -10,7 +10,7 @@ use crate::machines::DISK;
 use crate::storage::{Process, VM};
 use crate::world::World;
 use pollux_codec::message::{DiskHello, Hello, Wire};
-use pollux_machine::{Machine, Pieces};
+use pollux_machine::{Pieces, Replayable};
 use pollux_protocol::Verdict;
 use pollux_protocol::pairing::{Greeting, PrimaryAction, PrimaryInput, PrimaryStart, Refusal, Terms, Word};
 use pollux_replica::divergence::compare;

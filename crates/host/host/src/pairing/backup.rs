@@ -9,7 +9,7 @@ use crate::memory::{self, check_snapshot};
 use crate::proof::{Side, bound, is_proof, prove};
 use pollux_arbiter::Secret;
 use pollux_codec::message::{Greet, Hello, Wire, machine_name};
-use pollux_machine::{Build, DiskPart, Machine, MemorySource, OwnMemory, Restore};
+use pollux_machine::{Build, DiskPart, MemorySource, OwnMemory, Replayable, Restore};
 use pollux_protocol::pairing::backup::BUSY;
 use pollux_protocol::pairing::{BackupAction, BackupInput, BackupStart, Found, Own, OwnDisk, Word};
 use pollux_store::random::random_bytes;
@@ -185,7 +185,7 @@ impl Visit {
     /// may fail on this host has not; if it has, the primary hears why.
     pub fn ready(
         mut self,
-        machine: &mut impl Machine,
+        machine: &mut impl Replayable,
         plugged_in: Result<(), String>,
         stop: &EventSender,
     ) -> Result<LinkSender, PairingError> {

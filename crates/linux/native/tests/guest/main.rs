@@ -5,7 +5,7 @@
 mod tar;
 
 use pollux_libos::Setup;
-use pollux_machine::{Build, Machine, OwnMemory, Pieces, Restore, Stop};
+use pollux_machine::{Build, Machine, OwnMemory, Pieces, Replayable, Restore, Stop};
 use pollux_native::{CpuModel, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
 use std::path::{Path, PathBuf};

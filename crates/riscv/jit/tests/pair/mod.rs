@@ -3,7 +3,7 @@
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 
 use pollux_jit::Jit;
-use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, Stop};
+use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, Replayable, Stop};
 use pollux_types::{ClockRate, Input, Output};
 
 /// Where a program that does not end is given up.

@@ -221,6 +221,10 @@ impl Freeze for Computer {
         let kept = self.ram.thaw();
         self.retire(kept);
     }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        Some(self)
+    }
 }
 
 impl Inspect for Computer {

@@ -7,7 +7,7 @@ use crate::computer::Computer;
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::{Activity, trap::cause};
 use crate::ram::RAM_BASE;
-use pollux_machine::{Machine, Stop};
+use pollux_machine::{Machine, Replayable, Stop};
 use pollux_types::{ClockRate, Icount, Input, VirtTime};
 
 const STIMECMP: u16 = 0x14d;

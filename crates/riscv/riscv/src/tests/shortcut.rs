@@ -7,7 +7,7 @@ use crate::computer::Computer;
 use crate::hart::csr::status;
 use crate::hart::shortcut;
 use crate::ram::{PAGE, RAM_BASE};
-use pollux_machine::Machine;
+use pollux_machine::{Machine, Replayable};
 
 /// Where a page begins that is written, and the one before it.
 const BOUNDARY: u64 = RAM_BASE + 0x10_0000;

@@ -13,7 +13,7 @@ pub mod frames;
 
 pub use chance::Xorshift as Random;
 use frames::{GUEST_MAC, udp};
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Stop};
+use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, Stop};
 use pollux_types::{
     ClockRate, ConsoleId, Digest, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, VirtTime,
 };

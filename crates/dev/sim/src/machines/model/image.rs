@@ -4,7 +4,7 @@
 use super::{Model, Stage, Work};
 use crate::machines::frames::model::{Request, read, reply};
 use crate::service::Answer;
-use pollux_machine::Freeze;
+use pollux_machine::{Freeze, Inspect};
 use pollux_types::{Clock, ClockRate, Icount, VirtTime};
 
 /// Bytes of an image for each page that may be looked at.
@@ -140,6 +140,10 @@ impl Freeze for Model {
     fn thaw(&mut self) {
         self.frozen = None;
     }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -147,7 +151,7 @@ mod tests {
     use super::*;
     use crate::machines::NET;
     use crate::service::Op;
-    use pollux_machine::Machine;
+    use pollux_machine::{Machine, Replayable};
     use pollux_types::Input;
 
     #[test]
