@@ -1,79 +1,66 @@
-//! What a person writes: a VM file, the values of flags, a switch's configuration; and an arbiter's claim, which
-//! any process that reaches the folder may have written.
+//! Text that a user writes: a specification, the values of flags, a switch's configuration. Also an arbiter's claim, which
+//! any process with access to the store may have written.
 //!
-//! Held true of any text: no panic; a VM that is accepted can be built, and its timeouts make sense; what is printed
-//! reads as what it was. The sources are those of the binary and of the switch, compiled here as they are.
+//! Invariants for any text: no panic; a valid specification is within the machine's limits; a printed value parses as the
+//! same value. The switch's source is compiled here as it is.
 #![no_main]
-#![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
+#![allow(dead_code, unreachable_pub, reason = "the source has more than is fuzzed")]
 
-#[path = "../../crates/cli/src/choices.rs"]
-mod choices;
-#[path = "../../crates/cli/src/config.rs"]
-mod config;
-#[path = "../../crates/cli/src/engine.rs"]
-mod engine;
-#[path = "../../crates/cli/src/files.rs"]
-mod files;
-#[path = "../../crates/cli/src/net_spec.rs"]
-mod net_spec;
 #[path = "../../crates/host/switch/src/config.rs"]
 mod switch_config;
-#[path = "../../crates/cli/src/volume_spec.rs"]
-mod volume_spec;
 
-use config::{DiskSpec, NetSpec, VmArgs, parse_size};
 use libfuzzer_sys::fuzz_target;
+use pollux_api::spec::{Console, Disk, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
+use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
-use pollux_riscv::board::Board;
 use pollux_riscv::config::{HARTS_MAX, SLOTS};
-use pollux_trust::Policy;
+use std::fmt::{Debug, Display};
 use std::net::Ipv4Addr;
-use std::path::Path;
-use switch_config::{Config, Forward, Subnet, SwitchAddr};
+use std::str::FromStr;
+use switch_config::{Config, Subnet, SwitchAddr};
 
-fn vm_file(text: &str) {
-    let Ok(args) = VmArgs::default().over(text, Path::new("/vm")) else { return };
-    let Ok(vm) = args.resolve("vm", |_| Ok(1 << 20)) else { return };
-    let protocol = &vm.settings.protocol;
-    assert!(protocol.failure_after_ns / 2 >= protocol.heartbeat_every_ns);
-    let machine = &vm.machine;
-    assert!((1..=HARTS_MAX).contains(&machine.harts) && machine.devices.len() <= SLOTS);
-    assert!(machine.ram_bytes.is_multiple_of(2 << 20) && (16 << 20..=64 << 30).contains(&machine.ram_bytes));
-    let _ = Board::new(machine);
-    for (_, mac, net) in &vm.nets {
-        assert_eq!(mac[0] & 1, 0);
-        // `tap` and `switch` name things on the host; whether they are there is not looked at.
-        let _ = net.target(&Policy::default());
+fn spec_file(text: String) {
+    let open = |text| SpecFile::new("/vm/vm.toml".into(), text);
+    let file = open(text);
+    let Ok(spec) = file.parse() else { return };
+    for error in [spec.validate_foreground(), spec.validate_managed()].into_iter().filter_map(Result::err) {
+        assert!(file.locate(error).hint.is_some());
     }
+    if spec.validate().is_err() {
+        return;
+    }
+    assert!(spec.protection.failure_timeout.0 / 2 >= spec.protection.heartbeat_interval.0);
+    let memory = spec.memory_bytes();
+    assert!(memory.is_multiple_of(2 << 20) && (16 << 20..=64 << 30).contains(&memory));
+    if let Machine::Riscv(riscv) = &spec.machine {
+        assert!((1..=HARTS_MAX).contains(&riscv.cpus) && riscv.disks.len() + spec.nets.len() <= SLOTS);
+    }
+    assert!(spec.nets.iter().enumerate().all(|(index, net)| net.mac(&spec.name, index)[0] & 1 == 0));
+    assert_eq!(open(spec.to_toml().expect("all paths are UTF-8")).parse(), Ok(spec));
 }
 
-/// One value of a flag, whichever it is.
+fn round_trip<T: FromStr + Display + PartialEq + Debug>(text: &str) -> Option<T> {
+    let value: T = text.parse().ok()?;
+    assert_eq!(value.to_string().parse().ok().as_ref(), Some(&value));
+    Some(value)
+}
+
+/// The text as the value of each kind of flag.
 fn flag(text: &str) {
-    let _ = (text.parse::<DiskSpec>(), parse_size(text), pollux_arbiter::validate_name(text));
-    if let Ok(net) = text.parse::<NetSpec>() {
-        let _ = net.target(&Policy::default());
-    }
-    let args =
-        VmArgs { net: vec![NetSpec { mac: Some(text.into()), ..NetSpec::default() }], ..VmArgs::default() };
-    let _ = args.resolve("vm", |_| Ok(512));
-    let args = VmArgs { console: Some(text.into()), name: Some("n".into()), ..VmArgs::default() };
-    let _ = args.resolve("vm", |_| Ok(512));
+    let _ = (text.parse::<Disk>(), text.parse::<Net>(), pollux_arbiter::validate_name(text));
+    let _ = text.parse::<Volume>().map(|volume| volume.mount_point());
+    let _ = (round_trip::<ByteSize>(text), round_trip::<Interval>(text), round_trip::<Seed>(text));
+    let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));
 }
 
 /// Lines as a switch's flags.
 fn switch(text: &str) {
     let mut config = Config::new(SwitchAddr::Unix("switch".into()));
     for line in text.lines() {
-        if let Ok(address) = line.parse::<SwitchAddr>() {
-            assert_eq!(address.to_string().parse(), Ok(address.clone()));
+        if let Some(address) = round_trip(line) {
             config.listen = address;
         }
-        if let Ok(forward) = line.parse::<Forward>() {
-            assert_eq!(forward.to_string().parse(), Ok(forward));
-            config.forwards.push(forward);
-        }
-        if let Ok(subnet) = line.parse::<Subnet>() {
-            assert_eq!(subnet.to_string().parse(), Ok(subnet));
+        if let Some(subnet) = round_trip::<Subnet>(line) {
             let _ = (subnet.mask(), subnet.broadcast());
             config.subnet = subnet;
         }
@@ -104,7 +91,7 @@ fn claim(text: &str) {
 fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     claim(text);
-    vm_file(text);
+    spec_file(text.into());
     flag(text);
     switch(text);
 });

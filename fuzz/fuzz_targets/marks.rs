@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_host::mark::{self, MarkName, Start};
+use pollux_storage::label::{self, LabelName, Start};
 use pollux_types::Generation;
 use std::path::PathBuf;
 
@@ -20,28 +20,24 @@ fuzz_target!(|bytes: &[u8]| {
     std::fs::write(&image, b"image").expect("room");
     std::fs::write(folder.join("disk.img.pollux"), bytes).expect("room");
     let (vm, arbiter) = ("vm", "a1");
-    let starts = [
-        Start::Alone,
-        Start::Under { vm, generation: Generation(3), arbiter },
-        Start::Beside { vm, arbiter },
-        Start::Over { vm, arbiter },
-    ];
-    let found = mark::read(&image);
+    let starts =
+        [Start::Alone, Start::Under { vm, generation: Generation(3), arbiter }, Start::Over { vm, arbiter }];
+    let found = label::read(&image);
     for start in starts {
-        let checked = mark::check(&image, start, &[]);
+        let checked = label::check(&image, start, &[]);
         let Ok(Some(found)) = &found else {
             assert_eq!(checked.is_ok(), found.is_ok());
             continue;
         };
         if let Err(error) = checked {
             assert!(!error.to_string().is_empty());
-            let name = MarkName { vm: found.vm.clone(), generation: found.generation };
-            assert!(mark::check(&image, start, &[name]).is_ok());
+            let name = LabelName { vm: found.vm.clone(), generation: found.generation };
+            assert!(label::check(&image, start, &[name]).is_ok());
         }
     }
     if let Ok(Some(found)) = found {
-        assert!(mark::write(&image, &found).expect("room"));
-        assert_eq!(mark::read(&image).expect("its own"), Some(found));
+        assert!(label::write(&image, &found).expect("room"));
+        assert_eq!(label::read(&image).expect("its own"), Some(found));
     }
     assert_eq!(std::fs::read(&image).expect("there"), b"image");
     assert_eq!(std::fs::read_dir(&folder).expect("there").count(), 2);

@@ -106,7 +106,7 @@ impl<'a> Story<'a> {
         let [_, sink] = outside().ports();
         config.dns_upstream = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, sink)));
         config.nat = how & 1 == 0;
-        config.forwards = vec![format!("tcp::0-:{GUEST_PORT}").parse().expect("a forward")];
+        config.forwards = vec![config::Forward::loopback(config::Proto::Tcp, GUEST_PORT)];
         (config.tcp_flows_max, config.udp_flows_max, config.tcp_buffer_bytes) = (4, 4, 4096);
         config.port_queue_bytes = if how & 2 == 0 { 1 << 20 } else { 3000 };
         let switch = Switch::bind(config).expect("a switch");

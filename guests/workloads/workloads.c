@@ -1,11 +1,11 @@
 /*
- * The workloads of `pollux bench`: each is a fixed amount of work and prints a checksum, which is the same on every
+ * The workloads of `pollux-lab bench`: each is a fixed amount of work and prints a checksum, which is the same on every
  * machine and every host. Uses no C library, so that the program is small, depends on the compiler alone, and is the
  * same in the guest and on the host that it is compared with.
  *
  *     workloads NAME
  *
- * As a guest's init (then it is process 1) it does what guest/driver of `pollux bench` does: runs what `pollux.run=` on
+ * As a guest's init (then it is process 1) it does what guest/driver of `pollux-lab bench` does: runs what `pollux.run=` on
  * the kernel's command line names, between markers on the console.
  */
 #include <stddef.h>

@@ -33,7 +33,7 @@ ask() {
     await "$1" '^\$ $' "$from"
 }
 
-machine=(--bios "$kernel" --memory 128M --harts 3 --net none)
+machine=(--bios "$kernel" --memory 128M --cpus 3 --net none)
 
 cp "$image" "$work/alone.img"
 mkfifo "$work/in"
@@ -51,20 +51,31 @@ wait %1
 echo "alone: boots, forks, pipes, and writes to its disk"
 
 cp "$image" "$work/primary.img"
-cp "$image" "$work/backup.img"
-"$pollux" arbiter init "$work/arbiter" >/dev/null
+"$pollux" cluster store init "$work/store" >/dev/null
+for side in primary survivor; do
+    "$pollux" run --dry-run --name pair "${machine[@]}" --disk "$work/$side.img" --console stdio >"$work/$side.toml"
+done
 mkfifo "$work/survivor.in"
-"$pollux" backup --listen 127.0.0.1:0 --instance survivor --disk "$work/backup.img" --net none \
-    --arbiter "$work/arbiter" --console stdio \
-    <"$work/survivor.in" >"$work/survivor" 2>"$work/survivor.err" &
+"$pollux" replica --spec "$work/survivor.toml" --role backup --listen 127.0.0.1:0 --store "$work/store" \
+    --socket "$work/survivor.sock" <"$work/survivor.in" >"$work/survivor" 2>"$work/survivor.err" &
 exec 4>"$work/survivor.in"
 await "$work/survivor.err" 'waiting.*127.0.0.1:[0-9]'
 address=$(grep -ao '127.0.0.1:[0-9]*' "$work/survivor.err" | head -n 1)
-"$pollux" run --name pair "${machine[@]}" --disk "$work/primary.img" --arbiter "$work/arbiter" --backup "$address" \
+"$pollux" replica --spec "$work/primary.toml" --role primary --store "$work/store" \
     <"$work/in" >"$work/primary" 2>"$work/primary.err" &
 primary=$!
 exec 3>"$work/in"
 await "$work/primary" '^\$ $'
+# The request that a daemon would send.
+python3 - "$work/pair.sock" "$address" <<'END'
+import json, socket, sys
+with socket.socket(socket.AF_UNIX) as replica:
+    replica.connect(sys.argv[1])
+    request = {"name": "pair", "side": "primary", "request": {"add-backup": {"address": sys.argv[2]}}}
+    replica.sendall(json.dumps({"replica": request}).encode() + b"\n")
+    assert json.loads(replica.makefile().readline()) == "ok"
+END
+await "$work/primary.err" 'a backup has joined'
 ask "$work/primary" "echo kept > note; echo done" "^done"
 printf 'stressfs\n' >&3
 await "$work/primary" "^write 0"

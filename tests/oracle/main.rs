@@ -6,7 +6,7 @@
 //!
 //! `ORACLE_CASES` (how many), `ORACLE_FIRST` (from which on) and `ORACLE_SEED` choose what runs;
 //! `ORACLE_ONLY=N` runs a single case.
-//! Without QEMU the tests say so and pass, but fail where `CI=true`.
+//! The tests need QEMU: run them with `-- --ignored`.
 
 mod amend;
 mod compare;
@@ -39,16 +39,6 @@ fn setting(name: &str, default: u64) -> u64 {
 /// Says something that is heard whether the test passes or not: only what macros print is held back.
 fn tell(text: &str) {
     writeln!(std::io::stderr(), "{text}").expect("standard error can be written to");
-}
-
-/// Whether there is a judge. In CI there must be.
-fn is_judge_there() -> bool {
-    if qemu::is_there() {
-        return true;
-    }
-    assert!(env::var("CI").as_deref() != Ok("true"), "no qemu-system-riscv64: run .ci/install-tools");
-    tell("SKIPPED: no qemu-system-riscv64, so nobody judged the instructions; run .ci/install-tools");
-    false
 }
 
 /// Runs `count` cases of a suite, in batches.
@@ -104,10 +94,9 @@ fn judge(name: &str, count: usize, stride: usize, case: impl Fn(u64, usize, usiz
 }
 
 #[test]
+#[ignore = "needs QEMU"]
 fn every_unprivileged_instruction_does_what_qemu_does() {
-    if !is_judge_there() {
-        return;
-    }
+    pollux_testing::require!(qemu::QEMU);
     let rows = unprivileged::table();
     let count = setting("ORACLE_CASES", CASES) as usize;
     let coverage = judge("unprivileged", count, record::RECORD_BYTES, |seed, index, place| {
@@ -120,10 +109,9 @@ fn every_unprivileged_instruction_does_what_qemu_does() {
 }
 
 #[test]
+#[ignore = "needs QEMU"]
 fn every_privileged_rule_is_what_qemu_takes_it_for() {
-    if !is_judge_there() {
-        return;
-    }
+    pollux_testing::require!(qemu::QEMU);
     let count = setting("ORACLE_CASES", CASES) as usize / 4;
     let coverage = judge("privileged", count, privileged::STRIDE, privileged::case);
     println!("{}", coverage.table());

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-const QEMU: &str = "qemu-system-riscv64";
+pub(crate) const QEMU: &str = "qemu-system-riscv64";
 
 /// From nothing (`rv64i`) up to what Pollux implements. `svadu` without `svade`: `menvcfg.ADUE` then decides about accessed
 /// and dirty bits.
@@ -19,16 +19,6 @@ const CPU: &str = "rv64i,m=on,a=on,f=on,d=on,c=on,s=on,u=on,zicsr=on,zifencei=on
 
 /// Longest that QEMU may take over one batch.
 const PATIENCE: Duration = Duration::from_secs(8);
-
-/// Whether QEMU is installed.
-pub(crate) fn is_there() -> bool {
-    Command::new(QEMU)
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .is_ok_and(|s| s.success())
-}
 
 /// Boots `image` and returns the memory it leaves, up to `used` bytes.
 pub(crate) fn run(image: &[u8]) -> Vec<u8> {

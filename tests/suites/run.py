@@ -3,6 +3,7 @@
 import argparse
 import fnmatch
 import importlib
+import json
 import os
 import pathlib
 import re
@@ -61,8 +62,8 @@ def prepare(suite, folder, pollux):
     """Makes `root` and `root.tar`, once."""
     if (folder / "root.tar").exists():
         return
-    said = subprocess.check_output([pollux, "image", "build", "--native", "--packages", suite.PACKAGES], text=True)
-    image = pathlib.Path(re.search(r"--root (.+\.tar)", said)[1])
+    said = subprocess.check_output([pollux, "image", "build", "--native", "--json", "--packages", suite.PACKAGES], text=True)
+    image = pathlib.Path(json.loads(said)["root"])
     shutil.rmtree(folder, ignore_errors=True)
     for name in ("root", "scratch", "host", "native"):
         (folder / name).mkdir(parents=True)
@@ -94,11 +95,11 @@ def commands(script, pollux):
     # One CPU, as the machine has.
     cpu = str(max(os.sched_getaffinity(0)))
     chroot = shlex.join(["exec", "taskset", "-c", cpu, "chroot", f"--userspec={USER}", ".", *words])
-    machine = ["--name", f"suite{os.getpid()}", "--memory", "4G", "--user", USER, "--root", "root.tar"]
+    machine = ["--name", f"suite{os.getpid()}", "--memory", "4G", "--user", USER, "--rootfs", "root.tar"]
     return {
         # The outer shell keeps its user, and so is killed with `unshare`.
         "host": ["unshare", "-mpniu", "--fork", "--kill-child", "sh", "-c", f"{CHROOT}({chroot}); exit $?"],
-        "native": [pollux, "run", "--native", *machine, "--", *words],
+        "native": [pollux, "run", *machine, "--", *words],
     }
 
 

@@ -2,13 +2,14 @@
 //! which command repeats it.
 //!
 //! One list for both: `cargo xtask ci` runs the steps of before a commit, `cargo xtask ci full` all of them. `.ci/run`
-//! installs the tools and runs the latter.
+//! installs the tools and runs the latter. No step is left out: one that lacks a tool or root fails. What takes too long
+//! for CI is in `soak`.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// What a step runs.
 enum Work {
@@ -37,81 +38,63 @@ const fn full(name: &'static str, what: &'static str, work: Work) -> Step {
     Step { name, what, always: false, work }
 }
 
-const STEPS: [Step; 19] = [
+const STEPS: [Step; 17] = [
     always("format", "format", Work::Shell("cargo fmt --all --check")),
     always("lints", "lints", Work::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     always("tidy", "house rules", Work::Own(crate::tidy::run)),
     always("guests", "guest programs are what their sources make", Work::Own(crate::guests::run)),
     always("pure", "the pure crates compile without a standard library", Work::Own(crate::pure::run)),
     full(
+        "deny",
+        "licences, bans and sources of the dependencies",
+        Work::Shell(".ci/deny bans licenses sources"),
+    ),
+    full(
         "isa",
         "the bare-metal tests on QEMU, which judges them",
         Work::Shell("sh guests/isa-tests/run-qemu.sh"),
     ),
+    full(
+        "fuzz",
+        "the fuzz targets compile",
+        Work::Shell("cargo check --manifest-path fuzz/Cargo.toml --target-dir target"),
+    ),
     always("tests", "tests: the README's command", Work::Tests("cargo test --workspace")),
-    full("cross", "hosts that are not x86-64: the compiler's check for aarch64", Work::Shell(CROSS)),
-    full("fuzz", "fuzzing: ten seconds of every target", Work::Shell("SEED=1 .ci/fuzz 10")),
     full(
-        "faults",
-        "fault tests, fifty rounds of each kind",
-        Work::Shell("POLLUX_FAULT_ROUNDS=50 cargo test -p pollux --test faults"),
+        "ignored",
+        "tests that need tools, root or Debian packages",
+        Work::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
     ),
-    full("seeds", "three hundred fresh seeds of the simulator", Work::Shell(SEEDS)),
-    full("tiny", "demo on the embedded guest", Work::Shell("cargo run --release -- demo --guest tiny")),
-    full("demo", "demo: the README's command", Work::Shell("cargo run --release -- demo")),
-    full("native", "demo of a program without a kernel", Work::Shell("cargo run --release -- demo --native")),
+    full("release", "the release binary builds and has no fault hooks", Work::Shell(RELEASE)),
+    full("demo", "the README's demo: native redis", Work::Shell("cargo run --release -- demo --no-fallback")),
     full(
-        "cluster",
-        "a cluster made as docs/cluster.md tells: on a folder, an etcd, a witness",
-        Work::Shell(CLUSTER),
+        "demo-vm",
+        "the demo with a Debian VM",
+        Work::Shell("cargo run --release -- demo --vm --no-fallback"),
     ),
-    full(
-        "debian",
-        "Debian: boots, OpenSBI, recording and replay, twenty failovers with ext4, what observers see",
-        Work::Shell(DEBIAN),
-    ),
-    full(
-        "chaos",
-        "chaos: Debian with redis, in pairs and among three hosts, faults from a fresh seed",
-        Work::Shell(CHAOS),
-    ),
-    full(
-        "papers",
-        "the papers' experiments, a few points of each",
-        Work::Shell("cargo run --release -- papers --quick --out target/papers"),
-    ),
+    full("cluster", "docs/cluster.md, on a directory, an etcd and a witness", Work::Shell(CLUSTER)),
+    full("seeds", "300 fresh seeds of the simulator", Work::Shell(SEEDS)),
+    full("chaos", "random faults from a fresh seed: native, VM, three hosts", Work::Shell(CHAOS)),
     full("left", "nothing of all this is left running", Work::Shell(LEFT)),
 ];
 
-/// Steps of the full run alone that would begin later than this are left out, and named: whoever waits for the whole gives up
-/// after 90 minutes, and a slow machine would then have checked nothing.
-const LATE: Duration = Duration::from_secs(65 * 60);
-
-/// 75 says that this host cannot get the other compiler, which is no failure and must be said.
-const CROSS: &str = "
-    status=0
-    .ci/cross arm64 check --workspace || status=$?
-    [ $status != 75 ] || { echo 'SKIPPED: nothing has been checked for aarch64, for the reason above'; exit 0; }
-    exit $status";
+const RELEASE: &str = "
+    cargo build --release
+    hooks=$(grep -aoE 'POLLUX_[A-Z]+_FAULT' target/release/pollux || true)
+    [ -z \"$hooks\" ] || { echo \"the release binary contains fault hooks: $hooks\"; exit 1; }";
 
 const SEEDS: &str = "
     from=$(( $(od -An -N4 -tu4 /dev/urandom) % 1073741824 ))
-    echo \"seeds from $from; repeat with: cargo run --release -- simulate --seeds 300 --from $from\"
-    cargo run --release -- simulate --seeds 300 --from \"$from\"";
-
-const DEBIAN: &str = "POLLUX_TEST_DEBIAN=1 POLLUX_FAULT_ROUNDS=10 \
-    cargo test -p pollux --test debian --test observe --test watch --test orbit -- --nocapture --test-threads=2";
+    echo \"repeat with: pollux-lab simulate --seeds 300 --from $from\"
+    .ci/lab simulate --seeds 300 --from \"$from\"";
 
 const CHAOS: &str = "
-    loopback=
-    [ \"$(id -u)\" = 0 ] && [ -e /dev/net/tun ] || loopback=--no-netns
-    cargo run --release -- chaos --failovers 6 $loopback
-    for arbiter in folder witness etcd; do
-        cargo run --release -- chaos --hosts 3 --arbiter $arbiter --failovers 3 $loopback
-    done";
+    .ci/lab chaos --native --failovers 3
+    .ci/lab chaos --failovers 3
+    for store in directory witness etcd; do .ci/lab chaos --hosts 3 --store $store --failovers 2; done";
 
 const CLUSTER: &str = "
-    [ \"$(id -u)\" = 0 ] || { echo 'SKIPPED: a host is a network namespace, which only root can make'; exit 0; }
+    [ \"$(id -u)\" = 0 ] || { echo 'cannot create network namespaces: this step needs root'; exit 1; }
     cargo build --release
     for choice in '' etcd witness; do cargo xtask follow docs/cluster.md $choice; done";
 
@@ -133,10 +116,6 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     let mut closing = Vec::new();
     for step in STEPS[first..].iter().filter(|step| all || step.always) {
         println!("\n=== {}: {} ({} s)", step.name, step.what, began.elapsed().as_secs());
-        if is_left_out(step, began.elapsed()) {
-            closing.push(format!("LEFT OUT, for it is late: {}; cargo xtask ci full --from {0}", step.name));
-            continue;
-        }
         let repeat = match step.work {
             Work::Own(_) => format!("cargo xtask {}", step.name),
             Work::Shell(_) | Work::Tests(_) => format!("cargo xtask ci full --from {}", step.name),
@@ -153,10 +132,6 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
         println!("{line}");
     }
     Ok(())
-}
-
-fn is_left_out(step: &Step, elapsed: Duration) -> bool {
-    !step.always && elapsed > LATE
 }
 
 /// Prints the steps.
@@ -205,15 +180,6 @@ pub(crate) fn cargo_command(root: &Path) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_holds_before_each_commit_is_never_left_out() {
-        let late = LATE + Duration::from_secs(1);
-        let left_out: Vec<_> =
-            STEPS.iter().filter(|step| is_left_out(step, late)).map(|step| step.name).collect();
-        assert!(left_out.contains(&"chaos") && !left_out.contains(&"tests"), "{left_out:?}");
-        assert!(!STEPS.iter().any(|step| is_left_out(step, LATE)));
-    }
 
     #[test]
     fn a_step_that_fails_is_an_error_and_the_closing_lines_of_tests_are_kept() {

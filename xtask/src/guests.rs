@@ -14,10 +14,9 @@ const COMPILER: &str = "riscv64-unknown-elf-gcc";
 
 /// Rebuilds every guest that has a `build.sh`.
 pub(crate) fn run(root: &Path) -> Result<()> {
-    let Ok(version) = Command::new(COMPILER).arg("-dumpfullversion").output() else {
-        println!("guests: not checked, because {COMPILER} is not installed (.ci/install-tools installs it)");
-        return Ok(());
-    };
+    let version = Command::new(COMPILER).arg("-dumpfullversion").output();
+    let version =
+        version.with_context(|| format!("guests: cannot run {COMPILER} (.ci/install-tools installs it)"))?;
     let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
     let mut compared = 0;
     for guest in folders(&root.join("guests"))? {

@@ -8,6 +8,7 @@ mod guests;
 mod mutants;
 mod page;
 mod pure;
+mod soak;
 mod tidy;
 
 use anyhow::{Context, Result, bail};
@@ -18,6 +19,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
 
   ci [full] [--from STEP] | ci --list
           format, clippy, tidy, guests, pure and all tests: what must pass before a commit; `full` is all of `.ci/run`
+  soak [STEP]... | soak --list
+          the checks that are too long for CI; results go to target/soak/
   tidy    the rules that no other tool checks: heads, sizes, unsafe, crate graph, words, wire format, dependencies
   guests  rebuild the guest programs and compare them with the committed ones
   pure    compile the pure crates where there is no standard library
@@ -48,6 +51,11 @@ fn run() -> Result<()> {
         ["ci", "--from", step] => ci::run(&root, false, Some(step)),
         ["ci", "full"] => ci::run(&root, true, None),
         ["ci", "full", "--from", step] => ci::run(&root, true, Some(step)),
+        ["soak", "--list"] => {
+            soak::list();
+            Ok(())
+        }
+        ["soak", ref names @ ..] => soak::run(&root, names),
         ["tidy"] => tidy::run(&root),
         ["guests"] => guests::run(&root),
         ["pure"] => pure::run(&root),

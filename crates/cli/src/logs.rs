@@ -1,35 +1,39 @@
-//! The program's own log: to standard error, through an [`Outlet`], so that nobody who logs ever waits for whoever
+//! The program's own log: to standard error, through an [`OutputQueue`], so that nobody who logs ever waits for whoever
 //! reads it. Standard error is a terminal after Ctrl-S, or a pipe to a logger that has stopped, as often as not.
 //!
 //! Invariant: no thread but the outlet's writes a line. What finds no room is lost and counted, and the count is
 //! said when the reader reads again. Standard output is the guest's console, or data, and never has a log in it.
 
-use pollux_host::outlet::{Outlet, Unit};
+use pollux_io::queue::{OutputQueue, Unit};
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, PoisonError};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::prelude::*;
 
 /// The way to standard error. `None` once it is closed, or if no thread could be had.
 #[derive(Clone)]
-pub struct Log(Arc<Mutex<Option<Outlet>>>);
+pub struct Log(Arc<Mutex<Option<OutputQueue>>>);
 
 impl Log {
     /// Starts to log what `verbose` (0: info, 1: debug, 2: trace) or `POLLUX_LOG` asks for.
     pub fn init(verbose: u8) -> Self {
         let level = ["info,gdbstub=warn", "debug", "trace"][usize::from(verbose.min(2))];
         let filter = std::env::var("POLLUX_LOG").unwrap_or_else(|_| level.into());
-        let filter = tracing_subscriber::EnvFilter::try_new(&filter).unwrap_or_else(|_| "info".into());
+        let filter = filter.parse().unwrap_or_else(|_| Targets::new().with_default(tracing::Level::INFO));
         let write = |lines: Vec<Vec<u8>>| {
             // A log that is gone stops nothing; the next line may find one again.
             let _ = io::stderr().write_all(&lines.concat());
             true
         };
-        let log = Self(Arc::new(Mutex::new(Outlet::spawn("log".into(), Unit::Lines, write).ok())));
+        let log = Self(Arc::new(Mutex::new(OutputQueue::spawn("log".into(), Unit::Lines, write).ok())));
         tracing_subscriber::fmt()
-            .with_env_filter(filter)
+            .with_max_level(tracing::Level::TRACE)
             .with_target(false)
             .with_ansi(wants_colours(std::env::var_os("NO_COLOR").as_deref(), io::stderr().is_terminal()))
             .with_writer(log.clone())
+            .finish()
+            .with(filter)
             .init();
         log
     }

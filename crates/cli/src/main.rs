@@ -1,233 +1,252 @@
-//! `pollux`: the one binary. Thin: parses, calls, says how it went.
-//!
-//! Exit statuses are part of the interface; see [`exit`].
+//! `pollux`: parses the command line, calls the API or a library, and prints the result.
 
-// In a binary nothing is reachable from outside; `pub` here means "for the other files".
+// Nothing in a binary is reachable from outside; `pub` means "visible to the other modules".
 #![allow(unreachable_pub)]
 
-mod again;
-mod choices;
 mod commands;
-mod config;
-mod desk;
-mod engine;
-mod exit;
-mod files;
-mod guest;
-mod images;
-mod journal;
+mod global;
 mod logs;
-mod marks;
-mod net_spec;
-mod orbit;
-mod recording;
-mod sandbox;
-mod signals;
-mod tenure;
+mod output;
+mod spec_args;
 mod trusted;
-mod volume_spec;
+mod wait;
 
-use clap::{Parser, Subcommand};
-use pollux_daemon::Move;
-use pollux_host::why;
+use anyhow::Result;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use commands::{cluster, image, protection, run, serve, session, snapshot, ssh, status, volume, workload};
+use global::Global;
+use pollux_api::{Error, ErrorCode};
+use pollux_vmm::exit;
 use std::process::ExitCode;
 
-/// Keeps an unmodified virtual machine running when the host under it dies.
+/// The status of a process that SIGPIPE has ended, as a shell reports it.
+const BROKEN_PIPE: u8 = 141;
+
+/// The headings of `--help`, and the commands under each.
+const GROUPS: [(&str, &[&str]); 6] = [
+    (
+        "Workloads",
+        &[
+            "run", "ls", "status", "inspect", "start", "stop", "restart", "rm", "logs", "exec", "console",
+            "cp", "top",
+        ],
+    ),
+    ("Protection", &["protect", "unprotect", "switchover", "migrate", "test-failover"]),
+    ("Resources", &["image", "volume", "snapshot", "vm"]),
+    ("Cluster", &["cluster"]),
+    ("Diagnosis", &["observe", "debug"]),
+    ("Services", &["serve", "demo"]),
+];
+
+const EXIT_STATUSES: &str = "Exit status: 0 success; 1 failure; 2 wrong usage; 70 another replica holds the workload; \
+    71 divergence; 72 disk failure; 73 guest reset. A foreground workload exits with its guest's status.";
+
+/// Keeps an unmodified service or VM running when its host dies
 #[derive(Parser, Debug)]
-#[command(version, about, after_help = exit::HELP, max_term_width = 100)]
+#[command(version, max_term_width = 100, after_help = EXIT_STATUSES)]
 struct Cli {
-    /// Say more (-v: debug, -vv: trace); POLLUX_LOG takes a tracing filter
-    #[arg(short, long, global = true, action = clap::ArgAction::Count)]
-    verbose: u8,
+    #[command(flatten)]
+    global: Global,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Start a VM, alone or protected by a backup
-    Run(Box<commands::run::RunArgs>),
-    /// Wait for a primary, replay it, take over when it dies
-    Backup(commands::backup::BackupArgs),
-    /// Run the user-space network switch with its gateway (DHCP, NAT, port forwards)
-    Switch(commands::switch::SwitchArgs),
-    /// Show the VMs that run on this host
-    Status(commands::status::StatusArgs),
-    /// Attach to a VM's console socket
-    Console(commands::status::ConsoleArgs),
-    /// Run a program in the machine of another one (`pollux run --native`), and wait for its end
-    Exec(commands::exec::ExecArgs),
-    /// Show what the programs of such a machine have said
-    Logs(commands::exec::LogsArgs),
-    /// Attach this host's gdb to the program of a native machine
-    Gdb(commands::gdb::GdbArgs),
-    /// Give a VM that runs a backup, which takes over when its host dies
-    Protect(commands::protect::ProtectArgs),
-    /// Let a VM run on without its backup
-    Unprotect(commands::cluster::OneArgs),
-    /// Give a VM to its backup: it runs on there, and no client loses its connection
-    Switchover(commands::cluster::OneArgs),
-    /// Copy a VM, machine and disks as they are at one instant, into a folder while it runs
-    Snapshot(commands::snapshot::SnapshotArgs),
-    /// Put a VM back to any instant since a snapshot, by its journal
-    Restore(commands::restore::RestoreArgs),
-    /// Change how the two sides of a VM are kept one, while it runs
-    Strategy(commands::protect::StrategyArgs),
-    /// Let a guest execute nothing; it stays protected, and can be looked into
-    Pause(commands::protect::PauseArgs),
-    /// Let a guest that was paused go on
-    Resume(commands::protect::PauseArgs),
-    /// End a VM, on both sides
-    Stop(commands::status::StopArgs),
-    /// Look after a VM's disks
-    Disk(commands::disk::DiskArgs),
-    /// Run a VM alone and write its log to a file
-    Record(Box<commands::record::RecordArgs>),
-    /// Replay a recording bit-exactly, checking its digests
-    Replay(commands::replay::ReplayArgs),
-    /// See the processes, log, sockets and files of the Linux in a machine, from outside
-    Observe(commands::observe::ObserveArgs),
-    /// Watch a VM and the processes inside it
-    Top(commands::top::TopArgs),
-    /// Go back and forth in a recording with gdb
-    Debug(commands::debug::DebugArgs),
-    /// Say who wrote to memory, or called a function of the kernel, in a recording
-    When(commands::when::WhenArgs),
-    /// List the programs that began and ended in a recording, and what went wrong in its kernel
-    Timeline(commands::timeline::TimelineArgs),
-    /// Say where a recording's guest spent its instructions
-    Profile(commands::profile::ProfileArgs),
-    /// Say what is wrong in a guest while it runs, and do something about it
-    Watch(commands::watch::WatchArgs),
-    /// Try a remedy on a copy of a VM, beside one that is left as it is
-    Drill(commands::drill::DrillArgs),
-    /// Build a Debian guest image
-    Image(commands::image::ImageArgs),
-    /// Log in to a guest, or run a command there, with the host's ssh
-    Ssh(commands::ssh::SshArgs),
-    /// Copy files to or from a guest, with the host's scp
-    Cp(commands::ssh::CpArgs),
-    /// See a real service survive `kill -9` of its primary
-    Demo(pollux_lab::demo::DemoArgs),
-    /// Time guest workloads on Pollux and on QEMU, side by side
-    Bench(pollux_lab::bench::BenchArgs),
-    /// Repeat the experiments of the papers that Pollux stands on, and draw their figures
-    Papers(pollux_lab::papers::PapersArgs),
-    /// Run whole deployments with faults in virtual time, each from a seed, and check what clients see
-    Simulate(commands::simulate::SimulateArgs),
-    /// Break real pairs of Debian with redis at random, and check what their clients see
-    Chaos(pollux_lab::chaos::ChaosArgs),
-    /// Inject faults into copies of a Debian guest, and see which of them are named from outside
-    Score(pollux_lab::score::ScoreArgs),
-    /// Be the third place that decides who runs a VM, for hosts that share no storage
-    Witness(commands::witness::WitnessArgs),
-    /// Make a cluster of hosts, let others in, be the daemon of this one
-    Host(commands::host::HostArgs),
-    /// Create, start, stop and list the VMs of a cluster
-    Vm(commands::cluster::VmCommand),
-    /// Say why a cluster's VM is not protected, and what to do
-    Why(commands::cluster::OneArgs),
-    /// Move a replica of a cluster's VM to another host while it runs
-    Migrate(commands::cluster::MigrateArgs),
-    /// Move every VM off a host, without stopping one
-    Drain(commands::cluster::DrainArgs),
-    /// Run a cluster's VM without a backup until `pollux protect`
-    PauseProtection(commands::cluster::OneArgs),
-    /// Kill the live side of a cluster's VM, and see its backup take over
-    TestFailover(commands::cluster::OneArgs),
-    /// Kill the backup of a cluster's VM, and see it get a new one
-    TestBackupLoss(commands::cluster::OneArgs),
-    /// What has happened in the cluster, one JSON object a line
-    Events(commands::cluster::EventsArgs),
-    /// Inspect or reset who may run a VM
-    Arbiter(commands::arbiter::ArbiterArgs),
-    /// Show and change whom this host trusts: its key, the peers that it knows, tokens
-    Trust(commands::trust::TrustCommand),
+    /// Run a workload in the foreground, or with -d in the cluster
+    Run(Box<run::RunArgs>),
+    /// List the workloads
+    Ls,
+    /// Show the state of a workload and its cause, or the replicas on this host
+    Status(status::StatusArgs),
+    /// Print a workload's specification
+    Inspect(workload::NameArgs),
+    /// Start a stopped workload
+    Start(wait::WaitArgs),
+    /// Shut a workload down
+    Stop(workload::StopArgs),
+    /// Stop a workload and start it again
+    Restart(workload::StopArgs),
+    /// Remove a workload with its disks and volumes on all hosts
+    Rm(workload::RmArgs),
+    /// Show a workload's output
+    Logs(session::LogsArgs),
+    /// Run a program inside a native workload
+    Exec(session::ExecArgs),
+    /// Attach to a workload's console
+    Console(workload::NameArgs),
+    /// Copy files to or from a VM with scp
+    Cp(ssh::CpArgs),
+    /// Show the processes inside a VM
+    Top(pollux_diagnose::TopArgs),
+    /// Keep a backup of a workload, or change its replication strategy
+    Protect(protection::ProtectArgs),
+    /// Run a workload without a backup
+    Unprotect(wait::WaitArgs),
+    /// Hand a workload over to its backup
+    Switchover(wait::WaitArgs),
+    /// Move a replica to another host while the workload runs
+    Migrate(protection::MigrateArgs),
+    /// Kill a replica and wait until the workload is protected again
+    TestFailover(protection::TestFailoverArgs),
+    /// Build, import, check and list guest images
+    #[command(subcommand)]
+    Image(image::ImageCommand),
+    /// Create and read volumes, and compare the replicas' disks
+    #[command(subcommand)]
+    Volume(volume::VolumeCommand),
+    /// Copy a running VM, or restore it to an earlier instant
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Pause, resume or log in to a guest
+    #[command(subcommand)]
+    Vm(VmCommand),
+    /// Set up a cluster and manage its hosts
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Examine or watch the Linux kernel in a VM from outside
+    Observe(pollux_diagnose::ObserveArgs),
+    /// Record a workload, and replay or debug the recording
+    #[command(subcommand)]
+    Debug(DebugCommand),
+    /// Run the daemon, a switch or a witness
+    #[command(subcommand)]
+    Serve(serve::ServeCommand),
+    /// Show a real service that survives the loss of its hosts
+    Demo(pollux_demo::DemoArgs),
+    /// Run one replica; the daemon starts this command
+    #[command(hide = true)]
+    Replica(run::ReplicaArgs),
+}
+
+#[derive(Subcommand, Debug)]
+enum VmCommand {
+    /// Stop executing the guest; it stays protected, and a failover resumes it
+    Pause(workload::NameArgs),
+    /// Continue a paused guest
+    Resume(workload::NameArgs),
+    /// Log in to a VM, or run a command there, with ssh
+    Ssh(ssh::SshArgs),
+}
+
+#[derive(Subcommand, Debug)]
+enum DebugCommand {
+    /// Run a workload in the foreground and record all its inputs
+    Record(Box<run::RecordArgs>),
+    #[command(flatten)]
+    Other(pollux_diagnose::DebugCommand),
 }
 
 /// Returns the exit status.
-fn run(command: Command) -> anyhow::Result<u8> {
+fn dispatch(command: Command, global: &Global) -> Result<u8> {
     match command {
-        Command::Run(args) => commands::run::run(*args),
-        Command::Backup(args) => commands::backup::run(args),
-        Command::Switch(args) => commands::switch::run(args),
-        Command::Status(args) => commands::status::status(&args),
-        Command::Console(args) => commands::status::console(&args),
-        Command::Exec(args) => commands::exec::exec(&args),
-        Command::Logs(args) => commands::exec::logs(&args),
-        Command::Gdb(args) => commands::gdb::run(&args),
-        Command::Protect(args) => commands::protect::protect(&args),
-        Command::Unprotect(args) => commands::cluster::unprotect(&args),
-        Command::Switchover(args) => commands::cluster::switchover(&args),
-        Command::Snapshot(args) => commands::snapshot::run(&args),
-        Command::Restore(args) => commands::restore::run(&args),
-        Command::Strategy(args) => commands::protect::strategy(&args),
-        Command::Pause(args) => commands::protect::pause(&args, true),
-        Command::Resume(args) => commands::protect::pause(&args, false),
-        Command::Stop(args) => commands::status::stop(&args),
-        Command::Disk(args) => commands::disk::run(&args),
-        Command::Record(args) => commands::record::run(*args),
-        Command::Replay(args) => commands::replay::run(&args),
-        Command::Observe(args) => commands::observe::run(&args),
-        Command::Top(args) => commands::top::run(&args),
-        Command::Debug(args) => commands::debug::run(&args),
-        Command::When(args) => commands::when::run(&args),
-        Command::Timeline(args) => commands::timeline::run(&args),
-        Command::Profile(args) => commands::profile::run(&args),
-        Command::Watch(args) => commands::watch::run(args),
-        Command::Drill(args) => commands::drill::run(&args),
-        Command::Image(args) => commands::image::run(args),
-        Command::Ssh(args) => commands::ssh::ssh(args),
-        Command::Cp(args) => commands::ssh::cp(args),
-        Command::Demo(args) => pollux_lab::demo::run(&args).map(exit::of_trial),
-        Command::Bench(args) => pollux_lab::bench::run(&args).map(exit::of_trial),
-        Command::Papers(args) => pollux_lab::papers::run(&args).map(exit::of_trial),
-        Command::Simulate(args) => commands::simulate::run(&args),
-        Command::Chaos(args) => pollux_lab::chaos::run(&args).map(exit::of_trial),
-        Command::Score(args) => pollux_lab::score::run(&args).map(exit::of_trial),
-        Command::Witness(args) => commands::witness::run(&args),
-        Command::Host(args) => commands::host::run(args),
-        Command::Vm(args) => commands::cluster::vm(&args),
-        Command::Why(args) => commands::cluster::why(&args),
-        Command::Migrate(args) => commands::cluster::migrate(args),
-        Command::Drain(args) => commands::cluster::drain(&args),
-        Command::PauseProtection(args) => commands::cluster::pause(&args),
-        Command::TestFailover(args) => commands::cluster::task(&args, Move::TestFailover),
-        Command::TestBackupLoss(args) => commands::cluster::task(&args, Move::TestBackupLoss),
-        Command::Events(args) => commands::cluster::events(&args),
-        Command::Arbiter(args) => commands::arbiter::run(&args),
-        Command::Trust(args) => commands::trust::run(&args),
+        Command::Run(args) => return run::run(*args, global),
+        Command::Replica(args) => return run::replica(args),
+        Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
+        Command::Debug(DebugCommand::Other(args)) => {
+            return pollux_diagnose::debug(args, &global.diagnose()?);
+        }
+        Command::Observe(args) => return pollux_diagnose::observe(args, &global.diagnose()?),
+        Command::Top(args) => return pollux_diagnose::top(args, &global.diagnose()?),
+        Command::Exec(args) => return session::exec(args, global),
+        Command::Cp(args) => return ssh::cp(args, global),
+        Command::Vm(VmCommand::Ssh(args)) => return ssh::ssh(args, global),
+        Command::Image(command) => return image::run(command, global),
+        Command::Volume(command) => return volume::run(&command, global),
+        Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),
+        Command::Ls => workload::list(global),
+        Command::Status(args) => status::run(&args, global),
+        Command::Inspect(args) => workload::inspect(&args, global),
+        Command::Start(args) => workload::start(&args, global),
+        Command::Stop(args) => workload::stop(&args, global),
+        Command::Restart(args) => workload::restart(&args, global),
+        Command::Rm(args) => workload::remove(&args, global),
+        Command::Logs(args) => session::logs(&args, global),
+        Command::Console(args) => session::console(&args.name, global),
+        Command::Protect(args) => protection::protect(&args, global),
+        Command::Unprotect(args) => protection::unprotect(&args, global),
+        Command::Switchover(args) => protection::switchover(&args, global),
+        Command::Migrate(args) => protection::migrate(&args, global),
+        Command::TestFailover(args) => protection::test_failover(&args, global),
+        Command::Snapshot(command) => snapshot::run(command, global),
+        Command::Vm(VmCommand::Pause(args)) => workload::pause(&args, true, global),
+        Command::Vm(VmCommand::Resume(args)) => workload::pause(&args, false, global),
+        Command::Cluster(command) => cluster::run(command, global),
+        Command::Serve(command) => serve::run(command, global),
     }
+    .map(|()| 0)
 }
 
-/// `pollux status | head` is no bug: `println!` panics when its reader has gone, where other programs end without a word.
-fn end_with_reader() {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match panic.payload_as_str() {
-        Some(text) if text.starts_with("failed printing to stdout: Broken pipe") => {}
-        _ => usual(panic),
-    }));
+/// clap cannot put subcommands under headings, so the list is part of the help template.
+fn command() -> clap::Command {
+    let command = Cli::command();
+    let style = command.get_styles().get_header();
+    let mut list = String::new();
+    for (heading, names) in GROUPS {
+        list += &format!("{style}{heading}:{style:#}\n");
+        for sub in names.iter().filter_map(|name| command.find_subcommand(name)) {
+            list += &format!("  {:<15}{}\n", sub.get_name(), sub.get_about().unwrap_or_default());
+        }
+        list += "\n";
+    }
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}{style}Options:{style:#}\n{{options}}{{after-help}}"
+    );
+    command.help_template(template)
+}
+
+/// `println!` panics if it cannot write. Returns the cause of such a panic, which `main` reports as an error.
+fn print_failure(panic: &(dyn std::any::Any + Send)) -> Option<&str> {
+    panic.downcast_ref::<String>()?.strip_prefix("failed printing to ")
 }
 
 fn main() -> ExitCode {
-    pollux_native::serve_if_asked();
+    pollux_vmm::serve_if_runner();
     commands::image_machine::end_with_parent();
-    end_with_reader();
-    let cli = Cli::parse();
-    let log = logs::Log::init(cli.verbose);
-    let code = match run(cli.command) {
-        Ok(code) => code,
-        Err(mut error) => {
-            if let Some(again) = error.downcast_ref::<again::Again>() {
-                log.close();
-                error = again::begin(again);
-                eprintln!("pollux: {}", why(&error));
-                return ExitCode::from(exit::of_error(&error));
-            }
-            log.say(&format!("pollux: {}", why(&error)));
-            exit::of_error(&error)
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if print_failure(panic.payload()).is_none() {
+            default_hook(panic);
         }
+    }));
+    let Cli { global, command } =
+        Cli::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
+    let log = logs::Log::init(global.verbose);
+    let status = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| dispatch(command, &global))) {
+        Ok(Ok(status)) => status,
+        Ok(Err(error)) if output::is_closed_pipe(&error) => BROKEN_PIPE,
+        Ok(Err(error)) => {
+            let error = Error::from_chain(error.as_ref());
+            log.say(&if global.json {
+                serde_json::json!({ "error": error }).to_string()
+            } else {
+                format!("pollux: {error}")
+            });
+            if error.code == ErrorCode::HeldElsewhere { exit::HALTED } else { exit::FAILED }
+        }
+        Err(panic) => match print_failure(&*panic) {
+            Some(cause) if cause.contains("Broken pipe") => BROKEN_PIPE,
+            Some(cause) => {
+                log.say(&format!("pollux: cannot write to {cause}"));
+                exit::FAILED
+            }
+            None => std::panic::resume_unwind(panic),
+        },
     };
     log.close();
-    ExitCode::from(code)
+    ExitCode::from(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_visible_command_is_in_one_group() {
+        let command = command();
+        let visible: Vec<_> =
+            command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(|sub| sub.get_name()).collect();
+        assert_eq!(visible, GROUPS.map(|(_, names)| names).concat());
+        command.clone().debug_assert();
+    }
 }

@@ -1,12 +1,13 @@
 //! Trust on the command line: who listens gives tokens out, who calls may use one in place of an address, once.
 //!
-//! Invariant: one pattern for all that speaks over TCP: `pollux backup`, `pollux switch`, and whoever calls them.
+//! Invariant: one pattern for all that speaks over TCP: switches, witnesses and their clients.
 //!
 //! Not here: when a connection is plain (`pollux_trust::Policy`), and what is said over it.
 
-use crate::config::{NetSpec, Vm, backup_list};
+use crate::global::Global;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use pollux_api::spec::Net;
 use pollux_store::ArbiterPlace;
 use pollux_trust::{Invitation, JoinError, Policy, Role, STRANGER_PATIENCE, Token, Trust};
 use std::io::Write;
@@ -23,11 +24,11 @@ const TOKENS_MAX: u32 = 64;
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct TrustArgs {
-    /// Folder with this host's key and the peers that it knows. If it is named, TCP is authenticated on loopback, too
+    /// The directory with this host's key and known peers; if set, TCP is authenticated on loopback too
     /// [default: /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
-    #[arg(long, value_name = "FOLDER", env = "POLLUX_TRUST")]
+    #[arg(long, value_name = "DIR", env = "POLLUX_TRUST")]
     pub trust: Option<PathBuf>,
-    /// Speak plain text over TCP, to other hosts as well: whoever is on the way can read and change it
+    /// Use TCP without authentication or encryption, also between hosts
     #[arg(long)]
     pub insecure: bool,
 }
@@ -52,19 +53,19 @@ pub struct TokenArgs {
 
 impl TokenArgs {
     /// Gives tokens out for what listens at `bound` and is `own`, if some are asked for, or nobody could call without one.
-    pub fn give_out(&self, policy: &Policy, own: Role, bound: SocketAddr) -> Result<()> {
+    pub fn give_out(&self, policy: &Policy, own: Role, bound: SocketAddr, global: &Global) -> Result<()> {
         if policy.is_plain(bound.ip()) {
             let is_asked = self.tokens.is_some() || self.token_file.is_some();
             ensure!(
                 !is_asked,
-                "who calls {bound} needs no token: it is plain text there (--trust FOLDER changes that)"
+                "who calls {bound} needs no token: it is plain text there (--trust DIR changes that)"
             );
             return Ok(());
         }
         let trust = policy.trust();
         let knows_nobody = !trust.known()?.peers().iter().any(|peer| peer.is_any_of(&[Role::Host]));
-        // One host of a pair calls the other; both call a switch, and a witness.
-        let needed = if own == Role::Host { 1 } else { 2 };
+        // One for each host of a pair.
+        let needed = 2;
         let is_asked = knows_nobody || self.token_file.is_some();
         let count = self.tokens.unwrap_or(if is_asked { needed } else { 0 });
         ensure!(count <= TOKENS_MAX, "--tokens: at most {TOKENS_MAX}");
@@ -87,8 +88,8 @@ impl TokenArgs {
                 tracing::info!(
                     "for each host that is to call here, a token to use in place of the address, once, within an hour:"
                 );
-                print!("{text}");
-                std::io::stdout().flush()?;
+                text.lines()
+                    .try_for_each(|token| global.print(&serde_json::json!({ "token": token }), token))?;
             }
         }
         Ok(())
@@ -127,38 +128,18 @@ fn settle_one(said: &str, role: Role, policy: &Policy) -> Result<String> {
     }
 }
 
-/// The addresses of hosts that were named by those, or by their tokens.
-pub fn settle(said: &[String], policy: &Policy) -> Result<Vec<String>> {
-    said.iter().map(|said| settle_one(said, Role::Host, policy)).collect()
+/// The store that `text` names, by its URL or by a witness's token.
+pub fn resolve_store(text: &str, policy: &Policy) -> Result<ArbiterPlace> {
+    let address = settle_one(text, Role::Witness, policy)?;
+    Ok(if Token::is_meant(text) { ArbiterPlace::Witness(address) } else { address.parse()? })
 }
 
-/// The store that was named by its place, or by the token of a witness.
-pub fn settle_store(said: &str, policy: &Policy) -> Result<ArbiterPlace> {
-    let address = settle_one(said, Role::Witness, policy)?;
-    Ok(if Token::is_meant(said) { ArbiterPlace::Witness(address) } else { address.parse()? })
-}
-
-/// The same for the switches that network cards are plugged into.
-pub fn settle_nets(nets: &[NetSpec], policy: &Policy) -> Result<Vec<NetSpec>> {
-    let settle = |net: &NetSpec| {
-        let switch = net.switch.as_deref().map(|said| match Token::is_meant(said) {
-            true => settle_one(said, Role::Switch, policy).map(|address| format!("tcp:{address}")),
-            false => Ok(said.into()),
-        });
-        Ok(NetSpec { switch: switch.transpose()?, ..net.clone() })
-    };
-    nets.iter().map(settle).collect()
-}
-
-/// The same for all that a VM names, so that nobody behind this ever sees a token, which is a secret.
-pub fn settle_vm(vm: &mut Vm) -> Result<()> {
-    let policy = vm.args.policy();
-    let nets: Vec<_> = vm.nets.iter().map(|(.., net)| net.clone()).collect();
-    for ((.., net), settled) in vm.nets.iter_mut().zip(settle_nets(&nets, &policy)?) {
-        *net = settled;
-    }
-    if let Some(backup) = &vm.args.backup {
-        vm.args.backup = Some(settle(&backup_list(backup), &policy)?.join(","));
+/// Replaces the tokens of switches by their addresses. A token is a secret, and must not reach a status or a peer.
+pub fn resolve_switches(nets: &mut [Net], policy: &Policy) -> Result<()> {
+    for switch in
+        nets.iter_mut().filter_map(|net| net.switch.as_mut()).filter(|switch| Token::is_meant(switch))
+    {
+        *switch = format!("tcp:{}", settle_one(switch, Role::Switch, policy)?);
     }
     Ok(())
 }

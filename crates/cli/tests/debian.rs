@@ -1,11 +1,8 @@
-//! The real thing: unmodified Debian, its kernel and its redis-server. Needs apt and a few minutes, so it runs where
-//! `POLLUX_TEST_DEBIAN=1` is set, as in CI; elsewhere it says that it was skipped.
+//! The real thing: unmodified Debian, its kernel and its redis-server. Needs apt and a few minutes, so the tests
+//! are ignored by default; CI runs them.
 
-mod common;
-
-use common::guest::*;
-use common::*;
-use rustix::process::Signal;
+use crate::common::guest::*;
+use crate::common::*;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,39 +12,31 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 fn boots_and_powers_off(extra: &[&str]) {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = fresh_disk(image, folder.path().join("disk.img"));
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut args = kernel_args(image, &disk);
     args.extend(strings(extra));
-    let mut vm = Vm::start(folder.path(), "run", &args);
+    let mut vm = Vm::start(dir.path(), &["run"], &args);
     vm.wait_for("root@pollux");
     vm.type_line("nproc; redis-cli ping");
     vm.wait_for("PONG");
     vm.type_line("poweroff");
-    let status = vm.process.wait(Duration::from_secs(60)).expect("the VM ends");
-    assert_eq!(status.code(), Some(0), "{}", vm.process.log());
+    vm.process.expect_exit(0);
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn debian_shuts_down_in_good_order_when_its_power_button_is_pressed() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = fresh_disk(image, folder.path().join("disk.img"));
-    let mut vm = Vm::start(folder.path(), "run", &kernel_args(image, &disk));
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = fresh_disk(image, dir.path().join("disk.img"));
+    let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     // Its last word is the kernel's, behind init's and redis's.
-    let stop = ["stop", "vm", "--timeout", "60"];
-    let stopped = Command::new(POLLUX).args(stop).env("POLLUX_RUN_DIR", folder.path()).output();
-    let stopped = stopped.expect("it runs");
-    assert!(stopped.status.success() && stopped.stderr.is_empty(), "{stopped:?}");
+    succeed(dir.path(), &["stop", "vm", "--timeout", "120s"]);
     vm.wait_for("Power down");
-    assert_eq!(
-        vm.process.wait(Duration::from_secs(10)).and_then(|s| s.code()),
-        Some(0),
-        "{}",
-        vm.process.log()
-    );
+    vm.process.expect_exit(0);
 }
 
 /// Lets the guest count its lives on its disk, twice, with a reboot between them.
@@ -65,115 +54,73 @@ fn live_twice(vm: &mut Vm) {
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn debian_reboots() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = fresh_disk(image, folder.path().join("disk.img"));
-    let mut vm = Vm::start(folder.path(), "run", &kernel_args(image, &disk));
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = fresh_disk(image, dir.path().join("disk.img"));
+    let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
     live_twice(&mut vm);
     vm.type_line("poweroff");
-    assert_eq!(
-        vm.process.wait(Duration::from_secs(60)).and_then(|s| s.code()),
-        Some(0),
-        "{}",
-        vm.process.log()
-    );
+    vm.process.expect_exit(0);
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn debian_reboots_in_a_pair_which_stays_one() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
-    let disks = ["primary.img", "backup.img"].map(|name| fresh_disk(image, f.join(name)));
-    let arbiter = arbiter(f);
-    let words = ["backup", "--listen", "127.0.0.1:0", "--instance", "backup", "--arbiter", &arbiter];
-    let mut words = strings(&words);
-    words.extend(["--disk".into(), disks[1].display().to_string()]);
-    let mut backup = spawn(f, "backup", &[], &words);
-    let listen = eventually("the backup listens", || status(f, "backup").ok()?.listen);
-    let mut words = strings(&["--backup", &listen, "--arbiter", &arbiter]);
-    words.extend(kernel_args(image, &disks[0]));
-    let mut vm = Vm::start(f, "run", &words);
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
+    let (mut vm, mut backup) = debian_pair(f, &[], &[]);
     live_twice(&mut vm);
-    for (name, role) in [("vm", "primary"), ("backup", "backup")] {
-        let seen = status(f, name).map(|seen| seen.role).unwrap_or_default();
-        assert_eq!(seen, role, "{name}:\n{}\n{}", vm.process.log(), backup.log());
+    for (name, role) in [("vm", Role::Primary), ("backup", Role::Backup)] {
+        assert_eq!(status(f, name).map(|status| status.role), Ok(role), "{name}");
     }
-    assert_eq!(status(f, "vm").expect("it answers").restarts, 1);
+    assert_eq!(status(f, "vm").expect("it answers").machine.reboots, 1);
     vm.process.signal(Signal::KILL);
-    eventually("the backup is live", || status(f, "backup").ok().filter(|s| s.role == "solo"));
+    eventually("the backup is live", || status(f, "backup").ok().filter(|s| s.role == Role::Solo));
     assert!(backup.is_running() && !backup.log().contains("differ"), "{}", backup.log());
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn a_debian_that_panics_ends_its_vm_or_begins_again_as_on_panic_says() {
-    let Some(image) = image() else { return };
+    let image = image();
     for on_panic in ["stop", "restart"] {
-        let folder = tempfile::tempdir().expect("a folder");
-        let disk = fresh_disk(image, folder.path().join("disk.img"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let disk = fresh_disk(image, dir.path().join("disk.img"));
         let mut args = kernel_args(image, &disk);
         args.extend(strings(&["--on-panic", on_panic]));
-        let mut vm = Vm::start(folder.path(), "run", &args);
+        let mut vm = Vm::start(dir.path(), &["run"], &args);
         vm.wait_for("root@pollux");
         vm.type_line("echo c > /proc/sysrq-trigger");
         vm.wait_for("Kernel panic");
         if on_panic == "stop" {
-            let status = vm.process.wait(Duration::from_secs(60)).expect("the VM ends");
-            assert_eq!(status.code(), Some(1), "{}", vm.process.log());
+            vm.process.expect_exit(1);
         } else {
             vm.wait_for("root@pollux");
-            assert_eq!(status(folder.path(), "vm").expect("it answers").restarts, 1);
+            assert_eq!(status(dir.path(), "vm").expect("it answers").machine.reboots, 1);
         }
     }
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn debian_boots_to_a_shell_and_powers_off_with_one_hart() {
     boots_and_powers_off(&[]);
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn debian_boots_to_a_shell_and_powers_off_with_four_harts() {
-    boots_and_powers_off(&["--harts", "4"]);
+    boots_and_powers_off(&["--cpus", "4"]);
 }
 
 #[test]
+#[ignore = "needs a Debian image and OpenSBI"]
 fn unmodified_opensbi_boots_debian() {
     const FIRMWARE: &str = "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_dynamic.bin";
-    if !Path::new(FIRMWARE).exists() {
-        println!("skipped: Debian's package opensbi is not installed");
-        assert!(std::env::var_os("CI").is_none(), "CI installs it");
-        return;
-    }
+    pollux_testing::require!(FIRMWARE);
     boots_and_powers_off(&["--bios", FIRMWARE]);
-}
-
-#[test]
-fn a_benchmark_of_our_own_programs_needs_a_kernel_alone_and_writes_its_three_files() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let out = folder.path().join("out");
-    let words = ["bench", "--rounds", "1", "--repeats", "1", "--only", "calls,fork", "--json"];
-    let output = Command::new(POLLUX)
-        .args(words)
-        .args(["--engines", "pollux,protected", "--kernel"])
-        .arg(&image.kernel)
-        .arg("--out")
-        .arg(&out)
-        .output()
-        .expect("it runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    for (row, name) in ["boot", "calls", "fork"].iter().enumerate() {
-        assert_eq!(report["rows"][row]["name"], *name);
-        for system in ["pollux", "protected"] {
-            assert!(report["rows"][row]["median_s"][system].as_f64().is_some_and(|s| s > 0.0), "{report}");
-        }
-    }
-    for name in ["bench.json", "bench.md", "bench.svg"] {
-        assert!(fs::metadata(out.join(name)).is_ok_and(|meta| meta.len() > 0), "{name}");
-    }
 }
 
 /// A line to redis and the line that it answers.
@@ -188,7 +135,7 @@ fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<St
     Ok(line.trim().to_owned())
 }
 
-fn connect(service: SocketAddr, patience: Duration) -> BufReader<TcpStream> {
+fn connect(service: SocketAddr, timeout: Duration) -> BufReader<TcpStream> {
     let begun = Instant::now();
     loop {
         if let Ok(stream) = TcpStream::connect(service) {
@@ -199,67 +146,56 @@ fn connect(service: SocketAddr, patience: Duration) -> BufReader<TcpStream> {
                 return reader;
             }
         }
-        assert!(begun.elapsed() < patience, "redis does not answer");
+        assert!(begun.elapsed() < timeout, "redis does not answer");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// A recorded boot with network and disk traffic, and what is left of it: the recording, and the disk at its end.
 struct Recorded {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     log: String,
 }
 
 fn record_a_boot(image: &pollux_image::Image, extra: &[&str]) -> Recorded {
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
     let disk = fresh_disk(image, f.join("disk.img"));
-    let switch_addr = format!("unix:{}", f.join("switch.sock").display());
-    let bound = f.join("bound").display().to_string();
-    let words = ["switch", "--listen", &switch_addr, "--forward", "tcp:127.0.0.1:0-:6379", "--bound", &bound];
-    let _switch = spawn(f, "switch", &[], &strings(&words));
-    let service: SocketAddr =
-        eventually("the switch is bound", || fs::read_to_string(&bound).ok()?.lines().next()?.parse().ok());
+    let switch = Switch::start(f, &["6379"]);
     let log = f.join("boot.log").display().to_string();
-    let mut args = strings(&["--log", &log, "--net", &format!("switch={switch_addr}")]);
+    let mut args = strings(&["--log", &log, "--net", &switch.net]);
     args.extend(strings(extra));
     args.extend(kernel_args(image, &disk));
-    let mut vm = Vm::start(f, "record", &args);
-    let mut client = connect(service, BOOT_PATIENCE);
+    let mut vm = Vm::start(f, &["debug", "record"], &args);
+    let mut client = connect(switch.published[0], BOOT_TIMEOUT);
     for i in 0..200 {
         assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("an answer"), "+OK");
     }
     vm.type_line("echo typed; sync");
     vm.wait_for("typed");
     std::thread::sleep(Duration::from_millis(300));
-    let stopped = Command::new(POLLUX)
-        .args(["stop", "--force", "vm"])
-        .env("POLLUX_RUN_DIR", f)
-        .status()
-        .expect("it runs");
-    // Cut, not asked: what is recorded ends with a guest that still serves.
-    assert!(stopped.success());
-    assert_eq!(
-        vm.process.wait(Duration::from_secs(30)).and_then(|s| s.code()),
-        Some(0),
-        "{}",
-        vm.process.log()
-    );
-    Recorded { folder, log }
+    // Forced, so that the recording ends with a guest that still serves.
+    succeed(f, &["stop", "--force", "vm"]);
+    vm.process.expect_exit(0);
+    Recorded { dir, log }
 }
 
 fn replay(words: &[&str]) -> (Option<i32>, serde_json::Value, String) {
-    let output =
-        Command::new(POLLUX).args(["replay", "--quiet", "--json"]).args(words).output().expect("it runs");
+    let output = Command::new(POLLUX)
+        .args(["debug", "replay", "--quiet", "--json"])
+        .args(words)
+        .output()
+        .expect("it runs");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_default(), said)
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn a_recorded_boot_replays_to_the_same_digests_warm_cold_from_the_middle_and_then_fails_over() {
-    let Some(image) = image() else { return };
-    let recorded = record_a_boot(image, &["--digest-s", "0.05"]);
-    let f = recorded.folder.path();
+    let image = image();
+    let recorded = record_a_boot(image, &["--digest-interval", "50ms"]);
+    let f = recorded.dir.path();
     let end = f.join("end.snapshot").display().to_string();
     // Recorded with the JIT, where there is one.
     let (code, warm, said) = replay(&[&recorded.log, "--snapshot", &end, "--engine", "interpreter"]);
@@ -280,10 +216,12 @@ fn a_recorded_boot_replays_to_the_same_digests_warm_cold_from_the_middle_and_the
     fail_over(image, f, &end, true);
 }
 
+#[cfg(target_arch = "x86_64")]
 #[test]
+#[ignore = "needs a Debian image"]
 fn a_boot_recorded_with_the_interpreter_replays_with_both_engines_to_the_same_digests() {
-    let (Some(image), Some(_)) = (image(), mixed_engines()) else { return };
-    let recorded = record_a_boot(image, &["--digest-s", "0.05", "--engine", "interpreter"]);
+    let image = image();
+    let recorded = record_a_boot(image, &["--digest-interval", "50ms", "--engine", "interpreter"]);
     let chained = |engine| {
         let (code, result, said) = replay(&[&recorded.log, "--engine", engine, "--chain", "20000"]);
         assert_eq!(code, Some(0), "{said}");
@@ -305,30 +243,29 @@ fn a_boot_recorded_with_the_interpreter_replays_with_both_engines_to_the_same_di
 fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, shared: bool) {
     let mut random = Random(if shared { 11 } else { 5 });
     for round in 0..rounds(3).min(10) {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let disks = ["p.img", "b.img"].map(|name| {
-            let disk = folder.path().join(name);
+            let disk = dir.path().join(name);
             pollux_image::fresh_disk_copy(&recorded.join("disk.img"), &disk).expect("a copy");
             disk
         });
-        let mut primary_args = strings(&["--snapshot", snapshot, "--memory", "512M"]);
-        primary_args.extend(strings(&["--append", &image.command_line]));
-        let mut backup_args = vec![];
-        let mixed = mixed_engines().zip((round % 3).checked_sub(1)).map(|(mixed, way)| mixed[way as usize]);
-        if let Some([primary, backup]) = mixed {
-            primary_args.extend(strings(&["--engine", primary]));
-            backup_args.extend(strings(&["--engine", backup]));
+        let flags = strings(&["--snapshot", snapshot, "--memory", "512M", "--append", &image.command_line]);
+        let (mut primary_flags, mut backup_flags) = (vec![], vec![]);
+        let engines = (round % 3).checked_sub(1).map(|index| MIXED_ENGINES[index as usize]);
+        if let Some([primary, backup]) = engines.filter(|_| cfg!(target_arch = "x86_64")) {
+            primary_flags.extend(strings(&["--engine", primary]));
+            backup_flags.extend(strings(&["--engine", backup]));
         }
         let options = Options {
             disks: Some(disks),
             shared,
-            forward: "tcp:127.0.0.1:0-:6379",
-            primary_args,
-            backup_args,
+            port: "6379",
+            flags,
+            primary_flags,
+            backup_flags,
             ..Options::default()
         };
         let mut pair = Pair::start(&options);
-        pair.wait_paired();
         let mut client = connect(pair.service, Duration::from_secs(60));
         let written =
             write_through_a_kill(&mut pair, &mut client, Duration::from_millis(200 + random.below(800)));
@@ -339,8 +276,7 @@ fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, share
         }
         drop(client);
         // Pull the plug on the survivor: only what is on its disk counts.
-        pair.backup.signal(Signal::KILL);
-        let _ = pair.backup.child.wait();
+        pair.backup.kill();
         let disk = &pair.disks[usize::from(!shared)];
         check_disk(disk, written, round);
         println!("round {round}, {}: {written} writes", if shared { "shared" } else { "replicated" });
@@ -358,15 +294,14 @@ fn write_through_a_kill(pair: &mut Pair, client: &mut BufReader<TcpStream>, befo
     {
         assert!(begun.elapsed() < Duration::from_secs(120), "{written} writes, killed at {killed_at:?}");
         if killed_at.is_none() && begun.elapsed() >= before && written > 0 {
-            pair.primary.signal(Signal::KILL);
-            let _ = pair.primary.child.wait();
+            pair.primary.kill();
             killed_at = Some(written);
         }
         let answer = redis(client, &format!("SET failover:{written} value-{written}"));
         assert_eq!(answer.expect("the connection lives"), "+OK", "{}", pair.backup.log());
         written += 1;
     }
-    assert_eq!(pair.backup_status().expect("it is live").role, "solo");
+    wait_for_role(&pair.dir, "backup", Role::Solo);
     written
 }
 
@@ -384,13 +319,13 @@ fn check_disk(disk: &Path, written: usize, round: u64) {
     assert!(matches!(preen.status.code(), Some(0 | 1)), "round {round}: {preen:?}");
     let check = run("e2fsck", &["-fn"]);
     assert_eq!(check.status.code(), Some(0), "round {round}: {}", String::from_utf8_lossy(&check.stdout));
-    let folder = "/var/lib/redis/appendonlydir";
-    let list = run("debugfs", &["-R", &format!("ls -p {folder}")]);
+    let dir = "/var/lib/redis/appendonlydir";
+    let list = run("debugfs", &["-R", &format!("ls -p {dir}")]);
     let names = String::from_utf8_lossy(&list.stdout).into_owned();
     let mut log = String::new();
     for name in names.lines().filter_map(|line| line.split('/').nth(5)).filter(|name| name.ends_with(".aof"))
     {
-        let content = run("debugfs", &["-R", &format!("cat {folder}/{name}")]);
+        let content = run("debugfs", &["-R", &format!("cat {dir}/{name}")]);
         log.push_str(&String::from_utf8_lossy(&content.stdout));
     }
     for i in 0..written {
@@ -403,10 +338,10 @@ fn check_disk(disk: &Path, written: usize, round: u64) {
 
 /// Makes a disk that is laid out as Debian's cloud images are: the firmware's partition, and the system in another, with
 /// kernel, initial RAM disk and GRUB's configuration in `/boot`.
-fn cloud_disk(image: &pollux_image::Image, folder: &Path) -> PathBuf {
+fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
     const MIB: u64 = 1 << 20;
     const START: u64 = 16 * MIB;
-    let root = fresh_disk(image, folder.join("root.img"));
+    let root = fresh_disk(image, dir.join("root.img"));
     // Of the machine's own, what names the root disk; what comes later in an initial RAM disk replaces what was there.
     let init = include_str!("../../host/image/src/guest/init").replace("/dev/vda", "/dev/vda2");
     let entry = |name: &str, mode: u32, content: &[u8]| {
@@ -425,25 +360,25 @@ fn cloud_disk(image: &pollux_image::Image, folder: &Path) -> PathBuf {
     initrd.extend(entry("TRAILER!!!", 0, b""));
     let grub = "menuentry 'Debian GNU/Linux' {\n linux /boot/vmlinux-6-riscv64 root=/dev/vda2 ro\n \
         initrd /boot/initrd.img-6-riscv64\n}\n";
-    fs::write(folder.join("initrd"), initrd).expect("room");
-    fs::write(folder.join("grub.cfg"), grub).expect("room");
+    fs::write(dir.join("initrd"), initrd).expect("room");
+    fs::write(dir.join("grub.cfg"), grub).expect("room");
     let commands = format!(
         "mkdir /boot\nmkdir /boot/grub\nwrite {} /boot/vmlinux-6-riscv64\nwrite {} /boot/initrd.img-6-riscv64\n\
             write {} /boot/grub/grub.cfg\n",
         image.kernel.display(),
-        folder.join("initrd").display(),
-        folder.join("grub.cfg").display()
+        dir.join("initrd").display(),
+        dir.join("grub.cfg").display()
     );
-    fs::write(folder.join("commands"), commands).expect("room");
+    fs::write(dir.join("commands"), commands).expect("room");
     let debugfs = Command::new("debugfs")
         .args(["-w", "-f"])
-        .arg(folder.join("commands"))
+        .arg(dir.join("commands"))
         .arg(&root)
         .env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()))
         .output();
     assert!(debugfs.expect("debugfs runs").status.success());
     let bytes = fs::metadata(&root).expect("there").len();
-    let disk = folder.join("cloud.raw");
+    let disk = dir.join("cloud.raw");
     let file = fs::File::options().read(true).write(true).create_new(true).open(&disk).expect("room");
     let total = START + bytes + 2 * MIB;
     file.set_len(total).expect("room");
@@ -472,20 +407,20 @@ fn cloud_disk(image: &pollux_image::Image, folder: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn a_disk_that_boots_by_itself_elsewhere_is_imported_and_boots() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
     let disk = cloud_disk(image, f);
     let said = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("it runs");
     assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
     fs::write(f.join("cloud.toml"), said.stdout).expect("room");
     let mut vm =
-        Vm::start(f, "run", &strings(&["--name", "vm", &f.join("cloud.toml").display().to_string()]));
+        Vm::start(f, &["run"], &strings(&["--name", "vm", &f.join("cloud.toml").display().to_string()]));
     vm.wait_for("root@pollux");
     vm.type_line("cat /proc/cmdline");
     vm.wait_for("root=/dev/vda2");
     vm.type_line("poweroff");
-    let status = vm.process.wait(Duration::from_secs(60)).expect("the VM ends");
-    assert_eq!(status.code(), Some(0), "{}", vm.process.log());
+    vm.process.expect_exit(0);
 }

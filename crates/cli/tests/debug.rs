@@ -1,30 +1,25 @@
-//! `pollux debug` and `pollux when`, with a real gdb, in a recording of the embedded guest. That needs Debian's
-//! `gdb-multiarch`; without it the first test says that it was skipped.
+//! `pollux debug gdb` with a real gdb, and `pollux debug last-*`, in a recording of the embedded guest.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use pollux_machine::{Build, OwnMemory, Restore};
 use pollux_riscv::Computer;
 use pollux_types::GuestAddr;
 use serde_json::Value;
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
 
 /// A while of the embedded guest, which computes and computes.
-fn record(folder: &Path) -> String {
-    record_tiny(folder, Duration::from_millis(900), &["--append", "load=1"])
+fn record(dir: &Path) -> String {
+    record_tiny(dir, &["--append", "load=1"], |status| status.machine.icount > 3 * AT)
 }
 
 /// An instant of the recording, and a word of memory that is written again and again around it.
 const AT: u64 = 3_000_000;
 
-fn busy_word(folder: &Path, log: &str) -> u64 {
+fn busy_word(dir: &Path, log: &str) -> u64 {
     let machines = [AT, AT + 1_000_000].map(|until| {
-        let path = folder.join(until.to_string());
-        let words = ["replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
-        let (code, said) = pollux(folder, &[&words[..], &[&path.display().to_string()]].concat());
+        let path = dir.join(until.to_string());
+        let words = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
+        let (code, said) = pollux(dir, &[&words[..], &[&path.display().to_string()]].concat());
         assert_eq!(code, Some(0), "{said}");
         let mut builder = Computer::builder(Box::new(OwnMemory));
         builder.push(&std::fs::read(path).expect("it is there")).expect("a snapshot");
@@ -36,14 +31,12 @@ fn busy_word(folder: &Path, log: &str) -> u64 {
 }
 
 #[test]
-fn gdb_goes_back_to_whoever_wrote_a_word_and_finds_the_same_on_its_way_forwards() {
-    if Command::new("gdb-multiarch").arg("--version").output().is_err() {
-        println!("skipped: there is no gdb-multiarch here");
-        return;
-    }
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = record(folder.path());
-    let word = busy_word(folder.path(), &log);
+#[ignore = "needs gdb-multiarch"]
+fn gdb_goes_back_to_the_write_of_a_word_and_finds_the_same_on_its_way_forwards() {
+    pollux_testing::require!("gdb-multiarch");
+    let dir = tempfile::tempdir().expect("a directory");
+    let log = record(dir.path());
+    let word = busy_word(dir.path(), &log);
     let said = gdb(
         &log,
         &[
@@ -97,14 +90,14 @@ fn gdb_goes_back_to_whoever_wrote_a_word_and_finds_the_same_on_its_way_forwards(
 }
 
 #[test]
-fn when_names_the_last_writers_of_a_word_and_says_if_there_was_none() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let log = record(folder.path());
-    let f = folder.path();
+fn last_write_names_the_last_writers_of_a_word_and_says_if_there_was_none() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let log = record(dir.path());
+    let f = dir.path();
     let word = format!("{:#x}", busy_word(f, &log));
     let before = (AT + 1_000_000).to_string();
     let look = |address: &str, more: &[&str]| {
-        pollux(f, &[&["when", &log, "--before", &before, "write", address][..], more].concat())
+        pollux(f, &[&["debug", "last-write", &log, address, "--before", &before][..], more].concat())
     };
     let (code, said) = look(&word, &["--count", "3", "--json"]);
     assert_eq!(code, Some(0), "{said}");
@@ -117,11 +110,11 @@ fn when_names_the_last_writers_of_a_word_and_says_if_there_was_none() {
     let (code, interpreted) = look(&word, &["--count", "3", "--json", "--engine", "interpreter"]);
     assert_eq!((code, interpreted), (Some(0), said), "whatever executes the recording");
     let (code, said) = look("0x80200000", &[]);
-    assert!(code == Some(1) && said.contains("has not happened"), "{said}");
+    assert!(code == Some(1) && said.contains("no such event"), "{said}");
     let (code, said) = look("0x10", &[]);
-    assert!(code == Some(1) && said.contains("not in the machine's memory"), "{said}");
+    assert!(code == Some(1) && said.contains("belongs to a device"), "{said}");
     let (code, said) = look("0x80200ffc", &[]);
     assert!(code == Some(1) && said.contains("one page"), "{said}");
-    let (code, said) = pollux(f, &["when", &log, "call", "do_exit"]);
+    let (code, said) = pollux(f, &["debug", "last-call", &log, "do_exit"]);
     assert!(code == Some(1) && said.contains("page tables"), "no Linux: {said}");
 }

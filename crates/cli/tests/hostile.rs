@@ -1,12 +1,9 @@
 //! A guest that attacks its hosts (`guests/hostile`), in a protected pair of real processes.
 //!
-//! Whatever it does, both replicas stay, agree, hold a bounded amount of memory, fill nobody's disk with logs, and when
+//! Whatever it does, both replicas stay, agree, hold a bounded amount of memory, write bounded logs, and when
 //! the primary is killed in the middle of it, the backup goes on.
 
-mod common;
-
-use common::*;
-use rustix::process::Signal;
+use crate::common::*;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -30,11 +27,9 @@ fn resident_kib(process: &Process) -> Option<u64> {
 fn withstands(attack: &str) {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let seconds = std::env::var("POLLUX_HOSTILE_S").ok().and_then(|n| n.parse().ok()).unwrap_or(ATTACK_S);
-    let mut primary_args = strings(&["--kernel", HOSTILE, "--memory", "64M", "--harts", "2"]);
-    // A host of two cores that has other things to do leaves a replica without a turn for longer than the usual 300 ms.
-    primary_args.extend(strings(&["--append", attack, "--digest-s", "0.2", "--failure-ms", "2000"]));
-    let mut pair = Pair::start(&Options { primary_args, ..Options::default() });
-    pair.wait_paired();
+    let mut flags = strings(&["--kernel", HOSTILE, "--memory", "64M", "--cpus", "2"]);
+    flags.extend(strings(&["--append", attack, "--digest-interval", "200ms"]));
+    let mut pair = Pair::start(&Options { flags, ..Options::default() });
     let (begun, mut most) = (Instant::now(), [0; 2]);
     while begun.elapsed() < Duration::from_secs(seconds) {
         for (most, side) in most.iter_mut().zip([&mut pair.primary, &mut pair.backup]) {
@@ -48,10 +43,12 @@ fn withstands(attack: &str) {
     println!("{attack}: at most {} and {} MiB resident", most[0] >> 10, most[1] >> 10);
     assert!(most.iter().all(|kib| *kib < RESIDENT_KIB_MAX), "{attack}: {most:?} KiB");
     let status = pair.backup_status().expect("it answers");
-    assert_eq!(status.role, "backup", "{attack}: {}", pair.backup.log());
+    assert_eq!(status.role, Role::Backup, "{attack}: {}", pair.backup.log());
     pair.primary.signal(Signal::KILL);
-    let taken = eventually("the backup is live", || pair.backup_status().filter(|s| s.role == "solo"));
-    eventually("the guest goes on", || pair.backup_status().filter(|s| s.icount > taken.icount));
+    let taken = eventually("the backup is live", || pair.backup_status().filter(|s| s.role == Role::Solo));
+    eventually("the guest goes on", || {
+        pair.backup_status().filter(|s| s.machine.icount > taken.machine.icount)
+    });
     for side in [&pair.primary, &pair.backup] {
         let log = side.log();
         assert!(!log.contains("differ") && !log.contains("panicked"), "{attack}:\n{log}");

@@ -2,15 +2,11 @@
 //!
 //! The host's programs are false ones here, and the guest is a kernel that does nothing for ever.
 
-mod common;
-
-use common::*;
-use rustix::process::Signal;
+use crate::common::*;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 const APT_GET: &str = r#"case "$*" in
 *--download-only*)
@@ -46,58 +42,58 @@ struct Build {
     process: Process,
     /// The process of its machine, in `/proc`.
     machine: PathBuf,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Build {
     fn start() -> Self {
-        let keep = tempfile::tempdir().expect("a folder");
-        let folder = keep.path();
+        let keep = tempfile::tempdir().expect("a directory");
+        let dir = keep.path();
         for name in ["bin", "tmp"] {
-            fs::create_dir(folder.join(name)).expect("room");
+            fs::create_dir(dir.join(name)).expect("room");
         }
         for (name, script) in
             [("apt-get", APT_GET), ("apt-cache", ""), ("dpkg-deb", DPKG_DEB), ("mke2fs", MKE2FS)]
         {
-            let path = folder.join("bin").join(name);
+            let path = dir.join("bin").join(name);
             fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("room");
             fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
         }
-        fs::write(folder.join("kernel"), kernel()).expect("room");
-        fs::write(folder.join("keys"), "").expect("room");
-        fs::write(folder.join("disk.img"), "precious").expect("room");
+        fs::write(dir.join("kernel"), kernel()).expect("room");
+        fs::write(dir.join("keys"), "").expect("room");
+        fs::write(dir.join("disk.img"), "precious").expect("room");
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new(POLLUX);
         command.args(["image", "build", "--packages", "", "--no-updates", "--mirror", "file:/nowhere"]);
         for (flag, name) in [("--cache", "cache"), ("--keyring", "keys"), ("--copy", "disk.img")] {
-            command.arg(flag).arg(folder.join(name));
+            command.arg(flag).arg(dir.join(name));
         }
         command
-            .env("PATH", format!("{}:{path}", folder.join("bin").display()))
-            .env("POLLUX_TEST_KERNEL", folder.join("kernel"))
-            .env("TMPDIR", folder.join("tmp"))
+            .env("PATH", format!("{}:{path}", dir.join("bin").display()))
+            .env("POLLUX_TEST_KERNEL", dir.join("kernel"))
+            .env("TMPDIR", dir.join("tmp"))
             .stdin(Stdio::null());
-        let log = folder.join("build.log");
+        let log = dir.join("build.log");
         command.stderr(fs::File::create(&log).expect("room"));
         let mut process = Process { child: command.spawn().expect("it starts"), log };
         let machine = eventually("the machine runs", || {
             assert!(process.is_running(), "{}", process.log());
-            socket_in(&folder.join("tmp")).and_then(|_| child_of(process.child.id()))
+            socket_in(&dir.join("tmp")).and_then(|_| child_of(process.child.id()))
         });
-        Self { process, machine, folder: keep }
+        Self { process, machine, dir: keep }
     }
 
     fn expect_nothing_left(&self) {
         eventually("the machine ends", || (!self.machine.exists()).then_some(()));
-        let folder = self.folder.path();
-        assert_eq!(fs::read(folder.join("disk.img")).expect("there"), b"precious");
+        let dir = self.dir.path();
+        assert_eq!(fs::read(dir.join("disk.img")).expect("there"), b"precious");
     }
 }
 
 /// The machine's control socket: it is there when the machine is.
 fn socket_in(tmp: &Path) -> Option<PathBuf> {
-    let folder = fs::read_dir(tmp).ok()?.flatten().next()?.path();
-    let mut names = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+    let dir = fs::read_dir(tmp).ok()?.flatten().next()?.path();
+    let mut names = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
     names.find(|path| path.extension().is_some_and(|e| e == "sock"))
 }
 
@@ -111,11 +107,11 @@ fn a_build_that_is_told_to_end_takes_its_machine_and_all_that_is_half_made_with_
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         let mut build = Build::start();
         build.process.signal(signal);
-        let ended = build.process.wait(Duration::from_secs(20)).expect("it ends");
+        let ended = build.process.wait(TIMEOUT).expect("it ends");
         assert_eq!(ended.code(), Some(1), "{}", build.process.log());
         assert!(build.process.log().contains("interrupted"), "{}", build.process.log());
         build.expect_nothing_left();
-        let count = |name: &str| fs::read_dir(build.folder.path().join(name)).expect("there").count();
+        let count = |name: &str| fs::read_dir(build.dir.path().join(name)).expect("there").count();
         assert_eq!(count("tmp"), 0, "temporary files");
         assert_eq!(count("cache/images"), 0, "half-made images");
     }
@@ -125,6 +121,6 @@ fn a_build_that_is_told_to_end_takes_its_machine_and_all_that_is_half_made_with_
 fn the_machine_of_a_build_that_is_killed_ends_with_it() {
     let mut build = Build::start();
     build.process.signal(Signal::KILL);
-    let _ = build.process.wait(Duration::from_secs(20));
+    let _ = build.process.wait(TIMEOUT);
     build.expect_nothing_left();
 }

@@ -1,22 +1,19 @@
 //! `pollux observe` against the guest itself: what it sees from outside is what `ps`, `lsmod`, `ss` and `/proc` say inside.
 //! That needs Debian, as `debian.rs` does; that no observer disturbs what it looks at does not.
 
-mod common;
-
-use common::guest::*;
-use common::*;
-use pollux_host::control::{self, Request};
-use pollux_host::seat::Window;
+use crate::common::guest::*;
+use crate::common::*;
+use pollux_api::Response;
 use pollux_machine::{Build, Freeze, OwnMemory, Restore};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::{Frozen, Kernel, Look, Registers};
 use pollux_riscv::Computer;
 use pollux_types::Icount;
+use pollux_vmm::inspect::Window;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::ops::Range;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -26,17 +23,8 @@ fn words(line: &str) -> String {
     line.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn observe(folder: &Path, target: &str, view: &[&str]) -> Value {
-    let command = || {
-        Command::new(POLLUX)
-            .env("POLLUX_RUN_DIR", folder)
-            .args(["observe", "--json", target])
-            .args(view)
-            .output()
-    };
-    let output = command().expect("it runs");
-    assert!(output.status.success(), "{view:?}: {}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).expect("JSON")
+fn observe(dir: &Path, target: &str, view: &[&str]) -> Value {
+    serde_json::from_str(&succeed(dir, &[&["observe", "--json", target], view].concat())).expect("JSON")
 }
 
 /// A field of every object, as text.
@@ -82,8 +70,8 @@ impl Said {
     }
 
     /// Compares it with what is seen from outside.
-    fn check(&self, folder: &Path, target: &str) {
-        let see = |view: &[&str]| observe(folder, target, view);
+    fn check(&self, dir: &Path, target: &str) {
+        let see = |view: &[&str]| observe(dir, target, view);
         for (file, said) in &self.proc {
             let seen: Vec<String> = serde_json::from_value(see(&["cat-proc", file])).expect("lines");
             assert!(!seen.is_empty() && seen.iter().all(|line| said.contains(line)), "{seen:?}\n{said:?}");
@@ -154,22 +142,21 @@ impl Said {
 }
 
 #[test]
+#[ignore = "needs a Debian image, gdb-multiarch and binutils"]
 fn what_is_seen_from_outside_is_what_the_guest_says_of_itself() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
+    pollux_testing::require!("gdb-multiarch");
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
     let disk = fresh_disk(image, f.join("disk.img"));
     let (log, end) = (f.join("log").display().to_string(), f.join("end").display().to_string());
     let args = [strings(&["--log", &log]), kernel_args(image, &disk)].concat();
-    let mut vm = Vm::start(f, "record", &args);
+    let mut vm = Vm::start(f, &["debug", "record"], &args);
     let said = Said::by(&mut vm);
-    let run = |words: &[&str]| {
-        let output = Command::new(POLLUX).env("POLLUX_RUN_DIR", f).args(words).output().expect("it runs");
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
-    };
+    let run = |args: &[&str]| succeed(f, args);
     run(&["stop", "vm", "--force"]);
     assert!(vm.process.wait(Duration::from_secs(30)).is_some(), "{}", vm.process.log());
-    run(&["replay", &log, "--quiet", "--snapshot", &end]);
+    run(&["debug", "replay", &log, "--quiet", "--snapshot", &end]);
     said.check(f, &end);
     assert_eq!(observe(f, &end, &["check"]), serde_json::json!([]), "a guest that is well");
     intruders_are_found(Path::new(&end));
@@ -184,8 +171,8 @@ fn what_is_seen_from_outside_is_what_the_guest_says_of_itself() {
 }
 
 /// Every command that the guest was asked has ended by then.
-fn the_last_task_that_ended_is_named(folder: &Path, log: &str) {
-    let (code, said) = pollux(folder, &["when", log, "call", "do_exit", "--json"]);
+fn the_last_task_that_ended_is_named(dir: &Path, log: &str) {
+    let (code, said) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
     assert_eq!(code, Some(0), "{said}");
     let event: Value = serde_json::from_str(&said).expect("JSON");
     let text = |name: &str| event[name].as_str().expect("text").to_owned();
@@ -194,8 +181,8 @@ fn the_last_task_that_ended_is_named(folder: &Path, log: &str) {
 }
 
 /// `ps` was the last command but one.
-fn programs_are_on_the_timeline(folder: &Path, log: &str) {
-    let (code, said) = pollux(folder, &["timeline", log, "--json"]);
+fn programs_are_on_the_timeline(dir: &Path, log: &str) {
+    let (code, said) = pollux(dir, &["debug", "timeline", log, "--json"]);
     assert_eq!(code, Some(0), "{said}");
     let events: Vec<Value> = said.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let begun = events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("it was started");
@@ -204,8 +191,10 @@ fn programs_are_on_the_timeline(folder: &Path, log: &str) {
     assert_eq!((&ended["status"], &ended["task"]["comm"]), (&0.into(), &"ps".into()), "{ended}");
     assert!(begun["icount"].as_u64() < ended["icount"].as_u64());
     assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{said}");
-    for (question, event) in [(["exec", "ps"], begun), (["exit", &ended["task"]["pid"].to_string()], ended)] {
-        let (_, said) = pollux(folder, &[&["when", log, "--json"], &question[..]].concat());
+    for (question, event) in
+        [(["last-exec", "ps"], begun), (["last-exit", &ended["task"]["pid"].to_string()], ended)]
+    {
+        let (_, said) = pollux(dir, &["debug", question[0], log, question[1], "--json"]);
         assert_eq!(&serde_json::from_str::<Value>(&said).expect(&said), event);
     }
     let sum = |of: &str, way: usize| events.iter().filter_map(|event| event[of][way].as_u64()).sum::<u64>();
@@ -214,10 +203,10 @@ fn programs_are_on_the_timeline(folder: &Path, log: &str) {
     );
 }
 
-/// Each sample is somebody's, and who asks again gets the same answer.
-fn a_profile_says_who_has_computed(folder: &Path, log: &str) {
-    let words = ["profile", log, "--every", "2000000", "--json"];
-    let (code, said) = pollux(folder, &words);
+/// Each sample is attributed, and a second run gives the same result.
+fn a_profile_says_who_has_computed(dir: &Path, log: &str) {
+    let words = ["debug", "profile", log, "--every", "2000000", "--json"];
+    let (code, said) = pollux(dir, &words);
     assert_eq!(code, Some(0), "{said}");
     let profile: Value = serde_json::from_str(&said).expect("JSON");
     let sum = |table: &str, of: &dyn Fn(&Value) -> u64| {
@@ -228,16 +217,16 @@ fn a_profile_says_who_has_computed(folder: &Path, log: &str) {
     assert_eq!(user + kernel, number(&profile["samples"]), "{said}");
     assert_eq!(kernel, sum("functions", &number), "{said}");
     assert!(user > 10 && kernel > 10 && !profile["programs"]["redis-server"].is_null(), "{said}");
-    assert_eq!(pollux(folder, &words), (code, said));
+    assert_eq!(pollux(dir, &words), (code, said));
 }
 
 /// binutils know the symbols and the core file, and both agree with the machine's memory.
-fn other_tools_read_the_kernel(folder: &Path, snapshot: &str) {
-    let files = ["symbols", "core"].map(|view| (view, folder.join(view).display().to_string()));
+fn other_tools_read_the_kernel(dir: &Path, snapshot: &str) {
+    let files = ["symbols", "core"].map(|view| (view, dir.join(view).display().to_string()));
     for (view, file) in &files {
-        let (code, said) = pollux(folder, &["observe", snapshot, view, file]);
+        let (code, said) = pollux(dir, &["observe", snapshot, view, file]);
         assert_eq!(code, Some(0), "{said}");
-        let (code, said) = pollux(folder, &["observe", snapshot, view, file]);
+        let (code, said) = pollux(dir, &["observe", snapshot, view, file]);
         assert!(code == Some(1) && said.contains("exists"), "written over nothing: {said}");
     }
     let run = |tool: &str, words: &[&str]| {
@@ -261,11 +250,11 @@ fn other_tools_read_the_kernel(folder: &Path, snapshot: &str) {
 }
 
 /// Where it stands, with the way that led there: by the symbols that were written before.
-fn gdb_has_a_thread_for_each_task(folder: &Path, log: &str) {
-    let (code, said) = pollux(folder, &["when", log, "call", "do_exit", "--json"]);
+fn gdb_has_a_thread_for_each_task(dir: &Path, log: &str) {
+    let (code, said) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
     assert_eq!(code, Some(0), "{said}");
     let event: Value = serde_json::from_str(&said).expect("JSON");
-    let (go, symbols) = (format!("monitor go {}", event["icount"]), folder.join("symbols"));
+    let (go, symbols) = (format!("monitor go {}", event["icount"]), dir.join("symbols"));
     let symbols = format!("symbol-file {}", symbols.display());
     let refresh = "maintenance flush register-cache";
     let said = gdb(
@@ -280,23 +269,16 @@ fn gdb_has_a_thread_for_each_task(folder: &Path, log: &str) {
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn both_sides_of_a_pair_show_what_the_guest_says_while_it_runs() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
-    let disks = ["primary.img", "backup.img"].map(|name| fresh_disk(image, f.join(name)));
-    let arbiter = arbiter(f);
-    let words =
-        ["backup", "--listen", "127.0.0.1:0", "--instance", "backup", "--arbiter", &arbiter, "--disk"];
-    let _backup = spawn(f, "backup", &[], &[strings(&words), vec![disks[1].display().to_string()]].concat());
-    let listen = eventually("the backup listens", || status(f, "backup").ok()?.listen);
-    let pair = strings(&["--backup", &listen, "--arbiter", &arbiter]);
-    let mut vm = Vm::start(f, "run", &[pair, kernel_args(image, &disks[0])].concat());
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
+    let (mut vm, _backup) = debian_pair(f, &[], &[]);
     let said = Said::by(&mut vm);
     // What was said has reached the backup before it was said.
     said.check(f, "backup");
     said.check(f, "vm");
-    assert_eq!(status(f, "vm").expect("it answers").role, "primary", "{}", vm.process.log());
+    assert_eq!(status(f, "vm").expect("it answers").role, Role::Primary, "{}", vm.process.log());
 }
 
 /// All of a machine's memory.
@@ -311,53 +293,43 @@ fn read_all(window: &mut Window) -> Vec<u8> {
 
 #[test]
 fn observers_see_one_instant_and_hang_die_and_talk_nonsense_without_harm() {
-    let mut pair = Pair::start(&Options::default());
-    pair.wait_paired();
-    let mut client = Client::new(pair.service, 1);
-    let count =
-        |client: &mut Client| client.call("INC", "", Duration::from_secs(20)).expect("the guest answers");
+    let pair = Pair::start(&Options::default());
+    let mut client = pair.client();
+    let count = |client: &mut Client| client.call("INC", "", TIMEOUT).expect("the guest answers");
     for instance in ["vm", "backup"] {
-        let socket = pair.folder.join(format!("{instance}.sock"));
-        let mut window = control::observe(&socket).expect("a seat");
+        let replica = replica(&pair.dir, instance);
+        let mut window = Window::open(&replica).expect("a session");
         let before = read_all(&mut window);
-        (0..20).for_each(|_| drop(count(&mut client)));
+        for _ in 0..20 {
+            count(&mut client);
+            // A silent session would be ended.
+            assert!(!window.read(0, &mut [0; 8]).expect("a response"), "no memory is there");
+        }
         assert!(before == read_all(&mut window), "{instance}: the guest runs on, and the instant stays");
         assert!(before.iter().any(|byte| *byte != 0));
-        assert!(!window.read(0, &mut [0; 8]).expect("an answer"), "no memory is there");
         assert_eq!(window.find(0, "no page begins so").expect("an answer"), None);
         drop(window);
-        let later = read_all(&mut control::observe(&socket).expect("a seat"));
+        let later = read_all(&mut Window::open(&replica).expect("a session"));
         assert!(before != later, "{instance}: another instant");
-        // One asks nonsense, one never asks; the next one has its turn.
-        let ask = |line: &str| {
-            let mut stream = UnixStream::connect(&socket).expect("it listens");
-            stream
-                .write_all(format!("{}\n{line}", serde_json::json!(Request::Observe)).as_bytes())
-                .expect("sent");
-            stream
+        // One client stays silent, one disconnects and one sends garbage; the next one is served all the same.
+        let open = || {
+            let (response, connection) = replica.open(ReplicaRequest::Inspect).expect("a session");
+            assert!(matches!(response, Response::Frozen(_)), "{response:?}");
+            connection
         };
-        let mut mute = BufReader::new(ask(""));
-        let mut moment = String::new();
-        mute.read_line(&mut moment).expect("an answer");
-        assert!(moment.contains("icount"), "{moment}");
-        let mut lines = BufReader::new(ask("")).lines();
-        assert!(lines.next().is_some_and(|line| line.is_ok_and(|line| line.contains("icount"))));
-        drop(lines);
-        let mut nonsense = BufReader::new(ask(""));
-        nonsense.read_line(&mut moment).expect("an answer");
-        nonsense.get_mut().write_all(b"{\"read\":[1]}\n").expect("sent");
-        moment.clear();
-        nonsense.read_line(&mut moment).expect("an answer");
-        assert!(moment.contains("not a question"), "{moment}");
+        let _silent = open();
+        drop(open());
+        let mut garbage = open();
+        garbage.stream().write_all(b"{\"read\":[1]}\n").expect("sent");
+        garbage.receive().expect_err("the session ends");
         count(&mut client);
-        read_all(&mut control::observe(&socket).expect("a seat"));
+        read_all(&mut Window::open(&replica).expect("a session"));
     }
-    let seen =
-        Command::new(POLLUX).env("POLLUX_RUN_DIR", &pair.folder).args(["observe", "vm", "ps"]).output();
-    let said = String::from_utf8_lossy(&seen.expect("it runs").stderr).into_owned();
-    assert!(said.contains("no hart uses page tables"), "{said}");
+    let (_, error) = fail(&pair.dir, &["observe", "vm", "ps"]);
+    assert!(error.message.contains("no hart uses page tables"), "{error}");
+    assert_eq!(fail(&pair.dir, &["observe", "vm", "ps", "--at", "1"]).1.code, ErrorCode::Unsupported);
     let (primary, backup) = (pair.primary_status().expect("it runs"), pair.backup_status().expect("it runs"));
-    assert_eq!((primary.role.as_str(), backup.role.as_str()), ("primary", "backup"));
+    assert_eq!((primary.role, backup.role), (Role::Primary, Role::Backup));
 }
 
 /// A machine in whose memory some words are others: what a kernel module would do that hides something.
@@ -421,16 +393,17 @@ fn intruders_are_found(snapshot: &Path) {
 }
 
 #[test]
+#[ignore = "needs a Debian image"]
 fn a_hang_and_a_panic_of_a_real_guest_are_found_and_named() {
-    let Some(image) = image() else { return };
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
+    let image = image();
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = dir.path();
     let disk = fresh_disk(image, f.join("disk.img"));
-    let mut vm = Vm::start(f, "run", &kernel_args(image, &disk));
+    let mut vm = Vm::start(f, &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     let find = |what: &str| {
         eventually(what, || {
-            let found = observe(f, "vm", &["check", "--hung", "2"]);
+            let found = observe(f, "vm", &["check", "--hung", "2s"]);
             found
                 .as_array()?
                 .iter()
@@ -439,24 +412,33 @@ fn a_hang_and_a_panic_of_a_real_guest_are_found_and_named() {
         })
     };
     assert_eq!(observe(f, "vm", &["check"]), serde_json::json!([]));
-    // A shell for whoever is at the other end of a connection, and a program without a file.
+    // A shell for the peer of a connection, and a program without a file.
     vm.type_line("exec 9<>/dev/tcp/127.0.0.1/6379; { sh <&9 >&9 & }; exec 9<&-");
     assert_eq!(find("sh does what 127.0.0.1:6379 says")["detector"], "intrusion");
     vm.type_line("pkill -x sh; cp /bin/sleep /tmp/x && { /tmp/x 999 & } && sleep 1; rm /tmp/x");
     let lost = find("x runs, and its program is gone");
     assert_eq!(lost["evidence"][0], "/tmp/x (deleted)");
-    // Connections that nobody takes: one more than may wait.
+    // Connections that are not accepted: one more than may wait.
     vm.type_line(
         "pkill -x x; pkill -STOP redis; for i in $(seq 512); do exec {c}<>/dev/tcp/127.0.0.1/6379; done",
     );
-    let full = find("nobody takes connections at 0.0.0.0:6379");
+    let full = find("connections at 0.0.0.0:6379");
     assert!(full["evidence"].to_string().contains("redis-server"), "{full}");
     vm.type_line("pkill -CONT redis");
     // One that stays tells it, too, and does what it was told to.
     let heard = f.join("heard").display().to_string();
-    let told = ["watch", "vm", "--hung", "2", "--json", "--on", &format!("hung-task=exec:cat > {heard}")];
+    let told = [
+        "observe",
+        "vm",
+        "watch",
+        "--hung",
+        "2s",
+        "--json",
+        "--on",
+        &format!("hung-task=exec:cat > {heard}"),
+    ];
     let watcher = spawn(f, "watcher", &[], &strings(&told));
-    // Nobody can write to a file system that is frozen, and nothing ends who tries.
+    // A write to a frozen file system blocks uninterruptibly.
     vm.type_line("fsfreeze -f / && { touch /stuck & }");
     let hung = find("touch has waited for");
     assert_eq!((hung["detector"].as_str(), hung["kind"].as_str()), (Some("hang"), Some("hung-task")));
@@ -464,22 +446,29 @@ fn a_hang_and_a_panic_of_a_real_guest_are_found_and_named() {
     let json = eventually("the command hears of it", || {
         serde_json::from_str::<Value>(&std::fs::read_to_string(&heard).ok()?).ok()
     });
-    assert_eq!((json["event"].as_str(), json["instance"].as_str()), (Some("found"), Some("vm")));
-    let shown =
-        || status(f, "vm").ok().filter(|status| status.findings.join(" ").contains("touch has waited"));
+    assert_eq!((json["event"].as_str(), json["workload"].as_str()), (Some("found"), Some("vm")));
+    let shown = || {
+        status(f, "vm").ok().filter(|status| {
+            status.findings.clone().unwrap_or_default().concat().contains("touch has waited")
+        })
+    };
     eventually("the status has it", shown);
-    // Would it help to thaw it? A copy says so, and the guest itself stays as it is.
-    let (code, said) = pollux(f, &["drill", "vm", "--type", "fsfreeze -u /", "--for", "25", "--json"]);
-    let told: Value =
-        serde_json::from_str(said.lines().find(|line| line.starts_with('{')).expect(&said)).expect("JSON");
-    let mut fates = told["findings"].as_array().expect("a list").iter();
-    let touch = fates.find(|fate| fate["what"].to_string().contains("touch"));
-    let over = &touch.expect(&said)["over_s"];
-    assert!(over[0].is_null() && over[1].is_u64() && code == Some(0), "{said}");
+    a_copy_shows_that_thawing_helps(f);
     assert!(find("touch has waited for").is_object());
     drop(watcher);
     // It stands there then, instead of starting anew.
     vm.type_line("fsfreeze -u /; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger");
     let panic = find("the kernel has panicked");
     assert!(panic["evidence"].to_string().contains("sysrq triggered crash"), "{panic}");
+}
+
+fn a_copy_shows_that_thawing_helps(f: &Path) {
+    let (code, said) =
+        pollux(f, &["debug", "what-if", "vm", "--type", "fsfreeze -u /", "--for", "25s", "--json"]);
+    let told: Value =
+        serde_json::from_str(said.lines().find(|line| line.starts_with('{')).expect(&said)).expect("JSON");
+    let mut fates = told["findings"].as_array().expect("a list").iter();
+    let touch = fates.find(|fate| fate["what"].to_string().contains("touch"));
+    let over = &touch.expect(&said)["over_s"];
+    assert!(over[0].is_null() && over[1].is_u64() && code == Some(0), "{said}");
 }

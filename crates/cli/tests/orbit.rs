@@ -1,11 +1,10 @@
-//! Orbit's tasks, called by real programs through Debian's own driver (`POLLUX_TEST_DEBIAN=1`, and a cross compiler).
+//! Orbit's tasks, called by real programs through Debian's own driver.
 //! What the library promises is tried by `guests/orbit/check.c`; here is where it runs, and what dies meanwhile.
 
-mod common;
-
-use common::guest::*;
-use common::*;
-use rustix::process::{Pid, Signal, kill_process};
+use crate::common::guest::*;
+use crate::common::*;
+use pollux_api::spec::{Strategy, StrategyKind};
+use rustix::process::{Pid, kill_process};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,28 +12,26 @@ const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/orbit")
 const PROMISED: &str = "all is as promised";
 
 /// A disk that is an archive of the examples.
-fn examples(folder: &Path) -> PathBuf {
+fn examples(dir: &Path) -> PathBuf {
     let script = r#"cp -r "$0" . && make -s -C orbit CC=riscv64-linux-gnu-gcc && tar -cf orbit.tar orbit"#;
-    let made =
-        Command::new("sh").args(["-c", script, SOURCES]).current_dir(folder).output().expect("a shell");
+    let made = Command::new("sh").args(["-c", script, SOURCES]).current_dir(dir).output().expect("a shell");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    folder.join("orbit.tar")
+    dir.join("orbit.tar")
 }
 
 /// A backup, and its primary with the examples at hand.
-fn pair(image: &pollux_image::Image, folder: &Path) -> (Process, Vm) {
-    let tar = format!("{},readonly,mode=shared", examples(folder).display());
-    let both =
-        strings(&["--disk", &tar, "--arbiter", &arbiter(folder), "--trust-disks", "--disk-hang-ms", "60000"]);
-    let copy = fresh_disk(image, folder.join("backup.img")).display().to_string();
-    let console = format!("file={}", folder.join("said").display());
-    let own =
-        ["backup", "--listen", "127.0.0.1:0", "--instance", "backup", "--console", &console, "--disk", &copy];
-    let backup = spawn(folder, "backup", &[], &[strings(&own), both.clone()].concat());
-    let listen = eventually("the backup listens", || status(folder, "backup").ok()?.listen);
-    let own = strings(&["--orbit", "--backup", &listen, "--failure-ms", "5000", "--stall-ms", "60000"]);
-    let kernel = kernel_args(image, &fresh_disk(image, folder.join("primary.img")));
-    let mut vm = Vm::start(folder, "run", &[kernel, both, own].concat());
+fn pair(dir: &Path) -> (Process, Vm) {
+    let both = strings(&[
+        "--orbit",
+        "--failure-timeout",
+        "10s",
+        "--stall-timeout",
+        "60s",
+        "--disk",
+        &format!("{},readonly,mode=shared", examples(dir).display()),
+    ]);
+    let (mut vm, backup) =
+        debian_pair(dir, &both, &strings(&["--console", &format!("file={}", path_in(dir, "said"))]));
     vm.wait_for_shell();
     vm.ask("cd /root; busybox tar -xf /dev/vdb; cd orbit");
     (backup, vm)
@@ -84,36 +81,43 @@ fn run_examples(vm: &mut Vm) {
 }
 
 #[test]
-fn tasks_run_on_the_backups_host_hurt_nobody_and_are_lost_by_name_with_their_copy_or_their_primary() {
-    let Some(image) = image() else { return };
-    let keep = tempfile::tempdir().expect("a folder");
-    let folder = keep.path();
-    let (backup, mut vm) = pair(image, folder);
+#[ignore = "needs a Debian image and a RISC-V cross compiler"]
+fn tasks_run_on_the_backups_host_do_no_harm_and_are_lost_by_name_with_their_copy_or_their_primary() {
+    pollux_testing::require!("make", "riscv64-linux-gnu-gcc");
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let (backup, mut vm) = pair(dir);
     assert_eq!(vm.ask("./check"), [PROMISED], "{}", backup.log());
     run_examples(&mut vm);
     kill_process(endless_task(&mut vm, &backup), Signal::KILL).expect("it is there");
     vm.wait_for(PROMISED);
-    let agreed = || status(folder, "backup").expect("it lives").digests_agreed;
+    let agreed = || status(dir, "backup").expect("it lives").log.digests_agreed;
     let before = agreed();
     eventually("the backup is still the same machine", || (agreed() > before).then_some(()));
     endless_task(&mut vm, &backup);
     vm.process.signal(Signal::KILL);
-    let said = || std::fs::read_to_string(folder.join("said")).ok();
+    let said = || std::fs::read_to_string(dir.join("said")).ok();
     eventually("the survivor runs the tasks", || said().filter(|said| said.contains(PROMISED)));
 }
 
 #[test]
+#[ignore = "needs a Debian image and a RISC-V cross compiler"]
 fn a_vm_whose_backup_executes_nothing_or_has_died_runs_its_tasks_itself() {
-    let Some(image) = image() else { return };
-    let keep = tempfile::tempdir().expect("a folder");
-    let folder = keep.path();
-    let (backup, mut vm) = pair(image, folder);
+    pollux_testing::require!("make", "riscv64-linux-gnu-gcc");
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let (backup, mut vm) = pair(dir);
     endless_task(&mut vm, &backup);
-    assert_eq!(pollux(folder, &["strategy", "vm", "checkpoint"]).0, Some(0));
+    let set = |kind| {
+        request(dir, "vm", ReplicaRequest::SetStrategy { strategy: Strategy { kind, ..Strategy::default() } })
+    };
+    set(StrategyKind::Checkpoint);
     vm.wait_for(PROMISED);
     assert_eq!(vm.ask("./check"), [PROMISED], "{}", vm.process.log());
-    assert_eq!(pollux(folder, &["strategy", "vm", "lockstep"]).0, Some(0));
-    eventually("the backup executes", || status(folder, "backup").ok().filter(|s| s.strategy == "lockstep"));
+    set(StrategyKind::Lockstep);
+    eventually("the backup executes", || {
+        status(dir, "backup").ok().filter(|s| s.strategy.kind == StrategyKind::Lockstep)
+    });
     eventually("the primary's copies end", || copies(&vm.process).is_empty().then_some(()));
     let copy = endless_task(&mut vm, &backup);
     backup.signal(Signal::KILL);

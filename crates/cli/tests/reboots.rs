@@ -1,9 +1,6 @@
 //! A guest that reboots, in a protected pair of real processes.
 
-mod common;
-
-use common::*;
-use rustix::process::Signal;
+use crate::common::*;
 use std::path::Path;
 
 const REBOOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/reboot/reboot.elf");
@@ -18,16 +15,16 @@ const DESCRIPTORS_MAX: usize = 3;
 
 /// Resident memory in KiB, and open descriptors.
 fn footprint(process: &Process) -> (u64, usize) {
-    let folder = Path::new("/proc").join(process.child.id().to_string());
-    let status = std::fs::read_to_string(folder.join("status")).expect("it runs");
+    let dir = Path::new("/proc").join(process.child.id().to_string());
+    let status = std::fs::read_to_string(dir.join("status")).expect("it runs");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("it has memory");
     let resident = line.split_whitespace().nth(1).and_then(|n| n.parse().ok()).expect("a number");
-    (resident, std::fs::read_dir(folder.join("fd")).expect("it runs").count())
+    (resident, std::fs::read_dir(dir.join("fd")).expect("it runs").count())
 }
 
 fn wait_restarts(pair: &Pair, instance: &str, restarts: u64) {
     eventually("the guest reboots", || {
-        status(&pair.folder, instance).ok().filter(|s| s.restarts >= restarts).map(|_| ())
+        status(&pair.dir, instance).ok().filter(|s| s.machine.reboots >= restarts).map(drop)
     });
 }
 
@@ -40,11 +37,8 @@ fn is_flat(process: &Process, before: (u64, usize)) {
 
 #[test]
 fn a_guest_that_reboots_three_hundred_times_stays_protected_and_outlives_its_primary() {
-    let mut primary_args = strings(&["--kernel", REBOOT, "--memory", "16M", "--digest-s", "0.05"]);
-    // A busy host gives a replica no turn for longer than the usual 300 ms now and then.
-    primary_args.extend(strings(&["--failure-ms", "2000"]));
-    let mut pair = Pair::start(&Options { primary_args, ..Options::default() });
-    pair.wait_paired();
+    let flags = strings(&["--kernel", REBOOT, "--memory", "16M", "--digest-interval", "50ms"]);
+    let mut pair = Pair::start(&Options { flags, ..Options::default() });
     // The backup counts what it replays.
     wait_restarts(&pair, "backup", WARM);
     let before = [footprint(&pair.primary), footprint(&pair.backup)];
@@ -52,12 +46,11 @@ fn a_guest_that_reboots_three_hundred_times_stays_protected_and_outlives_its_pri
     is_flat(&pair.primary, before[0]);
     is_flat(&pair.backup, before[1]);
     let status = [pair.primary_status(), pair.backup_status()].map(|s| s.expect("it answers"));
-    assert_eq!([status[0].role.as_str(), status[1].role.as_str()], ["primary", "backup"]);
-    assert!(status[0].digests_agreed + status[1].digests_agreed > 3, "compared while it rebooted");
-    pair.primary.signal(Signal::KILL);
-    let _ = pair.primary.child.wait();
+    assert_eq!([status[0].role, status[1].role], [Role::Primary, Role::Backup]);
+    assert!(status[0].log.digests_agreed + status[1].log.digests_agreed > 3, "compared while it rebooted");
+    pair.primary.kill();
     let so_far = eventually("the backup is live", || {
-        pair.backup_status().filter(|s| s.role == "solo").map(|s| s.restarts)
+        pair.backup_status().filter(|s| s.role == Role::Solo).map(|s| s.machine.reboots)
     });
     wait_restarts(&pair, "backup", so_far + WARM);
     is_flat(&pair.backup, before[1]);
@@ -66,9 +59,8 @@ fn a_guest_that_reboots_three_hundred_times_stays_protected_and_outlives_its_pri
 
 #[test]
 fn a_reset_ends_the_vm_and_its_pair_if_it_is_told_to() {
-    let primary_args = strings(&["--kernel", REBOOT, "--memory", "16M", "--on-reset", "stop"]);
-    let mut pair = Pair::start(&Options { primary_args, ..Options::default() });
-    let ended = pair.primary.wait(std::time::Duration::from_secs(20)).expect("it ends");
-    assert_eq!(ended.code(), Some(73), "{}", pair.primary.log());
-    assert!(pair.backup.wait(std::time::Duration::from_secs(20)).is_some(), "{}", pair.backup.log());
+    let flags = strings(&["--kernel", REBOOT, "--memory", "16M", "--on-reset", "stop"]);
+    let mut pair = Pair::joining(&Options { flags, ..Options::default() });
+    pair.primary.expect_exit(73);
+    assert!(pair.backup.wait(TIMEOUT).is_some());
 }

@@ -3,14 +3,11 @@
 //! Each is loaded from outside through the switch, by a client that counts: every answer must be the one before it plus
 //! one, so that none may be lost, repeated or forgotten. In the middle the primary is killed. What was seen is printed.
 //!
-//! Needs apt, ssh and many minutes for the first builds, so it runs where `POLLUX_TEST_DEBIAN=1` is set; elsewhere it
-//! says that it was skipped. `POLLUX_TEST_CACHE` names a folder for the images; `POLLUX_TEST_NO_UPDATES=1` is for
+//! Needs apt, ssh and many minutes for the first builds, so these are soak tests.
+//! `POLLUX_TEST_CACHE` names a directory for the images; `POLLUX_TEST_NO_UPDATES=1` is for
 //! mirrors without updates. Run one test at a time: each takes two cores.
 
-mod common;
-
-use common::*;
-use rustix::process::Signal;
+use crate::common::*;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -20,7 +17,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// From reset until ssh answers, on a busy host.
-const BOOT_PATIENCE: Duration = Duration::from_secs(600);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a client counts before its service's primary is killed, and after.
 const COUNTING: Duration = Duration::from_secs(8);
 /// Answers that make a load, on either side of the kill.
@@ -34,20 +31,13 @@ struct Built {
     key: PathBuf,
 }
 
-fn asked_for() -> bool {
-    let asked = std::env::var_os("POLLUX_TEST_DEBIAN").is_some();
-    if !asked {
-        println!("skipped: set POLLUX_TEST_DEBIAN=1 to test with Debian");
-    }
-    asked
-}
-
-/// Builds an image with `packages` that lets `pollux ssh` in.
+/// Builds an image with `packages` that lets `pollux vm ssh` in.
 fn build(packages: &str) -> Built {
     build_with(packages, &[])
 }
 
 fn build_with(packages: &str, more: &[&str]) -> Built {
+    pollux_testing::require!("apt-get", "ssh");
     let cache = std::env::var_os("POLLUX_TEST_CACHE").map(PathBuf::from);
     let cache = cache.unwrap_or_else(pollux_image::default_cache);
     let attempt = |extra: &[&str]| {
@@ -68,57 +58,29 @@ struct Guest<'a> {
     built: &'a Built,
     primary: Process,
     backup: Option<Process>,
-    _switch: Process,
+    _switch: Switch,
     /// Where the asked-for ports are, in their order; ssh comes first.
     ports: Vec<SocketAddr>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl<'a> Guest<'a> {
     fn start(built: &'a Built, ports: &[u16], protected: bool) -> Self {
-        let keep = tempfile::tempdir().expect("a folder");
-        let folder = keep.path();
-        let listen = format!("unix:{}", folder.join("switch.sock").display());
-        let bound = folder.join("bound");
-        let mut words = strings(&["switch", "--listen", &listen, "--bound", &bound.display().to_string()]);
-        for port in [22].iter().chain(ports) {
-            words.extend(strings(&["--forward", &format!("tcp:127.0.0.1:0-:{port}")]));
-        }
-        let switch = spawn(folder, "switch", &[], &words);
-        let ports = eventually("the switch is bound", || {
-            let lines = fs::read_to_string(&bound).ok()?;
-            let bound = lines.lines().map(|line| line.parse().ok()).collect::<Option<Vec<_>>>()?;
-            // The file is there before its lines are.
-            (bound.len() == 1 + ports.len()).then_some(bound)
-        });
-        let disk = |name: &str| {
-            let disk = folder.join(name);
-            pollux_image::fresh_disk_copy(&built.image.disk, &disk).expect("a copy");
-            disk.display().to_string()
+        let keep = tempfile::tempdir().expect("a directory");
+        let dir = keep.path();
+        let switch = Switch::start(dir, &[22].iter().chain(ports).map(u16::to_string).collect::<Vec<_>>());
+        let flags = |disk: PathBuf| {
+            [guest::kernel_args(&built.image, &disk), strings(&["--memory", "1G", "--net", &switch.net])]
+                .concat()
         };
-        let net = format!("switch={listen}");
-        let arbiter = arbiter(folder);
-        let mut words =
-            strings(&["run", "--name", "vm", "--console", "none", "--memory", "1G", "--net", &net]);
-        words.extend(strings(&["--append", &built.image.command_line, "--disk", &disk("primary.img")]));
-        for (flag, path) in [("--kernel", &built.image.kernel), ("--initrd", &built.image.initrd)] {
-            words.extend([flag.to_owned(), path.display().to_string()]);
-        }
-        let backup = protected.then(|| {
-            let instance =
-                strings(&["backup", "--listen", "127.0.0.1:0", "--instance", "backup", "--trust-disks"]);
-            let mut args = instance;
-            args.extend(strings(&["--arbiter", &arbiter, "--disk", &disk("backup.img"), "--net", &net]));
-            spawn(folder, "backup", &[], &args)
-        });
-        if protected {
-            let at = eventually("the backup listens", || status(folder, "backup").ok()?.listen);
-            words.extend(strings(&["--backup", &at, "--arbiter", &arbiter, "--trust-disks"]));
-        }
-        // A host that builds and tests other things, too, makes each side wait for a processor for longer than by default.
-        words.extend(strings(&["--failure-ms", "2000", "--stall-ms", "20000"]));
-        let primary = spawn(folder, "primary", &[], &words);
-        Self { built, primary, backup, _switch: switch, ports, _folder: keep }
+        let own = flags(guest::fresh_disk(&built.image, dir.join("primary.img")));
+        let backup = protected.then(|| Host::default().backup(dir, "backup", &flags(dir.join("backup.img"))));
+        let primary = match &backup {
+            Some((_, listen)) => Host::default().primary(dir, listen, &own),
+            None => Host::default().solo(dir, "vm", &own),
+        };
+        let (backup, ports) = (backup.map(|(process, _)| process), switch.published.clone());
+        Self { built, primary, backup, _switch: switch, ports, _dir: keep }
     }
 
     /// The host's ssh, or scp, at this guest.
@@ -163,7 +125,7 @@ impl<'a> Guest<'a> {
         let begun = Instant::now();
         while !self.try_run("true").status.success() {
             assert!(self.primary.is_running(), "the VM ended:\n{}", self.primary.log());
-            assert!(begun.elapsed() < BOOT_PATIENCE, "no ssh:\n{}", self.primary.log());
+            assert!(begun.elapsed() < BOOT_TIMEOUT, "no ssh:\n{}", self.primary.log());
             std::thread::sleep(Duration::from_millis(500));
         }
     }
@@ -184,10 +146,9 @@ impl<'a> Guest<'a> {
     }
 
     fn kill_primary(&mut self) {
-        let folder = self._folder.path();
-        eventually("it is protected", || status(folder, "backup").ok().filter(|s| s.role == "backup"));
-        self.primary.signal(Signal::KILL);
-        let _ = self.primary.child.wait();
+        let dir = self._dir.path();
+        eventually("it is protected", || status(dir, "backup").ok().filter(|s| s.role == Role::Backup));
+        self.primary.kill();
     }
 
     /// A client inside, whose lines and answers cross the switch.
@@ -202,10 +163,9 @@ impl<'a> Guest<'a> {
 }
 
 #[test]
-fn services_installed_as_packages_alone_are_up_after_a_boot_as_on_debian() {
-    if !asked_for() {
-        return;
-    }
+#[ignore = "needs Debian images, ssh and curl"]
+fn soak_services_installed_as_packages_alone_are_up_after_a_boot_as_on_debian() {
+    pollux_testing::require!("curl");
     let built = build(SMALL);
     let mut guest = Guest::start(&built, &[80], false);
     guest.wait_up();
@@ -236,7 +196,7 @@ fn services_installed_as_packages_alone_are_up_after_a_boot_as_on_debian() {
         "for no card that is here"
     );
     // What is given back in the guest is given back on the host.
-    let image = fs::File::open(guest._folder.path().join("primary.img")).expect("its disk");
+    let image = fs::File::open(guest._dir.path().join("primary.img")).expect("its disk");
     let allocated = || image.metadata().expect("it is there").blocks() * 512;
     guest.run("head -c 300000000 /dev/urandom > /var/big && sync && rm /var/big && sync");
     let before = allocated();
@@ -261,11 +221,9 @@ runcmd:
 const META_DATA: &str = "instance-id: i-1\nlocal-hostname: obeys\n";
 
 #[test]
-fn a_guest_obeys_its_cloud_init_seed_and_pollux_ssh_and_cp_reach_it() {
-    if !asked_for() {
-        return;
-    }
-    let keep = tempfile::tempdir().expect("a folder");
+#[ignore = "needs Debian images and ssh"]
+fn soak_a_guest_obeys_its_cloud_init_seed_and_pollux_ssh_and_cp_reach_it() {
+    let keep = tempfile::tempdir().expect("a directory");
     let file = |name: &str, text: &str| {
         let path = keep.path().join(name);
         fs::write(&path, text).expect("room");
@@ -278,28 +236,26 @@ fn a_guest_obeys_its_cloud_init_seed_and_pollux_ssh_and_cp_reach_it() {
 
     let cache = built.key.ancestors().nth(2).expect("it is in the cache").display().to_string();
     let port = guest.ports[0].port().to_string();
-    let pollux = |command: &str, words: &[&str]| {
+    let pollux = |command: &[&str], words: &[&str]| {
         let (status, said) =
-            pollux(keep.path(), &[&[command, "--cache", &cache, "--port", &port], words].concat());
-        assert_eq!(status, Some(0), "{command} {words:?}: {said}");
+            pollux(keep.path(), &[command, &["--cache", &cache, "--port", &port], words].concat());
+        assert_eq!(status, Some(0), "{command:?} {words:?}: {said}");
         said
     };
-    let said = pollux("ssh", &["vm", "cloud-init status --wait; hostname; cat /etc/motd /root/ran"]);
+    let said = pollux(&["vm", "ssh"], &["vm", "cloud-init status --wait; hostname; cat /etc/motd /root/ran"]);
     for wanted in ["status: done", "\nobeys\n", "written by cloud-init", "run by cloud-init"] {
         assert!(said.contains(wanted), "{wanted:?} is missing: {said}");
     }
     let back = keep.path().join("back").display().to_string();
-    pollux("cp", &[&seed[0], "vm:/root/copy"]);
-    pollux("cp", &["vm:/root/copy", &back]);
+    pollux(&["cp"], &[&seed[0], "vm:/root/copy"]);
+    pollux(&["cp"], &["vm:/root/copy", &back]);
     assert_eq!(fs::read_to_string(back).expect("it was copied"), USER_DATA);
     guest.expect_up("ssh");
 }
 
 #[test]
-fn two_copies_of_an_image_are_two_machines() {
-    if !asked_for() {
-        return;
-    }
+#[ignore = "needs Debian images and ssh"]
+fn soak_two_copies_of_an_image_are_two_machines() {
     let built = build(SMALL);
     let identities = [0, 1].map(|_| {
         let mut guest = Guest::start(&built, &[], false);
@@ -310,10 +266,9 @@ fn two_copies_of_an_image_are_two_machines() {
 }
 
 #[test]
-fn a_download_goes_on_through_a_failover_and_its_hash_is_right() {
-    if !asked_for() {
-        return;
-    }
+#[ignore = "needs Debian images, ssh and curl"]
+fn soak_a_download_goes_on_through_a_failover_and_its_hash_is_right() {
+    pollux_testing::require!("curl");
     let built = build(SMALL);
     let mut guest = Guest::start(&built, &[80], true);
     guest.wait_up();
@@ -334,10 +289,9 @@ fn a_download_goes_on_through_a_failover_and_its_hash_is_right() {
 }
 
 #[test]
-fn postgresql_forgets_no_transaction_that_it_has_confirmed_when_its_primary_dies() {
-    if !asked_for() {
-        return;
-    }
+#[ignore = "needs Debian images, ssh and pgbench"]
+fn soak_postgresql_forgets_no_transaction_that_it_has_confirmed_when_its_primary_dies() {
+    pollux_testing::require!("pgbench");
     let built = build(SMALL);
     let mut guest = Guest::start(&built, &[5432], true);
     guest.wait_up();
@@ -380,7 +334,7 @@ fn postgresql_forgets_no_transaction_that_it_has_confirmed_when_its_primary_dies
     );
 }
 
-/// Somebody who asks a service to count, a line a request, and reads a number from each answer.
+/// A client that asks a service to count, a line a request, and reads a number from each answer.
 struct Session {
     child: Child,
     asks: ChildStdin,
@@ -420,9 +374,6 @@ struct Service {
 
 /// Boots the service protected, counts, kills the primary, counts on.
 fn counts_through_a_kill(service: &Service) {
-    if !asked_for() {
-        return;
-    }
     let built = build(service.packages);
     let begun = Instant::now();
     let mut guest = Guest::start(&built, &[], true);
@@ -454,13 +405,14 @@ fn counts_through_a_kill(service: &Service) {
     assert!(tallies.iter().all(|tally| *tally >= ANSWERS_MIN), "{tallies:?} answers are no load");
     drop(session);
     if service.kept {
-        assert_eq!(guest.session(service.client).count(service.request), last + 1, "to somebody else");
+        assert_eq!(guest.session(service.client).count(service.request), last + 1, "for another client");
     }
     guest.expect_up(service.units);
 }
 
 #[test]
-fn redis_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_redis_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: SMALL,
         units: "redis-server",
@@ -472,7 +424,8 @@ fn redis_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn memcached_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_memcached_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: SMALL,
         units: "memcached",
@@ -485,7 +438,8 @@ fn memcached_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn postgresql_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_postgresql_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: SMALL,
         units: "postgresql@17-main",
@@ -497,7 +451,8 @@ fn postgresql_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn mariadb_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_mariadb_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "mariadb-server",
         units: "mariadb",
@@ -509,7 +464,8 @@ fn mariadb_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn etcd_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_etcd_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "etcd-server,etcd-client,nodejs",
         units: "etcd",
@@ -523,7 +479,8 @@ fn etcd_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn nodejs_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_nodejs_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "etcd-server,etcd-client,nodejs",
         units: "ssh",
@@ -536,7 +493,8 @@ fn nodejs_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn zookeeper_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_zookeeper_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "zookeeperd",
         units: "zookeeper",
@@ -550,7 +508,8 @@ fn zookeeper_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn a_container_of_podman_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_a_container_of_podman_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "podman,busybox-static,netavark,aardvark-dns,nftables",
         units: "ssh",
@@ -564,7 +523,8 @@ fn a_container_of_podman_counts_through_the_death_of_its_primary() {
 }
 
 #[test]
-fn a_container_of_docker_counts_through_the_death_of_its_primary() {
+#[ignore = "needs Debian images and ssh"]
+fn soak_a_container_of_docker_counts_through_the_death_of_its_primary() {
     counts_through_a_kill(&Service {
         packages: "docker.io,docker-cli,busybox-static",
         units: "docker",

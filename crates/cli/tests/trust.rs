@@ -1,180 +1,132 @@
-//! Hosts that do not know each other: two commands and a token make them a pair, and somebody who does not belong gets
-//! nothing from either.
+//! Hosts that know each other's keys form a pair; a peer without a known key gets nothing.
 
-mod common;
-
-use common::*;
-use rustix::process::Signal;
-use std::fs::{self, File};
+use crate::common::*;
+use std::fs;
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::path::Path;
-use std::time::Duration;
 
-/// A switch, a backup and a primary, each a host of its own, that know each other by tokens.
-struct Three {
-    switch: Process,
+/// A switch, a backup and a primary, with the trust directories `c`, `b` and `a`.
+struct Hosts {
+    switch: Switch,
     backup: Process,
     primary: Process,
-    service: SocketAddr,
     listen: String,
 }
 
-fn text(path: &Path) -> String {
-    path.display().to_string()
+fn host(dir: &Path, name: &str) -> Host {
+    Host::with_args(&["--trust", &path_in(dir, name)])
 }
 
-/// The tokens in a file, once all are there.
-fn tokens(path: &Path, count: usize) -> Vec<String> {
-    eventually("tokens are written", || {
-        let tokens: Vec<_> = fs::read_to_string(path).ok()?.lines().map(str::to_owned).collect();
-        (tokens.len() == count).then_some(tokens)
-    })
+/// Runs `pollux cluster trust` on a host.
+#[track_caller]
+fn trust(dir: &Path, name: &str, args: &[&str]) -> String {
+    succeed(dir, &[&["cluster", "trust", "--trust", &path_in(dir, name)], args].concat())
 }
 
-fn backup(f: &Path, net: &str, listen: &str) -> Process {
-    let mut args = strings(&["backup", "--instance", "backup", "--listen", listen, "--net", net]);
-    args.extend(strings(&["--arbiter", &text(&f.join("arbiter")), "--disk", &text(&f.join("b.img"))]));
-    args.extend(strings(&["--trust", &text(&f.join("b")), "--token-file", &text(&f.join("b.tokens"))]));
-    spawn(f, "backup", &[], &args)
+/// The last field of the line about the peer with `role` in a host's known peers, and the peer's name.
+fn known(dir: &Path, name: &str, role: &str) -> Option<(String, String)> {
+    let peers = fs::read_to_string(dir.join(name).join("known")).expect("known peers");
+    let line = peers.lines().find(|line| !line.starts_with('#') && line.contains(&format!(" {role} ")))?;
+    Some((line.split(' ').next_back()?.into(), line.split(' ').next()?.into()))
 }
 
-fn primary(f: &Path, net: &str, backup: &str) -> Process {
-    let mut args =
-        strings(&["run", "--name", "vm", "--kernel", TINY, "--memory", "16M", "--console", "none"]);
-    args.extend(strings(&["--arbiter", &text(&f.join("arbiter")), "--disk", &text(&f.join("a.img"))]));
-    args.extend(strings(&["--trust", &text(&f.join("a")), "--net", net, "--backup", backup]));
-    spawn(f, "primary", &[], &args)
+fn flags(dir: &Path, name: &str) -> Vec<String> {
+    let net = format!("switch=tcp:{}", known(dir, name, "switch").expect("the switch is known").0);
+    strings(&[&TINY_VM[..], &["--net", &net, "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
 }
 
-impl Three {
-    fn start(f: &Path) -> Self {
-        arbiter(f);
-        for disk in ["a.img", "b.img"] {
-            File::create(f.join(disk)).and_then(|file| file.set_len(8 << 20)).expect("a disk");
-        }
-        let [bound, written] = ["bound", "c.tokens"].map(|name| text(&f.join(name)));
-        let mut args =
-            strings(&["switch", "--listen", "tcp:127.0.0.1:0", "--forward", "udp:127.0.0.1:0-:7000"]);
-        args.extend(strings(&["--bound", &bound, "--trust", &text(&f.join("c")), "--token-file", &written]));
-        let switch = spawn(f, "switch", &[], &args);
-        let nets = tokens(Path::new(&written), 2);
-        let backup = backup(f, &format!("switch={}", nets[0]), "127.0.0.1:0");
-        let token = tokens(&f.join("b.tokens"), 1).remove(0);
-        let primary = primary(f, &format!("switch={}", nets[1]), &token);
-        let service = fs::read_to_string(bound).expect("bound").trim().parse().expect("an address");
-        let listen = status(f, "backup").expect("it runs").listen.expect("it listens");
-        let three = Self { switch, backup, primary, service, listen };
-        eventually("they are a pair", || {
-            status(f, "backup").ok().filter(|s| s.role == "backup" && s.icount > 0)
+impl Hosts {
+    fn start(dir: &Path) -> Self {
+        let tokens = path_in(dir, "tokens");
+        let more = ["--trust", &path_in(dir, "c"), "--token-file", &tokens];
+        let switch = Switch::listening(dir, "tcp:127.0.0.1:0", &more, &["7000/udp"]);
+        let tokens = eventually("the switch writes two tokens", || {
+            fs::read_to_string(&tokens).ok().filter(|tokens| tokens.matches('\n').count() == 2)
         });
-        three
+        for (name, token) in ["a", "b"].into_iter().zip(tokens.lines()) {
+            trust(dir, name, &["name", name]);
+            trust(dir, name, &["join", token]);
+        }
+        let (backup, listen) = host(dir, "b").backup(dir, "backup", &flags(dir, "b"));
+        trust(dir, "a", &["join", trust(dir, "b", &["token", &listen]).trim()]);
+        blank_disk(dir, "a.img", 8 << 20);
+        let primary = host(dir, "a").primary(dir, &listen, &flags(dir, "a"));
+        wait_paired(dir);
+        Self { switch, backup, primary, listen }
     }
 }
 
 #[test]
-fn tokens_make_strangers_a_pair_whose_vm_outlives_its_host_and_then_addresses_are_enough() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
-    let mut three = Three::start(f);
-    let mut client = Client::new(three.service, 1);
-    client.wait_ready();
-    client.work(Duration::from_millis(300)).expect("one machine");
-    // A new key for the primary's host, while its VM runs.
-    let (code, said) = pollux(f, &["trust", "--trust", &text(&f.join("a")), "rotate"]);
-    assert!(code == Some(0) && said.contains("new: ed25519:"), "{said}");
-    client.work(Duration::from_millis(100)).expect("one machine");
-    three.primary.signal(Signal::KILL);
-    client.work(Duration::from_millis(300)).expect("the same machine");
-    client.check().expect("nothing is lost");
-    let shown = status(f, "backup").expect("it runs");
-    assert_eq!(shown.role, "solo");
-    let (code, said) = pollux(f, &["stop", "backup"]);
-    assert_eq!(code, Some(0), "{said}");
-    assert!(three.backup.wait(Duration::from_secs(20)).is_some(), "{}", three.backup.log());
-    // The next time, with equal disks, addresses are enough; also for the host whose key is another one by now.
-    for what in ["img", "img.pollux"] {
-        fs::copy(f.join(format!("b.{what}")), f.join(format!("a.{what}"))).expect("room");
-    }
-    let known = fs::read_to_string(f.join("a/known")).expect("peers");
-    let switch = known.lines().find(|line| line.contains(" switch ")).expect("known");
-    let net = format!("switch=tcp:{}", switch.split(' ').next_back().expect("an address"));
-    let _backup = backup(f, &net, &three.listen);
-    eventually("it listens", || status(f, "backup").ok()?.listen);
-    let primary = primary(f, &net, &three.listen);
-    eventually("they are a pair again", || {
-        status(f, "backup").ok().filter(|s| s.role == "backup" && s.icount > 0)
-    });
-    let mut again = Client::new(three.service, 2);
-    again.wait_ready();
-    again.written.clone_from(&client.written);
-    again.check().expect("the disks are as they were");
-    let log = primary.log();
-    assert!(!log.contains("pollux1-"), "a token is a secret: {log}");
-    drop(three.switch);
+fn hosts_that_have_exchanged_tokens_form_a_pair_also_after_a_key_rotation() {
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let mut hosts = Hosts::start(dir);
+    let mut client = Client::new(hosts.switch.published[0], 1);
+    client.work(ms(200)).expect("every response is right");
+    assert!(trust(dir, "a", &["rotate"]).contains("new: ed25519:"));
+    client.work(ms(100)).expect("the rotation interrupts nothing");
+    hosts.backup.kill();
+    wait_for_role(dir, "vm", Role::Solo);
+    let (_again, listen) =
+        Host { listen: Some(hosts.listen), ..host(dir, "b") }.backup(dir, "again", &flags(dir, "b"));
+    add_backup(dir, "vm", &listen).expect("the new key is accepted");
+    wait_for_role(dir, "again", Role::Backup);
+    hosts.primary.kill();
+    client.work(ms(200)).and_then(|()| client.check()).expect("nothing is lost");
 }
 
-/// What somebody hears who says `bytes` to `address`.
-fn answer(address: &str, bytes: &[u8]) -> Vec<u8> {
+#[test]
+fn a_switch_token_admits_a_foreground_workload_and_is_never_shown() {
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let tokens = path_in(dir, "tokens");
+    let more = ["--trust", &path_in(dir, "c"), "--token-file", &tokens];
+    let switch = Switch::listening(dir, "tcp:127.0.0.1:0", &more, &["7000/udp"]);
+    let token =
+        eventually("a token", || Some(fs::read_to_string(&tokens).ok()?.split_once('\n')?.0.to_owned()));
+    let args = ["run", "--name", "vm", "--trust", &path_in(dir, "a"), "--net", &format!("switch={token}")];
+    let vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
+    Client::new(switch.published[0], 1).wait_ready();
+    let shown = vm.log() + &succeed(dir, &["status", "vm", "--json"]);
+    assert!(token.starts_with("pollux1-") && !shown.contains("pollux1-"), "{shown}");
+}
+
+/// What `address` responds to `bytes`.
+fn response(address: &str, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
-    let mut heard = Vec::new();
-    let _ = stream.read_to_end(&mut heard);
-    heard
+    let mut received = Vec::new();
+    let _ = stream.read_to_end(&mut received);
+    received
 }
 
 #[test]
 fn an_attacker_on_the_network_gets_nothing_and_a_pair_does_not_notice() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
-    let three = Three::start(f);
-    let mut client = Client::new(three.service, 1);
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let hosts = Hosts::start(dir);
+    let mut client = Client::new(hosts.switch.published[0], 1);
     client.wait_ready();
-    // Without a key, in Pollux's own protocol.
-    let greeting =
-        pollux_codec::message::Wire::Heartbeat { generation: pollux_types::Generation(1) }.encode();
-    let heard = answer(&three.listen, &greeting);
-    assert!(heard.len() < 32, "at most that this is not TLS: {heard:?}");
-    // With a key, but not one that is known here.
-    let words = ["run", "--kernel", TINY, "--memory", "16M", "--name", "thief", "--console", "none"];
-    let attack = |key: &str, backup: &str| {
-        let key = text(&f.join(key));
-        let own = f.join("elsewhere");
-        fs::create_dir_all(&own).expect("room");
-        let rest = ["--trust", &key, "--arbiter", &arbiter(&own), "--backup", backup];
-        pollux(f, &[&words[..], &rest].concat())
+    let heartbeat = pollux_codec::message::Wire::Heartbeat { generation: pollux_types::Generation(1) };
+    let received = response(&hosts.listen, &heartbeat.encode());
+    assert!(received.len() < 32, "at most a TLS alert: {received:?}");
+    let attack = |attacker: Host, wanted: &str| {
+        let own = tempfile::tempdir().expect("a directory");
+        let _primary = attacker.primary(own.path(), &hosts.listen, &TINY_VM);
+        let cause = finish_join(own.path(), "vm").expect_err("it is refused");
+        assert!(cause.contains(wanted), "{cause}");
     };
-    let (code, said) = attack("d", &three.listen);
-    assert!(code == Some(1) && said.contains("does not know"), "{said}");
-    // With the key of a host that was removed.
-    let known = |host: &str| pollux(f, &["trust", "--trust", &text(&f.join(host)), "show"]).1;
-    let peers = fs::read_to_string(f.join("b/known")).expect("peers");
-    let name = peers
-        .lines()
-        .find(|line| !line.starts_with('#') && line.contains(" host "))
-        .and_then(|line| line.split(' ').next());
-    let (code, said) = pollux(f, &["trust", "--trust", &text(&f.join("b")), "forget", name.expect("known")]);
-    assert_eq!(code, Some(0), "{said}");
-    let (code, said) = attack("a", &three.listen);
-    assert!(code == Some(1) && said.contains("does not let this host in"), "{said}");
-    assert!(!known("b").contains(" host "), "{}", known("b"));
-    eventually("its log says why", || three.backup.log().contains("its key is not known here").then_some(()));
-    client.work(Duration::from_millis(300)).expect("the pair has noticed nothing");
-    client.check().expect("nothing is lost");
-    assert_eq!(status(f, "vm").expect("it runs").role, "primary");
-}
-
-#[test]
-fn a_host_that_speaks_plain_text_to_one_that_does_not_hears_what_to_do() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let f = folder.path();
-    let three = Three::start(f);
-    let own = f.join("elsewhere");
-    fs::create_dir_all(&own).expect("room");
-    let words = ["run", "--kernel", TINY, "--memory", "16M", "--name", "plain", "--console", "none"];
-    let rest = ["--arbiter", &arbiter(&own), "--backup", &three.listen];
-    let (code, said) = pollux(f, &[&words[..], &rest].concat());
-    assert!(code == Some(1) && said.contains("--trust"), "{said}");
+    attack(Host::default(), "--trust");
+    attack(host(dir, "unknown"), "does not know");
+    trust(dir, "b", &["forget", &known(dir, "b", "host").expect("the primary's host is known").1]);
+    assert_eq!(known(dir, "b", "host"), None);
+    attack(host(dir, "a"), "does not let this host in");
+    eventually("the log has the cause", || {
+        hosts.backup.log().contains("its key is not known here").then_some(())
+    });
+    client.work(ms(200)).and_then(|()| client.check()).expect("nothing is lost");
+    assert_eq!(status(dir, "vm").expect("it runs").role, Role::Primary);
 }

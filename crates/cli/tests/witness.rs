@@ -1,8 +1,6 @@
-//! The process `pollux witness` under what witnesses suffer: `kill -9` at any instant, and a full disk.
+//! The process `pollux serve witness` under what witnesses suffer: `kill -9` at any instant, and a full disk.
 
-mod common;
-
-use common::{POLLUX, Process, Random};
+use crate::common::{POLLUX, Process, Random};
 use pollux_arbiter::registry::{Change, Registry};
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_store::FileArbiter;
@@ -15,16 +13,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Starts a witness, behind `wrapper`; port 0 is any. Says where it listens.
-fn start(wrapper: &[&str], folder: &Path, listen: &str) -> (Process, String) {
+fn start(wrapper: &[&str], dir: &Path, listen: &str) -> (Process, String) {
     let words: Vec<_> = wrapper.iter().copied().chain([POLLUX]).collect();
     let mut command = Command::new(words[0]);
-    command.args(&words[1..]).args(["witness", "--listen", listen, "--dir"]).arg(folder);
-    let mut child = command.stdout(Stdio::piped()).spawn().expect("started");
+    command.args(&words[1..]).args(["serve", "witness", "--listen", listen, "--dir"]).arg(dir);
+    let mut child = command.env("POLLUX_LOG", "warn").stdout(Stdio::piped()).spawn().expect("started");
     let mut line = String::new();
     BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("it speaks");
     let address = line.strip_prefix("witness:").and_then(|rest| rest.split_once(": arbiter "));
     let address = address.expect("it says where it listens").0.to_owned();
-    (Process { child, log: folder.join("no log") }, address)
+    (Process { child, log: dir.join("no log") }, address)
 }
 
 fn claim(generation: u64, holder: &str, after: Option<&str>) -> Claim {
@@ -46,9 +44,9 @@ fn decide(host: &mut WitnessArbiter, wanted: &Claim) -> Decision {
 #[test]
 fn a_witness_that_is_killed_at_any_instant_forgets_nothing_that_it_has_said() {
     const GENERATIONS: u64 = 100;
-    let folder = tempfile::tempdir().expect("a folder");
-    FileArbiter::init(folder.path()).expect("room");
-    let (process, address) = start(&[], folder.path(), "127.0.0.1:0");
+    let dir = tempfile::tempdir().expect("a directory");
+    FileArbiter::init(dir.path()).expect("room");
+    let (process, address) = start(&[], dir.path(), "127.0.0.1:0");
     let mut process = Some(process);
     let hosts = ["a", "b"].map(|_| WitnessArbiter::open(&address, Arc::new(Plain)).expect("reachable"));
     let won = std::thread::scope(|scope| {
@@ -74,7 +72,7 @@ fn a_witness_that_is_killed_at_any_instant_forgets_nothing_that_it_has_said() {
         while !claims.is_finished() {
             std::thread::sleep(Duration::from_micros(random.below(40_000)));
             drop(process.take());
-            process = Some(start(&[], folder.path(), &address).0);
+            process = Some(start(&[], dir.path(), &address).0);
         }
         claims.join().expect("no panic")
     });
@@ -87,24 +85,17 @@ fn a_witness_that_is_killed_at_any_instant_forgets_nothing_that_it_has_said() {
 }
 
 #[test]
+#[ignore = "needs root and util-linux"]
 fn a_witness_whose_disk_is_full_says_so_and_neither_yes_nor_no() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: a small disk needs root");
-        return;
-    }
-    let folder = tempfile::tempdir().expect("a folder");
-    let disk = folder.path().to_str().expect("a name");
-    // A file system that nobody else sees, and that is gone with the process.
+    pollux_testing::require!(root, "unshare");
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = dir.path().to_str().expect("a name");
+    // A file system that no other process sees, and that is gone with the process.
     let mount = format!(
-        "mount -t tmpfs -o size=64k none {disk} && \"$0\" arbiter init {disk} >/dev/null && exec \"$0\" \"$@\""
+        "mount -t tmpfs -o size=64k none {disk} && \"$0\" cluster store init {disk} >/dev/null && exec \"$0\" \"$@\""
     );
     let wrapper = ["unshare", "--mount", "--propagation", "private", "sh", "-c", &mount];
-    let small = Command::new("unshare").args(["--mount", "mount", "-t", "tmpfs", "none", disk]).status();
-    if !small.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: nothing may be mounted here");
-        return;
-    }
-    let (process, address) = start(&wrapper, folder.path(), "127.0.0.1:0");
+    let (process, address) = start(&wrapper, dir.path(), "127.0.0.1:0");
     let mut host = WitnessArbiter::open(&address, Arc::new(Plain)).expect("reachable");
     assert_eq!(host.claim(&claim(1, "a", None)).expect("room"), Decision::Won);
     let ballast = format!("/proc/{}/root{disk}/ballast", process.child.id());

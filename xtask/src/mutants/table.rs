@@ -93,8 +93,8 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "no-mark",
         rule: "output mark: a record of its own, behind the output, covers it",
         file: PRIMARY,
-        old: "let cover = self.admit(icount, body);\n            self.gate.seal(cover.lsn);",
-        new: "let _ = body;\n            self.gate.seal(self.lsn);",
+        old: "let cover = self.admit(icount, body);\n            self.gate.seal(cover.lsn);\n            if waits {",
+        new: "self.gate.seal(self.lsn);\n            if waits {\n                let cover = self.admit(icount, body);",
     },
     Mutant {
         name: "release-unacked",

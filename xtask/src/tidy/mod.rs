@@ -7,6 +7,7 @@ mod cites;
 mod deps;
 mod graph;
 mod heads;
+mod ignored;
 mod joined;
 mod limits;
 mod lines;
@@ -38,6 +39,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let mut problems = Problems::new();
     let sources = Source::parse_all(&tree, &mut problems);
     problems.extend(heads::check(&sources));
+    problems.extend(ignored::check(&sources));
     problems.extend(joined::check(&tree));
     problems.extend(size::check(&sources, tree.text("xtask/ratchet.toml").unwrap_or_default())?);
     problems.extend(unsafety::check(&sources));

@@ -5,8 +5,9 @@ use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
 /// Where it may be: files, and folders that end in `/`.
-const ALLOWED: [&str; 5] = [
-    "crates/host/host/src/sys/",
+const ALLOWED: [&str; 6] = [
+    "crates/host/io/src/sys/",
+    "crates/host/vmm/src/sys/",
     "crates/riscv/jit/src/memory.rs",
     "crates/riscv/jit/src/enter.rs",
     "crates/linux/native/src/native/sys/",
@@ -39,8 +40,8 @@ mod tests {
     fn an_unsafe_block_is_found_even_in_a_macro() {
         let source = |path, text| Source::parse(path, text).expect("Rust");
         let bad = "fn f() {\n    m!(unsafe { g() });\n}";
-        assert_eq!(check(&[source("crates/host/host/src/net.rs", bad)]).len(), 1);
-        assert!(check(&[source("crates/host/host/src/sys/tap.rs", bad)]).is_empty());
+        assert_eq!(check(&[source("crates/host/io/src/net.rs", bad)]).len(), 1);
+        assert!(check(&[source("crates/host/io/src/sys/tap.rs", bad)]).is_empty());
         assert!(check(&[source("a.rs", "//! unsafe\n#![forbid(unsafe_code)]")]).is_empty());
     }
 }

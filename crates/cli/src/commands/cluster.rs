@@ -1,441 +1,282 @@
-//! What an operator says to a cluster's VMs, at any of its hosts: `pollux vm …`, `protect`, `migrate`, `drain`, `why` and
-//! the others.
-//!
-//! An order is a change of what is wanted, and is done at once. Most commands then wait until the VM is as it was wanted
-//! (`--no-wait`: they do not), and say what keeps it from that.
+//! `pollux cluster`: membership, hosts and events.
 
-use super::protect;
-use super::status::socket;
-use crate::config::VmArgs;
-use anyhow::{Context, Result, anyhow, bail};
+use super::{daemon, store, trust};
+use crate::global::Global;
+use crate::output::or_dash;
+use crate::wait::{self, POLL_INTERVAL, Watchdog};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use pollux_cluster::{HostName, Protection, State, VmName, Wanted};
-use pollux_daemon::{Folder, Move, Numbered, Order, Shown, ask};
-use serde_json::Value;
+use pollux_api::{ByteSize, DesiredState, Error, ErrorCode, HostName, Request, Response, WorkloadInfo};
+use pollux_daemon::{Config, check_host_name};
+use pollux_trust::{Invitation, Policy, Role, Token};
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::time::Duration;
 
-/// How often somebody who waits looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long nothing may change while a command waits, before it says what is in the way.
-const STILL: Duration = Duration::from_secs(15);
-
-/// Which host, and how to answer.
-#[derive(Args, Clone, Debug)]
-pub struct At {
-    /// The folder of this host's daemon [default: /var/lib/pollux/host for root]
-    #[arg(long, value_name = "FOLDER", env = "POLLUX_HOST_DIR")]
-    pub host_dir: Option<PathBuf>,
-    /// Answer in JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-impl At {
-    pub fn folder(&self) -> Folder {
-        Folder::find(self.host_dir.as_deref())
-    }
-
-    /// Whether this host is in no cluster.
-    fn is_alone(&self) -> Result<bool> {
-        Ok(self.folder().config()?.is_none())
-    }
-
-    fn ask(&self, order: &Order) -> Result<Value> {
-        Ok(ask(&self.folder(), order)?)
-    }
-
-    /// Where the process that runs `vm` takes orders, if that is on this host.
-    pub fn live_side(&self, vm: &str) -> Result<PathBuf> {
-        let Some(own) = self.folder().config()? else { return socket(vm) };
-        // VMs that are no cluster's may run here, too, and a daemon that is away hinders nobody.
-        let runs_on = look(self, vm).ok().and_then(|vm| vm.runs_on);
-        match runs_on {
-            Some(host) if host != own.name => bail!("{vm} runs on {host}: say it there"),
-            Some(_) => Ok(self.folder().run().join(format!("{vm}.sock"))),
-            None => socket(vm),
-        }
-    }
-
-    /// Says that an order has been carried out.
-    pub fn done(&self, text: &str) -> Result<u8> {
-        let answer = if self.json { serde_json::json!({ "ok": true }).to_string() } else { text.into() };
-        println!("{answer}");
-        Ok(0)
-    }
-}
-
-#[derive(Args, Debug)]
-pub struct VmCommand {
-    #[command(subcommand)]
-    action: VmAction,
-}
+/// The default port of a daemon.
+const PORT: u16 = 7877;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const EVENTS_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Subcommand, Debug)]
-enum VmAction {
-    /// Take a VM over from its file: kernel and disks are copied to this host
-    Create(CreateArgs),
-    /// Start a VM where its newest disks are
-    Start(OneArgs),
-    /// Shut a VM down
-    Stop(StopArgs),
-    /// Remove a VM that does not run, with its disks on all hosts
-    Delete(OneArgs),
-    /// All VMs of the cluster
-    List(ListArgs),
-    /// One VM
-    Show(OneArgs),
+pub enum ClusterCommand {
+    /// Create a cluster with this host in it, and start the daemon
+    Init {
+        /// The store: a directory that all hosts mount, etcd:HOST:PORT,... or the token of a witness
+        #[arg(long, value_name = "URL")]
+        store: String,
+        /// This host's name in the cluster [default: the host name]
+        #[arg(long)]
+        name: Option<String>,
+        #[command(flatten)]
+        host: HostArgs,
+    },
+    /// Print a token with which one more host can join within an hour
+    Token {
+        /// The new host's name in the cluster [default: its host name]
+        name: Option<String>,
+    },
+    /// Join a cluster with this host, and start the daemon
+    Join {
+        /// The output of `pollux cluster token`
+        token: Token,
+        #[command(flatten)]
+        host: HostArgs,
+    },
+    /// Remove this host, which must have no workloads, from its cluster
+    Leave,
+    /// List the hosts
+    Hosts,
+    /// Move all replicas off a host while the workloads run
+    Drain {
+        /// The host
+        host: String,
+        /// Allow replicas on the host again
+        #[arg(long)]
+        undo: bool,
+        /// Return once the cluster has accepted the request
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Remove a host that is drained, or that has failed permanently
+    Remove {
+        /// The host
+        host: String,
+        /// The host will never return; data that only its disks have is lost
+        #[arg(long)]
+        force: bool,
+    },
+    /// Print the cluster's events
+    Events {
+        /// Keep printing new events
+        #[arg(short, long)]
+        follow: bool,
+        /// Print only events with higher numbers
+        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+        after: u64,
+    },
+    /// Show and change this host's key, known peers and tokens
+    Trust(trust::TrustCommand),
+    /// Initialise a store, and show or end the claims in it
+    #[command(subcommand)]
+    Store(store::StoreCommand),
 }
 
 #[derive(Args, Debug)]
-struct CreateArgs {
-    /// The VM's file, as `pollux run` takes it
-    #[arg(value_name = "VM.toml")]
-    file: PathBuf,
-    /// Its name in the cluster [default: the one in its file, else the file's]
+pub struct HostArgs {
+    /// Where other hosts reach this one [default: its first address, port 7877]
+    #[arg(long, value_name = "IP:PORT")]
+    address: Option<SocketAddr>,
+    /// The failure domain; the replicas of a workload never share one
+    #[arg(long, value_name = "NAME")]
+    rack: Option<String>,
+    /// Memory for workloads [default: 90% of the host's]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
+    /// Do not start the daemon, because an init system does
     #[arg(long)]
-    name: Option<String>,
-    /// Hosts on which its replicas are best, the best first
-    #[arg(long, value_name = "HOST,HOST", value_delimiter = ',')]
-    prefer: Vec<String>,
-    /// Give it no backup
-    #[arg(long)]
-    unprotected: bool,
-    /// Start it, too
-    #[arg(long)]
-    start: bool,
-    #[command(flatten)]
-    at: At,
+    no_start: bool,
 }
 
-#[derive(Args, Clone, Debug)]
-pub struct OneArgs {
-    /// The VM
-    vm: String,
-    /// Do not wait until it is done
-    #[arg(long)]
-    no_wait: bool,
-    #[command(flatten)]
-    at: At,
-}
-
-#[derive(Args, Debug)]
-struct StopArgs {
-    #[command(flatten)]
-    one: OneArgs,
-    /// Cut the power at once, without asking the guest
-    #[arg(long)]
-    force: bool,
-    /// How long the guest may take to shut down before the power is cut [default: 60]
-    #[arg(long, value_name = "SECONDS", conflicts_with = "force")]
-    timeout: Option<u64>,
-}
-
-#[derive(Args, Debug)]
-struct ListArgs {
-    #[command(flatten)]
-    at: At,
-}
-
-#[derive(Args, Debug)]
-pub struct MigrateArgs {
-    /// The VM
-    vm: String,
-    /// Move the live side
-    #[arg(long, required_unless_present = "backup", conflicts_with = "backup")]
-    primary: bool,
-    /// Move the backup
-    #[arg(long)]
-    backup: bool,
-    /// The host to move it to
-    #[arg(long, value_name = "HOST")]
-    to: String,
-    /// Do not wait until it is there
-    #[arg(long)]
-    no_wait: bool,
-    #[command(flatten)]
-    at: At,
-}
-
-#[derive(Args, Debug)]
-pub struct DrainArgs {
-    /// The host
-    host: String,
-    /// Let it have VMs again
-    #[arg(long)]
-    undo: bool,
-    /// Do not wait until it is empty
-    #[arg(long)]
-    no_wait: bool,
-    #[command(flatten)]
-    at: At,
-}
-
-#[derive(Args, Debug)]
-pub struct EventsArgs {
-    /// Go on with those that come
-    #[arg(long)]
-    follow: bool,
-    /// Begin behind this number
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-    after: u64,
-    #[command(flatten)]
-    at: At,
-}
-
-pub fn vm(command: &VmCommand) -> Result<u8> {
-    match &command.action {
-        VmAction::Create(args) => create(args),
-        VmAction::Start(args) => {
-            let order = Order::Start { vm: VmName(args.vm.clone()) };
-            order_and_wait(args, &order, |vm| vm.runs_on.is_some())
+pub fn run(command: ClusterCommand, global: &Global) -> Result<()> {
+    let call = |request: Request| -> Result<Response> {
+        global.config()?;
+        Ok(global.client().daemon().call(&request)?)
+    };
+    match command {
+        ClusterCommand::Init { store, name, host } => {
+            let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.config(global)? };
+            host.finish(&daemon::create_cluster(&global.dir(), config)?, global)
         }
-        VmAction::Stop(StopArgs { one, force, timeout }) => {
-            let within_s = timeout.or(force.then_some(0));
-            let order = Order::Stop { vm: VmName(one.vm.clone()), within_s };
-            order_and_wait(one, &order, |vm| vm.why.state == State::Stopped)
+        ClusterCommand::Token { name } => token(name, global),
+        ClusterCommand::Join { token, host } => join(&token, &host, global),
+        ClusterCommand::Leave => {
+            let (dir, host) = (global.dir(), global.config()?.name);
+            // Another host may have removed this one already.
+            match global.client().daemon().call(&Request::RemoveHost { host: host.clone(), force: false }) {
+                Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
+                _ => {}
+            }
+            daemon::stop(global)?;
+            dir.trust().set_cluster(None)?;
+            dir.set_config(None)?;
+            global.done(format_args!("{host} has left the cluster"))
         }
-        VmAction::Delete(args) => delete(args),
-        VmAction::List(args) => list(&args.at),
-        VmAction::Show(args) => {
-            let shown = look(&args.at, &args.vm)?;
-            show(&args.at, &shown)
+        ClusterCommand::Hosts => hosts(call(Request::Hosts)?, global),
+        ClusterCommand::Drain { host, undo, no_wait } => {
+            let host = HostName(host);
+            call(Request::Drain { host: host.clone(), enabled: !undo })?;
+            match (undo, no_wait) {
+                (true, _) => global.done(format_args!("{host} accepts replicas again")),
+                (false, true) => global.done(format_args!("{host} is being drained")),
+                (false, false) => wait_drained(&host, global),
+            }
         }
+        ClusterCommand::Remove { host, force } => {
+            call(Request::RemoveHost { host: HostName(host.clone()), force })?;
+            global.done(format_args!("{host} has been removed"))
+        }
+        ClusterCommand::Events { follow, after } => events(follow, after, global),
+        ClusterCommand::Trust(command) => trust::run(&command, global),
+        ClusterCommand::Store(command) => store::run(command, global),
     }
 }
 
-fn create(args: &CreateArgs) -> Result<u8> {
-    let file = args.file.canonicalize().with_context(|| format!("cannot read {}", args.file.display()))?;
-    let flags = VmArgs { name: args.name.clone(), ..VmArgs::default() }.merged_with(Some(&file))?;
-    let default_name = file.file_stem().and_then(|stem| stem.to_str()).unwrap_or("vm").to_owned();
-    let vm = flags.resolve(&default_name, super::build::disk_bytes)?;
-    let name = VmName(vm.name.clone());
-    let protection = if args.unprotected { Protection::Off } else { Protection::On };
-    let prefer = args.prefer.iter().cloned().map(HostName).collect();
-    let memory_bytes = vm.machine.ram_bytes;
-    args.at.ask(&Order::Create { vm: name.clone(), file, memory_bytes, protection, prefer })?;
-    if args.start {
-        args.at.ask(&Order::Start { vm: name.clone() })?;
-        wait(&args.at, &name.0, |vm| vm.runs_on.is_some())?;
-    }
-    show(&args.at, &look(&args.at, &name.0)?)
-}
-
-fn delete(args: &OneArgs) -> Result<u8> {
-    args.at.ask(&Order::Delete { vm: VmName(args.vm.clone()) })?;
-    let begun = Instant::now();
-    while !args.no_wait && look(&args.at, &args.vm).is_ok() {
-        if begun.elapsed() > STILL {
-            bail!(
-                "{}'s files are still on a host that is away; they go when it is back, or with pollux host remove HOST --force",
-                args.vm
+impl HostArgs {
+    /// This host's configuration without name and store. Fails if the host is in a cluster.
+    fn config(&self, global: &Global) -> Result<Config> {
+        if let Some(Config { name, .. }) = global.find_config()? {
+            let message = format!(
+                "cannot set up this host: it is in a cluster as {name} ({})",
+                global.dir().path().display()
             );
+            return Err(Error::new(ErrorCode::AlreadyExists, message)
+                .hint("run `pollux cluster leave` first")
+                .into());
         }
-        std::thread::sleep(LOOK_EVERY);
-    }
-    args.at.done(&format!("{} is gone", args.vm))
-}
-
-fn look(at: &At, vm: &str) -> Result<Shown> {
-    let answer = at.ask(&Order::Vm { vm: VmName(vm.into()) })?;
-    serde_json::from_value(answer).context("the daemon is of another version")
-}
-
-/// Waits until the VM is as wanted, for as long as something changes. Says meanwhile how far a new backup is.
-fn wait(at: &At, vm: &str, is_done: impl Fn(&Shown) -> bool) -> Result<Shown> {
-    let (mut seen, mut told) = (None::<(Shown, Instant)>, Instant::now());
-    loop {
-        let shown = look(at, vm)?;
-        if is_done(&shown) {
-            return Ok(shown);
-        }
-        if shown.why.state == State::Protecting && told.elapsed() >= protect::TELL_EVERY {
-            told = Instant::now();
-            eprintln!("{vm}: {}", shown.why.cause);
-        }
-        match &seen {
-            Some((old, since)) if *old == shown => {
-                if since.elapsed() > STILL {
-                    bail!(
-                        "{vm} is {}: {}. What to do: {}",
-                        word(shown.why.state),
-                        shown.why.cause,
-                        shown.why.todo
-                    );
-                }
+        let address = match self.address {
+            Some(address) => address.to_string(),
+            None => {
+                let addresses = Policy::reachable(([0, 0, 0, 0], PORT).into())
+                    .context("cannot list this host's addresses")?;
+                addresses
+                    .into_iter()
+                    .next()
+                    .context("this host has only loopback addresses; choose one with --address")?
             }
-            _ => seen = Some((shown, Instant::now())),
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-}
-
-fn order_and_wait(args: &OneArgs, order: &Order, is_done: impl Fn(&Shown) -> bool) -> Result<u8> {
-    args.at.ask(order)?;
-    let shown = if args.no_wait { look(&args.at, &args.vm)? } else { wait(&args.at, &args.vm, is_done)? };
-    show(&args.at, &shown)
-}
-
-/// The word of a state.
-fn word(state: State) -> String {
-    serde_json::to_value(state).ok().and_then(|word| word.as_str().map(Into::into)).unwrap_or_default()
-}
-
-fn show(at: &At, vm: &Shown) -> Result<u8> {
-    if at.json {
-        println!("{}", serde_json::to_string(vm)?);
-    } else {
-        println!("{}: {} ({})", vm.name, word(vm.why.state), vm.why.cause);
-    }
-    Ok(0)
-}
-
-fn list(at: &At) -> Result<u8> {
-    let vms: Vec<Shown> = serde_json::from_value(at.ask(&Order::Vms)?)?;
-    if at.json {
-        for vm in vms {
-            println!("{}", serde_json::to_string(&vm)?);
-        }
-        return Ok(0);
-    }
-    println!("{:<20} {:<12} {:<12} {:<12} {:>8}", "VM", "STATE", "RUNS ON", "BACKUP ON", "MiB");
-    let name = |host: &Option<HostName>| host.as_ref().map_or_else(|| "-".into(), ToString::to_string);
-    for vm in vms {
-        let (state, runs_on, backup_on) = (word(vm.why.state), name(&vm.runs_on), name(&vm.backup_on));
-        let mib = vm.memory_bytes >> 20;
-        println!("{:<20} {state:<12} {runs_on:<12} {backup_on:<12} {mib:>8}", vm.name.0);
-    }
-    Ok(0)
-}
-
-/// Gives a VM a backup, on whichever host is best, and a new one whenever that is lost.
-pub fn protect(vm: &str, no_wait: bool, at: &At) -> Result<u8> {
-    let args = OneArgs { vm: vm.into(), no_wait, at: at.clone() };
-    let order = Order::Protect { vm: VmName(vm.into()), protection: Protection::On };
-    order_and_wait(&args, &order, |vm| vm.wanted != Wanted::Running || vm.why.state == State::Protected)
-}
-
-/// Lets a VM run without a backup, for good; also one that is no cluster's.
-pub fn unprotect(args: &OneArgs) -> Result<u8> {
-    if args.at.is_alone()? {
-        protect::unprotect(&args.vm, &args.at)
-    } else {
-        without_backup(args, Protection::Off)
-    }
-}
-
-/// The same until somebody says `pollux protect`.
-pub fn pause(args: &OneArgs) -> Result<u8> {
-    without_backup(args, Protection::Paused)
-}
-
-fn without_backup(args: &OneArgs, protection: Protection) -> Result<u8> {
-    let order = Order::Protect { vm: VmName(args.vm.clone()), protection };
-    let is_alone = |vm: &Shown| vm.backup_on.is_none() && vm.why.state != State::Protected;
-    order_and_wait(args, &order, is_alone)
-}
-
-/// Swaps the roles of a VM's replicas; also of one that is no cluster's.
-pub fn switchover(args: &OneArgs) -> Result<u8> {
-    if args.at.is_alone()? { protect::switchover(&args.vm, &args.at) } else { task(args, Move::SwitchOver) }
-}
-
-/// Whether a VM is on its way to nothing else by itself, and as it is wanted.
-fn is_settled(vm: &Shown) -> bool {
-    !matches!(vm.why.state, State::Starting | State::Protecting | State::Down)
-}
-
-/// Has something done to a VM's replicas, and waits until it is, and the VM has settled.
-pub fn task(args: &OneArgs, what: Move) -> Result<u8> {
-    let answer = args.at.ask(&Order::Task { vm: VmName(args.vm.clone()), what })?;
-    let number = answer["task"].as_u64().context("the daemon is of another version")?;
-    if args.no_wait {
-        return args.at.done(&format!("{} has task {number} to do", args.vm));
-    }
-    let shown = wait(&args.at, &args.vm, |vm| {
-        let has_failed = || vm.done.as_ref().is_some_and(|done| done.failure.is_some());
-        vm.has_done(number) && (is_settled(vm) || has_failed())
-    })?;
-    match shown.done.as_ref().filter(|done| done.task == number).and_then(|done| done.failure.clone()) {
-        Some(why) => Err(anyhow!(why)),
-        None => show(&args.at, &shown),
-    }
-}
-
-pub fn migrate(args: MigrateArgs) -> Result<u8> {
-    let to = HostName(args.to);
-    let what = if args.primary { Move::Primary { to } } else { Move::Backup { to } };
-    task(&OneArgs { vm: args.vm, no_wait: args.no_wait, at: args.at }, what)
-}
-
-pub fn drain(args: &DrainArgs) -> Result<u8> {
-    let host = HostName(args.host.clone());
-    args.at.ask(&Order::Drain { host: host.clone(), drains: !args.undo })?;
-    if args.undo || args.no_wait {
-        return args
-            .at
-            .done(&format!("{host} {}", if args.undo { "may have VMs again" } else { "is being drained" }));
-    }
-    let is_here = |vm: &Shown| vm.is_on(&host);
-    let (mut moved, mut seen) = (BTreeSet::new(), None::<(Vec<Shown>, Instant)>);
-    loop {
-        let vms: Vec<Shown> = serde_json::from_value(args.at.ask(&Order::Vms)?)?;
-        moved.extend(vms.iter().filter(|vm| is_here(vm)).map(|vm| vm.name.clone()));
-        // One whose backup has left is not to lose its host as well before it has a new one.
-        let is_moving = |vm: &Shown| !is_settled(vm) && moved.contains(&vm.name);
-        let left: Vec<_> = vms.into_iter().filter(|vm| is_here(vm) || is_moving(vm)).collect();
-        let Some(first) = left.first() else { return args.at.done(&format!("{host} has no VM any more")) };
-        match &seen {
-            Some((old, since)) if *old == left => {
-                if since.elapsed() > STILL {
-                    let (count, why) = (left.len(), &first.why);
-                    bail!(
-                        "{count} VMs are still to be moved off {host}; {}: {}. What to do: {}",
-                        first.name,
-                        why.cause,
-                        why.todo
-                    );
-                }
-            }
-            _ => seen = Some((left, Instant::now())),
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-}
-
-pub fn why(args: &OneArgs) -> Result<u8> {
-    let vm = look(&args.at, &args.vm)?;
-    if args.at.json {
-        println!("{}", serde_json::to_string(&vm.why)?);
-    } else {
-        println!("{} is {}: {}", vm.name, word(vm.why.state), vm.why.cause);
-        println!("What to do: {}", vm.why.todo);
-    }
-    Ok(0)
-}
-
-/// One JSON object a line.
-pub fn events(args: &EventsArgs) -> Result<u8> {
-    let mut after = args.after;
-    loop {
-        // A daemon that is being replaced is waited for.
-        let answer = match args.at.ask(&Order::Events { after }) {
-            Err(_) if args.follow && after > args.after => Value::Array(Vec::new()),
-            answer => answer?,
         };
-        let events: Vec<Numbered> = serde_json::from_value(answer)?;
-        let mut out = std::io::stdout().lock();
+        let (rack, memory_bytes) = (self.rack.clone(), self.memory.map(|size| size.0));
+        Ok(Config { name: HostName::default(), address, store: String::new(), rack, memory_bytes })
+    }
+
+    fn finish(&self, config: &Config, global: &Global) -> Result<()> {
+        if !self.no_start {
+            daemon::start(global)?;
+        }
+        let Config { name, address, .. } = config;
+        global.print(
+            &serde_json::json!({ "name": name, "address": address }),
+            format_args!("{name} is a member at {address}"),
+        )
+    }
+}
+
+fn token(name: Option<String>, global: &Global) -> Result<()> {
+    let config = global.config()?;
+    if config.address == daemon::PRIVATE_ADDRESS {
+        let error = Error::new(
+            ErrorCode::Unsupported,
+            "cannot add a host: `pollux run -d` has created this cluster for one host",
+        );
+        return Err(error
+            .hint("stop the workloads, copy their disks out of vms/ in the state directory, and `pollux rm` them; then run `pollux cluster leave`, and `pollux cluster init` with a shared store")
+            .into());
+    }
+    name.as_deref().map(check_host_name).transpose()?;
+    let (addresses, valid) = (vec![config.address], Invitation::VALID);
+    let token = global.dir().trust().invite(&Invitation {
+        name,
+        joiner: Role::Host,
+        own: Role::Host,
+        addresses,
+        valid,
+    })?;
+    global.print(&serde_json::json!({ "token": token.to_string() }), token)
+}
+
+fn join(token: &Token, host: &HostArgs, global: &Global) -> Result<()> {
+    let (dir, config) = (global.dir(), host.config(global)?);
+    dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
+    let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
+    let membership = pollux_daemon::membership(&dir, &peer.addresses).with_context(|| {
+        format!("cannot join: {} has accepted the token and not described its cluster", peer.name)
+    })?;
+    check_host_name(&membership.name.0)
+        .context("cannot join; choose a name with `pollux cluster token NAME`")?;
+    dir.trust().set_name(&membership.name.0)?;
+    let config = Config { name: membership.name, store: membership.store, ..config };
+    daemon::enlist(&dir, &config)?;
+    host.finish(&config, global)
+}
+
+fn hosts(response: Response, global: &Global) -> Result<()> {
+    let Response::Hosts { hosts, stale } = response else { return Err(response.unexpected().into()) };
+    stale.iter().for_each(|cause| tracing::warn!("this list is out of date: {cause}"));
+    for host in hosts.iter().filter(|host| !host.compatible) {
+        tracing::warn!("{} cannot replicate with every other host; upgrade the older ones", host.name);
+    }
+    global.print_table(&hosts, ["HOST", "STATE", "ADDRESS", "RACK", "SOFTWARE", "REPLICAS"], |host| {
+        let (rack, software) = (or_dash(host.rack.as_ref()), or_dash(host.software.as_ref()));
+        [
+            host.name.to_string(),
+            host.state.to_string(),
+            host.address.clone(),
+            rack,
+            software,
+            host.workloads.len().to_string(),
+        ]
+    })
+}
+
+/// Also waits for the new backups, so that the host can be switched off without leaving a workload unprotected.
+fn wait_drained(host: &HostName, global: &Global) -> Result<()> {
+    let (daemon, mut moved, mut watchdog) = (global.client().daemon(), BTreeSet::new(), Watchdog::new());
+    loop {
+        let workloads = daemon.list()?;
+        moved.extend(workloads.iter().filter(|info| info.is_on(host)).map(|info| info.name.clone()));
+        let is_settling =
+            |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::is_as_specified(info);
+        match workloads
+            .iter()
+            .find(|info| info.is_on(host) || moved.contains(&info.name) && is_settling(info))
+        {
+            Some(info) => watchdog.check(&format!("drain {host} of"), Ok(info))?,
+            None => return global.done(format_args!("{host} has no replicas")),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn events(follow: bool, start: u64, global: &Global) -> Result<()> {
+    global.config()?;
+    let (daemon, mut after) = (global.client().daemon(), start);
+    let mut events = daemon.events(after)?;
+    loop {
         for event in events {
-            writeln!(out, "{}", serde_json::to_string(&event)?)?;
+            let time = humantime::format_rfc3339_seconds(
+                std::time::UNIX_EPOCH + Duration::from_millis(event.at_ms.min(1 << 47)),
+            );
+            global.print(
+                &event,
+                format_args!("{} {time} {}", event.number, crate::output::sanitize(&event.event.text)),
+            )?;
             after = event.number;
         }
-        out.flush()?;
-        drop(out);
-        if !args.follow {
-            return Ok(0);
+        if !follow {
+            return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY * 3);
+        std::thread::sleep(EVENTS_INTERVAL);
+        // Waits for a daemon that is being replaced.
+        events = daemon.events(after).unwrap_or_default();
     }
 }

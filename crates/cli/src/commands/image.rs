@@ -1,48 +1,47 @@
 //! `pollux image`: Debian guests, built with the host's own apt and no root.
 
 use super::image_machine::OwnBinary;
-use crate::config::parse_size;
+use crate::global::Global;
+use crate::spec_args::SpecArgs;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use pollux_api::spec::{Disk, Machine, Port, Riscv};
+use pollux_api::{ByteSize, Spec};
+use pollux_demo::Bar;
 use pollux_image::{Access, BuildOptions, Image, Init, System};
-pub use pollux_lab::Bar;
 use std::path::{Path, PathBuf};
 
-#[derive(Args, Debug)]
-pub struct ImageArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Subcommand, Debug)]
-enum Action {
-    /// Build a Debian 13 riscv64 guest (kernel, initial RAM disk, root disk); cached
+pub enum ImageCommand {
+    /// Build a Debian 13 VM, or with --native a root file system; cached
     Build(Box<BuildArgs>),
     /// Take in a disk image that boots elsewhere: find its kernel, initial RAM disk and command line
     Import(super::image_import::ImportArgs),
     /// Enlarge a raw disk image, and the file system on it where that fills it
     Resize(super::image_import::ResizeArgs),
     /// Show the images that were built here
-    List(super::image_cache::ListArgs),
-    /// Remove images that nobody has asked for lately; never one that a build or a VM uses
-    Prune(super::image_cache::PruneArgs),
+    Ls(super::image_cache::ListArgs),
+    /// Remove images that have not been used recently; never one that a build or a workload uses
+    Rm(super::image_cache::PruneArgs),
+    /// Check whether a program can start as a native workload, and what it needs
+    Check(Box<SpecArgs>),
 }
 
 #[derive(Args, Debug)]
-struct BuildArgs {
+pub struct BuildArgs {
     /// Debian packages beside the base system; '' for none
     #[arg(long, value_delimiter = ',', default_value = "redis-server")]
     packages: Vec<String>,
     /// The guest's first process: systemd on a Debian whose packages install themselves, or the fastest boot
     #[arg(long, value_enum, default_value_t = InitKind::Systemd)]
     init: InitKind,
-    /// Build a root file system for `pollux run --native --root` instead: amd64 packages, without a kernel
+    /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
     #[arg(long, conflicts_with_all = ["init", "size", "overlay", "copy"])]
     native: bool,
-    /// Take the root file system from a container image, as `docker save` or `skopeo copy` write it: a file or a folder
+    /// Take the root file system from a container image, as `docker save` or `skopeo copy` write it: a file or a directory
     #[arg(long, value_name = "IMAGE.tar", requires = "native", conflicts_with_all = ["packages", "mirror", "keyring"])]
     from_oci: Option<PathBuf>,
-    /// With --native: keep only these programs, with their libraries, and these files and folders, beside /etc and /var
+    /// With --native: keep only these programs, with their libraries, and these files and directories, beside /etc and /var
     #[arg(
         long,
         value_name = "PATH,...",
@@ -53,12 +52,12 @@ struct BuildArgs {
     only: Vec<String>,
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
     #[arg(long)]
-    size: Option<String>,
-    /// Where images are kept [default: the user's cache folder]
-    #[arg(long, value_name = "FOLDER")]
+    size: Option<ByteSize>,
+    /// Where images are kept [default: the user's cache directory]
+    #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// A folder whose content is laid over the root file system
-    #[arg(long, value_name = "FOLDER")]
+    /// A directory whose content is laid over the root file system
+    #[arg(long, value_name = "DIR")]
     overlay: Option<PathBuf>,
     /// A Debian mirror, for hosts whose apt has no Debian source
     #[arg(long, value_name = "URI")]
@@ -69,9 +68,6 @@ struct BuildArgs {
     /// Copy the root disk to this file, and name the copy: the cached one stays as it is
     #[arg(long, value_name = "FILE")]
     copy: Option<PathBuf>,
-    /// Print the paths as JSON
-    #[arg(long)]
-    json: bool,
     #[command(flatten)]
     system: SystemArgs,
 }
@@ -92,7 +88,7 @@ struct SystemArgs {
     /// Public keys that may log in as root over ssh (installs openssh-server)
     #[arg(long, value_name = "FILE")]
     ssh_key: Option<PathBuf>,
-    /// Let `pollux ssh` in: a key pair of yours, made when first asked for and kept beside the images
+    /// Let `pollux vm ssh` in: a key pair of yours, made when first asked for and kept beside the images
     #[arg(long)]
     ssh: bool,
     /// Root's password, in the first line of a file
@@ -164,24 +160,44 @@ fn read_text(path: &Path) -> Result<String> {
     Ok(text)
 }
 
-pub fn run(args: ImageArgs) -> Result<u8> {
+pub fn run(command: ImageCommand, global: &Global) -> Result<u8> {
     end_on_signals()?;
-    match args.action {
-        Action::Build(args) => build(*args),
-        Action::Import(args) => super::image_import::import(args),
-        Action::Resize(args) => super::image_import::resize(&args),
-        Action::List(args) => super::image_cache::list(args),
-        Action::Prune(args) => super::image_cache::prune(args),
+    match command {
+        ImageCommand::Build(args) => build(*args, global),
+        ImageCommand::Import(args) => print(&super::image_import::import(args)?, global),
+        ImageCommand::Resize(args) => super::image_import::resize(&args, global),
+        ImageCommand::Ls(args) => super::image_cache::list(args, global),
+        ImageCommand::Rm(args) => super::image_cache::prune(args, global),
+        ImageCommand::Check(args) => return check(*args, global),
     }
+    .map(|()| 0)
+}
+
+fn check(args: SpecArgs, global: &Global) -> Result<u8> {
+    let report = pollux_vmm::machine::check::check(&args.load(Spec::validate)?)?;
+    let mut lines =
+        vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
+    lines.retain(|_| !report.files.is_empty());
+    for (note, files) in &report.notes {
+        lines.push(format!("  note     {note} ({})", files.iter().cloned().collect::<Vec<_>>().join(", ")));
+    }
+    lines.extend(report.missing.iter().map(|missing| format!("  missing  {missing}")));
+    lines.push(match report.missing.is_empty() {
+        true => "The program can start. `pollux status` names the unsupported syscalls that it uses.".into(),
+        false => "The program cannot start. `pollux image build --native` makes a root file system.".into(),
+    });
+    let lines: Vec<_> = lines.iter().map(|line| crate::output::sanitize(line)).collect();
+    global.print(&report, lines.join("\n"))?;
+    Ok(u8::from(!report.missing.is_empty()))
 }
 
 /// A signal ends the machine and the programs of a build and removes what is half made; the next one ends this process.
 fn end_on_signals() -> Result<()> {
-    let mut signals = crate::signals::endings()?;
+    let mut signals = pollux_io::signals::endings()?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for _ in signals.forever() {
             if pollux_image::is_interrupted() {
-                std::process::exit(i32::from(crate::exit::FAILED));
+                std::process::exit(i32::from(pollux_vmm::exit::FAILED));
             }
             pollux_image::interrupt();
         }
@@ -190,7 +206,7 @@ fn end_on_signals() -> Result<()> {
 }
 
 /// A root file system for programs without a kernel.
-fn build_root(args: BuildArgs) -> Result<u8> {
+fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
     ensure!(!args.system.is_used(), "--native has none of the options of guests with systemd");
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
@@ -201,29 +217,21 @@ fn build_root(args: BuildArgs) -> Result<u8> {
     };
     let Some(container) = args.from_oci else {
         let root = pollux_image::build_root_of(&options, &args.only, &mut Bar::default())?;
-        if args.json {
-            println!("{}", serde_json::json!({ "root": root }));
-        } else {
-            println!("pollux run --native --root {} -- PROGRAM", root.display());
-        }
-        return Ok(0);
+        let text = format!("pollux run --rootfs {} -- PROGRAM", root.display());
+        return global.print(&serde_json::json!({ "root": root }), text);
     };
     let (root, words) = pollux_image::import_container(&container, &options, &mut Bar::default())?;
-    if args.json {
-        println!("{}", serde_json::json!({ "root": root, "image": words }));
-        return Ok(0);
-    }
     // Whoever made the image wrote them, and the line below is for a shell.
-    let ports = words.ports.iter().filter(|port| super::publish::forward(port).is_ok());
+    let ports = words.ports.iter().filter(|port| port.parse::<Port>().is_ok());
     let ports = ports.filter_map(|port| Some((port, port.split('/').next()?)));
     let publish: String = ports.map(|(port, number)| format!(" -p {number}:{port}")).collect();
-    println!("pollux run --native --root {}{publish}", root.display());
-    Ok(0)
+    let text = format!("pollux run --rootfs {}{publish}", root.display());
+    global.print(&serde_json::json!({ "root": root, "image": words }), text)
 }
 
-fn build(args: BuildArgs) -> Result<u8> {
+fn build(args: BuildArgs, global: &Global) -> Result<()> {
     if args.native {
-        return build_root(args);
+        return build_root(args, global);
     }
     let init = match args.init {
         InitKind::Systemd => Init::Systemd(Box::new(args.system.read(args.cache.as_deref())?)),
@@ -232,10 +240,10 @@ fn build(args: BuildArgs) -> Result<u8> {
             Init::Minimal
         }
     };
-    let default_size = if args.init == InitKind::Minimal { "1G" } else { "2G" };
+    let default_size = if args.init == InitKind::Minimal { 1 << 30 } else { 2 << 30 };
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
-        size_bytes: parse_size(args.size.as_deref().unwrap_or(default_size))?,
+        size_bytes: args.size.map_or(default_size, |size| size.0),
         cache_dir: args.cache,
         overlay: args.overlay,
         mirror: args.mirror,
@@ -254,26 +262,26 @@ fn build(args: BuildArgs) -> Result<u8> {
         pollux_image::fresh_disk_copy(&image.disk, &copy)
             .with_context(|| format!("cannot copy the disk to {}", copy.display()))?;
         // What was there before belonged to a VM, perhaps; this does not.
-        pollux_host::mark::remove(&copy)?;
+        pollux_storage::label::remove(&copy)?;
         image.disk = copy.canonicalize().unwrap_or(copy);
-    } else if !args.json {
+    } else if !global.json {
         println!("# the disk below is the cached one: copy it (--copy FILE) before a VM writes to it");
     }
-    print(&image, args.json)?;
-    Ok(0)
+    print(&image, global)
 }
 
-/// Says what an image is made of: a VM file, or JSON.
-pub fn print(image: &Image, json: bool) -> Result<()> {
-    if json {
-        println!("{}", serde_json::to_string(image)?);
-        return Ok(());
+/// Prints the files of an image, by default as a specification.
+fn print(image: &Image, global: &Global) -> Result<()> {
+    #[derive(serde::Serialize)]
+    struct File {
+        machine: Machine,
     }
-    // A JSON string is a TOML string: paths and command lines may hold quotes.
-    let text = |path: &Path| serde_json::to_string(&path.to_string_lossy());
-    println!("kernel = {}", text(&image.kernel)?);
-    println!("initrd = {}", text(&image.initrd)?);
-    println!("append = {}", serde_json::to_string(&image.command_line)?);
-    println!("[[disk]]\npath = {}", text(&image.disk)?);
-    Ok(())
+    let machine = Machine::Riscv(Riscv {
+        kernel: Some(image.kernel.clone()),
+        initrd: Some(image.initrd.clone()),
+        append: Some(image.command_line.clone()),
+        disks: vec![Disk { path: image.disk.clone(), ..Disk::default() }],
+        ..Riscv::default()
+    });
+    global.print(image, toml::to_string(&File { machine })?.trim_end())
 }

@@ -1,7 +1,9 @@
-//! `pollux image list` and `prune`: the images that were built here, and how they are got rid of.
+//! `pollux image ls` and `rm`: the images that were built here, and how they are got rid of.
 
-use anyhow::{Result, ensure};
+use crate::global::Global;
+use anyhow::Result;
 use clap::Args;
+use pollux_api::Interval;
 use pollux_image::cache::{self, Prune};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,22 +13,19 @@ const MIB: f64 = 1_048_576.0;
 
 #[derive(Args, Debug)]
 pub struct ListArgs {
-    /// Where images are kept [default: the user's cache folder]
-    #[arg(long, value_name = "FOLDER")]
+    /// Where images are kept [default: the user's cache directory]
+    #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// One JSON object an image, one a line
-    #[arg(long)]
-    json: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct PruneArgs {
-    /// Where images are kept [default: the user's cache folder]
-    #[arg(long, value_name = "FOLDER")]
+    /// Where images are kept [default: the user's cache directory]
+    #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// Remove images that nobody has asked for in so many days
-    #[arg(long, value_name = "DAYS", default_value_t = 7)]
-    older_than: u64,
+    /// Remove images that have not been used for this long
+    #[arg(long, value_name = "DURATION", default_value = "7days")]
+    older_than: Interval,
     /// Remove all that nothing uses, and the downloaded packages
     #[arg(long, conflicts_with = "older_than")]
     all: bool,
@@ -39,14 +38,14 @@ fn folder(cache: Option<PathBuf>) -> PathBuf {
     cache.unwrap_or_else(pollux_image::default_cache)
 }
 
-pub fn list(args: ListArgs) -> Result<u8> {
+pub fn list(args: ListArgs, global: &Global) -> Result<()> {
     let folder = folder(args.cache);
     let entries = cache::list(&folder)?;
-    if args.json {
+    if global.json {
         for entry in &entries {
             println!("{}", serde_json::to_string(entry)?);
         }
-        return Ok(0);
+        return Ok(());
     }
     println!("{:<34} {:>9} {:>9} {:>12}  STATE", "IMAGE", "MiB", "PACKAGES", "UNUSED days");
     for entry in &entries {
@@ -60,18 +59,16 @@ pub fn list(args: ListArgs) -> Result<u8> {
     }
     let total: u64 = entries.iter().map(|entry| entry.bytes).sum();
     println!("{:.1} MiB in {}", total as f64 / MIB, folder.display());
-    Ok(0)
+    Ok(())
 }
 
-pub fn prune(args: PruneArgs) -> Result<u8> {
-    ensure!(args.older_than <= 36_500, "--older-than is in days, at most 36500");
-    let unused = Duration::from_secs(if args.all { 0 } else { args.older_than * DAY_S });
+pub fn prune(args: PruneArgs, global: &Global) -> Result<()> {
+    let unused = if args.all { Duration::ZERO } else { args.older_than.0 };
     let what = Prune { unused, downloads: args.all, dry_run: args.dry_run };
     let pruned = cache::prune(&folder(args.cache), what)?;
     let verb = if args.dry_run { "would be removed" } else { "removed" };
-    for name in &pruned.removed {
-        println!("{name} {verb}");
-    }
-    println!("{:.1} MiB {verb}", pruned.bytes as f64 / MIB);
-    Ok(0)
+    let names: String = pruned.removed.iter().map(|name| format!("{name} {verb}\n")).collect();
+    let result =
+        serde_json::json!({ "removed": pruned.removed, "bytes": pruned.bytes, "dry_run": args.dry_run });
+    global.print(&result, format_args!("{names}{:.1} MiB {verb}", pruned.bytes as f64 / MIB))
 }

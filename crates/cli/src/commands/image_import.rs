@@ -1,24 +1,23 @@
 //! `pollux image import` and `resize`: disk images that others have made.
 
-use super::image::{Bar, print};
-use crate::config::parse_size;
+use crate::global::Global;
 use anyhow::{Context, Result};
 use clap::Args;
+use pollux_api::ByteSize;
+use pollux_demo::Bar;
+use pollux_image::Image;
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
     /// A raw or qcow2 disk image with a kernel inside; it is copied, not changed
     file: PathBuf,
-    /// The new folder with kernel, initial RAM disk and disk [default: FILE without its ending]
-    #[arg(long, value_name = "FOLDER")]
+    /// The new directory with kernel, initial RAM disk and disk [default: FILE without its ending]
+    #[arg(long, value_name = "DIR")]
     into: Option<PathBuf>,
     /// Size of the new disk, if it is to be larger
     #[arg(long)]
-    size: Option<String>,
-    /// Print the paths as JSON
-    #[arg(long)]
-    json: bool,
+    size: Option<ByteSize>,
 }
 
 #[derive(Args, Debug)]
@@ -26,27 +25,25 @@ pub struct ResizeArgs {
     /// A raw disk image that no VM uses
     disk: PathBuf,
     /// Its new size, e.g. 8G
-    size: String,
+    size: ByteSize,
 }
 
-pub fn import(args: ImportArgs) -> Result<u8> {
+pub fn import(args: ImportArgs) -> Result<Image> {
     let into = args.into.unwrap_or_else(|| args.file.with_extension(""));
     let into = std::path::absolute(&into).with_context(|| format!("cannot find {}", into.display()))?;
-    let size = args.size.as_deref().map(parse_size).transpose()?;
     let image = pollux_image::import(&args.file, &into, &mut Bar::default())?;
-    if let Some(bytes) = size {
+    if let Some(ByteSize(bytes)) = args.size {
         pollux_image::resize(&image.disk, bytes)?;
     }
-    print(&image, args.json)?;
-    Ok(0)
+    Ok(image)
 }
 
-pub fn resize(args: &ResizeArgs) -> Result<u8> {
-    let bytes = parse_size(&args.size)?;
+pub fn resize(args: &ResizeArgs, global: &Global) -> Result<()> {
+    let bytes = args.size.0;
     if !pollux_image::resize(&args.disk, bytes)? {
         eprintln!(
             "the disk is larger; its partition and file system are the guest's to enlarge (growpart, resize2fs; cloud-init does both)"
         );
     }
-    Ok(0)
+    global.done(format_args!("{} has {bytes} bytes", args.disk.display()))
 }

@@ -1,7 +1,9 @@
 //! The machine in which an image's packages install themselves: this very program, as a process of its own.
 
+use pollux_api::spec::{Disk, Machine, Riscv};
+use pollux_api::{ByteSize, Spec};
+use pollux_demo::PARENT;
 use pollux_image::{Boot, Runner};
-use pollux_lab::PARENT;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -30,24 +32,19 @@ impl Drop for Running {
     }
 }
 
-/// The VM's description: a file, since a path in a flag may not hold every character.
+/// The specification of the installing VM. It is a file, because a flag cannot hold every path.
 fn describe(boot: &Boot<'_>) -> Result<String, String> {
-    // A JSON string is a TOML string.
-    let text = |path: &std::path::Path| {
-        let path = std::path::absolute(path).map_err(|e| e.to_string())?;
-        let path = path.to_str().ok_or("the cache folder's path is not UTF-8")?;
-        serde_json::to_string(path).map_err(|e| e.to_string())
-    };
-    let append = serde_json::to_string(boot.command_line).map_err(|e| e.to_string())?;
-    Ok(format!(
-        "kernel = {}\ninitrd = {}\nappend = {append}\nmemory = \"{}M\"\nconsole = \"stdio\"\n\
-         [[disk]]\npath = {}\n[[disk]]\npath = {}\nreadonly = true\n",
-        text(boot.kernel)?,
-        text(boot.initrd)?,
-        boot.ram_bytes >> 20,
-        text(boot.disk)?,
-        text(boot.second_disk)?,
-    ))
+    let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
+    let machine = Machine::Riscv(Riscv {
+        kernel: Some(boot.kernel.into()),
+        initrd: Some(boot.initrd.into()),
+        append: Some(boot.command_line.into()),
+        disks: vec![disk(boot.disk, false), disk(boot.second_disk, true)],
+        ..Riscv::default()
+    });
+    let mut spec = Spec { memory: Some(ByteSize(boot.ram_bytes)), machine, ..Spec::default() };
+    spec.resolve_paths(&std::env::current_dir().map_err(|error| error.to_string())?);
+    spec.to_toml().map_err(|error| error.message)
 }
 
 impl Runner for OwnBinary {
@@ -105,7 +102,7 @@ pub fn end_with_parent() {
     let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     if asked.is_ok() && now != Some(parent) {
         // It was gone before it could be asked about.
-        std::process::exit(i32::from(crate::exit::FAILED));
+        std::process::exit(i32::from(pollux_vmm::exit::FAILED));
     }
 }
 
@@ -127,7 +124,6 @@ fn read_lines(from: impl Read, to: &mpsc::SyncSender<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
 
     fn shell(script: &str, silence: Duration) -> (Vec<String>, Result<(), String>) {
         let mut command = Command::new("sh");
@@ -156,22 +152,5 @@ mod tests {
     fn a_line_without_end_is_taken_in_pieces() {
         let (lines, ended) = shell("head -c 200000 /dev/zero | tr '\\0' x", Duration::from_secs(60));
         assert!(ended.is_ok() && lines.len() == 4, "{} lines", lines.len());
-    }
-
-    #[test]
-    fn any_path_can_be_written_into_the_machines_description() {
-        let odd = Path::new("/a,b \"c\"/kernel");
-        let boot = Boot {
-            kernel: odd,
-            initrd: odd,
-            disk: odd,
-            second_disk: odd,
-            command_line: "quiet",
-            ram_bytes: 1 << 30,
-        };
-        let text = describe(&boot).expect("UTF-8");
-        let vm = crate::config::VmArgs::default().over(&text, Path::new("/")).expect("a VM file");
-        assert_eq!(vm.kernel.as_deref(), Some(odd));
-        assert!(vm.disk[1].readonly && !vm.disk[0].readonly);
     }
 }

@@ -1,10 +1,13 @@
-//! `pollux ssh` and `pollux cp`: the host's own ssh, at a guest behind a switch's forward of its port 22.
+//! `pollux vm ssh` and `pollux cp`: the host's own ssh, at a guest behind a switch's forward of its port 22.
 //!
 //! The switch gives every guest the same outside address, so a guest is known by its VM's name: its host key is kept
 //! under that, in a file of ours. The key to log in with is one per user, beside the images (`image build --ssh`).
 
+use crate::global::Global;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use pollux_api::spec::MachineKind;
+use pollux_api::{Error, ErrorCode};
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -17,7 +20,7 @@ pub struct Way {
     /// The host where the switch runs
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
-    /// The switch's port that leads to the guest's port 22 (`switch --forward tcp:127.0.0.1:2222-:22`)
+    /// The switch's port that leads to the guest's port 22 (`-p 127.0.0.1:2222:22`)
     #[arg(long, default_value_t = 2222)]
     port: u16,
     /// A private key [default: the one of `image build --ssh`]
@@ -26,8 +29,8 @@ pub struct Way {
     /// Who to log in as
     #[arg(long, default_value = "root")]
     user: String,
-    /// Where images are kept [default: the user's cache folder]
-    #[arg(long, value_name = "FOLDER")]
+    /// Where images are kept [default: the user's cache directory]
+    #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
 }
 
@@ -46,7 +49,7 @@ pub struct SshArgs {
 pub struct CpArgs {
     #[command(flatten)]
     way: Way,
-    /// Copy folders, too
+    /// Copy directories, too
     #[arg(short)]
     recursive: bool,
     /// From where to where; the guest's side is NAME:PATH
@@ -54,7 +57,7 @@ pub struct CpArgs {
     paths: Vec<String>,
 }
 
-/// The folder with our key.
+/// The directory with our key.
 fn folder(cache: Option<&Path>) -> PathBuf {
     cache.map_or_else(pollux_image::default_cache, Path::to_owned).join("ssh")
 }
@@ -103,17 +106,33 @@ fn run(mut command: Command, program: &str) -> Result<u8> {
     let status = command
         .status()
         .with_context(|| format!("{program} is not on this host (package openssh-client)"))?;
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(crate::exit::FAILED))
+    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 
-pub fn ssh(args: SshArgs) -> Result<u8> {
+/// Refuses a native workload, and `--json`. An unknown name passes, because ssh needs only the switch.
+fn check_target(name: &str, global: &Global) -> Result<()> {
+    let refuse =
+        |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot use ssh with {name}: {cause}"));
+    if global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native)
+    {
+        return Err(refuse("it is a native workload").hint("use `pollux exec`").into());
+    }
+    if global.json {
+        return Err(refuse("ssh has no JSON output").hint("leave out --json").into());
+    }
+    Ok(())
+}
+
+pub fn ssh(args: SshArgs, global: &Global) -> Result<u8> {
+    check_target(&args.name, global)?;
     let mut command = command("ssh", "-p", &args.way, &args.name)?;
     command.arg(format!("{}@{}", args.way.user, args.way.host)).args(args.command);
     run(command, "ssh")
 }
 
-pub fn cp(args: CpArgs) -> Result<u8> {
+pub fn cp(args: CpArgs, global: &Global) -> Result<u8> {
     let (name, paths) = remote(&args.paths, &args.way)?;
+    check_target(&name, global)?;
     let mut command = command("scp", "-P", &args.way, &name)?;
     if args.recursive {
         command.arg("-r");
@@ -151,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_guest_is_known_by_its_vms_name_and_its_key_is_kept_apart() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let command = command("ssh", "-p", &way(folder.path()), "db").expect("a command");
         let words: Vec<_> = command.get_args().map(|w| w.to_string_lossy().into_owned()).collect();
         assert!(words.contains(&"HostKeyAlias=db".into()) && words.contains(&"2222".into()), "{words:?}");

@@ -1,197 +1,125 @@
-//! `pollux switch`: the network outside the VM's fault domain.
+//! `pollux serve switch`: the network outside the workload's fault domain.
 
-use super::{host, publish, switch_status};
-use crate::config::VmArgs;
+use super::daemon;
+use crate::global::Global;
 use crate::trusted::{TokenArgs, TrustArgs};
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_daemon::Folder;
-use pollux_host::outfile::{self, Content};
-use pollux_host::why;
-use pollux_switch::{Config, Forward, Stopper, Subnet, Switch, SwitchAddr};
+use pollux_api::spec::Port;
+use pollux_api::{Error, ErrorCode, Request, Response, SwitchPort, SwitchStatus, describe, paths, server};
+use pollux_switch::{Snapshot, Stopper, Subnet, Switch, SwitchAddr};
 use pollux_trust::{Policy, Role};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// How long a switch waits before it announces itself to an unreachable store again.
+const ANNOUNCE_RETRY: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct SwitchArgs {
-    /// Where VMs plug in: unix:PATH on this host, tcp:HOST:PORT from others, which have to be known
-    #[arg(long, value_name = "ADDR")]
-    pub listen: SwitchAddr,
-    /// A host port that leads to a guest: [tcp:|udp:][HOST]:PORT-[GUEST]:PORT; may be repeated
-    #[arg(long, value_name = "SPEC")]
-    pub forward: Vec<Forward>,
-    /// A VM file whose `forward` and `publish` lists are added to these; may be repeated
-    #[arg(long, value_name = "VM.toml")]
-    pub vm: Vec<PathBuf>,
-    /// The network of guests and gateway [default: 10.0.2.0/24]
-    #[arg(long, value_name = "ADDR/BITS")]
-    pub subnet: Option<Subnet>,
-    /// Guests may not connect to the outside
+    /// Where workloads attach: unix:PATH from this host, or tcp:HOST:PORT from known hosts
+    #[arg(long, value_name = "ADDRESS")]
+    listen: SwitchAddr,
+    /// Publish a port of the first guest, or of the guest at GUEST_IP; without IP, on all addresses
+    #[arg(short, long, value_name = "[IP:]HOST_PORT:[GUEST_IP:]PORT[/udp]")]
+    publish: Vec<Port>,
+    /// The network of the guests and the gateway [default: 10.0.2.0/24]
+    #[arg(long, value_name = "ADDRESS/PREFIX")]
+    subnet: Option<Subnet>,
+    /// Do not let guests connect to the outside
     #[arg(long)]
-    pub no_nat: bool,
-    /// A guest that connects to the gateway's address reaches this host's loopback, and whatever listens there
+    no_nat: bool,
+    /// Let guests reach this host's loopback interface at the gateway's address
     #[arg(long)]
-    pub host_loopback: bool,
-    /// Write the addresses that were bound to this file, one a line
-    #[arg(long, value_name = "FILE")]
-    pub bound: Option<PathBuf>,
-    /// Let in the hosts of the cluster that this host belongs to, with no token, now and whenever one joins
+    host_loopback: bool,
+    /// Admit all hosts of this host's cluster without tokens
     #[arg(long, conflicts_with_all = ["insecure", "tokens", "token_file"])]
-    pub cluster: bool,
-    /// With --cluster: the folder of this host's daemon [default: /var/lib/pollux/host for root]
-    #[arg(long, value_name = "FOLDER", env = "POLLUX_HOST_DIR")]
-    pub host_dir: Option<PathBuf>,
+    cluster: bool,
     #[command(flatten)]
-    pub trust: TrustArgs,
+    trust: TrustArgs,
     #[command(flatten)]
-    pub tokens: TokenArgs,
+    tokens: TokenArgs,
 }
 
-/// Writes the addresses whole or not at all, over nothing but a former list.
-fn write_bound(path: &Path, text: &str) -> Result<()> {
-    let cannot = || format!("cannot write {}", path.display());
-    drop(outfile::open(path, Content::Addresses)?);
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let readable = std::fs::Permissions::from_mode(0o644);
-    let mut file = tempfile::Builder::new().permissions(readable).tempfile_in(folder).with_context(cannot)?;
-    file.write_all(text.as_bytes()).with_context(cannot)?;
-    file.persist(path).with_context(cannot)?;
-    Ok(())
-}
-
-/// What a VM file wants forwarded.
-fn forwards_of(file: &Path) -> Result<Vec<Forward>> {
-    let vm = VmArgs::default().merged_with(Some(file))?;
-    let forward =
-        |text: &String| text.parse().map_err(|e| anyhow!("{}: forward = [{text:?}]: {e}", file.display()));
-    vm.forward.iter().map(forward).chain(vm.publish.iter().map(|text| publish::forward(text))).collect()
-}
-
-/// That of this host's daemon: it knows every member, and each of them hears that there is a switch here.
-fn cluster_policy(args: &SwitchArgs) -> Result<Policy> {
-    ensure!(
-        matches!(args.listen, SwitchAddr::Tcp(_)),
-        "--cluster is for a switch at tcp:HOST:PORT, which other hosts reach"
-    );
-    host::serve_switch(&Folder::find(args.host_dir.as_deref()))
-}
-
-pub fn run(args: SwitchArgs) -> Result<u8> {
-    let policy = if args.cluster { cluster_policy(&args)? } else { args.trust.policy() };
-    let mut config = Config::new(args.listen);
-    config.forwards = args.forward;
-    config.policy = policy.clone();
-    for file in &args.vm {
-        config.forwards.extend(forwards_of(file)?);
-    }
-    config.nat = !args.no_nat;
-    config.host_loopback = args.host_loopback;
-    fit_descriptors(&mut config);
-    if let Some(subnet) = args.subnet {
-        config.set_subnet(subnet);
-    }
+pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
+    let policy = if args.cluster { announce(&args.listen, global)? } else { args.trust.policy() };
+    let mut config = pollux_vmm::publish::switch_config(args.listen, &args.publish);
+    (config.policy, config.nat, config.host_loopback) = (policy.clone(), !args.no_nat, args.host_loopback);
+    args.subnet.into_iter().for_each(|subnet| config.set_subnet(subnet));
     let switch = Switch::bind(config)?;
     let bound = switch.bound().clone();
-    for forward in &bound.forwards {
-        tracing::info!(%forward, "forwarding");
-    }
-    // Who reads where it is bound may tell it to end.
-    let stopper = Stopper::new().context("cannot make a stopper")?;
-    let mut signals = crate::signals::endings()?;
-    let on_signal = stopper.clone();
+    bound.forwards.iter().for_each(|address| tracing::info!(%address, "published"));
+    // Before the status socket exists: a client that sees it may send a signal.
+    let stopper = Stopper::new().context("cannot start the switch")?;
+    let (mut signals, on_signal) = (pollux_io::signals::endings()?, stopper.clone());
     std::thread::Builder::new().name("signals".into()).spawn(move || {
-        if signals.forever().next().is_some() {
-            on_signal.stop();
+        signals.forever().next();
+        on_signal.stop();
+    })?;
+    let name = match &bound.listen {
+        SwitchAddr::Unix(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+        SwitchAddr::Tcp(address) => {
+            if !args.cluster {
+                args.tokens.give_out(&policy, Role::Switch, address.parse()?, global)?;
+            }
+            format!("switch-{}", address.rsplit(':').next().unwrap_or_default())
+        }
+    };
+    let (stats, published) = (switch.stats(), bound.forwards);
+    let serve = || -> Result<_> {
+        let socket = paths::socket(&paths::create_run_dir()?, &name, paths::SWITCH);
+        Ok(server::serve(&socket, move |request, _| match request {
+            Request::SwitchStatus => Ok(Some(Response::Switch(status(stats.snapshot(), &published)))),
+            _ => Err(Error::new(ErrorCode::InvalidRequest, "a switch serves only its status")),
+        })?)
+    };
+    let _server = serve().inspect_err(|error| {
+        tracing::warn!("`pollux status` will not show this switch: {}", describe(error))
+    });
+    tracing::info!(listen = %bound.listen, "switching");
+    Ok(switch.run(&stopper)?)
+}
+
+/// Records in the store that this host has a switch, so that the members connect to it. Returns the host's policy.
+fn announce(listen: &SwitchAddr, global: &Global) -> Result<Policy> {
+    ensure!(
+        matches!(listen, SwitchAddr::Tcp(_)),
+        "--cluster needs --listen tcp:HOST:PORT, which other hosts can reach"
+    );
+    let (dir, config) = (global.dir(), global.config()?);
+    // In the background: while the store is down, the switch still serves the hosts that know it.
+    std::thread::Builder::new().name("announce".into()).spawn(move || {
+        let attempt = || -> Result<()> {
+            Ok(pollux_daemon::announce_switch(&config, &mut daemon::open_store(&dir, &config)?)?)
+        };
+        while let Err(error) = attempt() {
+            tracing::warn!("cannot announce the switch to the cluster, retrying: {}", describe(&error));
+            std::thread::sleep(ANNOUNCE_RETRY);
         }
     })?;
-    if let Some(path) = &args.bound {
-        let text: String = bound.forwards.iter().map(|address| format!("{address}\n")).collect();
-        write_bound(path, &text)?;
-    }
-    if let SwitchAddr::Tcp(address) = &bound.listen
-        && !args.cluster
-    {
-        args.tokens.give_out(&policy, Role::Switch, address.parse()?)?;
-    }
-    let counters = switch_status::serve(&bound.listen, switch.stats());
-    if let Err(error) = &counters {
-        tracing::warn!("`pollux status` does not show this switch: {}", why(&error));
-    }
-    tracing::info!(listen = %bound.listen, "switching");
-    let ended = switch.run(&stopper);
-    if let Ok(path) = counters {
-        let _ = std::fs::remove_file(path);
-    }
-    ended?;
-    Ok(0)
+    Ok(global.dir().policy())
 }
 
-/// Descriptors that are for nothing but the switch itself: listeners, the log, the counters.
-const DESCRIPTORS_KEPT: usize = 64;
-
-/// Raises this process's limit of descriptors as far as it may, and fits what the switch carries into it.
-pub(super) fn fit_descriptors(config: &mut Config) {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let now = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
-    let Some(now) = now else { return };
-    if fit(config, usize::try_from(now).unwrap_or(usize::MAX)) {
-        tracing::warn!(
-            limit = now,
-            ports = config.ports_max,
-            connections = config.tcp_flows_max,
-            udp_mappings = config.udp_flows_max,
-            "the limit of open files leaves room for no more than this; raise it with `ulimit -n`"
-        );
-    }
-}
-
-/// Fits ports and connections into so many descriptors, and keeps a share for each, so that none takes all; whether
-/// that made them fewer.
-fn fit(config: &mut Config, descriptors: usize) -> bool {
-    // A forward over TCP keeps its address with one, and listens with another.
-    let others = DESCRIPTORS_KEPT + 2 * config.forwards.len();
-    let free = descriptors.saturating_sub(others);
-    let wanted = config.ports_max + 2 * config.udp_flows_max + config.tcp_flows_max;
-    let is_short = wanted > free;
-    if is_short {
-        config.ports_max = config.ports_max.min(free / 8).max(2);
-        config.udp_flows_max = config.udp_flows_max.min(free / 8).max(1);
-        let left = free.saturating_sub(config.ports_max + 2 * config.udp_flows_max);
-        config.tcp_flows_max = config.tcp_flows_max.min(left).max(1);
-    }
-    config.tcp_flows_per_guest_max = config.tcp_flows_per_guest_max.min(config.tcp_flows_max.div_ceil(2));
-    is_short
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_small_limit_of_open_files_is_shared_out_and_no_guest_gets_all_of_it() {
-        let fitted = |descriptors| {
-            let mut config = Config::new(SwitchAddr::Unix("x".into()));
-            config.forwards = vec!["tcp::0-:80".parse().expect("a forward"); 10];
-            (fit(&mut config, descriptors), config)
-        };
-        let (is_short, config) = fitted(1 << 20);
-        assert!(!is_short && config.tcp_flows_max == 4096 && config.tcp_flows_per_guest_max == 1024);
-        for descriptors in [256, 1024, 4096] {
-            let (is_short, config) = fitted(descriptors);
-            let taken = config.ports_max + 2 * config.udp_flows_max + config.tcp_flows_max;
-            assert!(
-                is_short && taken + 2 * config.forwards.len() + DESCRIPTORS_KEPT <= descriptors,
-                "{config:?}"
-            );
-            assert!(
-                config.tcp_flows_max >= descriptors / 3 && config.ports_max >= descriptors / 16,
-                "{config:?}"
-            );
-            assert!(config.tcp_flows_per_guest_max <= config.tcp_flows_max.div_ceil(2), "{config:?}");
-        }
+fn status(Snapshot { ports, gateway, .. }: Snapshot, published: &[SocketAddr]) -> SwitchStatus {
+    let ports = ports.into_iter().map(|port| SwitchPort {
+        id: port.id,
+        peer: port.peer,
+        frames_in: port.frames_in,
+        bytes_in: port.bytes_in,
+        frames_out: port.frames_out,
+        bytes_out: port.bytes_out,
+        dropped: port.drops,
+        forged: port.forged,
+    });
+    SwitchStatus {
+        published: published.into(),
+        ports: ports.collect(),
+        frames_in: gateway.frames_in,
+        frames_out: gateway.frames_out,
+        refused: gateway.refused,
+        tcp_opened: gateway.tcp_opened,
+        tcp_failed: gateway.tcp_failed,
+        udp_datagrams: gateway.udp_datagrams,
+        moves: gateway.moves,
     }
 }

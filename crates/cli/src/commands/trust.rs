@@ -1,16 +1,17 @@
-//! `pollux trust`: whom this host trusts, for people.
+//! `pollux cluster trust`: this host's key, known peers and tokens.
 
+use crate::global::Global;
 use crate::trusted;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use pollux_trust::{Invitation, Role, Token, Trust};
+use serde_json::json;
 use std::path::PathBuf;
-use std::time::Duration;
 
 #[derive(Args, Debug)]
 pub struct TrustCommand {
-    /// The folder [default: /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
-    #[arg(long, value_name = "FOLDER", env = "POLLUX_TRUST", global = true)]
+    /// The trust directory [default: that of the daemon in a cluster; /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
+    #[arg(long, value_name = "DIR", env = "POLLUX_TRUST", global = true)]
     trust: Option<PathBuf>,
     #[command(subcommand)]
     action: Action,
@@ -39,11 +40,7 @@ impl From<RoleArg> for Role {
 #[derive(Subcommand, Debug)]
 enum Action {
     /// Show this host's key, the peers that it knows, and its open tokens
-    Show {
-        /// As JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Show,
     /// Print a token that lets one more peer call what listens on this host
     Token {
         /// Where that listens, as others reach it; may be repeated
@@ -58,9 +55,9 @@ enum Action {
         /// The peer's name here [default: what it calls itself]
         #[arg(long)]
         name: Option<String>,
-        /// For how many minutes it is good
-        #[arg(long, value_name = "MIN", default_value_t = 60)]
-        minutes: u64,
+        /// How long the token is valid
+        #[arg(long, value_name = "DURATION", default_value = "1h")]
+        valid: pollux_api::Interval,
     },
     /// Use a token, so that both sides know each other
     Join {
@@ -69,7 +66,7 @@ enum Action {
     },
     /// Forget a peer: its key opens nothing here from now on. What it is connected to is not cut
     Forget {
-        /// Its name, as `pollux trust show` has it
+        /// Its name, as `pollux cluster trust show` has it
         name: String,
     },
     /// Show or set what this host calls itself
@@ -81,36 +78,45 @@ enum Action {
     Rotate,
 }
 
-pub fn run(args: &TrustCommand) -> Result<u8> {
-    let trust = Trust::at(args.trust.clone().unwrap_or_else(Trust::default_folder));
+pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
+    let trust = match &args.trust {
+        Some(directory) => Trust::at(directory.clone()),
+        None if global.client().is_in_cluster() => global.dir().trust(),
+        None => Trust::at(Trust::default_folder()),
+    };
     match &args.action {
-        Action::Show { json } => show(&trust, *json)?,
-        Action::Token { address, of, role, name, minutes } => {
-            let (own, joiner) = ((*of).into(), (*role).into());
-            let (name, addresses) = (name.clone(), address.clone());
-            let valid = Duration::from_secs(minutes.saturating_mul(60));
-            println!("{}", trust.invite(&Invitation { name, joiner, own, addresses, valid })?);
+        Action::Show => show(&trust, global.json),
+        Action::Token { address, of, role, name, valid } => {
+            let (own, joiner, name, addresses) =
+                ((*of).into(), (*role).into(), name.clone(), address.clone());
+            let token = trust.invite(&Invitation { name, joiner, own, addresses, valid: valid.0 })?;
+            global.print(&json!({ "token": token.to_string() }), token)
         }
         Action::Join { token } => {
             let token: Token = token.parse()?;
             let address = trusted::join(&trust, &token)?;
-            println!("{} at {address} is known", token.name);
+            global.print(
+                &json!({ "name": token.name, "address": address }),
+                format_args!("{} at {address} is known", token.name),
+            )
         }
         Action::Forget { name } => {
-            let gone = trust.forget(name)?;
-            let gone =
-                gone.with_context(|| format!("{name} is not known here; pollux trust show lists who is"))?;
-            println!("{name} is forgotten (its key was {})", gone.key);
+            let peer = trust.forget(name)?;
+            let peer = peer.with_context(|| {
+                format!("{name} is not known here; `pollux cluster trust show` lists the peers")
+            })?;
+            global.done(format_args!("{name} is forgotten (its key was {})", peer.key))
         }
-        Action::Name { name: Some(name) } => trust.set_name(name)?,
-        Action::Name { name: None } => println!("{}", trust.name()),
+        Action::Name { name } => {
+            name.iter().try_for_each(|name| trust.set_name(name))?;
+            global.print(&json!({ "name": trust.name() }), trust.name())
+        }
         Action::Rotate => {
-            let [old, new] = trust.rotate()?;
+            let [old, new] = trust.rotate()?.map(|key| key.to_string());
             ensure!(old != new, "the key has not changed");
-            println!("old: {old}\nnew: {new}");
+            global.print(&json!({ "old": old, "new": new }), format_args!("old: {old}\nnew: {new}"))
         }
     }
-    Ok(0)
 }
 
 fn show(trust: &Trust, json: bool) -> Result<()> {
@@ -124,10 +130,10 @@ fn show(trust: &Trust, json: bool) -> Result<()> {
         }).collect();
         let cluster = trust.cluster()?;
         let shown = serde_json::json!({
-            "folder": trust.folder(), "name": name, "key": key.to_string(), "cluster": cluster,
+            "directory": trust.folder(), "name": name, "key": key.to_string(), "cluster": cluster,
             "open_tokens": open, "peers": peers,
         });
-        println!("{shown:#}");
+        println!("{shown}");
         return Ok(());
     }
     println!("{name} {key} ({})", trust.folder().display());

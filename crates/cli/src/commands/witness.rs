@@ -1,5 +1,6 @@
-//! `pollux witness`: the third place that decides who runs a VM, for hosts that share no storage.
+//! `pollux serve witness`: a store and tie-breaker for hosts that share no storage.
 
+use crate::global::Global;
 use crate::trusted::{TokenArgs, TrustArgs};
 use anyhow::{Context, Result};
 use clap::Args;
@@ -17,8 +18,8 @@ pub struct WitnessArgs {
     /// Where hosts reach it: HOST:PORT
     #[arg(long, value_name = "ADDR")]
     pub listen: String,
-    /// The folder that it keeps, on a disk of its own: `pollux arbiter init` makes it, once
-    #[arg(long, value_name = "FOLDER")]
+    /// Its directory, on a disk of its own; create it once with `pollux cluster store init`
+    #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     #[command(flatten)]
     pub trust: TrustArgs,
@@ -29,13 +30,13 @@ pub struct WitnessArgs {
 /// Lets in whom this witness knows: by their tokens, or as members of a cluster that keeps its records here.
 struct Members {
     policy: Policy,
-    folder: FileArbiter,
+    directory: FileArbiter,
 }
 
 impl Guard for Members {
     fn admit(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
         if !self.policy.is_plain(stream.peer_addr()?.ip())
-            && let Err(error) = pollux_daemon::know_members(self.policy.trust(), &mut self.folder.clone())
+            && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.directory.clone())
         {
             tracing::warn!(%error, "cannot look who the cluster's hosts are");
         }
@@ -43,14 +44,18 @@ impl Guard for Members {
     }
 }
 
-pub fn run(args: &WitnessArgs) -> Result<u8> {
-    let folder = FileArbiter::open(&args.dir)?;
+pub fn run(args: &WitnessArgs, global: &Global) -> Result<()> {
+    let directory = FileArbiter::open(&args.dir)?;
     let listener =
         TcpListener::bind(&args.listen).with_context(|| format!("cannot listen at {}", args.listen))?;
     let (address, policy) = (listener.local_addr()?, args.trust.policy());
-    println!("witness:{address}: arbiter {}", folder.id());
-    args.tokens.give_out(&policy, Role::Witness, address)?;
-    serve(&listener, &folder, Arc::new(Members { policy, folder: folder.clone() }))
+    let (store, id) = (format!("witness:{address}"), directory.id().to_string());
+    global.print(
+        &serde_json::json!({ "store": store, "arbiter": id }),
+        format_args!("{store}: arbiter {id}"),
+    )?;
+    args.tokens.give_out(&policy, Role::Witness, address, global)?;
+    serve(&listener, &directory, Arc::new(Members { policy, directory: directory.clone() }))
         .context("cannot serve on")?;
-    Ok(0)
+    Ok(())
 }

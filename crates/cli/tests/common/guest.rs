@@ -1,24 +1,22 @@
 //! Debian in a VM, with a console to type at.
 
-use super::{Process, eventually, spawn, strings};
+use super::{Host, Process, eventually, spawn, strings, wait_paired};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-pub const BOOT_PATIENCE: Duration = Duration::from_secs(150);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(400);
 
-pub fn image() -> Option<&'static pollux_image::Image> {
-    static IMAGE: OnceLock<Option<pollux_image::Image>> = OnceLock::new();
-    let image = IMAGE.get_or_init(|| {
-        if std::env::var_os("POLLUX_TEST_DEBIAN").is_none() {
-            println!("skipped: set POLLUX_TEST_DEBIAN=1 to test with Debian");
-            return None;
-        }
-        Some(pollux_image::build(&pollux_image::BuildOptions::default(), &mut ()).expect("an image"))
-    });
-    image.as_ref()
+/// The default Debian image; the first call downloads and builds it.
+pub fn image() -> &'static pollux_image::Image {
+    static IMAGE: OnceLock<pollux_image::Image> = OnceLock::new();
+    IMAGE.get_or_init(|| {
+        pollux_testing::require!("apt-get", "mke2fs");
+        pollux_image::build(&pollux_image::BuildOptions::default(), &mut ())
+            .expect("cannot build the Debian image")
+    })
 }
 
 /// A running VM with a console to type at.
@@ -29,11 +27,22 @@ pub struct Vm {
 }
 
 impl Vm {
-    pub fn start(folder: &Path, command: &str, args: &[String]) -> Self {
-        let socket = folder.join("console");
-        let mut words = strings(&[command, "--console", &format!("socket={}", socket.display())]);
-        words.extend(args.iter().cloned());
-        let process = spawn(folder, "vm", &[], &words);
+    /// Starts `pollux COMMAND`, which is `run` or `debug record`.
+    pub fn start(dir: &Path, command: &[&str], args: &[String]) -> Self {
+        Self::attach(dir, |console| spawn(dir, "vm", &[], &[&strings(command), console, args].concat()))
+    }
+
+    /// Starts the primary for the instance `backup`, which waits at `listen`.
+    pub fn protected(dir: &Path, listen: &str, flags: &[String]) -> Self {
+        let vm =
+            Self::attach(dir, |console| Host::default().primary(dir, listen, &[console, flags].concat()));
+        wait_paired(dir);
+        vm
+    }
+
+    fn attach(dir: &Path, start: impl FnOnce(&[String]) -> Process) -> Self {
+        let socket = dir.join("console");
+        let process = start(&strings(&["--console", &format!("socket={}", socket.display())]));
         let console = eventually("the console is there", || UnixStream::connect(&socket).ok());
         console.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
         Self { process, console, seen: String::new() }
@@ -55,7 +64,7 @@ impl Vm {
                 return before;
             }
             assert!(
-                begun.elapsed() < BOOT_PATIENCE,
+                begun.elapsed() < BOOT_TIMEOUT,
                 "{text:?} does not come:\n{}\n{}",
                 self.seen,
                 self.process.log()
@@ -99,4 +108,12 @@ pub fn kernel_args(image: &pollux_image::Image, disk: &Path) -> Vec<String> {
 pub fn fresh_disk(image: &pollux_image::Image, to: PathBuf) -> PathBuf {
     pollux_image::fresh_disk_copy(&image.disk, &to).expect("a copy of the disk");
     to
+}
+
+/// Debian in a pair, with `more` flags for both replicas and `backup_flags` for the backup. Returns the backup, too.
+pub fn debian_pair(dir: &Path, more: &[String], backup_flags: &[String]) -> (Vm, Process) {
+    let flags = |disk: &Path| [&kernel_args(image(), disk), more].concat();
+    let (backup, listen) =
+        Host::default().backup(dir, "backup", &[&flags(&dir.join("backup.img")), backup_flags].concat());
+    (Vm::protected(dir, &listen, &flags(&fresh_disk(image(), dir.join("primary.img")))), backup)
 }

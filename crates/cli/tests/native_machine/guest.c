@@ -79,7 +79,7 @@ static void odd_places(void)
     must(WTERMSIG(status_of_child()) == SIGSEGV);
 }
 
-/* Finds a system call in the host's code, which the filter lets through, and asks for a folder by it. */
+/* Finds a system call in the host's code, which the filter lets through, and creates a directory with it. */
 static void escape(void)
 {
     /* Behind the registers that GS points to is the address at which the host goes on. */
@@ -144,7 +144,7 @@ static void fork_bomb(void)
             memset(malloc(1 << 16), 1, 1 << 16);
 }
 
-/* Each process of a tree changes its memory in all ways, and nobody sees what another has done. */
+/* Each process of a tree changes its memory in all ways, and none sees the changes of another. */
 static void forks(void)
 {
     enum { PAGES = 200 };

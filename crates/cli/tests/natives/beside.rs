@@ -1,19 +1,19 @@
-//! Clients with work that is under way when the blow falls: a download, a lease and a watch, pgbench.
+//! Clients with work that is under way when the fault happens: a download, a lease and a watch, pgbench.
 
+use super::line::{Line, number_behind};
+use super::load::{Course, TIMEOUT, wait_for};
 use crate::common::Process;
-use crate::line::{Line, number_behind};
-use crate::load::{Course, PATIENCE, wait_for};
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 use std::process::Command;
 use std::time::Instant;
 
-/// Seconds after which a lease ends that nobody renews.
+/// Seconds after which a lease expires unless it is renewed.
 const LEASE_S: u64 = 10;
-/// Of pgbench before the blow, and after it, at least.
+/// Of pgbench before the fault, and after it, at least.
 const TRANSACTIONS: u64 = 200;
 
-/// One large file in one request. The blow falls between a quarter and three quarters of it.
+/// One large file in one request. The fault happens between a quarter and three quarters of it.
 pub fn download(course: &Course) -> String {
     let mut line = Line::open(course.at).expect("a connection");
     let sum = line.http("GET /sum", "").expect("the hash that the file was made with");
@@ -21,8 +21,8 @@ pub fn download(course: &Course) -> String {
     let mut hash = Sha256::new();
     for percent in 0..100 {
         match percent {
-            25 => drop(course.allow_blow()),
-            75 => wait_for("the blow", || course.allow_blow().then_some(())),
+            25 => drop(course.allow_fault()),
+            75 => wait_for("the fault", || course.allow_fault().then_some(())),
             _ => {}
         }
         hash.update(line.bytes(len / 100).expect("the download goes on"));
@@ -40,7 +40,7 @@ pub fn lease_and_watch(course: &Course) -> String {
     ask("lease/grant", &format!(r#"{{"ID": 7, "TTL": {LEASE_S}}}"#));
     ask("kv/put", r#"{"key": "aw==", "lease": 7}"#);
     let (mut heard, mut hit_at) = (0, None);
-    wait_for("the lease has outlived the blow", || {
+    wait_for("the lease has outlived the fault", || {
         assert_eq!(number_behind(&ask("lease/keepalive", r#"{"ID": 7}"#), "\"TTL\""), Some(LEASE_S));
         let written = course.last();
         while heard < written {
@@ -54,7 +54,7 @@ pub fn lease_and_watch(course: &Course) -> String {
             }
         }
         let is_over =
-            course.allow_blow() && hit_at.get_or_insert_with(Instant::now).elapsed().as_secs() > LEASE_S;
+            course.allow_fault() && hit_at.get_or_insert_with(Instant::now).elapsed().as_secs() > LEASE_S;
         is_over.then_some(())
     });
     let mut is_there = || number_behind(&ask("kv/range", r#"{"key": "aw=="}"#), "\"count\"") == Some(1);
@@ -80,11 +80,11 @@ pub fn pgbench(course: &Course) -> String {
     line.log_in().expect("a session");
     let mut select = |what: &str| line.query(&format!("select {what}")).expect("an answer");
     let mut rows = || select("count(*) from pgbench_history").parse::<u64>().expect("a number");
-    let before = wait_for("the blow", || (rows() >= TRANSACTIONS && course.allow_blow()).then(&mut rows));
+    let before = wait_for("the fault", || (rows() >= TRANSACTIONS && course.allow_fault()).then(&mut rows));
     wait_for("pgbench goes on", || (rows() >= before + TRANSACTIONS || !bench.is_running()).then_some(()));
     // That is how it hears that its time is over.
     bench.signal(Signal::ALARM);
-    assert!(bench.wait(PATIENCE).is_some_and(|status| status.success()), "{}", bench.log());
+    assert!(bench.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", bench.log());
     let told = number_behind(bench.log().as_bytes(), "actually processed").expect("a report");
     assert_eq!(rows(), told);
     let moved = select("sum(delta) from pgbench_history");

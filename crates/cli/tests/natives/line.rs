@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// An answer that takes longer is lost.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(120);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What stands before the body of an HTTP answer.
 pub struct Head {
@@ -22,7 +22,7 @@ pub struct Line {
 impl Line {
     pub fn open(service: SocketAddr) -> Option<Self> {
         let stream = TcpStream::connect(service).ok()?;
-        stream.set_read_timeout(Some(ANSWER_PATIENCE)).ok()?;
+        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).ok()?;
         stream.set_nodelay(true).ok()?;
         Some(Self { stream: BufReader::new(stream) })
     }
@@ -40,7 +40,7 @@ impl Line {
     pub fn hears_within(&mut self, seconds: u64) -> Option<()> {
         self.stream.get_ref().set_read_timeout(Some(Duration::from_secs(seconds))).ok()?;
         self.stream.fill_buf().ok()?;
-        self.stream.get_ref().set_read_timeout(Some(ANSWER_PATIENCE)).ok()
+        self.stream.get_ref().set_read_timeout(Some(ANSWER_TIMEOUT)).ok()
     }
 
     pub fn bytes(&mut self, len: usize) -> Option<Vec<u8>> {

@@ -3,16 +3,16 @@
 //! Every answer must be the one before it plus one, over one connection that is never made anew: so none may be lost,
 //! repeated, or of another course of things.
 
+use super::line::Line;
+use super::services::Service;
 use crate::common::Process;
-use crate::line::Line;
-use crate::services::Service;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 /// For whatever is waited for, on a busy host.
-pub const PATIENCE: Duration = Duration::from_secs(600);
-/// Answers before the blow, and after it, at least.
+pub const TIMEOUT: Duration = Duration::from_secs(600);
+/// Answers before the fault, and after it, at least.
 const ANSWERS: u64 = 200;
 /// Between two questions beyond these: the other clients are to have the processor.
 const REST: Duration = Duration::from_millis(20);
@@ -27,8 +27,8 @@ pub struct Course {
 }
 
 impl Course {
-    /// Lets the blow fall, and says whether it has.
-    pub fn allow_blow(&self) -> bool {
+    /// Lets the fault happen, and says whether it has.
+    pub fn allow_fault(&self) -> bool {
         self.is_amid.store(true, SeqCst);
         self.is_hit.load(SeqCst)
     }
@@ -45,22 +45,22 @@ pub fn wait_for<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = ready() {
             return value;
         }
-        assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// What the clients have seen.
 pub struct Seen {
-    /// Before the blow, and from it on.
+    /// Before the fault, and from it on.
     pub answers: [u64; 2],
-    /// The longest wait for one from the blow on.
+    /// The longest wait for one from the fault on.
     pub gap: Duration,
     pub beside: String,
 }
 
 /// Loads the program that `process` runs.
-pub fn load(service: &Service, at: SocketAddr, process: &mut Process, blow: fn(&Process)) -> Seen {
+pub fn load(service: &Service, at: SocketAddr, process: &mut Process, fault: fn(&Process)) -> Seen {
     let (mut line, first) = wait_for("the program answers", || {
         assert!(process.is_running(), "the program has ended");
         let mut line = Line::open(at)?;
@@ -87,8 +87,8 @@ pub fn load(service: &Service, at: SocketAddr, process: &mut Process, blow: fn(&
     let (before, _) = count_until(&|n| n >= ANSWERS && (course.is_amid.load(SeqCst) || others.is_finished()));
     // From a thread, so that it falls wherever a request happens to be.
     let (during, gap) = std::thread::scope(|scope| {
-        let blow = scope.spawn(|| blow(process));
-        count_until(&|_| blow.is_finished())
+        let fault = scope.spawn(|| fault(process));
+        count_until(&|_| fault.is_finished())
     });
     course.is_hit.store(true, SeqCst);
     let (after, longest) = count_until(&|n| n >= ANSWERS && others.is_finished());

@@ -1,12 +1,12 @@
 //! The programs: their packages, how they are started, and how a client counts with each.
 
-use crate::beside;
-use crate::line::{Line, number_behind};
-use crate::load::Course;
+use super::beside;
+use super::line::{Line, number_behind};
+use super::load::Course;
 
 /// A program, and its clients.
 pub struct Service {
-    /// For `POLLUX_TEST_PROGRAMS`.
+    /// The name by which a test selects the program.
     pub name: &'static str,
     /// For the table.
     pub title: &'static str,

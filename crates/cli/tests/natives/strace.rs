@@ -5,11 +5,10 @@
 //! the option of a socket), and its outcome, which is `ok` or the error. So is the outcome for each path that both have
 //! opened. A kind that only one side has must stand in `strace.known`, with the reason.
 
-use crate::common::{Process, free};
-use crate::load::load;
-use crate::{SMALL_BYTES, Trial, cores};
+use super::load::load;
+use super::{SMALL_BYTES, Trial, cores};
+use crate::common::Process;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 const KNOWN: &str = include_str!("strace.known");
@@ -110,13 +109,14 @@ fn is_known(difference: &str) -> bool {
 }
 
 fn on_host(trial: &Trial<'_>) -> Told {
-    let (at, log) = (free().parse::<SocketAddr>().expect("an address"), trial.folder.join("host.console"));
+    let at = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let log = trial.dir.join("host.console");
     let console = std::fs::File::create(&log).expect("a file");
     let mut command = Command::new("unshare");
     // One core, as in the machine: programs start threads by the number of them.
     command.args(["--mount", "--pid", "--ipc", "--uts", "--kill-child"]).args(&cores()[0]);
     command.args(["sh", "-ec", ON_HOST]).arg(&trial.root).arg(trial.service.user);
-    command.args(trial.command("127.0.0.1", at.port(), SMALL_BYTES)).current_dir(trial.folder);
+    command.args(trial.command("127.0.0.1", at.port(), SMALL_BYTES)).current_dir(trial.dir);
     command.stdin(Stdio::null()).stdout(console.try_clone().expect("a file")).stderr(console);
     let mut process = Process { child: command.spawn().expect("this host has unshare"), log };
     load(trial.service, at, &mut process, |_| ());

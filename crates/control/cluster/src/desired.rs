@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The newest format of a VM's record that this version reads. A host writes no record of a newer one: what it does not
 /// know of would be lost.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// A host's name in its cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ pub struct Host {
 /// What an operator wants of a VM as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Wanted {
+pub enum DesiredState {
     /// It runs.
     Running,
     /// It does not.
@@ -67,19 +67,6 @@ pub enum Wanted {
     Stopped,
     /// It is no more, and neither are its disks.
     Deleted,
-}
-
-/// Whether a VM is to have a backup.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Protection {
-    /// Always.
-    #[default]
-    On,
-    /// Not until somebody says so again.
-    Paused,
-    /// Never.
-    Off,
 }
 
 /// Who is to be the backup. A number names one attempt at one process, and is never given again.
@@ -144,6 +131,17 @@ pub struct Done {
     pub failure: Option<String>,
 }
 
+/// The parts of a workload's specification that decide its placement.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Needs {
+    /// The memory of each replica.
+    pub memory_bytes: u64,
+    /// Whether the workload needs a backup.
+    pub backup: bool,
+    /// Hosts for backups, best first.
+    pub prefer: Vec<HostName>,
+}
+
 /// A VM: what is wanted of it, and what has been decided.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Vm {
@@ -151,21 +149,17 @@ pub struct Vm {
     pub format: u32,
     /// Its name.
     pub name: VmName,
-    /// Its RAM, which each replica needs.
-    pub memory_bytes: u64,
-    /// Its machine, for whoever starts it.
-    pub description: String,
+    /// What the specification in the same record demands. It is derived from that, and not stored.
+    #[serde(skip)]
+    pub needs: Needs,
     /// Whether it is to run.
-    pub wanted: Wanted,
-    /// How many seconds its guest may take to shut down, if that was said.
+    pub wanted: DesiredState,
+    /// How many milliseconds its guest may take to shut down.
     #[serde(default)]
-    pub stop_within_s: Option<u64>,
-    /// Whether it is to have a backup.
+    pub stop_timeout_ms: u64,
+    /// An operator has started it, and it has not had a backup since. If it needs one, its guest does not run until then.
     #[serde(default)]
-    pub protection: Protection,
-    /// Where its replicas are best, the best first.
-    #[serde(default)]
-    pub prefer: Vec<HostName>,
+    pub awaits_backup: bool,
     /// Where it was made, or ran last: there its newest disks are.
     pub home: HostName,
     /// Whether it has a backup, as of the last that was seen.
@@ -203,19 +197,48 @@ impl Vm {
     }
 }
 
-/// Something that has happened to a VM.
+/// Something that has happened to a workload or a host.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// One word for programs.
-    pub what: String,
-    /// One sentence for people.
+    pub kind: EventKind,
+    /// One sentence for an operator.
     pub text: String,
 }
 
 impl Event {
-    /// A word and its sentence.
+    /// An event of `kind`.
     #[must_use]
-    pub fn new(what: &str, text: String) -> Self {
-        Self { what: what.into(), text }
+    pub fn new(kind: EventKind, text: String) -> Self {
+        Self { kind, text }
     }
+}
+
+/// What an [`Event`] reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EventKind {
+    Created,
+    Started,
+    StartFailed,
+    /// The workload was started again because all its replicas were lost.
+    Restarted,
+    /// The primary is on another host, after a failover or a switchover.
+    Moved,
+    /// A host was chosen for the backup.
+    BackupRequested,
+    /// The chosen host did not become the backup.
+    BackupFailed,
+    BackupLost,
+    Protected,
+    Unprotected,
+    /// The guest has exited on its own.
+    Exited,
+    Stopped,
+    TaskDone,
+    TaskFailed,
+    /// An observer has found a problem in the guest.
+    Finding,
+    FindingsCleared,
+    HostDown,
+    HostUp,
 }

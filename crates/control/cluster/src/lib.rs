@@ -1,11 +1,11 @@
 //! What a cluster of hosts wants of each VM, what its hosts say, and what to do next: sans-I/O.
 //!
-//! Every host feeds the same records to its own [`Steward`] and carries out the [`Step`]s that it is given. There is no
+//! Every host feeds the same records to its own [`Reconciler`] and carries out the [`Step`]s that it is given. There is no
 //! leader: the host on which a VM runs decides for it, and while it runs nowhere the one that has its newest disks. A
 //! decision is a record that is written only if nobody has changed it, so two who decide at once do no harm; and none of
 //! this is what keeps a VM from running twice. That is the arbiter's work, under every start, join and takeover.
 //!
-//! Order of calls: [`Steward::hear`] with all that was read, then [`Steward::next`] for each VM; the steps may fail, or
+//! Order of calls: [`Reconciler::hear`] with all that was read, then [`Reconciler::next`] for each VM; the steps may fail, or
 //! be carried out and their answers be lost, and are then simply given again.
 //!
 //! Not here: processes, sockets, the store, a clock (`pollux-daemon`); who may run a VM (`pollux-arbiter`).
@@ -16,18 +16,18 @@
 extern crate alloc;
 
 mod desired;
+mod diagnosis;
 mod placement;
+mod reconciler;
 mod report;
-mod steward;
 mod task;
 mod view;
-mod why;
 
 pub use desired::{
-    Backup, Done, Event, FORMAT, Host, HostName, Protection, Task, TaskKind, Vm, VmName, Wanted,
+    Backup, DesiredState, Done, Event, EventKind, FORMAT, Host, HostName, Needs, Task, TaskKind, Vm, VmName,
 };
-pub use placement::{Obstacle, REPLICAS_PER_CPU_MAX, free_memory_bytes, may_host, place};
-pub use report::{Place, Progress, Replica, Report, SPEAKS, Setback, Speaks};
-pub use steward::{LOST_AFTER, PARTITION_PATIENCE, Step, Steward};
+pub use diagnosis::{Diagnosis, State};
+pub use placement::{REPLICAS_PER_CPU_MAX, RejectReason, free_memory_bytes, may_host, place};
+pub use reconciler::{LOST_AFTER, PARTITION_PATIENCE, Reconciler, Step};
+pub use report::{FailedAttempt, Progress, Replica, ReplicaState, Report, SPEAKS, VersionRange};
 pub use view::{Standing, View};
-pub use why::{State, Why};

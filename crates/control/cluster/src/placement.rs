@@ -3,7 +3,7 @@
 //! Invariant: never both replicas on one host, nor in one rack; whatever speaks against a host is said by name.
 
 use crate::desired::{Host, HostName, Vm};
-use crate::report::{Report, Speaks};
+use crate::report::{Report, VersionRange};
 use crate::view::View;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -15,12 +15,12 @@ pub const REPLICAS_PER_CPU_MAX: u32 = 8;
 
 /// What speaks against a host.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Obstacle {
+pub enum RejectReason {
     /// It is the live side's.
-    #[error("the VM itself runs there")]
+    #[error("the primary is there")]
     Same,
     /// The live side's rack.
-    #[error("it is in rack {0}, as the VM itself")]
+    #[error("it is in rack {0}, like the primary")]
     Rack(String),
     /// It has not been heard.
     #[error("it is away: its daemon has not said anything lately")]
@@ -29,10 +29,10 @@ pub enum Obstacle {
     #[error("there is no such host in this cluster")]
     Unknown,
     /// Its operator wants it empty.
-    #[error("it is being drained (pollux drain {0} --undo ends that)")]
+    #[error("it is being drained (pollux cluster drain {0} --undo ends that)")]
     Drains(HostName),
     /// The live side's version is too far from its own.
-    #[error("it runs {software}, which is too {age} for the VM's host: {todo}")]
+    #[error("it runs {software}, which is too {age} for the primary's host: {todo}")]
     Version {
         /// What it runs.
         software: String,
@@ -42,7 +42,7 @@ pub enum Obstacle {
         todo: &'static str,
     },
     /// No room.
-    #[error("it has {free_mib} MiB of memory left for VMs, and the VM needs {needed_mib}")]
+    #[error("it has {free_mib} MiB of memory left, and the workload needs {needed_mib}")]
     Memory {
         /// What is left.
         free_mib: u64,
@@ -69,48 +69,48 @@ pub fn may_host(
     beside: &HostName,
     host: &HostName,
     lately: Duration,
-) -> Result<(), Obstacle> {
+) -> Result<(), RejectReason> {
     if host == beside {
-        return Err(Obstacle::Same);
+        return Err(RejectReason::Same);
     }
-    let Some(member) = view.hosts.get(host) else { return Err(Obstacle::Unknown) };
+    let Some(member) = view.hosts.get(host) else { return Err(RejectReason::Unknown) };
     let rack = |member: &Host| member.rack.clone();
     if let Some(shared) =
         rack(member).filter(|own| view.hosts.get(beside).and_then(rack).as_ref() == Some(own))
     {
-        return Err(Obstacle::Rack(shared));
+        return Err(RejectReason::Rack(shared));
     }
     if member.drains {
-        return Err(Obstacle::Drains(host.clone()));
+        return Err(RejectReason::Drains(host.clone()));
     }
     let heard = view.is_alive(host) && view.silence.get(host).is_some_and(|silence| *silence < lately);
-    let Some(report) = view.reports.get(host).filter(|_| heard) else { return Err(Obstacle::Away) };
+    let Some(report) = view.reports.get(host).filter(|_| heard) else { return Err(RejectReason::Away) };
     let speaks = view.reports.get(beside).map_or(report.speaks, |report| report.speaks);
     if let Some(obstacle) = too_far(report, speaks) {
         return Err(obstacle);
     }
     let free = free_memory_bytes(view, host, vm);
-    if free < vm.memory_bytes {
-        return Err(Obstacle::Memory { free_mib: free >> 20, needed_mib: vm.memory_bytes >> 20 });
+    if free < vm.needs.memory_bytes {
+        return Err(RejectReason::Memory { free_mib: free >> 20, needed_mib: vm.needs.memory_bytes >> 20 });
     }
     let replicas = others(view, host, vm).count() as u32;
     if replicas >= report.cpus.saturating_mul(REPLICAS_PER_CPU_MAX) {
-        return Err(Obstacle::Cpus { replicas, cpus: report.cpus });
+        return Err(RejectReason::Cpus { replicas, cpus: report.cpus });
     }
     let setbacks = view.replica(beside, &vm.name).map(|live| &live.setbacks);
     match setbacks.into_iter().flatten().find(|setback| setback.host == *host) {
-        Some(setback) => Err(Obstacle::Failed(setback.why.clone())),
+        Some(setback) => Err(RejectReason::Failed(setback.why.clone())),
         None => Ok(()),
     }
 }
 
-fn too_far(report: &Report, beside: Speaks) -> Option<Obstacle> {
+fn too_far(report: &Report, beside: VersionRange) -> Option<RejectReason> {
     let (age, todo) = match report.speaks {
         own if own.meets(beside) => return None,
         own if own.newest < beside.oldest => ("old", "upgrade it"),
         _ => ("new", "upgrade the VM's host"),
     };
-    Some(Obstacle::Version { software: report.software.to_string(), age, todo })
+    Some(RejectReason::Version { software: report.software.to_string(), age, todo })
 }
 
 /// The other VMs that have, or are about to have, a replica on a host.
@@ -126,7 +126,7 @@ fn others<'a>(view: &'a View, host: &'a HostName, vm: &'a Vm) -> impl Iterator<I
 /// The memory that a host has left for `vm`.
 #[must_use]
 pub fn free_memory_bytes(view: &View, host: &HostName, vm: &Vm) -> u64 {
-    let taken = others(view, host, vm).map(|other| other.memory_bytes).sum();
+    let taken = others(view, host, vm).map(|other| other.needs.memory_bytes).sum();
     view.reports.get(host).map_or(0, |report| report.memory_bytes.saturating_sub(taken))
 }
 
@@ -137,7 +137,7 @@ pub fn place(
     vm: &Vm,
     beside: &HostName,
     lately: Duration,
-) -> Result<HostName, Vec<(HostName, Obstacle)>> {
+) -> Result<HostName, Vec<(HostName, RejectReason)>> {
     let mut obstacles = Vec::new();
     let mut fit = Vec::new();
     for host in view.hosts.keys() {
@@ -147,7 +147,7 @@ pub fn place(
         }
     }
     let rank = |host: &&&HostName| {
-        let preferred = vm.prefer.iter().position(|other| other == **host).unwrap_or(usize::MAX);
+        let preferred = vm.needs.prefer.iter().position(|other| other == **host).unwrap_or(usize::MAX);
         let is_new_to_it = view.replica(host, &vm.name).is_none();
         (preferred, is_new_to_it, others(view, host, vm).count(), Reverse(free_memory_bytes(view, host, vm)))
     };

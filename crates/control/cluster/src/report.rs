@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The versions of what replicas say to each other that somebody understands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Speaks {
+pub struct VersionRange {
     /// The oldest.
     pub oldest: u32,
     /// The newest.
@@ -17,9 +17,9 @@ pub struct Speaks {
 
 /// What this version understands: machines of its own revision (`pollux_types::REVISION`), for two replicas of different ones
 /// would part.
-pub const SPEAKS: Speaks = Speaks { oldest: 5, newest: 5 };
+pub const SPEAKS: VersionRange = VersionRange { oldest: 5, newest: 5 };
 
-impl Speaks {
+impl VersionRange {
     /// Whether there is a version that both understand.
     #[must_use]
     pub fn meets(self, other: Self) -> bool {
@@ -39,7 +39,7 @@ pub struct Report {
     /// What it runs.
     pub software: String,
     /// What its replicas understand.
-    pub speaks: Speaks,
+    pub speaks: VersionRange,
     /// Memory for VMs.
     pub memory_bytes: u64,
     /// Processors.
@@ -56,22 +56,19 @@ pub struct Replica {
     /// The newest number that was started here.
     pub number: u64,
     /// What has become of it.
-    pub place: Place,
+    pub place: ReplicaState,
     /// Where it waits, or waited, for its live side.
     #[serde(default)]
     pub address: Option<String>,
     /// Attempts of this live side to get a backup that came to nothing, the newest of each host.
     #[serde(default)]
-    pub setbacks: Vec<Setback>,
-    /// What is wrong in its guest, if somebody watches that. For its own host alone, which tells the events.
-    #[serde(skip)]
-    pub findings: Option<Vec<String>>,
+    pub setbacks: Vec<FailedAttempt>,
 }
 
 /// What a process of a VM is.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
-pub enum Place {
+pub enum ReplicaState {
     /// Not there: never started, or ended. Its disks may be.
     #[default]
     Absent,
@@ -126,14 +123,14 @@ pub struct Progress {
 
 /// An attempt to get a backup that came to nothing.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Setback {
+pub struct FailedAttempt {
     /// On which host.
     pub host: HostName,
     /// Why.
     pub why: String,
 }
 
-impl Place {
+impl ReplicaState {
     /// Whether there is a process.
     #[must_use]
     pub fn is_running(&self) -> bool {

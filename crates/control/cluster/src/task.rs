@@ -1,12 +1,12 @@
 //! What is to be done once: where each task wants the replicas, and when it is done.
 
-use crate::desired::{Done, Event, HostName, Task, TaskKind, Vm};
-use crate::steward::{Aim, Step, Steward, record};
+use crate::desired::{Done, Event, EventKind, HostName, Task, TaskKind, Vm};
+use crate::reconciler::{Aim, Reconciler, Step, record};
 use crate::view::{Live, View};
 use alloc::format;
 use alloc::string::String;
 
-impl Steward {
+impl Reconciler {
     /// Where the VM that runs here is to be; or the step that a task asks for at once.
     pub(crate) fn aim(&self, view: &View, vm: &Vm, live: Live<'_>) -> Result<Aim, Step> {
         let leaves = view.hosts.get(self.me()).is_some_and(|host| host.drains);
@@ -53,8 +53,10 @@ impl Steward {
 
 fn ended_task(vm: &Vm, task: &Task, failure: Option<String>) -> Step {
     let (what, text) = match &failure {
-        None => ("task-done", format!("task {} of {} is done", task.number, vm.name)),
-        Some(why) => ("task-failed", format!("task {} of {} cannot be done: {why}", task.number, vm.name)),
+        None => (EventKind::TaskDone, format!("task {} of {} is done", task.number, vm.name)),
+        Some(why) => {
+            (EventKind::TaskFailed, format!("task {} of {} cannot be done: {why}", task.number, vm.name))
+        }
     };
     let done = Some(Done { task: task.number, failure });
     record(Vm { task: None, done, ..vm.clone() }, Some(Event::new(what, text)))

@@ -1,8 +1,8 @@
 //! All that one host knows of its cluster at one moment. It may be old, and each record in it of another age.
 
 use crate::desired::{Host, HostName, Vm, VmName};
-use crate::report::{Place, Replica, Report};
-use crate::steward::LOST_AFTER;
+use crate::reconciler::LOST_AFTER;
+use crate::report::{Replica, ReplicaState, Report};
 use alloc::collections::BTreeMap;
 use core::time::Duration;
 
@@ -49,7 +49,7 @@ pub struct View {
     pub vms: BTreeMap<VmName, Vm>,
     /// What the arbiter says, where it was asked.
     pub standings: BTreeMap<VmName, Standing>,
-    /// How long ago each host was heard; [`crate::Steward::hear`] fills it in. One that is not in it never was.
+    /// How long ago each host was heard; [`crate::Reconciler::hear`] fills it in. One that is not in it never was.
     pub silence: BTreeMap<HostName, Duration>,
 }
 
@@ -91,7 +91,7 @@ impl View {
     /// The live side of a VM: of two that say so, the one in the newer generation, for the other one's report is old.
     pub(crate) fn live<'a>(&'a self, vm: &'a VmName) -> Option<Live<'a>> {
         let live = self.replicas(vm).filter_map(|(host, replica)| match &replica.place {
-            Place::Live { generation, backup, clone, failure } => Some(Live {
+            ReplicaState::Live { generation, backup, clone, failure } => Some(Live {
                 host,
                 replica,
                 generation: *generation,

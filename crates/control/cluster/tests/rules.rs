@@ -51,19 +51,26 @@ fn a_daemon_that_is_gone_costs_no_vm_its_protection() {
     let at = [world.runs_on("vm"), world.backed_up_on("vm")].map(|at| at.expect("it is protected"));
     world.steps.clear();
     for host in &at {
-        world.machine(&host.0).steward = None;
+        world.machine(&host.0).reconciler = None;
     }
     world.run(Duration::from_secs(60), |_| false);
     assert_eq!(world.steps, [], "and nobody starts another backup");
     let other = ["a", "b", "c"].map(host).into_iter().find(|host| !at.contains(host)).expect("three");
     let why = world.why(&other.0, "vm");
-    assert!(why.todo.contains("bring") && why.cause.contains("away"), "nobody can see it: {why:?}");
-    world.machine(&at[1].0).steward = Some(Steward::new(at[1].clone()));
+    assert!(
+        why.hint.as_deref().unwrap_or_default().contains("bring") && why.cause.contains("away"),
+        "nobody can see it: {why:?}"
+    );
+    world.machine(&at[1].0).reconciler = Some(Reconciler::new(at[1].clone()));
     world.run(Duration::from_secs(5), |_| false);
     let why = world.why(&other.0, "vm");
-    assert!(why.state == State::Protected && why.todo.contains("pollux host start"), "{why:?}");
+    assert!(
+        why.state == State::Protected
+            && why.hint.as_deref().unwrap_or_default().contains("pollux serve daemon --detach"),
+        "{why:?}"
+    );
     for host in &at {
-        world.machine(&host.0).steward = Some(Steward::new(host.clone()));
+        world.machine(&host.0).reconciler = Some(Reconciler::new(host.clone()));
     }
     world.run(Duration::from_secs(20), |_| false);
     assert_eq!(world.steps, [], "nor when they are back");
@@ -134,8 +141,8 @@ fn a_process_that_dies_alone_is_started_again_and_a_guest_that_shuts_down_is_not
     world.stop(&host("a"), &vm_name("vm"));
     world.run(Duration::from_secs(20), |_| false);
     assert_eq!(world.runs_on("vm"), None);
-    assert_eq!(world.vm("vm").wanted, Wanted::Stopped);
-    assert!(world.why("a", "vm").cause.contains("shut down"));
+    assert_eq!(world.vm("vm").wanted, DesiredState::Stopped);
+    assert!(world.why("a", "vm").cause.contains("exited"));
 }
 
 #[test]
@@ -147,12 +154,12 @@ fn a_start_that_was_cut_off_before_the_vm_ran_is_made_again() {
     assert!(world.run(SOON, |world| world.runs_on("vm").is_some()), "{}", world.describe());
     world.run(Duration::from_secs(2), |_| false);
     // The same of a later start.
-    world.vm("vm").wanted = Wanted::Stopped;
+    world.vm("vm").wanted = DesiredState::Stopped;
     assert!(world.run(SOON, |world| world.runs_on("vm").is_none()));
     world.run(Duration::from_secs(2), |_| false);
     let vm = world.vm("vm");
     let number = vm.take_number();
-    (vm.wanted, vm.start) = (Wanted::Running, Some(number));
+    (vm.wanted, vm.start) = (DesiredState::Running, Some(number));
     world.machine("a").disks.get_mut(&vm_name("vm")).expect("there").0 = number;
     let runs = world.run(Duration::from_secs(20), |world| world.runs_on("vm").is_some());
     assert!(runs, "{}", world.describe());
@@ -177,13 +184,13 @@ fn a_vm_that_may_still_run_is_not_called_stopped() {
     let mut world = three();
     let at = world.runs_on("vm").expect("it runs");
     let other = ["a", "b", "c"].into_iter().find(|name| *name != at.0).expect("three");
-    world.machine(&at.0).steward = None;
+    world.machine(&at.0).reconciler = None;
     world.run(Duration::from_secs(5), |_| false);
-    world.vm("vm").wanted = Wanted::Stopped;
+    world.vm("vm").wanted = DesiredState::Stopped;
     world.run(Duration::from_secs(10), |_| false);
     let why = world.why(other, "vm");
     assert!(why.state != State::Stopped && world.runs_on("vm").is_some(), "{why:?}");
-    world.machine(&at.0).steward = Some(Steward::new(at.clone()));
+    world.machine(&at.0).reconciler = Some(Reconciler::new(at.clone()));
     assert!(world.run(SOON, |world| world.runs_on("vm").is_none()));
     world.run(Duration::from_secs(2), |_| false);
     assert_eq!(world.why(other, "vm").state, State::Stopped);
@@ -196,7 +203,7 @@ fn a_vm_whose_host_never_comes_back_can_be_deleted() {
     assert!(world.run(SOON, |world| world.runs_on("vm").is_some()));
     world.run(Duration::from_secs(2), |_| false);
     ["a", "b"].iter().for_each(|name| world.kill_host(name));
-    world.vm("vm").wanted = Wanted::Deleted;
+    world.vm("vm").wanted = DesiredState::Deleted;
     world.start_host("b");
     world.run(Duration::from_secs(10), |_| false);
     assert!(world.is_recorded("vm"), "its disks are still on a");
@@ -212,7 +219,7 @@ fn a_vm_that_its_backup_is_about_to_take_over_is_not_started_anew() {
             [world.runs_on("vm"), world.backed_up_on("vm")].map(|at| at.expect("protected"));
         world.machine(&first.0).processes.clear();
         assert!(world.run(SOON, |world| world.runs_on("vm") == Some(second.clone())), "{}", world.describe());
-        assert!(!world.events.iter().any(|event| event.what == "restarted"));
+        assert!(!world.events.iter().any(|event| event.kind == EventKind::Restarted));
     }
 }
 
@@ -224,7 +231,7 @@ fn a_drained_host_is_left_by_live_sides_without_a_gap_and_by_backups() {
         ["a", "b", "c"].map(host).into_iter().find(|h| ![&first, &second].contains(&h)).expect("three");
     world.member(&first.0).drains = true;
     assert!(comes_to(&mut world, &second.0, &third.0), "{}", world.describe());
-    let restarts = world.events.iter().filter(|event| event.what == "restarted").count();
+    let restarts = world.events.iter().filter(|event| event.kind == EventKind::Restarted).count();
     assert_eq!(restarts, 0, "it has moved and was not started anew");
     world.member(&first.0).drains = false;
     world.member(&third.0).drains = true;
@@ -259,7 +266,7 @@ fn a_replica_goes_where_it_is_told_and_a_task_says_when_it_is_done_or_why_it_can
 #[test]
 fn a_vm_that_is_not_to_be_protected_has_no_backup_and_still_leaves_a_drained_host() {
     let mut world = three();
-    world.vm("vm").protection = Protection::Paused;
+    world.vm("vm").needs.backup = false;
     assert!(world.run(SOON, |world| world.backed_up_on("vm").is_none()));
     world.run(Duration::from_secs(5), |_| false);
     let at = world.runs_on("vm").expect("it runs");
@@ -269,9 +276,9 @@ fn a_vm_that_is_not_to_be_protected_has_no_backup_and_still_leaves_a_drained_hos
     assert!(moved, "{}", world.describe());
     world.run(Duration::from_secs(10), |_| false);
     assert_eq!(world.backed_up_on("vm"), None);
-    world.vm("vm").wanted = Wanted::Stopped;
+    world.vm("vm").wanted = DesiredState::Stopped;
     assert!(world.run(SOON, |world| world.runs_on("vm").is_none()));
-    world.vm("vm").wanted = Wanted::Deleted;
+    world.vm("vm").wanted = DesiredState::Deleted;
     world.run(SOON, |_| false);
     assert!(world.machines.values().all(|machine| machine.disks.is_empty()), "{}", world.describe());
 }
@@ -279,8 +286,8 @@ fn a_vm_that_is_not_to_be_protected_has_no_backup_and_still_leaves_a_drained_hos
 #[test]
 fn a_vm_that_is_about_to_go_on_at_its_backup_is_not_called_protected() {
     let mut view = View::default();
-    let vm = Vm { name: vm_name("vm"), wanted: Wanted::Running, home: host("a"), ..Vm::default() };
-    for (name, place) in [("a", Place::Absent), ("b", Place::Backup { generation: 1 })] {
+    let vm = Vm { name: vm_name("vm"), wanted: DesiredState::Running, home: host("a"), ..Vm::default() };
+    for (name, place) in [("a", ReplicaState::Absent), ("b", ReplicaState::Backup { generation: 1 })] {
         let replica = Replica { vm: vm.name.clone(), place, ..Replica::default() };
         view.reports.insert(host(name), Report { replicas: vec![replica], ..Report::default() });
         view.silence.insert(host(name), Duration::ZERO);
@@ -311,8 +318,12 @@ fn whatever_speaks_against_a_host_is_said_by_name() {
         view.reports.insert(name.clone(), report);
         view.silence.insert(name, Duration::ZERO);
     }
-    let vm = Vm { name: vm_name("vm"), memory_bytes: 600 << 20, ..Vm::default() };
-    let newer = Speaks { oldest: SPEAKS.newest + 1, newest: SPEAKS.newest + 2 };
+    let vm = Vm {
+        name: vm_name("vm"),
+        needs: Needs { memory_bytes: 600 << 20, backup: true, prefer: Vec::new() },
+        ..Vm::default()
+    };
+    let newer = VersionRange { oldest: SPEAKS.newest + 1, newest: SPEAKS.newest + 2 };
     view.reports.get_mut(&host("d")).expect("there").speaks = newer;
     view.silence.remove(&host("e"));
     let other = Vm {
@@ -325,7 +336,7 @@ fn whatever_speaks_against_a_host_is_said_by_name() {
         may_host(view, &vm, &host("a"), &host(at), LOST_AFTER).map_err(|error| error.to_string())
     };
     for (at, word) in [
-        ("a", "runs there"),
+        ("a", "primary is there"),
         ("b", "rack x"),
         ("c", "drained"),
         ("d", "too new"),
@@ -345,10 +356,10 @@ fn whatever_speaks_against_a_host_is_said_by_name() {
 fn a_host_that_is_preferred_comes_first_then_one_that_has_the_disks_then_the_emptiest() {
     let mut world = World::new(11, &[("a", None), ("b", None), ("c", None), ("d", None)]);
     world.create("vm", "a");
-    world.vm("vm").prefer = vec![host("c"), host("b")];
+    world.vm("vm").needs.prefer = vec![host("c"), host("b")];
     assert!(comes_to(&mut world, "a", "c"));
     world.run(Duration::from_secs(2), |_| false);
-    world.vm("vm").prefer.clear();
+    world.vm("vm").needs.prefer.clear();
     world.machine("c").processes.clear();
     world.run(Duration::from_secs(1), |_| false);
     assert!(comes_to(&mut world, "a", "c"), "most of the disk is there: {}", world.describe());
@@ -362,7 +373,7 @@ fn a_record_that_is_newer_than_this_version_is_left_alone_and_one_that_is_older_
     let at = world.runs_on("vm").expect("it runs");
     world.run(Duration::from_secs(10), |_| false);
     assert_eq!(world.steps, []);
-    assert!(world.why(&at.0, "vm").todo.contains("upgrade"));
+    assert!(world.why(&at.0, "vm").hint.as_deref().unwrap_or_default().contains("upgrade"));
     // As from a store that was restored from an old copy.
     let vm = world.vm("vm");
     (vm.format, vm.last_number, vm.backup, vm.start) = (FORMAT, 0, None, None);
@@ -375,11 +386,11 @@ fn a_record_that_is_newer_than_this_version_is_left_alone_and_one_that_is_older_
 #[test]
 fn a_host_is_lost_by_its_silence_however_long_its_last_word_stands_in_the_store() {
     let says = |name: &str, beat| Report { host: host(name), beat, ..Report::default() };
-    let mut steward = Steward::new(host("a"));
+    let mut reconciler = Reconciler::new(host("a"));
     let mut is_alive = |now: Duration, beat| {
         let mut view = View::default();
         view.reports.extend([says("a", 1), says("b", beat)].map(|report| (report.host.clone(), report)));
-        steward.hear(now, &mut view);
+        reconciler.hear(now, &mut view);
         view.is_alive(&host("b"))
     };
     // Who has just started cannot tell how old that is.
@@ -398,5 +409,5 @@ fn a_host_is_lost_by_its_silence_however_long_its_last_word_stands_in_the_store(
 #[test]
 fn hosts_whose_machines_do_something_else_make_no_pair() {
     let revision = pollux_types::REVISION;
-    assert_eq!(SPEAKS, Speaks { oldest: revision, newest: revision }, "one number, said in two crates");
+    assert_eq!(SPEAKS, VersionRange { oldest: revision, newest: revision }, "one number, said in two crates");
 }

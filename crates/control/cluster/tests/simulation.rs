@@ -59,15 +59,14 @@ fn blow(world: &mut World) {
     match world.random.below(15) {
         0 | 1 => world.kill_host(name),
         2 | 3 => world.start_host(name),
-        4 => world.machine(name).steward = None,
-        5 if world.machine(name).is_up => world.machine(name).steward = Some(Steward::new(host(name))),
+        4 => world.machine(name).reconciler = None,
+        5 if world.machine(name).is_up => world.machine(name).reconciler = Some(Reconciler::new(host(name))),
         6 => drop(world.machine(name).processes.remove(&vm_name(vm))),
         7 => world.machine(name).is_cut ^= true,
         8 => world.is_store_up ^= true,
         9 => world.member(name).drains ^= true,
         10 => {
-            let protection = [Protection::On, Protection::Paused, Protection::Off];
-            world.vm(vm).protection = protection[world.random.below(3) as usize];
+            world.vm(vm).needs.backup = world.random.below(3) == 0;
         }
         11 => {
             let at = world.runs_on(vm);
@@ -90,11 +89,11 @@ fn blow(world: &mut World) {
     }
 }
 
-/// What `pollux vm start` does.
+/// What `pollux start` does.
 fn start(world: &mut World, vm: &str) {
     let vm = world.vm(vm);
-    if vm.wanted != Wanted::Running {
-        vm.wanted = Wanted::Running;
+    if vm.wanted != DesiredState::Running {
+        vm.wanted = DesiredState::Running;
         vm.start = Some(vm.take_number());
     }
 }
@@ -104,11 +103,11 @@ fn heal(world: &mut World) {
     for name in HOSTS {
         world.start_host(name);
         world.machine(name).is_cut = false;
-        world.machine(name).steward.get_or_insert(Steward::new(host(name)));
+        world.machine(name).reconciler.get_or_insert(Reconciler::new(host(name)));
         world.member(name).drains = false;
     }
     for vm in VMS {
-        world.vm(vm).protection = Protection::On;
+        world.vm(vm).needs.backup = true;
     }
     // Who had shut down is found to have done so first.
     world.run(Duration::from_secs(30), |_| false);

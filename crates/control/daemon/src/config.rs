@@ -1,84 +1,63 @@
-//! What a host keeps of itself: its name, its addresses, where the cluster's store is. One folder a host:
+//! The state directory of a host:
 //!
 //! ```text
-//!  host.json     this
-//!  trust/        keys, and whom this host knows
-//!  vms/NAME/     a VM's file, images and log, and the lock that its process holds
-//!  run/          control and console sockets of the VMs, where `pollux status` looks, too
-//!  orders.sock   where `pollux vm` and `pollux host` find the daemon
+//!  host.json     the host's name, address and store
+//!  trust/        its key, and the peers that it knows
+//!  vms/NAME/     a workload's files and log, and the lock that its replica holds
+//!  run/          the sockets of the replicas
+//!  daemon.sock   the socket of the daemon
 //! ```
 
-use crate::process::{Post, write_whole};
+use crate::process::ReplicaProcess;
+use pollux_api::paths;
 use pollux_cluster::{HostName, VmName};
+use pollux_trust::{Policy, Trust};
 use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Where the folder is for root.
-const ROOT_FOLDER: &str = "/var/lib/pollux/host";
-/// The longest folder name: a socket's whole path has at most 107 bytes, and VMs have names.
-const FOLDER_BYTES_MAX: usize = 60;
+/// The longest path of the directory. The path of a socket has at most 107 bytes, and includes a workload's name.
+const PATH_BYTES_MAX: usize = 60;
 
-/// See the head of this file.
+/// The content of `host.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Config {
     /// This host's name in its cluster.
     pub name: HostName,
-    /// Where other hosts reach it: `HOST:PORT` of its daemon; its backups listen at the same address.
+    /// `IP:PORT` of the daemon. Backups listen on the same IP address.
     pub address: String,
-    /// The cluster's store, and the arbiter of its VMs.
+    /// The URL of the cluster's store.
     pub store: String,
-    /// What fails together with this host.
-    #[serde(default)]
+    /// The failure domain. The replicas of a workload never share one.
     pub rack: Option<String>,
-    /// Memory for VMs, in bytes, if it is not nearly all that there is.
-    #[serde(default)]
+    /// Memory for workloads. The default is 90 % of the host's.
     pub memory_bytes: Option<u64>,
-    /// What `pollux backup` is told of the journals that it keeps here, as words.
-    #[serde(default)]
-    pub journal: Vec<String>,
 }
 
-/// A host's folder.
+/// The state directory of a host.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Folder(PathBuf);
+pub struct HostDir(pub PathBuf);
 
-impl Folder {
-    /// This one, or what `POLLUX_HOST_DIR` names, or the user's own.
-    #[must_use]
-    pub fn find(named: Option<&Path>) -> Self {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        if let Some(folder) = named.map(Into::into).or_else(|| set("POLLUX_HOST_DIR")) {
-            return Self(folder);
-        }
-        if rustix::process::geteuid().is_root() {
-            return Self(ROOT_FOLDER.into());
-        }
-        let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")));
-        Self(state.unwrap_or_else(|| "/tmp".into()).join("pollux/host"))
-    }
-
-    /// Its path.
+impl HostDir {
+    /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Makes what is missing of it.
-    pub fn make(&self) -> io::Result<()> {
-        if self.0.as_os_str().len() > FOLDER_BYTES_MAX {
-            let what = format!("{} is too long a name: {FOLDER_BYTES_MAX} bytes at most", self.0.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidFilename, what));
+    /// Creates the directory and its subdirectories with mode 0700.
+    pub fn create(&self) -> io::Result<()> {
+        if self.0.as_os_str().len() > PATH_BYTES_MAX {
+            let cause = format!("{} is longer than {PATH_BYTES_MAX} bytes", self.0.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidFilename, cause));
         }
-        for folder in [self.0.clone(), self.run(), self.0.join("vms")] {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        }
-        Ok(())
+        let directories = [paths::host_run_dir(&self.0), self.0.join("vms")];
+        directories.iter().try_for_each(|path| DirBuilder::new().recursive(true).mode(0o700).create(path))
     }
 
-    /// What the host keeps of itself; `None`: it belongs to no cluster.
+    /// The configuration; `None` if the host is in no cluster.
     pub fn config(&self) -> io::Result<Option<Config>> {
         match std::fs::read(self.0.join("host.json")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -86,37 +65,40 @@ impl Folder {
         }
     }
 
-    /// Keeps it.
-    pub fn set_config(&self, config: &Config) -> io::Result<()> {
-        self.make()?;
-        write_whole(&self.0.join("host.json"), config)
+    /// Replaces the configuration, or removes it.
+    pub fn set_config(&self, config: Option<&Config>) -> io::Result<()> {
+        let path = self.0.join("host.json");
+        match config {
+            Some(config) => pollux_fs::replace(&path, 0o600, &serde_json::to_vec_pretty(config)?),
+            None => std::fs::remove_file(path),
+        }
     }
 
-    /// The host belongs to no cluster any more.
-    pub fn forget_config(&self) -> io::Result<()> {
-        std::fs::remove_file(self.0.join("host.json"))
-    }
-
-    /// Where the daemon takes orders.
+    /// The host's key and known peers.
     #[must_use]
-    pub fn socket(&self) -> PathBuf {
-        self.0.join("orders.sock")
+    pub fn trust(&self) -> Trust {
+        Trust::at(self.0.join("trust"))
     }
 
-    /// Where the VMs' sockets are.
+    /// How this host authenticates TCP connections, also on loopback.
     #[must_use]
-    pub fn run(&self) -> PathBuf {
-        self.0.join("run")
+    pub fn policy(&self) -> Policy {
+        Policy::new(Some(self.trust().folder().into()), false)
     }
 
-    /// A VM's place here.
-    #[must_use]
-    pub fn post(&self, vm: &VmName) -> Post {
-        Post::new(vm.clone(), self.0.join("vms").join(&vm.0), self.run())
+    pub(crate) fn replica(&self, name: &VmName) -> ReplicaProcess {
+        let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA);
+        ReplicaProcess::new(name.clone(), self.0.join("vms").join(&name.0), socket)
     }
 
-    /// The VMs that have a folder here.
-    pub fn vms(&self) -> io::Result<Vec<VmName>> {
+    /// A temporary directory for the files of a new workload. The daemon's next start removes what is left there.
+    pub(crate) fn stage(&self) -> io::Result<tempfile::TempDir> {
+        std::fs::create_dir_all(self.0.join("staging"))?;
+        tempfile::tempdir_in(self.0.join("staging"))
+    }
+
+    /// The workloads that have a directory on this host.
+    pub(crate) fn workloads(&self) -> io::Result<Vec<VmName>> {
         let entries = std::fs::read_dir(self.0.join("vms"))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(VmName).collect())

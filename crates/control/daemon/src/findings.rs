@@ -2,7 +2,7 @@
 //!
 //! A guest decides how often that changes, and the cluster keeps a bounded number of events: a VM gets one a minute at most.
 
-use pollux_cluster::{Event, VmName};
+use pollux_cluster::{Event, EventKind, VmName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ const APART: Duration = Duration::from_secs(60);
 
 /// What was last told of each VM, and when.
 #[derive(Debug, Default)]
-pub(crate) struct Told(BTreeMap<VmName, (String, Duration)>);
+pub(crate) struct FindingEvents(BTreeMap<VmName, (String, Duration)>);
 
-impl Told {
+impl FindingEvents {
     /// Gives `tell` the event, if one is due. One that it fails at stays due.
-    pub(crate) fn tell<E>(
+    pub(crate) fn update<E>(
         &mut self,
         vm: &VmName,
         findings: &[String],
@@ -28,8 +28,8 @@ impl Told {
             return Ok(());
         }
         tell(match findings {
-            [] => Event::new("guest-well", format!("nothing is wrong in {vm} any more")),
-            _ => Event::new("finding", format!("in {vm}: {all}")),
+            [] => Event::new(EventKind::FindingsCleared, format!("nothing is wrong in {vm} any more")),
+            _ => Event::new(EventKind::Finding, format!("in {vm}: {all}")),
         })?;
         self.0.insert(vm.clone(), (gist, now));
         Ok(())
@@ -42,8 +42,8 @@ mod tests {
 
     #[test]
     fn a_change_is_told_once_and_no_guest_fills_the_list() {
-        let (mut told, vm, mut texts) = (Told::default(), VmName("db".into()), Vec::new());
-        assert!(told.tell(&vm, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
+        let (mut told, vm, mut texts) = (FindingEvents::default(), VmName("db".into()), Vec::new());
+        assert!(told.update(&vm, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
         for (second, found) in [
             (0, None),
             (1, Some("hung for 2 s")),
@@ -57,7 +57,7 @@ mod tests {
                 texts.push(event.text);
                 Ok::<_, ()>(())
             };
-            told.tell(&vm, &findings, Duration::from_secs(second), keep).expect("kept");
+            told.update(&vm, &findings, Duration::from_secs(second), keep).expect("kept");
         }
         assert_eq!(texts, ["in db: hung for 2 s", "nothing is wrong in db any more"]);
     }

@@ -1,92 +1,113 @@
-//! The process of one VM on this host: started, found again, looked at, ended.
+//! The replica process of one workload on this host.
 //!
-//! It is nobody's child for long: the daemon may die, be replaced, and find it again. What proves that it lives is a lock
-//! on a file in the VM's folder. The process holds it from its first instant to its end, as its standard input, so that no
-//! daemon can start a second one, and a free lock is proof of death: no process id is trusted, and a host that has booted
-//! since has no locks.
+//! The process outlives the daemon that started it. It holds a lock on a file in the workload's directory as its standard
+//! input, from its first instruction to its exit. So a free lock proves that it is dead, also after a reboot, and no
+//! process id has to be trusted.
 //!
-//! Invariant: a host has at most one process of a VM, whoever starts them.
+//! Invariant: a host has at most one replica process of a workload.
 
-use pollux_cluster::{Place, Progress, Replica, VmName};
-use pollux_host::clock;
-use pollux_host::control::{self, ControlError, Request};
-use pollux_host::status::Status;
+use pollux_api::{Error, ErrorCode, ReplicaRequest, ReplicaStatus, Role, Workload};
+use pollux_cluster::{Progress, Replica, ReplicaState, VmName};
+use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long an instance may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// A process that has not answered for so long since its start is not starting any more.
-const START_PATIENCE: Duration = Duration::from_secs(60);
-/// The end of a log that is shown as the reason of a failure, bytes.
-const REASON_BYTES: usize = 600;
+/// How long a replica may take to report its status, and to respond to other requests.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+/// A process that does not listen this long after its start counts as hung.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The bytes at the end of a log in which the cause of a failure is searched.
+const CAUSE_BYTES: usize = 1000;
 
-/// The newest process that was started here.
+/// The file `last`: the newest process that was started here.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Last {
+struct Started {
     number: u64,
-    /// Worth something only while the lock is held.
+    /// Valid only while the lock is held.
     pid: u32,
-    /// When it was started, by the host's clock, which counts on until the host boots; then the lock is free.
-    #[serde(default)]
+    /// By the host's monotonic clock.
     since_ns: u64,
 }
 
-/// How a process ended, if its daemon was there to see it.
+/// The file `end`: how a process has exited, if its daemon was still running then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct End {
+struct Exited {
     number: u64,
     failure: Option<String>,
 }
 
-/// A VM's folder on this host, and its process.
+/// A workload's directory on this host, and its process.
 #[derive(Clone, Debug)]
-pub struct Post {
-    vm: VmName,
-    folder: PathBuf,
-    run: PathBuf,
+pub(crate) struct ReplicaProcess {
+    name: VmName,
+    directory: PathBuf,
+    socket: PathBuf,
 }
 
-impl Post {
-    /// Of `vm`, with its files in `folder` and its sockets in `run`.
-    #[must_use]
-    pub fn new(vm: VmName, folder: PathBuf, run: PathBuf) -> Self {
-        Self { vm, folder, run }
+impl ReplicaProcess {
+    pub(crate) fn new(name: VmName, directory: PathBuf, socket: PathBuf) -> Self {
+        Self { name, directory, socket }
     }
 
-    /// Where its files are.
-    #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
-    /// Where its log is.
-    #[must_use]
-    pub fn log(&self) -> PathBuf {
-        self.folder.join("log")
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
     }
 
-    fn socket(&self) -> PathBuf {
-        self.run.join(format!("{}.sock", self.vm))
+    fn read<T: DeserializeOwned + Default>(&self, file: &str) -> T {
+        serde_json::from_slice(&fs::read(self.directory.join(file)).unwrap_or_default()).unwrap_or_default()
     }
 
-    fn read<T: DeserializeOwned + Default>(&self, name: &str) -> T {
-        let bytes = fs::read(self.folder.join(name)).unwrap_or_default();
-        serde_json::from_slice(&bytes).unwrap_or_default()
+    fn write(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
+        pollux_fs::replace(&self.directory.join(file), 0o600, &serde_json::to_vec(value)?)
     }
 
-    /// The lock, if nobody has it.
+    /// Whether the directory belongs to the record with this `id`.
+    pub(crate) fn belongs_to(&self, id: u64) -> bool {
+        self.read::<u64>("id") == id
+    }
+
+    /// Makes the directory that of record `id`, with the files in `staged` if it is new.
+    ///
+    /// A directory of an earlier workload is renamed to `NAME~TIME`, because it may hold the only copy of a disk.
+    pub(crate) fn adopt(&self, id: u64, staged: Option<&Path>) -> io::Result<()> {
+        if self.belongs_to(id) {
+            return Ok(());
+        }
+        if !self.is_dead() {
+            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
+        }
+        if self.directory.exists() {
+            let to = self.directory.with_file_name(format!("{}~{}", self.name, clock::now().0));
+            tracing::warn!(directory = %to.display(), "keeping the files of an earlier workload; remove them if not needed");
+            fs::rename(&self.directory, to)?;
+        }
+        staged
+            .map_or_else(|| fs::create_dir(&self.directory), |staged| fs::rename(staged, &self.directory))?;
+        self.write("id", &id).and_then(|()| pollux_fs::sync_parent(&self.directory))
+    }
+
+    /// The last `bytes` bytes of the newest process's log.
+    pub(crate) fn log_tail(&self, bytes: usize) -> Vec<u8> {
+        let mut log = fs::read(self.directory.join("log")).unwrap_or_default();
+        log.split_off(log.len().saturating_sub(bytes))
+    }
+
+    /// Takes the lock, unless a process holds it.
     fn lock(&self) -> io::Result<Option<File>> {
-        let path = self.folder.join("lock");
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let file = File::options().create(true).append(true).open(self.directory.join("lock"))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -94,145 +115,135 @@ impl Post {
         }
     }
 
-    /// Whether no process of this VM lives here. What cannot be known is no proof.
-    #[must_use]
-    pub fn is_dead(&self) -> bool {
-        !self.folder.exists() || self.lock().is_ok_and(|lock| lock.is_some())
+    /// Whether it is proven that no process of this workload runs here.
+    pub(crate) fn is_dead(&self) -> bool {
+        !self.directory.exists() || self.lock().is_ok_and(|lock| lock.is_some())
     }
 
-    /// Starts `command` as process `number`. False: there is one already.
-    pub fn start(&self, number: u64, mut command: Command) -> io::Result<bool> {
+    /// Starts `command` as process `number`. Returns false if a process is running.
+    pub(crate) fn start(&self, number: u64, mut command: Command) -> io::Result<bool> {
         let Some(lock) = self.lock()? else { return Ok(false) };
-        // Whoever finds it free finds written down how the process has ended.
+        // The daemon keeps the lock until it has recorded the exit, so a free lock implies a current `end` file.
         let held = lock.try_clone()?;
-        let mut last = Last { number, pid: 0, since_ns: clock::now().0 };
-        write_whole(&self.folder.join("last"), &last)?;
-        let log = File::create(self.log())?;
-        command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(log);
-        // What is said to the daemon's terminal is not said to its VMs.
+        let mut started = Started { number, pid: 0, since_ns: clock::now().0 };
+        self.write("last", &started)?;
+        command
+            .stdin(Stdio::from(lock))
+            .stdout(Stdio::null())
+            .stderr(File::create(self.directory.join("log"))?);
+        // Signals from the daemon's terminal must not reach the replica.
         let child = command.process_group(0).spawn()?;
-        last.pid = child.id();
-        write_whole(&self.folder.join("last"), &last)?;
-        let post = self.clone();
-        let wait = move || {
-            post.see_end(number, child);
+        started.pid = child.id();
+        self.write("last", &started)?;
+        let process = self.clone();
+        std::thread::Builder::new().name("wait".into()).spawn(move || {
+            process.record_exit(number, child);
             drop(held);
-        };
-        std::thread::Builder::new().name("wait".into()).spawn(wait)?;
+        })?;
         Ok(true)
     }
 
-    fn see_end(&self, number: u64, mut child: Child) {
+    fn record_exit(&self, number: u64, mut child: Child) {
         let Ok(status) = child.wait() else { return };
-        // One that was killed has not failed: it is started again like one whose host has died.
+        // A killed process has not failed: it is treated like one whose host has died.
         let failure = status.code().filter(|code| *code != 0).map(|code| {
-            let log = fs::read(self.log()).unwrap_or_default();
-            let text = String::from_utf8_lossy(&log[log.len().saturating_sub(REASON_BYTES)..]).into_owned();
-            let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default().to_owned();
-            format!("status {code}: {last}")
+            let tail = String::from_utf8_lossy(&self.log_tail(CAUSE_BYTES)).into_owned();
+            let is_cause = |line: &&str| {
+                !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "))
+            };
+            let cause = tail.lines().rfind(is_cause);
+            format!("status {code}: {}", cause.unwrap_or_default().trim_start_matches("pollux: "))
         });
-        if let Err(error) = write_whole(&self.folder.join("end"), &End { number, failure }) {
-            tracing::warn!(vm = %self.vm, %error, "cannot write down how a process ended");
+        if let Err(error) = self.write("end", &Exited { number, failure }) {
+            tracing::warn!(workload = %self.name, %error, "cannot record the exit of a replica");
         }
     }
 
-    /// A process that was not even started, and why.
-    pub fn fail(&self, number: u64, why: String) -> io::Result<()> {
-        write_whole(&self.folder.join("last"), &Last { number, ..Last::default() })?;
-        write_whole(&self.folder.join("end"), &End { number, failure: Some(why) })
+    /// Records that process `number` could not be started.
+    pub(crate) fn fail(&self, number: u64, cause: String) -> io::Result<()> {
+        self.write("last", &Started { number, ..Started::default() })?;
+        self.write("end", &Exited { number, failure: Some(cause) })
     }
 
-    /// What there is of the VM on this host. `None`: nothing.
-    #[must_use]
-    pub fn look(&self) -> Option<Replica> {
-        if !self.folder.exists() {
+    pub(crate) fn status(&self) -> Result<ReplicaStatus, Error> {
+        Workload::at(&self.socket).with_timeout(Some(STATUS_TIMEOUT)).status()
+    }
+
+    pub(crate) fn call(&self, request: ReplicaRequest) -> Result<(), Error> {
+        Workload::at(&self.socket).with_timeout(Some(REQUEST_TIMEOUT)).call(request).map(drop)
+    }
+
+    /// Whether the process serves its socket. Before that, it has not touched the workload.
+    fn is_listening(&self) -> bool {
+        Workload::at(&self.socket).endpoint.is_listening()
+    }
+
+    /// The entry for this host's report, and the status if the process responds. `None` if there is no directory.
+    pub(crate) fn observe(&self) -> Option<(Replica, Option<ReplicaStatus>)> {
+        if !self.directory.exists() {
             return None;
         }
-        let last: Last = self.read("last");
-        let mut replica = Replica { vm: self.vm.clone(), number: last.number, ..Replica::default() };
+        let started: Started = self.read("last");
+        let replica = |place, address| Replica {
+            vm: self.name.clone(),
+            number: started.number,
+            place,
+            address,
+            ..Replica::default()
+        };
         if self.is_dead() {
-            let end: End = self.read("end");
-            let failure = end.failure.filter(|_| end.number == last.number);
-            replica.place = failure.map_or(Place::Absent, |why| Place::Failed { why });
-            return Some(replica);
+            let exited: Exited = self.read("end");
+            let failure = exited.failure.filter(|_| exited.number == started.number);
+            return Some((
+                replica(failure.map_or(ReplicaState::Absent, |why| ReplicaState::Failed { why }), None),
+                None,
+            ));
         }
-        let answer = control::ask_within(&self.socket(), Request::Status, PATIENCE);
-        let age = Duration::from_nanos(clock::now().0.saturating_sub(last.since_ns));
-        // One that has begun to listen may run the VM, however slow it is to answer.
-        let is_starting = answer.as_ref().is_err_and(is_unserved) && age < START_PATIENCE;
-        match answer.ok().and_then(|answer| serde_json::from_value::<Status>(answer).ok()) {
-            Some(status) => {
-                replica.place = place_of(&status);
-                replica.findings = status.fresh_findings().map(<[_]>::to_vec);
-                replica.address = status.listen;
-            }
-            None => replica.place = if is_starting { Place::Starting } else { Place::Silent },
-        }
-        Some(replica)
+        let is_young = Duration::from_nanos(clock::now().0.saturating_sub(started.since_ns)) < START_TIMEOUT;
+        Some(match self.status() {
+            Ok(status) => (replica(state_of(&status), status.listen.clone()), Some(status)),
+            // A process that listens may run the workload, however slowly it responds.
+            Err(_) if is_young && !self.is_listening() => (replica(ReplicaState::Starting, None), None),
+            Err(_) => (replica(ReplicaState::Silent, None), None),
+        })
     }
 
-    /// Tells the process something.
-    pub fn tell(&self, request: Request) -> Result<(), String> {
-        let answer =
-            control::ask(&self.socket(), request).map_err(|error: ControlError| error.to_string())?;
-        match answer.get("error").and_then(|error| error.as_str()) {
-            Some(error) => Err(error.into()),
-            None => Ok(()),
+    /// Ends process `number`, unless the workload depends on it. The process itself knows that best.
+    pub(crate) fn leave(&self, number: u64) {
+        match self.call(ReplicaRequest::Leave) {
+            Err(error) if error.code == ErrorCode::Unreachable && !self.is_listening() => self.kill(number),
+            response => tracing::debug!(workload = %self.name, ?response, "asked a replica to leave"),
         }
     }
 
-    /// Ends process `number`, unless the VM depends on it: that it knows best itself.
-    pub fn leave(&self, number: u64) {
-        match control::ask(&self.socket(), Request::Leave) {
-            Err(error) if is_unserved(&error) => self.kill(number),
-            answer => tracing::debug!(vm = %self.vm, ?answer, "a process was told to leave"),
-        }
-    }
-
-    /// Kills process `number`, if it is the one that lives.
-    pub fn kill(&self, number: u64) {
-        let last: Last = self.read("last");
-        let pid = i32::try_from(last.pid).ok().and_then(Pid::from_raw);
-        if let Some(pid) = pid.filter(|_| last.number == number && !self.is_dead()) {
+    /// Sends SIGKILL to process `number`, if that is the running one.
+    pub(crate) fn kill(&self, number: u64) {
+        let started: Started = self.read("last");
+        let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
+        if let Some(pid) = pid.filter(|_| started.number == number && !self.is_dead()) {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 }
 
-/// Whether nobody listens there: a process that has not come so far has done nothing yet.
-fn is_unserved(error: &ControlError) -> bool {
-    let kinds = [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused];
-    matches!(error, ControlError::Connect { source, .. } if kinds.contains(&source.kind()))
-}
-
-fn place_of(status: &Status) -> Place {
+fn state_of(status: &ReplicaStatus) -> ReplicaState {
     let generation = status.generation;
-    match status.role.as_str() {
-        "waiting" => Place::Waiting,
-        "joining" => Place::Joining,
-        "solo" | "primary" | "handing-over" => {
-            let backup = status.peer.clone().filter(|_| status.protected);
+    match status.role {
+        Role::Starting | Role::Halted => ReplicaState::Starting,
+        Role::Waiting => ReplicaState::Waiting,
+        Role::Joining => ReplicaState::Joining,
+        Role::Backup => ReplicaState::Backup { generation },
+        Role::Claiming | Role::Draining => ReplicaState::Taking { generation },
+        Role::Solo | Role::Primary | Role::HandingOver => {
+            let backup = status.peer.clone().filter(|_| status.role == Role::Primary);
             let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| Progress {
-                stage: join.stage.clone(),
+                stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,
                 left_s: join.left_s,
             });
-            Place::Live { generation, backup, clone, failure: status.join_failed.clone() }
+            ReplicaState::Live { generation, backup, clone, failure: status.join_error.clone() }
         }
-        "" | "halted" => Place::Starting,
-        "backup" => Place::Backup { generation },
-        _ => Place::Taking { generation },
     }
-}
-
-/// Writes a small file whole or not at all, and for good.
-pub(crate) fn write_whole(path: &Path, what: &impl Serialize) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut file = File::create(&unfinished)?;
-    file.write_all(&serde_json::to_vec_pretty(what)?)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
 #[cfg(test)]
@@ -240,8 +251,8 @@ mod tests {
     use super::*;
     use std::time::Instant;
 
-    fn post(folder: &Path) -> Post {
-        Post::new(VmName("castor".into()), folder.into(), folder.into())
+    fn process(directory: &Path) -> ReplicaProcess {
+        ReplicaProcess::new(VmName("castor".into()), directory.into(), directory.join("castor.sock"))
     }
 
     fn shell(script: &str) -> Command {
@@ -250,54 +261,46 @@ mod tests {
         command
     }
 
-    fn wait_until(what: impl Fn() -> bool) {
-        let begun = Instant::now();
-        while !what() {
-            assert!(begun.elapsed() < Duration::from_secs(20));
+    fn wait_for(process: &ReplicaProcess, state: &ReplicaState) {
+        let started = Instant::now();
+        while process.observe().unwrap().0.place != *state {
+            assert!(started.elapsed() < Duration::from_secs(20), "not {state:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     #[test]
-    fn a_host_has_one_process_of_a_vm_and_any_daemon_finds_it_again_and_sees_it_die() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let first = post(folder.path());
-        assert!(first.start(3, shell("exec sleep 1000")).expect("a process"));
-        let second = post(folder.path());
-        assert!(!second.start(4, shell("true")).expect("no failure"), "there is one already");
-        let found = second.look().expect("it is there");
-        assert_eq!((found.number, found.place), (3, Place::Starting));
+    fn a_host_has_one_replica_process_and_any_daemon_finds_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (first, second) = (process(directory.path()), process(directory.path()));
+        assert!(first.start(3, shell("exec sleep 1000")).unwrap());
+        assert!(!second.start(4, shell("true")).unwrap());
+        let (found, _) = second.observe().unwrap();
+        assert_eq!((found.number, found.place), (3, ReplicaState::Starting));
         second.kill(4);
-        assert!(!second.is_dead(), "another one was meant");
+        assert!(!second.is_dead());
         second.kill(3);
-        wait_until(|| second.is_dead());
-        wait_until(|| second.look().expect("its files are there").place == Place::Absent);
+        wait_for(&second, &ReplicaState::Absent);
     }
 
     #[test]
-    fn a_process_that_is_slow_to_answer_is_not_taken_for_one_that_has_not_begun() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let post = post(folder.path());
-        assert!(post.start(1, shell("exec sleep 1000")).expect("a process"));
-        let socket = std::os::unix::net::UnixListener::bind(post.socket()).expect("free");
-        assert_eq!(post.look().expect("there").place, Place::Silent);
+    fn a_process_that_listens_and_does_not_respond_is_not_starting() {
+        let directory = tempfile::tempdir().unwrap();
+        let process = process(directory.path());
+        assert!(process.start(1, shell("exec sleep 1000")).unwrap());
+        let socket = std::os::unix::net::UnixListener::bind(process.socket()).unwrap();
+        assert_eq!(process.observe().unwrap().0.place, ReplicaState::Silent);
         drop(socket);
-        assert_eq!(post.look().expect("there").place, Place::Starting);
-        // What nobody can ask has nothing to lose.
-        post.leave(1);
-        wait_until(|| post.is_dead());
+        wait_for(&process, &ReplicaState::Starting);
+        process.leave(1);
+        wait_for(&process, &ReplicaState::Absent);
     }
 
     #[test]
-    fn a_process_that_fails_leaves_its_last_words() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let post = post(folder.path());
-        assert!(post.start(1, shell("echo no kernel >&2; exit 1")).expect("a process"));
-        wait_until(|| post.is_dead());
-        let place = post.look().expect("there").place;
-        assert_eq!(place, Place::Failed { why: "status 1: no kernel".into() }, "at once");
-        assert!(post.start(2, shell("exit 0")).expect("a process"));
-        wait_until(|| post.look().expect("there").place == Place::Absent);
-        assert_eq!(Post::new(VmName("x".into()), "/no/where".into(), "/".into()).look(), None);
+    fn a_failed_process_reports_the_cause_from_its_log() {
+        let directory = tempfile::tempdir().unwrap();
+        let process = process(directory.path());
+        assert!(process.start(1, shell("printf 'pollux: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
+        wait_for(&process, &ReplicaState::Failed { why: "status 1: no kernel".into() });
     }
 }

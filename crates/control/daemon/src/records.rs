@@ -1,244 +1,346 @@
-//! The cluster's records in its store: `hosts/NAME`, `vms/NAME` and `events/NUMBER`, as JSON, and the hosts' reports as
-//! beats.
+//! The cluster's records in its store, as JSON: `hosts/NAME`, `vms/NAME` and `events/NUMBER`. The hosts' reports are
+//! heartbeats.
 //!
-//! Invariant: a record is written only over what it was made from. No answer is not "no": whoever gets none reads again.
+//! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without a
+//! response may have been applied, so the caller reads again.
 
+use pollux_api::spec::DiskMode;
+use pollux_api::{Error, ErrorCode, LoggedEvent, Spec};
 use pollux_arbiter::Arbiter;
-use pollux_arbiter::registry::{Change, Entry, Mark, Registry};
-use pollux_cluster::{Event, Host, HostName, Report, Vm, VmName};
+use pollux_arbiter::registry::{Change, Entry, Mark as Revision, Registry};
+use pollux_cluster::{Event, FORMAT, Host, HostName, Needs, Report, Vm, VmName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-/// How often a change is tried again that somebody else was faster with.
-const TRIES: u32 = 20;
-/// Events that are kept, at least.
+/// How often a compare-and-swap is attempted.
+const ATTEMPTS: u32 = 20;
+/// The number of events that are kept at least.
 const EVENTS_KEPT: u64 = 1000;
-/// Old events are looked for at every so-manieth.
-const SWEEP_EVERY: u64 = 50;
+/// Old events are removed once in so many new ones.
+const SWEEP_INTERVAL: u64 = 50;
 
-/// A store of records that is an arbiter, too.
+/// A key-value store that is also an arbiter.
 pub trait Store: Registry<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
 
 impl<S: Registry<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
 
-/// Why an order cannot be carried out, or nothing is known.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum RecordError {
-    /// The store has not answered: it may have been done, or not.
-    #[error("the cluster's store does not answer: {0}")]
-    Unknown(String),
-    /// Others are always faster.
-    #[error("{0} is being changed by others all the time; try again")]
-    Busy(String),
-    /// There is none.
-    #[error("there is no {0}")]
-    Missing(String),
-    /// It cannot be.
-    #[error("{0}")]
-    Refused(String),
+pub(crate) fn unavailable(error: impl Display) -> Error {
+    Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))
 }
 
-/// No answer.
-pub(crate) fn unknown(error: impl Display) -> RecordError {
-    RecordError::Unknown(error.to_string())
+pub(crate) fn not_found(name: &str) -> Error {
+    Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}"))
+        .hint("`pollux ls` lists the workloads")
 }
 
-/// All that a turn needs of the store.
+/// Checks a name from a request. It becomes part of keys and paths.
+pub(crate) fn name(name: &str) -> Result<VmName, Error> {
+    pollux_arbiter::validate_name(name).map(|()| VmName(name.into())).map_err(|_| not_found(name))
+}
+
+/// The record of a workload.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
+    pub(crate) id: u64,
+    /// The desired state and the reconciler's decisions.
+    pub(crate) state: Vm,
+    /// Relative paths name files in the workload's directory, which are the same on every host.
+    pub(crate) spec: Spec,
+    /// The size in bytes of each of those files.
+    pub(crate) files: BTreeMap<PathBuf, u64>,
+}
+
+impl Record {
+    /// The record of a workload whose files are in `directory`.
+    pub(crate) fn new(state: Vm, spec: Spec, directory: &Path) -> io::Result<Self> {
+        let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
+        let files = own_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
+        Ok(Self { id, state, spec, files })
+    }
+
+    /// Whether `file` is in `directory` with the recorded size.
+    pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
+        directory.join(file).metadata().is_ok_and(|found| Some(&found.len()) == self.files.get(file))
+    }
+
+    /// Parses an entry. A record of a newer format keeps only its format and name.
+    fn decode(entry: &Entry) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+            name: VmName,
+        }
+        #[derive(Deserialize)]
+        struct AnyFormat {
+            state: Header,
+        }
+        let parse_error = |error: serde_json::Error| error.to_string();
+        let Header { format, name } =
+            serde_json::from_slice::<AnyFormat>(&entry.value).map_err(parse_error)?.state;
+        check_key(entry, &name.0)?;
+        if format > FORMAT {
+            return Ok(Self { state: Vm { format, name, ..Vm::default() }, ..Self::default() });
+        }
+        let mut record: Self = serde_json::from_slice(&entry.value).map_err(parse_error)?;
+        let Self { state, spec, .. } = &mut record;
+        // These files are written and removed on every host, so none may lie outside the workload's directory.
+        let is_plain =
+            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
+        if spec.name != name.0 || !own_files(spec).iter().all(is_plain) {
+            return Err("its specification names another workload, or a file outside its directory".into());
+        }
+        state.needs = Needs {
+            memory_bytes: spec.memory_bytes(),
+            backup: spec.protection.enabled == Some(true),
+            prefer: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+        };
+        Ok(record)
+    }
+}
+
+/// The boot files and the replicated disks.
+pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
+    let disks = spec.machine.disks().into_iter().filter(|disk| disk.mode == DiskMode::Replicated);
+    spec.machine.boot_files().into_iter().map(Into::into).chain(disks.map(|disk| disk.path)).collect()
+}
+
+/// A name is also that of a directory on each host, so it must be valid and match the key.
+fn check_key(entry: &Entry, name: &str) -> Result<(), String> {
+    let matches = entry.key.rsplit_once('/').is_some_and(|(_, key)| key == name);
+    let is_valid = matches && pollux_arbiter::validate_name(name).is_ok();
+    if is_valid { Ok(()) } else { Err(format!("it has the name {name:?}")) }
+}
+
+fn decode_host(entry: &Entry) -> Result<Host, String> {
+    let host: Host = decode(entry)?;
+    check_key(entry, &host.name.0).map(|()| host)
+}
+
+fn decode<T: DeserializeOwned>(entry: &Entry) -> Result<T, String> {
+    serde_json::from_slice(&entry.value).map_err(|error| error.to_string())
+}
+
+fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(value)
+        .map_err(|error| Error::new(ErrorCode::InvalidSpec, format!("cannot store the record: {error}")))
+}
+
+/// One invalid record must not hide the others.
+fn or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
+    decoded
+        .inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster"))
+        .ok()
+}
+
+/// All records except the events.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
-    /// Former members, too.
+    /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
-    pub(crate) vms: BTreeMap<VmName, Vm>,
-    /// What the VMs' records were read from.
+    pub(crate) workloads: BTreeMap<VmName, Record>,
+    /// The entries that `workloads` were read from.
     pub(crate) entries: BTreeMap<VmName, Entry>,
     pub(crate) reports: BTreeMap<HostName, Report>,
-    pub(crate) mark: Mark,
+    pub(crate) revision: Revision,
 }
 
-/// Reads everything but events.
-pub(crate) fn read(store: &mut impl Store) -> Result<Records, RecordError> {
-    let mut records = Records::default();
-    let (vms, mark) = store.list("vms/").map_err(unknown)?;
-    records.mark = mark;
-    for entry in vms {
-        let Some(vm) = decode_vm(&entry).filter(|vm| is_named(&entry, &vm.name.0)) else { continue };
-        records.entries.insert(vm.name.clone(), entry);
-        records.vms.insert(vm.name.clone(), vm);
+pub(crate) fn read(store: &mut impl Store) -> Result<Records, Error> {
+    let (entries, revision) = store.list("vms/").map_err(unavailable)?;
+    let mut records = Records { revision, hosts: hosts(store)?, ..Records::default() };
+    for entry in entries {
+        let Some(record) = or_warn(&entry, Record::decode(&entry)) else { continue };
+        records.entries.insert(record.state.name.clone(), entry);
+        records.workloads.insert(record.state.name.clone(), record);
     }
-    records.hosts = hosts(store)?;
-    for (who, says) in store.beats().map_err(unknown)? {
-        if let Ok(report) = serde_json::from_slice::<Report>(&says) {
-            records.reports.insert(HostName(who), report);
-        }
+    for (host, report) in store.beats().map_err(unavailable)? {
+        records.reports.extend(serde_json::from_slice(&report).ok().map(|report| (HostName(host), report)));
     }
     Ok(records)
 }
 
-/// The members, and former ones.
-pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, RecordError> {
-    let entries = store.list("hosts/").map_err(unknown)?.0;
-    let host = |entry| decode(entry).filter(|host: &Host| is_named(entry, &host.name.0));
-    Ok(entries.iter().filter_map(host).collect())
+/// The members, and removed hosts.
+pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
+    let entries = store.list("hosts/").map_err(unavailable)?.0;
+    Ok(entries.iter().filter_map(|entry| or_warn(entry, decode_host(entry))).collect())
 }
 
-/// Whether a record is of whom its key says. A VM's name is that of its folder on each host: one that leads elsewhere would
-/// have other files written there, and removed.
-fn is_named(entry: &Entry, name: &str) -> bool {
-    let is_it = entry.key.rsplit_once('/').is_some_and(|(_, key)| key == name);
-    if !is_it {
-        tracing::warn!(key = entry.key, name, "a record of the cluster has another name than its key");
-    }
-    is_it && pollux_arbiter::validate_name(name).is_ok()
+/// The record of one workload.
+pub(crate) fn get(store: &mut impl Store, workload: &str) -> Result<Record, Error> {
+    let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(unavailable)?;
+    entry.and_then(|entry| or_warn(&entry, Record::decode(&entry))).ok_or_else(|| not_found(workload))
 }
 
-/// Makes `host` a member, or says anew what it is.
-pub(crate) fn enlist(store: &mut impl Store, host: &Host) -> Result<(), RecordError> {
-    let key = format!("hosts/{}", host.name);
+/// Adds `host`, or updates its record.
+pub(crate) fn enlist(store: &mut impl Store, host: &Host) -> Result<(), Error> {
+    let (name, key) = (&host.name, format!("hosts/{}", host.name));
     if create(store, &key, host)? {
         return Ok(());
     }
-    change(store, &key, |old: &mut Host| {
+    change(store, &key, decode_host, |old| {
         if !old.is_removed && old.key != host.key {
-            let text =
-                format!("there is another host named {0}; pollux host remove {0} takes it out", host.name);
-            return Err(RecordError::Refused(text));
+            return Err(Error::new(
+                ErrorCode::AlreadyExists,
+                format!("cannot add host {name}: another host has this name"),
+            )
+            .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        // A switch that runs there goes on, and says so only when it starts.
+        // A switch announces itself only when it starts.
         let has_switch = host.has_switch || (old.has_switch && old.key == host.key);
         *old = Host { has_switch, ..host.clone() };
         Ok(())
     })
 }
 
-fn decode<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
-    let read = serde_json::from_slice(&entry.value);
-    if let Err(error) = &read {
-        tracing::warn!(key = entry.key, %error, "a record of the cluster cannot be read");
-    }
-    read.ok()
+/// Replaces `before`. Returns false if the entry has changed since it was read.
+pub(crate) fn replace(store: &mut impl Store, before: &Entry, value: &impl Serialize) -> Result<bool, Error> {
+    Ok(matches!(store.replace(before, &encode(value)?).map_err(unavailable)?, Change::Made(_)))
 }
 
-/// One of a newer format is known by its name at least.
-fn decode_vm(entry: &Entry) -> Option<Vm> {
-    #[derive(Deserialize)]
-    struct Head {
-        format: u32,
-        name: VmName,
-    }
-    serde_json::from_slice(&entry.value).ok().or_else(|| {
-        let Head { format, name } = decode(entry)?;
-        let is_newer = format > pollux_cluster::FORMAT;
-        is_newer.then(|| Vm { format, name, ..Vm::default() })
+/// Returns false if the key exists.
+fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
+    Ok(matches!(store.create(key, &encode(value)?).map_err(unavailable)?, Change::Made(_)))
+}
+
+/// Returns false if the name is taken.
+pub(crate) fn create_workload(store: &mut impl Store, record: &Record) -> Result<bool, Error> {
+    create(store, &format!("vms/{}", record.state.name), record)
+}
+
+/// Applies `alter` to the current record until the compare-and-swap succeeds.
+pub(crate) fn change_workload<O>(
+    store: &mut impl Store,
+    workload: &str,
+    mut alter: impl FnMut(&mut Record) -> Result<O, Error>,
+) -> Result<O, Error> {
+    let changed = change(store, &format!("vms/{}", name(workload)?), Record::decode, |record| {
+        if record.state.format > FORMAT {
+            let message = format!("cannot change {workload}: its record has a newer format");
+            return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
+        }
+        alter(record)
+    });
+    changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
+}
+
+/// Like [`change_workload`], for a host.
+pub(crate) fn change_host(
+    store: &mut impl Store,
+    host: &HostName,
+    alter: impl Fn(&mut Host),
+) -> Result<(), Error> {
+    change(store, &format!("hosts/{host}"), decode_host, |host| {
+        alter(host);
+        Ok(())
     })
 }
 
-fn json(what: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(what).unwrap_or_default()
-}
-
-/// Writes a VM's record over the one that it was made from. False: that one does not stand any more.
-pub(crate) fn write_vm(store: &mut impl Store, before: &Entry, vm: &Vm) -> Result<bool, RecordError> {
-    let changed = store.replace(before, &json(vm)).map_err(unknown)?;
-    Ok(matches!(changed, Change::Made(_)))
-}
-
-/// Makes a record that is not there.
-pub(crate) fn create(store: &mut impl Store, key: &str, what: &impl Serialize) -> Result<bool, RecordError> {
-    Ok(matches!(store.create(key, &json(what)).map_err(unknown)?, Change::Made(_)))
-}
-
-/// Changes one record, as often as it takes to be the one who does.
-pub(crate) fn change<T: Serialize + DeserializeOwned, O>(
+fn change<T: Serialize, O>(
     store: &mut impl Store,
     key: &str,
-    mut alter: impl FnMut(&mut T) -> Result<O, RecordError>,
-) -> Result<O, RecordError> {
-    for _ in 0..TRIES {
-        let missing = || RecordError::Missing(key.replace("vms/", "VM ").replace("hosts/", "host "));
-        let entry = store.get(key).map_err(unknown)?.ok_or_else(missing)?;
-        let mut record: T = serde_json::from_slice(&entry.value).map_err(|error| {
-            RecordError::Refused(format!("the record {key} cannot be read by this version: {error}"))
-        })?;
+    decode: fn(&Entry) -> Result<T, String>,
+    mut alter: impl FnMut(&mut T) -> Result<O, Error>,
+) -> Result<O, Error> {
+    let cannot = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
+    for _ in 0..ATTEMPTS {
+        let entry = store
+            .get(key)
+            .map_err(unavailable)?
+            .ok_or_else(|| cannot(ErrorCode::NotFound, "it does not exist"))?;
+        let mut record = decode(&entry).map_err(|cause| cannot(ErrorCode::Failed, &cause))?;
         let outcome = alter(&mut record)?;
-        if matches!(store.replace(&entry, &json(&record)).map_err(unknown)?, Change::Made(_)) {
+        if replace(store, &entry, &record)? {
             return Ok(outcome);
         }
     }
-    Err(RecordError::Busy(key.into()))
-}
-
-/// An event with its place in the order of all events.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Numbered {
-    /// Ask for what comes after this number to go on from here.
-    pub number: u64,
-    /// When, by the clock of who wrote it: milliseconds since 1970.
-    pub at_ms: u64,
-    /// Which VM, or host.
-    pub of: String,
-    /// What has happened.
-    #[serde(flatten)]
-    pub event: Event,
+    Err(cannot(ErrorCode::Failed, "other hosts keep changing it").hint("try again"))
 }
 
 fn event_key(number: u64) -> String {
     format!("events/{number:012}")
 }
 
-/// The events after a number, the oldest first. Older ones than are kept are missing: read the VMs, then go on.
-pub(crate) fn events(store: &mut impl Store, after: u64) -> Result<Vec<Numbered>, RecordError> {
-    // Who follows mostly has the newest one, and need not read all of them to hear so.
-    let mut is_there = |number| store.get(&event_key(number)).map(|found| found.is_some()).map_err(unknown);
-    if after > 0 && is_there(after)? && !is_there(after.saturating_add(1))? {
+/// The retained events with numbers above `after`, oldest first.
+pub(crate) fn events(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEvent>, Error> {
+    // A client that follows the log usually has the newest event, which two reads can confirm.
+    let mut exists = |number| store.get(&event_key(number)).map(|found| found.is_some()).map_err(unavailable);
+    if after > 0 && exists(after)? && !exists(after.saturating_add(1))? {
         return Ok(Vec::new());
     }
-    let entries = store.list("events/").map_err(unknown)?.0;
+    let entries = store.list("events/").map_err(unavailable)?.0;
     let newer = entries.iter().filter(|entry| *entry.key > *event_key(after));
-    Ok(newer.filter_map(decode).collect())
+    Ok(newer.filter_map(|entry| or_warn(entry, decode(entry))).collect())
 }
 
-/// Adds an event behind all others.
-pub(crate) fn tell(store: &mut impl Store, of: &str, event: &Event) -> Result<(), RecordError> {
-    let entries = store.list("events/").map_err(unknown)?.0;
-    let newest = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    for number in newest + 1..newest + 1 + u64::from(TRIES) {
-        let (at_ms, of, event) = (now.as_millis() as u64, of.into(), event.clone());
-        if !create(store, &event_key(number), &Numbered { number, at_ms, of, event })? {
+/// Appends an event about the workload or host `subject`.
+pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
+    let entries = store.list("events/").map_err(unavailable)?.0;
+    let newest: u64 =
+        entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
+    let at_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    for number in (1..=ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
+        if !create(
+            store,
+            &event_key(number),
+            &LoggedEvent { number, at_ms, subject: subject.into(), event: event.clone() },
+        )? {
             continue;
         }
-        if number.is_multiple_of(SWEEP_EVERY) {
-            let old = event_key(number.saturating_sub(EVENTS_KEPT));
-            for entry in entries.iter().filter(|entry| entry.key < old) {
-                store.remove(entry).map_err(unknown)?;
+        if number.is_multiple_of(SWEEP_INTERVAL) {
+            let oldest_kept = event_key(number.saturating_sub(EVENTS_KEPT));
+            for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
+                store.remove(entry).map_err(unavailable)?;
             }
         }
         return Ok(());
     }
-    Err(RecordError::Busy("the list of events".into()))
+    Err(Error::new(ErrorCode::Failed, "cannot log an event: other hosts keep taking the next number"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_api::spec::{Disk, Machine, Riscv};
     use pollux_store::FileArbiter;
 
     #[test]
-    fn a_record_that_names_another_than_its_key_is_nobodys() {
-        let folder = tempfile::tempdir().expect("a folder");
-        FileArbiter::init(folder.path()).expect("room");
-        let mut store = FileArbiter::open(folder.path()).expect("usable");
-        for (key, name) in [("a", "a"), ("b", "a"), ("c", "../../.."), ("d", ""), ("e", "/etc")] {
-            let vm = Vm { name: VmName(name.into()), ..Vm::default() };
-            let host = Host { name: HostName(name.into()), ..Host::default() };
-            assert!(create(&mut store, &format!("vms/{key}"), &vm).expect("reachable"));
-            assert!(create(&mut store, &format!("hosts/{key}"), &host).expect("reachable"));
+    fn a_record_that_leads_outside_its_directory_is_ignored() {
+        let directory = tempfile::tempdir().unwrap();
+        FileArbiter::init(directory.path()).unwrap();
+        let mut store = FileArbiter::open(directory.path()).unwrap();
+        for (key, name, kernel, disk) in [
+            ("a", "a", "kernel", "disk0.img"),
+            ("b", "a", "kernel", "disk0.img"),
+            ("c", "../../..", "kernel", "disk0.img"),
+            ("d", "d", "/etc/passwd", "disk0.img"),
+            ("e", "e", "kernel", "../a/disk0.img"),
+        ] {
+            let disks = vec![Disk { path: disk.into(), ..Disk::default() }];
+            let machine = Machine::Riscv(Riscv { kernel: Some(kernel.into()), disks, ..Riscv::default() });
+            let spec = Spec { name: name.into(), machine, ..Spec::default() };
+            let record = Record {
+                state: Vm { name: VmName(name.into()), ..Vm::default() },
+                spec,
+                ..Record::default()
+            };
+            assert!(create(&mut store, &format!("vms/{key}"), &record).unwrap());
+            assert!(
+                create(
+                    &mut store,
+                    &format!("hosts/{key}"),
+                    &Host { name: HostName(name.into()), ..Host::default() }
+                )
+                .unwrap()
+            );
         }
-        let records = read(&mut store).expect("reachable");
-        assert_eq!(records.vms.into_keys().collect::<Vec<_>>(), [VmName("a".into())]);
-        assert_eq!(records.hosts.into_iter().map(|host| host.name.0).collect::<Vec<_>>(), ["a"]);
+        let records = read(&mut store).unwrap();
+        assert_eq!(records.workloads.into_keys().collect::<Vec<_>>(), [VmName("a".into())]);
+        assert_eq!(records.hosts.into_iter().map(|host| host.name.0).collect::<Vec<_>>(), ["a", "d", "e"]);
     }
 }

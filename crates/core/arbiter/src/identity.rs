@@ -1,7 +1,7 @@
 //! Who an arbiter is, and what only those who reach it know.
 //!
 //! Invariant: an arbiter is the one place that carries its marker, not whatever lies at a path. The marker's id is
-//! random, made once by `pollux arbiter init`; both sides of a pair compare it, and every claim looks for it again.
+//! random, made once by `pollux cluster store init`; both sides of a pair compare it, and every claim looks for it again.
 //!
 //! Not here: the claims themselves (the crate's root), random numbers, storage.
 

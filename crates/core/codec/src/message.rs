@@ -39,6 +39,9 @@ pub struct Hello {
     pub snapshot_bytes: u64,
     /// Which machine it is: [`machine_name`].
     pub machine: String,
+    /// The workload's specification as JSON (`pollux_api::Spec`). On the wire it is the rest of the payload.
+    #[serde(skip)]
+    pub spec: Vec<u8>,
 }
 
 /// A kind of machine as this build runs it, such as `riscv-virt.2`.
@@ -66,20 +69,18 @@ struct HelloV2 {
 
 impl From<HelloV2> for Hello {
     fn from(hello: HelloV2) -> Self {
-        let HelloV2 { software, vm, generation, harts, ram_bytes, disks, .. } = hello;
-        let HelloV2 { heartbeat_ns, failure_ns, snapshot_bytes, .. } = hello;
-        let machine = MACHINE_UNNAMED.into();
         Self {
-            software,
-            vm,
-            generation,
-            harts,
-            ram_bytes,
-            disks,
-            heartbeat_ns,
-            failure_ns,
-            snapshot_bytes,
-            machine,
+            software: hello.software,
+            vm: hello.vm,
+            generation: hello.generation,
+            harts: hello.harts,
+            ram_bytes: hello.ram_bytes,
+            disks: hello.disks,
+            heartbeat_ns: hello.heartbeat_ns,
+            failure_ns: hello.failure_ns,
+            snapshot_bytes: hello.snapshot_bytes,
+            machine: MACHINE_UNNAMED.into(),
+            spec: Vec::new(),
         }
     }
 }
@@ -354,7 +355,9 @@ impl Wire {
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         let none = Generation(0);
         match self {
-            Self::Hello(hello) => put(out, kind::HELLO, hello.generation, &postcard_of(hello)),
+            Self::Hello(hello) => {
+                put(out, kind::HELLO, hello.generation, &[&postcard_of(hello), &hello.spec[..]].concat())
+            }
             Self::Welcome => put(out, kind::WELCOME, none, &[]),
             Self::Refuse { reason } => put(out, kind::REFUSE, none, reason.as_bytes()),
             Self::State { offset, bytes } => put_state(out, *offset, bytes),
@@ -528,7 +531,7 @@ fn hello(frame: &Frame) -> Option<Wire> {
         let (hello, rest) = postcard::take_from_bytes::<HelloV2>(&frame.payload).ok()?;
         (hello.into(), rest)
     };
-    (rest.is_empty() && hello.generation == frame.generation).then_some(Wire::Hello(hello))
+    (hello.generation == frame.generation).then(|| Wire::Hello(Hello { spec: rest.to_vec(), ..hello }))
 }
 
 fn greet(frame: &Frame) -> Option<Wire> {

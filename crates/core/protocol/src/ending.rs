@@ -7,7 +7,6 @@
 //! Not here: how the two sides part ([`crate::primary`], [`crate::backup`]: a goodbye, and a backup that does all that
 //! the VM did before it leaves); how an end looks at rest (`pollux-arbiter`).
 
-use crate::HaltReason;
 use pollux_types::Generation;
 
 /// How a replica came to its end.
@@ -37,23 +36,6 @@ pub fn to_spend(part: Part, ended: Ended, own: Generation) -> Option<Generation>
     }
 }
 
-/// Rule: whether a host whose replica was halted waits for the VM again: always if it had not become one; else if it is to
-/// stay (`stays`) and the VM runs elsewhere, so that it can be a backup of it. Whoever was told to leave, and whoever has a
-/// fault of his own, stays away until an operator has looked.
-#[must_use]
-pub fn waits_again(halted: &HaltReason, stays: bool) -> bool {
-    match halted {
-        HaltReason::NotJoined => true,
-        HaltReason::Released | HaltReason::HandedOver(_) | HaltReason::LostClaim(_) => stays,
-        HaltReason::NeverReceived
-        | HaltReason::PeerEnded
-        | HaltReason::Stalled
-        | HaltReason::Left
-        | HaltReason::LeftClaiming(_)
-        | HaltReason::PeerFault(_) => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -66,25 +48,6 @@ mod tests {
             [(Part::Live, Ended::Halted), (Part::Standby, Ended::InGoodOrder), (Part::Standby, Ended::Halted)]
         {
             assert_eq!(to_spend(part, ended, own), None, "{part:?} {ended:?}: it may run elsewhere");
-        }
-    }
-    #[test]
-    fn a_host_waits_again_only_while_the_vm_runs_elsewhere() {
-        assert!(waits_again(&HaltReason::NotJoined, false), "it has not been a replica yet");
-        for halted in [
-            HaltReason::Released,
-            HaltReason::HandedOver(Generation(2)),
-            HaltReason::LostClaim(Generation(2)),
-        ] {
-            assert!(waits_again(&halted, true) && !waits_again(&halted, false), "{halted}");
-        }
-        for halted in [
-            HaltReason::PeerEnded,
-            HaltReason::Left,
-            HaltReason::Stalled,
-            HaltReason::LeftClaiming(Generation(2)),
-        ] {
-            assert!(!waits_again(&halted, true), "{halted}");
         }
     }
 }

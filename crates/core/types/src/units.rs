@@ -75,15 +75,6 @@ impl Generation {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ClockRate(pub u64);
 
-impl ClockRate {
-    /// The rate at which `steps_per_s` steps take one virtual second.
-    #[must_use]
-    pub const fn from_steps_per_s(steps_per_s: u64) -> Self {
-        let steps = if steps_per_s == 0 { 1 } else { steps_per_s };
-        Self(((1_000_000_000u128 << 32) / steps as u128) as u64)
-    }
-}
-
 impl Default for ClockRate {
     /// Ten nanoseconds per step: 100 million steps per second.
     fn default() -> Self {

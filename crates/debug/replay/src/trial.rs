@@ -8,7 +8,7 @@
 //! its own and goes by its steps, so that the same done to the same copy comes to the same, on any host. What it may take is
 //! bounded by whoever lets it run.
 //!
-//! Not here: where the disks are, and what is made of it (`pollux drill`, `pollux-lab`).
+//! Not here: where the disks are, and what is made of it (`pollux debug what-if`, `pollux-lab`).
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};

@@ -1,6 +1,6 @@
 //! The simulator as a judge of mutants: `cargo run --release -p pollux-sim --example seeds -- [--checkpoints] [--hosts N] [SEEDS]`
 //!
-//! Runs the seeds 1 to SEEDS (1000 if not given) as `pollux simulate --first --seeds SEEDS` does, without what `pollux`
+//! Runs the seeds 1 to SEEDS (1000 if not given) as `pollux-lab simulate --first --seeds SEEDS` does, without what `pollux`
 //! needs besides. Ends with 0 if none fails; with 10, and a line that begins with "broken", at the first that does.
 //! `--hosts N`: so many in every run, whatever the seed says; with more than two the VM is given new backups while it runs.
 //! `--checkpoints`: the replicas are kept one by these in every run.

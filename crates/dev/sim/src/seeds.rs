@@ -1,4 +1,4 @@
-//! Seed after seed: what `pollux simulate --seeds` and the judge of mutants (`examples/seeds.rs`) both do.
+//! Seed after seed: what `pollux-lab simulate --seeds` and the judge of mutants (`examples/seeds.rs`) both do.
 //!
 //! When to end is the caller's business, as is the wall clock.
 

@@ -259,7 +259,7 @@ impl Storage {
         }
     }
 
-    /// `pollux arbiter forget`, by somebody who knows that no process of the VM is left.
+    /// `pollux cluster store forget`, by somebody who knows that no process of the VM is left.
     pub(crate) fn forget(&mut self) {
         self.ledger = Ledger::new(ID);
         self.granted.clear();

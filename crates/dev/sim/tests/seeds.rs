@@ -1,4 +1,4 @@
-//! Seeds, as `pollux simulate` runs them. Longer: `pollux simulate --seeds 10000`.
+//! Seeds, as `pollux-lab simulate` runs them. Longer: `pollux-lab simulate --seeds 10000`.
 
 use pollux_sim::{MachineKind, Plan, Prepared, Since, run};
 
@@ -27,7 +27,7 @@ fn no_seed_shows_a_violation_and_faults_bite() {
     for seed in 1..=300 {
         let plan = Plan::draw(seed, None, None);
         let report = run(&plan, &prepared, false);
-        assert_eq!(report.violation, None, "replay: pollux simulate --seed {seed}");
+        assert_eq!(report.violation, None, "replay: pollux-lab simulate --seed {seed}");
         alone += report.stats.takeovers[0];
         failovers += report.stats.takeovers[1];
         operations += report.stats.operations;

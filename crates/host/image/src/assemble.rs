@@ -85,7 +85,9 @@ pub(crate) fn store(image: &Image, staging: &Path, folder: &Path) -> Result<(), 
     if folder.exists() {
         fs::remove_dir_all(folder).map_err(io_error("cannot clear", folder))?;
     }
-    fs::rename(staging, folder).map_err(io_error("cannot rename to", folder))
+    fs::rename(staging, folder)
+        .and_then(|()| pollux_fs::sync_parent(folder))
+        .map_err(io_error("cannot rename to", folder))
 }
 
 /// Debian's merged /usr, which an installer makes before it unpacks.

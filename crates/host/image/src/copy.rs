@@ -8,7 +8,7 @@ use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Bytes that are copied between two looks at whether to go on.
 const PIECE_BYTES: u64 = 64 << 20;
@@ -20,16 +20,12 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub fn fresh_disk_copy(from: &Path, to: &Path) -> io::Result<()> {
     let source = File::open(from)?;
     may_be_replaced(&source, to)?;
-    let beside = name_beside(to);
-    let made = copy(&source, &beside).and_then(|()| {
-        // Whoever has begun to use the file in the meantime keeps it.
-        may_be_replaced(&source, to)?;
-        fs::rename(&beside, to)
-    });
-    if made.is_err() {
-        let _ = fs::remove_file(&beside);
-    }
-    made
+    pollux_fs::replace_with(to, 0o666, |target| {
+        copy(&source, target)?;
+        // A process may have opened the old file meanwhile. Sync first, so that the rename follows this check at once.
+        target.sync_all()?;
+        may_be_replaced(&source, to)
+    })
 }
 
 /// Whether a file may be replaced by a copy of `source`, or is not there.
@@ -55,15 +51,8 @@ fn may_be_replaced(source: &File, to: &Path) -> io::Result<()> {
     }
 }
 
-fn name_beside(to: &Path) -> PathBuf {
-    let mut name = to.as_os_str().to_owned();
-    name.push(format!(".{}.new", std::process::id()));
-    name.into()
-}
-
-fn copy(source: &File, to: &Path) -> io::Result<()> {
-    let target = File::create_new(to)?;
-    if ioctl_ficlone(&target, source).is_ok() {
+fn copy(source: &File, target: &File) -> io::Result<()> {
+    if ioctl_ficlone(target, source).is_ok() {
         return Ok(());
     }
     let length = source.metadata()?.len();
@@ -78,7 +67,7 @@ fn copy(source: &File, to: &Path) -> io::Result<()> {
             }
             let chunk = (end - from_at).min(PIECE_BYTES) as usize;
             let copied =
-                rustix::fs::copy_file_range(source, Some(&mut from_at), &target, Some(&mut to_at), chunk);
+                rustix::fs::copy_file_range(source, Some(&mut from_at), target, Some(&mut to_at), chunk);
             match copied {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(_) => {}

@@ -50,7 +50,9 @@ fn taken(folder: &Path, disk: &Path) -> Result<Image, ImageError> {
 }
 
 #[test]
+#[ignore = "needs e2fsprogs and qemu-img"]
 fn an_image_like_debians_cloud_image_is_taken_in_as_it_would_boot() {
+    pollux_testing::require!("mke2fs", "qemu-img");
     let folder = tempfile::tempdir().expect("a folder");
     let grub = b"menuentry 'Debian' {\n linux /boot/vmlinux-6.1-riscv64 root=PARTUUID=1 ro console=tty0 console=ttyS0,115200\n \
         initrd /boot/initrd.img-6.1-riscv64\n}\n";
@@ -72,19 +74,18 @@ fn an_image_like_debians_cloud_image_is_taken_in_as_it_would_boot() {
     let again = import(&disk, &folder.path().join("imported"), &mut ());
     assert!(again.expect_err("there").to_string().contains("is there already"));
 
-    // The same as qcow2, where the host can make one.
+    // The same as qcow2.
     let qcow2 = folder.path().join("cloud.qcow2");
     let convert = Command::new("qemu-img").args(["convert", "-O", "qcow2"]).arg(&disk).arg(&qcow2).output();
-    if convert.is_ok_and(|output| output.status.success()) {
-        let image = taken(folder.path(), &qcow2).expect("an image");
-        assert_eq!(fs::read(&image.kernel).expect("there"), kernel());
-    } else {
-        println!("skipped: no qemu-img here");
-    }
+    assert!(convert.expect("cannot run qemu-img").status.success());
+    let image = taken(folder.path(), &qcow2).expect("an image");
+    assert_eq!(fs::read(&image.kernel).expect("there"), kernel());
 }
 
 #[test]
+#[ignore = "needs e2fsprogs"]
 fn without_a_boot_loader_the_newest_kernel_starts_from_the_partition_that_it_lies_in() {
+    pollux_testing::require!("mke2fs");
     let folder = tempfile::tempdir().expect("a folder");
     let files: [(&str, &[u8]); 3] =
         [("boot/vmlinuz-6.9", b"old"), ("boot/vmlinuz-6.10", &kernel()), ("etc/fstab", b"")];
@@ -100,7 +101,9 @@ fn without_a_boot_loader_the_newest_kernel_starts_from_the_partition_that_it_lie
 }
 
 #[test]
+#[ignore = "needs e2fsprogs"]
 fn a_kernel_that_cannot_reach_its_disk_without_an_initial_ram_disk_is_refused_with_what_makes_one() {
+    pollux_testing::require!("mke2fs");
     let folder = tempfile::tempdir().expect("a folder");
     let module = "usr/lib/modules/6.12-riscv64/kernel/drivers/block/virtio_blk.ko.xz";
     let files: [(&str, &[u8]); 3] =
@@ -128,7 +131,9 @@ fn a_qcow2_image_that_reaches_for_the_hosts_files_is_refused() {
 }
 
 #[test]
+#[ignore = "needs e2fsprogs"]
 fn a_disk_of_anything_gives_an_error_that_says_what_was_looked_for() {
+    pollux_testing::require!("mke2fs");
     let folder = tempfile::tempdir().expect("a folder");
     let disk = folder.path().join("noise");
     let mut seed = 7u32;
@@ -159,7 +164,9 @@ fn a_disk_of_anything_gives_an_error_that_says_what_was_looked_for() {
 }
 
 #[test]
+#[ignore = "needs e2fsprogs"]
 fn a_disk_becomes_larger_with_its_file_system_and_never_smaller() {
+    pollux_testing::require!("mke2fs");
     let folder = tempfile::tempdir().expect("a folder");
     let disk = folder.path().join("disk.img");
     fs::write(&disk, ext4(folder.path(), &[("etc/fstab", b"x")])).expect("room");

@@ -1,4 +1,4 @@
-//! A root file system for programs without a kernel (`pollux run --native`), as an archive: Debian's amd64 packages, unpacked,
+//! A root file system for programs without a kernel (`pollux run`), as an archive: Debian's amd64 packages, unpacked,
 //! or a container image.
 //!
 //! No script of a package is run: what a service's installation would make (users, folders) is there as far as
@@ -164,11 +164,10 @@ pub fn import_container(
     }
     let _lock = lock(&cache, progress)?;
     progress.step("laying the container image's layers over each other", 1, 1);
-    let file = tempfile::NamedTempFile::new_in(&folder).map_err(io_error("cannot write to", &folder))?;
-    let converted = oci::convert(&mut source, scratch, std::io::BufWriter::new(file.as_file()));
+    let converted = pollux_fs::replace_with(&archive, 0o600, |file| {
+        oci::convert(&mut source, scratch, std::io::BufWriter::new(file)).map_err(std::io::Error::other)
+    });
     progress.finish();
-    let words = converted.map_err(refused)?;
-    let kept = file.persist(&archive).map_err(|error| OciError::Io(error.error));
-    kept.map_err(refused)?;
-    Ok((archive, words))
+    let config = converted.map_err(|error| refused(error.downcast().unwrap_or_else(OciError::Io)))?;
+    Ok((archive, config))
 }

@@ -1,7 +1,7 @@
-//! Builds with false tools, to see what a person is told, and (asked for) a real build, to see what comes out.
+//! Builds with false tools, to see what a person is told, and a real build, to see what comes out.
 //!
 //! A test that needs another PATH runs itself in a child process: a process's own environment cannot be changed
-//! safely. The real build downloads about 140 MB, so it runs with `POLLUX_TEST_IMAGE=1` only.
+//! safely. The real build downloads about 140 MB, so it is a soak test.
 //! Not here: that the image boots (`crates/cli/tests/debian.rs`).
 
 use pollux_image::{BuildOptions, Image, ImageError, Progress};
@@ -25,7 +25,7 @@ fn told(programs: &[(&str, &str)], keyring: bool) -> String {
         fs::write(folder.path().join("keys.gpg"), "").expect("room");
     }
     let output = Command::new(std::env::current_exe().expect("a test"))
-        .args(["--exact", "a_build_in_a_child_says_what_went_wrong", "--nocapture"])
+        .args(["--exact", "without_apt_a_user_is_told_what_is_missing_and_how_to_do_without", "--nocapture"])
         .current_dir(folder.path())
         .env("PATH", &bin)
         .env(CHILD, "1")
@@ -40,11 +40,8 @@ fn told_by_apt(apt_get: &str) -> String {
     told(&[("apt-get", apt_get), ("apt-cache", APT_CACHE), ("dpkg-deb", ""), ("mke2fs", "")], true)
 }
 
-#[test]
-fn a_build_in_a_child_says_what_went_wrong() {
-    if std::env::var_os(CHILD).is_none() {
-        return;
-    }
+/// Prints the error of a build with the fake tools on `PATH`.
+fn build_in_child() {
     // Named as a user names them who is in that folder.
     let options = BuildOptions {
         cache_dir: Some("cache".into()),
@@ -57,6 +54,10 @@ fn a_build_in_a_child_says_what_went_wrong() {
 
 #[test]
 fn without_apt_a_user_is_told_what_is_missing_and_how_to_do_without() {
+    // `told` runs this test as its child process.
+    if std::env::var_os(CHILD).is_some() {
+        return build_in_child();
+    }
     let text = told(&[], true);
     assert!(text.contains("apt-get is not on this host") && text.contains("--kernel"), "{text}");
 }
@@ -110,11 +111,9 @@ impl Progress for Steps {
 }
 
 #[test]
-fn a_real_image_is_built_once_and_then_found() {
-    if std::env::var_os("POLLUX_TEST_IMAGE").is_none_or(|value| value != "1") {
-        eprintln!("skipped: set POLLUX_TEST_IMAGE=1 to download and build a guest");
-        return;
-    }
+#[ignore = "needs apt, e2fsprogs and a download of 140 MB"]
+fn soak_a_real_image_is_built_once_and_then_found() {
+    pollux_testing::require!("apt-get", "mke2fs");
     let cache = tempfile::tempdir().expect("a folder");
     let overlay = tempfile::tempdir().expect("a folder");
     fs::write(overlay.path().join("ours"), "laid over").expect("room");

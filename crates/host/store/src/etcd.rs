@@ -62,7 +62,7 @@ pub enum EtcdError {
     },
     /// It is no arbiter.
     #[error(
-        "etcd:{0} is no arbiter: it has no marker. If it is new, run \"pollux arbiter init etcd:{0}\", once"
+        "etcd:{0} is no arbiter: it has no marker. If it is new, run \"pollux cluster store init etcd:{0}\", once"
     )]
     NoMarker(EtcdPlace),
     /// It has become another one.
@@ -77,7 +77,7 @@ pub enum EtcdError {
     },
     /// The store lives in another cluster than the one that it was made in.
     #[error(
-        "etcd:{0} was restored from a copy into a new cluster, and may not know who runs what. Stop every VM that uses it (`pollux arbiter show` names the holders it knows), then run \"pollux arbiter init etcd:{0}\""
+        "etcd:{0} was restored from a copy into a new cluster, and may not know who runs what. Stop every VM that uses it (`pollux cluster store show` names the holders it knows), then run \"pollux cluster store init etcd:{0}\""
     )]
     Restored(EtcdPlace),
     /// A key holds something else than Pollux writes.

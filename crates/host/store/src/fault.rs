@@ -1,7 +1,7 @@
-//! The loss of the arbiter for one process, for tests and `pollux chaos`: what a host sees whose mount or network does not
+//! The loss of the arbiter for one process, for tests and `pollux-lab chaos`: what a host sees whose mount or network does not
 //! answer while the other host's does.
 //!
-//! Only a process that is started with [`VARIABLE`] in its environment has it.
+//! The hook needs the cargo feature `fault-injection`, and [`VARIABLE`] in the environment of the process.
 
 use rustix::io::Errno;
 use std::io;

@@ -81,7 +81,7 @@ pub enum ArbiterError {
     },
     /// It is no arbiter.
     #[error(
-        "{path} is no arbiter: it has no marker. If the shared storage is mounted there and it is new, run \"pollux arbiter init {path}\", once, on one host"
+        "{path} is no arbiter: it has no marker. If the shared storage is mounted there and it is new, run \"pollux cluster store init {path}\", once, on one host"
     )]
     NoMarker {
         /// The folder.

@@ -10,15 +10,22 @@
 //! Everything here is synchronous and waits no longer than it says, but for a folder on a mount that hangs: whoever must
 //! not hang asks from a thread of its own.
 //!
-//! Not here: the rules (`pollux_arbiter`); who asks, and when (`pollux_host::arbiter`, `pollux-daemon`).
+//! Not here: the rules (`pollux_arbiter`); who asks, and when (`pollux_vmm::arbiter`, `pollux-daemon`).
 #![forbid(unsafe_code)]
 
 mod any;
 pub mod etcd;
+#[cfg(any(test, feature = "fault-injection"))]
 pub mod fault;
+#[cfg(not(any(test, feature = "fault-injection")))]
+mod fault {
+    pub(crate) fn strike() -> std::io::Result<()> {
+        Ok(())
+    }
+}
 pub mod folder;
 pub mod random;
-#[cfg(any(test, feature = "trial"))]
+#[cfg(any(test, feature = "fault-injection"))]
 pub mod trial;
 pub mod witness;
 
@@ -41,7 +48,7 @@ const WITNESS: &str = "witness:";
 /// What the text of an etcd begins with.
 const ETCD: &str = "etcd:";
 
-/// Where an arbiter is, as a person says it with `--arbiter`.
+/// Where an arbiter is, as `--store` names it.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub enum ArbiterPlace {
@@ -101,12 +108,6 @@ impl fmt::Display for ArbiterPlace {
 }
 
 impl ArbiterPlace {
-    /// The same place, said in a file in `folder`: paths there are relative to the file.
-    #[must_use]
-    pub fn relative_to(self, folder: &Path) -> Self {
-        self.with_paths(|path| folder.join(path))
-    }
-
     /// The same place, said so that it is understood wherever this host's processes are.
     #[must_use]
     pub fn absolute(&self) -> Self {
@@ -171,14 +172,5 @@ mod tests {
             let refused = text.parse::<ArbiterPlace>().expect_err("nothing").to_string();
             assert!(refused.contains("names no arbiter"), "{refused}");
         }
-    }
-
-    #[test]
-    fn a_place_in_a_file_is_relative_to_the_file() {
-        let said = |text: &str| text.parse::<ArbiterPlace>().expect("a place").relative_to(Path::new("/vm"));
-        assert_eq!(said("claims").to_string(), "/vm/claims");
-        assert_eq!(said("/srv/claims").to_string(), "/srv/claims");
-        assert_eq!(said("witness:a:1").to_string(), "witness:a:1");
-        assert_eq!(said("etcd:a:1/x?ca=ca.pem").to_string(), "etcd:a:1/x?ca=/vm/ca.pem");
     }
 }

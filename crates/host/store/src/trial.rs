@@ -1,4 +1,4 @@
-//! Real etcd members to try things on: started, killed, stopped and continued as a test or `pollux chaos` likes.
+//! Real etcd members to try things on: started, killed, stopped and continued as a test or `pollux-lab chaos` likes.
 //!
 //! Members are processes of Debian's `etcd-server`, each at a [`Site`]: on this machine, or in a network namespace where it
 //! can be cut off. Invariant: everything that was started here is gone when the value is.

@@ -30,7 +30,7 @@ const RECV_BUFFER_BYTES: usize = 256 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// cannot connect to the switch
-    #[error("cannot connect to the switch at {addr}: {source}; is `pollux switch` running there?")]
+    #[error("cannot connect to the switch at {addr}: {source}; is `pollux serve switch` running there?")]
     Connect {
         /// Where it was expected.
         addr: SwitchAddr,
@@ -218,15 +218,6 @@ impl PortReceiver {
             self.stream.shutdown();
         }
         written.map_err(closed_or_io)
-    }
-
-    /// A frame that has already arrived, without waiting and without a system call: false if there is none.
-    /// Lets a reader take a burst in one go before it wakes the VM.
-    pub fn try_buffered(&mut self, frame: &mut Vec<u8>) -> Result<bool, PortError> {
-        let Some(next) = self.buffer.next_frame()? else { return Ok(false) };
-        frame.clear();
-        frame.extend_from_slice(next);
-        Ok(true)
     }
 }
 

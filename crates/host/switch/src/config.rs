@@ -6,7 +6,7 @@
 
 use pollux_trust::Policy;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -268,43 +268,19 @@ pub struct Forward {
     pub guest_port: u16,
 }
 
-impl fmt::Display for Forward {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let proto = if self.proto == Proto::Tcp { "tcp" } else { "udp" };
-        write!(f, "{proto}:{}-", self.host)?;
-        if let Some(guest) = self.guest {
-            write!(f, "{guest}")?;
-        }
-        write!(f, ":{}", self.guest_port)
+impl Forward {
+    /// Publishes `guest_port` of the first guest on a port of 127.0.0.1 that the kernel chooses.
+    #[must_use]
+    pub fn loopback(proto: Proto, guest_port: u16) -> Self {
+        Self { proto, host: (Ipv4Addr::LOCALHOST, 0).into(), guest: None, guest_port }
     }
 }
 
-impl FromStr for Forward {
-    type Err = ParseError;
-
-    /// `[tcp:|udp:][HOST]:PORT-[GUEST]:PORT`, as QEMU's `hostfwd`, but an empty HOST is 127.0.0.1 and not
-    /// every address that the host has.
-    fn from_str(text: &str) -> Result<Self, ParseError> {
-        let wrong = || ParseError::Forward(text.to_owned());
-        let (proto, rest) = match (text.strip_prefix("tcp:"), text.strip_prefix("udp:")) {
-            (Some(rest), _) => (Proto::Tcp, rest),
-            (None, Some(rest)) => (Proto::Udp, rest),
-            (None, None) => (Proto::Tcp, text),
-        };
-        let (host, guest) = rest.rsplit_once('-').ok_or_else(wrong)?;
-        let (host_ip, host_port) = host.rsplit_once(':').ok_or_else(wrong)?;
-        let (guest_ip, guest_port) = guest.rsplit_once(':').ok_or_else(wrong)?;
-        let host_ip = match host_ip.trim_start_matches('[').trim_end_matches(']') {
-            "" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            ip => ip.parse().map_err(|_| wrong())?,
-        };
-        let guest = match guest_ip {
-            "" => None,
-            ip => Some(ip.parse().map_err(|_| wrong())?),
-        };
-        let host_port = host_port.parse().map_err(|_| wrong())?;
-        let guest_port = guest_port.parse().ok().filter(|&port: &u16| port != 0).ok_or_else(wrong)?;
-        Ok(Self { proto, host: SocketAddr::new(host_ip, host_port), guest, guest_port })
+impl fmt::Display for Forward {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let guest = self.guest.map(|guest| format!("{guest}:")).unwrap_or_default();
+        let proto = if self.proto == Proto::Udp { "/udp" } else { "" };
+        write!(f, "{}:{guest}{}{proto}", self.host, self.guest_port)
     }
 }
 
@@ -314,9 +290,6 @@ pub enum ParseError {
     /// not an address of a switch
     #[error("`{0}` is no address of a switch: write unix:PATH or tcp:HOST:PORT")]
     Address(String),
-    /// not a forward
-    #[error("`{0}` is no forward: write [tcp:|udp:][HOST]:PORT-[GUEST]:PORT, as in tcp:127.0.0.1:6379-:6379")]
-    Forward(String),
     /// not a subnet
     #[error("`{0}` is no subnet: write ADDRESS/PREFIX, as in 10.0.2.0/24")]
     Subnet(String),
@@ -325,18 +298,6 @@ pub enum ParseError {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_forward_reads_as_it_prints() {
-        for text in ["tcp:127.0.0.1:6379-:6379", "udp:0.0.0.0:53-10.0.2.15:5353", "tcp:[::1]:0-:80"] {
-            assert_eq!(text.parse::<Forward>().unwrap().to_string(), text);
-        }
-        let short: Forward = ":8080-:80".parse().unwrap();
-        assert_eq!(short.to_string(), "tcp:127.0.0.1:8080-:80");
-        for text in ["", "tcp:", "tcp:80", "tcp::80-:0", "tcp::99999-:1", "tcp:x:1-:1", "icmp::1-:1"] {
-            assert!(text.parse::<Forward>().is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn an_address_says_whether_it_is_a_path_or_a_host() {
@@ -384,7 +345,7 @@ mod tests {
         bad(&|c| c.dns = Some(c.gateway));
         bad(&|c| c.dhcp_first = Some(c.gateway));
         bad(&|c| c.subnet.prefix = 31);
-        bad(&|c| c.forwards = vec!["tcp::0-10.0.2.2:1".parse().unwrap()]);
-        bad(&|c| (c.dhcp_first, c.forwards) = (None, vec!["tcp::0-:1".parse().unwrap()]));
+        bad(&|c| c.forwards = vec![Forward { guest: Some(c.gateway), ..Forward::loopback(Proto::Tcp, 1) }]);
+        bad(&|c| (c.dhcp_first, c.forwards) = (None, vec![Forward::loopback(Proto::Tcp, 1)]));
     }
 }

@@ -1,4 +1,4 @@
-//! `pollux switch`: an Ethernet switch with a gateway, in user space, in a process of its own.
+//! `pollux serve switch`: an Ethernet switch with a gateway, in user space, in a process of its own.
 //!
 //! Why it exists: on machines without privileges there is no bridge to plug a VM into, and whatever ends a
 //! client's TCP connection must not die with the VM's host process (DESIGN 7). The primary's and the

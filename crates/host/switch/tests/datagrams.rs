@@ -141,8 +141,8 @@ fn a_datagram_beyond_one_frame_goes_from_a_guest_to_a_host_and_back() {
 
 #[test]
 fn a_datagram_beyond_one_frame_goes_through_a_forward_and_back() {
-    let forward = format!("udp:127.0.0.1:0-:{ECHO_PORT}");
-    let switch = start(|config| config.forwards = vec![forward.parse().unwrap()]);
+    let forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
+    let switch = start(|config| config.forwards = vec![forward]);
     let mut port = guest(&switch);
     let (client, _) = host_socket();
     for (ident, length) in LENGTHS.into_iter().enumerate() {

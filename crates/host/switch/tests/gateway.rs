@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const SOON: Duration = Duration::from_secs(5);
 
 fn forward(config: &mut pollux_switch::Config) {
-    config.forwards = vec![format!("tcp:127.0.0.1:0-:{ECHO_PORT}").parse().unwrap()];
+    config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, ECHO_PORT)];
 }
 
 /// Runs `guest` until the thread is done, and gives what it returned.
@@ -137,7 +137,7 @@ fn many_connections_at_once_do_not_mix() {
 #[test]
 fn a_reset_is_passed_on_in_both_directions() {
     let switch = start(|config| {
-        config.forwards = vec!["tcp:127.0.0.1:0-:9000".parse().unwrap()];
+        config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, 9000)];
     });
     let mut guest = Guest::up(1, port(switch.connect()));
     let handle = guest.connect((GATEWAY, 1), 1); // Any socket: it is put to another use.
@@ -328,7 +328,7 @@ fn datagrams_find_their_way_out_and_back() {
 #[test]
 fn datagrams_to_a_forward_reach_the_guest_and_its_answers_the_right_client() {
     let switch = start(|config| {
-        config.forwards = vec![format!("udp:127.0.0.1:0-:{ECHO_PORT}").parse().unwrap()];
+        config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT)];
     });
     let mut guest = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];

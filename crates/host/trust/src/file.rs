@@ -26,17 +26,10 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
 
 /// Replaces a file, or makes it. Call it under [`locked`].
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
-    let new = path.with_extension("new");
-    match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    give_to_owner(path, &file)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    pollux_fs::replace_with(path, 0o600, |file| {
+        give_to_owner(path, file)?;
+        file.write_all(text.as_bytes())
+    })
 }
 
 /// Whose folder it is, his are the files in it: root looks after those of a service, which still has to read them.

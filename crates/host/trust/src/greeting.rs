@@ -141,7 +141,7 @@ pub enum Refusal {
     },
     /// the name is taken
     #[error(
-        "it knows {name} by another key. If that was this host with an older key, say there: pollux trust forget {name}. If it is another host, give this one another name: pollux trust name NEW. The token is still good"
+        "it knows {name} by another key. If that was this host with an older key, say there: pollux cluster trust forget {name}. If it is another host, give this one another name: pollux cluster trust name NEW. The token is still good"
     )]
     Name {
         /// Which.
@@ -178,7 +178,7 @@ pub enum ConnectError {
     },
     /// another key than before
     #[error(
-        "{address} has another key than {name}, who was there (old: {old}, new: {new}). Either somebody else answers there, or {name} was set up anew: then forget the old key (pollux trust forget {name}) and use a new token"
+        "{address} has another key than {name}, who was there (old: {old}, new: {new}). Either somebody else answers there, or {name} was set up anew: then forget the old key (pollux cluster trust forget {name}) and use a new token"
     )]
     KeyChanged {
         /// Who was called.
@@ -250,7 +250,7 @@ pub enum JoinError {
     },
     /// two clusters
     #[error(
-        "the token is of the cluster {theirs}, and this host belongs to {ours}: it would have to leave that first (pollux host leave)"
+        "the token is of the cluster {theirs}, and this host belongs to {ours}: it would have to leave that first (pollux cluster leave)"
     )]
     Cluster {
         /// This host's.
@@ -276,7 +276,7 @@ pub enum AcceptError {
     #[error("it has not proven who it is: {0}")]
     Handshake(String),
     /// nobody knows it
-    #[error("its key is not known here ({0}); a token would let it in: pollux trust token")]
+    #[error("its key is not known here ({0}); a token would let it in: pollux cluster trust token")]
     Unknown(PublicKey),
     /// the wrong kind of peer
     #[error("{name} is known as {roles}, and this is for {service}")]

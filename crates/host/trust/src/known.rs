@@ -25,11 +25,11 @@ pub(crate) const ADDRESS_BYTES_MAX: usize = 260;
 pub enum Role {
     /// Runs VMs: may send and take logs, and plug VMs into switches.
     Host,
-    /// Runs `pollux switch`.
+    /// Runs `pollux serve switch`.
     Switch,
     /// Gives orders, and runs nothing.
     Operator,
-    /// Runs `pollux witness`.
+    /// Runs `pollux serve witness`.
     Witness,
 }
 
@@ -115,7 +115,7 @@ pub enum KnownError {
     },
     /// a name that another key has
     #[error(
-        "{name} is known by another key (old: {old}, new: {new}). If it is the same host with a new key, forget the old one: pollux trust forget {name}. If there are two of that name, give one another: pollux trust name NEW"
+        "{name} is known by another key (old: {old}, new: {new}). If it is the same host with a new key, forget the old one: pollux cluster trust forget {name}. If there are two of that name, give one another: pollux cluster trust name NEW"
     )]
     KeyChanged {
         /// Of whom.
@@ -262,7 +262,7 @@ impl fmt::Display for Known {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "# Whom this host knows: name, roles, key, addresses. `pollux trust forget NAME` removes one."
+            "# Whom this host knows: name, roles, key, addresses. `pollux cluster trust forget NAME` removes one."
         )?;
         self.peers.iter().try_for_each(|peer| writeln!(f, "{peer}"))
     }
@@ -300,7 +300,7 @@ mod tests {
         known.add(peer("a", 1, "h:1")).expect("new");
         let error = known.add(peer("a", 2, "h:1")).expect_err("another key");
         assert!(matches!(&error, KnownError::KeyChanged { old, new, .. } if (old.0[0], new.0[0]) == (1, 2)));
-        assert!(error.to_string().contains("pollux trust forget a"), "{error}");
+        assert!(error.to_string().contains("pollux cluster trust forget a"), "{error}");
         known.add(peer("b", 2, "h:1")).expect("another name");
         assert!(known.by_name("a").expect("there").addresses.is_empty(), "somebody else is there now");
         assert!(known.forget("a").is_some() && known.forget("a").is_none());

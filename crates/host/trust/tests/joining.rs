@@ -109,13 +109,13 @@ fn another_key_at_a_known_address_is_named_with_the_command_that_forgets_the_old
     assert!(matches!(error, ConnectError::KeyChanged { .. }), "{error}");
     let text = error.to_string();
     assert!(
-        [old_key, new_key, "pollux trust forget b".into()].iter().all(|part| text.contains(part)),
+        [old_key, new_key, "pollux cluster trust forget b".into()].iter().all(|part| text.contains(part)),
         "{text}"
     );
     // A token of the new one does not silently take the old one's name, and stays good until that is cleared up.
     let token = new.trust.invite(&invitation(address)).expect("a token");
     let error = a.trust.join(&token, &[], PATIENCE).expect_err("the name is another key's");
-    assert!(error.to_string().contains("pollux trust forget b"), "{error}");
+    assert!(error.to_string().contains("pollux cluster trust forget b"), "{error}");
     a.trust.forget("b").expect("readable").expect("known");
     let (_, joined) = meet(&new.trust, &listener, Service::Link, || a.trust.join(&token, &[], PATIENCE));
     joined.expect("forgotten");

@@ -24,7 +24,7 @@ fn two_hosts_of_one_name_are_told_apart_and_a_given_name_is_not_given_twice() {
     assert_eq!(names(), ["debian", "debian-2"]);
     let error = join(&third, Some("debian")).expect_err("it is the first one's");
     let JoinError::Refused { why: why @ Refusal::Name { .. }, .. } = error else { panic!("{error}") };
-    assert!(why.to_string().contains("pollux trust forget debian"), "{why}");
+    assert!(why.to_string().contains("pollux cluster trust forget debian"), "{why}");
     join(&third, Some("third")).expect("let in");
     assert_eq!(names(), ["debian", "debian-2", "third"]);
 }

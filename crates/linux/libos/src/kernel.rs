@@ -285,12 +285,6 @@ impl Libos {
         self.outputs.pop_front()
     }
 
-    /// Whether there is a network card in this slot.
-    #[must_use]
-    pub fn has_card(&self, slot: pollux_types::SlotId) -> bool {
-        self.setup.net.is_some_and(|card| card.slot == slot)
-    }
-
     /// A number that says what state this is in, as far as counts and queues tell: replicas whose states differ will differ
     /// in it, or in memory, before long.
     #[must_use]

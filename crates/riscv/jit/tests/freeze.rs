@@ -20,7 +20,7 @@ const WRITER: [u32; 8] = [
 
 #[test]
 fn translated_stores_leave_a_frozen_image_as_it_was() {
-    let Ok(jit) = Jit::eager(CODE_BYTES) else { return };
+    let jit = Jit::eager(CODE_BYTES).expect("an x86-64 host");
     let image: Vec<u8> = WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
     let config = Config { ram_bytes: 8 << 20, ..Config::default() };
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };

@@ -491,6 +491,3 @@ impl TrackChanges for Computer {
         self.ram.forget_changes();
     }
 }
-
-/// Bytes of RAM per page, for callers that count in pages.
-pub const PAGE_SIZE: usize = PAGE;

@@ -111,13 +111,6 @@ impl Computer {
         Digest { harts, devices, ram: self.digester.sum, changed }
     }
 
-    /// The hash of one page of RAM as it is, by guest physical page number; 0 outside RAM.
-    #[must_use]
-    pub fn page_hash(&self, page: u64) -> u64 {
-        let index = page.checked_sub(RAM_BASE / PAGE_BYTES).and_then(|index| usize::try_from(index).ok());
-        index.map_or(0, |index| hash_page(&self.ram, index))
-    }
-
     /// Flips one bit of RAM (bit 0 to 7 of the byte at `addr`): a fault for tests to detect. Does nothing
     /// outside RAM.
     pub fn flip_ram_bit(&mut self, addr: GuestAddr, bit: u8) {

@@ -3,8 +3,8 @@
 use super::*;
 
 impl World {
-    /// What `pollux why` says at a host.
-    pub fn why(&self, at: &str, vm: &str) -> Why {
+    /// What `pollux status` says at a host.
+    pub fn why(&self, at: &str, vm: &str) -> Diagnosis {
         let view = self.views[&host(at)].clone();
         view.why(&self.store.vms[&vm_name(vm)])
     }

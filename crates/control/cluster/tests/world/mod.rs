@@ -1,5 +1,5 @@
 //! A cluster in virtual time: hosts with daemons and VM processes, a store, an arbiter, and whatever may happen to them.
-//! The stewards are the real ones; a VM process is a few lines that keep the protocol's rules.
+//! The reconcilers are the real ones; a VM process is a few lines that keep the protocol's rules.
 
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 
@@ -58,7 +58,7 @@ pub struct Machine {
     pub is_up: bool,
     /// Reaches neither the store nor other hosts.
     pub is_cut: bool,
-    pub steward: Option<Steward>,
+    pub reconciler: Option<Reconciler>,
     pub processes: BTreeMap<VmName, Process>,
     /// Of each VM the newest number that was started here, and what its disk holds.
     pub disks: BTreeMap<VmName, (u64, u64)>,
@@ -121,7 +121,7 @@ impl World {
             let machine = Machine {
                 is_up: true,
                 is_cut: false,
-                steward: Some(Steward::new(name.clone())),
+                reconciler: Some(Reconciler::new(name.clone())),
                 processes: BTreeMap::new(),
                 disks: BTreeMap::new(),
                 failed: BTreeMap::new(),
@@ -141,8 +141,8 @@ impl World {
         let mut vm = Vm {
             format: FORMAT,
             name: name.clone(),
-            memory_bytes: 512 << 20,
-            wanted: Wanted::Running,
+            needs: Needs { memory_bytes: 512 << 20, backup: true, prefer: Vec::new() },
+            wanted: DesiredState::Running,
             home: host(home),
             ..Vm::default()
         };
@@ -202,7 +202,7 @@ impl World {
     /// The power goes: processes and all that they had in memory.
     pub fn kill_host(&mut self, name: &str) {
         let machine = self.machine(name);
-        (machine.is_up, machine.steward) = (false, None);
+        (machine.is_up, machine.reconciler) = (false, None);
         machine.processes.clear();
         machine.failed.clear();
     }
@@ -210,7 +210,7 @@ impl World {
     pub fn start_host(&mut self, name: &str) {
         let machine = self.machine(name);
         if !machine.is_up {
-            (machine.is_up, machine.steward) = (true, Some(Steward::new(host(name))));
+            (machine.is_up, machine.reconciler) = (true, Some(Reconciler::new(host(name))));
         }
     }
 
@@ -375,10 +375,10 @@ impl World {
     /// One turn of a host's daemon.
     fn daemon(&mut self, me: &HostName) {
         let machine = &self.machines[me];
-        if machine.steward.is_none() || machine.is_cut || !self.is_store_up {
+        if machine.reconciler.is_none() || machine.is_cut || !self.is_store_up {
             return;
         }
-        let mut steward = machine.steward.clone().expect("just seen");
+        let mut reconciler = machine.reconciler.clone().expect("just seen");
         let now = TICK * self.tick as u32;
         let report = self.report(me);
         let source = if self.random.below(100) < self.trouble { &self.old } else { &self.store };
@@ -393,20 +393,21 @@ impl World {
             let standing = self.standing(me, &vm);
             view.standings.insert(vm, standing);
         }
-        steward.hear(now, &mut view);
+        reconciler.hear(now, &mut view);
         self.store.reports.insert(me.clone(), view.reports[me].clone());
         for vm in view.vms.values() {
             let why = view.why(vm);
             assert!(
-                why.state == State::Protected || !(why.cause.is_empty() || why.todo.is_empty()),
+                !why.cause.is_empty()
+                    && (why.hint.is_some() || !matches!(why.state, State::Down | State::Blocked)),
                 "{why:?}"
             );
-            if let Some(step) = steward.next(&view, vm) {
+            if let Some(step) = reconciler.next(&view, vm) {
                 self.steps.push((me.clone(), step.clone()));
                 self.carry_out(me, vm, step);
             }
         }
-        self.machines.get_mut(me).expect("a host").steward = Some(steward);
+        self.machines.get_mut(me).expect("a host").reconciler = Some(reconciler);
         self.views.insert(me.clone(), view);
     }
 
@@ -416,21 +417,22 @@ impl World {
         let replica = |(vm, (number, _)): (&VmName, &(u64, u64))| {
             let process = machine.processes.get(vm);
             let place = match process.map(|process| (&process.role, process.generation)) {
-                None => {
-                    machine.failed.get(vm).map_or(Place::Absent, |why| Place::Failed { why: why.clone() })
-                }
-                Some((Role::Starting { .. }, _)) => Place::Starting,
-                Some((Role::Waiting, _)) => Place::Waiting,
-                Some((Role::Joining { .. }, _)) => Place::Joining,
-                Some((Role::Claiming, generation)) => Place::Taking { generation },
-                Some((Role::Backup { .. }, generation)) => Place::Backup { generation },
+                None => machine
+                    .failed
+                    .get(vm)
+                    .map_or(ReplicaState::Absent, |why| ReplicaState::Failed { why: why.clone() }),
+                Some((Role::Starting { .. }, _)) => ReplicaState::Starting,
+                Some((Role::Waiting, _)) => ReplicaState::Waiting,
+                Some((Role::Joining { .. }, _)) => ReplicaState::Joining,
+                Some((Role::Claiming, generation)) => ReplicaState::Taking { generation },
+                Some((Role::Backup { .. }, generation)) => ReplicaState::Backup { generation },
                 Some((Role::Live { backup, clone }, generation)) => {
                     let clone = clone.as_ref().map(|_| Progress {
                         stage: "stream".into(),
                         sent_mib: 50,
                         left_s: None,
                     });
-                    Place::Live {
+                    ReplicaState::Live {
                         generation,
                         backup: backup.as_ref().map(|host| host.0.clone()),
                         clone,

@@ -70,6 +70,7 @@ pub fn every_message() -> Vec<Wire> {
             failure_ns: 300_000_000,
             snapshot_bytes: 3,
             machine: "riscv-virt".into(),
+            spec: Vec::new(),
         }),
         Wire::Welcome,
         Wire::Refuse { reason: "disk 0 differs in content: «copy it»".into() },

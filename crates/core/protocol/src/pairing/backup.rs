@@ -353,14 +353,11 @@ pub const BUSY: &str = "it is busy with another primary, or with too many peers 
 fn is_known(greeting: &Greeting, found: &Found) -> Result<(), String> {
     let Greeting { vm, generation, holder, .. } = greeting;
     if greeting.arbiter != found.arbiter {
-        return Err(
-            "the primary's --arbiter is another one than this backup's; give both sides the same folder"
-                .into(),
-        );
+        return Err("the primary uses another store than this backup; give both the same one".into());
     }
     if found.holder.as_ref() != Some(holder) {
         return Err(format!(
-            "generation {generation} of {vm} is not held by {holder} at this backup's --arbiter"
+            "generation {generation} of {vm} is not held by {holder} in this backup's store"
         ));
     }
     if found.is_spent {

@@ -45,9 +45,7 @@ fn check_disk(disk: &Disk, own: &OwnDisk) -> Result<(), String> {
         (Some(_), Some(_)) => Err(format!(
             "disk {slot} differs in content from the primary's; replicated disks start as equal copies"
         )),
-        (None, Some(_)) => Err(format!(
-            "the primary does not say what disk {slot} holds, and only this backup's own --trust-disks makes that right"
-        )),
+        (None, Some(_)) => Err(format!("the primary has sent no checksums of disk {slot}")),
     }
 }
 

@@ -51,7 +51,7 @@ fn calls(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
 
 /// The question that names who wrote a word: no detector can say that by one look.
 pub(super) fn who_wrote(addr: u64) -> alloc::string::String {
-    format!("in a recording: pollux when RECORDING write {addr:#x}")
+    format!("in a recording: pollux debug last-write RECORDING {addr:#x}")
 }
 
 /// Who has a process number is on the list of processes, which `ps` and the scheduler's statistics go by.

@@ -98,11 +98,11 @@ impl Pass {
 }
 
 /// Listens to a console until the driver is done. `clock`: seconds since the start.
-/// No line may take longer than `patience`.
+/// No line may take longer than `timeout`.
 pub fn listen(
     console: impl Read + Send + 'static,
     clock: impl Fn() -> f64 + Send + 'static,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Pass> {
     let (sender, lines) = channel();
     std::thread::Builder::new().name("console".into()).spawn(move || {
@@ -119,7 +119,7 @@ pub fn listen(
     let mut listener = Listener::default();
     let mut last = Vec::new();
     loop {
-        match lines.recv_timeout(patience) {
+        match lines.recv_timeout(timeout) {
             Ok((at_s, line)) => {
                 if listener.handle_line(at_s, &line)? {
                     ensure!(listener.pass.boot_s.is_some(), "the guest said nothing of being ready");
@@ -130,7 +130,7 @@ pub fn listen(
             Err(error) => {
                 let shown = last[last.len().saturating_sub(SHOWN_LINES)..].join("\n  ");
                 let what = match error {
-                    RecvTimeoutError::Timeout => format!("nothing was heard for {} s", patience.as_secs()),
+                    RecvTimeoutError::Timeout => format!("nothing was heard for {} s", timeout.as_secs()),
                     RecvTimeoutError::Disconnected => "it ended too early".into(),
                 };
                 bail!("{what}; the end of the console:\n  {shown}");
@@ -185,9 +185,9 @@ mod tests {
 
     #[test]
     fn a_console_that_ends_or_falls_silent_is_an_error_that_shows_its_end() {
-        let patience = Duration::from_secs(5);
-        assert!(listen(TALK.as_bytes(), || 0.0, patience).is_ok());
-        let error = listen("Kernel panic\n".as_bytes(), || 0.0, patience).expect_err("too early");
+        let timeout = Duration::from_secs(5);
+        assert!(listen(TALK.as_bytes(), || 0.0, timeout).is_ok());
+        let error = listen("Kernel panic\n".as_bytes(), || 0.0, timeout).expect_err("too early");
         assert!(error.to_string().contains("Kernel panic"), "{error}");
         let (_writer, reader) = std::os::unix::net::UnixStream::pair().expect("a pair");
         let error = listen(reader, || 0.0, Duration::from_millis(10)).expect_err("silent");

@@ -1,10 +1,11 @@
 //! The guest: Debian with the packages that are timed, or one kernel with our own program as its init.
 
 use super::system::System;
-use super::{BenchArgs, Plan, say};
-use crate::guest_files::OwnFile;
+use super::{GuestArgs, Plan, say};
 use anyhow::{Context, Result};
-use std::path::PathBuf;
+use pollux_api::spec::Disk;
+use pollux_demo::guest_files::OwnFile;
+use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// The guest's half of the benchmark.
@@ -42,12 +43,12 @@ pub struct Guest {
     /// Packages in it, as `name_version_architecture`.
     pub packages: Vec<String>,
     /// Holds the initial RAM disk of our own, and goes with this value.
-    pub _folder: Option<TempDir>,
+    pub _directory: Option<TempDir>,
 }
 
 impl Guest {
     /// Builds it, or finds it in the cache.
-    pub fn find(args: &BenchArgs, plan: &Plan) -> Result<Self> {
+    pub fn find(args: &GuestArgs, plan: &Plan) -> Result<Self> {
         if plan.systems == [System::Native] {
             return Ok(Self::default());
         }
@@ -55,8 +56,8 @@ impl Guest {
         // Java knows no address spaces of five levels, which QEMU offers.
         let told = format!("no5lvl pollux.run={} pollux.repeats={}", names.join(","), plan.repeats);
         if let Some(kernel) = &args.kernel {
-            let folder = tempfile::tempdir().context("cannot make a working folder")?;
-            let initrd = folder.path().join("initrd");
+            let directory = tempfile::tempdir().context("cannot make a working directory")?;
+            let initrd = directory.path().join("initrd");
             pollux_image::write_program_initramfs(&initrd, WORKLOADS_ELF)?;
             return Ok(Self {
                 kernel: kernel.clone(),
@@ -64,12 +65,12 @@ impl Guest {
                 disk: None,
                 command_line: format!("console=ttyS0 quiet {told}"),
                 packages: Vec::new(),
-                _folder: Some(folder),
+                _directory: Some(directory),
             });
         }
         say("looking for the Debian image (the first time it is built: a few minutes)");
         let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", &FILES).context(
-            "`pollux bench --kernel FILE` needs no Debian guest, and times Pollux's own workloads alone",
+            "`pollux-lab bench vm --kernel FILE` needs no Debian guest, and times Pollux's own workloads alone",
         )?;
         Ok(Self {
             kernel: image.kernel,
@@ -77,8 +78,16 @@ impl Guest {
             disk: Some(image.disk),
             command_line: format!("{} {told}", image.command_line),
             packages: image.packages,
-            _folder: None,
+            _directory: None,
         })
+    }
+
+    /// A copy of the disk, if there is one, as `NAME.img` in `directory`.
+    pub fn own_disk(&self, directory: &Path, name: &str) -> Result<Option<Disk>> {
+        self.disk
+            .as_ref()
+            .map(|disk| crate::pair::own_disk(disk, directory.join(format!("{name}.img"))))
+            .transpose()
     }
 
     /// Versions of the packages that are timed.

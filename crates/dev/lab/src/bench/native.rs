@@ -31,9 +31,9 @@ pub fn is_possible() -> bool {
 
 /// Builds and runs the workloads that are ours.
 pub fn measure(plan: &Plan) -> Result<Pass> {
-    let folder = tempfile::tempdir().context("cannot make a working folder")?;
-    let program = folder.path().join("workloads");
-    build(folder.path(), &program)?;
+    let directory = tempfile::tempdir().context("cannot make a working directory")?;
+    let program = directory.path().join("workloads");
+    build(directory.path(), &program)?;
     let mut pass = Pass::default();
     for workload in plan.workloads.iter().filter(|w| w.is_ours()) {
         for turn in 0..=plan.repeats {
@@ -47,8 +47,8 @@ pub fn measure(plan: &Plan) -> Result<Pass> {
     Ok(pass)
 }
 
-fn build(folder: &Path, program: &Path) -> Result<()> {
-    let source = folder.join("workloads.c");
+pub fn build(directory: &Path, program: &Path) -> Result<()> {
+    let source = directory.join("workloads.c");
     std::fs::write(&source, SOURCE)?;
     let output = Command::new("cc").args(FLAGS).arg(&source).args(["-lgcc", "-o"]).arg(program).output()?;
     let said = String::from_utf8_lossy(&output.stderr);

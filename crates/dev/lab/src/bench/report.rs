@@ -65,14 +65,14 @@ impl Report {
             "packages": guest.timed_packages(),
         });
         let faults = results.faults.clone();
-        Self { systems, base, rows, means, about, command: format!("pollux {words}"), faults }
+        Self { systems, base, rows, means, about, command: format!("pollux-lab {words}"), faults }
     }
 
     /// Writes `bench.json`, `bench.md` and `bench.svg`.
-    pub fn write(&self, folder: &Path) -> Result<()> {
-        let svg = chart::draw(&self.chart());
+    pub fn write(&self, directory: &Path) -> Result<()> {
+        let svg = chart::draw(&self.chart())?;
         for (name, text) in [("bench.json", self.json()), ("bench.md", self.markdown()), ("bench.svg", svg)] {
-            let path = folder.join(name);
+            let path = directory.join(name);
             std::fs::write(&path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
@@ -227,7 +227,7 @@ mod tests {
         }
         results.fault("QEMU, round 1: it said\n<nothing> & went".into());
         let workloads = workload::chosen(&["fork".into(), "gcc".into(), "redis".into()]).expect("known");
-        let plan = Plan { systems, workloads, rounds: 1, repeats: 2, patience: Duration::ZERO };
+        let plan = Plan { systems, workloads, rounds: 1, repeats: 2, timeout: Duration::ZERO };
         Report::new(&plan, &Guest::default(), &results)
     }
 
@@ -254,9 +254,9 @@ mod tests {
 
     #[test]
     fn all_three_files_are_written_and_a_fault_is_in_them() {
-        let folder = tempfile::tempdir().expect("a folder");
-        report(true).write(folder.path()).expect("room");
-        let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).expect("there");
+        let directory = tempfile::tempdir().expect("a directory");
+        report(true).write(directory.path()).expect("room");
+        let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("there");
         assert!(read("bench.json").contains("round 1"));
         assert!(read("bench.md").contains("Failed: QEMU, round 1: it said <nothing>"));
         assert!(read("bench.svg").starts_with("<svg"));

@@ -3,14 +3,15 @@
 use super::console::{Pass, listen};
 use super::guest::Guest;
 use super::{Plan, native, say};
-use crate::processes::{end_with_us, spawn, status_of, wait_for};
+use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use pollux_store::FileArbiter;
+use pollux_api::spec::{Console, Machine, Riscv};
+use pollux_api::{ByteSize, Role, Spec};
+use pollux_demo::processes::{binary, command, end_with_us, status_of};
 use rustix::process::Pid;
-use std::cell::RefCell;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
@@ -19,7 +20,7 @@ const QEMU: &str = "qemu-system-riscv64";
 /// far behind while the guest sleeps that the boot takes half a minute; with `sleep=off` it never ends.
 const ICOUNT: &str = "shift=1";
 /// RAM of every guest.
-const MEMORY: &str = "512M";
+const MEMORY: ByteSize = ByteSize(512 << 20);
 
 /// One way to run the guest's programs.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -99,7 +100,7 @@ impl Processes {
         self.0.push(child);
     }
 
-    /// In the order in which they were started: a backup before its primary.
+    /// In the order in which they were started.
     pub fn pids(&self) -> Vec<Pid> {
         self.0.iter().map(Pid::from_child).collect()
     }
@@ -146,12 +147,12 @@ impl System {
         if self == Self::Native {
             return native::measure(plan);
         }
-        let folder = tempfile::Builder::new().prefix("pollux-bench").tempdir()?;
+        let directory = tempfile::Builder::new().prefix("pollux-bench").tempdir()?;
         let mut processes = Processes::default();
-        let result = self.boot(guest, plan, folder.path(), &mut processes);
+        let result = self.boot(guest, plan, directory.path(), &mut processes);
         drop(processes);
         result.with_context(|| {
-            let logs = ["system", "backup"].map(|name| folder.path().join(format!("{name}.log")));
+            let logs = ["system", "backup"].map(|name| directory.path().join(format!("{name}.log")));
             let texts = logs.map(|log| std::fs::read_to_string(log).unwrap_or_default()).concat();
             let lines: Vec<_> = texts.lines().collect();
             format!(
@@ -161,88 +162,50 @@ impl System {
         })
     }
 
-    /// The command that boots it, with a disk of its own.
-    fn prepare(self, guest: &Guest, folder: &Path, processes: &mut Processes) -> Result<Command> {
-        let disk = copy_disk(guest, folder, "disk.img")?;
-        match self {
-            Self::Qemu | Self::Icount | Self::Record => Ok(self.qemu(guest, folder, disk.as_deref())),
-            _ => self.pollux(guest, folder, disk.as_deref(), processes),
-        }
-    }
-
-    fn boot(self, guest: &Guest, plan: &Plan, folder: &Path, processes: &mut Processes) -> Result<Pass> {
-        let mut command = self.prepare(guest, folder, processes)?;
-        let log = File::create(folder.join("system.log"))?;
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        let started = Instant::now();
-        let mut child = command.spawn().with_context(|| format!("cannot start {}", self.title()))?;
-        let console = child.stdout.take().context("the console is a pipe")?;
-        processes.0.push(child);
-        let pass = listen(console, move || started.elapsed().as_secs_f64(), plan.patience)?;
+    fn boot(self, guest: &Guest, plan: &Plan, directory: &Path, processes: &mut Processes) -> Result<Pass> {
+        let started = match self {
+            Self::Protected => start_pair(guest, directory, processes)?,
+            _ => self.start_alone(guest, directory, processes)?,
+        };
+        let console = processes.0.last_mut().and_then(|child| child.stdout.take()).context("no console")?;
+        let pass = listen(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
         if self == Self::Protected {
-            let status = status_of(folder, "bench").context("the primary does not say how it is")?;
-            ensure!(status.role == "primary", "it lost its backup on the way (role {})", status.role);
+            let role = status_of(directory, "system")?.role;
+            ensure!(role == Role::Primary, "it has lost its backup (role {role})");
         }
         Ok(pass)
     }
 
-    /// The primary's command, or that of the only replica; a backup is started before.
-    fn pollux(
-        self,
-        guest: &Guest,
-        folder: &Path,
-        disk: Option<&Path>,
-        processes: &mut Processes,
-    ) -> Result<Command> {
-        let engine = if self == Self::Interpreter { "--engine=interpreter" } else { "--engine=jit" };
-        let mut command = Command::new(std::env::current_exe().context("cannot find my own binary")?);
-        end_with_us(&mut command);
-        command.env("POLLUX_RUN_DIR", folder).env("POLLUX_LOG", "warn");
-        command.args([
-            "run",
-            "--name",
-            "bench",
-            "--console",
-            "stdio",
-            "--memory",
-            MEMORY,
-            engine,
-            "--kernel",
-        ]);
-        command.arg(&guest.kernel).arg("--initrd").arg(&guest.initrd).args(["--append", &guest.command_line]);
-        if let Some(disk) = disk {
-            command.arg("--disk").arg(disk);
-        }
-        if self == Self::Protected {
-            let arbiter = folder.join("arbiter");
-            FileArbiter::init(&arbiter)?;
-            let copy = copy_disk(guest, folder, "backup.img")?;
-            let backup = spawn(folder, "backup", |c| {
-                c.args([
-                    "backup",
-                    "--listen",
-                    "127.0.0.1:0",
-                    "--instance",
-                    "backup",
-                    "--trust-disks",
-                    engine,
-                ]);
-                c.arg("--arbiter").arg(&arbiter);
-                if let Some(copy) = &copy {
-                    c.arg("--disk").arg(copy);
-                }
-            })?;
-            let backup = RefCell::new(backup);
-            let listen = wait_for("the backup", &backup, || status_of(folder, "backup").ok()?.listen);
-            processes.0.push(backup.into_inner());
-            command.args(["--trust-disks", "--backup", &listen?, "--arbiter"]).arg(&arbiter);
-        }
-        Ok(command)
+    /// Returns the instant of the start.
+    fn start_alone(self, guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
+        let disk = guest.own_disk(directory, "system")?.map(|disk| disk.path);
+        let mut command = match self {
+            Self::Qemu | Self::Icount | Self::Record => self.qemu(guest, directory, disk.as_deref()),
+            _ => unprotected(&binary()?, guest, disk.as_deref()),
+        };
+        command.args((self == Self::Interpreter).then_some("--engine=interpreter"));
+        end_with_us(command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn"));
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(File::create(directory.join("system.log"))?);
+        let started = Instant::now();
+        processes.push(command.spawn().with_context(|| format!("cannot start {}", self.title()))?);
+        Ok(started)
     }
 
-    fn qemu(self, guest: &Guest, folder: &Path, disk: Option<&Path>) -> Command {
+    pub fn qemu(self, guest: &Guest, directory: &Path, disk: Option<&Path>) -> Command {
         let mut command = Command::new(QEMU);
-        command.args(["-machine", "virt", "-accel", "tcg,thread=single", "-smp", "1", "-m", MEMORY]);
+        command.args([
+            "-machine",
+            "virt",
+            "-accel",
+            "tcg,thread=single",
+            "-smp",
+            "1",
+            "-m",
+            &MEMORY.to_string(),
+        ]);
         command.args([
             "-display",
             "none",
@@ -260,7 +223,7 @@ impl System {
         match self {
             Self::Icount => drop(command.args(["-icount", ICOUNT])),
             Self::Record => {
-                let log = folder.join("recording");
+                let log = directory.join("recording");
                 command.arg("-icount").arg(format!("{ICOUNT},rr=record,rrfile={}", log.display()));
             }
             _ => {}
@@ -279,13 +242,32 @@ impl System {
     }
 }
 
-/// A copy of the guest's disk for one VM.
-fn copy_disk(guest: &Guest, folder: &Path, name: &str) -> Result<Option<PathBuf>> {
-    let Some(disk) = &guest.disk else { return Ok(None) };
-    let copy = folder.join(name);
-    pollux_image::fresh_disk_copy(disk, &copy)
-        .with_context(|| format!("cannot copy the disk to {}", copy.display()))?;
-    Ok(Some(copy))
+/// `pollux run` of the guest, with the console on standard output.
+pub fn unprotected(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command {
+    let mut command = Command::new(pollux);
+    command.args(["run", "--name", "bench", "--console", "stdio", "--memory", &MEMORY.to_string()]);
+    command.arg("--kernel").arg(&guest.kernel).arg("--initrd").arg(&guest.initrd);
+    command
+        .args(["--append", &guest.command_line])
+        .args(disk.iter().flat_map(|disk| [Path::new("--disk"), disk]));
+    command
+}
+
+/// Starts a backup and then its primary. Returns the instant at which the backup has joined and the guest starts.
+fn start_pair(guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
+    let launcher = Launcher::with_own_store(directory)?;
+    for (instance, role) in [("backup", StartAs::Backup(LOOPBACK)), ("system", StartAs::Primary)] {
+        let disks = guest.own_disk(directory, instance)?.into_iter().collect();
+        let machine =
+            Riscv { disks, ..pair::linux(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
+        let (memory, machine, console) = (Some(MEMORY), Machine::Riscv(machine), Some(Console::Stdio));
+        let spec = Spec { name: "bench".into(), memory, machine, console, ..Spec::default() };
+        let mut command = command(directory, instance, &[])?;
+        command.stdout(Stdio::piped());
+        processes.push(launcher.start(command, instance, &spec, role)?);
+    }
+    launcher.add_backup("system", &launcher.listen_address("backup")?)?;
+    Ok(Instant::now())
 }
 
 #[cfg(test)]

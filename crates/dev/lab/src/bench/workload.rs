@@ -65,13 +65,13 @@ pub static WORKLOADS: [Workload; 28] = [
     debian("pipelined", "32,000 SET and 32,000 GET, 16 connections, 16 requests at a time on each"),
 ];
 
-/// The end of `pollux bench --help`.
+/// The end of `pollux-lab bench vm --help`.
 pub static HELP: LazyLock<String> = LazyLock::new(|| {
     let mut text = String::from("Workloads:\n");
     for workload in &WORKLOADS {
         text.push_str(&format!("  {:<15} {}\n", workload.name, workload.what));
     }
-    text + "\nExamples:\n  pollux bench\n  pollux bench --only integer,fork,redis --engines pollux,qemu --rounds 5\n\n\
+    text + "\nExamples:\n  pollux-lab bench vm\n  pollux-lab bench vm --only integer,fork,redis --engines pollux,qemu --rounds 5\n\n\
             The first use builds a Debian guest with the host's apt (some minutes; kept in the cache). Other work on \
             the host shows in the seconds; in the ratios less, because the systems take turns."
 });

@@ -1,8 +1,8 @@
 //! The scoreboard of many rounds.
 
 use super::round::{Counts, Ending, Outcome};
+use super::store::Kind;
 use super::strategy::Strategy;
-use super::umpire::Kind;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -161,7 +161,7 @@ impl Board {
         let strategy = self.strategy.map_or_else(String::new, |one| format!(" --strategy {}", one.name()));
         let native = if self.native { " --native" } else { "" };
         format!(
-            "pollux chaos{native} --seed {seed} --round {round} --hosts {hosts} --arbiter {arbiter}{strategy}{loopback}"
+            "pollux-lab chaos{native} --seed {seed} --round {round} --hosts {hosts} --store {arbiter}{strategy}{loopback}"
         )
     }
 
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn the_command_that_plays_a_round_again_draws_the_same_faults() {
         let command = |namespaces| Board::new(7, namespaces, 3, Kind::Etcd).command(12);
-        assert_eq!(command(true), "pollux chaos --seed 7 --round 12 --hosts 3 --arbiter etcd");
+        assert_eq!(command(true), "pollux-lab chaos --seed 7 --round 12 --hosts 3 --store etcd");
         assert_eq!(command(false), command(true) + " --no-netns");
     }
 

@@ -5,11 +5,11 @@
 //! retransmission, which comes at the latest when as much time has passed again: hence [`RETRANSMITTED`].
 
 use super::plan::{Blow, Plan, Trouble};
-use super::umpire::Kind;
+use super::store::Kind;
 
 /// The pair's failure timeout, which is the default.
 const FAILURE_MS: u64 = 300;
-/// How long a disk of the pair may take over one request (`--disk-hang-ms`).
+/// How long a disk of the pair may take over one request (`disk-timeout`).
 pub const DISK_HANG_MS: u64 = 2500;
 /// How long a port of the switch may be silent until it counts as lost, and how long a primary bears that.
 const SERVICE_LOST_MS: u64 = 3000 + 1000;
@@ -92,7 +92,7 @@ mod tests {
         let mut longest = 0.0f64;
         for round in 0..2000 {
             let plan = Plan::draw(3, round, true);
-            let allowed = allowed_ms(&plan, Kind::Folder, 0.0);
+            let allowed = allowed_ms(&plan, Kind::Directory, 0.0);
             assert!(allowed >= SLACK_MS as f64, "{plan:?}");
             longest = longest.max(allowed);
         }
@@ -102,11 +102,12 @@ mod tests {
     #[test]
     fn a_fault_that_the_pair_should_not_feel_allows_nothing() {
         let plan = |troubles| Plan { troubles, second: None, arbiter_loss: None, ..Plan::draw(3, 0, true) };
-        let bare = allowed_ms(&plan(vec![]), Kind::Folder, 0.0);
+        let bare = allowed_ms(&plan(vec![]), Kind::Directory, 0.0);
         let felt = [Trouble::StalledLog { side: 0 }, Trouble::StalledLog { side: 1 }];
-        assert!((allowed_ms(&plan(felt.to_vec()), Kind::Folder, 0.0) - bare).abs() < 0.5);
+        assert!((allowed_ms(&plan(felt.to_vec()), Kind::Directory, 0.0) - bare).abs() < 0.5);
         assert!(
-            allowed_ms(&plan(vec![Trouble::HangPrimaryDisk { ms: 900 }]), Kind::Folder, 0.0) > bare + 800.0
+            allowed_ms(&plan(vec![Trouble::HangPrimaryDisk { ms: 900 }]), Kind::Directory, 0.0)
+                > bare + 800.0
         );
     }
 }

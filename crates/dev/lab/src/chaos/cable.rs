@@ -12,7 +12,6 @@
 
 use super::wire::{Weather, Wire};
 use anyhow::{Context, Result, bail};
-use pollux_host::sys::tap;
 use pollux_store::trial::Site;
 use std::process::Command;
 
@@ -92,7 +91,8 @@ impl Cable {
             run(&format!("-n {name} addr add 198.18.{net}.{}/24 dev eth0", number + 1))?;
             run(&format!("-n {name} link set eth0 up"))?;
             let [inner, outer] = ["r", "l"].map(|end| format!("{name}{end}"));
-            let ends = [&inner, &outer].map(|end| tap::open(end).context("cannot make a TAP device"));
+            let ends =
+                [&inner, &outer].map(|end| pollux_io::open_tap(end).context("cannot make a TAP device"));
             let [near, far] = ends;
             run(&format!("link set {outer} mtu 9000 master {tag}l up"))?;
             run(&format!("link set {inner} netns {name}"))?;

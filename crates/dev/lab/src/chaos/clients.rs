@@ -4,9 +4,9 @@
 //! lives through many rounds the clients keep their connections ([`Desk`]), and have other keys in each; what they wrote is
 //! read back at the end of its round and of the next one, so that it has outlived two.
 
-use crate::redis::Connection;
 use anyhow::{Context, Result, anyhow, ensure};
-use pollux_host::clock;
+use pollux_demo::redis::Connection;
+use pollux_io::clock;
 use pollux_sim::{Effect, Operation, Random};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -207,7 +207,7 @@ fn read_own(
     let keys: Vec<u64> = (0..written).collect();
     for batch in keys.chunks(BATCH) {
         for seq in batch {
-            connection.send(&["GET", &own_key(round, id, *seq)])?;
+            connection.queue(&["GET", &own_key(round, id, *seq)]);
         }
         for seq in batch {
             let value = connection.receive().context("reading back")?;

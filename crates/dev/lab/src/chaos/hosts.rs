@@ -1,29 +1,30 @@
 //! The hosts' processes, each a `pollux` of its own, and the switch, which runs in this process so that its counters can
 //! be read: it is the clients' side and outlives every fault.
 //!
-//! There are two hosts, and they are a pair once; or there are three, and whoever runs the VM alone is given a new backup by
-//! itself, for as long as hosts come back ([`Hosts::revive`]). What happens to them is said by part ([`PRIMARY`],
-//! [`BACKUP`]), whichever hosts have those when a round begins.
+//! Two hosts are a pair once. With three, the harness restarts replicas that have exited ([`Hosts::revive`]) and adds a
+//! new backup ([`Hosts::start_join`]). A fault names a part ([`PRIMARY`], [`BACKUP`]): the host that has this role when
+//! the round starts.
 
-use super::base::{Base, from_reset};
+use super::base::Base;
 use super::bounds::DISK_HANG_MS;
 use super::cable::Cable;
 use super::log::Log;
 use super::plan::ArbiterLoss;
+use super::store::{Kind, Store, Way};
 use super::strategy::Strategy;
-use super::umpire::{Kind, Umpire, Way};
-use crate::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
-use crate::processes::{free, spawn_saying_into, status_of, wait_for};
-use anyhow::{Context, Result, bail, ensure};
-use pollux_host::control::{Request, ask};
-use pollux_host::status::Status;
-use pollux_switch::{Config, Stats, Stopper, Switch, SwitchAddr};
+use crate::pair::{self, LOOPBACK, Launcher, StartAs};
+use anyhow::{Context, Result, bail};
+use pollux_api::spec::{Machine, Native, Riscv, Volume};
+use pollux_api::{ByteSize, Interval, ReplicaRequest, ReplicaStatus, Role, Spec};
+use pollux_demo::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
+use pollux_demo::processes::command;
+use pollux_switch::{Stats, Stopper, Switch, SwitchAddr};
 use pollux_trust::Policy;
 use rustix::process::{Pid, Signal, kill_process};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -34,8 +35,13 @@ pub const NAMES: [&str; 3] = ["host1", "host2", "host3"];
 pub const VM: &str = NAMES[0];
 /// What two of the hosts are when a round begins, by part.
 pub const PARTS: [&str; 2] = ["primary", "backup"];
+pub const ROLES: [Role; 2] = [Role::Primary, Role::Backup];
 pub const PRIMARY: usize = 0;
 pub const BACKUP: usize = 1;
+
+/// The extensions of a host's files that control its fault hooks.
+const DISK_FAULT: &str = "fault";
+const STORE_FAULT: &str = "no-store";
 
 /// The switch, in a thread.
 pub struct Hub {
@@ -48,11 +54,11 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Listens, and leads clients as `forward` says.
-    pub fn start(listen: SwitchAddr, forward: &str, policy: Policy) -> Result<Self> {
-        let mut config = Config::new(listen.clone());
+    /// Listens, and publishes `port`.
+    pub fn start(listen: SwitchAddr, port: &str, policy: Policy) -> Result<Self> {
+        let port = port.parse().map_err(anyhow::Error::msg)?;
+        let mut config = pollux_vmm::publish::switch_config(listen.clone(), &[port]);
         config.policy = policy;
-        config.forwards.push(forward.parse().map_err(|e| anyhow::anyhow!("forward {forward}: {e}"))?);
         // What it has to say is said by the replicas as well, in their logs.
         let quiet = tracing::subscriber::NoSubscriber::default();
         let switch = tracing::subscriber::with_default(quiet, || Switch::bind(config))?;
@@ -81,10 +87,10 @@ pub struct Setup<'a> {
     /// The guest.
     pub guest: &'a GuestFiles,
     /// Its RAM.
-    pub memory: &'a str,
+    pub memory: ByteSize,
     /// Its harts.
     pub harts: u32,
-    /// Between two digests of the first primary.
+    /// Between two digests.
     pub digest_ms: u64,
     /// What the guest starts from, unless it boots.
     pub base: Option<&'a Base>,
@@ -97,147 +103,87 @@ pub struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    /// Makes a host's disk.
-    fn make_disk(&self, disk: &Path) -> Result<()> {
-        if self.guest.program.is_some() {
-            return Ok(pollux_host::volume::create(disk, VOLUME_BYTES, None)?);
-        }
-        let source = self.base.map(|base| &base.disk).or(self.guest.disk.as_ref());
-        pollux_image::fresh_disk_copy(source.context("the guest has no disk")?, disk)
-            .with_context(|| format!("cannot copy the disk to {}", disk.display()))
+    /// The specification of a host's replica, with its files in `directory`. Creates its disk.
+    pub fn spec(&self, directory: &Path, host: usize, hub: &Hub) -> Result<Spec> {
+        let (guest, path) = (self.guest, |extension| directory.join(NAMES[host]).with_extension(extension));
+        let machine = if let Some((rootfs, command)) = &guest.program {
+            let volume =
+                Volume { source: path("img"), target: VOLUME_AT.into(), size: Some(ByteSize(VOLUME_BYTES)) };
+            let (rootfs, command) = (Some(rootfs.clone()), command.iter().map(ToString::to_string).collect());
+            Machine::Native(Native { rootfs, command, volumes: vec![volume], ..Native::default() })
+        } else {
+            let kernel = guest.kernel.as_ref().context("the guest has no kernel")?;
+            let boots = pair::linux(kernel, guest.initrd.as_deref(), &guest.command_line)?;
+            let machine = self.base.map_or(boots, |base| base.machine.clone());
+            let source = machine.disks.first().map(|disk| &disk.path).or(guest.disk.as_ref());
+            let disk = pair::own_disk(source.context("the guest has no disk")?, path("img"))?;
+            Machine::Riscv(Riscv { cpus: self.harts, disks: vec![disk], ..machine })
+        };
+        let mut spec = pair::spec(VM, self.memory, machine, &hub.address.to_string(), path("console"));
+        spec.protection.digest_interval = Interval::millis(self.digest_ms);
+        spec.protection.disk_timeout = Interval::millis(DISK_HANG_MS);
+        Ok(spec)
     }
-
-    /// What the first primary is told of its guest. It comes last: a program's words end a command.
-    fn say_guest(&self, command: &mut Command, disk: &Path) {
-        if let Some((root, words)) = &self.guest.program {
-            command.args(["--native", "--memory", self.memory, "--root"]).arg(root);
-            command.arg("--volume").arg(format!("{}:{VOLUME_AT}", disk.display())).arg("--").args(*words);
-            return;
-        }
-        command.arg("--disk").arg(disk);
-        match self.base {
-            Some(base) => {
-                command.args(["--memory", self.memory, "--snapshot"]).arg(&base.snapshot);
-            }
-            None => from_reset(command, self.guest, self.memory, self.harts),
-        }
-    }
-}
-
-/// What every replica is told.
-struct Words {
-    folder: PathBuf,
-    net: String,
-    arbiter: String,
-    /// Hosts of their own speak to each other as hosts do: authenticated. One folder makes all of them known.
-    trust: Option<PathBuf>,
-    /// Where each host's backup waits.
-    addresses: Vec<String>,
 }
 
 /// A process of a host, and what it writes.
 struct Host {
     child: RefCell<Child>,
     log: Log,
+    spec: Spec,
 }
 
-/// All of them, and the folder that they work in.
+/// All of them, and the directory that they work in.
 pub struct Hosts<'a> {
     cable: Option<&'a Cable>,
-    words: Words,
+    launcher: Launcher,
+    /// Hosts in namespaces authenticate each other. One shared trust directory makes all of them known.
+    trust: Option<PathBuf>,
     hub: Hub,
-    umpire: Arc<Umpire>,
+    store: Arc<Store>,
     hosts: Vec<Host>,
     /// Which host has which part.
-    seats: [usize; PARTS.len()],
-}
-
-impl Words {
-    fn path(&self, host: usize, what: &str) -> PathBuf {
-        self.folder.join(format!("{}{what}", NAMES[host]))
-    }
-
-    /// The file that says what a host's disks do.
-    fn disk_fault(&self, host: usize) -> PathBuf {
-        self.path(host, ".fault")
-    }
-
-    /// The file that is there while a host does not reach the arbiter.
-    fn arbiter_fault(&self, host: usize) -> PathBuf {
-        self.path(host, ".no-arbiter")
-    }
-
-    /// Where a host looks for a backup: the next host, then the one behind it.
-    fn others(&self, host: usize) -> String {
-        let all = self.addresses.iter().cycle().skip(host + 1).take(self.addresses.len() - 1);
-        all.map(String::as_str).collect::<Vec<_>>().join(",")
-    }
-
-    /// What primary and backup have in common.
-    fn say(&self, command: &mut Command, host: usize) {
-        command.env(pollux_host::disk_fault::VARIABLE, self.disk_fault(host));
-        command.env(pollux_store::fault::VARIABLE, self.arbiter_fault(host));
-        command.envs(self.trust.iter().map(|trust| ("POLLUX_TRUST", trust)));
-        command.args(["--trust-disks", "--disk-hang-ms", &DISK_HANG_MS.to_string()]);
-        command.args(["--net", &self.net, "--arbiter", &self.arbiter]);
-        command.arg("--console").arg(format!("file={}", self.path(host, ".console").display()));
-    }
-
-    /// Starts a host's half that waits for the VM. Of three hosts, who takes it over looks for the next one by itself.
-    fn wait_on(&self, host: usize, wrapper: &[String], log: &Log) -> Result<RefCell<Child>> {
-        let said = [Stdio::null(), log.stdio()?];
-        let child = spawn_saying_into(&self.folder, NAMES[host], wrapper, said, |c| {
-            c.args(["backup", "--listen", &self.addresses[host], "--instance", NAMES[host]]);
-            self.say(c, host);
-            c.arg("--disk").arg(self.path(host, ".img"));
-            if self.addresses.len() > PARTS.len() {
-                c.args(["--backup", &self.others(host)]);
-            }
-        })?;
-        let child = RefCell::new(child);
-        wait_for(NAMES[host], &child, || status_of(&self.folder, NAMES[host]).ok()?.listen)?;
-        Ok(child)
-    }
+    parts: [usize; PARTS.len()],
 }
 
 impl<'a> Hosts<'a> {
-    /// Starts everything in `folder`, on fresh copies of the disk.
-    pub fn start(setup: &Setup<'a>, folder: &Path) -> Result<Self> {
-        let (folder, cable) = (folder.to_owned(), setup.cable);
-        let trust = cable.map(|_| folder.join("trust"));
+    /// Starts everything in `directory`, on fresh copies of the disk.
+    pub fn start(setup: &Setup<'a>, directory: &Path) -> Result<Self> {
+        let (directory, cable) = (directory.to_owned(), setup.cable);
+        let trust = cable.map(|_| directory.join("trust"));
         let address = match cable {
             Some(cable) => cable.switch_listen(),
-            None => format!("unix:{}", folder.join("switch.sock").display()),
+            None => format!("unix:{}", directory.join("switch.sock").display()),
         };
         let listen = address.parse().map_err(|e| anyhow::anyhow!("{address}: {e}"))?;
-        let hub = Hub::start(listen, setup.guest.forward, Policy::new(trust.clone(), false))?;
-        let umpire = Arc::new(Umpire::start(setup.arbiter, &folder, cable, trust.as_ref())?);
-        let address = |host| cable.map_or_else(free, |cable| Ok(cable.backup_listen(host)));
-        let words = Words {
-            net: format!("switch={}", hub.address),
-            arbiter: umpire.place().to_string(),
-            addresses: (0..setup.hosts).map(address).collect::<Result<_>>()?,
-            folder,
-            trust,
-        };
-        let mut logs = Vec::new();
+        let hub = Hub::start(listen, setup.guest.port, Policy::new(trust.clone(), false))?;
+        let store = Arc::new(Store::start(setup.arbiter, &directory, cable, trust.as_ref())?);
+        let launcher = Launcher { directory, store: store.place().to_string() };
+        let mut this = Self { cable, launcher, trust, hub, store, hosts: Vec::new(), parts: [0, 1] };
         for host in 0..setup.hosts {
-            setup.make_disk(&words.path(host, ".img"))?;
-            logs.push(Log::start(&words.path(host, ".log"))?);
+            let spec = setup.spec(&this.launcher.directory, host, &this.hub)?;
+            let log = Log::start(&this.path(host, "log"))?;
+            let child = this.spawn(host, &spec, &log, host == 0)?;
+            this.hosts.push(Host { child, log, spec });
         }
-        let wrapper = |host| cable.map(|cable| cable.wrapper(host)).unwrap_or_default();
-        let waiting = (1..setup.hosts).map(|host| words.wait_on(host, &wrapper(host), &logs[host]));
-        let waiting = waiting.collect::<Result<Vec<_>>>()?;
-        let said = [Stdio::null(), logs[0].stdio()?];
-        let first = spawn_saying_into(&words.folder, VM, &wrapper(0), said, |c| {
-            c.args(["run", "--name", VM, "--backup", &words.others(0)]);
-            words.say(c, 0);
-            c.args(["--digest-s", &(setup.digest_ms as f64 / 1e3).to_string()]);
-            setup.say_guest(c, &words.path(0, ".img"));
-        })?;
-        let children = [RefCell::new(first)].into_iter().chain(waiting);
-        let hosts = children.zip(logs).map(|(child, log)| Host { child, log }).collect();
-        Ok(Self { cable, words, hub, umpire, hosts, seats: [0, 1] })
+        this.launcher.add_backup(NAMES[0], &this.launcher.listen_address(NAMES[1])?)?;
+        Ok(this)
+    }
+
+    fn path(&self, host: usize, extension: &str) -> PathBuf {
+        self.launcher.directory.join(NAMES[host]).with_extension(extension)
+    }
+
+    fn spawn(&self, host: usize, spec: &Spec, log: &Log, is_primary: bool) -> Result<RefCell<Child>> {
+        let prefix = self.cable.map(|cable| cable.wrapper(host)).unwrap_or_default();
+        let mut command = command(&self.launcher.directory, NAMES[host], &prefix)?;
+        command.env(pollux_storage::fault::VARIABLE, self.path(host, DISK_FAULT));
+        command.env(pollux_store::fault::VARIABLE, self.path(host, STORE_FAULT));
+        command.envs(self.trust.iter().map(|trust| ("POLLUX_TRUST", trust)));
+        command.stdout(Stdio::null()).stderr(log.stdio()?);
+        let listen = self.cable.map_or_else(|| LOOPBACK.into(), |cable| cable.backup_listen(host));
+        let role = if is_primary { StartAs::Primary } else { StartAs::Backup(&listen) };
+        self.launcher.start(command, NAMES[host], spec, role).map(RefCell::new)
     }
 
     /// Where clients reach redis.
@@ -256,27 +202,27 @@ impl<'a> Hosts<'a> {
     }
 
     /// What decides between them.
-    pub fn umpire(&self) -> &Umpire {
-        &self.umpire
+    pub fn store(&self) -> &Store {
+        &self.store
     }
 
     /// The host that has a part.
-    pub fn seat(&self, part: usize) -> usize {
-        self.seats[part]
+    pub fn host_of(&self, part: usize) -> usize {
+        self.parts[part]
     }
 
     fn at(&self, part: usize) -> &Host {
-        &self.hosts[self.seats[part]]
+        &self.hosts[self.parts[part]]
     }
 
     /// What a part says of itself. One that is stopped does not answer for seconds.
-    pub fn status(&self, part: usize) -> Result<Status> {
-        status_of(&self.words.folder, NAMES[self.seats[part]])
+    pub fn status(&self, part: usize) -> Result<ReplicaStatus> {
+        Ok(self.launcher.replica(NAMES[self.parts[part]]).status()?)
     }
 
     /// Sends a signal.
     pub fn signal(&self, part: usize, signal: Signal) -> Result<()> {
-        self.signal_host(self.seats[part], signal)
+        self.signal_host(self.parts[part], signal)
     }
 
     /// The same to a host, whatever it is.
@@ -288,22 +234,21 @@ impl<'a> Hosts<'a> {
 
     /// Tells the primary to give the VM to its backup.
     pub fn order_switchover(&self) -> Result<()> {
-        let socket = self.words.path(self.seats[PRIMARY], ".sock");
-        let answer = ask(&socket, Request::Switchover)?;
-        ensure!(answer.get("error").is_none(), "the VM is not handed over: {answer}");
-        Ok(())
+        self.request(self.parts[PRIMARY], ReplicaRequest::Switchover)
     }
 
     /// Tells the primary how to keep the two sides one VM from now on.
     pub fn order_strategy(&self, strategy: Strategy) -> Result<()> {
-        let answer = ask(&self.words.path(self.seats[PRIMARY], ".sock"), strategy.request())?;
-        ensure!(answer.get("error").is_none(), "the strategy is not changed: {answer}");
-        Ok(())
+        self.request(self.parts[PRIMARY], strategy.request())
     }
 
-    /// From now on a part's disks do this (`pollux_host::disk_fault`).
+    fn request(&self, host: usize, request: ReplicaRequest) -> Result<()> {
+        Ok(self.launcher.replica(NAMES[host]).call(request).map(drop)?)
+    }
+
+    /// From now on a part's disks do this (`pollux_storage::fault`).
     pub fn set_disk_fault(&self, part: usize, fault: &str) -> Result<()> {
-        std::fs::write(self.words.disk_fault(self.seats[part]), fault)
+        std::fs::write(self.path(self.parts[part], DISK_FAULT), fault)
             .context("cannot say what a disk is to do")
     }
 
@@ -314,18 +259,18 @@ impl<'a> Hosts<'a> {
 
     /// The arbiter is gone for so long: for everybody, or for one part alone.
     pub fn lose_arbiter(&self, loss: ArbiterLoss) -> Result<JoinHandle<()>> {
-        let of_part = loss.side.map(|part| self.words.arbiter_fault(self.seats[part]));
-        let umpire = self.umpire.clone();
+        let of_part = loss.side.map(|part| self.path(self.parts[part], STORE_FAULT));
+        let store = self.store.clone();
         match &of_part {
             Some(fault) => std::fs::write(fault, "").context("cannot take the arbiter away")?,
             // As good as chance, and the same for the same plan.
-            None => umpire.lose(if loss.ms.is_multiple_of(2) { Way::Killed } else { Way::Stopped })?,
+            None => store.lose(if loss.ms.is_multiple_of(2) { Way::Killed } else { Way::Stopped })?,
         }
         Ok(std::thread::Builder::new().name("arbiter-away".into()).spawn(move || {
             std::thread::sleep(Duration::from_millis(loss.ms));
             let _ = match of_part {
                 Some(fault) => std::fs::remove_file(fault).map_err(anyhow::Error::from),
-                None => umpire.bring_back(),
+                None => store.bring_back(),
             };
         })?)
     }
@@ -347,49 +292,48 @@ impl<'a> Hosts<'a> {
 
     /// Nothing is wrong any more with any host, and those that have died are back, with the disks that they had.
     pub fn revive(&mut self) -> Result<()> {
-        self.umpire.mend_member()?;
+        self.store.mend_member()?;
         for host in 0..self.hosts.len() {
             if let Some(cable) = self.cable {
                 cable.plug_service(host, true)?;
             }
-            let _ = std::fs::remove_file(self.words.disk_fault(host));
+            let _ = std::fs::remove_file(self.path(host, DISK_FAULT));
             self.hosts[host].log.go_on();
-            if self.hosts[host].child.borrow_mut().try_wait()?.is_some() {
-                let wrapper = self.cable.map(|cable| cable.wrapper(host)).unwrap_or_default();
-                let child = self.words.wait_on(host, &wrapper, &self.hosts[host].log)?;
-                self.hosts[host].child = child;
+        }
+        self.restart_exited()
+    }
+
+    /// Starts a backup on each host whose replica has exited, as one does after a failed join.
+    pub fn restart_exited(&self) -> Result<()> {
+        for (host, Host { child, log, spec }) in self.hosts.iter().enumerate() {
+            if child.borrow_mut().try_wait()?.is_some() {
+                child.swap(&self.spawn(host, spec, log, false)?);
             }
         }
         Ok(())
     }
 
-    /// The host whose backup a live side is about to take. It tries dead ones, too, which does not count.
-    pub fn joiner(&self, live: usize) -> Option<usize> {
-        let join = status_of(&self.words.folder, NAMES[live]).ok()?.join?;
-        let host = self.words.addresses.iter().position(|address| *address == join.backup)?;
-        let is_alive = self.hosts[host].child.borrow_mut().try_wait().is_ok_and(|ended| ended.is_none());
-        is_alive.then_some(host)
+    /// The first host from `start` on, in a circle, whose status meets the condition.
+    fn find(&self, start: usize, holds: impl Fn(&ReplicaStatus) -> bool) -> Option<(usize, ReplicaStatus)> {
+        let mut hosts = (0..self.hosts.len()).map(|step| (start + step) % self.hosts.len());
+        hosts.find_map(|host| Some((host, self.launcher.replica(NAMES[host]).status().ok().filter(&holds)?)))
     }
 
-    /// Who has which part, if the VM is protected by a backup that it has had at this instant or later; and what the live side
-    /// says.
-    pub fn find_seats(&mut self, since_ns: u64) -> Option<Status> {
-        let status = |host: usize| status_of(&self.words.folder, NAMES[host]).ok();
-        for live in 0..self.hosts.len() {
-            let Some(says) = status(live).filter(|says| says.role == PARTS[PRIMARY]) else { continue };
-            let backup = self.words.addresses.iter().position(|address| says.peer.as_ref() == Some(address));
-            // Who was the backup before is still named for a moment.
-            let is_backup = |host: &usize| {
-                status(*host).is_some_and(|s| s.role == PARTS[BACKUP] && s.generation == says.generation)
-            };
-            if let Some(backup) = backup.filter(is_backup)
-                && says.timeline.joined_ns >= since_ns
-            {
-                self.seats = [live, backup];
-                return Some(says);
-            }
-        }
-        None
+    /// Starts a copy to the next waiting host, if the workload has no backup and no copy is in progress. Returns that host.
+    pub fn start_join(&self) -> Option<usize> {
+        let (live, _) = self.find(0, |status| status.role == Role::Solo && status.join.is_none())?;
+        let (joiner, status) = self.find(live, |status| status.role == Role::Waiting)?;
+        self.request(live, ReplicaRequest::AddBackup { address: status.listen? }).ok().map(|()| joiner)
+    }
+
+    /// Assigns the parts and returns the primary's status, if a backup has joined at `since_ns` or later.
+    pub fn find_pair(&mut self, since_ns: u64) -> Option<ReplicaStatus> {
+        let (live, primary) =
+            self.find(0, |s| s.role == Role::Primary && s.timeline.joined_ns >= since_ns)?;
+        let is_its_backup =
+            |s: &ReplicaStatus| s.listen == primary.peer && s.generation == primary.generation;
+        self.parts = [live, self.find(0, |s| s.role == Role::Backup && is_its_backup(s))?.0];
+        Some(primary)
     }
 }
 

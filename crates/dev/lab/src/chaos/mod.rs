@@ -1,9 +1,9 @@
-//! `pollux chaos`: real pairs of real Debian and redis, broken at random, and judged by what their clients saw.
+//! `pollux-lab chaos`: real pairs of real Debian and redis, broken at random, and judged by what their clients saw.
 //!
-//! With two hosts a round is a pair of its own; with three one VM lives on, is given a new backup by itself after each
+//! With two hosts a round is a pair of its own; with three one VM lives on, is given a new backup after each
 //! blow, and is hit again. Two clients work through one TCP connection each, faults hit the VM at some phase of the
 //! protocol, and who survives must explain every answer that was ever given. Map: [`plan`] what happens, from a seed;
-//! [`cable`] and [`wire`] the hosts and the links between them; [`umpire`] the arbiter; [`base`] and [`hosts`] the
+//! [`cable`] and [`wire`] the hosts and the links between them; [`store`] the arbiter; [`base`] and [`hosts`] the
 //! processes; [`clients`] who asks; [`judge`], [`watch`] and [`bounds`] what must hold, but for what the machine itself does ([`stalls`]); [`round`] one round, [`life`] many
 //! of one VM; [`board`] all of them.
 //!
@@ -21,12 +21,11 @@ mod log;
 mod plan;
 mod round;
 mod stalls;
+mod store;
 mod strategy;
-mod umpire;
 mod watch;
 mod wire;
 
-use crate::guest_files::{GuestFiles, GuestSource};
 use anyhow::{Context, Result, bail, ensure};
 use base::Base;
 use board::Board;
@@ -35,7 +34,8 @@ use clap::Args;
 use hosts::Setup;
 use life::Life;
 use plan::Plan;
-use pollux_host::why;
+use pollux_api::describe;
+use pollux_demo::guest_files::{GuestFiles, GuestSource};
 use round::{Ending, Outcome, Rules};
 use stalls::Stalls;
 use std::collections::BTreeMap;
@@ -43,8 +43,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
+use store::Kind;
 use strategy::Strategy;
-use umpire::Kind;
 
 /// Pairs in a row that do not come up before the run is given up.
 const NOT_BEGUN_MAX: u64 = 3;
@@ -63,11 +63,11 @@ pub struct ChaosArgs {
     /// Only this round of --seed
     #[arg(long, requires = "seed")]
     pub round: Option<u64>,
-    /// 2: each round is a pair of its own. 3: one VM lives through them all, and is given a new backup by itself after each
+    /// 2: each round is a pair of its own. 3: one VM lives through them all, and is given a new backup after each
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
     pub hosts: u8,
     /// What decides which host may run the VM, and is lost now and then
-    #[arg(long, value_enum, default_value_t = Kind::Folder)]
+    #[arg(long = "store", value_name = "STORE", value_enum, default_value_t = Kind::Directory)]
     pub arbiter: Kind,
     /// Keep every pair one VM in this way [default: another one each round]
     #[arg(long, value_enum)]
@@ -84,8 +84,23 @@ pub struct ChaosArgs {
     #[arg(long)]
     pub json: bool,
     /// Where the working folders of rounds are made, and kept if something is wrong [default: the system's]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub work: Option<PathBuf>,
+}
+
+/// A binary without the hooks ignores their variables, so rounds with disk and store faults would pass without a fault.
+fn ensure_fault_hooks() -> Result<()> {
+    let path = pollux_demo::processes::binary()?;
+    let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = String::from_utf8_lossy(&bytes);
+    ensure!(
+        [pollux_store::fault::VARIABLE, pollux_storage::fault::VARIABLE]
+            .iter()
+            .all(|name| text.contains(name)),
+        "cannot inject faults: {} has no fault hooks\nhint: cargo build --release --features fault-injection",
+        path.display()
+    );
+    Ok(())
 }
 
 fn say(text: &str) {
@@ -113,13 +128,13 @@ struct Run<'a> {
 }
 
 pub fn run(args: &ChaosArgs) -> Result<bool> {
-    args.source.patience()?;
     ensure!(args.minutes.is_none_or(|m| (0.0..=1e6).contains(&m)), "--minutes must be 0 to 1000000");
     ensure!(
         !args.native || args.strategy.is_none_or(|one| one == one.for_programs()),
         "--strategy checkpoint and journal are for VMs with a kernel: --native has lockstep and epoch"
     );
-    if let Some(why) = umpire::obstacle(args.arbiter) {
+    ensure_fault_hooks()?;
+    if let Some(why) = store::obstacle(args.arbiter) {
         bail!("{why}");
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -169,7 +184,7 @@ impl Ground<'_> {
     fn setup<'a>(&'a self, plan: &Plan, base: Option<&'a Base>) -> Setup<'a> {
         Setup {
             guest: &self.guest,
-            memory: &self.args.source.memory,
+            memory: self.args.source.memory,
             harts: plan.harts,
             digest_ms: plan.digest_ms,
             base,
@@ -191,9 +206,9 @@ impl Ground<'_> {
         }
     }
 
-    fn folder(&self) -> Result<tempfile::TempDir> {
-        let folder = tempfile::Builder::new().prefix("pollux-chaos").tempdir_in(&self.work);
-        folder.context("cannot make a working folder")
+    fn directory(&self) -> Result<tempfile::TempDir> {
+        let directory = tempfile::Builder::new().prefix("pollux-chaos").tempdir_in(&self.work);
+        directory.context("cannot make a working directory")
     }
 }
 
@@ -211,7 +226,7 @@ impl<'a> Run<'a> {
             if let Err(error) = result {
                 in_a_row = if self.board.rounds > before.1 { 1 } else { in_a_row + 1 };
                 self.board.not_begun += 1;
-                say(&format!("round {number} could not begin: {}", why(&error)));
+                say(&format!("round {number} could not begin: {}", describe(&error)));
                 ensure!(in_a_row < NOT_BEGUN_MAX, "no pair comes up");
             } else {
                 in_a_row = 0;
@@ -239,22 +254,23 @@ impl<'a> Run<'a> {
     fn one(&mut self, number: u64) -> Result<()> {
         let ground = self.ground;
         let plan = ground.plan(number);
-        let patience = ground.args.source.patience()?;
+        let timeout = ground.args.source.start_timeout.0;
         if !plan.boots && !self.bases.contains_key(&plan.harts) {
             say(&format!("booting the guest with {} harts, to start rounds from", plan.harts));
-            let memory = &ground.args.source.memory;
-            let base = Base::boot(&ground.guest, memory, plan.harts, &ground.work, patience)
+            let base = Base::boot(&ground.setup(&plan, None), &ground.work, timeout)
                 .context("cannot boot the guest that rounds start from")?;
             self.bases.insert(plan.harts, base);
         }
         let base = self.bases.get(&plan.harts).filter(|_| !plan.boots);
-        let (folder, begun, setup) = (ground.folder()?, Instant::now(), ground.setup(&plan, base));
-        let outcome = match round::play(&setup, &plan, self.rules(), folder.path(), patience) {
+        let (directory, begun, setup) = (ground.directory()?, Instant::now(), ground.setup(&plan, base));
+        let outcome = match round::play(&setup, &plan, self.rules(), directory.path(), timeout) {
             Ok(outcome) => outcome,
-            Err(error) => return Err(error.context(format!("the logs are in {}", folder.keep().display()))),
+            Err(error) => {
+                return Err(error.context(format!("the logs are in {}", directory.keep().display())));
+            }
         };
         if !ground.is_interrupted() {
-            let kept = (!outcome.faults.is_empty()).then(|| folder.keep());
+            let kept = (!outcome.faults.is_empty()).then(|| directory.keep());
             self.tell(&outcome, begun, kept);
         }
         Ok(())
@@ -263,22 +279,22 @@ impl<'a> Run<'a> {
     /// Rounds with one VM, from `number` on, until the run is over, something is wrong, or two faults at once have ended it.
     fn live(&mut self, number: &mut u64) -> Result<()> {
         let ground = self.ground;
-        let (folder, patience) = (ground.folder()?, ground.args.source.patience()?);
+        let (directory, timeout) = (ground.directory()?, ground.args.source.start_timeout.0);
         say("booting a VM among three hosts");
         let setup = ground.setup(&ground.plan(*number), None);
-        let lost = |error: anyhow::Error, folder: tempfile::TempDir| {
-            error.context(format!("the logs are in {}", folder.keep().display()))
+        let lost = |error: anyhow::Error, directory: tempfile::TempDir| {
+            error.context(format!("the logs are in {}", directory.keep().display()))
         };
-        let mut life = match Life::begin(&setup, folder.path(), patience) {
+        let mut life = match Life::begin(&setup, directory.path(), timeout) {
             Ok(life) => life,
-            Err(error) => return Err(lost(error, folder)),
+            Err(error) => return Err(lost(error, directory)),
         };
         self.board.lives += 1;
         while !self.is_over(*number) {
             let begun = Instant::now();
             let outcome = match life.play(&ground.plan(*number), self.rules()) {
                 Ok(outcome) => outcome,
-                Err(error) => return Err(lost(error, folder)),
+                Err(error) => return Err(lost(error, directory)),
             };
             if ground.is_interrupted() {
                 return Ok(());
@@ -286,7 +302,7 @@ impl<'a> Run<'a> {
             *number += 1;
             if !outcome.faults.is_empty() {
                 drop(life);
-                self.tell(&outcome, begun, Some(folder.keep()));
+                self.tell(&outcome, begun, Some(directory.keep()));
                 return Ok(());
             }
             self.tell(&outcome, begun, None);

@@ -2,8 +2,8 @@
 //! the hosts' clocks, as it must with real processes.
 
 use super::hosts::{BACKUP, PRIMARY};
+use super::store::Way;
 use super::strategy::Strategy;
-use super::umpire::Way;
 use pollux_sim::Random;
 use serde::Serialize;
 use std::fmt;
@@ -227,7 +227,7 @@ impl Blow {
         )
     }
 
-    /// Whose disk does what from then on (`pollux_host::disk_fault`), if it is a blow at a disk.
+    /// Whose disk does what from then on (`pollux_storage::fault`), if it is a blow at a disk.
     pub fn at_disk(self) -> Option<(usize, &'static str)> {
         match self {
             Self::HangPrimaryDisk => Some((0, "hang")),

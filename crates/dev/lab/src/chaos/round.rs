@@ -3,18 +3,19 @@
 
 use super::bounds::allowed_ms;
 use super::clients::{Clients, Desk, wait_ready};
-use super::hosts::{BACKUP, Hosts, PARTS, PRIMARY, Setup, VM};
+use super::hosts::{BACKUP, Hosts, PARTS, PRIMARY, ROLES, Setup, VM};
 use super::judge::judge;
 use super::plan::{Blow, Phase, Plan, Trouble};
 use super::stalls::{Of, Stalls};
-use super::umpire::{Kind, Way};
-use super::watch::{Watch, runs};
+use super::store::{Kind, Way};
+use super::watch::Watch;
 use super::wire::{Cut, Weather};
 use anyhow::{Context, Result};
+use pollux_api::describe;
 use pollux_arbiter::Arbiter;
-use pollux_host::why;
-use pollux_host::{clock, exit};
+use pollux_io::clock;
 use pollux_types::Generation;
+use pollux_vmm::exit;
 use rustix::process::Signal;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -202,7 +203,7 @@ impl<'a, 'b> Round<'a, 'b> {
             faults: Vec::new(),
         };
         let status = hosts.status(PRIMARY).unwrap_or_default();
-        let digests_before = hosts.status(BACKUP).map_or(0, |status| status.digests_agreed);
+        let digests_before = hosts.status(BACKUP).map_or(0, |status| status.log.digests_agreed);
         Ok(Self {
             plan,
             hosts,
@@ -213,7 +214,7 @@ impl<'a, 'b> Round<'a, 'b> {
             quiet_ms,
             stalls,
             generation: Generation(status.generation),
-            icount_before: status.icount,
+            icount_before: status.machine.icount,
             digests_before,
             begun_ns: 0,
             blow_ns: 0,
@@ -236,7 +237,7 @@ impl<'a, 'b> Round<'a, 'b> {
     /// Between the primary and everybody else.
     fn weather(&self, change: impl FnOnce(&mut Weather)) {
         if let Some(cable) = self.hosts.cable() {
-            cable.change(self.hosts.seat(PRIMARY), change);
+            cable.change(self.hosts.host_of(PRIMARY), change);
         }
     }
 
@@ -288,7 +289,7 @@ impl<'a, 'b> Round<'a, 'b> {
 
     /// Both work, by what they say themselves.
     fn is_whole(&self) -> bool {
-        let role = |side| self.hosts.status(side).is_ok_and(|s| s.role == PARTS[side]);
+        let role = |side| self.hosts.status(side).is_ok_and(|s| s.role == ROLES[side]);
         self.hosts.check().is_ok() && (0..PARTS.len()).all(role)
     }
 
@@ -298,7 +299,7 @@ impl<'a, 'b> Round<'a, 'b> {
             Phase::Idle => self.clients.pause(),
             Phase::Writes | Phase::GoLive => {}
             Phase::Digest => {
-                let digests = || self.hosts.status(BACKUP).map_or(0, |status| status.digests_agreed);
+                let digests = || self.hosts.status(BACKUP).map_or(0, |status| status.log.digests_agreed);
                 let (begun, before) = (Instant::now(), digests());
                 while digests() == before && begun.elapsed() < Duration::from_secs(2) {
                     sleep_ms(2);
@@ -314,7 +315,7 @@ impl<'a, 'b> Round<'a, 'b> {
         let Some(way) = self.plan.member.filter(|_| self.arbiter == Kind::Etcd) else { return };
         // A majority stays: of a host that is cut off it is the member there.
         let is_cut_off = matches!(self.plan.blow, Blow::CrashPrimary | Blow::CutService);
-        self.hosts.umpire().lose_member(is_cut_off.then(|| self.hosts.seat(PRIMARY)), way);
+        self.hosts.store().lose_member(is_cut_off.then(|| self.hosts.host_of(PRIMARY)), way);
         let (killed, stopped) = ("SIGKILL of an etcd's member", "SIGSTOP of an etcd's member");
         self.outcome.injected.push(if way == Way::Killed { killed } else { stopped });
     }
@@ -349,7 +350,7 @@ impl<'a, 'b> Round<'a, 'b> {
             self.hosts.set_disk_fault(side, fault)?;
         }
         if let Some(cable) = self.hosts.cable().filter(|_| plan.blow == Blow::CutService) {
-            cable.plug_service(self.hosts.seat(PRIMARY), false)?;
+            cable.plug_service(self.hosts.host_of(PRIMARY), false)?;
         }
         let cut = match plan.blow {
             Blow::CrashPrimary | Blow::CutBoth => Cut::BOTH,
@@ -412,16 +413,16 @@ impl<'a, 'b> Round<'a, 'b> {
     fn reach_who_is_alone(&self) -> bool {
         let is_alone = self.hosts.ended(PRIMARY).is_none() && self.hosts.ended(BACKUP).is_some();
         let cable = self.hosts.cable().filter(|_| is_alone);
-        cable.is_some_and(|cable| cable.plug_service(self.hosts.seat(PRIMARY), true).is_ok())
+        cable.is_some_and(|cable| cable.plug_service(self.hosts.host_of(PRIMARY), true).is_ok())
     }
 
     /// Waits until it is clear who runs.
     fn settle(&mut self) {
         if let Some(cable) = self.hosts.cable() {
             cable.clear();
-            if self.arbiter != Kind::Folder {
+            if self.arbiter != Kind::Directory {
                 // Who does not reach the arbiter, which is in that network, cannot hear that it has lost, and waits.
-                let _ = cable.plug_service(self.hosts.seat(PRIMARY), true);
+                let _ = cable.plug_service(self.hosts.host_of(PRIMARY), true);
             }
         }
         let begun = Instant::now();
@@ -430,9 +431,9 @@ impl<'a, 'b> Round<'a, 'b> {
             let ask = |side: usize| if ended[side].is_none() { self.hosts.status(side).ok() } else { None };
             let status: Vec<_> = (0..PARTS.len()).map(ask).collect();
             let left: Vec<_> = (0..PARTS.len()).filter(|side| ended[*side].is_none()).collect();
-            let running = |side: usize| status[side].as_ref().is_some_and(runs);
-            let role = |side: usize| status[side].as_ref().map_or("", |s| s.role.as_str());
-            let has_its_part = |side: &usize| role(*side) == PARTS[*side];
+            let role = |side: usize| status[side].as_ref().map(|s| s.role);
+            let running = |side: usize| role(side).is_some_and(pollux_api::Role::is_running);
+            let has_its_part = |side: &usize| role(*side) == Some(ROLES[*side]);
             self.outcome.ending = match left.as_slice() {
                 [] if self.winner_was_killed() => Ending::Double,
                 [PRIMARY] if running(PRIMARY) => Ending::Alone,
@@ -476,7 +477,7 @@ impl<'a, 'b> Round<'a, 'b> {
 
     /// Whether the holder of the next generation is a side that was killed after it had won.
     fn winner_was_killed(&self) -> bool {
-        let Ok(mut arbiter) = self.hosts.umpire().open() else { return false };
+        let Ok(mut arbiter) = self.hosts.store().open() else { return false };
         let mut holder = |generation| arbiter.standing(VM, generation).ok().flatten();
         let (first, second) = (holder(self.generation), holder(self.generation.next()));
         let (Some(first), Some(second)) = (first, second) else { return false };
@@ -493,12 +494,12 @@ impl<'a, 'b> Round<'a, 'b> {
         }
         let is_failover = self.outcome.ending == Ending::Failover;
         if let Ok(status) = self.hosts.status(if is_failover { BACKUP } else { PRIMARY }) {
-            self.outcome.counts.instructions = status.icount.saturating_sub(self.icount_before);
+            self.outcome.counts.instructions = status.machine.icount.saturating_sub(self.icount_before);
             if is_failover {
                 self.outcome.takeover_ms = status.timeline.live_ns.saturating_sub(self.blow_ns) as f64 / 1e6;
             }
         }
-        let digests = self.watch.digests(self.hosts.seat(BACKUP));
+        let digests = self.watch.digests(self.hosts.host_of(BACKUP));
         self.outcome.counts.digests = digests.saturating_sub(self.digests_before);
     }
 
@@ -515,7 +516,7 @@ impl<'a, 'b> Round<'a, 'b> {
             _ if outcome.ending == Ending::Double => {
                 outcome.faults.retain(|fault| !fault.starts_with(GONE));
             }
-            Err(error) => outcome.faults.push(why(&error)),
+            Err(error) => outcome.faults.push(describe(&error)),
             Ok((seen, back, connected)) => {
                 desk = Some(connected);
                 let waits =

@@ -1,7 +1,7 @@
 //! How long this machine itself answered nobody: one thread only wants to wake, another
 //! only wants a page of its own on the disk that the VMs' images are on.
 
-use pollux_host::clock;
+use pollux_io::clock;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -1,14 +1,11 @@
 //! How the two sides of a round are kept one VM. Every strategy has its turn; the VM changes to it while clients work.
 
 use clap::ValueEnum;
-use pollux_host::control::Request;
+use pollux_api::spec::{self, StrategyKind};
+use pollux_api::{Interval, ReplicaRequest};
 use pollux_sim::Random;
-use pollux_types::{Checkpoints, Epochs};
 use serde::Serialize;
-use std::num::NonZeroU32;
 
-/// Instructions in an epoch.
-const EPOCH_STEPS: u32 = 32_768;
 /// Milliseconds that a VM executes between two checkpoints, and between two of a journal.
 const CHECKPOINT_MS: u32 = 50;
 const JOURNAL_MS: u32 = 1000;
@@ -53,16 +50,18 @@ impl Strategy {
         }
     }
 
-    /// What tells the live side.
-    pub fn request(self) -> Request {
-        let every = |ms, cold| NonZeroU32::new(ms).map(|every_ms| Checkpoints { every_ms, cold });
-        let (epochs, checkpoints) = match self {
-            Self::Lockstep => (None, None),
-            Self::Epoch => (NonZeroU32::new(EPOCH_STEPS).map(|steps| Epochs { steps, wait: false }), None),
-            Self::Checkpoint => (None, every(CHECKPOINT_MS, false)),
-            Self::Journal => (None, every(JOURNAL_MS, true)),
+    /// The request that selects it on the primary.
+    pub fn request(self) -> ReplicaRequest {
+        let (kind, ms) = match self {
+            Self::Lockstep => (StrategyKind::Lockstep, None),
+            Self::Epoch => (StrategyKind::Epoch, None),
+            Self::Checkpoint => (StrategyKind::Checkpoint, Some(CHECKPOINT_MS)),
+            Self::Journal => (StrategyKind::Journal, Some(JOURNAL_MS)),
         };
-        Request::Strategy { epochs, checkpoints }
+        let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
+        ReplicaRequest::SetStrategy {
+            strategy: spec::Strategy { kind, epoch_length: None, checkpoint_interval },
+        }
     }
 
     /// What a takeover may have to execute again, milliseconds.

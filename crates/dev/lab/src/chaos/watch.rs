@@ -9,8 +9,8 @@
 //! Invariant: a host is asked in a thread of its own, because one that is stopped does not answer.
 
 use super::hosts::NAMES;
-use crate::processes::status_of;
-use pollux_host::status::Status;
+use pollux_api::ReplicaStatus;
+use pollux_demo::processes::status_of;
 use pollux_switch::Stats;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,7 +27,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(4);
 #[derive(Clone, Default, Debug)]
 struct Sights {
     /// What each host said last.
-    last: BTreeMap<usize, Status>,
+    last: BTreeMap<usize, ReplicaStatus>,
     /// Who ran in a generation.
     runners: BTreeMap<u64, BTreeSet<usize>>,
     /// Frames from each port.
@@ -49,15 +49,10 @@ fn lock(sights: &Mutex<Sights>) -> MutexGuard<'_, Sights> {
     sights.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether this role lets outputs out.
-pub fn runs(status: &Status) -> bool {
-    matches!(status.role.as_str(), "primary" | "solo")
-}
-
 impl Sights {
-    fn hear(&mut self, host: usize, status: Status) {
+    fn hear(&mut self, host: usize, status: ReplicaStatus) {
         self.answers += 1;
-        if runs(&status) {
+        if status.role.is_running() {
             self.runners.entry(status.generation).or_default().insert(host);
         }
         self.last.insert(host, status);
@@ -94,13 +89,13 @@ impl Sights {
 
 impl Watch {
     /// Starts to look.
-    pub fn start(folder: &Path, stats: Stats) -> std::io::Result<Self> {
+    pub fn start(directory: &Path, stats: Stats) -> std::io::Result<Self> {
         let watch = Self { sights: Arc::default(), over: Arc::default(), stats: stats.clone() };
         for (host, name) in NAMES.iter().enumerate() {
-            let (sights, over, folder) = (watch.sights.clone(), watch.over.clone(), folder.to_owned());
+            let (sights, over, directory) = (watch.sights.clone(), watch.over.clone(), directory.to_owned());
             std::thread::Builder::new().name(format!("watch{host}")).spawn(move || {
                 while !over.load(Ordering::Relaxed) {
-                    if let Ok(status) = status_of(&folder, name) {
+                    if let Ok(status) = status_of(&directory, name) {
                         lock(&sights).hear(host, status);
                     }
                     std::thread::sleep(ASK_EVERY);
@@ -119,7 +114,7 @@ impl Watch {
 
     /// Digests that a host has found equal, as it said last.
     pub fn digests(&self, host: usize) -> u64 {
-        lock(&self.sights).last.get(&host).map_or(0, |status| status.digests_agreed)
+        lock(&self.sights).last.get(&host).map_or(0, |status| status.log.digests_agreed)
     }
 
     /// What shows that two ran at once.
@@ -140,21 +135,21 @@ impl Drop for Watch {
 mod tests {
     use super::*;
 
-    fn says(role: &str, generation: u64) -> Status {
-        Status { role: role.into(), generation, ..Status::default() }
+    use pollux_api::Role::{self, Backup, Claiming, Primary, Solo};
+
+    fn says(role: Role, generation: u64) -> ReplicaStatus {
+        ReplicaStatus { role, generation, ..ReplicaStatus::default() }
     }
 
     #[test]
     fn two_that_run_in_one_generation_are_two_at_once_and_a_takeover_is_not() {
         let mut sights = Sights::default();
-        for (side, role, generation) in
-            [(0, "primary", 1), (1, "backup", 1), (1, "claiming", 1), (1, "solo", 2)]
-        {
+        for (side, role, generation) in [(0, Primary, 1), (1, Backup, 1), (1, Claiming, 1), (1, Solo, 2)] {
             sights.hear(side, says(role, generation));
         }
-        sights.hear(0, says("claiming", 2));
+        sights.hear(0, says(Claiming, 2));
         assert_eq!(sights.faults(0), Vec::<String>::new());
-        sights.hear(0, says("solo", 2));
+        sights.hear(0, says(Solo, 2));
         assert_eq!(sights.faults(0).len(), 1);
     }
 

@@ -1,13 +1,13 @@
 //! The clients of the guest's services: each is one connection, and makes one request when it is called.
 
-use crate::redis::Connection;
 use anyhow::{Context, Result, bail, ensure};
+use pollux_demo::redis::Connection;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// How long an answer may take.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub type Client = Box<dyn FnMut() -> Result<()> + Send>;
 pub type Stream = BufReader<TcpStream>;
@@ -15,8 +15,8 @@ pub type Stream = BufReader<TcpStream>;
 pub fn connect(address: SocketAddr) -> Result<Stream> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     Ok(BufReader::new(stream))
 }
 
@@ -28,10 +28,18 @@ pub fn line(stream: &mut Stream) -> Result<String> {
 
 /// Sets one of ten thousand keys.
 pub fn redis(address: SocketAddr) -> Result<Client> {
-    let (mut connection, mut key) = (Connection::open(address, PATIENCE)?, 0);
+    redis_pipelined(address, 1)
+}
+
+/// Sends `depth` such requests before it reads their responses.
+pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
+    let (mut connection, mut key) = (Connection::open(address, TIMEOUT)?, 0);
     Ok(Box::new(move || {
-        key = (key + 7919) % 10_000;
-        connection.call(&["SET", &key.to_string(), "sixteen bytes..."]).map(drop)
+        for _ in 0..depth {
+            key = (key + 7919) % 10_000;
+            connection.queue(&["SET", &key.to_string(), "sixteen bytes..."]);
+        }
+        (0..depth).try_for_each(|_| connection.receive().map(drop))
     }))
 }
 

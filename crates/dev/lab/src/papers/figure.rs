@@ -41,7 +41,7 @@ const SIZE_PX: (u32, u32) = (900, 440);
 /// Beside the chart, where it covers no point.
 const LEGEND_PX: u32 = 220;
 /// Told apart by the colour-blind, too (Okabe and Ito).
-const COLOURS: [RGBColor; 7] = [
+pub const COLOURS: [RGBColor; 7] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
     RGBColor(0, 158, 115),

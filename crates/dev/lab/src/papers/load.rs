@@ -151,8 +151,8 @@ fn transmit(vm: &Vm, time: Duration) -> Result<Sample> {
 }
 
 /// Each client asks again as soon as it has its answer.
-fn requests(
-    open: fn(SocketAddr) -> Result<Client>,
+pub fn requests(
+    open: impl Fn(SocketAddr) -> Result<Client>,
     address: SocketAddr,
     count: usize,
     time: Duration,

@@ -1,4 +1,4 @@
-//! `pollux papers`: the experiments of the papers that Pollux stands on, on today's guest and with all of its strategies;
+//! `pollux-lab papers`: the experiments of the papers that Pollux stands on, on today's guest and with all of its strategies;
 //! their numbers beside ours.
 //!
 //! ```text
@@ -11,23 +11,23 @@
 //! Not here: what Pollux does with a strategy (`pollux-protocol`), and how fast it is beside QEMU (`bench`).
 
 mod bressoud;
-mod clients;
-mod figure;
+pub(crate) mod clients;
+pub mod figure;
 mod link;
-mod load;
+pub(crate) mod load;
 mod observers;
 mod page;
 mod remus;
 mod strategies;
 mod tardigrade;
-mod vm;
+pub(crate) mod vm;
 mod vmft;
 
 use crate::bench::results::median;
-use crate::guest_files::{DebianSource, OwnFile};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use load::{Load, Sample};
+use pollux_demo::guest_files::{DebianSource, OwnFile};
 use pollux_image::Image;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ pub struct PapersArgs {
     #[arg(value_enum)]
     pub papers: Vec<Paper>,
     /// Where the tables and figures are written
-    #[arg(long, value_name = "FOLDER", default_value = "papers")]
+    #[arg(long, value_name = "DIR", default_value = "papers")]
     pub out: PathBuf,
     /// Fewer points, each measured once
     #[arg(long)]
@@ -151,12 +151,16 @@ impl Lab<'_> {
     }
 }
 
+/// The guest with the agent and its services. `quick` leaves PostgreSQL out.
+pub(crate) fn image(debian: &DebianSource, quick: bool) -> Result<Image> {
+    eprintln!("papers: looking for the Debian image (the first time it is built: a few minutes)");
+    debian.build(&PACKAGES[..PACKAGES.len() - usize::from(quick)], DISK_BYTES, "papers-overlay", &FILES)
+}
+
 pub fn run(args: &PapersArgs) -> Result<bool> {
     std::fs::create_dir_all(&args.out)
-        .with_context(|| format!("cannot make the folder {}", args.out.display()))?;
-    eprintln!("papers: looking for the Debian image (the first time it is built: a few minutes)");
-    let packages = &PACKAGES[..PACKAGES.len() - usize::from(args.quick)];
-    let image = args.debian.build(packages, DISK_BYTES, "papers-overlay", &FILES)?;
+        .with_context(|| format!("cannot make the directory {}", args.out.display()))?;
+    let image = image(&args.debian, args.quick)?;
     let begun = Instant::now();
     let lab = Lab { args, alone: Vm::start(&Guest::Debian(&image), Backup::None)?, image };
     let papers = if args.papers.is_empty() { Paper::value_variants() } else { &args.papers };

@@ -7,8 +7,8 @@ use super::page::Page;
 use super::vm::{BACKUP, Backup, PRIMARY, Vm};
 use crate::bench::results::median;
 use crate::bench::system::Processes;
-use crate::processes::spawn;
 use anyhow::{Context, Result, anyhow, ensure};
+use pollux_demo::processes::spawn;
 use rustix::process::{Signal, kill_process};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 enum Observer {
-    /// `pollux watch` of this instance.
+    /// `pollux observe watch` of this instance.
     Watch(&'static str),
     Copy,
     Agent,
@@ -26,8 +26,8 @@ enum Observer {
 }
 
 const OBSERVERS: [(Observer, &str); 5] = [
-    (Observer::Watch(BACKUP), "`pollux watch` on the backup"),
-    (Observer::Watch(PRIMARY), "`pollux watch` on the primary"),
+    (Observer::Watch(BACKUP), "`pollux observe watch` on the backup"),
+    (Observer::Watch(PRIMARY), "`pollux observe watch` on the primary"),
     (Observer::Nobody, "nobody: what is noise"),
     (Observer::Copy, "a copy of the primary's memory"),
     (Observer::Agent, "`ps`, `ss`, `dmesg` in the guest"),
@@ -45,9 +45,9 @@ From the start of `pollux observe` to its end, on the backup of a guest with 1 G
 
 fn observe(vm: &Vm, words: &[&str]) -> Result<()> {
     let status =
-        spawn(vm.folder(), "observe", |c| _ = c.current_dir(vm.folder()).arg("observe").args(words))?
+        spawn(vm.directory(), "observe", |c| _ = c.current_dir(vm.directory()).arg("observe").args(words))?
             .wait()?;
-    ensure!(status.success(), "{}", std::fs::read_to_string(vm.folder().join("observe.log"))?);
+    ensure!(status.success(), "{}", std::fs::read_to_string(vm.directory().join("observe.log"))?);
     Ok(())
 }
 
@@ -72,14 +72,14 @@ fn cost(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
     // It stays, for its first look learns the kernel; it stands still while nobody is to look.
     let mut watcher = Processes::default();
     if let Observer::Watch(instance) = observer {
-        watcher.push(spawn(vm.folder(), "watch", |c| _ = c.args(["watch", instance]))?);
+        watcher.push(spawn(vm.directory(), "watch", |c| _ = c.args(["observe", instance, "watch"]))?);
         std::thread::sleep(EVERY * 5 / 2);
     }
     let tell = |signal| watcher.pids().into_iter().try_for_each(|pid| kill_process(pid, signal));
     let look = || match observer {
         Observer::Copy => {
             observe(vm, &[PRIMARY, "core", "core"])?;
-            Ok(std::fs::remove_file(vm.folder().join("core"))?)
+            Ok(std::fs::remove_file(vm.directory().join("core"))?)
         }
         Observer::Agent => vm.shell("(ps -ef && ss -anp && dmesg) > /dev/null 2>&1"),
         Observer::Watch(_) | Observer::Nobody => Ok(()),

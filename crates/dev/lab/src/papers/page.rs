@@ -45,7 +45,7 @@ impl Page {
     pub fn write(mut self, folder: &Path, name: &str, quick: bool) -> Result<()> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         self.say(&format!(
-            "Made by `pollux papers {name}{}`. The VM, its backup, the switch and the clients shared {processors} processors.",
+            "Made by `pollux-lab papers {name}{}`. The VM, its backup, the switch and the clients shared {processors} processors.",
             if quick { " --quick" } else { "" }
         ));
         for (name, figure) in &self.figures {

@@ -6,7 +6,7 @@ use super::figure::{Figure, Line};
 use super::link::Shape;
 use super::load::Load;
 use super::page::{Page, theirs};
-use super::vm::{Backup, Vm, Way};
+use super::vm::{Backup, Vm, Way, percentiles_ms};
 use anyhow::Result;
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ fn compiler(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
         let found = lab.compare(vm, Load::Compile)?;
         let (asked, made) = (1000 / every_ms, found.second.checkpoints as f64 / found.second.seconds);
         let (time, sent) = (1.0 / found.speed, found.second.sent_mbit_per_s());
-        let [p50, p99, _] = vm.settle()?.checkpoint_pause_ns.map(|ns| ns as f64 / 1e6);
+        let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
         page.row(&format!(
             "{asked} | {made:.0} | {} | {time:.2} | {p50:.2} | {p99:.2} | {sent:.0}",
             theirs(their_time)
@@ -92,7 +92,7 @@ fn pages(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
         // Pauses are counted from here.
         vm.set_way(Way::Checkpoints(50))?;
         let sample = vm.measure(Load::Dirty(pages), lab.time() * if lab.args.quick { 1 } else { 8 })?;
-        let [p50, p99, _] = vm.settle()?.checkpoint_pause_ns.map(|ns| ns as f64 / 1e6);
+        let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
         let apart_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
         page.row(&format!("{pages} | {} | {p50:.2} | {p99:.2} | {apart_ms:.0}", pages / 256));
         lines.iter_mut().zip([p50, p99]).for_each(|(line, ms)| line.points.push((pages.into(), ms)));

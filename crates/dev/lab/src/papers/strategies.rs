@@ -3,7 +3,7 @@
 use super::Lab;
 use super::load::Load;
 use super::page::Page;
-use super::vm::{Backup, Way};
+use super::vm::{Backup, Way, percentiles_ms};
 use anyhow::Result;
 
 const WAYS: [(&str, Way, Backup); 6] = [
@@ -49,7 +49,7 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
         vm.set_way(way)?;
         let (many, one) = (lab.compare(&vm, Load::Redis(16))?, lab.compare(&vm, Load::Redis(1))?.second);
         let sorting = lab.compare(&vm, Load::Compute)?.speed;
-        let [p50, p99, _] = vm.settle()?.hold_ns.map(|ns| ns as f64 / 1e6);
+        let [p50, p99] = percentiles_ms(vm.settle()?.outputs.hold);
         page.row(&format!(
             "{name} | {sorting:.2} | {:.2} | {} | {p50:.2} | {p99:.2}",
             many.speed,

@@ -1,25 +1,24 @@
 //! A VM that is measured, with its switch and its backup, each a process. It waits, which costs next to nothing, until it is
 //! given a load; its strategy is changed while it runs.
 
-use super::clients::{self, PATIENCE, Stream, connect, line};
+use super::clients::{self, Stream, TIMEOUT, connect, line};
 use super::link::{Link, Shape};
 use super::load::{Load, Sample};
 use crate::bench::system::Processes;
-use crate::processes::{spawn, status_of, wait_for};
+use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
-use pollux_host::control::{Request, ask};
-use pollux_host::status::{Status, Timeline};
+use pollux_api::spec::{Machine, Native, Riscv, Strategy, StrategyKind};
+use pollux_api::{
+    ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths,
+};
+use pollux_demo::processes::{command, spawn, status_of, wait_for, wait_until};
 use pollux_image::Image;
-use pollux_store::FileArbiter;
-use pollux_types::{Checkpoints, Epochs};
 use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// The instances.
@@ -52,7 +51,7 @@ pub enum Backup {
     Plain,
     /// Behind a [`Link`].
     Far,
-    /// With its memory in a file; the same with `--warm`.
+    /// With its memory in a file; the same with `warm`.
     Cold,
     Warm,
 }
@@ -67,12 +66,18 @@ pub enum Way {
     Journal(u32),
 }
 
+/// The median and the 99th percentile in milliseconds.
+pub fn percentiles_ms(latency: Latency) -> [f64; 2] {
+    [latency.p50_ns, latency.p99_ns].map(|ns| ns as f64 / 1e6)
+}
+
 pub struct Vm {
-    /// The switch, the backup, the VM.
+    /// The switch and the primary.
     processes: Processes,
-    folder: TempDir,
+    backup: Processes,
+    launcher: Launcher,
+    directory: TempDir,
     addresses: Vec<SocketAddr>,
-    backup_pid: Option<u32>,
     link: Option<Link>,
     /// Loads that it has had: the first run of each translates code and fills caches, and is not counted.
     known: Mutex<Vec<Load>>,
@@ -81,112 +86,103 @@ pub struct Vm {
 impl Vm {
     /// Starts it, and waits until it answers.
     pub fn start(guest: &Guest<'_>, backup: Backup) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("pollux-papers").tempdir()?;
-        let (processes, known) = Default::default();
-        let mut vm = Self { processes, folder, addresses: Vec::new(), backup_pid: None, link: None, known };
+        let directory = tempfile::Builder::new().prefix("pollux-papers").tempdir()?;
+        let (launcher, (processes, standby, known)) =
+            (Launcher::with_own_store(directory.path())?, Default::default());
+        let (addresses, link) = (Vec::new(), None);
+        let mut vm = Self { processes, backup: standby, launcher, directory, addresses, link, known };
         vm.boot(guest, backup).with_context(|| vm.last_words())?;
         Ok(vm)
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    fn start_one<T>(
-        &mut self,
-        name: &str,
-        words: impl FnOnce(&mut Command),
-        ready: impl Fn(&Path) -> Option<T>,
-    ) -> Result<T> {
-        let child =
-            RefCell::new(spawn(self.folder(), name, |command| words(command.current_dir(self.folder())))?);
-        let found = wait_for(name, &child, || ready(self.folder()));
-        self.processes.push(child.into_inner());
-        found
-    }
-
-    /// What both sides are told. A host that is busy with a load is not to be taken for dead.
-    fn side(&self, guest: &Guest<'_>, name: &str) -> Result<Vec<String>> {
-        let mut words =
-            "--net switch=unix:switch --arbiter arbiter --disk-hang-ms 60000 --trust-disks".to_owned();
-        if let Guest::Debian(image) = guest {
-            let copy = self.folder().join(format!("{name}.img"));
-            pollux_image::fresh_disk_copy(&image.disk, &copy)?;
-            // Or the guest's first flush would have all of it to write.
-            std::fs::File::open(copy)?.sync_all()?;
-            words += &format!(" --disk {name}.img");
+    /// The specification of the replica `instance`. Creates its disk.
+    fn spec(&self, guest: &Guest<'_>, instance: &str, backup: Backup) -> Result<Spec> {
+        let path = |name: &str| self.directory().join(name);
+        let machine = match guest {
+            Guest::Debian(image) => {
+                let disks = vec![pair::own_disk(&image.disk, path(&format!("{instance}.img")))?];
+                Machine::Riscv(Riscv {
+                    disks,
+                    ..pair::linux(&image.kernel, Some(&image.initrd), &image.command_line)?
+                })
+            }
+            Guest::Native(root) => {
+                let command =
+                    ["/usr/bin/redis-server", "--protected-mode", "no", "--save", ""].map(Into::into);
+                let rootfs = Some(std::path::absolute(root)?);
+                Machine::Native(Native { rootfs, command: command.into(), ..Native::default() })
+            }
+        };
+        let console = path(&format!("{instance}-console.log"));
+        let mut spec = pair::spec(PRIMARY, ByteSize(1 << 30), machine, "unix:net", console);
+        // A host that is busy with a load must not count as failed.
+        let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));
+        protection.failure_timeout = Interval::millis(5000);
+        (protection.stall_timeout, protection.disk_timeout) = (Some(minute), minute);
+        if matches!(backup, Backup::Cold | Backup::Warm) {
+            (protection.strategy, protection.warm) = (StrategyKind::Journal, backup == Backup::Warm);
         }
-        Ok(words.split(' ').map(str::to_owned).collect())
+        Ok(spec)
     }
 
     fn boot(&mut self, guest: &Guest<'_>, backup: Backup) -> Result<()> {
-        FileArbiter::init(&self.folder().join("arbiter"))?;
-        let words = |c: &mut Command| {
-            c.args(["switch", "--listen", "unix:switch", "--bound", "bound"]);
-            c.args(PORTS.map(|port| format!("--forward=tcp:127.0.0.1:0-:{port}")));
-        };
-        self.addresses = self.start_one("switch", words, |folder| {
-            let text = std::fs::read_to_string(folder.join("bound")).ok()?;
-            let all: Vec<_> = text.lines().filter_map(|line| line.parse().ok()).collect();
-            (all.len() == PORTS.len()).then_some(all)
-        })?;
-        let backup = (backup != Backup::None).then(|| self.start_backup(guest, backup)).transpose()?;
-        let side = self.side(guest, PRIMARY)?;
-        let whole = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
-        let words = |c: &mut Command| {
-            c.args(["run", "--name", PRIMARY, "--console", "file=console.log", "--memory", "1G"]).args(side);
-            c.args(["--failure-ms", "5000", "--stall-ms", "60000"])
-                .args(backup.map(|at| format!("--backup={at}")));
-            match guest {
-                Guest::Debian(image) => {
-                    c.arg("--kernel").arg(whole(&image.kernel)).arg("--initrd").arg(whole(&image.initrd));
-                    c.args(["--append", &image.command_line]);
-                }
-                Guest::Native(root) => {
-                    c.args(["--native", "--root"]).arg(whole(root));
-                    c.args(["--", "/usr/bin/redis-server", "--protected-mode", "no", "--save", ""]);
-                }
-            }
-        };
-        self.start_one(PRIMARY, words, |folder| status_of(folder, PRIMARY).ok())?;
-        // It is the last to be started.
+        let switch = RefCell::new(spawn(self.directory(), "switch", |c| {
+            c.current_dir(self.directory()).args(["serve", "switch", "--listen", "unix:net"]);
+            c.args(PORTS.map(|port| format!("--publish=127.0.0.1:0:{port}")));
+        })?);
+        let endpoint = Endpoint::new(&paths::socket(self.directory(), "net", paths::SWITCH));
+        self.addresses = wait_for("the switch", &switch, || endpoint.switch_status().ok())?.published;
+        self.processes.push(switch.into_inner());
+        let role = if backup == Backup::None { StartAs::Solo } else { StartAs::Primary };
+        let (command, spec) = (command(self.directory(), PRIMARY, &[])?, self.spec(guest, PRIMARY, backup)?);
+        self.processes.push(self.launcher.start(command, PRIMARY, &spec, role)?);
+        if backup != Backup::None {
+            self.protect(guest, backup)?;
+        }
+        // It is the last service to start.
         let redis = self.address(Service::Redis);
-        self.until("redis answers", PRIMARY, |_| {
+        self.until("redis responds", PRIMARY, |_| {
             clients::redis(redis).and_then(|mut client| client()).is_ok()
         })
         .map(drop)
     }
 
-    fn start_backup(&mut self, guest: &Guest<'_>, kind: Backup) -> Result<SocketAddr> {
-        let side = self.side(guest, BACKUP)?;
-        let words = |c: &mut Command| {
-            c.args(["backup", "--listen", "127.0.0.1:0", "--instance", BACKUP]).args(side);
-            c.args(matches!(kind, Backup::Cold | Backup::Warm).then_some("--memory-folder=."));
-            c.args((kind == Backup::Warm).then_some("--warm"));
-        };
-        let address =
-            self.start_one(BACKUP, words, |folder| status_of(folder, BACKUP).ok()?.listen?.parse().ok())?;
-        self.backup_pid = Some(status_of(self.folder(), BACKUP)?.pid);
+    /// Starts a backup, and returns the primary's status once it has joined.
+    pub fn protect(&mut self, guest: &Guest<'_>, kind: Backup) -> Result<ReplicaStatus> {
+        let (command, spec) = (command(self.directory(), BACKUP, &[])?, self.spec(guest, BACKUP, kind)?);
+        self.backup.push(self.launcher.start(command, BACKUP, &spec, StartAs::Backup(LOOPBACK))?);
+        let address = self.launcher.listen_address(BACKUP)?.parse()?;
         self.link = (kind == Backup::Far).then(|| Link::to(address)).transpose()?;
-        Ok(self.link.as_ref().map_or(address, |link| link.address))
+        self.launcher
+            .add_backup(PRIMARY, &self.link.as_ref().map_or(address, |link| link.address).to_string())
     }
 
-    fn until(&self, what: &str, instance: &str, is_so: impl Fn(&Status) -> bool) -> Result<Status> {
-        let begun = Instant::now();
-        loop {
-            let status = status_of(self.folder(), instance)?;
-            if is_so(&status) {
-                return Ok(status);
-            }
-            ensure!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+    /// Releases the backup. Its disk stays for the next one.
+    pub fn unprotect(&mut self) -> Result<()> {
+        self.launcher.replica(PRIMARY).call(ReplicaRequest::Unprotect)?;
+        self.until("the backup is released", PRIMARY, |status| status.role == Role::Solo)?;
+        self.backup.kill_last();
+        Ok(())
+    }
+
+    fn until(
+        &self,
+        what: &str,
+        instance: &str,
+        holds: impl Fn(&ReplicaStatus) -> bool,
+    ) -> Result<ReplicaStatus> {
+        wait_until(TIMEOUT, || Ok(Some(status_of(self.directory(), instance)?).filter(&holds)))
+            .with_context(|| format!("cannot wait until {what}"))
     }
 
     fn last_words(&self) -> String {
         let read =
-            |name| std::fs::read_to_string(self.folder().join(format!("{name}.log"))).unwrap_or_default();
-        let texts = ["console", PRIMARY, BACKUP].map(read);
+            |name| std::fs::read_to_string(self.directory().join(format!("{name}.log"))).unwrap_or_default();
+        let texts = ["vm-console", PRIMARY, BACKUP].map(read);
         let lines = texts.iter().flat_map(|text| text.lines().skip(text.lines().count().saturating_sub(5)));
         format!("the VM said last:\n  {}\n", lines.collect::<Vec<_>>().join("\n  "))
     }
@@ -213,26 +209,27 @@ impl Vm {
     }
 
     pub fn set_way(&self, way: Way) -> Result<()> {
-        let of = |steps, wait| NonZeroU32::new(steps).map(|steps| Epochs { steps, wait });
-        let every = |ms, cold| NonZeroU32::new(ms).map(|every_ms| Checkpoints { every_ms, cold });
-        let (epochs, checkpoints) = match way {
-            Way::Lockstep => (None, None),
-            Way::Original(steps) => (of(steps, true), None),
-            Way::Revised(steps) => (of(steps, false), None),
-            Way::Checkpoints(ms) => (None, every(ms, false)),
-            Way::Journal(ms) => (None, every(ms, true)),
+        let (kind, epoch_length, ms) = match way {
+            Way::Lockstep => (StrategyKind::Lockstep, None, None),
+            Way::Original(steps) => (StrategyKind::EpochOriginal, Some(steps), None),
+            Way::Revised(steps) => (StrategyKind::Epoch, Some(steps), None),
+            Way::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
+            Way::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
         };
-        ask(&self.folder().join(format!("{PRIMARY}.sock")), Request::Strategy { epochs, checkpoints })?;
-        let strategy = self.settle()?.strategy;
+        let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
+        let strategy = Strategy { kind, epoch_length, checkpoint_interval };
+        self.launcher.replica(PRIMARY).call(ReplicaRequest::SetStrategy { strategy })?;
+        self.settle()?;
         self.until("the backup follows", BACKUP, |status| status.strategy == strategy).map(drop)
     }
 
     /// Waits until its backup has caught up, so that nothing of this load falls into the next one's time.
-    pub fn settle(&self) -> Result<Status> {
+    pub fn settle(&self) -> Result<ReplicaStatus> {
         std::thread::sleep(STATUS_AGE);
-        let status = self
-            .until("the backup catches up", PRIMARY, |status| status.lag_ns < LAG_NS || !status.protected)?;
-        ensure!(status.protected, "it has lost its backup");
+        let status = self.until("the backup catches up", PRIMARY, |status| {
+            status.log.lag_ns < LAG_NS || status.role != Role::Primary
+        })?;
+        ensure!(status.role == Role::Primary, "it has lost its backup");
         Ok(status)
     }
 
@@ -248,18 +245,21 @@ impl Vm {
 
     /// Adds what a run has meant for the backup.
     pub fn count(&self, run: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
-        if self.backup_pid.is_none() {
+        if self.backup.pids().is_empty() {
             return run();
         }
-        let (before, spent_s) = (status_of(self.folder(), PRIMARY)?, self.backup_s()?);
+        let (before, spent_s) = (status_of(self.directory(), PRIMARY)?, self.backup_s()?);
         let (sample, after) = (run()?, self.settle()?);
-        let (sent_bytes, checkpoints) =
-            (after.log_bytes.saturating_sub(before.log_bytes), after.checkpoints - before.checkpoints);
+        let (sent_bytes, checkpoints) = (
+            after.log.sent_bytes.saturating_sub(before.log.sent_bytes),
+            after.checkpoints.count - before.checkpoints.count,
+        );
         Ok(Sample { sent_bytes, checkpoints, backup_s: self.backup_s()? - spent_s, ..sample })
     }
 
     fn of_backup(&self, file: &str) -> Result<String> {
-        let path = PathBuf::from(format!("/proc/{}/{file}", self.backup_pid.context("it has no backup")?));
+        let pid = self.backup.pids().pop().context("it has no backup")?;
+        let path = PathBuf::from(format!("/proc/{}/{file}", pid.as_raw_nonzero()));
         std::fs::read_to_string(path).context("the backup is gone")
     }
 
@@ -284,10 +284,10 @@ impl Vm {
     pub fn kill(mut self) -> Result<[f64; 6]> {
         let mut client = clients::redis(self.address(Service::Redis))?;
         client()?;
-        let killed_ns = pollux_host::clock::now().0;
+        let killed_ns = pollux_io::clock::now().0;
         self.processes.kill_last();
         client().with_context(|| self.last_words())?;
-        let answered_ns = pollux_host::clock::now().0;
+        let answered_ns = pollux_io::clock::now().0;
         let Timeline { suspected_ns, won_ns, replayed_ns, live_ns, .. } =
             self.until("the backup is live", BACKUP, |status| status.timeline.live_ns > 0)?.timeline;
         let at = [killed_ns, suspected_ns, won_ns, replayed_ns, live_ns, answered_ns];

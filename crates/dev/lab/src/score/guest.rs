@@ -1,8 +1,8 @@
 //! The guest that is hurt: a Debian with redis, a compiler and the headers of its kernel, booted once, with our own programs
 //! built in it. Every trial goes on from there, as a copy apart from the world.
 
-use crate::guest_files::{DebianSource, OwnFile};
 use anyhow::{Context, Result, bail, ensure};
+use pollux_demo::guest_files::{DebianSource, OwnFile};
 use pollux_image::Image;
 use pollux_jit::{CODE_BYTES, Jit};
 use pollux_observer::detect::Thresholds;

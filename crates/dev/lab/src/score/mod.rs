@@ -1,4 +1,4 @@
-//! `pollux score`: which faults of a real guest are named from outside, how soon, and what is named that is not so.
+//! `pollux-lab score`: which faults of a real guest are named from outside, how soon, and what is named that is not so.
 //!
 //! ```text
 //!  Debian, booted once ─► a copy for each round ─► a fault is typed ─► an observer looks once a second ─► table
@@ -12,11 +12,11 @@ mod faults;
 mod guest;
 mod round;
 
-use crate::guest_files::DebianSource;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use faults::{FAULTS, Fault};
 use guest::Base;
+use pollux_demo::guest_files::DebianSource;
 use round::{Calm, Outcome};
 use std::fmt::Write;
 use std::path::PathBuf;

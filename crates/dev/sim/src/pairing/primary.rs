@@ -90,6 +90,7 @@ impl World {
             failure_ns: settings.failure_after_ns,
             snapshot_bytes,
             machine: format!("{:?}", self.plan.machine),
+            spec: Vec::new(),
         }
     }
 

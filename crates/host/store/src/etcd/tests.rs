@@ -1,27 +1,23 @@
 //! Pollux on a real etcd: its members are killed, stopped, cut off from each other, and restored from old copies.
 //!
-//! The rows of `docs/reliability.md`, "Witness and etcd as arbiters", name these tests. Without `etcd-server` they say
-//! that they were skipped.
+//! The rows of `docs/reliability.md`, "Witness and etcd as arbiters", name these tests.
 
 mod net;
 mod relay;
 mod secured;
 
 use super::*;
-use crate::trial::{EtcdTrial, Site, obstacle};
+use crate::trial::{EtcdTrial, Site};
 use net::Net;
 use pollux_arbiter::{Secret, conformance, registry};
 use relay::{Cut, Relay};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// An etcd of so many members on the loopback; `None`: there is none, and that was said.
-fn etcd(folder: &std::path::Path, members: usize) -> Option<EtcdTrial> {
-    if let Some(why) = obstacle() {
-        eprintln!("skipped: {why}");
-        return None;
-    }
-    Some(EtcdTrial::start(folder, vec![Site::local(); members]).expect("an etcd"))
+/// An etcd of so many members on the loopback.
+fn etcd(folder: &std::path::Path, members: usize) -> EtcdTrial {
+    pollux_testing::require!("etcd");
+    EtcdTrial::start(folder, vec![Site::local(); members]).expect("an etcd")
 }
 
 fn claim(generation: u64, holder: &str, after: Option<&str>) -> Claim {
@@ -54,9 +50,10 @@ impl conformance::Place for Lab {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn an_etcd_is_an_arbiter_and_a_registry_like_every_other() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(etcd) = etcd(folder.path(), 1) else { return };
+    let etcd = etcd(folder.path(), 1);
     let count = AtomicU32::new(0);
     for cut in [Cut::Before, Cut::Behind] {
         let fresh = || {
@@ -113,9 +110,10 @@ fn claim_through(place: &EtcdPlace, rounds: u64, mut trouble: impl FnMut(u64)) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn exactly_one_wins_each_generation_while_members_are_killed_and_stopped() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(mut etcd) = etcd(folder.path(), 3) else { return };
+    let mut etcd = etcd(folder.path(), 3);
     let place = etcd.place("pollux");
     EtcdArbiter::init(&place).expect("reachable");
     let mut victim = None;
@@ -141,12 +139,10 @@ fn exactly_one_wins_each_generation_while_members_are_killed_and_stopped() {
 }
 
 #[test]
+#[ignore = "needs etcd, root and iproute2"]
 fn a_leader_that_is_cut_off_decides_nothing_and_the_others_do() {
+    pollux_testing::require!(root, "etcd", "ip");
     let folder = tempfile::tempdir().expect("a folder");
-    if let Some(why) = obstacle().or_else(net::obstacle) {
-        eprintln!("skipped: {why}");
-        return;
-    }
     let net = Net::lay(3).expect("namespaces");
     let etcd = EtcdTrial::start(folder.path(), net.sites()).expect("an etcd");
     let place = etcd.place("pollux");
@@ -176,9 +172,10 @@ fn a_leader_that_is_cut_off_decides_nothing_and_the_others_do() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn an_etcd_from_an_old_copy_decides_nothing_that_it_does_not_know_of() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(mut etcd) = etcd(folder.path(), 1) else { return };
+    let mut etcd = etcd(folder.path(), 1);
     let place = etcd.place("pollux");
     let mut arbiter = made(&place);
     assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
@@ -213,13 +210,11 @@ fn an_etcd_from_an_old_copy_decides_nothing_that_it_does_not_know_of() {
 }
 
 #[test]
+#[ignore = "needs etcd and etcdctl"]
 fn an_etcd_that_was_restored_into_a_new_cluster_is_no_arbiter_until_a_person_says_so() {
+    pollux_testing::require!("etcdctl");
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(mut etcd) = etcd(folder.path(), 1) else { return };
-    if Command::new("etcdctl").arg("version").output().is_err() {
-        eprintln!("skipped: there is no etcdctl (Debian's package etcd-client; .ci/install-tools)");
-        return;
-    }
+    let mut etcd = etcd(folder.path(), 1);
     let place = etcd.place("pollux");
     let mut open = made(&place);
     let id = open.id();
@@ -259,16 +254,17 @@ fn an_etcd_that_was_restored_into_a_new_cluster_is_no_arbiter_until_a_person_say
     let again = open.claim(&claim(2, "b", Some("a")));
     assert!(matches!(again, Err(EtcdError::Restored(_))), "{again:?}");
     let error = EtcdArbiter::open(&place).expect_err("restored").to_string();
-    assert!(error.contains("was restored") && error.contains("pollux arbiter init"), "{error}");
+    assert!(error.contains("was restored") && error.contains("pollux cluster store init"), "{error}");
     assert_eq!(EtcdArbiter::init(&place).expect("a person says so"), id);
     assert_eq!(EtcdArbiter::open(&place).expect("usable").id(), id);
     open.newest("castor").expect("whoever has it open goes on, too");
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn leases_that_all_end_at_once_end_no_claim_and_nobodys_life() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(etcd) = etcd(folder.path(), 1) else { return };
+    let etcd = etcd(folder.path(), 1);
     let mut arbiter = made(&etcd.place("pollux"));
     assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
     arbiter.beat("a", b"1").expect("reachable");
@@ -284,12 +280,13 @@ fn leases_that_all_end_at_once_end_no_claim_and_nobodys_life() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn what_is_no_arbiter_says_what_to_do() {
     let folder = tempfile::tempdir().expect("a folder");
-    let Some(etcd) = etcd(folder.path(), 1) else { return };
+    let etcd = etcd(folder.path(), 1);
     let place = etcd.place("empty");
     let error = EtcdArbiter::open(&place).expect_err("empty").to_string();
-    assert!(error.contains("pollux arbiter init etcd:"), "{error}");
+    assert!(error.contains("pollux cluster store init etcd:"), "{error}");
     let mut arbiter = made(&place);
     let gone = json!({ "key": text("empty/arbiter") });
     arbiter.gateway.ask::<Value>("kv/deleterange", &gone).expect("reachable");

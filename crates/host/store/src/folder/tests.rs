@@ -122,7 +122,7 @@ fn nothing_but_init_makes_an_arbiter_and_it_stays_the_one_that_it_is() {
     assert!(!path.exists(), "not made silently");
     std::fs::create_dir(&path).expect("room");
     let error = FileArbiter::open(&path).expect_err("an empty folder, as where a mount is missing");
-    assert!(error.to_string().contains("pollux arbiter init"), "{error}");
+    assert!(error.to_string().contains("pollux cluster store init"), "{error}");
     assert_eq!(std::fs::read_dir(&path).expect("there").count(), 0);
     let id = FileArbiter::init(&path).expect("room");
     assert_eq!(FileArbiter::init(&path).expect("again"), id);

@@ -77,7 +77,7 @@ impl fmt::Debug for WitnessArbiter {
 #[derive(Debug, thiserror::Error)]
 pub enum WitnessError {
     /// No connection, or no answer in time.
-    #[error("cannot reach the witness {address}: {source}; is \"pollux witness\" running there?")]
+    #[error("cannot reach the witness {address}: {source}; is \"pollux serve witness\" running there?")]
     Reach {
         /// The witness.
         address: String,

@@ -237,15 +237,14 @@ mod tests {
 
     /// `objdump` is the judge, on the libraries of this host that ask for the CPU and on one that does not.
     #[test]
+    #[ignore = "needs objdump and Debian's x86-64 libraries"]
     fn instructions_are_as_long_as_objdump_says_and_cpuid_is_found_where_it_is() {
         let folder = "/usr/lib/x86_64-linux-gnu";
         for name in ["ld-linux-x86-64.so.2", "libcrypto.so.3", "libstdc++.so.6", "libc.so.6"] {
             let path = format!("{folder}/{name}");
             let listed = Command::new("objdump").args(["-d", "-w", "-j", ".text", &path]).output();
-            let Some(listed) = listed.ok().filter(|listed| listed.status.success()) else {
-                eprintln!("skipped: no objdump, or no {path}");
-                continue;
-            };
+            let listed = listed.expect("cannot run objdump");
+            assert!(listed.status.success(), "cannot disassemble {path}: {listed:?}");
             let (mut code, mut lengths, mut start, mut cpuids_there) =
                 (Vec::new(), Vec::new(), None, Vec::new());
             let mut bad = Vec::new();

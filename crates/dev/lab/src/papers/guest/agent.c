@@ -1,4 +1,4 @@
-/* The guest's half of `pollux papers`. A connection to port 7000 gives one order, and hears 0 when that is prepared.
+/* The guest's half of `pollux-lab papers`. A connection to port 7000 gives one order, and hears 0 when that is prepared.
  * A load then runs from the next byte until the one after it, and the answer is how much was done. */
 #define _GNU_SOURCE
 #include <err.h>

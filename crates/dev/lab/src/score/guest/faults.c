@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT OR Apache-2.0
-/* Programs that fail, hang, grow or meddle with others, for `pollux score`: `faults NAME [WORDS]`. Built in the guest. */
+/* Programs that fail, hang, grow or meddle with others, for `pollux-lab score`: `faults NAME [WORDS]`. Built in the guest. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <asm/ptrace.h>

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT OR Apache-2.0
 /* A module that does to a kernel what faults and intruders do: `insmod strange.ko fault=NAME [pid=N]`. For trials alone:
- * nobody's kernel is the same afterwards. Built in the guest, by `pollux score`. */
+ * nobody's kernel is the same afterwards. Built in the guest, by `pollux-lab score`. */
 #include <linux/cred.h>
 #include <linux/ftrace.h>
 #include <linux/kprobes.h>

@@ -6,13 +6,6 @@ use crate::trial::Site;
 use std::io;
 use std::process::Command;
 
-/// Why there can be no namespaces here; `None`: there can.
-pub(super) fn obstacle() -> Option<String> {
-    let is_root = rustix::process::geteuid().is_root();
-    let usable = is_root && ip("netns list").is_ok();
-    (!usable).then(|| "network namespaces need root and `ip` (Debian's package iproute2)".into())
-}
-
 fn ip(words: &str) -> io::Result<()> {
     let output = Command::new("ip").args(words.split(' ')).output()?;
     if output.status.success() {

@@ -15,14 +15,6 @@ fn run(folder: &Path, program: &str, words: &[&str]) -> String {
     String::from_utf8_lossy(&said).into_owned()
 }
 
-fn has(program: &str) -> bool {
-    let has_it = Command::new(program).arg("version").output().is_ok();
-    if !has_it {
-        eprintln!("skipped: there is no {program}");
-    }
-    has_it
-}
-
 /// A certificate for this machine's loopback, with its key; signed by `ca`, or by itself. `subject`: whose it is.
 fn certificate(folder: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
     let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
@@ -38,15 +30,11 @@ fn certificate(folder: &Path, name: &str, subject: &str, ca: Option<&str>) -> [P
 }
 
 #[test]
+#[ignore = "needs etcd, etcdctl and openssl"]
 fn an_etcd_with_tls_and_users_is_like_every_other_and_lets_in_only_whom_it_knows() {
+    pollux_testing::require!("etcd", "etcdctl", "openssl");
     let keep = tempfile::tempdir().expect("a folder");
     let folder = keep.path();
-    if let Some(why) = obstacle() {
-        return eprintln!("skipped: {why}");
-    }
-    if !has("openssl") || !has("etcdctl") {
-        return;
-    }
     let [[ca, _], [other, _]] =
         ["ca", "other"].map(|name| certificate(folder, name, &format!("/CN={name}"), None));
     let signed = |name, subject| certificate(folder, name, subject, Some("ca"));

@@ -77,7 +77,7 @@ pub(crate) struct Door {
     leave: u64,
 }
 
-/// What GS points to. `pollux gdb` expects the registers first.
+/// What GS points to. `pollux debug gdb` expects the registers first.
 #[repr(C, align(64))]
 struct Context {
     regs: Regs,

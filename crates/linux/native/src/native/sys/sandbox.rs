@@ -13,7 +13,10 @@ use std::mem::offset_of;
 
 /// What the code of this process may call: memory, and reading and writing what is open. It opens nothing, and sends nobody a
 /// signal: guest code that finds its way to these calls can do no more with them.
-const ALLOWED: [i64; 22] = [
+const ALLOWED: &[i64] = &[
+    // A debug build of the standard library checks a descriptor before it closes it.
+    #[cfg(debug_assertions)]
+    libc::SYS_fcntl,
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_pread64,

@@ -1,0 +1,104 @@
+//! This host's membership in a cluster, and the start and stop of its daemon.
+
+use crate::global::Global;
+use crate::trusted;
+use crate::wait::POLL_INTERVAL;
+use anyhow::{Context, Result, ensure};
+use pollux_api::{HostName, Request};
+use pollux_daemon::{Config, HostDir, check_host_name};
+use pollux_store::{AnyArbiter, ArbiterPlace};
+use std::fs::File;
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// How long a daemon may take to start serving, and to exit.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The address of the cluster that `pollux run -d` creates. No other host can reach it.
+pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
+
+pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyArbiter> {
+    Ok(config.store.parse::<ArbiterPlace>()?.open(&dir.policy())?)
+}
+
+/// Creates a cluster with this host in it. `config.store` may be a witness's token, and `config.name` may be empty.
+pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
+    dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
+    let (trust, policy) = (dir.trust(), dir.policy());
+    if config.name.0.is_empty() {
+        config.name = HostName(trust.name());
+    }
+    check_host_name(&config.name.0)
+        .context("cannot use this host's name; choose one with `pollux cluster init --name`")?;
+    trust.set_name(&config.name.0)?;
+    let store = trusted::resolve_store(&config.store, &policy)?;
+    trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
+    config.store = store.absolute().to_string();
+    enlist(dir, &config).map(|()| config)
+}
+
+/// Records the membership in the store, and then on this host.
+pub fn enlist(dir: &HostDir, config: &Config) -> Result<()> {
+    pollux_daemon::enlist(config, &dir.trust().key()?.to_string(), open_store(dir, config)?)?;
+    Ok(dir.set_config(Some(config))?)
+}
+
+/// Starts the daemon if it is not running. A host that is in no cluster becomes a cluster of one.
+pub fn ensure_running(global: &Global) -> Result<()> {
+    if global.find_config()?.is_none() {
+        let dir = global.dir();
+        let store =
+            dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
+        let name = HostName("local".into());
+        create_cluster(
+            &dir,
+            Config { name, address: PRIVATE_ADDRESS.into(), store, rack: None, memory_bytes: None },
+        )?;
+        tracing::info!("created a cluster of one host in {}", dir.path().display());
+    }
+    start(global)
+}
+
+/// Starts the daemon in a session of its own, unless it is running, and waits until it serves.
+pub fn start(global: &Global) -> Result<()> {
+    let (dir, daemon) = (global.dir(), global.client().daemon());
+    global.config()?;
+    if daemon.is_listening() {
+        return Ok(());
+    }
+    let log = dir.path().join("log");
+    let file = File::options().create(true).append(true).open(&log);
+    let file = file.with_context(|| format!("cannot write {}", log.display()))?;
+    let mut command = Command::new(std::env::current_exe().context("cannot find this executable")?);
+    command.args(["serve", "daemon", "--new-session", "--host-dir"]).arg(dir.path()).current_dir("/");
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn()?;
+    let started = Instant::now();
+    while daemon.call(&Request::Hosts).is_err() {
+        // Another command may have started a daemon at the same time.
+        let has_failed = child.try_wait()?.is_some() && !daemon.is_listening();
+        ensure!(!has_failed && started.elapsed() < TIMEOUT, "cannot start the daemon; see {}", log.display());
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Makes the daemon exit, and waits for that. Its workloads keep running.
+pub fn stop(global: &Global) -> Result<()> {
+    let (daemon, started) = (global.client().daemon(), Instant::now());
+    daemon.call(&Request::Shutdown)?;
+    while daemon.is_listening() {
+        ensure!(started.elapsed() < TIMEOUT, "cannot stop the daemon: it has not exited within {TIMEOUT:?}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Runs the daemon in this process.
+pub fn serve(global: &Global) -> Result<()> {
+    let (dir, config) = (global.dir(), global.config()?);
+    let store = open_store(&dir, &config)?;
+    let listener = TcpListener::bind(&config.address).with_context(|| {
+        format!("cannot listen on {}; this host's daemon may be running already", config.address)
+    })?;
+    pollux_daemon::run(config, dir, store, listener).context("cannot start the daemon")
+}

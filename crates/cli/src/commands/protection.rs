@@ -1,0 +1,106 @@
+//! The commands that change whether a workload has a backup, and where its replicas are.
+
+use crate::global::Global;
+use crate::spec_args::StrategyArgs;
+use crate::wait::{self, WaitArgs};
+use anyhow::Result;
+use clap::Args;
+use pollux_api::{DesiredState, Error, ErrorCode, HostName, Request, Response, Side, Task, WorkloadInfo};
+
+#[derive(Args, Debug)]
+pub struct ProtectArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    #[command(flatten)]
+    strategy: StrategyArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// The destination
+    #[arg(long, value_name = "HOST")]
+    to: String,
+    /// Move the backup instead of the primary
+    #[arg(long)]
+    backup: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct TestFailoverArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Kill the backup instead of the primary
+    #[arg(long)]
+    backup: bool,
+}
+
+/// The replica that a `--backup` flag selects.
+pub fn side(backup: bool) -> Side {
+    if backup { Side::Backup } else { Side::Primary }
+}
+
+/// A stopped workload only stores the setting for its next start.
+fn is_applied(info: &WorkloadInfo) -> bool {
+    info.desired != DesiredState::Running || wait::is_as_specified(info)
+}
+
+pub fn protect(args: &ProtectArgs, global: &Global) -> Result<()> {
+    let workload = global.workload(&args.wait.name)?;
+    let strategy = args.strategy.over(workload.info()?.spec.protection.strategy());
+    if strategy.is_some() && workload.status().is_ok_and(|status| status.paused) {
+        let message = format!("cannot change the strategy of {}: it is paused", workload.name);
+        return Err(Error::new(ErrorCode::WrongState, message).hint("use `pollux vm resume`").into());
+    }
+    workload.endpoint.call(&Request::Protect { name: workload.name.clone(), enabled: true, strategy })?;
+    args.wait.finish(global, "protect", |info| {
+        let wanted = info.spec.protection.strategy().with_defaults();
+        is_applied(info)
+            && (info.primary.is_none() || workload.status().is_ok_and(|status| status.strategy == wanted))
+    })
+}
+
+pub fn unprotect(args: &WaitArgs, global: &Global) -> Result<()> {
+    let request = Request::Protect { name: args.name.clone(), enabled: false, strategy: None };
+    global.workload(&args.name)?.endpoint.call(&request)?;
+    args.finish(global, "unprotect", is_applied)
+}
+
+pub fn switchover(args: &WaitArgs, global: &Global) -> Result<()> {
+    run_task(args, "switch over", Task::Switchover, global)
+}
+
+pub fn migrate(args: &MigrateArgs, global: &Global) -> Result<()> {
+    run_task(
+        &args.wait,
+        "migrate",
+        Task::Migrate { side: side(args.backup), to: HostName(args.to.clone()) },
+        global,
+    )
+}
+
+pub fn test_failover(args: &TestFailoverArgs, global: &Global) -> Result<()> {
+    run_task(&args.wait, "test", Task::Kill { side: side(args.backup) }, global)
+}
+
+/// Waits until the task has failed, or has succeeded and the workload is as specified again.
+fn run_task(args: &WaitArgs, verb: &str, task: Task, global: &Global) -> Result<()> {
+    let workload = global.workload(&args.name)?;
+    let number = match workload.endpoint.call(&Request::Task { name: args.name.clone(), task })? {
+        Response::Task(number) => number,
+        other => return Err(other.unexpected().into()),
+    };
+    let failure = |info: &WorkloadInfo| info.done.clone().filter(|done| done.task == number)?.failure;
+    let is_over = |info: &WorkloadInfo| {
+        failure(info).is_some() || info.has_finished(number) && wait::is_as_specified(info)
+    };
+    let info = wait::until(&workload, verb, |info| args.no_wait || is_over(info))?;
+    match failure(&info) {
+        Some(cause) => {
+            Err(Error::new(ErrorCode::StateNotReached, format!("cannot {verb} {}: {cause}", args.name))
+                .into())
+        }
+        None => wait::print(global, &info),
+    }
+}

@@ -1,0 +1,44 @@
+//! `pollux serve`: the long-running services.
+
+use super::{daemon, switch, witness};
+use crate::global::Global;
+use anyhow::Result;
+use clap::Subcommand;
+
+#[derive(Subcommand, Debug)]
+pub enum ServeCommand {
+    /// Run this host's daemon; workloads keep running when it exits
+    Daemon {
+        /// Start it in the background
+        #[arg(short, long)]
+        detach: bool,
+        /// Stop the running daemon
+        #[arg(long, conflicts_with = "detach")]
+        stop: bool,
+        /// Leave the terminal's session; --detach passes this to the new process
+        #[arg(long, hide = true)]
+        new_session: bool,
+    },
+    /// Run a user-space network switch with DHCP, NAT and published ports
+    Switch(switch::SwitchArgs),
+    /// Run a witness (tie-breaker) as the store of hosts that share no storage
+    Witness(witness::WitnessArgs),
+}
+
+pub fn run(command: ServeCommand, global: &Global) -> Result<()> {
+    match command {
+        ServeCommand::Daemon { detach: true, .. } => {
+            daemon::start(global).and_then(|()| global.done("the daemon is running"))
+        }
+        ServeCommand::Daemon { stop: true, .. } => daemon::stop(global)
+            .and_then(|()| global.done("the daemon has exited; its workloads keep running")),
+        ServeCommand::Daemon { new_session, .. } => {
+            if new_session {
+                rustix::process::setsid()?;
+            }
+            daemon::serve(global)
+        }
+        ServeCommand::Switch(args) => switch::run(args, global),
+        ServeCommand::Witness(args) => witness::run(&args, global),
+    }
+}

@@ -1,0 +1,178 @@
+//! `pollux exec`, `logs` and `console`: sessions with the primary, on whichever host it runs.
+
+use crate::global::Global;
+use crate::spec_args::expand_env;
+use anyhow::Result;
+use clap::Args;
+use pollux_api::{
+    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, wire,
+};
+use pollux_io::console::RawTerminal;
+use serde_json::json;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Signals that `exec` forwards before it exits itself.
+const SIGNALS_FORWARDED: usize = 2;
+/// Ctrl-], which detaches from a console.
+const DETACH_KEY: u8 = 0x1d;
+
+#[derive(Args, Debug)]
+pub struct ExecArgs {
+    /// The workload
+    name: String,
+    /// Pass the standard input on to the program
+    #[arg(short, long)]
+    interactive: bool,
+    /// Add an environment variable; without a value, pass on this process's
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// The user, by name or number [default: the workload's]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// The working directory [default: the workload's]
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct LogsArgs {
+    /// The workload
+    name: String,
+    /// Keep printing until the workload exits or moves to another host
+    #[arg(short, long)]
+    follow: bool,
+}
+
+/// The sending half of a session. The lock keeps the messages of several threads whole.
+#[derive(Clone)]
+struct Sender(Arc<Mutex<UnixStream>>);
+
+impl Sender {
+    fn of(connection: &Connection) -> io::Result<Self> {
+        Ok(Self(Arc::new(Mutex::new(connection.stream().try_clone()?))))
+    }
+
+    /// Returns false if the session is over.
+    fn send(&self, request: &StreamRequest, payload: &[u8]) -> bool {
+        wire::send(&*self.0.lock().unwrap_or_else(PoisonError::into_inner), request, payload).is_ok()
+    }
+}
+
+fn open(name: &str, request: ReplicaRequest, global: &Global) -> Result<Connection> {
+    match global.workload(name)?.open(request)? {
+        (Response::Attached, connection) => {
+            Ok(connection.stream().set_read_timeout(None).map(|()| connection)?)
+        }
+        (other, _) => Err(other.unexpected().into()),
+    }
+}
+
+/// Prints the output until the session ends. Returns the exit status, or `None` if the connection was closed before.
+fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u64)) -> Result<Option<i32>> {
+    loop {
+        let (stream, bytes) = match connection.receive() {
+            Ok((Response::Stdout, bytes)) => ("stdout", bytes),
+            Ok((Response::Stderr, bytes)) => ("stderr", bytes),
+            Ok((Response::StdinConsumed(bytes), _)) => {
+                on_consumed(bytes);
+                continue;
+            }
+            Ok((Response::Exited(status), _)) => return Ok(Some(status)),
+            Ok((other, _)) => return Err(other.unexpected().into()),
+            Err(error) if error.code == ErrorCode::Unreachable => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        match (json, stream) {
+            (true, _) => println!("{}", json!({ "stream": stream, "text": String::from_utf8_lossy(&bytes) })),
+            (false, "stderr") => io::stderr().write_all(&bytes)?,
+            (false, _) => io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush())?,
+        }
+    }
+}
+
+pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
+    let ExecArgs { name, interactive, env, user, workdir, command } = args;
+    let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
+    let mut signals = pollux_io::signals::endings()?;
+    let mut connection = open(&name, ReplicaRequest::Exec(request), global)?;
+    let (sender, (consumed, credits)) = (Sender::of(&connection)?, channel());
+    let input = sender.clone();
+    std::thread::Builder::new().name("stdin".into()).spawn(move || {
+        if interactive {
+            forward_stdin(&input, &credits);
+        }
+        input.send(&StreamRequest::CloseStdin, &[]);
+    })?;
+    std::thread::Builder::new().name("signals".into()).spawn(move || {
+        for (count, signal) in signals.forever().enumerate() {
+            if count >= SIGNALS_FORWARDED {
+                std::process::exit(128 + signal);
+            }
+            sender.send(&StreamRequest::Signal(signal as u32), &[]);
+        }
+    })?;
+    let status = print_output(&mut connection, global.json, |bytes| _ = consumed.send(bytes))?;
+    let status = status.ok_or_else(|| {
+        Error::new(
+            ErrorCode::Unreachable,
+            format!("cannot wait for the program: {name} has exited or moved to another host"),
+        )
+    })?;
+    if global.json {
+        println!("{}", json!({ "exit_status": status }));
+    }
+    Ok(status as u8)
+}
+
+/// Sends the standard input, at most a window ahead of what the program has read.
+fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
+    let (mut buffer, mut window) = ([0; STDIN_WINDOW], STDIN_WINDOW);
+    loop {
+        let wait = (window == 0).then(|| credits.recv().ok()).flatten();
+        window = wait
+            .into_iter()
+            .chain(credits.try_iter())
+            .fold(window, |window, bytes| window.saturating_add(bytes as usize));
+        window = window.min(STDIN_WINDOW);
+        match io::stdin().read(&mut buffer[..window]) {
+            Ok(read @ 1..) if sender.send(&StreamRequest::Stdin, &buffer[..read]) => window -= read,
+            // The program has consumed nothing yet.
+            Ok(0) if window == 0 && wait.is_some() => {}
+            _ => return,
+        }
+    }
+}
+
+pub fn logs(args: &LogsArgs, global: &Global) -> Result<()> {
+    let mut connection = open(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
+    let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
+    anyhow::ensure!(is_complete || args.follow, "cannot read all output: {} has exited or moved", args.name);
+    Ok(())
+}
+
+pub fn console(name: &str, global: &Global) -> Result<()> {
+    let mut connection = open(name, ReplicaRequest::Console, global)?;
+    let (sender, socket) = (Sender::of(&connection)?, connection.stream().try_clone()?);
+    eprintln!("attached to {name}; Ctrl-] detaches");
+    let terminal = RawTerminal::enter();
+    std::thread::Builder::new().name("stdin".into()).spawn(move || {
+        let mut buffer = [0u8; 1024];
+        while let Ok(read @ 1..) = io::stdin().read(&mut buffer) {
+            let detach = buffer[..read].iter().position(|byte| *byte == DETACH_KEY);
+            if !sender.send(&StreamRequest::Stdin, &buffer[..detach.unwrap_or(read)]) || detach.is_some() {
+                break;
+            }
+        }
+        let _ = socket.shutdown(std::net::Shutdown::Both);
+    })?;
+    let printed = print_output(&mut connection, global.json, drop);
+    drop(terminal);
+    eprintln!();
+    printed.map(drop)
+}

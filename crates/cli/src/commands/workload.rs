@@ -1,0 +1,172 @@
+//! The commands that list, start, stop and remove workloads.
+
+use crate::global::Global;
+use crate::output::or_dash;
+use crate::wait::{self, POLL_INTERVAL, WaitArgs};
+use anyhow::{Result, ensure};
+use clap::Args;
+use pollux_api::spec::Machine;
+use pollux_api::{
+    ByteSize, DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, Workload,
+    WorkloadInfo,
+};
+use std::time::{Duration, Instant};
+
+/// How long a process may take to exit after its stop timeout, and the hosts to remove a workload's files.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Args, Debug)]
+pub struct NameArgs {
+    /// The workload
+    pub name: String,
+}
+
+#[derive(Args, Debug)]
+pub struct StopArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// How long the guest may take to shut down before it is stopped
+    #[arg(short, long, value_name = "DURATION", default_value = "60s")]
+    timeout: Interval,
+    /// Stop the guest at once, like a power loss
+    #[arg(short, long, conflicts_with = "timeout")]
+    force: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct RmArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Stop the workload first if it is running
+    #[arg(short, long)]
+    force: bool,
+    /// Also delete its volumes; required if it has any
+    #[arg(short, long)]
+    volumes: bool,
+}
+
+pub fn list(global: &Global) -> Result<()> {
+    let client = global.client();
+    let mut workloads = if client.is_in_cluster() { client.daemon().list()? } else { Vec::new() };
+    // One that exits meanwhile, or hangs, is left out; `pollux status` shows the latter.
+    let info = |workload: Workload| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
+    workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
+    global.print_table(&workloads, ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "MEMORY"], |info| {
+        let (state, memory) =
+            (info.diagnosis.state.to_string(), ByteSize(info.spec.memory_bytes()).to_string());
+        [
+            info.name.clone(),
+            info.kind.to_string(),
+            state,
+            or_dash(info.primary.as_ref()),
+            or_dash(info.backup.as_ref()),
+            memory,
+        ]
+    })
+}
+
+pub fn inspect(args: &NameArgs, global: &Global) -> Result<()> {
+    let spec = global.workload(&args.name)?.info()?.spec;
+    global.print(&spec, spec.to_toml()?.trim_end())
+}
+
+pub fn start(args: &WaitArgs, global: &Global) -> Result<()> {
+    global.workload(&args.name)?.endpoint.call(&Request::Start { name: args.name.clone() })?;
+    args.finish(global, "start", wait::is_as_specified)
+}
+
+pub fn stop(args: &StopArgs, global: &Global) -> Result<()> {
+    match stop_and_wait(&args.wait, args.timeout(), global)? {
+        Some(info) => wait::print(global, &info),
+        None => global.done(format_args!("{}: stopped", args.wait.name)),
+    }
+}
+
+impl StopArgs {
+    fn timeout(&self) -> Interval {
+        if self.force { Interval::millis(0) } else { self.timeout }
+    }
+}
+
+/// Returns `None` if the workload was a replica without a daemon, which is gone now.
+fn stop_and_wait(args: &WaitArgs, timeout: Interval, global: &Global) -> Result<Option<WorkloadInfo>> {
+    let workload = global.workload(&args.name)?;
+    let is_managed = workload.endpoint.socket() == global.client().daemon().socket();
+    let requested = workload.endpoint.call(&Request::Stop { name: args.name.clone(), timeout });
+    if is_managed {
+        requested?;
+        let is_done = |info: &WorkloadInfo| {
+            args.no_wait || info.diagnosis.state == State::Stopped || info.desired == DesiredState::Running
+        };
+        let info = wait::until(&workload, "stop", is_done)?;
+        let message = format!("cannot stop {}: another command has started it again", args.name);
+        ensure!(info.desired != DesiredState::Running, Error::new(ErrorCode::StateNotReached, message));
+        return Ok(Some(info));
+    }
+    // A replica may exit before it responds.
+    let limit = if requested.is_ok() { timeout.0 + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
+    let started = Instant::now();
+    while workload.endpoint.is_listening() {
+        if args.no_wait && requested.is_ok() {
+            return Ok(workload.info().ok());
+        }
+        if started.elapsed() > limit {
+            requested?;
+            let message = format!("cannot stop {}: its process has not exited", args.name);
+            return Err(Error::new(ErrorCode::StateNotReached, message).into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(None)
+}
+
+/// Fails unless a daemon manages the workload. A foreground workload could be stopped, but not started again.
+fn require_managed(name: &str, global: &Global) -> Result<Workload> {
+    let workload = global.workload(name)?;
+    workload.endpoint.list()?;
+    Ok(workload)
+}
+
+pub fn restart(args: &StopArgs, global: &Global) -> Result<()> {
+    require_managed(&args.wait.name, global)?;
+    stop_and_wait(&WaitArgs { no_wait: false, ..args.wait.clone() }, args.timeout(), global)?;
+    start(&args.wait, global)
+}
+
+pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
+    let name = &args.wait.name;
+    let workload = require_managed(name, global)?;
+    if !args.volumes
+        && matches!(workload.info()?.spec.machine, Machine::Native(native) if !native.volumes.is_empty())
+    {
+        let error =
+            Error::new(ErrorCode::WrongState, format!("cannot remove {name}: its volumes would be lost"));
+        let hint = format!(
+            "add --volumes; to keep the data, stop it and copy vms/{name}/volume*.img from its last host's state directory"
+        );
+        return Err(error.hint(hint).into());
+    }
+    if args.force {
+        stop_and_wait(&WaitArgs { no_wait: false, ..args.wait.clone() }, Interval::millis(0), global)?;
+    }
+    workload.endpoint.call(&Request::Remove { name: name.clone() })?;
+    if args.wait.no_wait {
+        return global.done(format_args!("{name}: being removed"));
+    }
+    let started = Instant::now();
+    while !workload.info().is_err_and(|error| error.code == ErrorCode::NotFound) {
+        if started.elapsed() > EXIT_TIMEOUT {
+            let message = format!("cannot remove {name} yet: a host that is down still has its files");
+            let hint =
+                "they are removed when that host returns, or after `pollux cluster remove HOST --force`";
+            return Err(Error::new(ErrorCode::StateNotReached, message).hint(hint).into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    global.done(format_args!("{name}: removed"))
+}
+
+pub fn pause(args: &NameArgs, paused: bool, global: &Global) -> Result<()> {
+    global.workload(&args.name)?.call(ReplicaRequest::Pause { paused })?;
+    global.done(format_args!("{}: {}", args.name, if paused { "paused" } else { "resumed" }))
+}

@@ -1,0 +1,425 @@
+//! The flags that set keys of a specification. A flag overrides the file; `--env` adds to it.
+
+use anyhow::{Context, Result};
+use clap::Args;
+use pollux_api::spec::{
+    Clock, Console, CpuModel, Disk, Engine, History, Machine, Native, Net, OnExit, OnNetLoss, OnTerm, Port,
+    Protection, Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
+};
+use pollux_api::{ByteSize, Interval, Spec};
+use pollux_io::outfile::Inputs;
+use std::path::{Path, PathBuf};
+
+/// The largest `--env-file`, in bytes.
+const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Workload")]
+pub struct SpecArgs {
+    /// The specification as a TOML file; flags override its keys
+    #[arg(value_name = "FILE.toml")]
+    file: Option<PathBuf>,
+    /// The workload's name [default: that of the file or the program]
+    #[arg(long)]
+    name: Option<String>,
+    /// Guest memory [default: 2G for a native workload, 512M for a VM]
+    #[arg(short, long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
+    /// Publish a port of an unprotected workload; without IP, on all addresses
+    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
+    publish: Vec<Port>,
+    /// Add a network interface: switch=ADDRESS, tap=NAME or none, then [,mac=MAC]
+    #[arg(long, value_name = "NET")]
+    net: Vec<Net>,
+    /// Connect the console: stdio, attach, none, socket=PATH or file=PATH [default: stdio; attach with -d]
+    #[arg(long)]
+    console: Option<Console>,
+    /// How the guest's clock advances [default: real]
+    #[arg(long)]
+    clock: Option<Clock>,
+    /// The guest's time at boot, in seconds since 1970 [default: now]
+    #[arg(long, value_name = "SECONDS")]
+    boot_time: Option<u64>,
+    /// Seed the guest's random number generator with 64 hexadecimal digits [default: random]
+    #[arg(long, value_name = "HEX")]
+    rng_seed: Option<Seed>,
+    #[command(flatten)]
+    native: NativeArgs,
+    #[command(flatten)]
+    riscv: RiscvArgs,
+    #[command(flatten)]
+    history: HistoryArgs,
+    #[command(flatten)]
+    protection: ProtectionArgs,
+}
+
+#[derive(Args, Clone, PartialEq, Debug, Default)]
+#[command(next_help_heading = "Native workloads")]
+struct NativeArgs {
+    /// The root file system: a directory or a tar archive [default: the host's program with its libraries]
+    #[arg(long, value_name = "PATH")]
+    rootfs: Option<PathBuf>,
+    /// Keep a directory in a disk image, which is created if needed; a host directory is copied into one
+    #[arg(short, long, value_name = "SOURCE:/TARGET[,size=SIZE]")]
+    volume: Vec<Volume>,
+    /// Set an environment variable; without a value, pass on this process's
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Read environment variables from a file, one per line
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// The user, by name or number [default: the image's, or root]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// The working directory [default: the image's, or /]
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Replace the image's entry point and command
+    #[arg(long, value_name = "PROGRAM")]
+    entrypoint: Option<String>,
+    /// The CPU features that the program sees; every backup needs them [default: host]
+    #[arg(long, value_name = "MODEL")]
+    cpu: Option<CpuModel>,
+    /// Log every syscall
+    #[arg(long)]
+    trace: bool,
+    /// The program and its arguments
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+#[derive(Args, Clone, PartialEq, Debug, Default)]
+#[command(next_help_heading = "RISC-V VMs")]
+struct RiscvArgs {
+    /// An uncompressed Linux Image, or an S-mode ELF file
+    #[arg(long, value_name = "FILE")]
+    kernel: Option<PathBuf>,
+    /// The initial RAM disk
+    #[arg(long, value_name = "FILE")]
+    initrd: Option<PathBuf>,
+    /// The kernel command line
+    #[arg(long, value_name = "TEXT")]
+    append: Option<String>,
+    /// Firmware (ELF or flat) that starts in M-mode
+    #[arg(long, value_name = "FILE")]
+    bios: Option<PathBuf>,
+    /// Continue from this machine snapshot instead of booting
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<PathBuf>,
+    /// The number of CPUs, 1 to 8 [default: 1]
+    #[arg(long, value_name = "N")]
+    cpus: Option<u32>,
+    /// Add a raw disk image
+    #[arg(long, value_name = "PATH[,mode=shared][,readonly][,serial=TEXT]")]
+    disk: Vec<Disk>,
+    /// Leave out the entropy device
+    #[arg(long)]
+    no_rng: bool,
+    /// Add the port through which the guest runs tasks in copies of the machine
+    #[arg(long)]
+    orbit: bool,
+    /// What executes the guest's instructions [default: jit where supported]
+    #[arg(long)]
+    engine: Option<Engine>,
+    /// What a reboot of the guest does [default: restart]
+    #[arg(long)]
+    on_reset: Option<OnExit>,
+    /// What a kernel panic does [default: stop]
+    #[arg(long)]
+    on_panic: Option<OnExit>,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+struct HistoryArgs {
+    /// Keep the recent execution as recordings in this directory
+    #[arg(long, value_name = "DIR")]
+    history_dir: Option<PathBuf>,
+    /// The space that the recordings may take [default: 10G]
+    #[arg(long, value_name = "SIZE")]
+    history_keep: Option<ByteSize>,
+    /// How often a new recording starts [default: 10m]
+    #[arg(long, value_name = "DURATION")]
+    history_interval: Option<Interval>,
+}
+
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct StrategyArgs {
+    /// How the backup is kept identical [default: lockstep]
+    #[arg(long)]
+    strategy: Option<StrategyKind>,
+    /// Instructions per epoch [default: 32768]
+    #[arg(long, value_name = "N")]
+    epoch_length: Option<u32>,
+    /// Guest time between checkpoints [default: 50ms; 2s for journal]
+    #[arg(long, value_name = "DURATION")]
+    checkpoint_interval: Option<Interval>,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Protection")]
+struct ProtectionArgs {
+    /// Require a backup [default with -d, if the cluster has several hosts]
+    #[arg(long)]
+    protect: bool,
+    /// Run without a backup
+    #[arg(long, conflicts_with = "protect")]
+    no_protect: bool,
+    /// Hosts for the backup, best first
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    prefer: Vec<String>,
+    #[command(flatten)]
+    strategy: StrategyArgs,
+    /// With checkpoints: also replay the log on the backup while its host has an idle CPU
+    #[arg(long)]
+    warm: bool,
+    /// How long the other replica may be silent before it counts as failed [default: 300ms]
+    #[arg(long, value_name = "DURATION")]
+    failure_timeout: Option<Interval>,
+    /// The time between heartbeats [default: 50ms]
+    #[arg(long, value_name = "DURATION")]
+    heartbeat_interval: Option<Interval>,
+    /// How long a backup may make no progress before it is dropped [default: 5s]
+    #[arg(long, value_name = "DURATION")]
+    stall_timeout: Option<Interval>,
+    /// How long a disk request may take before the disk counts as hung [default: 5s]
+    #[arg(long, value_name = "DURATION")]
+    disk_timeout: Option<Interval>,
+    /// The time between comparisons of the replicas' state; 0s for none [default: 1s]
+    #[arg(long, value_name = "DURATION")]
+    digest_interval: Option<Interval>,
+    /// What SIGTERM and SIGHUP do to the primary [default: handover]
+    #[arg(long)]
+    on_term: Option<OnTerm>,
+    /// What the primary does when only it loses the service network [default: handover]
+    #[arg(long)]
+    on_net_loss: Option<OnNetLoss>,
+    /// The most bytes per second that are sent to a joining backup [default: no limit]
+    #[arg(long, value_name = "SIZE")]
+    clone_bandwidth: Option<ByteSize>,
+}
+
+/// Overwrites `key` if the flag was given.
+fn set<T>(key: &mut T, flag: Option<impl Into<T>>) {
+    if let Some(value) = flag {
+        *key = value.into();
+    }
+}
+
+fn set_list<T>(key: &mut Vec<T>, flags: Vec<T>) {
+    set(key, Some(flags).filter(|flags| !flags.is_empty()));
+}
+
+fn conflict(key: &str, cause: &str, hint: &str) -> SpecError {
+    SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }
+}
+
+impl SpecArgs {
+    /// The specification with absolute paths. `validate` is one of the validation methods of [`Spec`].
+    pub fn load(mut self, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
+        let path = self.file.clone();
+        let file = path.as_deref().map(SpecFile::read).transpose()?;
+        let mut spec = file.as_ref().map_or_else(|| Ok(Spec::default()), SpecFile::parse)?;
+        self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
+        let checked = self.apply(&mut spec).and_then(|()| validate(&spec));
+        checked.map_err(|error| {
+            file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone()))
+        })?;
+        spec.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
+        // The replica protects the files that the specification names, but does not know the specification's own.
+        if let (Some(file), Some(Console::File(console))) = (&path, &spec.console) {
+            let mut inputs = Inputs::default();
+            inputs.add("specification", file);
+            inputs.refuse(console).context("cannot open the console")?;
+        }
+        Ok(spec)
+    }
+
+    fn apply(self, spec: &mut Spec) -> Result<(), SpecError> {
+        set(&mut spec.name, self.name);
+        set(&mut spec.memory, self.memory);
+        set_list(&mut spec.ports, self.publish);
+        set_list(&mut spec.nets, self.net);
+        set(&mut spec.console, self.console);
+        set(&mut spec.clock, self.clock);
+        set(&mut spec.boot_time, self.boot_time);
+        set(&mut spec.rng_seed, self.rng_seed);
+        self.protection.apply(&mut spec.protection);
+        self.history.apply(&mut spec.history)?;
+        let (has_native, has_riscv) =
+            (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
+        if has_riscv && spec.machine == Machine::default() {
+            spec.machine = Machine::Riscv(Riscv::default());
+        }
+        match &mut spec.machine {
+            Machine::Native(native) if !has_riscv => self.native.apply(native),
+            Machine::Riscv(riscv) if !has_native => self.riscv.apply(riscv),
+            _ => {
+                let cause = "it has settings of both a native workload and a VM";
+                return Err(conflict("machine", cause, "`pollux run --help` lists the flags of each kind"));
+            }
+        }
+        if spec.name.is_empty() {
+            spec.name = default_name(&spec.machine);
+        }
+        Ok(())
+    }
+}
+
+fn default_name(machine: &Machine) -> String {
+    let Machine::Native(native) = machine else { return "vm".into() };
+    let program = native.entrypoint.iter().chain(&native.command).next().map(Path::new);
+    let name = program.and_then(|program| program.file_name()?.to_str());
+    name.filter(|name| pollux_arbiter::validate_name(name).is_ok()).unwrap_or("workload").into()
+}
+
+/// Reads `--env-file` and `--env` as Docker does: `#` starts a comment line, and a bare name takes this process's value.
+pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for path in files {
+        let text =
+            String::from_utf8(pollux_io::files::read_file(path, "environment file", ENV_FILE_BYTES_MAX)?);
+        let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+        let lines =
+            text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        all.extend(lines.map(str::to_owned));
+    }
+    all.extend_from_slice(entries);
+    let expand = |entry: String| match entry.contains('=') || entry.is_empty() {
+        true => Ok(entry),
+        false => std::env::var(&entry)
+            .map(|value| format!("{entry}={value}"))
+            .with_context(|| format!("cannot pass on the variable {entry}; write NAME=VALUE")),
+    };
+    all.into_iter().map(expand).collect()
+}
+
+impl NativeArgs {
+    fn apply(self, native: &mut Native) {
+        set(&mut native.rootfs, self.rootfs);
+        set_list(&mut native.volumes, self.volume);
+        native.env.extend(self.env);
+        set(&mut native.user, self.user);
+        set(&mut native.workdir, self.workdir);
+        set(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
+        set(&mut native.cpu, self.cpu);
+        native.trace |= self.trace;
+        set_list(&mut native.command, self.command);
+    }
+}
+
+impl RiscvArgs {
+    fn apply(self, riscv: &mut Riscv) {
+        set(&mut riscv.kernel, self.kernel);
+        set(&mut riscv.initrd, self.initrd);
+        set(&mut riscv.append, self.append);
+        set(&mut riscv.bios, self.bios);
+        set(&mut riscv.snapshot, self.snapshot);
+        set(&mut riscv.cpus, self.cpus);
+        set_list(&mut riscv.disks, self.disk);
+        riscv.rng &= !self.no_rng;
+        riscv.orbit |= self.orbit;
+        set(&mut riscv.engine, self.engine);
+        set(&mut riscv.on_reset, self.on_reset);
+        set(&mut riscv.on_panic, self.on_panic);
+    }
+}
+
+impl HistoryArgs {
+    fn apply(self, history: &mut Option<History>) -> Result<(), SpecError> {
+        if let Some(dir) = self.history_dir {
+            history.get_or_insert_with(|| History::new(PathBuf::new())).dir = dir;
+        }
+        match history {
+            Some(history) => {
+                set(&mut history.keep, self.history_keep);
+                set(&mut history.interval, self.history_interval);
+            }
+            None if self.history_keep.is_none() && self.history_interval.is_none() => {}
+            None => {
+                return Err(conflict("history.dir", "the other history flags need it", "add --history-dir"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl StrategyArgs {
+    /// `current` with these flags applied, if any was given. A new strategy drops the parameter of the old one.
+    pub fn over(self, current: Strategy) -> Option<Strategy> {
+        let other = self.strategy.filter(|kind| *kind != current.kind);
+        let mut strategy = other.map_or(current, |kind| Strategy { kind, ..Strategy::default() });
+        set(&mut strategy.epoch_length, self.epoch_length);
+        set(&mut strategy.checkpoint_interval, self.checkpoint_interval);
+        (strategy != current).then_some(strategy)
+    }
+}
+
+impl ProtectionArgs {
+    fn apply(self, protection: &mut Protection) {
+        set(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
+        set_list(&mut protection.prefer, self.prefer);
+        self.strategy
+            .over(protection.strategy())
+            .into_iter()
+            .for_each(|strategy| protection.set_strategy(strategy));
+        protection.warm |= self.warm;
+        set(&mut protection.failure_timeout, self.failure_timeout);
+        set(&mut protection.heartbeat_interval, self.heartbeat_interval);
+        set(&mut protection.stall_timeout, self.stall_timeout);
+        set(&mut protection.disk_timeout, self.disk_timeout);
+        set(&mut protection.digest_interval, self.digest_interval);
+        set(&mut protection.on_term, self.on_term);
+        set(&mut protection.on_net_loss, self.on_net_loss);
+        set(&mut protection.clone_bandwidth, self.clone_bandwidth);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        spec: SpecArgs,
+    }
+
+    fn load(file: &str, flags: &str) -> Result<Spec> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("db.toml");
+        std::fs::write(&path, file)?;
+        let args = ["run", path.to_str().unwrap()].into_iter().chain(flags.split_whitespace());
+        Line::try_parse_from(args)?.spec.load(Spec::validate)
+    }
+
+    #[test]
+    fn flags_override_the_file_and_their_paths_are_relative_to_the_working_directory() {
+        let file = "memory = '1G'\n[machine.native]\nenv = ['A=1']\ncommand = ['old']\n\
+                    [protection]\nstrategy = 'epoch'\nepoch-length = 5000";
+        let spec = load(file, "--memory 64M -e B=2 --rootfs root --strategy lockstep -- new -x").unwrap();
+        let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
+        assert_eq!((&*spec.name, spec.memory_bytes()), ("db", 64 << 20));
+        assert_eq!(
+            (&native.env, &native.command),
+            (&vec!["A=1".into(), "B=2".into()], &vec!["new".into(), "-x".into()])
+        );
+        assert_eq!(native.rootfs, Some(std::env::current_dir().unwrap().join("root")));
+        assert_eq!(spec.protection.strategy(), Strategy::default());
+    }
+
+    #[test]
+    fn a_flag_that_would_have_no_effect_is_refused() {
+        for (file, flags) in [
+            ("", "--kernel k -v a:/b"),
+            ("", "--cpus 2 -- true"),
+            ("[machine.riscv]\nkernel = 'k'", "-e A=1"),
+            ("", "--kernel k --history-keep 1G"),
+            ("", "--kernel k --epoch-length 5000"),
+            ("", "--kernel k --warm"),
+        ] {
+            let error = load(file, flags).unwrap_err().downcast::<pollux_api::Error>().unwrap();
+            assert_eq!(error.code, pollux_api::ErrorCode::InvalidSpec, "{flags}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Waits until a workload has reached the state that a command has asked for.
+
+use crate::global::Global;
+use anyhow::Result;
+use clap::Args;
+use pollux_api::{DesiredState, Diagnosis, Error, ErrorCode, State, Workload, WorkloadInfo};
+use std::time::{Duration, Instant};
+
+/// A daemon responds after its next reading of the store, so this only keeps a failing request from spinning.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long, in all, a workload may be in states that need an operator. Failed attempts are repeated every 10 s.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long nothing at all may change. The comparison of large disks reports no progress.
+const STALLED_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often the progress of a copy is printed.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Args, Clone, Debug)]
+pub struct WaitArgs {
+    /// The workload
+    pub name: String,
+    /// Return once the cluster has accepted the request
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+/// Whether a workload runs, with a backup if and only if its specification asks for one.
+pub fn is_as_specified(info: &WorkloadInfo) -> bool {
+    match info.spec.protection.enabled {
+        Some(true) => {
+            info.diagnosis.state == State::Protected && info.primary.is_some() && info.backup.is_some()
+        }
+        _ => info.diagnosis.state == State::Unprotected && info.primary.is_some() && info.backup.is_none(),
+    }
+}
+
+/// Detects that a wait will not end without an operator.
+pub struct Watchdog {
+    checked_at: Instant,
+    blocked_for: Duration,
+    last: Option<(Diagnosis, Instant)>,
+}
+
+impl Watchdog {
+    pub fn new() -> Self {
+        Self { checked_at: Instant::now(), blocked_for: Duration::ZERO, last: None }
+    }
+
+    /// Takes the newest state of a workload that is not yet as requested, and fails with its cause if waiting is futile.
+    pub fn check(&mut self, verb: &str, info: Result<&WorkloadInfo, &Error>) -> Result<(), Error> {
+        let elapsed = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
+        let WorkloadInfo { name, diagnosis, desired, task, .. } = match info {
+            Ok(info) => info,
+            Err(error) => {
+                self.blocked_for += elapsed;
+                let is_transient = matches!(error.code, ErrorCode::Unreachable | ErrorCode::StoreUnavailable);
+                return if is_transient && self.blocked_for < BLOCKED_TIMEOUT {
+                    Ok(())
+                } else {
+                    Err(error.clone())
+                };
+            }
+        };
+        let Diagnosis { state, cause, hint } = diagnosis;
+        // An unprotected workload has a hint even while it is being moved.
+        let is_moving = task.is_some() && info.is_ok_and(|info| info.backup.is_some());
+        if matches!(state, State::Down | State::Blocked | State::Unprotected) && hint.is_some() && !is_moving
+        {
+            self.blocked_for += elapsed;
+        }
+        let since = self
+            .last
+            .take()
+            .filter(|(last, _)| last == diagnosis)
+            .map_or_else(Instant::now, |(_, since)| since);
+        self.last = Some((diagnosis.clone(), since));
+        let is_stopped = *state == State::Stopped && *desired != DesiredState::Running;
+        if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
+            let message = format!("cannot {verb} {name}: it is {state}: {cause}");
+            return Err(Error { hint: hint.clone(), ..Error::new(ErrorCode::StateNotReached, message) });
+        }
+        Ok(())
+    }
+}
+
+/// Polls until `is_done`. Fails with `StateNotReached` and the cause if the workload does not get there.
+pub fn until(
+    workload: &Workload,
+    verb: &str,
+    is_done: impl Fn(&WorkloadInfo) -> bool,
+) -> Result<WorkloadInfo, Error> {
+    let (mut watchdog, mut printed_at) = (Watchdog::new(), Instant::now());
+    loop {
+        match workload.info() {
+            Ok(info) if is_done(&info) => return Ok(info),
+            Ok(info)
+                if info.diagnosis.state == State::Protecting && printed_at.elapsed() > PROGRESS_INTERVAL =>
+            {
+                printed_at = Instant::now();
+                tracing::info!("{}: {}", info.name, info.diagnosis.cause);
+            }
+            other => watchdog.check(verb, other.as_ref())?,
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+impl WaitArgs {
+    /// Waits unless `--no-wait` is given, and prints the workload's state.
+    pub fn finish(&self, global: &Global, verb: &str, is_done: impl Fn(&WorkloadInfo) -> bool) -> Result<()> {
+        let workload = global.workload(&self.name)?;
+        print(global, &if self.no_wait { workload.info()? } else { until(&workload, verb, is_done)? })
+    }
+}
+
+/// Prints the state of a workload on one line.
+pub fn print(global: &Global, info: &WorkloadInfo) -> Result<()> {
+    global.print(info, format_args!("{}: {} ({})", info.name, info.diagnosis.state, info.diagnosis.cause))
+}

@@ -1,0 +1,130 @@
+//! Clusters of real daemons on one machine. A host that fails loses all its processes.
+//!
+//! Map: `stores` the kinds of store; `security` attacks on a daemon; `native` volumes; `postgres` hosts in network namespaces.
+
+#[cfg(target_arch = "x86_64")]
+mod native;
+#[cfg(target_arch = "x86_64")]
+mod postgres;
+mod security;
+mod stores;
+
+use crate::common::cluster::{Cluster, Service, signal_process};
+use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in, rounds, spawn, strings};
+use pollux_api::spec::MachineKind;
+use pollux_api::{DesiredState, Endpoint, State, paths};
+
+/// Kills the primary's host `rounds` times. `before` runs before each kill.
+fn survive_host_failures(cluster: &Cluster, rounds: u64, mut before: impl FnMut()) {
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    for _ in 0..rounds {
+        let [primary, backup] = cluster.protected();
+        service.check();
+        before();
+        cluster.signal(primary, Signal::KILL);
+        service.check();
+        assert_eq!(cluster.protected(), [backup, 3 - primary - backup]);
+        cluster.restart(primary);
+    }
+}
+
+#[test]
+fn a_vm_is_protected_again_after_each_failure_of_its_host() {
+    survive_host_failures(&Cluster::start(3), rounds(3), || {});
+}
+
+#[test]
+fn sigterm_hands_over_before_and_after_a_failover() {
+    let cluster = Cluster::start(3);
+    let kind = if cfg!(target_arch = "x86_64") { MachineKind::Native } else { MachineKind::Riscv };
+    let mut service = cluster.run_workload(kind);
+    for signal in [Signal::TERM, Signal::KILL, Signal::TERM] {
+        let [primary, backup] = cluster.protected();
+        assert_eq!(cluster.protected_after(|| cluster.signal_replica(primary, signal))[0], backup);
+        service.check();
+    }
+}
+
+#[test]
+fn a_restarted_daemon_adopts_the_replicas_of_a_killed_one() {
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    let before = cluster.protected();
+    let replicas = [0, 1].map(|host| cluster.status(host).pid);
+    for (host, replica) in replicas.into_iter().enumerate() {
+        let daemons = cluster.processes(host).into_iter().filter(|pid| *pid as u32 != replica);
+        daemons.for_each(|pid| signal_process(pid as u32, Signal::KILL));
+        eventually("the daemon has exited", || (cluster.processes(host).len() == 1).then_some(()));
+    }
+    service.check();
+    (0..2).for_each(|host| cluster.restart(host));
+    // A task needs both daemons to have reconciled.
+    cluster.succeed(1, &["protect", "vm", "--strategy", "epoch"]);
+    assert_eq!(cluster.protected(), before);
+    assert_eq!([0, 1].map(|host| cluster.status(host).pid), replicas);
+    service.check();
+}
+
+#[test]
+fn a_switch_of_the_cluster_admits_its_hosts_without_a_token() {
+    let cluster = Cluster::start(2);
+    let dir = tempfile::tempdir().expect("a directory");
+    let (address, host_dir) = (pollux_demo::free().expect("a port"), cluster.host_dir(0));
+    let (listen, host_dir) = (format!("tcp:{address}"), host_dir.display().to_string());
+    let args = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen];
+    let _switch = spawn(dir.path(), "switch", &[], &strings(&[&args[..], &["-p", "0:7000/udp"]].concat()));
+    let name = format!("switch-{}", address.rsplit(':').next().expect("a port"));
+    let endpoint = Endpoint::new(&paths::socket(dir.path(), &name, paths::SWITCH));
+    let published = eventually("the switch listens", || endpoint.switch_status().ok()).published[0];
+    let (net, disk) = (format!("switch={listen}"), crate::common::blank_disk(dir.path(), "d.img", 1 << 20));
+    cluster
+        .succeed(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
+    let mut service = Service::connect(MachineKind::Riscv, published);
+    service.check();
+    cluster.succeed(0, &["switchover", "vm"]);
+    service.check();
+}
+
+#[test]
+fn after_a_power_loss_of_all_hosts_a_vm_starts_from_its_newest_disk() {
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    assert_eq!(cluster.protected(), [0, 1]);
+    for host in 0..2 {
+        service.check();
+        cluster.signal(host, Signal::KILL);
+    }
+    (0..2).for_each(|host| cluster.restart(host));
+    service.check_restarted();
+    assert_eq!(cluster.protected(), [1, 0]);
+}
+
+#[test]
+fn a_workload_that_needs_a_backup_does_not_run_before_it_has_one() {
+    let cluster = Cluster::start(2);
+    cluster.signal(1, Signal::KILL);
+    let (dir, address) = cluster.prepare(MachineKind::Riscv, "workload");
+    let error = cluster.fail(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    assert_eq!(error.code, ErrorCode::StateNotReached, "{error:?}");
+    assert_eq!((cluster.info(0).diagnosis.state, cluster.status(0).machine.icount), (State::Blocked, 0));
+    cluster.restart(1);
+    Service::connect(MachineKind::Riscv, address).check();
+    assert_eq!(cluster.protected(), [0, 1]);
+}
+
+#[test]
+fn one_host_is_a_cluster_of_one_and_protect_fails_with_the_cause() {
+    let cluster = Cluster::start(1);
+    cluster.run_workload(MachineKind::Riscv).check();
+    assert_eq!(cluster.info(0).diagnosis.state, State::Unprotected);
+    let error = cluster.fail(0, &["protect", "vm"]);
+    assert!(error.code == ErrorCode::StateNotReached && error.hint.is_some(), "{error:?}");
+    assert_eq!(cluster.fail(0, &["rm", "vm"]).code, ErrorCode::WrongState);
+    // The embedded guest ignores its power button, so `stop` waits.
+    std::thread::scope(|scope| {
+        let stop = scope.spawn(|| cluster.fail(0, &["stop", "vm"]));
+        eventually("it shuts down", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
+        cluster.succeed(0, &["start", "--no-wait", "vm"]);
+        assert!(stop.join().expect("no panic").message.contains("started it again"));
+    });
+}

@@ -1,0 +1,168 @@
+//! Debian's PostgreSQL on a volume, on three hosts in network namespaces, through every kind of host failure.
+//!
+//! A fourth namespace has the bridge, the witness, the switch and `psql`.
+
+use super::stores::witness;
+use crate::common::cluster::Cluster;
+use crate::common::{POLLUX, Process, Signal, eventually, path_in, spawn, strings};
+use pollux_demo::cluster::{HostOptions, LocalCluster};
+use pollux_image::BuildOptions;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The index and the address of the fourth namespace.
+const HUB: usize = 3;
+const HUB_IP: &str = "10.78.0.4";
+
+const SCRIPT: &str = "export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
+[ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
+exec postgres -D /data/pg -h 0.0.0.0 -k /tmp";
+
+/// The prefix of the namespaces' names. Dropping it deletes them.
+struct Network(String);
+
+impl Network {
+    fn create() -> Self {
+        let network = Self(format!("pxpg{}-", std::process::id()));
+        let ip = |host, args: &str| network.ip(host, args);
+        for host in (0..=HUB).rev() {
+            let name = format!("{}{host}", network.0);
+            assert!(Command::new("ip").args(["netns", "add", &name]).status().expect("ip runs").success());
+            if host == HUB {
+                ip(HUB, "link add eth0 type bridge");
+            } else {
+                ip(HUB, &format!("link add port{host} type veth peer name eth0 netns {name}"));
+                ip(HUB, &format!("link set port{host} master eth0 up"));
+            }
+            ip(host, &format!("address add 10.78.0.{}/24 dev eth0", host + 1));
+            ip(host, "link set eth0 up");
+            ip(host, "link set lo up");
+        }
+        network
+    }
+
+    fn ip(&self, host: usize, args: &str) {
+        let status =
+            Command::new("ip").args(["-n", &format!("{}{host}", self.0)]).args(args.split(' ')).status();
+        assert!(status.expect("ip runs").success(), "ip {args}");
+    }
+
+    fn inside(&self, host: usize) -> Vec<String> {
+        strings(&["ip", "netns", "exec", &format!("{}{host}", self.0)])
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        for host in 0..=HUB {
+            let _ = Command::new("ip").args(["netns", "del", &format!("{}{host}", self.0)]).status();
+        }
+    }
+}
+
+/// One session of `psql`, which exits if its connection breaks.
+struct Session(Process, BufReader<ChildStdout>);
+
+impl Session {
+    fn open(network: &Network, dir: &Path) -> Self {
+        eventually("PostgreSQL accepts connections", || {
+            let (log, mut command) = (dir.join("psql.log"), Command::new("ip"));
+            command.args(&network.inside(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
+            command.args(["-h", "127.0.0.1", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
+            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("psql runs");
+            let output = BufReader::new(child.stdout.take().expect("a pipe"));
+            let mut session = Self(Process { child, log }, output);
+            session.query("select 1").map(|_| session)
+        })
+    }
+
+    /// The one line that `sql` returns.
+    fn query(&mut self, sql: &str) -> Option<String> {
+        writeln!(self.0.child.stdin.as_mut()?, "{sql};").ok()?;
+        let mut line = String::new();
+        (self.1.read_line(&mut line).ok()? > 0).then(|| line.trim().to_owned())
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    Kill,
+    Terminate,
+    /// The link goes down first, so the other hosts receive no reset and must detect the silence.
+    PowerOff,
+}
+
+/// Applies each failure to each host while it has the primary, and then to the backup's host. All timeouts are the defaults.
+fn fail_each_host(cluster: &Cluster, network: &Network, acknowledged: &AtomicU64) {
+    for failure in [Failure::Kill, Failure::Terminate, Failure::PowerOff] {
+        let first = cluster.protected();
+        // The primary usually moves in this order by itself.
+        for target in [Some(first[0]), Some(first[1]), Some(3 - first[0] - first[1]), None] {
+            let [primary, backup] = cluster.protected();
+            let host = target.unwrap_or(backup);
+            if target.is_some_and(|target| target != primary) {
+                cluster.succeed(primary, &["migrate", "vm", "--to", &format!("host{}", host + 1)]);
+            }
+            if let Failure::PowerOff = failure {
+                network.ip(HUB, &format!("link set port{host} down"));
+            }
+            cluster.signal(host, if let Failure::Terminate = failure { Signal::TERM } else { Signal::KILL });
+            assert!(!cluster.protected().contains(&host), "{failure:?}");
+            let rows = acknowledged.load(Ordering::Relaxed);
+            eventually("the session continues", || {
+                (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(())
+            });
+            network.ip(HUB, &format!("link set port{host} up"));
+            // As under systemd, the daemon is started again until its network is up.
+            eventually("the daemon starts", || cluster.restart_host(host).ok());
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root, iproute2, psql and Debian packages"]
+fn postgresql_keeps_one_session_and_every_row_while_each_host_fails_in_turn() {
+    pollux_testing::require!(root, "ip", "psql");
+    let packages = strings(&["postgresql", "tzdata"]);
+    let root = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
+    let root = root.expect("a root file system").display().to_string();
+    let (network, keep) = (Network::create(), tempfile::tempdir().expect("a directory"));
+    let dir = keep.path();
+    let (_witness, token) = witness(dir, &network.inside(HUB), &format!("{HUB_IP}:7879"));
+    let host =
+        |host| HostOptions { prefix: network.inside(host), address: format!("10.78.0.{}:7878", host + 1) };
+    let cluster = LocalCluster::start_with(Path::new(POLLUX), (0..3).map(host).collect(), Some(&token));
+    let cluster = Cluster(cluster.expect("a cluster"));
+    let (listen, member) = (format!("tcp:{HUB_IP}:7880"), cluster.host_dir(0).display().to_string());
+    let switch =
+        ["serve", "switch", "--cluster", "--host-dir", &member, "--listen", &listen, "-p", "5432:5432"];
+    let _switch = spawn(dir, "switch", &network.inside(HUB), &strings(&switch));
+
+    let (net, volume) = (format!("switch={listen}"), format!("{}:/data,size=256M", path_in(dir, "data.img")));
+    let flags = ["--name", "vm", "--net", &net, "--rootfs", &root, "-u", "65534:65534", "-v", &volume];
+    cluster.succeed(0, &[&["run", "-d"], &flags[..], &["--", "bash", "-ec", SCRIPT]].concat());
+
+    let mut session = Session::open(&network, dir);
+    let backend = session.query("create table t (n int primary key); select pg_backend_pid()");
+    let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
+    std::thread::scope(|scope| {
+        let failures = scope.spawn(|| fail_each_host(&cluster, &network, &acknowledged));
+        while !failures.is_finished() {
+            let (row, started) = (acknowledged.load(Ordering::Relaxed) + 1, Instant::now());
+            let response = session.query(&format!("insert into t values ({row}) returning n"));
+            assert_eq!(response, Some(row.to_string()));
+            acknowledged.store(row, Ordering::Relaxed);
+            longest = longest.max(started.elapsed());
+        }
+    });
+    let rows = acknowledged.into_inner();
+    let (count, all) = ("select count(*), max(n) from t", Some(format!("{rows}|{rows}")));
+    assert_eq!((session.query("select pg_backend_pid()"), session.query(count)), (backend, all.clone()));
+    // The rows are in the volume, and not only in memory.
+    cluster.succeed(0, &["restart", "--force", "vm"]);
+    assert_eq!(Session::open(&network, dir).query(count), all);
+    println!("12 host failures, {rows} rows; the longest insert took {longest:.2?}");
+}

@@ -1,0 +1,301 @@
+//! Replicas and switches that are started without a daemon, and their pairing.
+//!
+//! Every workload is named `vm`. A replica is addressed by its *instance*, the stem of its socket.
+
+use super::*;
+use pollux_api::{Endpoint, Workload};
+use std::net::SocketAddr;
+
+/// Flags that a specification gets unless the test sets them. A killed peer is noticed at once, by its closed connection;
+/// the long timeouts keep a loaded host from causing failovers of its own.
+const DEFAULT_FLAGS: [[&str; 2]; 4] =
+    [["--name", "vm"], ["--console", "none"], ["--failure-timeout", "60s"], ["--disk-timeout", "60s"]];
+
+/// For a shared disk: there a takeover always waits for the failure timeout, until the old primary can no longer write.
+pub const SHARED_DISK_TIMEOUT: [&str; 2] = ["--failure-timeout", "3s"];
+
+/// Both ways to give two replicas different engines. The JIT needs an x86-64 host.
+pub const MIXED_ENGINES: [[&str; 2]; 2] = [["jit", "interpreter"], ["interpreter", "jit"]];
+
+/// Creates the test's store, unless it exists.
+pub fn store(dir: &Path) -> String {
+    pollux_store::FileArbiter::init(&dir.join("store")).expect("a store");
+    path_in(dir, "store")
+}
+
+/// Turns the flags of `pollux run` into the file `INSTANCE.toml`.
+pub fn spec_file(dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> String {
+    let flags = strings(flags);
+    let defaults = DEFAULT_FLAGS.iter().filter(|[name, _]| !flags.iter().any(|flag| flag == name));
+    let args =
+        [strings(&["run", "--dry-run"]), strings(&defaults.flatten().collect::<Vec<_>>()), flags.clone()];
+    let path = path_in(dir, &format!("{instance}.toml"));
+    std::fs::write(&path, succeed(dir, &args.concat())).expect("room");
+    path
+}
+
+/// What a replica gets from its host, and not from its specification.
+#[derive(Default)]
+pub struct Host {
+    /// A command that runs the replica, such as `ip netns exec NAME`.
+    pub wrapper: Vec<String>,
+    /// The default is [`store`].
+    pub store: Option<String>,
+    /// The default is a free port on loopback.
+    pub listen: Option<String>,
+    /// Further flags of `pollux replica`.
+    pub args: Vec<String>,
+    /// The default is the replica's log file.
+    pub stderr: Option<PipeWriter>,
+}
+
+impl Host {
+    pub fn wrapped(wrapper: Vec<String>) -> Self {
+        Self { wrapper, ..Self::default() }
+    }
+
+    pub fn with_args(args: &[&str]) -> Self {
+        Self { args: strings(args), ..Self::default() }
+    }
+
+    /// Starts `pollux replica`, and does not wait for it. `flags` are those of `pollux run`.
+    pub fn replica(&self, dir: &Path, instance: &str, role: &[&str], flags: &[impl AsRef<str>]) -> Process {
+        let (spec, socket) = (spec_file(dir, instance, flags), path_in(dir, &format!("{instance}.sock")));
+        let store = self.store.clone().unwrap_or_else(|| store(dir));
+        let args = ["replica", "--spec", &spec, "--store", &store, "--socket", &socket, "--role"];
+        let args = [strings(&args), strings(role), self.args.clone()].concat();
+        spawn_with_stderr(dir, instance, &self.wrapper, &args, self.stderr.as_ref())
+    }
+
+    /// Starts a primary without a backup, and waits until it has its claim.
+    pub fn solo(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
+        let mut process = self.replica(dir, instance, &["primary"], flags);
+        wait_until_started(dir, instance, &mut process, Role::Solo);
+        process
+    }
+
+    /// Starts a backup, and returns it with the address at which it waits.
+    pub fn backup(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> (Process, String) {
+        let listen = self.listen.as_deref().unwrap_or("127.0.0.1:0");
+        let mut process = self.replica(dir, instance, &["backup", "--listen", listen], flags);
+        let status = wait_until_started(dir, instance, &mut process, Role::Waiting);
+        (process, status.listen.expect("a waiting backup has an address"))
+    }
+
+    /// Starts the instance `vm`, whose guest runs once the backup at `backup` has joined. Does not wait for that.
+    pub fn primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
+        let mut process = self.replica(dir, "vm", &["primary", "--await-backup"], flags);
+        wait_until_started(dir, "vm", &mut process, Role::Solo);
+        start_join(dir, "vm", backup);
+        process
+    }
+}
+
+fn wait_until_started(dir: &Path, instance: &str, process: &mut Process, role: Role) -> ReplicaStatus {
+    eventually(&format!("{instance} is {role}"), || {
+        assert!(process.is_running(), "{instance} has exited");
+        status(dir, instance).ok().filter(|status| status.role == role)
+    })
+}
+
+pub fn replica(dir: &Path, instance: &str) -> Workload {
+    Workload::at(&dir.join(format!("{instance}.sock")))
+}
+
+pub fn status(dir: &Path, instance: &str) -> Result<ReplicaStatus, pollux_api::Error> {
+    replica(dir, instance).status()
+}
+
+/// Sends a request that must succeed.
+#[track_caller]
+pub fn request(dir: &Path, instance: &str, request: ReplicaRequest) {
+    replica(dir, instance).call(request).expect("the request succeeds");
+}
+
+/// Sends a request that must fail.
+#[track_caller]
+pub fn refusal(dir: &Path, instance: &str, request: ReplicaRequest) -> ErrorCode {
+    replica(dir, instance).call(request).expect_err("the request fails").code
+}
+
+#[track_caller]
+pub fn wait_for(
+    dir: &Path,
+    instance: &str,
+    what: &str,
+    holds: impl Fn(&ReplicaStatus) -> bool,
+) -> ReplicaStatus {
+    eventually(&format!("{instance}: {what}"), || status(dir, instance).ok().filter(&holds))
+}
+
+#[track_caller]
+pub fn wait_for_role(dir: &Path, instance: &str, role: Role) -> ReplicaStatus {
+    wait_for(dir, instance, &format!("its role is {role}"), |status| status.role == role)
+}
+
+#[track_caller]
+pub fn start_join(dir: &Path, instance: &str, backup: &str) {
+    request(dir, instance, ReplicaRequest::AddBackup { address: backup.into() });
+}
+
+/// Waits for the end of the join that `instance` has started, and returns the cause of a failure.
+#[track_caller]
+pub fn finish_join(dir: &Path, instance: &str) -> Result<(), String> {
+    let is_over = |s: &ReplicaStatus| s.join.is_none() && (s.join_error.is_some() || s.role == Role::Primary);
+    wait_for(dir, instance, "the join is over", is_over).join_error.map_or(Ok(()), Err)
+}
+
+/// Gives `instance` the backup that waits at `backup`.
+#[track_caller]
+pub fn add_backup(dir: &Path, instance: &str, backup: &str) -> Result<(), String> {
+    start_join(dir, instance, backup);
+    finish_join(dir, instance)
+}
+
+/// Starts the instance `backup` with `flags`, and waits until it can take over from `primary`.
+#[track_caller]
+pub fn protect(dir: &Path, primary: &str, backup: &str, flags: &[impl AsRef<str>]) -> Process {
+    let (process, listen) = Host::default().backup(dir, backup, flags);
+    add_backup(dir, primary, &listen).expect("the backup joins");
+    wait_for_role(dir, backup, Role::Backup);
+    process
+}
+
+/// Waits until `vm` and `backup` are a pair.
+#[track_caller]
+pub fn wait_paired(dir: &Path) {
+    finish_join(dir, "vm").expect("the backup joins");
+    wait_for(dir, "backup", "it executes", |status| status.role == Role::Backup && status.machine.icount > 0);
+}
+
+pub struct Switch {
+    pub process: Process,
+    /// The value for `--net`.
+    pub net: String,
+    /// The host addresses of the published ports.
+    pub published: Vec<SocketAddr>,
+}
+
+impl Switch {
+    /// Starts a switch on a Unix socket. Each of `ports` is `GUEST_PORT[/udp]`, and gets a free port on loopback.
+    pub fn start(dir: &Path, ports: &[impl AsRef<str>]) -> Self {
+        Self::listening(dir, &format!("unix:{}", path_in(dir, "switch.socket")), &[], ports)
+    }
+
+    pub fn listening(dir: &Path, listen: &str, more: &[&str], ports: &[impl AsRef<str>]) -> Self {
+        let mut args = strings(&[&["serve", "switch", "--listen", listen], more].concat());
+        args.extend(ports.iter().flat_map(|port| ["-p".into(), format!("127.0.0.1:0:{}", port.as_ref())]));
+        let mut process = spawn(dir, "switch", &[], &args);
+        let status = eventually("the switch serves its status", || {
+            assert!(process.is_running(), "the switch has exited");
+            let mut sockets = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
+            let socket = sockets.find(|path| path.extension() == Some(pollux_api::paths::SWITCH.as_ref()))?;
+            Endpoint::new(&socket).switch_status().ok()
+        });
+        Self { process, net: format!("switch={listen}"), published: status.published }
+    }
+}
+
+/// What a [`Pair`] is made of.
+pub struct Options {
+    pub disk_bytes: u64,
+    /// The default is two blank images of `disk_bytes`.
+    pub disks: Option<[PathBuf; 2]>,
+    /// Both replicas use the first disk.
+    pub shared: bool,
+    /// See [`Switch::start`].
+    pub port: &'static str,
+    /// Flags of `pollux run` for both replicas, and for each alone.
+    pub flags: Vec<String>,
+    pub primary_flags: Vec<String>,
+    pub backup_flags: Vec<String>,
+    pub primary: Host,
+    pub backup: Host,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            disk_bytes: 8 << 20,
+            disks: None,
+            shared: false,
+            port: "7000/udp",
+            flags: strings(&TINY_VM),
+            primary_flags: Vec::new(),
+            backup_flags: Vec::new(),
+            primary: Host::default(),
+            backup: Host::default(),
+        }
+    }
+}
+
+impl Options {
+    /// The embedded guest, with further flags for both replicas.
+    pub fn tiny(more: &[&str]) -> Self {
+        Self { flags: strings(&[&TINY_VM, more].concat()), ..Self::default() }
+    }
+}
+
+/// The instances `vm` and `backup` of a VM, each with a disk, on a switch.
+pub struct Pair {
+    pub primary: Process,
+    pub backup: Process,
+    pub switch: Switch,
+    pub service: SocketAddr,
+    pub dir: PathBuf,
+    pub disks: [PathBuf; 2],
+    _keep: tempfile::TempDir,
+}
+
+impl Pair {
+    /// Returns when the backup can take over.
+    pub fn start(options: &Options) -> Self {
+        let pair = Self::joining(options);
+        wait_paired(&pair.dir);
+        pair
+    }
+
+    /// Returns when the join has started.
+    pub fn joining(options: &Options) -> Self {
+        let keep = tempfile::tempdir().expect("a directory");
+        let dir = keep.path().to_owned();
+        let blank = |name| blank_disk(&dir, name, options.disk_bytes).into();
+        let disks = options.disks.clone().unwrap_or_else(|| ["primary.img", "backup.img"].map(blank));
+        let switch = Switch::start(&dir, &[options.port]);
+        let flags = |side: usize, own: &[String]| {
+            let disk = match options.shared {
+                true => format!("{},mode=shared", disks[0].display()),
+                false => disks[side].display().to_string(),
+            };
+            let timeout: &[&str] = if options.shared { &SHARED_DISK_TIMEOUT } else { &[] };
+            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, own]
+                .concat()
+        };
+        let (backup, listen) = options.backup.backup(&dir, "backup", &flags(1, &options.backup_flags));
+        let primary = options.primary.primary(&dir, &listen, &flags(0, &options.primary_flags));
+        Self { primary, backup, service: switch.published[0], switch, dir, disks, _keep: keep }
+    }
+
+    /// A client of the embedded guest that has had its first response.
+    pub fn client(&self) -> Client {
+        let mut client = Client::new(self.service, 1);
+        client.wait_ready();
+        client
+    }
+
+    /// The flags for a new backup of the embedded guest, on the first primary's disk.
+    pub fn first_host_flags(&self) -> Vec<String> {
+        strings(
+            &[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", &self.switch.net]]
+                .concat(),
+        )
+    }
+
+    pub fn primary_status(&self) -> Option<ReplicaStatus> {
+        status(&self.dir, "vm").ok()
+    }
+
+    pub fn backup_status(&self) -> Option<ReplicaStatus> {
+        status(&self.dir, "backup").ok()
+    }
+}

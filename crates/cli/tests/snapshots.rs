@@ -1,0 +1,159 @@
+//! `pollux snapshot create` of a running VM, and `pollux snapshot restore` to an instant of its history.
+
+use crate::common::*;
+use pollux_api::spec::SpecFile;
+use pollux_vmm::snapshot::{MACHINE, SPEC};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+/// Continues from a snapshot directory, on the pair's switch.
+fn resume(pair: &Pair, snapshot: &str) -> Process {
+    let path = Path::new(snapshot).join(SPEC);
+    let spec = SpecFile::read(&path).and_then(|file| file.parse()).expect("a specification");
+    assert_eq!(spec.nets, [Default::default()], "the copy must not take the original's address");
+    let args = ["run", &path.display().to_string(), "--net", &pair.switch.net, "--console", "none"];
+    spawn(&pair.dir, "copy", &[], &strings(&args))
+}
+
+fn stop(pair: &mut Pair) {
+    pair.primary.signal(Signal::INT);
+    pair.primary.expect_exit(0);
+    pair.backup.expect_exit(0);
+}
+
+fn read_block(client: &mut Client, block: usize) -> u64 {
+    let held = client.call("CHK", &format!(" {block}"), TIMEOUT).expect("the copy responds");
+    u64::from_str_radix(&held, 16).expect("a number")
+}
+
+#[test]
+fn a_vm_is_copied_while_it_runs_and_the_copy_has_all_that_was_acknowledged_before() {
+    let fixed = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(fixed.path(), vec![7; 1 << 20]).expect("room");
+    let theirs = tempfile::NamedTempFile::new().expect("a file");
+    let readonly = |path: &Path| strings(&["--disk", &format!("{},readonly", path.display())]);
+    fs::copy(fixed.path(), theirs.path()).expect("room");
+    let (primary_flags, backup_flags) = (readonly(fixed.path()), readonly(theirs.path()));
+    let mut pair = Pair::start(&Options { primary_flags, backup_flags, ..Options::default() });
+    let mut client = pair.client();
+    client.work(ms(200)).expect("every response is right");
+    let (counted, written) = (client.counted, client.written.clone());
+    let copy = path_in(&pair.dir, "copy");
+    std::thread::scope(|scope| {
+        let snapshot = scope.spawn(|| succeed(&pair.dir, &["snapshot", "create", "vm", &copy]));
+        while !snapshot.is_finished() {
+            client.work(ms(50)).expect("every response is right");
+        }
+    });
+    client.check().expect("nothing is lost");
+    let status = wait_for(&pair.dir, "vm", "the copy is over", |status| status.join.is_none());
+    assert_eq!((status.role, status.join_error), (Role::Primary, None));
+    assert_eq!(fs::metadata(&copy).expect("a directory").permissions().mode() & 0o77, 0, "it holds secrets");
+    assert!(fs::read(format!("{copy}/disk1.img")).expect("a disk") == vec![7; 1 << 20]);
+    let (_, error) = fail(&pair.dir, &["snapshot", "create", "vm", &copy]);
+    assert!(error.message.contains("cannot create the directory"), "{error}");
+
+    stop(&mut pair);
+    let _copy = resume(&pair, &copy);
+    let count: u64 = client.call("GET", "", TIMEOUT).expect("the copy responds").parse().expect("a number");
+    assert!((counted..=client.counted).contains(&count), "{counted} <= {count} <= {}", client.counted);
+    for (block, before) in written.into_iter().enumerate().filter(|(_, before)| *before > 0) {
+        let held = read_block(&mut client, block);
+        assert!((before..=client.written[block]).contains(&held), "block {block} holds {held}");
+    }
+}
+
+#[test]
+fn a_foreground_vm_can_be_copied_but_cannot_get_a_backup() {
+    let keep = tempfile::tempdir().expect("a directory");
+    let dir = keep.path();
+    let args = ["run", "--name", "vm", "--console", "none", "--disk", &full_disk(dir, "disk.img", 1 << 20)];
+    let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
+    wait_for(dir, "vm", "it runs", |status| status.role == Role::Solo && status.machine.icount > 0);
+    succeed(dir, &["snapshot", "create", "vm", &path_in(dir, "copy")]);
+    assert!(dir.join("copy").join(MACHINE).exists());
+    assert_eq!(wait_for(dir, "vm", "the copy is over", |status| status.join.is_none()).role, Role::Solo);
+    let address = "127.0.0.1:1".into();
+    assert_eq!(refusal(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
+}
+
+/// The primary's status at an instant well after the last response, and well before the next request.
+fn quiet_instant(pair: &Pair) -> ReplicaStatus {
+    let after =
+        |ns: u64| wait_for(&pair.dir, "vm", "its time advances", |s| s.machine.time_ns > ns + 20_000_000);
+    // A status may be older than the last response, and the next one only just newer.
+    let status = after(after(after(0).machine.time_ns).machine.time_ns);
+    after(status.machine.time_ns);
+    status
+}
+
+#[test]
+fn a_vm_is_restored_to_an_instant_between_a_snapshot_and_its_exit() {
+    const BOOT_TIME: u64 = 1_700_000_000;
+    let keep = tempfile::tempdir().expect("a directory");
+    let history = keep.path().display().to_string();
+    let primary_flags = strings(&[
+        "--history-dir",
+        &history,
+        "--history-interval",
+        "1s",
+        "--boot-time",
+        &BOOT_TIME.to_string(),
+    ]);
+    let mut pair = Pair::start(&Options { primary_flags, ..Options::default() });
+    let mut client = pair.client();
+    let recordings = || pollux_vmm::history::recordings(keep.path(), "vm");
+    let mut work_until = |count: usize| {
+        eventually("new recordings start", || {
+            client.work(ms(100)).expect("every response is right");
+            (recordings().len() >= count).then_some(())
+        });
+    };
+    work_until(1);
+    let [copy, undone] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
+    succeed(&pair.dir, &["snapshot", "create", "vm", &copy]);
+    work_until(recordings().len() + 2);
+    let (counted, written) = (client.counted, client.written.clone());
+    let machine = quiet_instant(&pair).machine;
+    let (at, clock) = (machine.icount.to_string(), BOOT_TIME as f64 + machine.time_ns as f64 / 1e9);
+    client.work(ms(200)).expect("every response is right");
+    stop(&mut pair);
+
+    let restore = |at: &str, history: &str| {
+        strings(&["snapshot", "restore", &undone, "--snapshot", &copy, "--history", history, "--at", at])
+    };
+    let refused = |at: &str, history: &str, cause: &str| {
+        let (_, error) = fail(&pair.dir, &restore(at, history));
+        assert!(error.message.contains(cause), "{at}: {error}");
+        assert!(!Path::new(&undone).exists(), "a failure leaves nothing behind");
+    };
+    refused("5", &history, "before the snapshot");
+    refused(&at, &copy, "no recording");
+    refused("9999999999999", &history, "ends before");
+    // As if a VM had run from the snapshot itself.
+    let disk = Path::new(&copy).join("disk0.img");
+    let untouched = fs::read(&disk).expect("a disk");
+    fs::write(&disk, [&[1; 512], &untouched[512..]].concat()).expect("room");
+    refused(&at, &history, "has been written to");
+    fs::write(&disk, untouched).expect("room");
+    // A later process has started a recording and died. That must not hide the earlier ones.
+    let start = &fs::read(keep.path().join(&recordings()[0])).expect("a recording")[..5000];
+    fs::write(keep.path().join("vm.9999999999.00000000000000000001.rec"), start).expect("room");
+    for instant in [&at, &format!("@{clock:.3}")] {
+        let json = succeed(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
+        let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+        assert!(*instant != at || json["icount"] == machine.icount, "{json}");
+        let copy = resume(&pair, &undone);
+        assert_eq!(
+            client.call("GET", "", TIMEOUT),
+            Some(counted.to_string()),
+            "{instant}: later work is undone"
+        );
+        for (block, round) in written.iter().enumerate().filter(|(_, round)| **round > 0) {
+            assert_eq!(read_block(&mut client, block), *round, "{instant}: block {block}");
+        }
+        drop(copy);
+        fs::remove_dir_all(&undone).expect("it was created");
+    }
+}

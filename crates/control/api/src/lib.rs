@@ -1,0 +1,26 @@
+//! The interface of Pollux: the workload specification, typed status, requests, events and error codes, and a client.
+//!
+//! The command line, the daemon and the replicas share these types. One protocol ([`wire`]) carries every [`Request`], on
+//! the daemon's socket, on a replica's socket, on a switch's socket, and between daemons.
+#![forbid(unsafe_code)]
+
+mod client;
+mod error;
+pub mod paths;
+mod request;
+pub mod server;
+pub mod spec;
+mod status;
+mod units;
+pub mod wire;
+
+pub use client::{Client, Connection, Endpoint, Workload};
+pub use error::{Error, ErrorCode, describe};
+pub use pollux_cluster::{DesiredState, Diagnosis, Done, Event, EventKind, HostName, State};
+pub use request::{
+    ExecRequest, FrozenState, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side,
+    StreamRequest, Task,
+};
+pub use spec::Spec;
+pub use status::*;
+pub use units::{ByteSize, Interval};

@@ -1,0 +1,117 @@
+//! Where the sockets of daemons, replicas and switches are.
+
+use crate::error::{Error, ErrorCode};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// The extension of a replica's socket.
+pub const REPLICA: &str = "sock";
+/// The extension of a switch's status socket.
+pub const SWITCH: &str = "switch";
+
+fn from_env(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+/// The state directory of this host's daemon: `$POLLUX_HOST_DIR`, `/var/lib/pollux/host` for root, otherwise
+/// `$XDG_STATE_HOME/pollux/host`.
+#[must_use]
+pub fn default_host_dir() -> PathBuf {
+    from_env("POLLUX_HOST_DIR").unwrap_or_else(|| {
+        if rustix::process::geteuid().is_root() {
+            return "/var/lib/pollux/host".into();
+        }
+        let state = from_env("XDG_STATE_HOME").or_else(|| Some(from_env("HOME")?.join(".local/state")));
+        state.map_or_else(|| run_dir().join("host"), |state| state.join("pollux/host"))
+    })
+}
+
+/// The socket of the daemon whose state directory is `host_dir`.
+#[must_use]
+pub fn daemon_socket(host_dir: &Path) -> PathBuf {
+    host_dir.join("daemon.sock")
+}
+
+/// The directory with the sockets of that daemon's replicas.
+#[must_use]
+pub fn host_run_dir(host_dir: &Path) -> PathBuf {
+    host_dir.join("run")
+}
+
+/// The socket of the replica or switch `name` in `directory`. `extension` is [`REPLICA`] or [`SWITCH`].
+#[must_use]
+pub fn socket(directory: &Path, name: &str, extension: &str) -> PathBuf {
+    directory.join(format!("{name}.{extension}"))
+}
+
+/// The directory with the sockets of this user's foreground processes: `$POLLUX_RUN_DIR`, `$XDG_RUNTIME_DIR/pollux` or
+/// `/tmp/pollux-UID`.
+#[must_use]
+pub fn run_dir() -> PathBuf {
+    from_env("POLLUX_RUN_DIR")
+        .or_else(|| Some(from_env("XDG_RUNTIME_DIR")?.join("pollux")))
+        .unwrap_or_else(|| format!("/tmp/pollux-{}", rustix::process::getuid().as_raw()).into())
+}
+
+/// Creates [`run_dir`] with mode 0700. Fails if another user owns it or may write to it.
+pub fn create_run_dir() -> Result<PathBuf, Error> {
+    let directory = run_dir();
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    let user = rustix::process::geteuid().as_raw();
+    created.and_then(|()| check_private(&directory, user)).map_err(|error| unusable(&directory, &error))?;
+    Ok(directory)
+}
+
+/// [`run_dir`], unless another user could have put a socket there. Root may look into any user's directory.
+pub fn trusted_run_dir() -> Result<PathBuf, Error> {
+    let (directory, user) = (run_dir(), rustix::process::geteuid());
+    match check_private(&directory, user.as_raw()) {
+        Err(error) if !user.is_root() && error.kind() != io::ErrorKind::NotFound => {
+            Err(unusable(&directory, &error))
+        }
+        _ => Ok(directory),
+    }
+}
+
+fn unusable(directory: &Path, error: &io::Error) -> Error {
+    Error::new(ErrorCode::Failed, format!("cannot use the run directory {}: {error}", directory.display()))
+        .hint("set POLLUX_RUN_DIR to a directory that only this user can write to")
+}
+
+fn check_private(directory: &Path, user: u32) -> io::Result<()> {
+    let found = std::fs::symlink_metadata(directory)?;
+    let cause = if !found.is_dir() {
+        "not a directory".into()
+    } else if found.uid() != user {
+        format!("it belongs to user {}, not to user {user}", found.uid())
+    } else if found.mode() & 0o022 != 0 {
+        format!("other users may write to it (mode {:o})", found.mode() & 0o7777)
+    } else {
+        return Ok(());
+    };
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_run_directory_that_others_could_write_to_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        let (directory, link) = (parent.path().join("run"), parent.path().join("link"));
+        std::fs::create_dir(&directory).unwrap();
+        std::os::unix::fs::symlink(&directory, &link).unwrap();
+        let set_mode = |mode| std::fs::set_permissions(&directory, PermissionsExt::from_mode(mode)).unwrap();
+        let user = rustix::process::geteuid().as_raw();
+        set_mode(0o700);
+        assert!(check_private(&directory, user).is_ok());
+        assert!(check_private(&directory, user + 1).is_err());
+        assert!(check_private(&link, user).is_err());
+        set_mode(0o777);
+        assert!(check_private(&directory, user).is_err());
+    }
+}

@@ -1,0 +1,243 @@
+//! The messages of the protocol. [`crate::wire`] has their framing.
+//!
+//! A connection carries one [`Request`] and one [`Response`]. After the responses `Attached` and `Frozen`, the client
+//! sends [`StreamRequest`]s and the server further responses, until either closes the connection.
+
+use crate::error::Error;
+use crate::spec::{Spec, Strategy};
+use crate::status::{
+    DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo,
+};
+use crate::units::{ByteSize, Interval};
+use pollux_cluster::HostName;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session; [`Response::StdinConsumed`] frees them.
+pub const STDIN_WINDOW: usize = 4096;
+
+/// A request to a daemon. A replica serves `Get`, `Stop` and `Replica`; a switch serves `SwitchStatus`.
+///
+/// A request that changes a workload returns once the store has the change. The hosts then act on it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Request {
+    /// Returns [`Response::Workloads`].
+    List,
+    /// Returns [`Response::Workload`].
+    Get { name: String },
+    /// Creates a stopped workload, and copies the files that `spec` names by absolute paths into the daemon's directory.
+    Create { spec: Box<Spec> },
+    /// Starts a workload on the host that has its newest disks.
+    Start { name: String },
+    /// Asks the guest to shut down, and stops it after `timeout`.
+    Stop { name: String, timeout: Interval },
+    /// Removes a stopped workload and its disks on all hosts.
+    Remove { name: String },
+    /// Sets `protection.enabled`, and the strategy if one is given.
+    Protect { name: String, enabled: bool, strategy: Option<Strategy> },
+    /// Returns [`Response::Task`].
+    Task { name: String, task: Task },
+    /// A request to one replica. A daemon forwards it to that replica's host; a replica ignores `name` and `side`.
+    Replica { name: String, side: Side, request: ReplicaRequest },
+    /// Returns [`Response::Hosts`].
+    Hosts,
+    /// Moves all replicas off a host, or allows replicas there again.
+    Drain { host: HostName, enabled: bool },
+    /// Removes a host from the cluster. `force` gives up the disks that only this host has.
+    RemoveHost { host: HostName, force: bool },
+    /// Returns [`Response::Events`] with numbers above `after`.
+    Events { after: u64 },
+    /// Makes the daemon exit. Its workloads keep running.
+    Shutdown,
+    /// Between hosts only. Returns [`Response::Membership`] to a host that has just used a token.
+    Membership,
+    /// Between hosts only. Returns [`Response::File`] for a boot file of a workload.
+    File { name: String, file: String },
+    /// Returns [`Response::Switch`].
+    SwitchStatus,
+}
+
+/// One of a workload's two replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Side {
+    /// The replica that runs the workload.
+    #[default]
+    Primary,
+    Backup,
+}
+
+/// A one-time operation on a workload's replicas.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Task {
+    /// Hands the workload over to its backup.
+    Switchover,
+    /// Moves a replica to another host.
+    Migrate { side: Side, to: HostName },
+    /// Kills a replica with SIGKILL.
+    Kill { side: Side },
+}
+
+/// A request that a replica serves. The response is [`Response::Ok`] unless stated otherwise.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum ReplicaRequest {
+    /// Returns [`Response::Status`].
+    Status,
+    /// Returns [`Response::Spec`], with the paths of the replica's host.
+    Spec,
+    /// On the primary: asks the guest to shut down, and stops both replicas after `timeout`. A backup exits at once.
+    Stop {
+        timeout: Interval,
+    },
+    /// Makes the replica exit, unless it runs the workload or could take over.
+    Leave,
+    /// Stops or continues the guest's execution, and returns when that has happened. A failover continues it.
+    Pause {
+        paused: bool,
+    },
+    /// Starts a copy to the backup that waits at `address`. An existing backup stays until the new one has caught up.
+    AddBackup {
+        address: String,
+    },
+    /// Starts a copy to `pollux snapshot create`, which waits at `address` and authenticates the primary by `secret`.
+    Snapshot {
+        address: String,
+        secret: [u8; 32],
+        bandwidth: Option<ByteSize>,
+    },
+    /// Cancels the copy in progress.
+    CancelJoin,
+    /// Releases the backup, or stops waiting for the first one.
+    Unprotect,
+    /// Starts a handover to the backup.
+    Switchover,
+    SetStrategy {
+        strategy: Strategy,
+    },
+    /// Sets the findings in the status.
+    Findings {
+        findings: Vec<String>,
+    },
+    /// Returns [`Response::Disks`] once both replicas have read their disks.
+    VerifyDisks,
+    /// Returns [`Response::Unsupported`].
+    Unsupported,
+    /// Returns [`Response::Attached`], then the console's output. Accepts `Stdin`.
+    Console,
+    /// Returns [`Response::Attached`], then the recent output and `Exited(0)`; with `follow`, all further output.
+    Logs {
+        follow: bool,
+    },
+    /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin` and `Signal`.
+    Exec(ExecRequest),
+    /// Returns [`Response::Frozen`]. Accepts `Read`, `Gather`, `Find` and `Snapshot` for up to 10 s.
+    Inspect,
+}
+
+/// A program to run inside a native workload. What is not set is that of the workload's first process.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ExecRequest {
+    pub command: Vec<String>,
+    /// Additional `NAME=VALUE` entries.
+    pub env: Vec<String>,
+    /// `USER[:GROUP]`.
+    pub user: Option<String>,
+    pub workdir: Option<String>,
+}
+
+/// What a client sends during a session.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StreamRequest {
+    /// The payload is input for the program or the console.
+    Stdin,
+    CloseStdin,
+    /// A signal number for the program.
+    Signal(u32),
+    /// Guest physical memory: at most 256 KiB. Returns [`Response::Memory`].
+    Read {
+        address: u64,
+        length: u32,
+    },
+    /// 256 bytes at each of at most 160 guest physical addresses. Returns [`Response::Memory`].
+    Gather(Vec<u64>),
+    /// The first page at or after `from` that starts with `text`. Returns [`Response::Page`].
+    Find {
+        from: u64,
+        text: String,
+    },
+    /// The next part of the machine's snapshot. Returns [`Response::Memory`], which is absent after the last part.
+    Snapshot,
+}
+
+/// What a server sends.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Response {
+    Ok,
+    Error(Error),
+    Workload(Box<WorkloadInfo>),
+    Workloads(Vec<WorkloadInfo>),
+    /// The number of the new task.
+    Task(u64),
+    /// `stale` tells why the list is out of date, if the store does not respond.
+    Hosts {
+        hosts: Vec<HostInfo>,
+        stale: Option<String>,
+    },
+    Events(Vec<LoggedEvent>),
+    Membership(Membership),
+    /// `bytes` raw bytes follow this message.
+    File {
+        bytes: u64,
+    },
+    Switch(SwitchStatus),
+    Status(Box<ReplicaStatus>),
+    Spec(Box<Spec>),
+    Disks(Vec<DiskReport>),
+    Unsupported(Vec<UnsupportedSyscall>),
+    /// A session has started.
+    Attached,
+    /// The payload is standard output, or console output.
+    Stdout,
+    /// The payload is standard error.
+    Stderr,
+    /// The program has read this many more bytes of its input.
+    StdinConsumed(u64),
+    /// The session is over: the exit status, or 128 plus the signal number.
+    Exited(i32),
+    /// An inspection session has started.
+    Frozen(FrozenState),
+    /// If `present`, the payload is the requested bytes.
+    Memory {
+        present: bool,
+    },
+    /// A guest physical address.
+    Page(Option<u64>),
+}
+
+/// The instant that an inspection session shows.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct FrozenState {
+    pub icount: u64,
+    /// The start and the end of guest physical memory.
+    pub memory: (u64, u64),
+    /// The registers of each hart, by name.
+    pub harts: Vec<Vec<(String, u64)>>,
+}
+
+/// What a new host learns about its cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Membership {
+    /// The new host's name.
+    pub name: HostName,
+    /// The URL of the cluster's store.
+    pub store: String,
+    /// The witnesses that the cluster trusts, each a line of the known-peers file.
+    pub witnesses: Vec<String>,
+    /// The contents of the certificates and keys for etcd, by their parameter in the URL.
+    pub files: BTreeMap<String, String>,
+}

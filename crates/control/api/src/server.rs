@@ -1,0 +1,118 @@
+//! The server side of the protocol on a Unix socket.
+
+use crate::error::{Error, ErrorCode};
+use crate::request::{Request, Response};
+use crate::wire;
+use pollux_trust::Places;
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a client may take to send its whole request, and to read a response.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
+/// Clients that are served at once. Each holds a thread and a descriptor; further ones are disconnected.
+const CLIENTS_MAX: usize = 96;
+
+/// The result of a handler. `Ok(None)`: the handler has run a session and sent its responses itself.
+pub type Outcome = Result<Option<Response>, Error>;
+
+/// A socket that is being served. Dropping it removes the socket file.
+#[derive(Debug)]
+pub struct Server(PathBuf);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// Serves `path` on background threads, one for each client, until the process exits.
+///
+/// The handler gets the request and the connection, which has no read timeout. Fails with `AddrInUse` if another process
+/// serves `path`.
+pub fn serve(
+    path: &Path,
+    handler: impl Fn(Request, &mut BufReader<&UnixStream>) -> Outcome + Send + Sync + 'static,
+) -> io::Result<Server> {
+    let listener = pollux_fs::socket::bind(path)?;
+    let server = Server(path.into());
+    let (handler, limit) = (Arc::new(handler), Places::new(CLIENTS_MAX));
+    std::thread::Builder::new().name("api".into()).spawn(move || {
+        pollux_fs::socket::serve(&listener, "API socket", |stream| {
+            let (Some(permit), handler) = (limit.take(), handler.clone()) else { return };
+            // Without a thread the client is disconnected, and may retry.
+            let _ = std::thread::Builder::new().name("api-client".into()).spawn(move || {
+                let _permit = permit;
+                let _ = respond(&stream, &*handler);
+            });
+        })
+    })?;
+    Ok(server)
+}
+
+fn respond(
+    stream: &UnixStream,
+    handler: &dyn Fn(Request, &mut BufReader<&UnixStream>) -> Outcome,
+) -> io::Result<()> {
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    // A client sends nothing more before the first response, so this buffer holds no bytes of the session.
+    let request = wire::receive(&mut BufReader::new(Deadline(stream, Instant::now() + TIMEOUT)));
+    stream.set_read_timeout(None)?;
+    let outcome = match request {
+        Ok((request, _)) => handler(request, &mut BufReader::new(stream)),
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            Err(Error::new(ErrorCode::InvalidRequest, format!("cannot parse the request: {error}"))
+                .hint("use the same version of Pollux for client and server"))
+        }
+        Err(error) => return Err(error),
+    };
+    let response = outcome.unwrap_or_else(|error| Some(Response::Error(error)));
+    response.map_or(Ok(()), |response| wire::send(stream, &response, &[]))
+}
+
+/// Bounds the time of all reads together, so that a client that sends a byte now and then cannot keep its thread.
+struct Deadline<'a>(&'a UnixStream, Instant);
+
+impl Read for Deadline<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = self.1.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
+        self.0.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
+        self.0.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Endpoint;
+    use std::io::Write;
+
+    fn start() -> (tempfile::TempDir, Server) {
+        let directory = tempfile::tempdir().unwrap();
+        let server = serve(&directory.path().join("s"), |_, _| Ok(Some(Response::Ok))).unwrap();
+        (directory, server)
+    }
+
+    #[test]
+    fn a_malformed_request_gets_an_error_response() {
+        let (_directory, server) = start();
+        let mut stream = UnixStream::connect(&server.0).unwrap();
+        writeln!(stream, "garbage").unwrap();
+        let (response, _) = wire::receive(&mut BufReader::new(stream)).unwrap();
+        assert!(matches!(response, Response::Error(Error { code: ErrorCode::InvalidRequest, .. })));
+    }
+
+    #[test]
+    fn silent_clients_are_bounded_and_give_their_threads_back() {
+        let (_directory, server) = start();
+        let mut silent: Vec<_> = (0..=CLIENTS_MAX).map(|_| UnixStream::connect(&server.0).unwrap()).collect();
+        assert_eq!(silent[CLIENTS_MAX].read(&mut [0]).unwrap(), 0);
+        drop(silent);
+        let (endpoint, started) = (Endpoint::new(&server.0), Instant::now());
+        while endpoint.call(&Request::List).is_err() {
+            assert!(started.elapsed() < Duration::from_secs(20));
+        }
+    }
+}

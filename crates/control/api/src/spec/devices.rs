@@ -1,0 +1,294 @@
+//! The devices of a workload: disks, volumes, network interfaces, published ports and the console.
+//!
+//! `FromStr` parses the form that a flag has.
+
+use crate::units::{ByteSize, serde_as_text};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// A raw disk image. Flag: `PATH[,mode=replicated|shared][,readonly][,serial=TEXT]`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Disk {
+    pub path: PathBuf,
+    #[serde(default)]
+    pub mode: DiskMode,
+    /// Fails the guest's writes.
+    #[serde(default)]
+    pub readonly: bool,
+    /// The serial number that the guest reads: at most 20 ASCII characters. The default is `polluxN`.
+    pub serial: Option<String>,
+}
+
+/// Where the replicas keep a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskMode {
+    /// Each host has its own image.
+    #[default]
+    Replicated,
+    /// All hosts reach one image under the same path.
+    Shared,
+}
+
+impl FromStr for Disk {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || "expected PATH[,mode=replicated|shared][,readonly][,serial=TEXT]".to_owned();
+        let mut parts = text.split(',');
+        let path = parts.next().filter(|path| !path.is_empty()).ok_or_else(invalid)?;
+        let mut disk = Self { path: path.into(), ..Self::default() };
+        for part in parts {
+            match part.split_once('=').unwrap_or((part, "")) {
+                ("mode", "replicated") => disk.mode = DiskMode::Replicated,
+                ("mode", "shared") => disk.mode = DiskMode::Shared,
+                ("readonly", "") => disk.readonly = true,
+                ("serial", serial) => disk.serial = Some(serial.into()),
+                _ => return Err(format!("unknown disk option {part:?}: {}", invalid())),
+            }
+        }
+        Ok(disk)
+    }
+}
+
+/// A directory of a native workload that is kept in a disk image. Flag: `SOURCE:/TARGET[,size=SIZE]`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Volume {
+    /// The image, which is created if it does not exist; or a directory, which is copied into `SOURCE.volume` once.
+    pub source: PathBuf,
+    /// The absolute path of the mount point.
+    pub target: String,
+    /// The capacity of a new image. The default is 1G.
+    pub size: Option<ByteSize>,
+}
+
+impl Volume {
+    /// The path of the image. It depends on whether `source` is a directory now.
+    #[must_use]
+    pub fn image(&self) -> PathBuf {
+        if !self.source.is_dir() {
+            return self.source.clone();
+        }
+        let mut name = self.source.components().as_path().as_os_str().to_owned();
+        name.push(".volume");
+        name.into()
+    }
+
+    /// The capacity of a new image in bytes.
+    #[must_use]
+    pub fn capacity(&self) -> u64 {
+        self.size.map_or(1 << 30, |size| size.0)
+    }
+
+    /// The mount point without empty and `.` components.
+    #[must_use]
+    pub fn mount_point(&self) -> String {
+        let parts = self.target.split('/').filter(|part| !matches!(*part, "" | "."));
+        parts.flat_map(|part| ["/", part]).collect()
+    }
+}
+
+impl FromStr for Volume {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
+        let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
+        let (source, target) =
+            parts.ok_or("expected SOURCE:/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
+        // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
+        if target.contains([':', ',']) {
+            return Err("the only option of a volume is ,size=SIZE".into());
+        }
+        Ok(Self {
+            source: source.into(),
+            target: format!("/{target}"),
+            size: size.map(str::parse).transpose()?,
+        })
+    }
+}
+
+/// A network interface. Flag: `switch=ADDRESS`, `tap=NAME` or `none`, then `[,mac=MAC]`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Net {
+    /// A switch (`pollux serve switch`): `unix:PATH`, `tcp:HOST:PORT`, or in the foreground its token.
+    pub switch: Option<String>,
+    /// The name of a TAP device, which each host must have.
+    pub tap: Option<String>,
+    /// See [`Net::mac`] for the default.
+    pub mac: Option<Mac>,
+}
+
+impl Net {
+    /// The address of interface `index` of `workload`. The default is locally administered and depends only on these two.
+    #[must_use]
+    pub fn mac(&self, workload: &str, index: usize) -> [u8; 6] {
+        // FNV-1a.
+        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let [a, b, c, ..] = workload.bytes().fold(0xcbf2_9ce4_8422_2325, step).to_le_bytes();
+        self.mac.map_or([0x52, 0x54, 0, a, b, c.wrapping_add(index as u8)], |mac| mac.0)
+    }
+}
+
+impl FromStr for Net {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut net = Self::default();
+        for part in text.split(',') {
+            match part.split_once('=').unwrap_or((part, "")) {
+                ("switch", address) if !address.is_empty() => net.switch = Some(address.into()),
+                ("tap", name) if !name.is_empty() => net.tap = Some(name.into()),
+                ("mac", mac) => net.mac = Some(mac.parse()?),
+                ("none", "") => {}
+                _ => {
+                    return Err(format!(
+                        "unknown network option {part:?}: expected switch=ADDRESS, tap=NAME, none or mac=MAC"
+                    ));
+                }
+            }
+        }
+        Ok(net)
+    }
+}
+
+/// A unicast Ethernet address, written as six hexadecimal bytes with colons.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Mac(pub [u8; 6]);
+
+impl FromStr for Mac {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let byte = |part: &str| {
+            let is_hex = matches!(part.len(), 1 | 2) && part.bytes().all(|digit| digit.is_ascii_hexdigit());
+            u8::from_str_radix(part, 16).ok().filter(|_| is_hex)
+        };
+        let bytes: Option<Vec<u8>> = text.split(':').map(byte).collect();
+        match bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok()) {
+            Some(mac) if mac[0] & 1 == 0 => Ok(Self(mac)),
+            Some(_) => Err(format!("MAC address {text} is multicast: the first byte must be even")),
+            None => Err(format!("invalid MAC address {text:?}: expected six hexadecimal bytes with colons")),
+        }
+    }
+}
+
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+}
+
+/// A published port, written as in Docker: `[[HOST_IP:]HOST_PORT:][GUEST_IP:]GUEST_PORT[/tcp|/udp]`.
+///
+/// `GUEST_IP` selects one of several guests on a switch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Port {
+    /// Where the host listens. The default is all IPv4 addresses; port 0 lets the kernel choose.
+    pub host: SocketAddr,
+    /// The default is the first address that the switch's DHCP server leases.
+    pub guest_ip: Option<Ipv4Addr>,
+    pub guest_port: u16,
+    pub protocol: Protocol,
+}
+
+/// The transport protocol of a published port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+impl Port {
+    fn parse(text: &str) -> Option<Self> {
+        let (text, protocol) = match text.rsplit_once('/').unwrap_or((text, "tcp")) {
+            (text, "tcp") => (text, Protocol::Tcp),
+            (text, "udp") => (text, Protocol::Udp),
+            _ => return None,
+        };
+        let (rest, guest_port) = text.rsplit_once(':').unwrap_or(("0", text));
+        let with_ip = rest.rsplit_once(':').and_then(|(host, ip)| Some((host, Some(ip.parse().ok()?))));
+        let (host, guest_ip) = with_ip.unwrap_or((rest, None));
+        let (ip, port) = host.rsplit_once(':').unwrap_or(("0.0.0.0", host));
+        let ip: IpAddr = ip.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
+        let guest_port = guest_port.parse().ok().filter(|port| *port != 0)?;
+        Some(Self { host: SocketAddr::new(ip, port.parse().ok()?), guest_ip, guest_port, protocol })
+    }
+}
+
+impl FromStr for Port {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse(text).ok_or_else(|| {
+            format!(
+                "invalid port {text:?}: expected [IP:]HOST_PORT:GUEST_PORT[/udp], such as 127.0.0.1:8080:80"
+            )
+        })
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let guest_ip = self.guest_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
+        let protocol = if self.protocol == Protocol::Udp { "/udp" } else { "" };
+        write!(f, "{}:{guest_ip}{}{protocol}", self.host, self.guest_port)
+    }
+}
+
+/// Where the guest's console is connected. `pollux logs` works with each of them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Console {
+    /// `stdio`: the standard input and output of `pollux run`.
+    Stdio,
+    /// `attach`: `pollux console` attaches to it.
+    Attach,
+    /// `socket=PATH`: also a Unix socket that carries the raw bytes.
+    Socket(PathBuf),
+    /// `file=PATH`: output goes to a file, and there is no input.
+    File(PathBuf),
+    /// `none`: there is no input.
+    None,
+}
+
+impl FromStr for Console {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(match (text, text.split_once('=').filter(|(_, path)| !path.is_empty())) {
+            ("stdio", _) => Self::Stdio,
+            ("attach", _) => Self::Attach,
+            ("none", _) => Self::None,
+            (_, Some(("socket", path))) => Self::Socket(path.into()),
+            (_, Some(("file", path))) => Self::File(path.into()),
+            _ => {
+                return Err(format!(
+                    "invalid console {text:?}: expected stdio, attach, none, socket=PATH or file=PATH"
+                ));
+            }
+        })
+    }
+}
+
+impl fmt::Display for Console {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stdio => f.write_str("stdio"),
+            Self::Attach => f.write_str("attach"),
+            Self::Socket(path) => write!(f, "socket={}", path.display()),
+            Self::File(path) => write!(f, "file={}", path.display()),
+            Self::None => f.write_str("none"),
+        }
+    }
+}
+
+serde_as_text!(Mac, Port, Console);

@@ -1,0 +1,109 @@
+//! The TOML form of a specification, and the line numbers in its errors.
+
+use super::{Spec, SpecError};
+use crate::error::{Error, ErrorCode};
+use std::io::Read;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use toml::de::{DeTable, DeValue};
+
+/// The largest file that is read, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The text of a specification file. It is kept so that later checks can name a line.
+#[derive(Clone, Debug)]
+pub struct SpecFile {
+    path: PathBuf,
+    text: String,
+}
+
+impl SpecFile {
+    /// Reads a regular UTF-8 file of at most 1 MiB.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let read = || {
+            if !path.metadata()?.is_file() {
+                return Err(std::io::Error::other("not a regular file"));
+            }
+            let mut text = String::new();
+            if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)? as u64
+                > FILE_BYTES_MAX
+            {
+                return Err(std::io::Error::other("larger than 1 MiB"));
+            }
+            Ok(Self::new(std::path::absolute(path)?, text))
+        };
+        read().map_err(|error| {
+            let message = format!("cannot read the specification {}: {error}", path.display());
+            Error::new(ErrorCode::InvalidSpec, message).hint("name a TOML file; a program goes after `--`")
+        })
+    }
+
+    /// A file at `path` that contains `text`.
+    #[must_use]
+    pub fn new(path: PathBuf, text: String) -> Self {
+        Self { path, text }
+    }
+
+    /// Parses the file without [`Spec::validate`]. Paths become relative to the file, and the default name is its stem.
+    pub fn parse(&self) -> Result<Spec, Error> {
+        let mut spec: Spec = toml::from_str(&self.text).map_err(|error| {
+            let offset = error.span().map(|span| span.start);
+            let keys = self.keys();
+            let innermost = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
+            let key = innermost.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
+            let hint = "`pollux run --dry-run` prints a valid file; docs/operations.md lists the keys".into();
+            SpecError { key: key.unwrap_or_default(), cause: error.message().trim().into(), hint }
+                .at(Some(self.location(offset)))
+        })?;
+        spec.resolve_paths(self.path.parent().unwrap_or(Path::new(".")));
+        if spec.name.is_empty() {
+            spec.name = self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        }
+        Ok(spec)
+    }
+
+    /// Adds the file and the line of the key to `error`, if the file has that key.
+    #[must_use]
+    pub fn locate(&self, error: SpecError) -> Error {
+        let found = self.keys().into_iter().find(|(key, _)| *key == error.key);
+        error.at(found.map(|(_, span)| self.location(Some(span.start))))
+    }
+
+    fn location(&self, offset: Option<usize>) -> String {
+        let line = |at: usize| self.text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
+        format!("{}{}", self.path.display(), offset.map(|at| format!(":{}", line(at))).unwrap_or_default())
+    }
+
+    /// The dotted path of each key, with the bytes from its name to the end of its value.
+    fn keys(&self) -> Vec<(String, Range<usize>)> {
+        let mut keys = Vec::new();
+        if let Ok(table) = DeTable::parse(&self.text) {
+            collect_keys(&DeValue::Table(table.into_inner()), "", &mut keys);
+        }
+        keys
+    }
+}
+
+fn collect_keys(value: &DeValue<'_>, prefix: &str, keys: &mut Vec<(String, Range<usize>)>) {
+    match value {
+        DeValue::Table(table) => {
+            for (name, value) in table {
+                let key = format!("{prefix}{}", name.get_ref());
+                collect_keys(value.get_ref(), &format!("{key}."), keys);
+                let (name, value) = (name.span(), value.span());
+                keys.push((key, name.start.min(value.start)..name.end.max(value.end)));
+            }
+        }
+        DeValue::Array(items) => items.iter().for_each(|item| collect_keys(item.get_ref(), prefix, keys)),
+        _ => {}
+    }
+}
+
+impl Spec {
+    /// The specification as a TOML file. Fails if a path is not UTF-8.
+    pub fn to_toml(&self) -> Result<String, Error> {
+        toml::to_string(self).map_err(|error| {
+            Error::new(ErrorCode::InvalidSpec, format!("cannot write the specification: {error}"))
+        })
+    }
+}

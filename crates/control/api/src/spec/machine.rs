@@ -1,0 +1,209 @@
+//! The part of a specification that depends on the kind of machine.
+
+use super::devices::{Disk, Volume};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+/// The table `[machine.native]` or `[machine.riscv]`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Machine {
+    Native(Native),
+    Riscv(Riscv),
+}
+
+impl Default for Machine {
+    fn default() -> Self {
+        Self::Native(Native::default())
+    }
+}
+
+/// A variant of [`Machine`] without its settings.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachineKind {
+    #[default]
+    Native,
+    Riscv,
+}
+
+impl fmt::Display for MachineKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Native => "native",
+            Self::Riscv => "riscv",
+        })
+    }
+}
+
+impl Machine {
+    /// The variant.
+    #[must_use]
+    pub fn kind(&self) -> MachineKind {
+        match self {
+            Self::Native(_) => MachineKind::Native,
+            Self::Riscv(_) => MachineKind::Riscv,
+        }
+    }
+
+    /// The disk images, including those of volumes. The index is the slot.
+    #[must_use]
+    pub fn disks(&self) -> Vec<Disk> {
+        match self {
+            Self::Native(native) => {
+                native.volumes.iter().map(|volume| Disk { path: volume.image(), ..Disk::default() }).collect()
+            }
+            Self::Riscv(riscv) => riscv.disks.clone(),
+        }
+    }
+
+    /// The files that only a start reads. A backup does not need them.
+    #[must_use]
+    pub fn boot_files(&self) -> Vec<&Path> {
+        let files = match self {
+            Self::Native(native) => vec![&native.rootfs],
+            Self::Riscv(riscv) => vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot],
+        };
+        files.into_iter().filter_map(Option::as_deref).collect()
+    }
+
+    /// Drops the snapshot. Once the workload has run, its disks no longer match that memory image.
+    pub fn forget_snapshot(&mut self) {
+        if let Self::Riscv(riscv) = self {
+            riscv.snapshot = None;
+        }
+    }
+
+    pub(super) fn resolve_paths(&mut self, base: &Path) {
+        let paths: Vec<&mut PathBuf> = match self {
+            Self::Native(native) => {
+                // Without a root file system the program is a file of the host.
+                if native.rootfs.is_none()
+                    && let Some(program) = native.entrypoint.iter_mut().chain(&mut native.command).next()
+                    && program.contains('/')
+                {
+                    *program = base.join(&*program).to_string_lossy().into_owned();
+                }
+                native.volumes.iter_mut().map(|volume| &mut volume.source).chain(&mut native.rootfs).collect()
+            }
+            Self::Riscv(riscv) => {
+                let files = [&mut riscv.kernel, &mut riscv.initrd, &mut riscv.bios, &mut riscv.snapshot];
+                riscv.disks.iter_mut().map(|disk| &mut disk.path).chain(files.into_iter().flatten()).collect()
+            }
+        };
+        paths.into_iter().for_each(|path| *path = base.join(&*path));
+    }
+}
+
+/// An x86-64 Linux program that runs on the host's CPU, on the library OS.
+///
+/// A key that is not set takes its value from the image configuration in the root file system, if there is one.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Native {
+    /// A directory or a tar archive. The default holds only the host's program and its libraries.
+    pub rootfs: Option<PathBuf>,
+    /// Arguments before `command`. If set, the image's entry point and command are not used.
+    pub entrypoint: Vec<String>,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// `NAME=VALUE` entries. The last entry of a name wins.
+    pub env: Vec<String>,
+    /// `USER[:GROUP]`, by name or number. The default is root.
+    pub user: Option<String>,
+    /// The working directory in the guest. The default is `/`.
+    pub workdir: Option<String>,
+    pub cpu: CpuModel,
+    /// Writes each syscall to the replica's standard error.
+    pub trace: bool,
+    #[serde(rename = "volume")]
+    pub volumes: Vec<Volume>,
+}
+
+/// The CPU features that a native workload sees. Every backup's host needs all of them.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum CpuModel {
+    /// All features of the host on which the workload starts
+    #[default]
+    #[serde(rename = "host")]
+    Host,
+    /// Up to SSE4.2, with AES and PCLMULQDQ
+    #[serde(rename = "x86-64-v2")]
+    #[value(name = "x86-64-v2")]
+    V2,
+    /// Also AVX2, FMA, BMI1 and BMI2
+    #[serde(rename = "x86-64-v3")]
+    #[value(name = "x86-64-v3")]
+    V3,
+}
+
+/// An RV64 virtual machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Riscv {
+    /// An uncompressed Linux `Image`, or an S-mode ELF file.
+    pub kernel: Option<PathBuf>,
+    /// The initial RAM disk.
+    pub initrd: Option<PathBuf>,
+    /// The kernel command line.
+    pub append: Option<String>,
+    /// Firmware (ELF or flat) that starts in M-mode.
+    pub bios: Option<PathBuf>,
+    /// The machine to continue from. Under a daemon only the first start uses it; later starts boot `kernel`.
+    pub snapshot: Option<PathBuf>,
+    /// The number of harts, 1 to 8.
+    pub cpus: u32,
+    /// Adds a virtio entropy device.
+    pub rng: bool,
+    /// Adds the port for Orbit tasks (docs/orbit.md).
+    pub orbit: bool,
+    /// The default is the JIT on x86-64 Linux hosts and the interpreter elsewhere.
+    pub engine: Option<Engine>,
+    /// What a reboot of the guest does.
+    pub on_reset: OnExit,
+    /// What a kernel panic, or a shutdown with a failure status, does.
+    pub on_panic: OnExit,
+    #[serde(rename = "disk")]
+    pub disks: Vec<Disk>,
+}
+
+impl Default for Riscv {
+    fn default() -> Self {
+        Self {
+            kernel: None,
+            initrd: None,
+            append: None,
+            bios: None,
+            snapshot: None,
+            cpus: 1,
+            rng: true,
+            orbit: false,
+            engine: None,
+            on_reset: OnExit::Restart,
+            on_panic: OnExit::Stop,
+            disks: Vec::new(),
+        }
+    }
+}
+
+/// What executes RISC-V instructions. The guest cannot observe the choice, so replicas may differ in it.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Engine {
+    /// The reference implementation; works on every host
+    Interpreter,
+    /// Translate to host code; x86-64 Linux hosts only
+    Jit,
+}
+
+/// What happens to a VM when its guest resets or panics.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnExit {
+    /// Reboot in place and stay protected
+    Restart,
+    /// Stop on both hosts
+    Stop,
+}

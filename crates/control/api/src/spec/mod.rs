@@ -1,0 +1,196 @@
+//! The specification of a workload.
+//!
+//! The TOML file, the flags of `pollux run`, the record in the cluster's store and the pairing handshake all hold this one
+//! type. Documentation comments here describe the keys of the file; docs/operations.md has examples.
+
+mod devices;
+mod file;
+mod machine;
+mod protection;
+#[cfg(test)]
+mod tests;
+mod validate;
+
+pub use devices::{Console, Disk, DiskMode, Mac, Net, Port, Protocol, Volume};
+pub use file::SpecFile;
+pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Riscv};
+pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
+pub use validate::{SpecError, check_env};
+
+use crate::units::{ByteSize, Interval, serde_as_text};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+/// The version of the specification that this build reads and writes.
+pub const VERSION: u32 = 1;
+
+/// What a workload is and how it is protected. [`Spec::validate`] checks what the types cannot.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Spec {
+    /// See [`VERSION`].
+    pub version: u32,
+    /// Unique in the cluster; also the guest's host name. Letters, digits, `-`, `_` and `.`.
+    pub name: String,
+    /// Guest memory: a multiple of 2M from 16M to 64G. See [`Spec::memory_bytes`] for the default.
+    pub memory: Option<ByteSize>,
+    /// Host ports that lead to the workload. The workload's own process publishes them, so it cannot be protected.
+    pub ports: Vec<Port>,
+    /// The default is `stdio` in the foreground and `attach` under a daemon.
+    pub console: Option<Console>,
+    pub clock: Clock,
+    /// The guest's wall-clock time at boot, in seconds since 1970. The default is the host's time.
+    pub boot_time: Option<u64>,
+    /// The seed of the guest's random number generator at boot. The default is drawn from the host at each start.
+    pub rng_seed: Option<Seed>,
+    /// Network interfaces, in slot order.
+    #[serde(rename = "net")]
+    pub nets: Vec<Net>,
+    pub machine: Machine,
+    pub protection: Protection,
+    /// Keeps the recent execution as recordings. RISC-V VMs only.
+    pub history: Option<History>,
+    /// Defaults for `pollux observe watch`. RISC-V VMs only.
+    pub watch: Option<Watch>,
+}
+
+impl Default for Spec {
+    fn default() -> Self {
+        Self {
+            version: VERSION,
+            name: String::new(),
+            memory: None,
+            ports: Vec::new(),
+            console: None,
+            clock: Clock::default(),
+            boot_time: None,
+            rng_seed: None,
+            nets: Vec::new(),
+            machine: Machine::default(),
+            protection: Protection::default(),
+            history: None,
+            watch: None,
+        }
+    }
+}
+
+impl Spec {
+    /// Guest memory in bytes. The default is 2 GiB for a native workload and 512 MiB for a VM.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        let default = match self.machine {
+            Machine::Native(_) => 2 << 30,
+            Machine::Riscv(_) => 512 << 20,
+        };
+        self.memory.map_or(default, |size| size.0)
+    }
+
+    /// Resolves every relative path against `base`.
+    pub fn resolve_paths(&mut self, base: &Path) {
+        self.machine.resolve_paths(base);
+        let console = match &mut self.console {
+            Some(Console::File(path) | Console::Socket(path)) => Some(path),
+            _ => None,
+        };
+        for path in console.into_iter().chain(self.history.as_mut().map(|history| &mut history.dir)) {
+            *path = base.join(&*path);
+        }
+        for switch in self.nets.iter_mut().filter_map(|net| net.switch.as_mut()) {
+            if let Some(path) = switch.strip_prefix("unix:").filter(|path| !path.is_empty()) {
+                *switch = format!("unix:{}", base.join(path).display());
+            }
+        }
+    }
+
+    /// The specification of a backup: the primary's, with the resources that `self` names on the backup's host.
+    ///
+    /// Resources are files, network attachments, the console, the history directory and the execution engine.
+    #[must_use]
+    pub fn with_settings_of(self, primary: Self) -> Self {
+        let Self { machine, nets, console, history, ports, .. } = self;
+        Self { machine, nets, console, history, ports, ..primary }
+    }
+}
+
+/// How the guest's clock advances.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Clock {
+    /// Follow the host's clock
+    #[default]
+    Real,
+    /// Advance with the instruction count, and jump over idle time
+    Virtual,
+}
+
+/// 32 bytes, written as 64 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Seed(pub [u8; 32]);
+
+impl FromStr for Seed {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
+        let digits = digits.filter(|digits| digits.len() == 64);
+        let digits =
+            digits.ok_or_else(|| format!("invalid seed {text:?}: expected 64 hexadecimal digits"))?;
+        Ok(Self(std::array::from_fn(|i| (digits[2 * i] << 4 | digits[2 * i + 1]) as u8)))
+    }
+}
+
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+serde_as_text!(Seed);
+
+/// Recordings of the recent execution, for `pollux debug` and `pollux snapshot restore`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct History {
+    /// Where each replica writes. Under a daemon, a replica uses the subdirectory with its host's name.
+    pub dir: PathBuf,
+    /// The space that all recordings may take; the oldest are removed first.
+    #[serde(default = "History::default_keep")]
+    pub keep: ByteSize,
+    /// How often a new recording starts, each with a snapshot of its own. At least 1 s.
+    #[serde(default = "History::default_interval")]
+    pub interval: Interval,
+}
+
+impl History {
+    /// A history in `dir` that keeps 10 GiB and starts a recording every 10 minutes.
+    #[must_use]
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, keep: Self::default_keep(), interval: Self::default_interval() }
+    }
+
+    fn default_keep() -> ByteSize {
+        ByteSize(10 << 30)
+    }
+
+    fn default_interval() -> Interval {
+        Interval::millis(600_000)
+    }
+}
+
+/// The flags of `pollux observe watch` that have these names.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Watch {
+    /// The time between two checks.
+    pub interval: Option<Interval>,
+    /// How long a task may be blocked before it counts as hung.
+    pub hung: Option<Interval>,
+    /// The pressure stall threshold, 1 to 100 percent.
+    pub pressure: Option<u32>,
+    /// Reactions, each `KIND=ACTION`.
+    pub on: Vec<String>,
+}

@@ -1,0 +1,155 @@
+//! The table `[protection]`: whether a workload has a backup, and how the two replicas cooperate.
+
+use crate::units::{ByteSize, Interval};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Both replicas use the primary's values, so nothing changes at a failover.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct Protection {
+    /// Whether the cluster keeps a backup. The default is true if the cluster has several hosts at creation.
+    pub enabled: Option<bool>,
+    /// Hosts for backups, best first.
+    pub prefer: Vec<String>,
+    pub strategy: StrategyKind,
+    /// See [`Strategy::epoch_length`].
+    pub epoch_length: Option<u32>,
+    /// See [`Strategy::checkpoint_interval`].
+    pub checkpoint_interval: Option<Interval>,
+    /// With checkpoints: the backup also executes the log while its host has an idle CPU, which shortens a takeover.
+    pub warm: bool,
+    /// How long the other replica may be silent before it counts as failed. At least twice `heartbeat-interval`.
+    pub failure_timeout: Interval,
+    pub heartbeat_interval: Interval,
+    /// How long a backup may make no progress before it is dropped. The default is 5 s, or `failure-timeout` if longer.
+    pub stall_timeout: Option<Interval>,
+    /// How long one disk request may take before the disk counts as hung.
+    pub disk_timeout: Interval,
+    /// The time between two comparisons of the replicas' state; `0s` disables them.
+    pub digest_interval: Interval,
+    pub on_term: OnTerm,
+    pub on_net_loss: OnNetLoss,
+    /// The most bytes per second that are sent to a joining backup. The default is no limit.
+    pub clone_bandwidth: Option<ByteSize>,
+}
+
+impl Default for Protection {
+    fn default() -> Self {
+        Self {
+            enabled: None,
+            prefer: Vec::new(),
+            strategy: StrategyKind::default(),
+            epoch_length: None,
+            checkpoint_interval: None,
+            warm: false,
+            failure_timeout: Interval::millis(300),
+            heartbeat_interval: Interval::millis(50),
+            stall_timeout: None,
+            disk_timeout: Interval::millis(5000),
+            digest_interval: Interval::millis(1000),
+            on_term: OnTerm::default(),
+            on_net_loss: OnNetLoss::default(),
+            clone_bandwidth: None,
+        }
+    }
+}
+
+impl Protection {
+    /// The three keys that describe the strategy.
+    #[must_use]
+    pub fn strategy(&self) -> Strategy {
+        let Self { strategy: kind, epoch_length, checkpoint_interval, .. } = *self;
+        Strategy { kind, epoch_length, checkpoint_interval }
+    }
+
+    /// Replaces these three keys, and clears `warm` if the new strategy has no checkpoints.
+    pub fn set_strategy(&mut self, strategy: Strategy) {
+        (self.strategy, self.epoch_length) = (strategy.kind, strategy.epoch_length);
+        self.checkpoint_interval = strategy.checkpoint_interval;
+        self.warm &= strategy.kind.uses_checkpoints();
+    }
+}
+
+/// How the backup is kept identical to the primary.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StrategyKind {
+    /// The backup replays the log; events arrive at any instruction (VMware FT)
+    #[default]
+    Lockstep,
+    /// Lockstep while the backup keeps up, otherwise checkpoints
+    Auto,
+    /// The backup replays the log; events arrive at epoch boundaries (Bressoud and Schneider)
+    Epoch,
+    /// Like epoch, and the primary waits for the backup at each boundary
+    EpochOriginal,
+    /// The backup holds frequent checkpoints and the log since the last one
+    Checkpoint,
+    /// Like checkpoint, with rare checkpoints that the backup keeps on disk
+    Journal,
+}
+
+impl StrategyKind {
+    /// Whether the machine must track its changes, at least at times.
+    #[must_use]
+    pub fn uses_checkpoints(self) -> bool {
+        matches!(self, Self::Auto | Self::Checkpoint | Self::Journal)
+    }
+}
+
+/// A replication strategy with its parameter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Strategy {
+    pub kind: StrategyKind,
+    /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
+    pub epoch_length: Option<u32>,
+    /// For `checkpoint` (default 50 ms) and `journal` (default 2 s): guest time between checkpoints, 1 ms to 60 s.
+    pub checkpoint_interval: Option<Interval>,
+}
+
+impl Strategy {
+    /// The same strategy with the default of its parameter filled in.
+    #[must_use]
+    pub fn with_defaults(mut self) -> Self {
+        match self.kind {
+            StrategyKind::Lockstep | StrategyKind::Auto => {}
+            // The length that Bressoud and Schneider measured most.
+            StrategyKind::Epoch | StrategyKind::EpochOriginal => _ = self.epoch_length.get_or_insert(32_768),
+            StrategyKind::Checkpoint => _ = self.checkpoint_interval.get_or_insert(Interval::millis(50)),
+            StrategyKind::Journal => _ = self.checkpoint_interval.get_or_insert(Interval::millis(2000)),
+        }
+        self
+    }
+}
+
+impl fmt::Display for Strategy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.to_possible_value().iter().try_for_each(|kind| f.write_str(kind.get_name()))?;
+        self.epoch_length.iter().try_for_each(|length| write!(f, " ({length} instructions)"))?;
+        self.checkpoint_interval.iter().try_for_each(|interval| write!(f, " (every {interval})"))
+    }
+}
+
+/// What SIGTERM and SIGHUP do to a primary.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnTerm {
+    /// Hand the workload over to the backup; stop it if there is none
+    #[default]
+    Handover,
+    /// Stop the workload on both hosts
+    Stop,
+}
+
+/// What a primary does when it loses its service network and the backup does not.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OnNetLoss {
+    /// Hand the workload over to the backup
+    #[default]
+    Handover,
+    /// Keep running
+    Stay,
+}

@@ -1,0 +1,114 @@
+//! Parsing, validation and error locations of specifications.
+
+use super::*;
+use crate::{Error, ErrorCode};
+
+fn load(text: &str) -> Result<Spec, Error> {
+    let file = SpecFile::new("/etc/pollux/db.toml".into(), text.into());
+    let spec = file.parse()?;
+    spec.validate().map_err(|error| file.locate(error))?;
+    Ok(spec)
+}
+
+const NATIVE: &str = "[machine.native]\nrootfs = 'root.tar'\n";
+const RISCV: &str = "[machine.riscv]\nkernel = 'Image'\n";
+
+#[test]
+fn paths_are_relative_to_the_file_and_the_name_defaults_to_its_stem() {
+    let volume = "[[machine.native.volume]]\nsource = 'data'\ntarget = '/var//lib/./db/'\n";
+    let spec = load(&format!("console = 'file=out'\n[[net]]\nswitch = 'unix:sw'\n{NATIVE}{volume}")).unwrap();
+    assert_eq!(spec.name, "db");
+    assert_eq!(spec.machine.boot_files(), [Path::new("/etc/pollux/root.tar")]);
+    assert_eq!(spec.machine.disks()[0].path, Path::new("/etc/pollux/data"));
+    assert_eq!(spec.console, Some(Console::File("/etc/pollux/out".into())));
+    assert_eq!(spec.nets[0].switch.as_deref(), Some("unix:/etc/pollux/sw"));
+    let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
+    assert_eq!(native.volumes[0].mount_point(), "/var/lib/db");
+}
+
+#[test]
+fn toml_and_json_round_trip() {
+    let more =
+        "[[machine.riscv.disk]]\npath = 'a,b.img'\n[history]\ndir = 'h'\n[protection]\nstrategy = 'epoch'\n";
+    let seed = "ab".repeat(32);
+    let text = format!("rng-seed = '{seed}'\nports = ['[::1]:1:2/udp']\n{RISCV}{more}");
+    for spec in [load(&text).unwrap(), load(NATIVE).unwrap()] {
+        assert_eq!(load(&spec.to_toml().unwrap()).unwrap(), spec);
+        assert_eq!(serde_json::from_value::<Spec>(serde_json::to_value(&spec).unwrap()).unwrap(), spec);
+    }
+}
+
+#[test]
+fn an_error_names_key_and_line_and_has_a_hint() {
+    let volume = |target| format!("[[machine.native.volume]]\nsource = 'a'\ntarget = '{target}'\n");
+    for (text, expected) in [
+        (format!("memroy = '1G'\n{RISCV}"), ":1: memroy:"),
+        (format!("\nmemory = 512\n{RISCV}"), ":2: memory:"),
+        (format!("memory = '17M'\n{RISCV}"), ":1: memory:"),
+        (format!("version = 2\n{RISCV}"), ":1: version:"),
+        (format!("{RISCV}rootfs = 'x'"), ":3: machine.riscv.rootfs:"),
+        (format!("{RISCV}cpus = 9"), ":3: machine.riscv.cpus:"),
+        (format!("{RISCV}[[machine.riscv.disk]]\npath = 'a'\nmode = 'x'"), ":5: machine.riscv.disk.mode:"),
+        (format!("{RISCV}[protection]\nfailure-timeout = '300'"), ":4: protection.failure-timeout:"),
+        (format!("{RISCV}[protection]\nfailure-timeout = '60ms'"), ":4: protection.failure-timeout:"),
+        (format!("{RISCV}[protection]\nepoch-length = 5000"), ":4: protection.epoch-length:"),
+        (format!("{RISCV}[protection]\nwarm = true"), ":4: protection.warm:"),
+        (format!("{NATIVE}[protection]\nstrategy = 'journal'"), ":4: protection.strategy:"),
+        (format!("{NATIVE}[history]\ndir = 'h'"), ":3: history:"),
+        (format!("{NATIVE}env = ['A']"), ":3: machine.native.env:"),
+        (format!("{NATIVE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),
+        (format!("{NATIVE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
+        (format!("{NATIVE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
+        (format!("ports = ['1:2']\n{NATIVE}[protection]\nenabled = true"), ":1: ports:"),
+        (format!("ports = ['1:2']\n[[net]]\n{NATIVE}"), ":1: ports:"),
+        (format!("{NATIVE}{RISCV}"), "machine"),
+        ("name = \n".into(), "db.toml:1:"),
+        (String::new(), "machine.native.command:"),
+    ] {
+        let error = load(&text).expect_err(&text);
+        assert_eq!(error.code, ErrorCode::InvalidSpec);
+        assert!(error.message.contains(expected) && error.hint.is_some(), "{text}\n{error}");
+    }
+}
+
+#[test]
+fn ports_use_the_syntax_of_docker() {
+    for (text, canonical) in [
+        ("6379:6379", "0.0.0.0:6379:6379"),
+        ("8080:80/tcp", "0.0.0.0:8080:80"),
+        ("127.0.0.1:53:5353/udp", "127.0.0.1:53:5353/udp"),
+        ("[::1]:1:2", "[::1]:1:2"),
+        ("80", "0.0.0.0:0:80"),
+        ("8080:10.0.2.16:80", "0.0.0.0:8080:10.0.2.16:80"),
+        ("127.0.0.1:0:10.0.2.16:80", "127.0.0.1:0:10.0.2.16:80"),
+    ] {
+        let port: Port = text.parse().unwrap();
+        assert_eq!((port.to_string().as_str(), canonical.parse()), (canonical, Ok(port)));
+    }
+    for text in ["", "x", "1:0", "1:2/sctp", "host:1:2", "1:2:3:4", "70000:1", "1:", "tcp::1-:2"] {
+        assert!(text.parse::<Port>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn malformed_device_flags_are_rejected() {
+    for text in ["data.img", ":/x", "data:x", "data:/x:ro", "data:/x,ro", "data:/x,size=1"] {
+        assert!(text.parse::<Volume>().is_err(), "{text}");
+    }
+    for text in ["", "a,mode=x", "a,ro"] {
+        assert!(text.parse::<Disk>().is_err(), "{text}");
+    }
+    for text in ["", "switch=", "none,mac=1:2:3:4:5:6", "none,mac=+2:2:3:4:5:6", "none,mac=2:2"] {
+        assert!(text.parse::<Net>().is_err(), "{text}");
+    }
+    assert!("é".repeat(32).parse::<Seed>().is_err());
+}
+
+#[test]
+fn a_backup_takes_every_setting_from_the_primary_and_keeps_its_own_resources() {
+    let primary = load(&format!("clock = 'virtual'\n{RISCV}[protection]\non-term = 'stop'")).unwrap();
+    let own = load("console = 'none'\n[machine.riscv]\nkernel = 'other'\n").unwrap();
+    let backup = own.clone().with_settings_of(primary.clone());
+    assert_eq!((backup.clock, &backup.protection), (primary.clock, &primary.protection));
+    assert_eq!((backup.console, backup.machine), (own.console, own.machine));
+}

@@ -1,0 +1,269 @@
+//! Checks of values and combinations that the types of a specification cannot express. No check reads a file.
+
+use super::{
+    Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind,
+    VERSION,
+};
+use crate::error::{Error, ErrorCode};
+use crate::units::Interval;
+use pollux_trust::Token;
+use std::time::Duration;
+
+/// The virtio slots of the RISC-V board.
+const RISCV_SLOTS: usize = 8;
+/// Directories that the library OS provides.
+const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+/// Why a specification is rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SpecError {
+    /// The dotted path of the key, such as `protection.failure-timeout`. Empty for a syntax error.
+    pub key: String,
+    pub cause: String,
+    pub hint: String,
+}
+
+impl SpecError {
+    /// The error for a user. `location` is `FILE:LINE` if the key comes from a file.
+    #[must_use]
+    pub fn at(self, location: Option<String>) -> Error {
+        let parts = [location.unwrap_or_default(), self.key, self.cause];
+        let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        let message = format!("cannot use the specification: {}", parts.join(": "));
+        Error::new(ErrorCode::InvalidSpec, message).hint(self.hint)
+    }
+}
+
+impl From<SpecError> for Error {
+    fn from(error: SpecError) -> Self {
+        error.at(None)
+    }
+}
+
+type Check = Result<(), SpecError>;
+
+fn check(holds: bool, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> Check {
+    if holds { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
+}
+
+impl Spec {
+    /// Checks everything that holds for any replica of the workload.
+    pub fn validate(&self) -> Check {
+        let cause = format!("this build reads version {VERSION}, not {}", self.version);
+        check(self.version == VERSION, "version", cause, "use a build of Pollux that matches the file")?;
+        if let Err(error) = pollux_arbiter::validate_name(&self.name) {
+            check(
+                false,
+                "name",
+                format!("{:?}: {error}", self.name),
+                "use letters, digits, '-', '_' and '.'",
+            )?;
+        }
+        let memory = self.memory_bytes();
+        let is_valid = (16 << 20..=64 << 30).contains(&memory) && memory.is_multiple_of(2 << 20);
+        check(is_valid, "memory", "not a multiple of 2M from 16M to 64G", "write a size such as 512M")?;
+        let is_representable =
+            self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
+        check(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
+        self.validate_network()?;
+        self.protection.validate(self.machine.kind())?;
+        if let Some(history) = &self.history {
+            check(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
+        }
+        if let Some(watch) = &self.watch {
+            let is_positive = watch.interval.is_none_or(|interval| !interval.0.is_zero());
+            check(is_positive, "watch.interval", "zero", "write a duration such as 1s")?;
+            let is_percent = watch.pressure.is_none_or(|percent| (1..=100).contains(&percent));
+            check(is_percent, "watch.pressure", "not from 1 to 100", "write a percentage")?;
+        }
+        match &self.machine {
+            Machine::Native(native) => self.validate_native(native),
+            Machine::Riscv(riscv) => self.validate_riscv(riscv),
+        }
+    }
+
+    /// Checks the specification of a workload that runs in the foreground, without a daemon.
+    pub fn validate_foreground(&self) -> Check {
+        self.validate()?;
+        let (cause, hint) = ("only a daemon can keep a backup", "add -d to run the workload in the cluster");
+        check(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
+        check(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)
+    }
+
+    /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
+    pub fn validate_managed(&self) -> Check {
+        self.validate()?;
+        check(
+            matches!(self.console, None | Some(Console::Attach | Console::None)),
+            "console",
+            "a workload under a daemon has no terminal, file or socket that follows it to another host",
+            "leave it out, and use `pollux console` and `pollux logs`",
+        )?;
+        check(
+            self.clock == Clock::Real || self.nets.is_empty(),
+            "clock",
+            "a virtual clock skips idle time, so the guest's connections would time out while its outputs are held",
+            "leave it out",
+        )?;
+        check(
+            !self.nets.iter().filter_map(|net| net.switch.as_deref()).any(Token::is_meant),
+            "net.switch",
+            "a token admits one host, and the workload may run on any",
+            "run `pollux cluster trust join TOKEN` on each host, and write the switch's address here",
+        )
+    }
+
+    fn validate_network(&self) -> Check {
+        let is_attached_once = self.nets.iter().all(|net| net.switch.is_none() || net.tap.is_none());
+        check(is_attached_once, "net.tap", "an interface has both `switch` and `tap`", "keep one of them")?;
+        if self.ports.is_empty() {
+            return Ok(());
+        }
+        let same = |a: &Port, b: &Port| (a.host, a.protocol) == (b.host, b.protocol) && a.host.port() != 0;
+        let is_unique = self.ports.iter().all(|a| self.ports.iter().filter(|b| same(a, b)).count() < 2);
+        check(is_unique, "ports", "a host port is published twice", "remove one of the two")?;
+        let flags: String = self.ports.iter().map(|port| format!(" -p {port}")).collect();
+        let switch = format!("`pollux serve switch --listen ADDRESS{flags}`");
+        let cause = "with `net`, the switch publishes the ports";
+        check(self.nets.is_empty(), "ports", cause, format!("remove `ports`, and run {switch}"))?;
+        check(
+            self.protection.enabled != Some(true),
+            "ports",
+            "the primary's process would hold these ports, and a failover would close them",
+            format!(
+                "run {switch} outside the replicas' hosts and use --net switch=ADDRESS, or add --no-protect"
+            ),
+        )?;
+        let has_guest = self.ports.iter().any(|port| port.guest_ip.is_some());
+        check(
+            !has_guest,
+            "ports",
+            "a guest address is for a switch with several guests",
+            "remove the address",
+        )
+    }
+
+    fn validate_native(&self, native: &Native) -> Check {
+        let (cause, hint) = ("not supported for native workloads", "remove it");
+        check(self.history.is_none(), "history", cause, hint)?;
+        check(self.watch.is_none(), "watch", cause, hint)?;
+        check(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
+        check(
+            native.rootfs.is_some() || !native.command.is_empty() || !native.entrypoint.is_empty(),
+            "machine.native.command",
+            "there is nothing to run",
+            "name a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
+        )?;
+        if let Err(cause) = check_env(&native.env) {
+            check(false, "machine.native.env", cause, "write NAME=VALUE")?;
+        }
+        let is_within = |path: &str, parent: &str| {
+            path.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        let key = "machine.native.volume.target";
+        let mut taken: Vec<String> = RESERVED_MOUNTS.map(Into::into).into();
+        for volume in &native.volumes {
+            let path = volume.mount_point();
+            let is_plain = !path.is_empty() && !path.split('/').any(|part| part == "..");
+            let cause = format!("{:?} is not an absolute path below /", volume.target);
+            check(volume.target.starts_with('/') && is_plain, key, cause, "write a path such as /data")?;
+            if let Some(other) = taken.iter().find(|other| is_within(&path, other) || is_within(other, &path))
+            {
+                check(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
+            }
+            taken.push(path);
+        }
+        Ok(())
+    }
+
+    fn validate_riscv(&self, riscv: &Riscv) -> Check {
+        check(
+            riscv.kernel.is_some() || riscv.bios.is_some() || riscv.snapshot.is_some(),
+            "machine.riscv.kernel",
+            "there is nothing to boot",
+            "name a kernel or firmware; `pollux image build` makes a Debian guest",
+        )?;
+        check((1..=8).contains(&riscv.cpus), "machine.riscv.cpus", "not from 1 to 8", "use 1 to 8 CPUs")?;
+        for serial in riscv.disks.iter().filter_map(|disk| disk.serial.as_ref()) {
+            let cause = format!("{serial:?} is not at most 20 ASCII characters");
+            check(serial.is_ascii() && serial.len() <= 20, "machine.riscv.disk.serial", cause, "shorten it")?;
+        }
+        let nets = self.nets.len() + usize::from(!self.ports.is_empty());
+        let devices = riscv.disks.len() + nets + usize::from(riscv.rng) + usize::from(riscv.orbit);
+        let cause = format!("{devices} devices do not fit the board's {RISCV_SLOTS} slots");
+        check(devices <= RISCV_SLOTS, "machine.riscv.disk", cause, "use fewer disks or interfaces")
+    }
+}
+
+/// Checks that each entry is `NAME=VALUE`.
+pub fn check_env(env: &[String]) -> Result<(), String> {
+    let is_valid = |entry: &&String| entry.find('=').is_some_and(|at| at > 0) && !entry.contains('\0');
+    env.iter()
+        .find(|entry| !is_valid(entry))
+        .map_or(Ok(()), |entry| Err(format!("{entry:?} is not NAME=VALUE")))
+}
+
+impl Protection {
+    /// Checks this table for a workload on `machine`.
+    pub fn validate(&self, machine: MachineKind) -> Check {
+        self.strategy().validate(machine)?;
+        let cause = "only for the strategies auto, checkpoint and journal";
+        check(!self.warm || self.strategy.uses_checkpoints(), "protection.warm", cause, "remove it")?;
+        let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
+        let hint = "write a duration such as 50ms";
+        check(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
+        check(
+            !self.disk_timeout.0.is_zero(),
+            "protection.disk-timeout",
+            "zero",
+            "write a duration such as 5s",
+        )?;
+        check(
+            heartbeat.0 * 2 <= failure.0,
+            "protection.failure-timeout",
+            format!("{failure} is less than twice heartbeat-interval ({heartbeat})"),
+            "raise it; otherwise one late heartbeat causes a failover",
+        )?;
+        check(
+            self.stall_timeout.is_none_or(|stall| stall >= failure),
+            "protection.stall-timeout",
+            format!("less than failure-timeout ({failure})"),
+            "raise it, or leave it out",
+        )?;
+        let is_positive = self.clone_bandwidth.is_none_or(|bandwidth| bandwidth.0 > 0);
+        check(is_positive, "protection.clone-bandwidth", "zero", "leave it out for no limit")
+    }
+}
+
+impl Strategy {
+    /// Checks that the parameter belongs to the strategy and is in range, and that `machine` supports the strategy.
+    pub fn validate(&self, machine: MachineKind) -> Check {
+        check(
+            machine != MachineKind::Native || !self.kind.uses_checkpoints(),
+            "protection.strategy",
+            "native workloads do not support auto, checkpoint and journal",
+            "use lockstep or epoch",
+        )?;
+        if let Some(length) = self.epoch_length {
+            let key = "protection.epoch-length";
+            let has_epochs = matches!(self.kind, StrategyKind::Epoch | StrategyKind::EpochOriginal);
+            check(has_epochs, key, "only for the strategies epoch and epoch-original", "remove it")?;
+            let cause = "not from 1000 to 10000000";
+            check((1000..=10_000_000).contains(&length), key, cause, "write a number of instructions")?;
+        }
+        if let Some(Interval(interval)) = self.checkpoint_interval {
+            let key = "protection.checkpoint-interval";
+            let has_checkpoints = matches!(self.kind, StrategyKind::Checkpoint | StrategyKind::Journal);
+            check(has_checkpoints, key, "only for the strategies checkpoint and journal", "remove it")?;
+            let is_in_range = (Duration::from_millis(1)..=Duration::from_secs(60)).contains(&interval);
+            let is_whole = interval.subsec_nanos().is_multiple_of(1_000_000);
+            check(
+                is_in_range && is_whole,
+                key,
+                "not whole milliseconds from 1ms to 60s",
+                "write a duration such as 50ms",
+            )?;
+        }
+        Ok(())
+    }
+}

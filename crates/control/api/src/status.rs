@@ -1,0 +1,392 @@
+//! What replicas, daemons and switches report. These types are also the `--json` output of the command line.
+
+use crate::spec::{MachineKind, Spec, Strategy};
+use pollux_cluster::{DesiredState, Diagnosis, Done, Event, HostName};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// A workload as its cluster sees it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct WorkloadInfo {
+    pub name: String,
+    pub kind: MachineKind,
+    pub desired: DesiredState,
+    /// The state, its cause and the next step.
+    #[serde(flatten)]
+    pub diagnosis: Diagnosis,
+    /// The primary's host. `None` if the workload does not run, or runs in the foreground.
+    pub primary: Option<HostName>,
+    /// The host that has the backup, or that was chosen for it.
+    pub backup: Option<HostName>,
+    /// The hosts that have a replica process in any state.
+    pub processes: Vec<HostName>,
+    /// The number of the task in progress.
+    pub task: Option<u64>,
+    /// The outcome of the last task.
+    pub done: Option<Done>,
+    /// Under a daemon, relative paths name files in the workload's directory on each host.
+    pub spec: Spec,
+}
+
+impl WorkloadInfo {
+    /// Whether task `number` has succeeded or failed. A workload runs its tasks in order.
+    #[must_use]
+    pub fn has_finished(&self, number: u64) -> bool {
+        self.done.as_ref().is_some_and(|done| done.task >= number)
+    }
+
+    /// Whether `host` has a replica, or was chosen for one.
+    #[must_use]
+    pub fn is_on(&self, host: &HostName) -> bool {
+        self.primary.iter().chain(&self.backup).chain(&self.processes).any(|other| other == host)
+    }
+}
+
+/// A member of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostInfo {
+    pub name: HostName,
+    /// `IP:PORT` of its daemon.
+    pub address: String,
+    pub rack: Option<String>,
+    pub state: HostState,
+    /// The name and version of its build. This and the following fields are empty while the host is down.
+    pub software: Option<String>,
+    /// Whether its build can replicate with that of every other live host.
+    pub compatible: bool,
+    /// Memory for workloads.
+    pub memory_bytes: Option<u64>,
+    pub cpus: Option<u32>,
+    /// The workloads that have a replica process there.
+    pub workloads: Vec<String>,
+}
+
+/// Whether a host accepts replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HostState {
+    Up,
+    Draining,
+    /// Its daemon has not reported for three seconds.
+    Down,
+}
+
+/// An event with its position in the cluster's event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LoggedEvent {
+    /// Counts from 1 without gaps.
+    pub number: u64,
+    /// Milliseconds since 1970, by the clock of the host that logged it.
+    pub at_ms: u64,
+    /// The name of the workload or host.
+    pub subject: String,
+    #[serde(flatten)]
+    pub event: Event,
+}
+
+/// The state of a replica process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// Opens its resources and claims a generation.
+    #[default]
+    Starting,
+    /// A backup that waits for a primary to connect.
+    Waiting,
+    /// Replays the log and cannot take over yet.
+    Joining,
+    /// Can take over.
+    Backup,
+    /// Has lost its peer and waits for the arbiter.
+    Claiming,
+    /// Has won the claim and replays the rest of the log.
+    Draining,
+    /// Runs the workload without a backup.
+    Solo,
+    /// Runs the workload with a backup.
+    Primary,
+    /// Has stopped executing so that the backup can take over.
+    HandingOver,
+    /// Is about to exit.
+    Halted,
+}
+
+impl Role {
+    /// Whether the replica runs the workload.
+    #[must_use]
+    pub fn is_running(self) -> bool {
+        matches!(self, Self::Solo | Self::Primary)
+    }
+
+    /// Whether the replica is one of a pair.
+    #[must_use]
+    pub fn is_paired(self) -> bool {
+        matches!(self, Self::Primary | Self::Backup)
+    }
+}
+
+/// Whether a replica is one of a pair, and otherwise why not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProtectionState {
+    /// It has never had a peer.
+    #[default]
+    Unprotected,
+    /// The guest does not run, and so releases no output, until its first backup has joined.
+    AwaitingBackup,
+    Protected,
+    BackupLost,
+    TookOver,
+}
+
+/// The status of one replica.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicaStatus {
+    /// The workload's name.
+    pub name: String,
+    /// The version of Pollux that the process runs.
+    pub version: String,
+    pub pid: u32,
+    pub kind: MachineKind,
+    pub role: Role,
+    pub protection: ProtectionState,
+    /// Rises with each start, takeover and loss of a backup. 0 without a store.
+    pub generation: u64,
+    /// The address of the current or last peer.
+    pub peer: Option<String>,
+    /// The address at which this replica waited for its primary.
+    pub listen: Option<String>,
+    /// The host addresses of the ports that this process publishes, in the order of the specification.
+    pub ports: Vec<SocketAddr>,
+    pub strategy: Strategy,
+    /// Whether the backup receives checkpoints now. With `auto`, this changes over time.
+    pub checkpointing: bool,
+    /// Whether an operator has paused the guest.
+    pub paused: bool,
+    /// The copy to a new backup, while one is in progress.
+    pub join: Option<Join>,
+    /// Why the last attempt to add a backup failed.
+    pub join_error: Option<String>,
+    /// What `pollux observe watch` has reported in the last 30 s. `None` if no observer runs.
+    pub findings: Option<Vec<String>>,
+    pub machine: MachineStats,
+    pub log: LogStats,
+    pub outputs: OutputStats,
+    pub checkpoints: CheckpointStats,
+    pub copy: CopyStats,
+    pub devices: DeviceStats,
+    pub timeline: Timeline,
+    /// Milliseconds since 1970 at which the host's monotonic clock was 0. Converts `timeline` to wall-clock time.
+    pub clock_origin_ms: u64,
+}
+
+/// Progress of the guest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MachineStats {
+    /// Steps since boot: instructions of a VM, syscalls of a native workload.
+    pub icount: u64,
+    /// Guest time since boot.
+    pub time_ns: u64,
+    /// The speed while the guest is not idle.
+    pub steps_per_s: u64,
+    pub reboots: u64,
+}
+
+/// The replication log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LogStats {
+    /// The newest record.
+    pub lsn: u64,
+    /// The newest record that the backup has received.
+    pub acked: u64,
+    /// Bytes sent to the current peer.
+    pub sent_bytes: u64,
+    /// How far the backup's execution is behind, in guest time.
+    pub lag_ns: u64,
+    pub lag_max_ns: u64,
+    /// The share of time that the primary runs so that the backup keeps up, in 1/1000.
+    pub share_permille: u16,
+    /// State digests that matched the peer's.
+    pub digests_agreed: u64,
+}
+
+/// A distribution of durations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Latency {
+    pub p50_ns: u64,
+    pub p99_ns: u64,
+    pub max_ns: u64,
+}
+
+/// Outputs under the output rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct OutputStats {
+    /// Outputs that wait for an acknowledgement now.
+    pub held: u64,
+    pub released: u64,
+    /// How long released outputs were held.
+    pub hold: Latency,
+}
+
+/// Checkpoints since this replica became the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CheckpointStats {
+    pub count: u64,
+    /// Their size before compression.
+    pub bytes: u64,
+    /// How long the guest stopped for one.
+    pub pause: Latency,
+}
+
+/// The cost to the guest of copying it to new backups.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CopyStats {
+    /// How long the guest stopped at a time; pauses below 10 µs are not counted.
+    pub pause: Latency,
+    /// The most CPU time that the guest's thread spent on the copy at a time.
+    pub work_max_ns: u64,
+}
+
+/// Faults of the host's devices.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DeviceStats {
+    /// Packets that a full queue dropped on this host.
+    pub packets_dropped: u64,
+    /// Slots of interfaces whose switch or TAP device is gone.
+    pub nets_down: Vec<u8>,
+    /// Slots of disks with a request older than `disk-timeout`.
+    pub disks_hung: Vec<u8>,
+}
+
+/// When things last happened, in nanoseconds of the host's monotonic clock; 0 if they have not.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Timeline {
+    /// The machine started on this replica.
+    pub started_ns: u64,
+    /// The peer was suspected, or a handover started.
+    pub suspected_ns: u64,
+    /// The arbiter granted the claim.
+    pub won_ns: u64,
+    /// The log was replayed to its end.
+    pub replayed_ns: u64,
+    /// This replica took over.
+    pub live_ns: u64,
+    /// A backup joined.
+    pub joined_ns: u64,
+}
+
+/// The progress of a copy to a new backup, or to a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Join {
+    /// The address of the receiver.
+    pub backup: String,
+    pub stage: JoinStage,
+    /// Bytes of the machine that have been sent.
+    pub sent_bytes: u64,
+    /// Bytes of the machine; its memory size until they have been counted.
+    pub total_bytes: u64,
+    pub disk_sent_bytes: u64,
+    /// Bytes of disks that are known to differ still.
+    pub disk_left_bytes: u64,
+    /// The recent rate, machine and disks together.
+    pub bytes_per_s: u64,
+    /// The estimated seconds left, if the size is known.
+    pub left_s: Option<u64>,
+    /// The start, in nanoseconds of the host's monotonic clock.
+    pub since_ns: u64,
+    /// Whether the receiver is `pollux snapshot create`, which does not join.
+    pub for_snapshot: bool,
+}
+
+/// The steps of a join, in order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JoinStage {
+    /// Connects and compares capabilities.
+    #[default]
+    Preflight,
+    Disks,
+    /// Waits for an instant at which the machine can be frozen.
+    Snapshot,
+    /// Sends the machine.
+    Stream,
+    /// The new backup replays the log since the snapshot.
+    CatchUp,
+    /// The old backup stays until the arbiter responds.
+    Arbiter,
+}
+
+/// The comparison of one replicated disk between the replicas.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskReport {
+    pub slot: u8,
+    /// The image on the primary's host.
+    pub image: PathBuf,
+    pub bytes: u64,
+    /// The offset of the first 4096-byte block that differs.
+    pub differs_at: Option<u64>,
+}
+
+/// A syscall, or an option of one, that a native workload used and the library OS lacks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UnsupportedSyscall {
+    /// Such as `prctl(37)`.
+    pub syscall: String,
+    /// The first program that used it. The guest chooses this text.
+    pub program: String,
+    /// The arguments of the first use.
+    pub args: [u64; 6],
+    pub count: u64,
+}
+
+/// The counters of a switch since its start.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SwitchStatus {
+    /// The host addresses of the published ports, in the order of the flags.
+    pub published: Vec<SocketAddr>,
+    /// The attached interfaces.
+    pub ports: Vec<SwitchPort>,
+    /// Frames to the gateway.
+    pub frames_in: u64,
+    pub frames_out: u64,
+    /// Frames that the gateway could not parse or would not carry.
+    pub refused: u64,
+    pub tcp_opened: u64,
+    /// Connections that ended in a reset or a timeout.
+    pub tcp_failed: u64,
+    pub udp_datagrams: u64,
+    /// How often a MAC address moved to another port, as at a failover.
+    pub moves: u64,
+}
+
+/// The counters of one interface on a switch.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SwitchPort {
+    /// Never reused.
+    pub id: u64,
+    /// The address that the replica connected from.
+    pub peer: String,
+    pub frames_in: u64,
+    pub bytes_in: u64,
+    pub frames_out: u64,
+    pub bytes_out: u64,
+    /// Frames dropped because the replica read too slowly.
+    pub dropped: u64,
+    /// Frames dropped because they had another guest's source address.
+    pub forged: u64,
+}
+
+/// Shows enums by their JSON names.
+macro_rules! display_as_json {
+    ($($name:ty),*) => {$(
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(serde_json::to_string(self).unwrap_or_default().trim_matches('"'))
+            }
+        }
+    )*};
+}
+
+display_as_json!(HostState, Role, ProtectionState, JoinStage);

@@ -1,0 +1,132 @@
+//! Sizes and durations. Their text form always has a unit.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// A number of bytes, written `512M`, `2GiB` or `4096B`. Units are powers of 1024, as in Docker and QEMU.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ByteSize(pub u64);
+
+const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
+
+impl FromStr for ByteSize {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || format!("invalid size {text:?}: expected a number and a unit, such as 512M or 2G");
+        let (digits, unit) = text.split_at(text.trim_end_matches(|c: char| c.is_ascii_alphabetic()).len());
+        let unit = unit.to_ascii_uppercase();
+        let is_unit = |prefix: &str| matches!(unit.strip_prefix(prefix), Some("" | "B" | "IB"));
+        let shift = match UNITS.iter().find(|(prefix, _)| is_unit(prefix)) {
+            Some((_, shift)) => *shift,
+            None if unit == "B" => 0,
+            None => return Err(invalid()),
+        };
+        let number: u64 = digits.parse().map_err(|_| invalid())?;
+        number.checked_mul(1 << shift).map(Self).ok_or_else(|| format!("size {text:?} is too large"))
+    }
+}
+
+impl fmt::Display for ByteSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match UNITS.iter().find(|(_, shift)| self.0 > 0 && self.0.trailing_zeros() >= *shift) {
+            Some((unit, shift)) => write!(f, "{}{unit}", self.0 >> shift),
+            None => write!(f, "{}B", self.0),
+        }
+    }
+}
+
+/// A duration of at most one year, written `300ms`, `5s` or `1h 30m`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Interval(pub Duration);
+
+/// The bound keeps sums of deadlines far from overflow.
+const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+impl Interval {
+    /// An interval of `ms` milliseconds.
+    #[must_use]
+    pub const fn millis(ms: u64) -> Self {
+        Self(Duration::from_millis(ms))
+    }
+
+    /// The length in nanoseconds.
+    #[must_use]
+    pub fn nanos(self) -> u64 {
+        u64::try_from(self.0.as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+impl FromStr for Interval {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match humantime::parse_duration(text) {
+            Ok(duration) if duration <= INTERVAL_MAX => Ok(Self(duration)),
+            Ok(_) => Err(format!("duration {text:?} is longer than one year")),
+            Err(_) => {
+                Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s"))
+            }
+        }
+    }
+}
+
+impl fmt::Display for Interval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_duration(self.0).fmt(f)
+    }
+}
+
+/// Implements the conversions that let serde store a type as its `FromStr` and `Display` text.
+macro_rules! serde_as_text {
+    ($($name:ty),*) => {$(
+        impl TryFrom<String> for $name {
+            type Error = String;
+
+            fn try_from(text: String) -> Result<Self, String> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(value: $name) -> Self {
+                value.to_string()
+            }
+        }
+    )*};
+}
+pub(crate) use serde_as_text;
+
+serde_as_text!(ByteSize, Interval);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_need_a_unit_and_round_trip() {
+        for (text, bytes) in [("512M", 512 << 20), ("2GiB", 2 << 30), ("64kb", 65_536), ("7B", 7), ("0G", 0)]
+        {
+            assert_eq!(text.parse(), Ok(ByteSize(bytes)));
+            assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
+        }
+        for text in ["", "512", "M", "-1M", "1.5G", "1X", "1MM", "99999999999T", "é"] {
+            assert!(text.parse::<ByteSize>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_need_a_unit_and_round_trip() {
+        for (text, ms) in [("300ms", 300), ("1.5s", 1500), ("1h 30m", 5_400_000), ("0s", 0)] {
+            assert_eq!(text.parse(), Ok(Interval::millis(ms)));
+            assert_eq!(Interval::millis(ms).to_string().parse(), Ok(Interval::millis(ms)));
+        }
+        for text in ["", "300", "-1s", "soon", "2years"] {
+            assert!(text.parse::<Interval>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Forwards a request to a replica, on this host or through the daemon of another, and then relays the connection's bytes
+//! in both directions without parsing them.
+
+use crate::config::HostDir;
+use crate::remote;
+use pollux_api::{Error, ErrorCode, ReplicaRequest, Request, Response, server, wire};
+use pollux_cluster::{Host, VmName};
+use pollux_trust::Stream;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+
+/// How much of an exited replica's log `pollux logs` shows.
+const LOG_BYTES: usize = 256 << 10;
+
+/// A connection that one thread can read while another writes.
+pub(crate) trait Duplex: Sync {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize>;
+    fn transmit(&self, bytes: &[u8]) -> io::Result<()>;
+    /// Removes the timeouts, because a session may be idle for any time.
+    fn start_session(&self) -> io::Result<()>;
+    fn close(&self);
+}
+
+impl Duplex for UnixStream {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&*self).read(buffer)
+    }
+
+    fn transmit(&self, bytes: &[u8]) -> io::Result<()> {
+        (&*self).write_all(bytes)
+    }
+
+    fn start_session(&self) -> io::Result<()> {
+        self.set_read_timeout(None).and_then(|()| self.set_write_timeout(None))
+    }
+
+    fn close(&self) {
+        let _ = self.shutdown(Shutdown::Both);
+    }
+}
+
+impl Duplex for Stream {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&*self).read(buffer)
+    }
+
+    fn transmit(&self, bytes: &[u8]) -> io::Result<()> {
+        (&*self).write_all(bytes).and_then(|()| (&*self).flush())
+    }
+
+    fn start_session(&self) -> io::Result<()> {
+        remote::set_timeouts(self, None)
+    }
+
+    fn close(&self) {
+        let _ = self.shutdown(Shutdown::Both);
+    }
+}
+
+/// Relays `client` to the replica of `name` on this host.
+pub(crate) fn to_local(
+    dir: &HostDir,
+    name: &VmName,
+    request: &Request,
+    client: &dyn Duplex,
+) -> Result<(), Error> {
+    let forward = || {
+        // The log of an exited replica ends with the guest's last output.
+        if matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. })
+            && dir.replica(name).is_dead()
+        {
+            let (mut bytes, log) = (Vec::new(), dir.replica(name).log_tail(LOG_BYTES));
+            for (response, payload) in
+                [(Response::Attached, &[][..]), (Response::Stdout, &log), (Response::Exited(0), &[])]
+            {
+                wire::send(&mut bytes, &response, payload)?;
+            }
+            return client.transmit(&bytes);
+        }
+        let replica = pollux_fs::socket::connect_within(dir.replica(name).socket(), server::TIMEOUT)?;
+        wire::send(&replica, request, &[])?;
+        relay(client, &replica)
+    };
+    forward().map_err(|error| {
+        Error::new(ErrorCode::Unreachable, format!("cannot reach the replica of {name}: {error}"))
+    })
+}
+
+/// Relays `client` to the daemon of `host`.
+pub(crate) fn to_host(
+    dir: &HostDir,
+    host: &Host,
+    request: &Request,
+    client: &dyn Duplex,
+) -> Result<(), Error> {
+    remote::send(dir, &host.address, request).and_then(|daemon| relay(client, &daemon)).map_err(|error| {
+        Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name))
+    })
+}
+
+/// Returns when either side has closed its connection. The protocol has no half-close.
+fn relay(client: &dyn Duplex, server: &dyn Duplex) -> io::Result<()> {
+    client.start_session()?;
+    server.start_session()?;
+    let copy = |from: &dyn Duplex, to: &dyn Duplex| {
+        let mut buffer = vec![0; 64 << 10];
+        loop {
+            match from.receive(&mut buffer) {
+                Ok(read @ 1..) if to.transmit(&buffer[..read]).is_ok() => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                _ => break,
+            }
+        }
+        to.close();
+    };
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().name("relay".into()).spawn_scoped(scope, || copy(client, server))?;
+        copy(server, client);
+        server.close();
+        Ok(())
+    })
+}

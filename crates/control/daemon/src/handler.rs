@@ -1,0 +1,360 @@
+//! The requests that a daemon serves on its own socket.
+//!
+//! A request that changes something writes the desired state to the store and returns. The hosts then converge on it, so
+//! every request is safe at any moment, and a client that wants the result polls the workload.
+
+use crate::config::{Config, HostDir};
+use crate::forward::{self, Duplex};
+use crate::info;
+use crate::records::{self, Record, Store};
+use crate::replica_id::ReplicaId;
+use crate::state::{Reading, Shared};
+use pollux_api::server::Outcome;
+use pollux_api::spec::{Console, Strategy};
+use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Request, Response, Side, Spec, Task};
+use pollux_cluster::{DesiredState, Event, EventKind, FORMAT, Host, HostName, State, TaskKind, View, Vm};
+use std::os::unix::net::UnixStream;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// The longest path of a Unix socket, in bytes (unix(7)).
+const SOCKET_PATH_MAX: usize = 107;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Handler<S> {
+    pub(crate) config: Config,
+    pub(crate) dir: HostDir,
+    pub(crate) store: S,
+    pub(crate) shared: Shared,
+}
+
+fn wrong_state(message: String) -> Error {
+    Error::new(ErrorCode::WrongState, message)
+}
+
+fn find<'a>(reading: &'a Reading, name: &str) -> Result<&'a Record, Error> {
+    reading.records.get(&records::name(name)?).ok_or_else(|| records::not_found(name))
+}
+
+fn check_host(view: &View, host: &HostName) -> Result<(), Error> {
+    let unknown = || {
+        Error::new(ErrorCode::NotFound, format!("cannot find host {:?}", host.0))
+            .hint("`pollux cluster hosts` lists the hosts")
+    };
+    view.hosts.get(host).map(drop).ok_or_else(unknown)
+}
+
+impl<S: Store> Handler<S> {
+    pub(crate) fn handle(&mut self, request: Request, client: &UnixStream) -> Outcome {
+        Ok(Some(match request {
+            Request::Replica { ref name, side, .. } => {
+                return self.forward(name, side, &request, client).map(|()| None);
+            }
+            Request::List => {
+                let Reading { view, records, .. } = self.shared.current()?;
+                Response::Workloads(records.values().map(|record| info::workload(&view, record)).collect())
+            }
+            Request::Get { name } => {
+                let reading = self.shared.current()?;
+                Response::Workload(Box::new(info::workload(&reading.view, find(&reading, &name)?)))
+            }
+            Request::Hosts => {
+                let Reading { view, error, .. } = self.shared.next();
+                let hosts = view.hosts.values().map(|host| info::host(&view, host)).collect();
+                Response::Hosts { hosts, stale: error.map(|error| error.message) }
+            }
+            Request::Events { after } => Response::Events(records::events(&mut self.store, after)?),
+            Request::Task { name, task } => Response::Task(self.task(&name, &task)?),
+            other => self.change(other).map(|()| Response::Ok)?,
+        }))
+    }
+
+    fn change(&mut self, request: Request) -> Result<(), Error> {
+        match request {
+            Request::Create { spec } => self.create(*spec),
+            Request::Start { name } => self.start(&name),
+            Request::Stop { name, timeout } => self.stop(&name, timeout),
+            Request::Remove { name } => self.remove(&name),
+            Request::Protect { name, enabled, strategy } => self.protect(&name, enabled, strategy),
+            Request::Drain { host, enabled } => {
+                check_host(&self.shared.current()?.view, &host)?;
+                records::change_host(&mut self.store, &host, |host| host.drains = enabled)
+            }
+            Request::RemoveHost { host, force } => {
+                check_removable(&self.shared.current()?.view, &host, force)?;
+                records::change_host(&mut self.store, &host, |host| host.is_removed = true)
+            }
+            Request::Shutdown => {
+                // The delay lets the response leave. Nothing depends on it.
+                std::thread::spawn(|| {
+                    std::thread::sleep(Duration::from_millis(50));
+                    std::process::exit(0);
+                });
+                Ok(())
+            }
+            _ => Err(Error::new(
+                ErrorCode::InvalidRequest,
+                "a daemon does not serve this request on its socket",
+            )),
+        }
+    }
+
+    fn forward(&self, name: &str, side: Side, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
+        let workload = records::name(name)?;
+        // A local replica is reached without the store, which may be slow or down.
+        let is_here = self.dir.replica(&workload).status().is_ok_and(|status| match side {
+            Side::Primary => status.role.is_running(),
+            Side::Backup => status.role == pollux_api::Role::Backup,
+        });
+        if is_here {
+            return forward::to_local(&self.dir, &workload, request, client);
+        }
+        let reading = self.shared.next();
+        let vm = &find(&reading, name).map_err(|error| reading.error.clone().unwrap_or(error))?.state;
+        let is_logs = matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. });
+        let (host, role) = match side {
+            Side::Primary => (reading.view.runs_on(&workload).or(is_logs.then_some(&vm.home)), "primary"),
+            Side::Backup => (vm.backup.as_ref().map(|backup| &backup.host), "backup"),
+        };
+        match host.and_then(|host| reading.view.hosts.get(host)) {
+            Some(Host { name, .. }) if *name == self.config.name => {
+                forward::to_local(&self.dir, &workload, request, client)
+            }
+            Some(host) => forward::to_host(&self.dir, host, request, client),
+            None => {
+                let diagnosis = reading.view.why(vm);
+                let error = wrong_state(format!(
+                    "cannot reach the {role} of {name}: it is {}: {}",
+                    diagnosis.state, diagnosis.cause
+                ));
+                Err(Error { hint: diagnosis.hint, ..error })
+            }
+        }
+    }
+
+    fn start(&mut self, name: &str) -> Result<(), Error> {
+        records::change_workload(&mut self.store, name, |Record { state, .. }| {
+            match state.wanted {
+                DesiredState::Deleted => {
+                    return Err(wrong_state(format!("cannot start {name}: it is being removed")));
+                }
+                DesiredState::Running => {}
+                DesiredState::Stopped => {
+                    (state.wanted, state.note, state.awaits_backup) = (DesiredState::Running, None, true);
+                    state.start = Some(state.take_number());
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn stop(&mut self, name: &str, timeout: Interval) -> Result<(), Error> {
+        records::change_workload(&mut self.store, name, |Record { state, .. }| {
+            if state.wanted == DesiredState::Running {
+                (state.wanted, state.note) =
+                    (DesiredState::Stopped, Some("an operator has stopped it".into()));
+            }
+            state.stop_timeout_ms = timeout.0.as_millis() as u64;
+            Ok(())
+        })
+    }
+
+    fn remove(&mut self, name: &str) -> Result<(), Error> {
+        let is_running = self.shared.current()?.view.runs_on(&records::name(name)?).is_some();
+        records::change_workload(&mut self.store, name, |Record { state, .. }| {
+            if is_running || state.wanted == DesiredState::Running {
+                let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
+                return Err(error.hint(format!("run `pollux stop {name}` first, or add --force")));
+            }
+            state.wanted = DesiredState::Deleted;
+            Ok(())
+        })
+    }
+
+    fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<(), Error> {
+        records::change_workload(&mut self.store, name, |Record { spec, .. }| {
+            spec.protection.enabled = Some(enabled);
+            strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
+            Ok(spec.validate_managed()?)
+        })
+    }
+
+    fn create(&mut self, mut spec: Spec) -> Result<(), Error> {
+        let Reading { view, records, .. } = self.shared.current()?;
+        spec.protection.enabled.get_or_insert(view.hosts.len() > 1);
+        spec.console.get_or_insert(Console::Attach);
+        spec.validate_managed()?;
+        spec.protection.prefer.iter().try_for_each(|host| check_host(&view, &HostName(host.clone())))?;
+        let name = records::name(&spec.name)?;
+        let cannot = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
+        if records.contains_key(&name) {
+            let error = cannot(ErrorCode::AlreadyExists, "a workload has this name");
+            return Err(error.hint(format!("see `pollux status {name}`, or choose another --name")));
+        }
+        let replica = self.dir.replica(&name);
+        if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {
+            let cause = format!("the path {} is too long for a socket", replica.socket().display());
+            return Err(cannot(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
+        }
+        self.import(&spec)?;
+        let text = format!("{name} was created on {}", self.config.name);
+        records::log_event(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
+    }
+
+    fn import(&mut self, spec: &Spec) -> Result<(), Error> {
+        let name = &spec.name;
+        let failed = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
+        // The numbers continue after those of a removed workload with this name, whose claims are still in the store.
+        let newest = self.store.newest(name).map_err(|error| failed(error.to_string()))?;
+        let born = newest.as_ref().and_then(ReplicaId::of_claim).map_or(0, |id| id.number);
+        let state = Vm {
+            format: FORMAT,
+            name: records::name(name)?,
+            home: self.config.name.clone(),
+            born,
+            last_number: born,
+            ..Vm::default()
+        };
+        let (replica, io_failed) =
+            (self.dir.replica(&state.name), |error: std::io::Error| failed(error.to_string()));
+        let staged = self.dir.stage().map_err(io_failed)?;
+        let spec =
+            pollux_vmm::bundle(spec, staged.path()).map_err(|error| failed(pollux_api::describe(&error)))?;
+        let record = Record::new(state, spec, staged.path()).map_err(io_failed)?;
+        // Otherwise a second request would take the directory of the first for that of an earlier workload.
+        static CREATING: Mutex<()> = Mutex::new(());
+        let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+        if records::get(&mut self.store, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+            replica.adopt(record.id, Some(staged.path())).map_err(io_failed)?;
+            // If the store does not respond, the record may exist, and then it needs its files.
+            if records::create_workload(&mut self.store, &record)? {
+                return Ok(());
+            }
+            if replica.belongs_to(record.id) {
+                let _ = std::fs::remove_dir_all(replica.directory());
+            }
+        }
+        records::get(&mut self.store, name)?;
+        Err(Error::new(
+            ErrorCode::AlreadyExists,
+            format!("cannot create {name}: another command has just created it"),
+        ))
+    }
+
+    fn task(&mut self, name: &str, task: &Task) -> Result<u64, Error> {
+        let reading = self.shared.current()?;
+        let (view, vm) = (&reading.view, &find(&reading, name)?.state);
+        let diagnosis = view.why(vm);
+        let refused = || Error {
+            hint: diagnosis.hint.clone(),
+            ..wrong_state(format!("cannot move {name}: it is {}: {}", diagnosis.state, diagnosis.cause))
+        };
+        let from = view.runs_on(&vm.name).cloned().ok_or_else(refused)?;
+        match task {
+            Task::Migrate { side: Side::Backup, .. } if !vm.needs.backup => return Err(refused()),
+            Task::Migrate { to, .. } => {
+                check_host(view, to)?;
+                // The workload has a backup for the time of the move.
+                let mut spec = find(&reading, name)?.spec.clone();
+                spec.protection.enabled = Some(true);
+                spec.validate_managed()?;
+            }
+            _ if diagnosis.state != State::Protected => return Err(refused()),
+            _ => {}
+        }
+        records::change_workload(&mut self.store, name, |Record { state, .. }| {
+            if let Some(other) = &state.task {
+                return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
+            }
+            let (from, backup) = (from.clone(), state.backup.as_ref().map_or(0, |backup| backup.number));
+            let kind = match task.clone() {
+                Task::Switchover => TaskKind::SwitchOver { from },
+                Task::Migrate { side: Side::Primary, to } => TaskKind::MovePrimary { to },
+                Task::Migrate { side: Side::Backup, to } => TaskKind::MoveBackup { to },
+                Task::Kill { side: Side::Primary } => TaskKind::TestFailover { from },
+                Task::Kill { side: Side::Backup } => TaskKind::TestBackupLoss { number: backup },
+            };
+            let number = state.take_number();
+            state.task = Some(pollux_cluster::Task { number, kind });
+            Ok(number)
+        })
+    }
+}
+
+/// `force` declares that the host will never return.
+fn check_removable(view: &View, host: &HostName, force: bool) -> Result<(), Error> {
+    check_host(view, host)?;
+    let refuse =
+        |cause: String, hint: String| Err(wrong_state(format!("cannot remove {host}: {cause}")).hint(hint));
+    let drain = format!("`pollux cluster drain {host}` moves its replicas without loss");
+    if force {
+        return if view.is_alive(host) { refuse("it is up".into(), drain) } else { Ok(()) };
+    }
+    let has_replica = |vm: &&Vm| {
+        vm.backup.as_ref().is_some_and(|backup| backup.host == *host) || view.runs_on(&vm.name) == Some(host)
+    };
+    if let Some(vm) = view.vms.values().find(has_replica) {
+        return refuse(format!("{} has a replica there", vm.name), drain);
+    }
+    match view.vms.values().find(|vm| vm.home == *host) {
+        Some(Vm { name, .. }) => refuse(
+            format!("it has the newest disks of {name}"),
+            format!(
+                "start {name} and drain {host}; if {host} never returns, --force removes it and these disks are lost"
+            ),
+        ),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_cluster::{Backup, Replica, ReplicaState, Report, VmName};
+
+    fn host(name: &str) -> HostName {
+        HostName(name.into())
+    }
+
+    /// `vm` runs on `a` and is still protected by `b`, while `c` has been chosen for its next backup.
+    fn cluster() -> (View, Record) {
+        let backup = Some(Backup { host: host("c"), number: 3, address: None });
+        let vm = Vm {
+            name: VmName("vm".into()),
+            wanted: DesiredState::Running,
+            home: host("a"),
+            backup,
+            ..Vm::default()
+        };
+        let mut view = View::default();
+        let live =
+            ReplicaState::Live { generation: 1, backup: Some("b:1".into()), clone: None, failure: None };
+        for (name, place) in
+            [("a", live), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
+        {
+            let replica = Replica { vm: vm.name.clone(), place, ..Replica::default() };
+            view.hosts.insert(host(name), Host { name: host(name), ..Host::default() });
+            view.reports.insert(host(name), Report { replicas: vec![replica], ..Report::default() });
+            view.silence.insert(host(name), Duration::ZERO);
+        }
+        view.vms.insert(vm.name.clone(), vm.clone());
+        (view, Record { state: vm, ..Record::default() })
+    }
+
+    #[test]
+    fn a_workload_is_on_a_host_until_its_last_process_has_exited() {
+        let (view, record) = cluster();
+        let info = info::workload(&view, &record);
+        assert_eq!(["a", "b", "c", "d"].map(|name| info.is_on(&host(name))), [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_host_with_the_newest_disks_is_removed_only_by_force_and_only_while_it_is_down() {
+        let (mut view, _) = cluster();
+        let is_removable =
+            |view: &View| [false, true].map(|force| check_removable(view, &host("a"), force).is_ok());
+        assert_eq!(is_removable(&view), [false, false]);
+        view.silence.remove(&host("a"));
+        assert_eq!(is_removable(&view), [false, true]);
+    }
+}

@@ -1,0 +1,48 @@
+//! The API's view of the cluster's records.
+
+use crate::records::Record;
+use pollux_api::{HostInfo, HostState, WorkloadInfo};
+use pollux_cluster::{Host, HostName, View};
+
+pub(crate) fn workload(view: &View, record: &Record) -> WorkloadInfo {
+    let vm = &record.state;
+    let has_process =
+        |host: &&HostName| view.replica(host, &vm.name).is_some_and(|replica| replica.place.is_running());
+    WorkloadInfo {
+        name: vm.name.0.clone(),
+        kind: record.spec.machine.kind(),
+        desired: vm.wanted,
+        diagnosis: view.why(vm),
+        primary: view.runs_on(&vm.name).cloned(),
+        backup: vm.backup.as_ref().map(|backup| backup.host.clone()),
+        processes: view.reports.keys().filter(has_process).cloned().collect(),
+        task: vm.task.as_ref().map(|task| task.number),
+        done: vm.done.clone(),
+        spec: record.spec.clone(),
+    }
+}
+
+pub(crate) fn host(view: &View, host: &Host) -> HostInfo {
+    let live_report = |name| view.reports.get(name).filter(|_| view.is_alive(name));
+    let report = live_report(&host.name);
+    let replicas = report.into_iter().flat_map(|report| &report.replicas);
+    let mut others = view.hosts.keys().filter_map(live_report);
+    HostInfo {
+        name: host.name.clone(),
+        address: host.address.clone(),
+        rack: host.rack.clone(),
+        state: match report {
+            None => HostState::Down,
+            Some(_) if host.drains => HostState::Draining,
+            Some(_) => HostState::Up,
+        },
+        software: report.map(|report| report.software.clone()),
+        compatible: report.is_none_or(|own| others.all(|other| own.speaks.meets(other.speaks))),
+        memory_bytes: report.map(|report| report.memory_bytes),
+        cpus: report.map(|report| report.cpus),
+        workloads: replicas
+            .filter(|replica| replica.place.is_running())
+            .map(|replica| replica.vm.0.clone())
+            .collect(),
+    }
+}

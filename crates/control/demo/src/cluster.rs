@@ -1,0 +1,309 @@
+//! A cluster of real daemons on this machine, for the demo, the tests and the lab. It needs no root.
+//!
+//! Replicas outlive their daemon by design, so the process tree does not tell which processes belong to a host. Each
+//! process inherits an environment variable that does. A watchdog process kills them all when its pipe closes, which also
+//! happens if this process is killed.
+
+use crate::processes::{PARENT, free, prefixed, wait_until};
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::{Client, Endpoint, HostName, Role, State, Workload, WorkloadInfo, paths};
+pub use rustix::process::Signal;
+use rustix::process::{Pid, kill_process};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// The variable that marks the processes of one host. Its value is the host's directory.
+const MARKER: &str = "POLLUX_LOCAL_HOST";
+/// How long a daemon or a switch may take to respond after its start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the processes of a host may take to exit. A guest without a backup shuts down first.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long protection may take. It covers a copy of the whole disk and a retry on a busy machine.
+const PROTECT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// `$1` is the marker and `$2` the cluster's directory, which stays if the pipe has carried any text.
+const WATCHDOG: &str = r#"
+trap '' HUP INT TERM
+keep=$(cat)
+while pids=$(grep -lsF "$1=$2/" /proc/[0-9]*/environ | cut -d/ -f3); [ -n "$pids" ]; do kill -KILL $pids; done
+[ -n "$keep" ] || rm -rf "$2"
+"#;
+
+/// Where one host of a [`LocalCluster`] runs.
+#[derive(Clone, Debug, Default)]
+pub struct HostOptions {
+    /// A command that executes its further arguments, such as `ip netns exec NAME`. May be empty.
+    pub prefix: Vec<String>,
+    /// `IP:PORT` of the daemon.
+    pub address: String,
+}
+
+/// Hosts named `host1`, `host2` and so on; the methods count them from 0. Dropping it kills all their processes.
+#[derive(Debug)]
+pub struct LocalCluster {
+    pollux: PathBuf,
+    directory: PathBuf,
+    hosts: Vec<HostOptions>,
+    /// Daemons and switches that have not been reaped.
+    children: Mutex<Vec<Child>>,
+    watchdog: Child,
+}
+
+impl LocalCluster {
+    /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
+    pub fn start(pollux: &Path, hosts: usize) -> Result<Self> {
+        let host = |_| Ok(HostOptions { prefix: Vec::new(), address: free()? });
+        Self::start_with(pollux, (0..hosts).map(host).collect::<Result<_>>()?, None)
+    }
+
+    /// Starts one daemon for each of `hosts`. `store` is the value of `cluster init --store`; the default is a directory.
+    pub fn start_with(pollux: &Path, hosts: Vec<HostOptions>, store: Option<&str>) -> Result<Self> {
+        // Not $TMPDIR: the path of a socket has at most 107 bytes.
+        let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in("/tmp");
+        let directory = directory.context("cannot create the cluster's directory")?;
+        let mut watchdog = Command::new("sh");
+        watchdog.args(["-c", WATCHDOG, "pollux-watchdog", MARKER]).arg(directory.path()).process_group(0);
+        watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let watchdog = watchdog.spawn().context("cannot start the watchdog")?;
+        let (pollux, directory) = (pollux.into(), directory.keep());
+        let cluster = Self { pollux, directory, hosts, children: Mutex::default(), watchdog };
+        let store = store.map_or_else(|| cluster.directory.join("store").display().to_string(), Into::into);
+        for (host, HostOptions { address, .. }) in cluster.hosts.iter().enumerate() {
+            let (name, own) = (Self::host_name(host).0, ["--no-start", "--address", address]);
+            if host == 0 {
+                cluster
+                    .run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &own[..]].concat())?;
+            } else {
+                let token = cluster.run(0, &["cluster", "token", &name])?;
+                cluster.run(host, &[&["cluster", "join", token.trim()], &own[..]].concat())?;
+            }
+            cluster.restart_host(host)?;
+        }
+        Ok(cluster)
+    }
+
+    /// The name of a host in the cluster.
+    #[must_use]
+    pub fn host_name(host: usize) -> HostName {
+        HostName(format!("host{}", host + 1))
+    }
+
+    /// The index of the host `name`. Fails if it is `None` or not a member.
+    pub fn host_index(&self, name: Option<&HostName>) -> Result<usize> {
+        let found = (0..self.hosts.len()).find(|host| name == Some(&Self::host_name(*host)));
+        found.with_context(|| format!("cannot find host {name:?}"))
+    }
+
+    /// The temporary directory that holds the hosts' directories, and `NAME.log` of each daemon and switch.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The value of `POLLUX_HOST_DIR` on a host.
+    #[must_use]
+    pub fn host_dir(&self, host: usize) -> PathBuf {
+        self.directory.join(Self::host_name(host).0)
+    }
+
+    /// Leaves the directory in place when the cluster is dropped. A panic does so too.
+    pub fn keep_directory(&self) {
+        if let Some(mut pipe) = self.watchdog.stdin.as_ref() {
+            let _ = pipe.write_all(b"keep");
+        }
+    }
+
+    /// `pollux` without arguments, as a process of `host`.
+    #[must_use]
+    pub fn command(&self, host: usize) -> Command {
+        self.command_in(&self.host_dir(host), &self.hosts[host].prefix)
+    }
+
+    fn command_in(&self, host_dir: &Path, prefix: &[String]) -> Command {
+        let mut command = prefixed(prefix, &self.pollux);
+        command.env(MARKER, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT);
+        command.env("POLLUX_RUN_DIR", host_dir.with_extension("run")).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs `pollux ARGS` on a host and returns its standard output. The error includes its standard error.
+    pub fn run(&self, host: usize, args: &[&str]) -> Result<String> {
+        let output = self.command(host).args(args).output().context("cannot start pollux")?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot run `pollux {}`: {}", args.join(" "), errors.trim());
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// The client for a host's daemon.
+    #[must_use]
+    pub fn client(&self, host: usize) -> Client {
+        Client { host_dir: self.host_dir(host) }
+    }
+
+    /// The replica of workload `name` on a host, reached without the daemon.
+    #[must_use]
+    pub fn replica(&self, host: usize, name: &str) -> Workload {
+        Workload::at(&paths::socket(&paths::host_run_dir(&self.host_dir(host)), name, paths::REPLICA))
+    }
+
+    /// Starts a switch that belongs to no host. `ports` are values of `--publish`, such as `127.0.0.1:0:6379`.
+    ///
+    /// Returns the value for `--net`, and the host address of each port.
+    pub fn start_switch(&self, ports: &[&str]) -> Result<(String, Vec<SocketAddr>)> {
+        let mut directories = (1..).map(|number| self.directory.join(format!("switch{number}")));
+        let directory = directories.find(|path| !path.exists()).context("cannot name the switch")?;
+        fs::create_dir(&directory)?;
+        let address = format!("unix:{}", directory.join("net.sock").display());
+        let mut command = self.command_in(&directory, &[]);
+        command.args(["serve", "switch", "--listen", &address]);
+        command.args(ports.iter().flat_map(|port| ["--publish", port]));
+        let endpoint = Endpoint::new(&paths::socket(&directory.with_extension("run"), "net", paths::SWITCH));
+        let status = self.serve(command, &directory, || endpoint.switch_status().ok())?;
+        Ok((format!("switch={address}"), status.published))
+    }
+
+    /// Starts the daemon of a host that is down, and waits until it responds.
+    pub fn restart_host(&self, host: usize) -> Result<()> {
+        let mut command = self.command(host);
+        command.args(["serve", "daemon"]);
+        self.serve(command, &self.host_dir(host), || self.client(host).daemon().list().ok().map(drop))
+    }
+
+    fn serve<T>(&self, mut command: Command, directory: &Path, ready: impl Fn() -> Option<T>) -> Result<T> {
+        let path = directory.with_extension("log");
+        let log = File::options().create(true).append(true).open(&path)?;
+        let mut child = command.stdout(log.try_clone()?).stderr(log).process_group(0).spawn()?;
+        let result = wait_until(START_TIMEOUT, || match child.try_wait()? {
+            Some(status) => bail!("{status}"),
+            None => Ok(ready()),
+        });
+        let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        children.push(child);
+        let log = || fs::read_to_string(&path).unwrap_or_default();
+        result.with_context(|| format!("cannot start {}: {}", directory.display(), log().trim()))
+    }
+
+    /// Sends `signal` to every process of a host: its daemon, its replicas and their children.
+    ///
+    /// Waits up to 90 s until they have exited, unless the signal is SIGSTOP or SIGCONT. Returns the time of the first
+    /// signal in nanoseconds of the monotonic clock, which is that of a replica's timeline.
+    pub fn signal_host(&self, host: usize, signal: Signal) -> Result<u64> {
+        let (mut signalled, mut first_ns) = (BTreeSet::new(), None);
+        let exited = wait_until(EXIT_TIMEOUT, || {
+            // The daemon may start a replica between the scan and its signal.
+            let new: Vec<_> = self.processes(host).difference(&signalled).copied().collect();
+            let first_ns = *first_ns.get_or_insert(pollux_io::clock::now().0);
+            new.iter().filter_map(|pid| Pid::from_raw(*pid)).for_each(|pid| _ = kill_process(pid, signal));
+            signalled.extend(&new);
+            let is_done = [Signal::STOP, Signal::CONT].contains(&signal)
+                || signalled.iter().all(|pid| parent_if_alive(*pid).is_none());
+            Ok((new.is_empty() && is_done).then_some(first_ns))
+        });
+        exited.with_context(|| {
+            format!("cannot stop the processes {:?} of host{}", self.processes(host), host + 1)
+        })
+    }
+
+    /// The ids of a host's live processes.
+    #[must_use]
+    pub fn processes(&self, host: usize) -> BTreeSet<i32> {
+        let entry = format!("{MARKER}={}", self.host_dir(host).display());
+        let is_marked = |pid: i32| {
+            let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+            environment.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
+        };
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        // A native workload's runner has an empty environment.
+        pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent)))
+            .collect()
+    }
+
+    /// Waits up to 300 s until a daemon reports `name` as protected, and both of the replicas that it names confirm that.
+    pub fn wait_protected(&self, name: &str) -> Result<WorkloadInfo> {
+        let mut cause = "no daemon responds".to_owned();
+        let protected = wait_until(PROTECT_TIMEOUT, || {
+            let mut lists = (0..self.hosts.len()).filter_map(|host| self.client(host).daemon().list().ok());
+            let Some(list) = lists.next() else { return Ok(None) };
+            let info = list.into_iter().find(|info| info.name == name).context("no such workload")?;
+            cause.clone_from(&info.diagnosis.cause);
+            // The store lags behind a failure.
+            let generation = |host: &Option<HostName>, role| {
+                let status = self.replica(self.host_index(host.as_ref()).ok()?, name).status().ok()?;
+                (status.role == role).then_some(status.generation)
+            };
+            let is_protected = info.diagnosis.state == State::Protected
+                && generation(&info.primary, Role::Primary)
+                    .is_some_and(|primary| generation(&info.backup, Role::Backup) == Some(primary));
+            Ok(is_protected.then_some(info))
+        });
+        protected.with_context(|| format!("cannot wait for {name} to be protected ({cause})"))
+    }
+}
+
+/// The parent of a process, unless all its threads have exited and so released its locks and sockets.
+fn parent_if_alive(pid: i32) -> Option<i32> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // proc_pid_stat(5), from field 3 on: state, ppid, and num_threads as field 20.
+    let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+    let has_exited = matches!(*fields.first()?, "Z" | "X") && matches!(*fields.get(17)?, "0" | "1");
+    fields.get(1)?.parse().ok().filter(|_| !has_exited)
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.keep_directory();
+            eprintln!("the cluster's logs are in {}", self.directory.display());
+        }
+        // `wait` closes the pipe first.
+        let _ = self.watchdog.wait();
+        for child in self.children.get_mut().unwrap_or_else(PoisonError::into_inner) {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    /// A cluster without daemons, whose `pollux` leaves an orphan that has a child with an empty environment.
+    fn cluster_of_orphans(scripts: &Path) -> LocalCluster {
+        let script = scripts.join("pollux");
+        fs::write(&script, "#!/bin/sh\n(env -i sleep 20; :) >/dev/null 2>&1 &\n").unwrap();
+        fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+        let mut cluster = LocalCluster::start(&script, 0).unwrap();
+        cluster.hosts = vec![HostOptions { prefix: vec!["sh".into()], address: String::new() }; 2];
+        for host in 0..2 {
+            cluster.run(host, &[]).unwrap();
+            wait_until(START_TIMEOUT, || Ok((cluster.processes(host).len() == 2).then_some(()))).unwrap();
+        }
+        cluster
+    }
+
+    #[test]
+    fn a_signal_reaches_the_orphans_of_one_host_and_the_watchdog_removes_the_rest() {
+        let scripts = tempfile::tempdir().unwrap();
+        let cluster = cluster_of_orphans(scripts.path());
+        let (first, second) = (cluster.processes(0), cluster.processes(1));
+        cluster.signal_host(0, Signal::TERM).unwrap();
+        assert!(first.iter().all(|pid| parent_if_alive(*pid).is_none()));
+        assert_eq!(cluster.processes(1), second);
+        let orphan = second.iter().find_map(|pid| parent_if_alive(*pid).filter(|of| second.contains(of)));
+        let directory = cluster.directory().to_owned();
+        drop(cluster);
+        wait_until(START_TIMEOUT, || Ok(parent_if_alive(orphan.unwrap()).is_none().then_some(()))).unwrap();
+        assert!(!directory.exists());
+    }
+}

@@ -1,0 +1,169 @@
+//! `pollux demo`: a service on a cluster of three hosts, which are killed and shut down in turn.
+//!
+//! One client counts through a single TCP connection, and another writes to the disk. At the end the demo checks every
+//! reply and reads every acknowledged write back.
+
+mod clients;
+mod history;
+mod redis;
+mod table;
+mod tiny;
+
+use crate::cluster::{LocalCluster, Signal};
+use crate::guest_files::{GuestFiles, GuestSource, VOLUME_AT, VOLUME_BYTES};
+use crate::processes::{binary, wait_until};
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use clients::Clients;
+use history::{Failover, Verdict};
+use pollux_api::{ByteSize, Interval, ReplicaStatus, describe};
+use pollux_image::ImageError;
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The workload's name.
+const NAME: &str = "demo";
+/// The built-in guest.
+const TINY_ELF: &[u8] = include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/tiny/tiny.elf"));
+const TINY_DISK_BYTES: u64 = 8 << 20;
+
+/// The flags of `pollux demo`.
+#[derive(Args, Clone, Debug)]
+pub struct DemoArgs {
+    /// Run redis in a Debian RISC-V VM instead of natively
+    #[arg(long)]
+    vm: bool,
+    /// Run the small built-in guest, which needs no download
+    #[arg(long, conflicts_with_all = ["vm", "kernel"])]
+    built_in: bool,
+    /// Fail if Debian's redis is not available, instead of running the built-in guest
+    #[arg(long, conflicts_with = "built_in")]
+    no_fallback: bool,
+    /// How often the primary's host is killed or shut down
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    failovers: u32,
+    /// How long the clients work before each failover, and after the last
+    #[arg(long, default_value = "2s", value_name = "DURATION")]
+    interval: Interval,
+    #[command(flatten)]
+    source: GuestSource,
+    /// Keep the cluster's directory with its logs and disks
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Runs the demo and prints its result, as one JSON object if `json` is set. Returns whether all checks have passed.
+pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
+    let guest = choose_guest(args)?;
+    let cluster = LocalCluster::start(&binary()?, 3)?;
+    print_step("started a cluster of host1, host2 and host3 on this machine");
+    let result = fail_hosts(args, &guest, &cluster);
+    if args.keep || !result.as_ref().is_ok_and(|verdict| verdict.faults.is_empty()) {
+        cluster.keep_directory();
+        print_step(&format!("the logs of all processes are in {}", cluster.directory().display()));
+    }
+    let verdict = result?;
+    let text = if json { serde_json::to_string(&verdict)? + "\n" } else { table::render(&verdict) };
+    std::io::stdout().write_all(text.as_bytes())?;
+    Ok(verdict.faults.is_empty())
+}
+
+fn choose_guest(args: &DemoArgs) -> Result<GuestFiles> {
+    let debian = if args.built_in {
+        return Ok(GuestFiles::tiny());
+    } else if args.vm || args.source.kernel.is_some() {
+        GuestFiles::debian(&args.source, print_step)
+    } else {
+        GuestFiles::native(&args.source, print_step)
+    };
+    match debian {
+        Err(error) if !args.no_fallback && !matches!(error.downcast_ref(), Some(ImageError::Interrupted)) => {
+            print_step(&describe(&error));
+            print_step("falling back to the built-in guest, a RISC-V VM with a counter over UDP and a disk");
+            Ok(GuestFiles::tiny())
+        }
+        other => other,
+    }
+}
+
+/// The flags of `pollux run` that describe the machine. Creates the built-in guest's files in `directory`.
+fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
+    let text = |path: &Path| path.display().to_string();
+    if let Some((rootfs, command)) = &guest.program {
+        let volume = format!("{}:{VOLUME_AT},size={}", text(&directory.join("data")), ByteSize(VOLUME_BYTES));
+        let flags = ["--rootfs", &text(rootfs), "--volume", &volume, "--"];
+        return Ok(flags.iter().chain(*command).map(ToString::to_string).collect());
+    }
+    let (Some(kernel), Some(disk)) = (&guest.kernel, &guest.disk) else {
+        let (kernel, disk) = (directory.join("tiny.elf"), directory.join("tiny.img"));
+        std::fs::write(&kernel, TINY_ELF)?;
+        std::fs::File::create(&disk)?.set_len(TINY_DISK_BYTES)?;
+        return Ok(vec!["--kernel".into(), text(&kernel), "--disk".into(), text(&disk)]);
+    };
+    let flags = ["--kernel", &text(kernel), "--disk", &text(disk), "--append", &guest.command_line];
+    let initrd = guest.initrd.iter().flat_map(|initrd| ["--initrd".into(), text(initrd)]);
+    Ok(flags.map(String::from).into_iter().chain(initrd).collect())
+}
+
+/// Starts the workload with one command, and the clients once it responds. Also returns how long that took.
+fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<(Clients, Duration)> {
+    let (net, published) = cluster.start_switch(&[guest.port])?;
+    let service = *published.first().context("cannot find the switch's published port")?;
+    let (memory, machine) = (args.source.memory.to_string(), machine_flags(guest, cluster.directory())?);
+    let mut command = vec!["run", "-d", "--name", NAME, "--memory", &memory, "--net", &net];
+    command.extend(machine.iter().map(String::as_str));
+    let quote =
+        |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
+    print_step(&format!("host1$ pollux {}", command.iter().map(quote).collect::<Vec<_>>().join(" ")));
+    let started = Instant::now();
+    cluster.run(0, &command)?;
+    let is_built_in = guest.kernel.is_none() && guest.program.is_none();
+    let responds = if is_built_in { tiny::responds } else { redis::responds };
+    wait_until(args.source.start_timeout.0, || Ok(responds(service).then_some(())))
+        .context("cannot reach the service")?;
+    let boot = started.elapsed();
+    print_step(&format!("the service responds at {service} after {:.1} s", boot.as_secs_f64()));
+    Ok((if is_built_in { tiny::start(service) } else { redis::start(service) }?, boot))
+}
+
+/// The hosts of the primary and the backup, and the primary's status.
+fn protected(cluster: &LocalCluster) -> Result<(usize, usize, ReplicaStatus)> {
+    let info = cluster.wait_protected(NAME)?;
+    let primary = cluster.host_index(info.primary.as_ref())?;
+    Ok((primary, cluster.host_index(info.backup.as_ref())?, cluster.replica(primary, NAME).status()?))
+}
+
+fn fail_hosts(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<Verdict> {
+    let (clients, boot) = start(args, guest, cluster)?;
+    let mut clients = clients.work(args.interval.0)?;
+    let first = protected(cluster)?.2;
+    let (mut failovers, mut digests_agreed) = (Vec::new(), 0);
+    let faults = [(Signal::KILL, "killed"), (Signal::TERM, "shut down")];
+    for (signal, verb) in faults.into_iter().cycle().take(args.failovers as usize) {
+        let (host, _, before) = protected(cluster)?;
+        digests_agreed += before.log.digests_agreed;
+        let killed_ns = cluster.signal_host(host, signal)?;
+        let (primary, backup, after) = protected(cluster)?;
+        let [name, primary, backup] = [host, primary, backup].map(LocalCluster::host_name);
+        ensure!(
+            after.timeline.live_ns > killed_ns,
+            "cannot fail over: the workload has restarted on {primary}"
+        );
+        let failover = Failover::new(&format!("{name} {verb}"), killed_ns, &after);
+        let seconds = failover.protected_ms / 1e3;
+        print_step(&format!(
+            "{name} {verb}: {primary} took over, protected by {backup} after {seconds:.1} s"
+        ));
+        failovers.push(failover);
+        cluster.restart_host(host)?;
+        clients = clients.work(args.interval.0)?;
+    }
+    print_step("stopping the clients and reading every acknowledged write back");
+    let verdict = Verdict::new(&clients.finish()?, failovers).with_primary(&first);
+    Ok(Verdict { boot_s: boot.as_secs_f64(), digests_agreed, ..verdict })
+}
+
+fn print_step(text: &str) {
+    let _ = writeln!(std::io::stderr(), "demo: {text}");
+}

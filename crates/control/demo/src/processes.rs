@@ -1,0 +1,113 @@
+//! Starts `pollux` processes, each with a run directory and a log file, and waits until they are ready.
+
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::{ReplicaStatus, Workload, paths};
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a helper process may take to be ready.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The variable that tells a `pollux` with whom it has to end: the process that has started it.
+pub const PARENT: &str = "POLLUX_PARENT";
+
+/// The `pollux` binary to start. `pollux-lab` sets it; unset, it is the running executable.
+pub static BINARY: OnceLock<PathBuf> = OnceLock::new();
+
+/// The path of the `pollux` binary: see [`BINARY`].
+pub fn binary() -> Result<PathBuf> {
+    BINARY.get().cloned().map_or_else(std::env::current_exe, Ok).context("cannot find the pollux binary")
+}
+
+/// Has a `pollux` end with this process, even if this one is killed. The kernel ends it with the *thread* that starts it:
+/// only the main one lives as long as the process, so that children of others are left as they are.
+pub fn end_with_us(command: &mut Command) {
+    if std::thread::current().name() == Some("main") {
+        command.env(PARENT, std::process::id().to_string());
+    }
+}
+
+/// A free loopback address that no recent call has returned: the kernel may offer a port again before it is in use.
+pub fn free() -> Result<String> {
+    const REMEMBERED: usize = 512;
+    static GIVEN: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
+    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    for _ in 0..REMEMBERED {
+        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        if !given.contains(&address) {
+            given.push_front(address);
+            given.truncate(REMEMBERED);
+            return Ok(address.to_string());
+        }
+    }
+    bail!("this host has no free port")
+}
+
+/// The replica whose socket is `INSTANCE.sock` in `directory`.
+pub fn replica(directory: &Path, instance: &str) -> Workload {
+    Workload::at(&paths::socket(directory, instance, paths::REPLICA))
+}
+
+/// The status of [`replica`].
+pub fn status_of(directory: &Path, instance: &str) -> Result<ReplicaStatus> {
+    Ok(replica(directory, instance).status()?)
+}
+
+/// `pollux` without arguments, behind `prefix` (such as `ip netns exec NAME`). Its output is appended to `NAME.log`.
+pub fn command(directory: &Path, name: &str, prefix: &[String]) -> Result<Command> {
+    let log = File::options().create(true).append(true).open(directory.join(format!("{name}.log")))?;
+    let mut command = prefixed(prefix, &binary()?);
+    end_with_us(&mut command);
+    command.env("POLLUX_RUN_DIR", directory).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    Ok(command)
+}
+
+pub(crate) fn prefixed(prefix: &[String], program: &Path) -> Command {
+    let [first, args @ ..] = prefix else { return Command::new(program) };
+    let mut command = Command::new(first);
+    command.args(args).arg(program);
+    command
+}
+
+/// Starts [`command`] with the arguments that `build` adds.
+pub fn spawn(directory: &Path, name: &str, build: impl FnOnce(&mut Command)) -> Result<Child> {
+    let mut command = command(directory, name, &[])?;
+    build(&mut command);
+    command.spawn().with_context(|| format!("cannot start the {name}"))
+}
+
+/// Polls `ready` until it returns a value or an error. Fails after `timeout`.
+pub fn wait_until<T>(timeout: Duration, mut ready: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let start = Instant::now();
+    loop {
+        if let Some(value) = ready()? {
+            return Ok(value);
+        }
+        ensure!(start.elapsed() < timeout, "timed out after {timeout:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Polls `ready` until it returns a value. Fails if `child` exits, and kills it after 20 s.
+pub fn wait_for<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -> Option<T>) -> Result<T> {
+    let result = wait_until(START_TIMEOUT, || match (ready(), child.borrow_mut().try_wait()?) {
+        (None, Some(status)) => bail!("it has exited ({status})"),
+        (value, _) => Ok(value),
+    });
+    result.inspect_err(|_| _ = child.borrow_mut().kill()).with_context(|| format!("cannot start {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_two_hosts_are_given_one_address() {
+        let all: std::collections::BTreeSet<_> = (0..400).map(|_| super::free().expect("a port")).collect();
+        assert_eq!(all.len(), 400);
+    }
+}

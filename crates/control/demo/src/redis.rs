@@ -1,0 +1,52 @@
+//! A connection to redis, as the clients of `demo` and `chaos` have it.
+
+use anyhow::{Context, Result, bail, ensure};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+/// One connection to redis, RESP over TCP.
+pub struct Connection {
+    reader: BufReader<TcpStream>,
+    queued: String,
+}
+
+impl Connection {
+    /// Connects; no answer may take longer than `timeout`.
+    pub fn open(address: SocketAddr, timeout: Duration) -> Result<Self> {
+        let stream = TcpStream::connect_timeout(&address, timeout)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Self { reader: BufReader::new(stream), queued: String::new() })
+    }
+
+    /// Sends one command and waits for its reply: the integer, the string, or `None` for nil.
+    pub fn call(&mut self, command: &[&str]) -> Result<Option<String>> {
+        self.queue(command);
+        self.receive().with_context(|| format!("{command:?}"))
+    }
+
+    /// Queues one command. Its reply comes after those of the commands before it.
+    pub fn queue(&mut self, command: &[&str]) {
+        self.queued += &format!("*{}\r\n", command.len());
+        self.queued.extend(command.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())));
+    }
+
+    /// Sends the queued commands in one write, and waits for the next reply.
+    pub fn receive(&mut self) -> Result<Option<String>> {
+        self.reader.get_mut().write_all(std::mem::take(&mut self.queued).as_bytes())?;
+        let line = self.line()?;
+        match line.split_at_checked(1) {
+            Some(("+" | ":", text)) => Ok(Some(text.into())),
+            Some(("$", "-1")) => Ok(None),
+            Some(("$", _)) => Ok(Some(self.line()?)),
+            _ => bail!("redis answered {line:?}"),
+        }
+    }
+
+    fn line(&mut self) -> Result<String> {
+        let mut line = String::new();
+        ensure!(self.reader.read_line(&mut line)? > 0, "the connection was closed");
+        Ok(line.trim_end().into())
+    }
+}

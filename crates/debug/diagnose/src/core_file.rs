@@ -1,0 +1,194 @@
+//! A guest's kernel as files that other tools read: its symbols for gdb, all of its memory as a core file.
+//!
+//! Source: System V ABI, "Object Files"; Linux, `fs/proc/vmcore.c` and `include/linux/elfcore.h` (the notes).
+
+use anyhow::{Context, Result, ensure};
+use object::elf;
+use object::endian::Endianness;
+use object::write::elf::{FileHeader, ProgramHeader, SectionHeader, Sym, Writer};
+use pollux_observer::{Kernel, Look, Registers};
+use rustix::fs::{AtFlags, CWD, unlinkat};
+use std::fs::{File, OpenOptions};
+use std::io::{Seek, SeekFrom, Write};
+use std::path::Path;
+
+/// Bytes of memory that are read and written at once.
+const PART_BYTES: usize = 256 << 10;
+const PAGE_BYTES: u64 = 4096;
+/// `struct elf_prstatus`: bytes of it all, where the process's number stands, and where the registers do.
+const STATUS: (usize, usize, usize) = (376, 32, 112);
+/// `user_regs_struct`.
+const REGISTERS: [&str; 32] = [
+    "pc", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6",
+    "a7", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
+];
+
+/// A file that was not there.
+fn create(path: &Path) -> Result<File> {
+    let file = OpenOptions::new().write(true).create_new(true).open(path);
+    file.with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn header(e_type: elf::FileType) -> FileHeader {
+    FileHeader {
+        os_abi: elf::ELFOSABI_SYSV,
+        abi_version: 0,
+        e_type,
+        e_machine: elf::EM_RISCV,
+        e_entry: 0,
+        e_flags: elf::FileFlags(0),
+    }
+}
+
+/// Writes an executable without contents that has the kernel's symbols where they are.
+pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
+    let symbols: Vec<(char, String, u64)> =
+        kernel.symbols().filter(|(_, name, _)| !name.is_empty()).collect();
+    let (Some(first), Some(last)) = (symbols.first(), symbols.last()) else { return Ok(()) };
+    let (start, end) = (first.2 & !(PAGE_BYTES - 1), last.2.saturating_add(PAGE_BYTES));
+    let mut bytes = Vec::new();
+    let mut writer = Writer::new(Endianness::Little, true, &mut bytes);
+    writer.reserve_file_header();
+    writer.reserve_null_section_index();
+    let text_name = writer.add_section_name(b".text");
+    let text = writer.reserve_section_index();
+    let names: Vec<_> = symbols.iter().map(|(_, name, _)| writer.add_string(name.as_bytes())).collect();
+    writer.reserve_null_symbol_index();
+    for _ in &symbols {
+        writer.reserve_symbol_index(Some(text));
+    }
+    writer.reserve_symtab_section_index();
+    writer.reserve_strtab_section_index();
+    writer.reserve_shstrtab_section_index();
+    writer.reserve_symtab();
+    writer.reserve_strtab()?;
+    writer.reserve_shstrtab()?;
+    writer.reserve_section_headers();
+    writer.write_file_header(&header(elf::ET_EXEC))?;
+    writer.write_null_symbol();
+    let ends = symbols.iter().skip(1).map(|(_, _, addr)| *addr).chain([end]);
+    for (((kind, _, addr), name), next) in symbols.iter().zip(names).zip(ends) {
+        let kind = if kind.eq_ignore_ascii_case(&'t') { elf::STT_FUNC } else { elf::STT_OBJECT };
+        let st_name = writer.string_offset(Some(name));
+        writer.write_symbol(&Sym {
+            section: Some(text.0),
+            st_name,
+            st_info: elf::SymbolInfo::new(elf::STB_GLOBAL, kind),
+            st_other: elf::SymbolOther(0),
+            st_shndx: elf::SymbolSection(0),
+            st_value: *addr,
+            st_size: next.saturating_sub(*addr),
+        });
+    }
+    writer.write_strtab();
+    writer.write_shstrtab();
+    writer.write_null_section_header();
+    let sh_name = writer.section_name_offset(Some(text_name));
+    writer.write_section_header(&SectionHeader {
+        sh_name,
+        sh_type: elf::SHT_NOBITS,
+        sh_flags: elf::SHF_ALLOC | elf::SHF_EXECINSTR,
+        sh_addr: start,
+        sh_offset: 0,
+        sh_size: end.saturating_sub(start),
+        sh_link: 0,
+        sh_info: 0,
+        sh_addralign: PAGE_BYTES,
+        sh_entsize: 0,
+    });
+    writer.write_symtab_section_header(1);
+    writer.write_strtab_section_header();
+    writer.write_shstrtab_section_header();
+    create(path)?.write_all(&bytes).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Appends a note.
+fn note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
+    let name = [name.as_bytes(), &[0]].concat();
+    for word in [name.len() as u32, content.len() as u32, kind] {
+        notes.extend_from_slice(&word.to_le_bytes());
+    }
+    for part in [&name[..], content] {
+        notes.extend_from_slice(part);
+        notes.resize(notes.len().next_multiple_of(4), 0);
+    }
+}
+
+fn status(hart: usize, registers: &Registers) -> Vec<u8> {
+    let (len, pid, first) = STATUS;
+    let mut status = vec![0; len];
+    status[pid..pid + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
+    for (name, to) in REGISTERS.iter().zip(status[first..].chunks_exact_mut(8)) {
+        to.copy_from_slice(&registers.get(name).unwrap_or(0).to_le_bytes());
+    }
+    status
+}
+
+/// Writes all of memory as a core file, as `/proc/vmcore` is one. What is zero takes no room.
+pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
+    let look = kernel.look();
+    let memory = look.memory();
+    let mut notes = Vec::new();
+    for (hart, registers) in look.harts().iter().enumerate() {
+        note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &status(hart, registers));
+    }
+    note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
+    // Where the kernel sees a part of memory: virtual and physical address, and length.
+    let all = kernel.linear_address(memory.start).map(|addr| (addr, memory.start, memory.end - memory.start));
+    let bounds = kernel.find_symbol("_start").zip(kernel.find_symbol("_end"));
+    let image =
+        bounds.and_then(|(start, end)| Some((start, kernel.physical(start)?, end.checked_sub(start)?)));
+    let parts: Vec<(u64, u64, u64)> = all.into_iter().chain(image).collect();
+    ensure!(!parts.is_empty(), "this kernel does not say where it sees its memory");
+    let mut head = Vec::new();
+    let mut writer = Writer::new(Endianness::Little, true, &mut head);
+    writer.reserve_file_header();
+    writer.reserve_program_headers(parts.len() as u32 + 1);
+    let notes_at = writer.reserve(notes.len() as u64, 4);
+    let data_at = writer.reserved_len().next_multiple_of(PAGE_BYTES);
+    let segment = |p_type, p_offset, (p_vaddr, p_paddr, len), p_align| ProgramHeader {
+        p_type,
+        p_flags: elf::PF_R | elf::PF_W | elf::PF_X,
+        p_offset,
+        p_vaddr,
+        p_paddr,
+        p_filesz: len,
+        p_memsz: len,
+        p_align,
+    };
+    writer.write_file_header(&header(elf::ET_CORE))?;
+    writer.write_align_program_headers();
+    writer.write_program_header(&segment(elf::PT_NOTE, notes_at, (0, 0, notes.len() as u64), 4));
+    for part in parts {
+        let offset = data_at + part.1.saturating_sub(memory.start);
+        writer.write_program_header(&segment(elf::PT_LOAD, offset, part, PAGE_BYTES));
+    }
+    writer.write_align(4);
+    writer.write(&notes);
+    let mut file = create(path)?;
+    let written = write_memory(look, &mut file, &head, data_at);
+    if written.is_err() {
+        // What `std` would call for it has been given up.
+        let _ = unlinkat(CWD, path, AtFlags::empty());
+    }
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Writes what stands before memory, and all of that from `data_at` on.
+fn write_memory(look: &dyn Look, file: &mut File, head: &[u8], data_at: u64) -> Result<()> {
+    let memory = look.memory();
+    file.write_all(head)?;
+    let mut bytes = vec![0; PART_BYTES];
+    for from in memory.clone().step_by(PART_BYTES) {
+        let part = &mut bytes[..PART_BYTES.min((memory.end - from) as usize)];
+        ensure!(
+            look.read(from, part),
+            "memory at {from:#x} cannot be read any more: the machine has gone on"
+        );
+        if part.iter().any(|byte| *byte != 0) {
+            file.seek(SeekFrom::Start(data_at + from - memory.start))?;
+            file.write_all(part)?;
+        }
+    }
+    Ok(file.set_len(data_at + memory.end - memory.start)?)
+}

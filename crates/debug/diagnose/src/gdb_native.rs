@@ -1,0 +1,40 @@
+//! Attaches the host's gdb to the process of a native workload. `gdb.py` loads the guest program's symbols.
+
+use crate::unsupported;
+use anyhow::{Context, Result, ensure};
+use pollux_api::{Client, Error, ErrorCode, ReplicaStatus};
+use std::ffi::OsString;
+use std::process::Command;
+
+/// `status` is that of the workload's primary, and `args` are passed to gdb.
+pub(crate) fn attach(status: &ReplicaStatus, args: &[OsString], client: &Client) -> Result<u8> {
+    let cannot = format!("cannot attach gdb to {}", status.name);
+    let is_same = |local: ReplicaStatus| {
+        (local.pid, local.timeline.started_ns) == (status.pid, status.timeline.started_ns)
+    };
+    ensure!(
+        client.local_replicas()?.iter().any(|replica| replica.status().is_ok_and(is_same)),
+        unsupported(format!("{cannot}: its primary is on another host"))
+            .hint("run this command on the host that `pollux ls` shows")
+    );
+    ensure!(
+        !status.role.is_paired(),
+        Error::new(ErrorCode::WrongState, format!("{cannot}: the replicas would diverge"))
+            .hint(format!("run `pollux unprotect {}` first", status.name))
+    );
+    let pid = pollux_native::process_of(status.pid.into());
+    let pid = pid.with_context(|| format!("{cannot}: its guest process was not found"))?;
+    let directory = tempfile::tempdir().context("cannot create a directory for the program's symbols")?;
+    let script = directory.path().join("pollux.py");
+    let path = serde_json::to_string(directory.path())?;
+    let constants = format!("DIRECTORY, ROOT = {path}, {}\n", pollux_native::ROOT_PLACE);
+    std::fs::write(&script, constants + include_str!("gdb.py"))?;
+    // Ctrl-C is for gdb.
+    signal_hook::flag::register(signal_hook::consts::SIGINT, Default::default())?;
+    let exit = Command::new("gdb")
+        .args(["-q", "-iex", "set auto-load python-scripts off", "-p", &pid.to_string(), "-x"])
+        .arg(script)
+        .args(args)
+        .status();
+    Ok(u8::from(!exit.context("cannot start gdb")?.success()))
+}

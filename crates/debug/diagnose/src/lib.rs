@@ -1,0 +1,129 @@
+//! The commands that inspect a running guest (`pollux observe`, `pollux top`) and that debug recordings (`pollux debug`).
+//!
+//! Each command is a clap type and a function that returns the exit status of the process.
+#![forbid(unsafe_code)]
+
+mod core_file;
+mod gdb_native;
+mod gdb_server;
+mod last;
+mod observe;
+mod profile;
+mod remote;
+mod replay;
+mod timeline;
+mod top;
+mod top_view;
+mod views;
+mod watch;
+mod what_if;
+
+pub use observe::{ObserveArgs, observe};
+pub use top::{TopArgs, top};
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use pollux_api::spec::Engine;
+use pollux_api::{ByteSize, Client, Error, ErrorCode, Interval, Side, Workload};
+use pollux_replay::Timeline;
+use pollux_vmm::recording::{self, Log};
+use pollux_vmm::snapshot::SnapshotOptions;
+use std::path::{Path, PathBuf};
+
+/// The global flags of the command line.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub client: Client,
+    /// Prints JSON instead of text.
+    pub json: bool,
+    /// For the commands that copy a running VM.
+    pub snapshot: SnapshotOptions,
+}
+
+impl Options {
+    fn workload(&self, name: &str, backup: bool) -> Result<Workload, Error> {
+        let side = if backup { Side::Backup } else { Side::Primary };
+        Ok(Workload { side, ..self.client.workload(name)? })
+    }
+
+    /// The workload that `target` names, or `None` if it is a file. A running workload wins over a file of the same name.
+    fn target(&self, target: &Path, backup: bool) -> Result<Option<Workload>, Error> {
+        let Some(name) = target.to_str().filter(|name| !name.contains('/')) else { return Ok(None) };
+        let workload = self.workload(name, backup);
+        if !target.exists() {
+            return workload.map(Some);
+        }
+        Ok(workload.ok().filter(|workload| workload.status().is_ok()))
+    }
+}
+
+/// The subcommands of `pollux debug`, except `record`.
+#[derive(Subcommand, Debug)]
+pub enum DebugCommand {
+    /// Replay a recording and verify its state digests
+    Replay(replay::ReplayArgs),
+    /// Debug a recording, a snapshot or a running workload with gdb
+    Gdb(gdb_server::GdbArgs),
+    /// Find the last write to a memory address in a recording
+    LastWrite(last::WriteArgs),
+    /// Find the last call of a kernel function in a recording
+    LastCall(last::CallArgs),
+    /// Find the last start of a program in a recording
+    LastExec(last::ExecArgs),
+    /// Find the exit of a process or thread in a recording
+    LastExit(last::ExitArgs),
+    /// List the program starts, exits, kernel faults and I/O of a recording
+    Timeline(timeline::TimelineArgs),
+    /// Show where the guest of a recording spent its instructions
+    Profile(profile::ProfileArgs),
+    /// Try a console command on a copy of a VM, and compare it with an unchanged copy
+    WhatIf(what_if::WhatIfArgs),
+}
+
+/// Runs a subcommand of `pollux debug`.
+pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
+    let json = options.json;
+    match command {
+        DebugCommand::Replay(args) => replay::run(args, json),
+        DebugCommand::Gdb(args) => gdb_server::run(&args, options),
+        DebugCommand::LastWrite(args) => last::write(&args, json),
+        DebugCommand::LastCall(args) => last::call(&args, json),
+        DebugCommand::LastExec(args) => last::exec(&args, json),
+        DebugCommand::LastExit(args) => last::exit(&args, json),
+        DebugCommand::Timeline(args) => timeline::run(&args, json),
+        DebugCommand::Profile(args) => profile::run(&args, json),
+        DebugCommand::WhatIf(args) => what_if::run(&args, options),
+    }
+}
+
+/// A recording to move back and forth in.
+#[derive(Args, Debug)]
+struct RecordingArgs {
+    /// A recording, from `pollux debug record` or a history directory
+    recording: PathBuf,
+    /// Memory for intermediate snapshots, which speed up going backwards
+    #[arg(long, value_name = "SIZE", default_value = "2G")]
+    memory: ByteSize,
+    /// The execution engine [default: jit, where the host supports it]
+    #[arg(long)]
+    engine: Option<Engine>,
+}
+
+impl RecordingArgs {
+    /// Replays the recording up to the icount `at`, or to its end.
+    fn open_at(&self, at: Option<u64>) -> Result<Timeline<Log>> {
+        let mut timeline = recording::timeline(&self.recording, self.memory.0, self.engine)?;
+        recording::go_to(&mut timeline, at)?;
+        Ok(timeline)
+    }
+}
+
+fn nonzero_interval(text: &str) -> Result<Interval, String> {
+    let interval: Interval = text.parse()?;
+    if interval.0.is_zero() { Err("the interval must be longer than 0s".into()) } else { Ok(interval) }
+}
+
+/// The error for a flag or view that does not apply to its target.
+fn unsupported(message: impl Into<String>) -> Error {
+    Error::new(ErrorCode::Unsupported, message)
+}

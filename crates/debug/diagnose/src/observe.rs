@@ -1,0 +1,150 @@
+//! `pollux observe`: inspects the Linux kernel in a VM from outside. Nothing runs in the guest.
+//!
+//! The target is a running VM, a snapshot, or an instant of a recording. For the first two the process enters a sandbox
+//! before it parses guest memory; a replay needs more than the sandbox allows.
+
+use crate::remote::Live;
+use crate::views::{self, View};
+use crate::watch::{self, WatchArgs};
+use crate::{Options, unsupported};
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand};
+use pollux_api::spec::Engine;
+use pollux_api::{ReplicaStatus, Workload, paths};
+use pollux_machine::Freeze;
+use pollux_observer::{Facts, Frozen, Kernel, Known, Look};
+use pollux_vmm::inspect::Window;
+use pollux_vmm::recording;
+use pollux_vmm::sandbox::{self, Who};
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+const CACHE_BYTES_MAX: u64 = 1 << 20;
+
+/// The arguments of `pollux observe`.
+#[derive(Args, Debug)]
+pub struct ObserveArgs {
+    /// The name of a running VM, or the path of a snapshot or recording
+    target: PathBuf,
+    /// Inspect the backup, which does not slow the guest down
+    #[arg(long, global = true)]
+    backup: bool,
+    /// The instant of a recording to inspect [default: its end]
+    #[arg(long, value_name = "ICOUNT", global = true)]
+    at: Option<u64>,
+    /// The execution engine for a recording [default: jit, where the host supports it]
+    #[arg(long, global = true)]
+    engine: Option<Engine>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    #[command(flatten)]
+    View(View),
+    /// Check a running VM repeatedly, report crashes, hangs, intrusions and pressure, and react to them
+    Watch(WatchArgs),
+}
+
+/// Runs `pollux observe`.
+pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
+    let (path, json) = (&args.target, options.json);
+    let refuse = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
+    let workload = options.target(path, args.backup)?;
+    ensure!(workload.is_some() || !args.backup, refuse("--backup needs a running VM"));
+    let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
+    ensure!(
+        is_recording || args.at.is_none() && args.engine.is_none(),
+        refuse("--at and --engine need a recording")
+    );
+    match (args.command, workload) {
+        (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
+        (Command::Watch(_), None) => Err(refuse("`watch` needs a running VM").into()),
+        (Command::View(view), Some(workload)) => {
+            let (window, mut cache) = Cache::open_with_window(&workload)?;
+            let live = Live::new(window);
+            sandbox::enter(Who::Process, view.file())?;
+            let shown = show(&view, json, &live, &mut cache);
+            live.check().and(shown)
+        }
+        (Command::View(view), None) if is_recording => {
+            let mut timeline = recording::timeline(path, 0, args.engine)?;
+            recording::go_to(&mut timeline, args.at)?;
+            show(&view, json, &Frozen::new(timeline.machine()), &mut Cache::default())
+        }
+        (Command::View(view), None) => {
+            let mut machine = recording::machine_of(path)?;
+            machine.freeze();
+            sandbox::enter(Who::Process, view.file())?;
+            show(&view, json, &Frozen::new(&machine), &mut Cache::default())
+        }
+    }
+}
+
+/// The process ID and start time of a replica, and the reboots of its guest.
+type BootId = (u32, u64, u64);
+
+fn boot_id(status: &ReplicaStatus) -> BootId {
+    (status.pid, status.timeline.started_ns, status.machine.reboots)
+}
+
+/// The kernel's symbols and types from an earlier inspection, in `NAME.kernel` in the run directory. The guest controls them,
+/// so they are used only for the boot that they were read from.
+#[derive(Default)]
+struct Cache {
+    file: Option<(File, BootId)>,
+    known: Option<Known>,
+}
+
+impl Cache {
+    /// The cache is optional: without it an inspection is slower.
+    fn open_with_window(workload: &Workload) -> Result<(Window, Self)> {
+        let boot = boot_id(&workload.status()?);
+        let window = Window::open(workload)?;
+        // A failover or reboot in between would attribute the image to the wrong boot.
+        let is_same_boot = boot_id(&workload.status()?) == boot;
+        let cache = is_same_boot.then(|| Self::open(&workload.name, boot)).flatten();
+        Ok((window, cache.unwrap_or_default()))
+    }
+
+    fn open(name: &str, boot: BootId) -> Option<Self> {
+        let path = paths::create_run_dir().ok()?.join(format!("{name}.kernel"));
+        let mut options = File::options();
+        let mut file =
+            options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()?;
+        let mut text = Vec::new();
+        (&mut file).take(CACHE_BYTES_MAX).read_to_end(&mut text).ok()?;
+        // The sandbox forbids truncation, so the tail of a longer entry may follow.
+        let entry: Option<(BootId, Known)> =
+            serde_json::Deserializer::from_slice(&text).into_iter().next().and_then(Result::ok);
+        let known = entry.filter(|(cached, _)| *cached == boot).map(|(_, known)| known);
+        Some(Self { file: Some((file, boot)), known })
+    }
+
+    fn store(&mut self, known: &Known) {
+        if let Some((file, boot)) = &mut self.file
+            && let Ok(text) = serde_json::to_vec(&(boot, known))
+        {
+            let _ = file.seek(SeekFrom::Start(0)).and_then(|_| file.write_all(&text));
+        }
+    }
+}
+
+fn show(view: &View, json: bool, look: &dyn Look, cache: &mut Cache) -> Result<u8> {
+    let facts = cache.known.as_ref().and_then(|known| Facts::remember(known, look));
+    let kernel = match &facts {
+        Some(facts) => facts.at(look),
+        None => Kernel::open(look)?,
+    };
+    views::show(&kernel, view, json)?;
+    if kernel.is_whole() {
+        kernel.facts().news().iter().for_each(|known| cache.store(known));
+    }
+    for doubt in kernel.doubts() {
+        tracing::warn!("{doubt}");
+    }
+    Ok(0)
+}

@@ -1,0 +1,288 @@
+//! `pollux debug replay`: a recording, again, bit for bit, in this process.
+
+use crate::unsupported;
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use pollux_api::spec::Engine;
+use pollux_codec::logfile::LogEnd;
+use pollux_io::files::read_pieces;
+use pollux_io::outfile::{self, Content};
+use pollux_machine::{Build, Freeze, OwnMemory, Pieces, Restore};
+use pollux_native::NativeMachine;
+use pollux_replica::Divergence;
+use pollux_replica::replay::{Replay, Replayed, SLICE_STEPS};
+use pollux_riscv::Computer;
+use pollux_types::{Digest, Icount, Input, Output, Record, RecordBody};
+use pollux_vmm::recording::{Log, SNAPSHOT_BYTES_MAX, STARTS_FROM, first_bytes};
+use pollux_vmm::{engine, exit};
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Instant;
+
+#[derive(Args, Debug)]
+pub struct ReplayArgs {
+    /// A recording, from `pollux debug record` or a history directory
+    #[arg(value_name = "RECORDING")]
+    log: PathBuf,
+    /// Do not print the guest's console output
+    #[arg(long)]
+    quiet: bool,
+    /// Stop at this instant, after its inputs
+    #[arg(long, value_name = "ICOUNT")]
+    until: Option<u64>,
+    /// Write a snapshot of the final state
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<PathBuf>,
+    /// Start from this snapshot of the same recording
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// For testing: drop all caches after every N records, which must not change the result
+    #[arg(long, value_name = "N")]
+    cold: Option<u64>,
+    /// Also digest the state at this distance and print a hash of all digests, which is the same for every engine
+    #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
+    chain: Option<u64>,
+    /// For testing: flip one bit of RAM before the first record at or after ICOUNT
+    #[arg(long, value_name = "ICOUNT:ADDRESS")]
+    flip: Option<String>,
+    /// The execution engine of a VM [default: jit, where the host supports it]
+    #[arg(long)]
+    engine: Option<Engine>,
+    #[arg(skip)]
+    json: bool,
+}
+
+/// What a replay asks of a machine besides the contract.
+trait ReplayTarget: Restore + Freeze {
+    /// The computer whose caches can be dropped and whose memory can be damaged, if there is one.
+    fn computer(&mut self) -> Option<&mut Computer>;
+}
+
+impl ReplayTarget for Computer {
+    fn computer(&mut self) -> Option<&mut Computer> {
+        Some(self)
+    }
+}
+
+impl ReplayTarget for NativeMachine {
+    fn computer(&mut self) -> Option<&mut Computer> {
+        None
+    }
+}
+
+pub(crate) fn run(args: ReplayArgs, json: bool) -> Result<u8> {
+    let args = &ReplayArgs { json, ..args };
+    // What cannot be read is said by the replay itself.
+    let first = first_bytes(&args.log).unwrap_or_default();
+    if pollux_native::is_native(&first) { run_of::<NativeMachine>(args) } else { run_of::<Computer>(args) }
+}
+
+fn run_of<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
+    let begun = Instant::now();
+    let mut builder = M::builder(Box::new(OwnMemory));
+    let mut take = |piece: &[u8]| builder.push(piece).context(STARTS_FROM);
+    let mut log = Log::open(&args.log, |piece| if args.from.is_none() { take(piece) } else { Ok(()) })?;
+    if let Some(path) = &args.from {
+        read_pieces(path, "snapshot", SNAPSHOT_BYTES_MAX, take)?;
+    }
+    let mut machine = builder.finish().context(STARTS_FROM)?;
+    match machine.computer() {
+        Some(computer) => computer.set_engine(engine::choose(args.engine)?),
+        None => ensure!(
+            args.engine.is_none() && args.flip.is_none() && args.cold.is_none(),
+            unsupported(format!(
+                "cannot replay {}: --engine, --flip and --cold do not apply to a native workload",
+                args.log.display()
+            ))
+        ),
+    }
+    let start = machine.icount();
+    let mut replay = Replay::new(machine).in_slices(args.chain.unwrap_or(SLICE_STEPS));
+    let mut chain = Chain::default();
+    match play(args, &mut log, &mut replay, start, &mut chain)? {
+        Some(divergence) => {
+            tracing::error!(
+                "the replay differs from the recording at icount {}: {}",
+                divergence.icount,
+                divergence.what
+            );
+            if args.json {
+                println!(
+                    "{}",
+                    serde_json::json!({ "diverged": divergence.icount.0, "what": divergence.what.to_string() })
+                );
+            }
+            return Ok(exit::DIVERGED);
+        }
+        None => finish(args, &mut log, &mut replay, &chain, begun)?,
+    }
+    Ok(0)
+}
+
+fn play<M: ReplayTarget>(
+    args: &ReplayArgs,
+    log: &mut Log,
+    replay: &mut Replay<M>,
+    start: Icount,
+    chain: &mut Chain,
+) -> Result<Option<Divergence>> {
+    let mut flip = args.flip.as_deref().map(parse_flip).transpose()?;
+    let mut outputs = Vec::new();
+    let mut count = 0;
+    let mut skipped_to_start = args.from.is_none();
+    while let Some(record) = log.next_record()? {
+        // A snapshot of `--snapshot` is taken with every record of its instant applied.
+        if !skipped_to_start {
+            if record.icount <= start {
+                continue;
+            }
+            skipped_to_start = true;
+        }
+        if let Some(until) = args.until.map(Icount).filter(|&until| record.icount > until) {
+            return Ok(approach(args, replay, until, &record).err());
+        }
+        if let Some((_, addr)) = flip.take_if(|(at, _)| record.icount.0 >= *at)
+            && let Some(computer) = replay.machine().computer()
+        {
+            computer.flip_ram_bit(pollux_types::GuestAddr(addr), 0);
+        }
+        count += 1;
+        tracing::trace!(lsn = %record.lsn, icount = %record.icount, body = ?Brief(&record.body), "record");
+        if args.cold.is_some_and(|every| count % every.max(1) == 0)
+            && let Some(computer) = replay.machine().computer()
+        {
+            computer.clear_caches();
+        }
+        loop {
+            let replayed = replay.step(&record, &mut outputs);
+            show(args, &mut outputs);
+            match replayed {
+                Ok(Replayed::Running) if args.chain.is_some() => chain.add(&replay.machine().digest()),
+                Ok(Replayed::Running) => {}
+                Ok(Replayed::Applied) => break,
+                Ok(Replayed::Ended) => return Ok(None),
+                Err(divergence) => return Ok(Some(divergence)),
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Goes to an instant between two records.
+fn approach<M: ReplayTarget>(
+    args: &ReplayArgs,
+    replay: &mut Replay<M>,
+    until: Icount,
+    next: &Record,
+) -> Result<(), Divergence> {
+    let (mut outputs, mut is_there) = (Vec::new(), false);
+    while !is_there {
+        is_there = replay.approach(until, next, &mut outputs)?;
+        show(args, &mut outputs);
+    }
+    Ok(())
+}
+
+/// State digests, each hashed with all before it.
+#[derive(Default)]
+struct Chain {
+    count: u64,
+    hash: u64,
+}
+
+impl Chain {
+    fn add(&mut self, digest: &Digest) {
+        self.count += 1;
+        self.hash = (self.hash ^ condense(digest)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
+    }
+}
+
+/// A digest as one number.
+fn condense(digest: &Digest) -> u64 {
+    digest.harts.iter().chain(&digest.devices).fold(digest.ram, |all, h| all.rotate_left(7) ^ h)
+}
+
+/// A record without its payload.
+struct Brief<'a>(&'a RecordBody);
+
+impl std::fmt::Debug for Brief<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            RecordBody::Input(Input::Packet { slot, frame }) => {
+                write!(f, "Packet {slot} {} bytes", frame.len())
+            }
+            RecordBody::Input(Input::DiskDone { slot, request, .. }) => {
+                write!(f, "DiskDone {slot} {request}")
+            }
+            RecordBody::Digest(_) => write!(f, "Digest"),
+            other => other.fmt(f),
+        }
+    }
+}
+
+fn show(args: &ReplayArgs, outputs: &mut Vec<Output>) {
+    for output in outputs.drain(..) {
+        if let (Output::Console { bytes, .. }, false) = (output, args.quiet) {
+            let mut out = std::io::stdout().lock();
+            let _ = out.write_all(&bytes).and_then(|()| out.flush());
+        }
+    }
+}
+
+fn finish<M: ReplayTarget>(
+    args: &ReplayArgs,
+    log: &mut Log,
+    replay: &mut Replay<M>,
+    chain: &Chain,
+    begun: Instant,
+) -> Result<()> {
+    if args.until.is_none() {
+        // The VM's end is a record, the file's a frame behind it.
+        while log.next_record()?.is_some() {}
+        if let LogEnd::Cut { good_bytes, torn_bytes } = log.end()? {
+            tracing::warn!(
+                good_bytes,
+                torn_bytes,
+                "the recording was cut off; everything before that has been replayed"
+            );
+        }
+    }
+    if let Some(path) = &args.snapshot {
+        let mut file = outfile::create(path, Content::Snapshot)?;
+        for piece in Pieces::of(replay.machine()) {
+            file.write_all(&piece).with_context(|| format!("cannot write {}", path.display()))?;
+        }
+    }
+    let (records, inputs, digests) = replay.counts();
+    let digest = replay.machine().digest();
+    let icount = replay.icount();
+    let seconds = begun.elapsed().as_secs_f64();
+    let state = condense(&digest);
+    if args.json {
+        println!(
+            "{}",
+            serde_json::json!({ "icount": icount.0, "records": records, "inputs": inputs, "digests_equal": digests,
+                "state": format!("{state:016x}"), "chained": chain.count, "chain": format!("{:016x}", chain.hash),
+                "seconds": seconds })
+        );
+    } else {
+        eprintln!(
+            "replayed {icount} steps in {seconds:.1} s: {records} records, {inputs} inputs, {digests} digests equal, final state {state:016x}"
+        );
+        if args.chain.is_some() {
+            eprintln!("{} intermediate digests with the hash {:016x}", chain.count, chain.hash);
+        }
+    }
+    Ok(())
+}
+
+fn parse_flip(text: &str) -> Result<(u64, u64)> {
+    let number = |s: &str| match s.strip_prefix("0x") {
+        Some(hex) => u64::from_str_radix(hex, 16).ok(),
+        None => s.parse().ok(),
+    };
+    let parsed = text.split_once(':').and_then(|(at, addr)| Some((number(at)?, number(addr)?)));
+    parsed.with_context(|| {
+        format!("cannot parse --flip {text:?}: expected ICOUNT:ADDRESS, such as 1000000:0x80200000")
+    })
+}

@@ -1,0 +1,267 @@
+//! The views of `pollux observe`, written as the tools write them that people know.
+
+use crate::core_file as core;
+use anyhow::{Context, Result};
+use clap::Subcommand;
+use pollux_api::Interval;
+use pollux_observer::detect::{Finding, Thresholds};
+use pollux_observer::file::File;
+use pollux_observer::log::Line;
+use pollux_observer::mapping::Mapping;
+use pollux_observer::module::Module;
+use pollux_observer::mount::Mount;
+use pollux_observer::process::Process;
+use pollux_observer::socket::Socket;
+use pollux_observer::system::{Pressure, System};
+use pollux_observer::{Kernel, Record, proc};
+use serde::Serialize;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum View {
+    /// List the processes
+    Ps,
+    /// Show load, memory, pressure and the processes with the most CPU time
+    Top,
+    /// Print the kernel log
+    Dmesg,
+    /// List the loaded kernel modules
+    Modules,
+    /// List the sockets and the processes that own them
+    Sockets,
+    /// List the mounted file systems
+    Mounts,
+    /// List the open files of a process
+    Files {
+        /// The process ID in the guest
+        pid: u32,
+    },
+    /// List the memory mappings of a process
+    Maps {
+        /// The process ID in the guest
+        pid: u32,
+    },
+    /// Print a file of /proc
+    CatProc {
+        #[arg(help = proc::FILES)]
+        file: String,
+    },
+    /// Check once for crashes, hangs, intrusions and pressure
+    Check {
+        /// How long a task may be blocked before it counts as hung
+        #[arg(long, value_name = "DURATION", default_value = "10s")]
+        hung: Interval,
+    },
+    /// Write the kernel's symbols to a file for gdb's `symbol-file`
+    Symbols {
+        /// The file to create
+        file: PathBuf,
+    },
+    /// Write the guest's memory to a core file for drgn and gdb
+    Core {
+        /// The file to create
+        file: PathBuf,
+    },
+    /// Print the kernel stack of each thread of a process
+    Stack {
+        /// The process ID in the guest
+        pid: u32,
+    },
+}
+
+impl View {
+    /// The file that it writes.
+    pub(crate) fn file(&self) -> Option<&Path> {
+        match self {
+            Self::Symbols { file } | Self::Core { file } => Some(file),
+            _ => None,
+        }
+    }
+}
+
+/// Processes that `top` shows.
+const TOP: usize = 20;
+
+/// A thread of a process, and where it stands.
+#[derive(Serialize)]
+struct Standing {
+    tid: u64,
+    name: String,
+    stack: Vec<String>,
+}
+
+/// Prints a view.
+pub(crate) fn show(kernel: &Kernel<'_>, view: &View, json: bool) -> Result<()> {
+    write(kernel, view, json, &mut io::BufWriter::new(io::stdout().lock()))
+}
+
+/// Writes a view.
+pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write) -> Result<()> {
+    let written = match view {
+        View::Ps => list(out, json, &kernel.processes(), PS_HEAD, ps_line),
+        View::Top => top(out, json, kernel),
+        View::Dmesg => list(out, json, &kernel.log(), "", log_line),
+        View::Modules => list(out, json, &kernel.modules(), MODULES_HEAD, module_line),
+        View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEAD, socket_line),
+        View::Mounts => list(out, json, &kernel.mounts(), "", mount_line),
+        View::CatProc { file } => {
+            let file = file.trim_start_matches("/proc/");
+            if let Some(Ok(pid)) = file.split('/').next().map(str::parse) {
+                process(kernel, pid)?;
+            }
+            let text = kernel.proc_file(file);
+            let text =
+                text.with_context(|| format!("cannot read /proc/{file}; supported are {}", proc::FILES))?;
+            list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
+        }
+        View::Check { hung } => {
+            let thresholds = Thresholds { hung_ns: hung.nanos(), ..Thresholds::default() };
+            let found = kernel.check(&thresholds);
+            if found.is_empty() && !json {
+                eprintln!("no findings at icount {}", kernel.icount());
+            }
+            list(out, json, &found, "", finding_lines)
+        }
+        View::Symbols { file } => return core::write_symbols(kernel, file),
+        View::Core { file } => return core::write_core(kernel, file),
+        View::Files { pid } => {
+            list(out, json, &kernel.files(&process(kernel, *pid)?), "   FD MODE     POSITION NAME", file_line)
+        }
+        View::Maps { pid } => list(out, json, &kernel.mappings(&process(kernel, *pid)?), "", mapping_line),
+        View::Stack { pid } => {
+            let threads = kernel.threads(&process(kernel, *pid)?);
+            let standing = |task: &Record<'_>| Standing {
+                tid: task.num("pid").unwrap_or(0),
+                name: task.text("comm").unwrap_or_default(),
+                stack: kernel.stack(task),
+            };
+            let threads: Vec<Standing> = threads.iter().map(standing).collect();
+            list(out, json, &threads, "", stack_lines)
+        }
+    };
+    match written.and_then(|()| out.flush()) {
+        // Who reads has seen enough: `… | head`.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write the output"),
+    }
+}
+
+fn process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
+    kernel.leader(pid).with_context(|| format!("the guest has no process {pid}; `ps` lists them"))
+}
+
+/// A line for each, or an object for each.
+fn list<T: Serialize>(
+    out: &mut impl Write,
+    json: bool,
+    items: &[T],
+    head: &str,
+    line: impl Fn(&T) -> String,
+) -> io::Result<()> {
+    if json {
+        serde_json::to_writer(&mut *out, items)?;
+        return writeln!(out);
+    }
+    if !head.is_empty() {
+        writeln!(out, "{head}")?;
+    }
+    items.iter().try_for_each(|item| writeln!(out, "{}", plain(&line(item))))
+}
+
+/// What a guest says must not move the terminal's cursor, or do worse.
+pub(crate) fn plain(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() && c != '\n' && c != '\t' { '\u{fffd}' } else { c }).collect()
+}
+
+const PS_HEAD: &str = "    UID     PID    PPID    VSZ KiB    RSS KiB TTY      STAT      TIME COMMAND";
+
+fn ps_line(process: &Process) -> String {
+    let Process { uid, pid, ppid, vsz_kib, rss_kib, stat, args, .. } = process;
+    let tty = process.tty.as_deref().unwrap_or("?");
+    let time = clock(process.cpu_ns);
+    format!("{uid:>7} {pid:>7} {ppid:>7} {vsz_kib:>10} {rss_kib:>10} {tty:<8} {stat:<4} {time:>9} {args}")
+}
+
+/// `1:02:03`, `2:03`.
+pub(crate) fn clock(ns: u64) -> String {
+    let seconds = ns / 1_000_000_000;
+    let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
+}
+
+fn top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> {
+    let system = kernel.system();
+    let mut processes = kernel.processes();
+    let count = processes.len();
+    processes.sort_by_key(|process| std::cmp::Reverse(process.cpu_ns));
+    processes.truncate(TOP);
+    if json {
+        let whole = serde_json::json!({ "system": system, "processes": processes });
+        return writeln!(out, "{whole}");
+    }
+    let System { hostname, release, load, memory_kib, free_kib, files_kib, .. } = &system;
+    writeln!(out, "{} (Linux {}), up {}", plain(hostname), plain(release), clock(system.up_ns))?;
+    writeln!(out, "load {:.2} {:.2} {:.2}, {count} processes", load[0], load[1], load[2])?;
+    let mib = |kib: &u64| kib / 1024;
+    writeln!(out, "memory {} MiB: free {}, files {}", mib(memory_kib), mib(free_kib), mib(files_kib))?;
+    for (name, pressure) in [("cpu", system.cpu), ("memory", system.memory), ("io", system.io)] {
+        if let Some(Pressure { some, full, .. }) = pressure {
+            let [ten, sixty, all] = some;
+            writeln!(
+                out,
+                "pressure {name:<6} some {ten:>6.2} {sixty:>6.2} {all:>6.2}  full {:>6.2} {:>6.2} {:>6.2}",
+                full[0], full[1], full[2]
+            )?;
+        }
+    }
+    writeln!(out)?;
+    list(out, false, &processes, PS_HEAD, ps_line)
+}
+
+fn log_line(line: &Line) -> String {
+    let (seconds, micros) = (line.time_ns / 1_000_000_000, line.time_ns / 1000 % 1_000_000);
+    let stamp = format!("[{seconds:>5}.{micros:06}] ");
+    line.text.lines().map(|text| format!("{stamp}{text}")).collect::<Vec<_>>().join("\n")
+}
+
+const MODULES_HEAD: &str = "Module                  Size  Used by";
+
+fn module_line(module: &Module) -> String {
+    format!("{:<19} {:>8}  {} {}", module.name, module.size, module.uses, module.used_by.join(","))
+}
+
+const SOCKETS_HEAD: &str = "Netid State      Recv-Q Send-Q                    Local Address:Port                     Peer Address:Port Process";
+
+fn socket_line(socket: &Socket) -> String {
+    let users: Vec<String> =
+        socket.users.iter().map(|user| format!("{}({}):{}", user.comm, user.pid, user.fd)).collect();
+    let Socket { kind, state, received, unsent, local, peer, .. } = socket;
+    format!("{kind:<5} {state:<10} {received:>6} {unsent:>6} {local:>37} {peer:>37} {}", users.join(" "))
+}
+
+fn mount_line(mount: &Mount) -> String {
+    format!("{} {} {} {}", mount.device, mount.path, mount.kind, mount.options)
+}
+
+fn file_line(file: &File) -> String {
+    format!("{:>5} {:<4} {:>12} {}", file.fd, file.mode, file.position, file.name)
+}
+
+fn mapping_line(mapping: &Mapping) -> String {
+    let Mapping { start, end, mode, offset, name } = mapping;
+    format!("{start:08x}-{end:08x} {mode} {offset:08x} {name}").trim_end().into()
+}
+
+pub(crate) fn finding_lines(finding: &Finding) -> String {
+    let pid = finding.pid.map_or(String::new(), |pid| format!(" (process {pid})"));
+    let evidence = finding.evidence.iter().map(|line| format!("\n  {line}")).collect::<String>();
+    let closer = finding.closer.iter().map(|closer| format!("\n  see also: {closer}")).collect::<String>();
+    format!("{}: {}{pid}{evidence}{closer}", finding.detector, finding.what)
+}
+
+fn stack_lines(thread: &Standing) -> String {
+    let place =
+        if thread.stack.is_empty() { "  in user mode, or gone".into() } else { thread.stack.join("\n  ") };
+    format!("{} {}:\n  {}", thread.tid, thread.name, place.trim_start())
+}

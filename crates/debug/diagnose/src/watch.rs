@@ -1,0 +1,431 @@
+//! `pollux observe watch`: checks a guest repeatedly, reports findings as they appear and disappear, and reacts to them.
+//!
+//! The main thread opens one inspection session per interval, a sandboxed thread parses the guest's memory, and a third
+//! thread runs the actions. A replica that disappears is waited for. The detectors are in `pollux_observer::detect`.
+
+use crate::remote::Live;
+use crate::views::{finding_lines, plain};
+use crate::{Options, nonzero_interval, unsupported};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::Args;
+use pollux_api::{Interval, ReplicaRequest, Request, Side, Workload, describe, spec};
+use pollux_observer::detect::watch::{Change, Watch};
+use pollux_observer::detect::{Finding, NAMES, Thresholds};
+use pollux_vmm::inspect::Window;
+use pollux_vmm::sandbox::{self, Who};
+use pollux_vmm::snapshot::{self, SnapshotOptions};
+use pollux_vmm::termination::Cancellation;
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::str::FromStr;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::time::{Duration, Instant};
+
+/// How long a command may take.
+const COMMAND_MAX: Duration = Duration::from_secs(60);
+/// The queue length for actions, and how soon one repeats for the same kind. The guest controls the rate of findings.
+const WAITING_MAX: usize = 16;
+const AGAIN: Duration = Duration::from_secs(60);
+/// The largest finding that fits into a pipe, so that a command which does not read cannot block the write.
+const JSON_BYTES_MAX: usize = 60_000;
+/// How often a webhook is tried, and how long it may take to answer.
+const TRIES: u32 = 4;
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Limits for the findings in the replica's status: characters of one, and bytes of all.
+const TOLD_CHARS: usize = 200;
+const TOLD_BYTES: usize = 3000;
+/// What matches every finding.
+const ANY: &str = "any";
+
+#[derive(Args, Debug)]
+pub(crate) struct WatchArgs {
+    /// The time between two checks [default: the workload's watch.interval, or 1s]
+    #[arg(long, value_name = "DURATION", value_parser = nonzero_interval)]
+    interval: Option<Interval>,
+    /// How long a task may be blocked before it counts as hung [default: watch.hung, or 10s]
+    #[arg(long, value_name = "DURATION")]
+    hung: Option<Interval>,
+    /// Report when tasks stall on memory, I/O or CPU for this share of the time [default: watch.pressure, or 50]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pressure: Option<u32>,
+    /// React to a finding; may be repeated. KIND is a finding's kind, its detector, or `any`. ACTION is exec:COMMAND,
+    /// webhook:http://…, record:DIR, snapshot:DIR, pause or stop [default: watch.on]
+    #[arg(long, value_name = "KIND=ACTION")]
+    on: Vec<Reaction>,
+    /// Exit after this many checks
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+}
+
+/// What is done when something is found.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Reaction {
+    kind: String,
+    action: Action,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Action {
+    Exec(String),
+    Webhook(String),
+    Snapshot(PathBuf),
+    Record(PathBuf),
+    Pause,
+    Stop,
+}
+
+impl FromStr for Reaction {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (kind, action) = text.split_once('=').ok_or("expected KIND=ACTION")?;
+        if kind != ANY && !NAMES.split(' ').any(|name| name == kind) {
+            return Err(format!("unknown kind {kind}; expected one of: {ANY} {NAMES}"));
+        }
+        let (verb, rest) = action.split_once(':').unwrap_or((action, ""));
+        let action = match verb {
+            "exec" if !rest.is_empty() => Action::Exec(rest.into()),
+            "webhook" if rest.starts_with("http://") => Action::Webhook(rest.into()),
+            "webhook" => {
+                return Err(
+                    "a webhook needs an http:// URL; for https use exec:'curl --json @- https://…'".into()
+                );
+            }
+            "snapshot" if !rest.is_empty() => Action::Snapshot(rest.into()),
+            "record" if !rest.is_empty() => Action::Record(rest.into()),
+            "pause" if rest.is_empty() => Action::Pause,
+            "stop" if rest.is_empty() => Action::Stop,
+            _ => {
+                return Err(
+                    "expected exec:COMMAND, webhook:http://…, record:DIR, snapshot:DIR, pause or stop".into(),
+                );
+            }
+        };
+        Ok(Self { kind: kind.into(), action })
+    }
+}
+
+impl Reaction {
+    fn is_for(&self, finding: &Finding) -> bool {
+        [ANY, finding.kind, finding.detector].contains(&self.kind.as_str())
+    }
+}
+
+/// The result of a check: the changes, and all current findings.
+type Seen = Result<(Vec<Change>, Vec<String>), String>;
+
+impl WatchArgs {
+    /// Fills in the flags that are not given from `table`, and returns the interval and the thresholds.
+    fn merge(&mut self, table: &spec::Watch) -> Result<(Duration, Thresholds)> {
+        if self.on.is_empty() {
+            let parse = |text: &String| {
+                text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"))
+            };
+            self.on = table.on.iter().map(parse).collect::<Result<_>>()?;
+        }
+        let default = Thresholds::default();
+        let thresholds = Thresholds {
+            hung_ns: self.hung.or(table.hung).map_or(default.hung_ns, Interval::nanos),
+            pressure: self.pressure.or(table.pressure).unwrap_or(default.pressure),
+        };
+        Ok((
+            self.interval.or(table.interval).map_or(Duration::from_secs(1), |interval| interval.0),
+            thresholds,
+        ))
+    }
+}
+
+pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -> Result<u8> {
+    let spec = workload.spec()?;
+    let settings = args.merge(&spec.watch.unwrap_or_default())?;
+    ensure!(
+        spec.history.is_some() || !args.on.iter().any(|on| matches!(on.action, Action::Record(_))),
+        unsupported(format!("cannot record the findings of {}: it keeps no history", workload.name))
+            .hint("start it with --history-dir")
+    );
+    let cancel = &Cancellation::on_signals()?;
+    let (work, queue) = sync_channel::<(Action, &'static str, String)>(WAITING_MAX);
+    // The scope lets queued actions finish, and lets an interrupted snapshot remove its directory.
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().name("act".into()).spawn_scoped(scope, move || {
+            for (action, kind, json) in queue.iter().take_while(|_| cancel.check().is_ok()) {
+                match act(&action, workload, (kind, &json), &options.snapshot, cancel) {
+                    Ok(()) => tracing::info!(kind, ?action, "done"),
+                    Err(error) => tracing::error!(kind, ?action, "{}", describe(&error)),
+                }
+            }
+        })?;
+        let mut actors = Actors { work, done: BTreeMap::new() };
+        let report = |change: &Change| tell(&args, (&workload.name, options.json), &mut actors, change);
+        check_repeatedly(workload, settings, args.count, cancel, report)
+    })
+}
+
+fn check_repeatedly(
+    workload: &Workload,
+    (every, thresholds): (Duration, Thresholds),
+    limit: Option<u64>,
+    cancel: &Cancellation,
+    mut report: impl FnMut(&Change) -> Result<()>,
+) -> Result<u8> {
+    // Only the first failure is fatal.
+    let first = Window::open(workload)?;
+    let (windows, given) = channel();
+    let (seen, looks) = channel();
+    std::thread::Builder::new()
+        .name("look inside".into())
+        .spawn(move || look_on(thresholds, &given, &seen))?;
+    let (mut next, mut count, mut fault) = (Some(first), 0, None);
+    while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
+        let begun = Instant::now();
+        let looked = match next.take().map_or_else(|| Window::open(workload), Ok) {
+            Err(error) => Err(error.message),
+            Ok(window) => {
+                windows.send(window).ok().context("the observer has failed")?;
+                looks.recv().context("the observer has failed")?
+            }
+        };
+        match looked {
+            Ok((changes, standing)) => {
+                fault = None;
+                // So that `pollux status` has them.
+                let _ = workload.call(ReplicaRequest::Findings { findings: standing });
+                changes.iter().try_for_each(&mut report)?;
+            }
+            // Logged once, because the replica may be gone for long.
+            Err(why) => {
+                if fault.as_ref() != Some(&why) {
+                    tracing::warn!(workload = workload.name, "{why}; retrying");
+                }
+                fault = Some(why);
+            }
+        }
+        count += 1;
+        while begun.elapsed() < every && cancel.check().is_ok() {
+            std::thread::sleep(every.saturating_sub(begun.elapsed()).min(LOOK_EVERY));
+        }
+    }
+    Ok(0)
+}
+
+/// Checks each session that it receives. The thread is sandboxed, because it parses guest memory.
+fn look_on(thresholds: Thresholds, windows: &Receiver<Window>, seen: &Sender<Seen>) {
+    let bounded = sandbox::enter(Who::Thread, None);
+    let mut watch = Watch::new(thresholds, None);
+    while let Ok(window) = windows.recv() {
+        let looked = bounded.as_ref().map_err(|error| describe(&error)).and_then(|()| {
+            let live = Live::new(window);
+            let changes = watch.look(&live);
+            // The session's error is the cause of the detector's.
+            live.check().map_err(|error| describe(&error))?;
+            Ok((changes.map_err(|error| error.to_string())?, standing(&watch)))
+        });
+        if seen.send(looked).is_err() {
+            return;
+        }
+    }
+}
+
+/// What is wrong now, as much of it as a status takes.
+fn standing(watch: &Watch) -> Vec<String> {
+    let mut left = TOLD_BYTES;
+    let told =
+        watch.standing().map(|finding| plain(&finding.what).chars().take(TOLD_CHARS).collect::<String>());
+    let fits = |text: &String| {
+        let bytes = serde_json::to_string(text).map_or(usize::MAX, |json| json.len() + 1);
+        left.checked_sub(bytes).map(|rest| left = rest).is_some()
+    };
+    told.take_while(fits).collect()
+}
+
+fn tell(args: &WatchArgs, (name, as_json): (&str, bool), actors: &mut Actors, change: &Change) -> Result<()> {
+    let (word, finding) = match change {
+        Change::Found(finding) => ("found", finding),
+        Change::Over(finding) => ("over", finding),
+    };
+    let json = |finding| serde_json::json!({ "event": word, "workload": name, "finding": finding });
+    let mut out = std::io::stdout().lock();
+    match (as_json, change) {
+        (true, _) => writeln!(out, "{}", json(finding))?,
+        (false, Change::Found(finding)) => writeln!(out, "{}", plain(&finding_lines(finding)))?,
+        (false, Change::Over(finding)) => writeln!(out, "over: {}", plain(&finding.what))?,
+    }
+    out.flush()?;
+    if matches!(change, Change::Found(_)) {
+        let mut text = json(finding).to_string();
+        if text.len() > JSON_BYTES_MAX {
+            text = json(&Finding { evidence: Vec::new(), ..finding.clone() }).to_string();
+        }
+        actors.hand(args, finding, &text);
+    }
+    Ok(())
+}
+
+/// The queue of the thread that runs the actions.
+struct Actors {
+    work: SyncSender<(Action, &'static str, String)>,
+    /// When each reaction was last begun for a kind.
+    done: BTreeMap<(usize, &'static str), Instant>,
+}
+
+impl Actors {
+    fn hand(&mut self, args: &WatchArgs, finding: &Finding, json: &str) {
+        for (index, reaction) in args.on.iter().enumerate().filter(|(_, reaction)| reaction.is_for(finding)) {
+            let (key, kind) = ((index, finding.kind), finding.kind);
+            if self.done.get(&key).is_some_and(|at| at.elapsed() < AGAIN) {
+                tracing::info!(kind, action = ?reaction.action, "skipped: the action ran for this kind within the last minute");
+                continue;
+            }
+            match self.work.try_send((reaction.action.clone(), kind, json.to_owned())) {
+                Ok(()) => drop(self.done.insert(key, Instant::now())),
+                Err(_) => {
+                    tracing::warn!(kind, action = ?reaction.action, "skipped: too many actions are queued")
+                }
+            }
+        }
+    }
+}
+
+fn act(
+    action: &Action,
+    workload: &Workload,
+    (kind, json): (&str, &str),
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<()> {
+    let name = &workload.name;
+    let path_in = |directory: &Path| -> Result<PathBuf> {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
+        std::fs::create_dir_all(directory)?;
+        Ok(directory.join(format!("{name}.{kind}.{now}")))
+    };
+    // These actions apply to the workload, also when its backup is watched.
+    let primary = Workload { side: Side::Primary, ..workload.clone() };
+    match action {
+        Action::Exec(command) => exec(command, name, kind, json),
+        Action::Webhook(url) => post(url, json),
+        Action::Record(directory) => record(workload, &path_in(directory)?, json),
+        Action::Snapshot(directory) => {
+            snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop)
+        }
+        Action::Pause => Ok(primary.call(ReplicaRequest::Pause { paused: true }).map(drop)?),
+        Action::Stop => {
+            // A backup that is reached without a daemon would only stop itself.
+            let role = primary.status()?.role;
+            ensure!(role.is_running(), "cannot stop {name}: this replica is {role}, not the primary");
+            // A crashed or hung guest would not react to the power button.
+            primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Interval::millis(0) })?;
+            Ok(())
+        }
+    }
+}
+
+/// Saves the current recording and the one before from being pruned.
+fn record(workload: &Workload, to: &Path, json: &str) -> Result<()> {
+    let spec = workload.spec()?;
+    let history = spec.history.with_context(|| format!("{} keeps no history", spec.name))?.dir;
+    let names = pollux_vmm::history::recordings(&history, &spec.name);
+    ensure!(!names.is_empty(), "there is no recording in {} yet", history.display());
+    std::fs::create_dir(to)?;
+    for name in names.iter().rev().take(2) {
+        let (from, to) = (history.join(name), to.join(name));
+        // A hard link also gets what is recorded later.
+        let kept = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
+        kept.with_context(|| format!("cannot keep {} as {}", from.display(), to.display()))?;
+    }
+    Ok(std::fs::write(to.join("finding.json"), json)?)
+}
+
+/// Runs a shell command with the finding on its standard input, for at most [`COMMAND_MAX`].
+fn exec(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).env("POLLUX_WORKLOAD", name).env("POLLUX_KIND", kind);
+    let mut child = shell.stdin(Stdio::piped()).spawn().context("cannot start sh")?;
+    if let Some(mut to) = child.stdin.take() {
+        // The command need not read its input.
+        let _ = to.write_all(format!("{input}\n").as_bytes());
+    }
+    let begun = Instant::now();
+    while begun.elapsed() < COMMAND_MAX {
+        if let Some(status) = child.try_wait()? {
+            ensure!(status.success(), "the command failed: {status}");
+            return Ok(());
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+    let _ = child.kill();
+    let _ = child.wait();
+    bail!("the command was killed after {} s", COMMAND_MAX.as_secs())
+}
+
+fn post(url: &str, json: &str) -> Result<()> {
+    let agent = ureq::Agent::config_builder().timeout_global(Some(ANSWER_MAX)).proxy(None).build();
+    let agent = ureq::Agent::from(agent);
+    let mut pause = Duration::from_secs(1);
+    let mut last = None;
+    for _ in 0..TRIES {
+        match agent.post(url).header("content-type", "application/json").send(json) {
+            Ok(_) => return Ok(()),
+            Err(error) => last = Some(error),
+        }
+        std::thread::sleep(pause);
+        pause *= 2;
+    }
+    Err(last.context("it was not tried")?).with_context(|| format!("{url} was tried {TRIES} times"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reactions_are_for_kinds_detectors_or_all_and_what_cannot_be_done_is_refused() {
+        let parse = |text: &str| text.parse::<Reaction>();
+        let finding = Finding { detector: "hang", kind: "hung-task", ..Finding::default() };
+        for (text, is_for) in [
+            ("hung-task=stop", true),
+            ("hang=exec:true", true),
+            ("any=snapshot:/x", true),
+            ("crash=stop", false),
+        ] {
+            assert_eq!(parse(text).expect("a reaction").is_for(&finding), is_for, "{text}");
+        }
+        for text in ["stop", "any=exec:", "any=reboot", "any=webhook:ftp://x", "any=webhook:https://x"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_command_hears_what_was_found_and_its_failure_is_told() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("heard");
+        let command = format!("cat > {}; test $POLLUX_KIND = panic", path.display());
+        exec(&command, "vm", "panic", "{\"a\":1}").expect("it ends well");
+        assert_eq!(std::fs::read_to_string(path).expect("written"), "{\"a\":1}\n");
+        assert!(exec(&command, "vm", "oops", "").is_err());
+    }
+
+    #[test]
+    fn a_webhook_is_told_in_json() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}/found", server.local_addr().expect("bound"));
+        let heard = std::thread::spawn(move || {
+            use std::io::Read;
+            let (mut stream, _) = server.accept().expect("a connection");
+            let mut text = Vec::new();
+            while !text.ends_with(b"{\"a\":1}") {
+                let mut byte = [0];
+                stream.read_exact(&mut byte).expect("more");
+                text.extend(byte);
+            }
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").expect("sent");
+            String::from_utf8(text).expect("text")
+        });
+        post(&url, "{\"a\":1}").expect("it is told");
+        let heard = heard.join().expect("no panic");
+        assert!(heard.starts_with("POST /found") && heard.contains("application/json"), "{heard}");
+    }
+}

@@ -1,0 +1,86 @@
+//! `bench builds`: builds of Pollux, or QEMU, run the same guest at the same time on one CPU.
+//!
+//! The kernel alternates between them every few milliseconds, so whatever slows the CPU slows them alike. The measure is
+//! the CPU time between the markers on the console.
+
+use super::console::listen;
+use super::guest::Guest;
+use super::series::Series;
+use super::system::{Processes, System, unprotected};
+use super::workload::BOOT;
+use super::{GuestArgs, Plan, say};
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::Args;
+use pollux_demo::processes::end_with_us;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+#[derive(Args, Clone, Debug)]
+pub struct BuildsArgs {
+    /// Paths of pollux binaries, or `qemu`; speeds are relative to the first
+    #[arg(required = true, num_args = 2..)]
+    builds: Vec<PathBuf>,
+    /// The CPU that they share
+    #[arg(long, default_value_t = 0)]
+    cpu: u32,
+    #[command(flatten)]
+    guest: GuestArgs,
+}
+
+/// Seconds that a process has run: in all its threads, or in the first, on which Pollux executes the guest.
+fn cpu_seconds(pid: u32, all_threads: bool) -> f64 {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let tasks = tasks.filter(|task| all_threads || task.file_name() == *pid.to_string());
+    let texts = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("schedstat")).ok());
+    texts.filter_map(|text| text.split(' ').next()?.parse::<f64>().ok()).sum::<f64>() / 1e9
+}
+
+pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
+    let plan = Plan::new(&args.guest, vec![System::Pollux])?;
+    ensure!(
+        Path::new("/proc/self/schedstat").exists(),
+        "cannot measure CPU time: the kernel has no schedstat"
+    );
+    let guest = Guest::find(&args.guest, &plan)?;
+    let mut series = Series::new(&args.builds.iter().map(|path| path.display()).collect::<Vec<_>>());
+    for round in 1..=plan.rounds {
+        say(&format!("round {round} of {}", plan.rounds));
+        let (root, mut processes) = (tempfile::tempdir()?, Processes::default());
+        let mut commands = Vec::new();
+        for (index, build) in args.builds.iter().enumerate() {
+            let (directory, is_qemu) = (root.path().join(index.to_string()), build == Path::new("qemu"));
+            std::fs::create_dir(&directory)?;
+            let disk = guest.own_disk(&directory, "disk")?.map(|disk| disk.path);
+            let inner = match is_qemu {
+                true => System::Qemu.qemu(&guest, &directory, disk.as_deref()),
+                false => unprotected(build, &guest, disk.as_deref()),
+            };
+            let mut command = Command::new("taskset");
+            command.args(["-c", &args.cpu.to_string()]).arg(inner.get_program()).args(inner.get_args());
+            command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn");
+            end_with_us(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+            commands.push((command, is_qemu));
+        }
+        let mut listeners = Vec::new();
+        for (mut command, is_qemu) in commands {
+            let mut child = command.spawn().context("cannot start taskset")?;
+            let (console, pid, timeout) =
+                (child.stdout.take().context("no console")?, child.id(), plan.timeout);
+            processes.push(child);
+            listeners.push(std::thread::spawn(move || {
+                listen(console, move || cpu_seconds(pid, is_qemu), timeout)
+            }));
+        }
+        for (column, (listener, build)) in listeners.into_iter().zip(&args.builds).enumerate() {
+            let pass = listener.join().map_err(|_| anyhow!("a listener has panicked"))?;
+            let pass = pass.with_context(|| format!("cannot measure {}", build.display()))?;
+            ensure!(pass.faults.is_empty(), "cannot measure {}: {}", build.display(), pass.faults.join("; "));
+            for (name, times) in
+                [(BOOT.to_owned(), Vec::from_iter(pass.boot_s))].into_iter().chain(pass.times_s)
+            {
+                times.iter().for_each(|seconds| series.add(&format!("{name}, CPU s"), column, *seconds));
+            }
+        }
+    }
+    series.report(out, "builds")
+}

@@ -1,0 +1,117 @@
+//! Replicas without a daemon: the harness starts each one and pairs them, so it controls every step.
+
+use anyhow::{Context, Result, bail};
+use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
+use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, Workload};
+use pollux_demo::processes::{replica, wait_for, wait_until};
+use pollux_store::FileArbiter;
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+/// How long a backup may take to join. It covers a copy of the whole disk.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The address of a backup on this host.
+pub const LOOPBACK: &str = "127.0.0.1:0";
+
+/// The role in which a replica starts.
+#[derive(Clone, Copy)]
+pub enum StartAs<'a> {
+    /// Runs the guest at once.
+    Solo,
+    /// Runs the guest after [`Launcher::add_backup`].
+    Primary,
+    /// Waits at this address.
+    Backup(&'a str),
+}
+
+/// Starts replicas whose sockets and specifications are in one directory.
+#[derive(Clone)]
+pub struct Launcher {
+    pub directory: PathBuf,
+    /// The store's URL.
+    pub store: String,
+}
+
+impl Launcher {
+    /// Creates a directory store in `directory`.
+    pub fn with_own_store(directory: &Path) -> Result<Self> {
+        let store = directory.join("store");
+        FileArbiter::init(&store)?;
+        Ok(Self { directory: directory.into(), store: store.display().to_string() })
+    }
+
+    /// The replica that was started as `instance`.
+    pub fn replica(&self, instance: &str) -> Workload {
+        replica(&self.directory, instance)
+    }
+
+    /// Starts `command`, which is `pollux` without arguments, as a replica. Waits until it runs or listens.
+    pub fn start(
+        &self,
+        mut command: Command,
+        instance: &str,
+        spec: &Spec,
+        role: StartAs<'_>,
+    ) -> Result<Child> {
+        let (file, replica) = (self.directory.join(format!("{instance}.toml")), self.replica(instance));
+        std::fs::write(&file, spec.to_toml()?)?;
+        command.args(["replica", "--store", &self.store, "--spec"]).arg(file);
+        command.arg("--socket").arg(replica.endpoint.socket()).arg("--state-dir").arg(&self.directory);
+        match role {
+            StartAs::Solo => command.args(["--role", "primary"]),
+            StartAs::Primary => command.args(["--role", "primary", "--await-backup"]),
+            StartAs::Backup(address) => command.args(["--role", "backup", "--listen", address]),
+        };
+        let child = RefCell::new(command.spawn().with_context(|| format!("cannot start {instance}"))?);
+        wait_for(instance, &child, || replica.status().ok().filter(|status| status.role != Role::Starting))?;
+        Ok(child.into_inner())
+    }
+
+    /// The address at which the backup `instance` waits.
+    pub fn listen_address(&self, instance: &str) -> Result<String> {
+        self.replica(instance).status()?.listen.with_context(|| format!("{instance} is not a backup"))
+    }
+
+    /// Copies `primary` to the backup at `address`, and returns the primary's status once it is protected.
+    pub fn add_backup(&self, primary: &str, address: &str) -> Result<ReplicaStatus> {
+        let primary = self.replica(primary);
+        primary.call(ReplicaRequest::AddBackup { address: address.into() })?;
+        let joined = wait_until(JOIN_TIMEOUT, || match primary.status()? {
+            ReplicaStatus { join_error: Some(cause), .. } => bail!(cause),
+            status => Ok((status.role == Role::Primary).then_some(status)),
+        });
+        joined.context("cannot add the backup")
+    }
+}
+
+/// A workload whose console is written to the file `console`, with an interface on the switch at `switch`.
+pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, console: PathBuf) -> Spec {
+    let net = Net { switch: Some(switch.into()), ..Net::default() };
+    Spec {
+        name: name.into(),
+        memory: Some(memory),
+        machine,
+        nets: vec![net],
+        console: Some(Console::File(console)),
+        ..Spec::default()
+    }
+}
+
+/// A VM that boots Linux.
+pub fn linux(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
+    let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
+    Ok(Riscv { kernel: Some(kernel), initrd, append: Some(append.into()), ..Riscv::default() })
+}
+
+/// Copies the disk image `source` to `path`, unless a replica has left its image there.
+pub fn own_disk(source: &Path, path: PathBuf) -> Result<Disk> {
+    if !path.exists() {
+        pollux_image::fresh_disk_copy(source, &path)
+            .with_context(|| format!("cannot copy the disk to {}", path.display()))?;
+        // Otherwise the guest's first flush would write the whole copy.
+        std::fs::File::open(&path)?.sync_all()?;
+    }
+    Ok(Disk { path, ..Disk::default() })
+}

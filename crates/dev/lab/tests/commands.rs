@@ -1,0 +1,68 @@
+//! The command line of `pollux-lab`, tested with real processes.
+
+use std::fs;
+use std::process::Command;
+
+const LAB: &str = env!("CARGO_BIN_EXE_pollux-lab");
+
+fn assert_refused(pollux: &str, args: &[&str], expected: &[&str]) {
+    let output = Command::new(LAB)
+        .args(args)
+        .env("POLLUX", pollux)
+        .current_dir(env!("CARGO_TARGET_TMPDIR"))
+        .output()
+        .expect("it runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(matches!(output.status.code(), Some(1 | 2)), "{args:?}: {output:?}");
+    assert!(expected.iter().all(|text| stderr.contains(text)), "{args:?}: {stderr}");
+}
+
+#[test]
+fn a_benchmark_that_cannot_be_run_is_refused_before_anything_is_built() {
+    let refused = |args: &[&str], expected: &[&str]| assert_refused("/bin/sh", args, expected);
+    refused(&["bench", "vm", "--only", "quake"], &["quake", "integer", "redis"]);
+    refused(&["bench", "vm", "--engines", "bochs"], &["bochs", "protected"]);
+    refused(&["bench", "vm", "--rounds", "0"], &["--rounds", "1..=1000"]);
+    refused(&["bench", "vm", "--only", "redis", "--kernel", "x"], &["only Pollux's own", "integer"]);
+}
+
+#[test]
+fn a_missing_pollux_binary_is_named_and_the_simulator_needs_none() {
+    assert_refused("/missing/pollux", &["chaos"], &["/missing/pollux", "--pollux"]);
+    let args = ["simulate", "--seeds", "1", "--machine", "model", "--pollux", "/missing/pollux"];
+    let output = Command::new(LAB).args(args).output().expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn chaos_refuses_a_binary_without_fault_hooks() {
+    assert_refused("/bin/sh", &["chaos", "--no-netns"], &["--features fault-injection"]);
+}
+
+#[test]
+#[ignore = "needs a Debian image and the pollux binary (cargo build)"]
+fn a_benchmark_of_our_own_programs_needs_a_kernel_alone_and_writes_its_three_files() {
+    let image = pollux_image::build(&Default::default(), &mut ()).expect("cannot build the Debian image");
+    let directory = tempfile::tempdir().expect("a directory");
+    let out = directory.path().join("out");
+    let words = ["bench", "vm", "--rounds", "1", "--repeats", "1", "--only", "calls,fork", "--json"];
+    let output = Command::new(LAB)
+        .args(words)
+        .args(["--engines", "pollux,protected", "--kernel"])
+        .arg(&image.kernel)
+        .arg("--out")
+        .arg(&out)
+        .output()
+        .expect("it runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    for (row, name) in ["boot", "calls", "fork"].iter().enumerate() {
+        assert_eq!(report["rows"][row]["name"], *name);
+        for system in ["pollux", "protected"] {
+            assert!(report["rows"][row]["median_s"][system].as_f64().is_some_and(|s| s > 0.0), "{report}");
+        }
+    }
+    for name in ["bench.json", "bench.md", "bench.svg"] {
+        assert!(fs::metadata(out.join(name)).is_ok_and(|meta| meta.len() > 0), "{name}");
+    }
+}

@@ -1,0 +1,22 @@
+//! The host's side of a replica's I/O: the link to the peer, network interfaces, consoles, the clock and signals.
+//!
+//! Each source of input is a thread that sends into one channel ([`events`]), and each output leaves through a bounded
+//! [`queue`], so the thread that runs the guest never blocks on a descriptor. `unsafe` is confined to `sys`.
+
+mod backlog;
+pub mod clock;
+pub mod console;
+pub mod events;
+pub mod fence;
+pub mod files;
+pub mod link;
+pub mod lock;
+pub mod net;
+pub mod outfile;
+pub mod queue;
+pub mod rate;
+pub mod signals;
+mod sys;
+pub mod viewers;
+
+pub use sys::tap::open as open_tap;

@@ -1,0 +1,3 @@
+//! Syscalls that have no safe binding: the only `unsafe` code of this crate.
+
+pub(crate) mod tap;

@@ -1,0 +1,246 @@
+//! The clients that are attached to a console, and its recent output.
+//!
+//! Each client has its own queue, so a client that stops reading loses only its own output.
+
+use crate::events::EventSender;
+use crate::queue::{OutputQueue, Unit};
+use pollux_fs::socket;
+use pollux_replica::Event;
+use pollux_types::ConsoleId;
+use rustix::event::{PollFd, PollFlags, poll};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Bytes of output that are kept for clients that attach later.
+const BACKLOG_BYTES: usize = 64 * 1024;
+/// Clients that may be attached at once.
+const VIEWERS_MAX: usize = 8;
+
+/// The clients of one console. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Viewers(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    last_id: u64,
+    queues: BTreeMap<u64, OutputQueue>,
+    backlog: VecDeque<u8>,
+}
+
+/// An attached client. Dropping it detaches the client.
+#[derive(Debug)]
+pub struct Subscription(Viewers, u64);
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        // Dropping a queue waits for its thread, which must not happen under the lock.
+        let queue = self.0.lock().queues.remove(&self.1);
+        drop(queue);
+    }
+}
+
+impl Viewers {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The last 64 KiB of output.
+    #[must_use]
+    pub fn backlog(&self) -> Vec<u8> {
+        self.lock().backlog.iter().copied().collect()
+    }
+
+    /// Passes the backlog and all further output to `write`, on a thread of its own, until `write` returns false.
+    ///
+    /// Fails if eight clients are attached.
+    pub fn subscribe(
+        &self,
+        mut write: impl FnMut(&[u8]) -> bool + Send + 'static,
+    ) -> io::Result<Subscription> {
+        let mut state = self.lock();
+        if state.queues.len() >= VIEWERS_MAX {
+            return Err(io::Error::other(format!("{VIEWERS_MAX} clients are attached already")));
+        }
+        let queue =
+            OutputQueue::spawn("viewer-out".into(), Unit::Bytes, move |batch| write(&batch.concat()))?;
+        queue.offer(state.backlog.iter().copied().collect());
+        state.last_id += 1;
+        let id = state.last_id;
+        state.queues.insert(id, queue);
+        Ok(Subscription(self.clone(), id))
+    }
+
+    /// Serves the raw bytes of console `id` on a Unix socket at `path`. Input goes to `events`.
+    pub(crate) fn serve(&self, path: &Path, id: ConsoleId, events: &EventSender) -> io::Result<()> {
+        let listener = socket::bind(path)?;
+        let (viewers, events) = (self.clone(), events.clone());
+        std::thread::Builder::new().name("console".into()).spawn(move || {
+            socket::serve(&listener, "console socket", |stream| {
+                if let Err(error) = viewers.attach(&stream, id, events.clone()) {
+                    let _ = stream.set_nonblocking(true);
+                    let _ = write!(&stream, "[pollux: cannot attach to the console: {error}]\r\n");
+                }
+            })
+        })?;
+        Ok(())
+    }
+
+    fn attach(&self, stream: &UnixStream, id: ConsoleId, events: EventSender) -> io::Result<()> {
+        let (reader, mut writer) = (stream.try_clone()?, stream.try_clone()?);
+        let subscription = self.subscribe(move |bytes| writer.write_all(bytes).is_ok())?;
+        std::thread::Builder::new().name("viewer".into()).spawn(move || {
+            forward_input(&reader, id, &events);
+            // A client that has closed only its writing half still reads.
+            while poll(&mut [PollFd::new(&reader, PollFlags::empty())], None) == Err(rustix::io::Errno::INTR)
+            {
+            }
+            // Ends a write that the queue's thread may be blocked in.
+            let _ = reader.shutdown(Shutdown::Both);
+            drop(subscription);
+        })?;
+        Ok(())
+    }
+
+    /// Queues output for every client. Never blocks on a client.
+    pub(crate) fn show(&self, bytes: &[u8]) {
+        let mut state = self.lock();
+        state.queues.values().for_each(|queue| _ = queue.offer(bytes.to_vec()));
+        state.backlog.extend(&bytes[bytes.len().saturating_sub(BACKLOG_BYTES)..]);
+        let excess = state.backlog.len().saturating_sub(BACKLOG_BYTES);
+        state.backlog.drain(..excess);
+    }
+
+    /// Announces that no more output follows.
+    pub(crate) fn close(&self) {
+        self.lock().queues.values_mut().for_each(OutputQueue::close);
+    }
+
+    /// After [`Viewers::close`], waits until the queued output is written, at most until `deadline`.
+    pub(crate) fn wait_closed(&self, deadline: Instant) {
+        self.lock().queues.values().for_each(|queue| _ = queue.wait_closed(deadline));
+    }
+}
+
+fn forward_input(mut reader: &UnixStream, id: ConsoleId, events: &EventSender) {
+    let mut buffer = [0u8; 1024];
+    loop {
+        match reader.read(&mut buffer) {
+            Ok(n @ 1..)
+                if events.send(Event::Console { console: id, bytes: buffer[..n].to_vec() }).is_ok() => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(_) | Err(_) => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::events::inbox;
+    use std::time::Duration;
+
+    struct Socket {
+        attached: Viewers,
+        path: std::path::PathBuf,
+        inbox: crate::events::Inbox,
+        _directory: tempfile::TempDir,
+    }
+
+    fn socket() -> Socket {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("console");
+        let (events, inbox) = inbox();
+        let attached = Viewers::default();
+        attached.serve(&path, ConsoleId::Uart, &events).expect("free");
+        Socket { attached, path, inbox, _directory: directory }
+    }
+
+    impl Socket {
+        fn attach(&self) -> UnixStream {
+            let stream = UnixStream::connect(&self.path).expect("it listens");
+            stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+            stream
+        }
+        fn wait_for(&self, people: usize) {
+            let begun = Instant::now();
+            while self.attached.lock().queues.len() != people {
+                assert!(begun.elapsed() < Duration::from_secs(20), "not {people} attached");
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        }
+    }
+
+    fn hears(stream: &mut UnixStream, wanted: &[u8]) {
+        let mut got = Vec::new();
+        let mut buffer = [0; 65536];
+        while !got.windows(wanted.len()).any(|bytes| bytes == wanted) {
+            let n = stream.read(&mut buffer).expect("within the timeout");
+            assert!(n > 0, "hung up after {:?}", String::from_utf8_lossy(&got));
+            got.extend_from_slice(&buffer[..n]);
+        }
+    }
+
+    #[test]
+    fn a_silent_client_that_disconnects_frees_its_slot() {
+        let socket = socket();
+        for _ in 0..3 * VIEWERS_MAX {
+            let stream = socket.attach();
+            socket.wait_for(1);
+            drop(stream);
+            socket.wait_for(0);
+        }
+        let all: Vec<_> = (0..VIEWERS_MAX).map(|_| socket.attach()).collect();
+        socket.wait_for(VIEWERS_MAX);
+        hears(&mut socket.attach(), b"attached already");
+        drop(all);
+        socket.wait_for(0);
+        let mut stream = socket.attach();
+        socket.wait_for(1);
+        socket.attached.show(b"login: ");
+        hears(&mut stream, b"login: ");
+    }
+
+    #[test]
+    fn a_stalled_client_blocks_no_other_and_resumes() {
+        let socket = socket();
+        let (mut asleep, mut awake) = (socket.attach(), socket.attach());
+        socket.wait_for(2);
+        for _ in 0..256 {
+            socket.attached.show(&[b'.'; 65536]);
+        }
+        let listening = std::thread::spawn(move || hears(&mut awake, b"still here"));
+        while !listening.is_finished() {
+            socket.attached.show(b"still here");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        listening.join().expect("the other one hears all the time");
+        let begun = Instant::now();
+        // Reads what was kept for it, then what is said from now on.
+        asleep.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        let mut buffer = [0; 65536];
+        while asleep.read(&mut buffer).is_ok_and(|n| n > 0) {
+            assert!(begun.elapsed() < Duration::from_secs(20));
+        }
+        asleep.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+        socket.attached.show(b"good morning");
+        hears(&mut asleep, b"good morning");
+    }
+
+    #[test]
+    fn one_who_types_nothing_more_reads_on() {
+        let socket = socket();
+        let mut stream = socket.attach();
+        stream.write_all(b"reboot\n").expect("sent");
+        stream.shutdown(Shutdown::Write).expect("half closed");
+        let typed = socket.inbox.wait(Duration::from_secs(20));
+        assert!(matches!(typed, Some(Event::Console { bytes, .. }) if bytes == b"reboot\n"));
+        std::thread::sleep(Duration::from_millis(50));
+        socket.attached.show(b"bye");
+        hears(&mut stream, b"bye");
+    }
+}

@@ -1,0 +1,161 @@
+//! The generation in which this process runs or backs up a workload, and the labels that record it on the disks.
+//!
+//! Invariant: with a store, a workload runs only in a generation that this process has won. A process ends only a
+//! generation that it holds, so its exit never stops a workload that runs elsewhere.
+
+use crate::arbiter::Claimant;
+use anyhow::{Context, Result};
+use pollux_api::{Error, ErrorCode, Spec};
+use pollux_arbiter::{Arbiter, Decision, Secret};
+use pollux_codec::message::Greet;
+use pollux_protocol::ending::{Part, to_spend};
+use pollux_replica::Outcome;
+use pollux_storage::label::{self, DiskLabel, LabelError, LabelName, Labeler, Start};
+use pollux_store::random::random_bytes;
+use pollux_store::{AnyArbiter, ArbiterPlace};
+use pollux_trust::Policy;
+use pollux_types::Generation;
+use std::path::PathBuf;
+
+/// This process's standing with the arbiter for one workload.
+#[derive(Clone, Debug)]
+pub(crate) struct Claim {
+    pub(crate) arbiter: AnyArbiter,
+    /// The generation that this process starts in, or joins.
+    pub(crate) generation: Generation,
+    pub(crate) secret: Secret,
+    name: String,
+    store: ArbiterPlace,
+    /// The name of this process.
+    holder: String,
+    /// The holder of `generation`.
+    primary: String,
+    /// The holder of the generation before, if this process is to claim `generation`.
+    predecessor: Option<String>,
+}
+
+impl Claim {
+    /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
+    pub(crate) fn find(store: &ArbiterPlace, policy: &Policy, name: &str, holder: String) -> Result<Self> {
+        let mut arbiter = store.open(policy)?;
+        if let Err(error) = arbiter.sweep() {
+            tracing::warn!(%error, "cannot remove the temporary files of earlier claims");
+        }
+        let newest = arbiter.newest(name)?;
+        let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held| {
+            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held}"))
+                .hint(format!("if it runs on no host: pollux cluster store forget {name} --store {store}"))
+        })?;
+        let (primary, predecessor) = (holder.clone(), newest.map(|claim| claim.holder));
+        let (name, store) = (name.into(), store.clone());
+        Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor })
+    }
+
+    /// The standing of a backup whose primary has authenticated itself as `greet`.
+    pub(crate) fn of_backup(
+        arbiter: AnyArbiter,
+        store: &ArbiterPlace,
+        holder: String,
+        greet: &Greet,
+    ) -> Result<Self> {
+        let (name, primary, generation) = (greet.vm.clone(), greet.holder.clone(), greet.generation);
+        let store = store.clone();
+        Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor: None })
+    }
+
+    /// Claims the generation that [`Claim::find`] has found.
+    pub(crate) fn acquire(&mut self) -> Result<Decision> {
+        let (vm, holder, after) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
+        let claim =
+            pollux_arbiter::Claim { vm, generation: self.generation, holder, after, secret: self.secret };
+        Ok(self.arbiter.claim(&claim)?)
+    }
+
+    /// The first message of a handshake with this process as the primary.
+    pub(crate) fn greet(&self) -> Greet {
+        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        Greet { vm, generation: self.generation, arbiter: self.arbiter.id().0, holder, nonce: [0; 32] }
+    }
+
+    /// What the thread that claims later generations needs.
+    pub(crate) fn claimant(&self) -> Claimant {
+        let (vm, holder) = (self.name.clone(), self.holder.clone());
+        Claimant { vm, holder, secret: self.secret, known: vec![(self.generation, self.primary.clone())] }
+    }
+
+    /// Records that the workload has stopped, if this process holds generation `own`.
+    pub(crate) fn end(&mut self, own: Generation) {
+        let Self { name, store, .. } = self;
+        if let Err(error) = self.arbiter.end(name, own, &self.holder) {
+            tracing::warn!(
+                %error,
+                "the store still lists {name} as running; `pollux cluster store forget {name} --store {store}` corrects that"
+            );
+        }
+    }
+
+    /// Calls [`Claim::end`] if `outcome` means that the workload has stopped on this replica and runs nowhere else.
+    pub(crate) fn end_after(&mut self, part: Part, outcome: &Outcome, own: Generation) {
+        if let Some(own) = to_spend(part, outcome.ended(), own) {
+            self.end(own);
+        }
+    }
+
+    /// Refuses images that were not written in the workload's last generation.
+    pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelName]) -> Result<()> {
+        let arbiter = &self.arbiter.id().to_string();
+        check_labels(spec, Start::Under { vm: &self.name, generation: self.generation, arbiter }, allowed)
+    }
+
+    /// Starts the thread that labels the images whenever the generation changes.
+    pub(crate) fn labeler(&self, spec: &Spec) -> Result<Labeler> {
+        let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
+        Labeler::start(writable_images(spec), label).context("cannot start a thread")
+    }
+}
+
+/// A read-only image cannot become stale, and has no label.
+fn writable_images(spec: &Spec) -> Vec<PathBuf> {
+    spec.machine.disks().into_iter().filter(|disk| !disk.readonly).map(|disk| disk.path).collect()
+}
+
+/// Refuses images whose labels forbid this use, unless they are `allowed`. Fails with `HeldElsewhere`.
+pub(crate) fn check_labels(spec: &Spec, start: Start<'_>, allowed: &[LabelName]) -> Result<()> {
+    writable_images(spec).iter().try_for_each(|image| match label::check(image, start, allowed) {
+        Err(error @ LabelError::Refused { .. }) => {
+            Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into())
+        }
+        checked => Ok(checked?),
+    })
+}
+
+/// Before a start without a store: refuses labelled images, and removes the labels that are `allowed`.
+pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelName]) -> Result<()> {
+    check_labels(spec, Start::Alone, allowed)?;
+    Ok(writable_images(spec).iter().try_for_each(|image| label::remove(image))?)
+}
+
+fn secret() -> Result<Secret> {
+    Ok(Secret(random_bytes().context("cannot read random bytes")?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_holder_ends_a_generation() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = ArbiterPlace::Folder(directory.path().into());
+        store.init(&Policy::default()).unwrap();
+        let find = |holder: &str| Claim::find(&store, &Policy::default(), "vm", holder.into());
+        let (mut first, mut second) = (find("a").unwrap(), find("b").unwrap());
+        assert_eq!(first.acquire().unwrap(), Decision::Won);
+        assert_ne!(second.acquire().unwrap(), Decision::Won);
+        let exited = Outcome::PoweredOff { status: 0 };
+        second.end_after(Part::Live, &exited, Generation(1));
+        assert_eq!(find("b").unwrap_err().downcast::<Error>().unwrap().code, ErrorCode::HeldElsewhere);
+        first.end_after(Part::Live, &exited, Generation(1));
+        assert_eq!(find("b").unwrap().generation, Generation(3));
+    }
+}

@@ -1,0 +1,159 @@
+//! What a replica has in every role: its specification, its ports, its API server and its background threads.
+
+use crate::claim::Claim;
+use crate::control::Control;
+use crate::copying::{Asker, Copying};
+use crate::drive::Driver;
+use crate::exec::ExecSessions;
+use crate::history::Journal;
+use crate::inspect::Inspector;
+use crate::join::JoinRequest;
+use crate::machine::{self, AnyMachine};
+use crate::orbit::Orbits;
+use crate::ports::HostPorts;
+use crate::publish::EmbeddedSwitch;
+use crate::reprotect::{self, Identity};
+use crate::{auto, devices, termination};
+use anyhow::{Context as _, Result};
+use pollux_api::server::{self, Server};
+use pollux_api::spec::{Console, OnTerm};
+use pollux_api::{Error, ErrorCode, Spec};
+use pollux_io::clock;
+use pollux_io::viewers::Viewers;
+use pollux_replica::{Node, Outcome};
+use pollux_storage::label::LabelName;
+use pollux_store::ArbiterPlace;
+use pollux_trust::Policy;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, channel};
+
+/// The settings of a replica that belong to its host and not to the workload.
+#[derive(Clone, Debug)]
+pub struct HostSettings {
+    /// Where the replica serves the API. Further runtime files get the same name with other extensions.
+    pub socket: PathBuf,
+    /// The store whose arbiter decides which replica may run. Without it the workload cannot have a backup.
+    pub store: Option<ArbiterPlace>,
+    /// How TCP connections to peers, switches and the store are authenticated.
+    pub policy: Policy,
+    /// The prefix of this process's name in claims. The default is the host name.
+    pub id: Option<String>,
+    /// A directory on disk in which a backup keeps the guest's memory under the `journal` strategy.
+    pub state_dir: Option<PathBuf>,
+    /// Labels of disk images that are used although they are stale or belong to another workload.
+    pub allow_stale: Vec<LabelName>,
+}
+
+impl HostSettings {
+    /// Settings for a workload without a store.
+    #[must_use]
+    pub fn standalone(socket: PathBuf, policy: Policy) -> Self {
+        Self { socket, store: None, policy, id: None, state_dir: None, allow_stale: Vec::new() }
+    }
+
+    /// A name for claims that no other process on any host has: `ID-PID-NANOSECONDS`.
+    pub(crate) fn holder(&self) -> String {
+        let id = self.id.clone().unwrap_or_else(|| {
+            let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+            host.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(32).collect()
+        });
+        format!("{id}-{}-{}", std::process::id(), clock::now().0)
+    }
+}
+
+/// Fields drop in this order: the interfaces close before their embedded switch, and the socket file goes last.
+pub(crate) struct Context {
+    pub(crate) spec: Spec,
+    pub(crate) host: HostSettings,
+    pub(crate) ports: HostPorts,
+    pub(crate) switch: Option<EmbeddedSwitch>,
+    driver: Driver,
+    asker: Asker,
+    join_requests: Option<Receiver<JoinRequest>>,
+    viewers: Viewers,
+    exec: Option<ExecSessions>,
+    _server: Server,
+}
+
+impl Context {
+    /// Serves the API and handles signals. It opens no device yet, so that a duplicate name changes nothing.
+    pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
+        let ports = HostPorts::default();
+        let (status, events) = (ports.status.clone(), ports.sender());
+        status.set_spec(&spec);
+        status.lock().pid = std::process::id();
+        status.lock().version = env!("CARGO_PKG_VERSION").into();
+        let (copying, asker) = Copying::new(events.clone());
+        let (inspector, inspect) = Inspector::new(events.clone());
+        let (requests, join_requests) = channel();
+        let viewers = Viewers::default();
+        let exec = machine::kind(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
+        let control = Control {
+            status: status.clone(),
+            events: events.clone(),
+            join: ports.join.clone(),
+            join_requests: requests,
+            has_store: host.store.is_some(),
+            verifier: ports.verifier.clone(),
+            viewers: viewers.clone(),
+            inspect,
+            exec: exec.clone(),
+            stop_deadline: Default::default(),
+        };
+        // Before the socket exists: a client that sees it may send a signal.
+        let policy = status.clone();
+        termination::handle_signals(events.clone(), move || {
+            policy.spec().protection.on_term == OnTerm::Handover
+        })?;
+        let server =
+            server::serve(&host.socket, move |request, connection| control.handle(request, connection));
+        let server = server.map_err(|error| {
+            let message = format!("cannot serve {}: {error}", host.socket.display());
+            match error.kind() {
+                ErrorKind::AddrInUse => Error::new(ErrorCode::AlreadyExists, message)
+                    .hint(format!("a workload named {} is running; choose another --name", spec.name)),
+                _ => Error::new(ErrorCode::Failed, message),
+            }
+        })?;
+        auto::spawn(status, events)?;
+        let driver = Driver { copying, inspector, history: Journal::open(&spec)?, orbits: None };
+        let (join_requests, switch) = (Some(join_requests), None);
+        Ok(Self { spec, host, ports, switch, driver, asker, join_requests, viewers, exec, _server: server })
+    }
+
+    /// Opens the console, and connects the exec agent if the machine has one.
+    pub(crate) fn open_console(&mut self) -> Result<()> {
+        let on_eof = self.exec.as_ref().map(|exec| exec.connect(&mut self.ports)).transpose()?;
+        devices::open_console(&self.spec, self.viewers.clone(), on_eof, &mut self.ports)
+    }
+
+    /// Lets backups and snapshots copy `machine`. Its disks must be attached.
+    pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&Claim>) -> Result<()> {
+        let identity = match claim {
+            Some(claim) => Identity::of_claim(claim),
+            None => Identity::unclaimed(&self.spec.name, self.host.holder()),
+        };
+        let requests = self.join_requests.take().context("joins are accepted already")?;
+        let (asker, policy) = (self.asker.clone(), self.host.policy.clone());
+        Ok(reprotect::spawn(&self.ports, identity, machine.parts(), requests, asker, policy)?)
+    }
+
+    /// Runs the node until it finishes.
+    pub(crate) fn drive(&mut self, node: &mut Node<AnyMachine>) -> Outcome {
+        self.ports.status.lock().timeline.started_ns = clock::now().0;
+        let tasks = node.machine().orbit_runner(&self.spec);
+        self.driver.orbits = tasks.map(|(port, runner)| Orbits::new(port, runner, &mut self.ports));
+        let outcome = self.driver.run(node, &mut self.ports);
+        if matches!(node, Node::Live(_)) {
+            // The output is kept inside the machine, so it would be lost now.
+            let with_output = match self.spec.console {
+                None | Some(Console::Stdio) => false,
+                Some(Console::Attach) => true,
+                Some(_) => matches!(outcome, Outcome::PoweredOff { status: 1.. }),
+            };
+            node.machine().log_exit(with_output);
+        }
+        outcome
+    }
+}

@@ -1,0 +1,420 @@
+//! The requests that a replica serves (`pollux_api::ReplicaRequest`). The guest's thread never waits for a client.
+
+use crate::exec::ExecSessions;
+use crate::inspect::InspectSessions;
+use crate::join::{JoinRequest, JoinState};
+use crate::settings::to_protocol;
+use crate::status::SharedStatus;
+use pollux_api::server::{self, Outcome};
+use pollux_api::spec::{Console, Strategy};
+use pollux_api::{
+    DesiredState, Diagnosis, Error, ErrorCode, Join, ProtectionState, ReplicaRequest, Request, Response,
+    Role, State, StreamRequest, WorkloadInfo, wire,
+};
+use pollux_arbiter::Secret;
+use pollux_io::events::EventSender;
+use pollux_io::viewers::Viewers;
+use pollux_replica::{Event, HandoverCause};
+use pollux_storage::verify::Verifier;
+use pollux_types::ConsoleId;
+use std::io::BufReader;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Sender;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The most findings that the status holds.
+const FINDINGS_MAX: usize = 32;
+/// How long the guest's thread may take to carry out a pause, and how often that is checked.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What the handlers need of the replica.
+pub(crate) struct Control {
+    pub(crate) status: SharedStatus,
+    pub(crate) events: EventSender,
+    pub(crate) join: JoinState,
+    pub(crate) join_requests: Sender<JoinRequest>,
+    pub(crate) has_store: bool,
+    pub(crate) verifier: Verifier,
+    pub(crate) viewers: Viewers,
+    pub(crate) inspect: InspectSessions,
+    /// `None` if the machine has no exec agent.
+    pub(crate) exec: Option<ExecSessions>,
+    /// When the guest's time to shut down is over.
+    pub(crate) stop_deadline: Mutex<Option<Instant>>,
+}
+
+impl Control {
+    pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> Outcome {
+        match request {
+            Request::Get { .. } => Ok(Some(Response::Workload(Box::new(self.info())))),
+            Request::Stop { timeout, .. } => self.stop(timeout.0).map(|()| Some(Response::Ok)),
+            Request::Replica { request, .. } => self.serve(request, connection),
+            _ => Err(self
+                .refuse(ErrorCode::NotInCluster, "manage", "the request needs a daemon")
+                .hint("start the workload with `pollux run -d`; if you did, start the daemon with `pollux serve daemon --detach`")),
+        }
+    }
+
+    fn serve(&self, request: ReplicaRequest, connection: &mut BufReader<&UnixStream>) -> Outcome {
+        match request {
+            ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.status.report())))),
+            ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
+            ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
+            ReplicaRequest::Inspect => return self.inspect.serve(connection),
+            ReplicaRequest::Console => return self.attach(connection, true),
+            ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
+            ReplicaRequest::Exec(exec) => return self.agent("run a program in")?.exec(exec, connection),
+            ReplicaRequest::Unsupported => {
+                return self.agent("list the syscalls of")?.unsupported(connection);
+            }
+            ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
+            ReplicaRequest::Leave => self.leave(),
+            ReplicaRequest::Pause { paused } => self.pause(paused),
+            ReplicaRequest::AddBackup { address } => self.add_backup(address),
+            ReplicaRequest::Snapshot { address, secret, bandwidth } => {
+                let (bytes_per_s, snapshot) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
+                self.start_join("snapshot", JoinRequest { address, bytes_per_s, snapshot })
+            }
+            ReplicaRequest::CancelJoin => {
+                self.join.cancelled.store(true, Ordering::Release);
+                Ok(())
+            }
+            ReplicaRequest::Unprotect => self.unprotect(),
+            ReplicaRequest::Switchover => self
+                .require_backup("switch over")
+                .and_then(|()| self.send(Event::HandOver(HandoverCause::Operator))),
+            ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
+            ReplicaRequest::Findings { mut findings } => {
+                findings.truncate(FINDINGS_MAX);
+                self.status.set_findings(findings);
+                Ok(())
+            }
+        }
+        .map(|()| Some(Response::Ok))
+    }
+
+    fn refuse(&self, code: ErrorCode, verb: &str, cause: &str) -> Error {
+        Error::new(code, format!("cannot {verb} {}: {cause}", self.status.lock().name))
+    }
+
+    fn send(&self, event: Event) -> Result<(), Error> {
+        self.events
+            .send(event)
+            .map_err(|_| self.refuse(ErrorCode::WrongState, "reach", "the replica is exiting"))
+    }
+
+    fn role(&self) -> Role {
+        self.status.lock().role
+    }
+
+    fn awaits_backup(&self) -> bool {
+        self.status.lock().protection == ProtectionState::AwaitingBackup
+    }
+
+    fn require_running(&self, verb: &str) -> Result<(), Error> {
+        match self.role() {
+            role if role.is_running() => Ok(()),
+            role => Err(self.refuse(
+                ErrorCode::WrongState,
+                verb,
+                &format!("this replica is {role}, not the primary"),
+            )),
+        }
+    }
+
+    fn require_backup(&self, verb: &str) -> Result<(), Error> {
+        self.require_running(verb)?;
+        match self.role() {
+            Role::Primary => Ok(()),
+            _ => Err(self.refuse(ErrorCode::WrongState, verb, "it has no backup")),
+        }
+    }
+
+    /// For requests that take effect at the guest's next step.
+    fn require_executing(&self, verb: &str) -> Result<(), Error> {
+        self.require_running(verb)?;
+        if self.awaits_backup() {
+            return Err(self.refuse(ErrorCode::WrongState, verb, "it waits for its first backup"));
+        }
+        let is_paused = self.status.lock().paused;
+        let paused =
+            || self.refuse(ErrorCode::WrongState, verb, "it is paused").hint("use `pollux vm resume`");
+        if is_paused { Err(paused()) } else { Ok(()) }
+    }
+
+    /// The workload as seen without a daemon.
+    fn info(&self) -> WorkloadInfo {
+        let (status, spec) = (self.status.report(), self.status.spec());
+        let state = match status.role {
+            role if role.is_paired() => State::Protected,
+            Role::Solo if status.join.is_some_and(|join| !join.for_snapshot) => State::Protecting,
+            Role::Solo => State::Unprotected,
+            _ => State::Starting,
+        };
+        let cause = match self.has_store {
+            true => format!("no daemon responds; the replica on this host is {}", status.role),
+            false => "it runs in the foreground".into(),
+        };
+        WorkloadInfo {
+            name: status.name,
+            kind: status.kind,
+            desired: DesiredState::Running,
+            diagnosis: Diagnosis { state, cause, hint: None },
+            primary: None,
+            backup: None,
+            processes: Vec::new(),
+            task: None,
+            done: None,
+            spec,
+        }
+    }
+
+    /// A repeated request changes nothing, unless it moves the deadline forward.
+    fn stop(&self, timeout: Duration) -> Result<(), Error> {
+        if timeout.is_zero() || !self.role().is_running() || self.awaits_backup() {
+            return self.send(Event::Stop);
+        }
+        let mut deadline = self.stop_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = Instant::now() + timeout;
+        if deadline.is_some_and(|deadline| deadline <= new) {
+            return Ok(());
+        }
+        let events = self.events.clone();
+        let timer = std::thread::Builder::new().name("stop".into()).spawn(move || {
+            std::thread::sleep(timeout);
+            tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
+            let _ = events.send(Event::Stop);
+        });
+        timer.map_err(|error| self.refuse(ErrorCode::Failed, "stop", &error.to_string()))?;
+        if deadline.replace(new).is_none() { self.send(Event::PowerButton) } else { Ok(()) }
+    }
+
+    fn leave(&self) -> Result<(), Error> {
+        match self.role() {
+            Role::Starting | Role::Waiting | Role::Joining | Role::Halted => self.send(Event::Stop),
+            role => Err(self.refuse(ErrorCode::WrongState, "leave", &format!("this replica is {role}"))),
+        }
+    }
+
+    fn pause(&self, paused: bool) -> Result<(), Error> {
+        let verb = if paused { "pause" } else { "resume" };
+        self.require_running(verb)?;
+        if self.awaits_backup() {
+            return self.require_executing(verb);
+        }
+        self.send(Event::Pause(paused))?;
+        let started = Instant::now();
+        while self.status.lock().paused != paused {
+            if started.elapsed() > PAUSE_TIMEOUT {
+                return Err(self.refuse(
+                    ErrorCode::StateNotReached,
+                    verb,
+                    &format!("timed out after {PAUSE_TIMEOUT:?}"),
+                ));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn add_backup(&self, address: String) -> Result<(), Error> {
+        if !self.has_store {
+            return Err(self.refuse(ErrorCode::NotInCluster, "protect", "it runs without a store"));
+        }
+        if !self.status.lock().ports.is_empty() {
+            return Err(self.refuse(
+                ErrorCode::Unsupported,
+                "protect",
+                "its own process publishes its ports",
+            ));
+        }
+        self.start_join("protect", JoinRequest { address, bytes_per_s: None, snapshot: None })
+    }
+
+    fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {
+        self.require_running(verb)?;
+        let mut status = self.status.lock();
+        if let Some(other) = status.join.as_ref().map(|join| join.backup.clone()) {
+            drop(status);
+            return Err(self.refuse(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
+        }
+        // Set here, so that the status shows the join as soon as the response is sent.
+        let (backup, for_snapshot) = (request.address.clone(), request.snapshot.is_some());
+        (status.join, status.join_error) = (Some(Join { backup, for_snapshot, ..Join::default() }), None);
+        self.join.cancelled.store(false, Ordering::Release);
+        drop(status);
+        self.join_requests
+            .send(request)
+            .map_err(|_| self.refuse(ErrorCode::WrongState, verb, "it is exiting"))
+    }
+
+    fn unprotect(&self) -> Result<(), Error> {
+        self.require_running("unprotect")?;
+        let mut status = self.status.lock();
+        if status.join.as_ref().is_some_and(|join| !join.for_snapshot) {
+            self.join.cancelled.store(true, Ordering::Release);
+        }
+        let (role, was_waiting) = (status.role, status.protection == ProtectionState::AwaitingBackup);
+        if was_waiting {
+            status.protection = ProtectionState::Unprotected;
+        }
+        drop(status);
+        if was_waiting {
+            self.send(Event::Pause(false))?;
+        }
+        if role != Role::Primary {
+            return Ok(());
+        }
+        self.join.probe_arbiter(server::TIMEOUT).map_err(|cause| {
+            self.refuse(
+                ErrorCode::StoreUnavailable,
+                "unprotect",
+                &format!("the store does not respond: {cause}"),
+            )
+            .hint(
+                "the backup stays, because a primary that loses it holds all output until the store responds",
+            )
+        })?;
+        self.send(Event::Unprotect)
+    }
+
+    fn set_strategy(&self, strategy: Strategy) -> Result<(), Error> {
+        let kind = self.status.lock().kind;
+        strategy.validate(kind)?;
+        self.require_executing("change the strategy of")?;
+        self.send(Event::Strategy(to_protocol(strategy)))
+    }
+
+    fn verify_disks(&self) -> Result<Response, Error> {
+        let verb = "compare the disks of";
+        self.require_backup(verb)?;
+        self.require_executing(verb)?;
+        let compared = self.verifier.verify(&self.events, || self.role() == Role::Primary);
+        compared
+            .map(Response::Disks)
+            .map_err(|error| self.refuse(ErrorCode::Failed, verb, &error.to_string()))
+    }
+
+    fn agent(&self, verb: &str) -> Result<&ExecSessions, Error> {
+        let agent = self.exec.as_ref().ok_or_else(|| {
+            self.refuse(ErrorCode::Unsupported, verb, "it is a VM with its own kernel")
+                .hint("use `pollux console` or `pollux vm ssh`")
+        })?;
+        self.require_executing(verb).map(|()| agent)
+    }
+
+    /// An exec agent keeps the output inside the machine, where it survives a failover. Otherwise this host's copy is used.
+    fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> Outcome {
+        self.require_running("read the output of")?;
+        if let Ok(agent) = self.agent("") {
+            return agent.logs(follow, connection);
+        }
+        if follow {
+            return self.attach(connection, false);
+        }
+        let stream = *connection.get_ref();
+        let _ = wire::send(stream, &Response::Attached, &[]);
+        let _ = wire::send(stream, &Response::Stdout, &self.viewers.backlog());
+        Ok(Some(Response::Exited(0)))
+    }
+
+    fn attach(&self, connection: &mut BufReader<&UnixStream>, has_input: bool) -> Outcome {
+        let verb = "attach to";
+        self.require_running(verb)?;
+        if let (true, Some(console @ (Console::None | Console::File(_)))) =
+            (has_input, self.status.spec().console)
+        {
+            let error = self.refuse(ErrorCode::Unsupported, verb, &format!("its console is `{console}`"));
+            return Err(error.hint("use `pollux logs`"));
+        }
+        let failed = |error: std::io::Error| self.refuse(ErrorCode::Failed, verb, &error.to_string());
+        let stream = *connection.get_ref();
+        let writer = stream.try_clone().map_err(failed)?;
+        writer
+            .set_write_timeout(None)
+            .and_then(|()| wire::send(stream, &Response::Attached, &[]))
+            .map_err(failed)?;
+        let show = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
+        let _subscription = self.viewers.subscribe(show).map_err(failed)?;
+        while let Ok((StreamRequest::Stdin, bytes)) = wire::receive(connection) {
+            if !has_input || self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
+                break;
+            }
+        }
+        // Ends a write that the subscription's thread may be blocked in.
+        let _ = stream.shutdown(Shutdown::Both);
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::arbiter::Probe;
+    use crate::inspect::Inspector;
+    use pollux_io::events::{Inbox, inbox};
+
+    fn control(role: Role) -> (Control, Inbox) {
+        let (events, inbox) = inbox();
+        let control = Control {
+            status: SharedStatus::default(),
+            inspect: Inspector::new(events.clone()).1,
+            events,
+            join: JoinState::default(),
+            join_requests: std::sync::mpsc::channel().0,
+            has_store: true,
+            verifier: Verifier::default(),
+            viewers: Viewers::default(),
+            exec: None,
+            stop_deadline: Mutex::default(),
+        };
+        control.status.lock().role = role;
+        (control, inbox)
+    }
+
+    #[test]
+    fn a_replica_leaves_only_if_the_workload_does_not_depend_on_it() {
+        for (role, leaves) in
+            [(Role::Waiting, true), (Role::Solo, false), (Role::Primary, false), (Role::Backup, false)]
+        {
+            let (control, inbox) = control(role);
+            assert_eq!((control.leave().is_ok(), inbox.try_next()), (leaves, leaves.then_some(Event::Stop)));
+        }
+    }
+
+    #[test]
+    fn stop_presses_the_power_button_once_and_keeps_the_earliest_deadline() {
+        let (control, inbox) = control(Role::Primary);
+        for seconds in [3600.0, 3600.0, 0.01] {
+            control.stop(Duration::from_secs_f64(seconds)).unwrap();
+        }
+        let next = || inbox.wait(Duration::from_secs(20));
+        assert_eq!([next(), next()], [Some(Event::PowerButton), Some(Event::Stop)]);
+    }
+
+    #[test]
+    fn a_guest_that_awaits_its_backup_is_continued_only_by_unprotect() {
+        let (control, inbox) = control(Role::Solo);
+        control.status.lock().protection = ProtectionState::AwaitingBackup;
+        assert_eq!(control.pause(false).unwrap_err().code, ErrorCode::WrongState);
+        control.stop(Duration::from_secs(60)).unwrap();
+        assert_eq!(inbox.try_next(), Some(Event::Stop));
+        control.unprotect().unwrap();
+        assert_eq!(inbox.try_next(), Some(Event::Pause(false)));
+    }
+
+    #[test]
+    fn a_backup_is_not_released_while_the_arbiter_does_not_respond() {
+        let (control, inbox) = control(Role::Primary);
+        let mut responses = vec![Ok(()), Err("timed out".to_owned())];
+        control.join.set_probe(Probe(Box::new(move || responses.pop().unwrap())));
+        assert_eq!(control.unprotect().unwrap_err().code, ErrorCode::StoreUnavailable);
+        assert_eq!(inbox.try_next(), None);
+        control.unprotect().unwrap();
+        assert_eq!(inbox.try_next(), Some(Event::Unprotect));
+    }
+}

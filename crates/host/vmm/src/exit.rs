@@ -1,0 +1,58 @@
+//! The exit statuses of a process that runs a replica. They are stable, so that scripts and supervisors can rely on them.
+
+use pollux_protocol::HaltReason;
+use pollux_replica::{DiskFault, HaltCause, Outcome};
+
+/// A failure outside the guest; the message gives the cause.
+pub const FAILED: u8 = 1;
+/// This replica must not continue, because another one holds the workload.
+pub const HALTED: u8 = 70;
+/// The replicas, or a recording and its replay, have diverged.
+pub const DIVERGED: u8 = 71;
+/// This host's disk has failed or hangs, and the peer's has not.
+pub const DISK: u8 = 72;
+/// The guest has requested a reset, and `on-reset` is `stop`.
+pub const RESET: u8 = 73;
+
+/// Logs why a node has finished, and returns the exit status for it.
+pub(crate) fn report(outcome: &Outcome) -> u8 {
+    let (status, cause) = match outcome {
+        Outcome::PoweredOff { status } => {
+            tracing::info!("the workload has exited with status {status}");
+            // The low eight bits, as for a process, except that a failure never becomes 0.
+            return if *status != 0 && *status as u8 == 0 { FAILED } else { *status as u8 };
+        }
+        Outcome::Reset => {
+            tracing::warn!("the guest has requested a reset, and on-reset is `stop`");
+            return RESET;
+        }
+        Outcome::Halted(HaltCause::Protocol(
+            reason @ (HaltReason::PeerEnded
+            | HaltReason::Left
+            | HaltReason::Released
+            | HaltReason::HandedOver(_)),
+        )) => {
+            tracing::info!("{reason}");
+            return 0;
+        }
+        Outcome::Halted(HaltCause::Protocol(reason @ HaltReason::Stalled)) => (DISK, reason.to_string()),
+        Outcome::Halted(HaltCause::Protocol(reason)) => (HALTED, reason.to_string()),
+        Outcome::Halted(HaltCause::Diverged(divergence)) => {
+            (DIVERGED, format!("the replicas differ at icount {}: {}", divergence.icount, divergence.what))
+        }
+        Outcome::Halted(HaltCause::DiskDiffers { slot, request, here, there }) => (
+            DISK,
+            format!(
+                "request {request} of disk {slot} ended as {here:?} here and as {there:?} on the primary"
+            ),
+        ),
+        Outcome::Halted(HaltCause::DiskUnknown { slot, request }) => {
+            (DISK, format!("request {request} of disk {slot} reads where a write has failed on the primary"))
+        }
+        Outcome::Halted(HaltCause::DiskFault { slot, fault: DiskFault::Hangs }) => {
+            (DISK, format!("disk {slot} of this host does not respond within disk-timeout"))
+        }
+    };
+    tracing::error!("halted: {cause}");
+    status
+}

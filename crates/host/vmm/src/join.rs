@@ -1,0 +1,47 @@
+//! The state of a join that the guest's thread, the re-protection thread and the API server share.
+
+use crate::arbiter::Probe;
+use pollux_arbiter::Secret;
+use pollux_protocol::JoinEnd;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// A request to copy the workload to another process.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct JoinRequest {
+    /// `HOST:PORT` at which the receiver waits.
+    pub(crate) address: String,
+    /// Overrides `clone-bandwidth`.
+    pub(crate) bytes_per_s: Option<u64>,
+    /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.
+    pub(crate) snapshot: Option<Secret>,
+}
+
+/// Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JoinState {
+    /// The join in progress has been cancelled.
+    pub(crate) cancelled: Arc<AtomicBool>,
+    /// The new backup has caught up, and waits for the old one to be released.
+    pub(crate) is_waiting: Arc<AtomicBool>,
+    probe: Arc<Mutex<Option<Probe>>>,
+    outcome: Arc<Mutex<Option<Result<(), JoinEnd>>>>,
+}
+
+impl JoinState {
+    /// How the join has ended. The guest's thread sets it.
+    pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinEnd>>> {
+        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_probe(&self, probe: Probe) {
+        *self.probe.lock().unwrap_or_else(PoisonError::into_inner) = Some(probe);
+    }
+
+    /// Checks that the arbiter responds. A primary that releases its backup holds all output until it does.
+    pub(crate) fn probe_arbiter(&self, timeout: Duration) -> Result<(), String> {
+        let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        probe.as_mut().map_or(Ok(()), |probe| probe.ask(timeout))
+    }
+}

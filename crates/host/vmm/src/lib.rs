@@ -1,0 +1,51 @@
+//! The life cycle of a replica, as a library: start, pairing, role changes, re-protection, snapshots, history, exec and
+//! shutdown.
+//!
+//! [`Replica::run`] is the entry point. [`machine`] is the interface that each kind of machine implements. [`snapshot`] and
+//! [`restore`] copy a workload from outside its process. `unsafe` is confined to `sys`.
+
+mod arbiter;
+mod auth;
+mod auto;
+mod backup;
+mod claim;
+mod compression;
+mod context;
+mod control;
+mod copying;
+mod devices;
+mod drive;
+pub mod engine;
+mod exec;
+pub mod exit;
+pub mod history;
+pub mod inspect;
+mod join;
+mod listener;
+pub mod machine;
+mod memory;
+mod orbit;
+mod orbit_port;
+mod pairing;
+pub mod ports;
+mod primary;
+pub mod publish;
+mod receiver;
+mod recorder;
+pub mod recording;
+mod replica;
+mod reprotect;
+pub mod restore;
+pub mod sandbox;
+mod settings;
+pub mod snapshot;
+mod status;
+mod sys;
+pub mod termination;
+mod throttle;
+pub mod trial_disks;
+mod warm;
+
+pub use context::HostSettings;
+pub use machine::{bundle, serve_if_runner};
+pub use replica::{Replica, StartAs};

@@ -1,0 +1,255 @@
+//! The native machine as a kind of machine: an x86-64 program on the library OS.
+
+use super::interface::{
+    AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
+    write_boot_file,
+};
+use crate::orbit::Runner;
+use anyhow::{Context, Result, ensure};
+use pollux_api::Spec;
+use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Volume};
+use pollux_image::{Words as ImageConfig, rootfs};
+use pollux_libos::{Card, Setup};
+use pollux_machine::{MemorySource, Parts, Restore};
+use pollux_native::NativeMachine;
+use pollux_storage::volume;
+use pollux_types::{ConsoleId, SlotId};
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The environment before the image and the specification add to it.
+const DEFAULT_ENV: [&str; 3] =
+    ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
+/// The library of a Java virtual machine, and the variable that it takes options from.
+const JVM: &str = "libjvm.so";
+const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
+/// Computation without a syscall is reported from this length on.
+const LONG_COMPUTATION: Duration = Duration::from_millis(200);
+
+/// The native machine runs its guest in a second process of the same executable. `main` must call this first; in that
+/// process it does not return.
+pub fn serve_if_runner() {
+    pollux_native::serve_if_asked();
+}
+
+impl Kind for Native {
+    fn create_disks(&self) -> Result<()> {
+        self.volumes.iter().try_for_each(|volume| {
+            let image = volume.image();
+            if !image.exists() {
+                create_volume(volume, &image)?;
+            } else {
+                warn_if_directory(volume);
+            }
+            // Names damage before the guest meets it.
+            Ok(volume::read(&image).map(drop)?)
+        })
+    }
+
+    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
+        let model = match self.cpu {
+            CpuModel::Host => pollux_native::CpuModel::Host,
+            CpuModel::V2 => pollux_native::CpuModel::V2,
+            CpuModel::V3 => pollux_native::CpuModel::V3,
+        };
+        let mut machine = NativeMachine::new(setup(self, spec, disk_bytes)?, model)?;
+        if self.trace {
+            machine.trace(true);
+        }
+        Ok(Box::new(machine))
+    }
+
+    fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
+        let trace = self.trace;
+        AnyBuilder::new(NativeMachine::builder(memory), move |mut machine| {
+            if trace {
+                machine.trace(true);
+            }
+            Ok(Box::new(machine))
+        })
+    }
+
+    fn bundle(&self, directory: &Path) -> Result<MachineSpec> {
+        let mut copy = self.clone();
+        copy.rootfs = Some(match &self.rootfs {
+            Some(archive) if !archive.is_dir() => copy_boot_file(archive, directory, "rootfs.tar")?,
+            _ => write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?,
+        });
+        for (slot, volume) in copy.volumes.iter_mut().enumerate() {
+            let (image, name) = (volume.image(), format!("volume{slot}.img"));
+            if image.exists() {
+                volume::read(&image)?;
+                copy_disk(&image, directory, &name)?;
+            } else {
+                create_volume(volume, &directory.join(&name))?;
+            }
+            volume.source = name.into();
+        }
+        Ok(MachineSpec::Native(copy))
+    }
+
+    fn has_exec_agent(&self) -> bool {
+        true
+    }
+}
+
+fn warn_if_directory(volume: &Volume) {
+    if volume.source.is_dir() {
+        tracing::warn!(
+            "using the volume {:?}; {:?} was copied only at its creation",
+            volume.image(),
+            volume.source
+        );
+    }
+}
+
+fn create_volume(volume: &Volume, image: &Path) -> Result<()> {
+    volume::create(image, volume.capacity(), volume.source.is_dir().then_some(&*volume.source))?;
+    tracing::info!(image = %image.display(), target = volume.target, "created a volume");
+    Ok(())
+}
+
+/// Returns the root file system as a tar archive. Without `rootfs`, sets the program to its absolute path on the host.
+fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
+    match &native.rootfs {
+        Some(path) if path.is_dir() => Ok(rootfs::pack_directory(path)?),
+        Some(path) => read_boot_file(path, "root file system"),
+        None => {
+            let program =
+                native.entrypoint.iter_mut().chain(&mut native.command).next().context(NO_PROGRAM)?;
+            let path = find_program(program).with_context(|| {
+                format!(
+                    "cannot find the program {program}; --rootfs names the directory or archive that has it"
+                )
+            })?;
+            *program = path.to_str().context("the program's path is not UTF-8")?.into();
+            Ok(rootfs::pack_program(&path)?)
+        }
+    }
+}
+
+/// Finds a program as a shell does. Symbolic links are resolved in its directory, which the archive will not have.
+fn find_program(name: &str) -> Option<PathBuf> {
+    let search = std::env::var_os("PATH").filter(|_| !name.contains('/'));
+    let directories = search.map_or_else(|| vec![".".into()], |path| std::env::split_paths(&path).collect());
+    let path = directories.iter().map(|directory| directory.join(name)).find(|path| path.is_file())?;
+    Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
+}
+
+const NO_PROGRAM: &str =
+    "there is no program to run: name one after `--`, or as `command` in the specification";
+
+/// The configuration of the library OS. The specification overrides the image configuration.
+pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<Setup> {
+    let mut native = native.clone();
+    let root = read_rootfs(&mut native)?;
+    let image = ImageConfig::of(&root);
+    let args = argv(&native, &image);
+    ensure!(!args.is_empty(), NO_PROGRAM);
+    let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
+    image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
+    if pollux_image::has_file(&root, JVM) {
+        configure_jvm(&mut env);
+    }
+    let volumes =
+        (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
+            pollux_libos::Volume { slot, bytes: *bytes, at: volume.mount_point().into_bytes() }
+        });
+    let nic = |mac| Card { slot: disk_bytes.len() as SlotId, mac, address: None };
+    let is_on_stdio = matches!(spec.console, None | Some(Console::Stdio));
+    Ok(Setup {
+        root: Arc::new(root),
+        args: args.into_iter().map(String::into_bytes).collect(),
+        env: env.into_iter().map(String::into_bytes).collect(),
+        folder: native.workdir.unwrap_or(image.workdir).into_bytes(),
+        user: native.user.unwrap_or(image.user).into_bytes(),
+        epoch_ns: boot_time_ns(spec),
+        seed: rng_seed(spec)?,
+        hostname: spec.name.clone().into_bytes(),
+        memory_max: spec.memory_bytes(),
+        net: spec.nets.first().map(|net| nic(net.mac(&spec.name, 0))),
+        is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
+        volumes: volumes.collect(),
+    })
+}
+
+/// Combines entry point and command as Docker does: a new entry point also drops the image's command.
+fn argv(native: &Native, image: &ImageConfig) -> Vec<String> {
+    match (&native.entrypoint[..], &native.command[..]) {
+        ([], []) => [&image.entrypoint[..], &image.command].concat(),
+        ([], command) => [&image.entrypoint[..], command].concat(),
+        (entrypoint, command) => [entrypoint, command].concat(),
+    }
+}
+
+fn set_variable(env: &mut Vec<String>, entry: String) {
+    env.retain(|old| old.split('=').next() != entry.split('=').next());
+    env.push(entry);
+}
+
+/// A JVM's background compiler would not be scheduled beside a thread that computes, so `-Xbatch` compiles in the caller.
+fn configure_jvm(env: &mut Vec<String>) {
+    let old = env.iter().find_map(|entry| entry.strip_prefix(JVM_OPTIONS)?.strip_prefix('='));
+    if old.is_some_and(|options| options.contains("batch") || options.contains("BackgroundCompilation")) {
+        return;
+    }
+    let options = old.map_or_else(|| "-Xbatch".to_owned(), |old| format!("-Xbatch {old}"));
+    set_variable(env, format!("{JVM_OPTIONS}={options}"));
+    tracing::info!("the image has a Java virtual machine; adding -Xbatch to {JVM_OPTIONS}");
+}
+
+impl Guest for NativeMachine {
+    fn parts(&self) -> Parts {
+        Restore::parts(self)
+    }
+
+    fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
+        self.card().into_iter().collect()
+    }
+
+    fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+        None
+    }
+
+    fn log_exit(&mut self, with_output: bool) {
+        let computed = self.computed_at_most();
+        if computed >= LONG_COMPUTATION {
+            let ms = computed.as_millis() as u64;
+            tracing::warn!(ms, "a program computed without a syscall, and all other threads waited for it");
+        }
+        self.missing().iter().for_each(|missing| tracing::warn!("{missing}"));
+        let output = self.last_words();
+        if with_output && !output.trim().is_empty() {
+            tracing::warn!("the program's last output:\n{}", output.trim_end());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_specification_overrides_the_image() {
+        let image =
+            ImageConfig { entrypoint: list("entry"), command: list("server --all"), ..Default::default() };
+        for (entrypoint, command, expected) in [
+            ("", "", "entry server --all"),
+            ("", "cli", "entry cli"),
+            ("own", "", "own"),
+            ("own", "-x", "own -x"),
+        ] {
+            let native = Native { entrypoint: list(entrypoint), command: list(command), ..Native::default() };
+            assert_eq!(argv(&native, &image), list(expected));
+        }
+        let mut env = list("A=1 B=2");
+        list("A=3 C=").into_iter().for_each(|entry| set_variable(&mut env, entry));
+        assert_eq!(env, list("B=2 A=3 C="));
+    }
+}

@@ -1,0 +1,158 @@
+//! The RISC-V virtual machine as a kind of machine.
+
+use super::interface::{
+    AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
+};
+use crate::engine;
+use crate::orbit::Runner;
+use crate::recording;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use pollux_api::Spec;
+use pollux_api::spec::{DiskMode, Machine as MachineSpec, OnExit, Riscv};
+use pollux_machine::{MemorySource, Parts, Restore};
+use pollux_riscv::{Boot, Computer, Config, DeviceConfig, OnPanic, OnReset};
+use pollux_types::{ConsoleId, SlotId};
+use std::path::{Path, PathBuf};
+
+impl Kind for Riscv {
+    fn create_disks(&self) -> Result<()> {
+        // A VM's images must exist: an empty one would hide a wrong path.
+        self.disks.iter().try_for_each(|disk| {
+            disk.path
+                .metadata()
+                .map(drop)
+                .with_context(|| format!("cannot open disk image {}", disk.path.display()))
+        })
+    }
+
+    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
+        let config = config(self, spec, disk_bytes)?;
+        let mut computer = match &self.snapshot {
+            Some(path) => restore(path, spec, &config)?,
+            None => reset(self, &config)?,
+        };
+        computer.set_engine(engine::choose(self.engine)?);
+        Ok(Box::new(computer))
+    }
+
+    fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
+        let wanted = self.engine;
+        AnyBuilder::new(Computer::builder(memory), move |mut computer| {
+            computer.set_engine(engine::choose(wanted)?);
+            Ok(Box::new(computer))
+        })
+    }
+
+    fn bundle(&self, directory: &Path) -> Result<MachineSpec> {
+        let mut copy = self.clone();
+        let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
+        for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
+            *path = path.as_deref().map(|from| copy_boot_file(from, directory, name)).transpose()?;
+        }
+        for (slot, disk) in disks.iter_mut().enumerate() {
+            let path = &disk.path;
+            disk.path = match disk.mode {
+                DiskMode::Replicated => copy_disk(path, directory, &format!("disk{slot}.img"))?,
+                DiskMode::Shared => {
+                    path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?
+                }
+            };
+        }
+        Ok(MachineSpec::Riscv(copy))
+    }
+
+    fn has_exec_agent(&self) -> bool {
+        false
+    }
+}
+
+fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
+    let disks = riscv.disks.iter().zip(disk_bytes).enumerate().map(|(slot, (disk, bytes))| {
+        let serial = disk.serial.clone().unwrap_or_else(|| format!("pollux{slot}"));
+        DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
+    });
+    let nets = spec
+        .nets
+        .iter()
+        .enumerate()
+        .map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
+    let others = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::Orbit)];
+    Ok(Config {
+        ram_bytes: spec.memory_bytes(),
+        harts: riscv.cpus,
+        devices: disks.chain(nets).chain(others.into_iter().flatten()).collect(),
+        rtc_base_ns: boot_time_ns(spec),
+        rng_seed: rng_seed(spec)?,
+        on_reset: if riscv.on_reset == OnExit::Restart { OnReset::Restart } else { OnReset::Stop },
+        on_panic: if riscv.on_panic == OnExit::Restart { OnPanic::Restart } else { OnPanic::Stop },
+    })
+}
+
+fn reset(riscv: &Riscv, config: &Config) -> Result<Computer> {
+    let read =
+        |path: &Option<PathBuf>, what| path.as_deref().map(|path| read_boot_file(path, what)).transpose();
+    let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
+    let initrd = read(&riscv.initrd, "initial RAM disk")?;
+    let (initrd, command_line) = (initrd.as_deref(), riscv.append.as_deref().unwrap_or(""));
+    let boot = match (&bios, &kernel) {
+        (Some(image), kernel) => Boot::Firmware { image, kernel: kernel.as_deref(), initrd, command_line },
+        (None, Some(image)) => Boot::Kernel { image, initrd, command_line },
+        (None, None) => bail!("cannot start the machine: it has neither a kernel nor firmware"),
+    };
+    Computer::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
+}
+
+/// The snapshot defines the machine, so a specification that describes another one is refused.
+fn restore(path: &Path, spec: &Spec, wanted: &Config) -> Result<Computer> {
+    let computer = recording::machine_of(path)?;
+    let found = computer.config();
+    let devices = |config: &Config| {
+        let shape = |device: &DeviceConfig| match device {
+            DeviceConfig::Block { bytes, read_only, .. } => {
+                format!("disk of {bytes} bytes, readonly = {read_only}")
+            }
+            DeviceConfig::Net { .. } => "net".into(),
+            other => format!("{other:?}").to_lowercase(),
+        };
+        config.devices.iter().map(shape).collect::<Vec<_>>()
+    };
+    let cannot = |what: &str, found: &dyn std::fmt::Debug| {
+        format!(
+            "cannot start from {}: its {what} {found:?}; run the spec.toml beside the snapshot",
+            path.display()
+        )
+    };
+    ensure!(
+        spec.memory.is_none() || found.ram_bytes == wanted.ram_bytes,
+        cannot("memory in bytes is", &found.ram_bytes)
+    );
+    ensure!(found.harts == wanted.harts, cannot("number of CPUs is", &found.harts));
+    ensure!(devices(found) == devices(wanted), cannot("devices are", &devices(found)));
+    Ok(computer)
+}
+
+impl Guest for Computer {
+    fn parts(&self) -> Parts {
+        Restore::parts(self)
+    }
+
+    fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
+        let nic = |(slot, device): (SlotId, &DeviceConfig)| match device {
+            DeviceConfig::Net { mac } => Some((slot, *mac)),
+            _ => None,
+        };
+        (0..=SlotId::MAX).zip(&self.config().devices).filter_map(nic).collect()
+    }
+
+    fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+        let slot = self.config().devices.iter().position(|device| *device == DeviceConfig::Orbit)?;
+        let (port, MachineSpec::Riscv(riscv)) = (ConsoleId::Virtio(slot as SlotId), &spec.machine) else {
+            return None;
+        };
+        Some((port, super::orbit::runner(port, riscv.clone())))
+    }
+
+    fn log_exit(&mut self, _: bool) {
+        tracing::debug!(reboots = pollux_machine::Machine::restarts(self), "the VM has stopped");
+    }
+}

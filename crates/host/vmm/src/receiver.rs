@@ -1,0 +1,139 @@
+//! Receives the machine and the disks of a running workload, for a backup or for a snapshot.
+
+use crate::claim::check_labels;
+use crate::devices::{self, Images};
+use crate::machine::{self, AnyMachine};
+use crate::pairing::{BackupHost, OwnDisk, Visit};
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::spec::DiskMode;
+use pollux_api::{Spec, describe};
+use pollux_arbiter::ArbiterId;
+use pollux_codec::message::{Greet, Hello};
+use pollux_io::events::EventSender;
+use pollux_machine::MemorySource;
+use pollux_storage::label::{DiskLabel, LabelName, Start};
+use pollux_storage::resync::Target;
+use pollux_store::ArbiterPlace;
+use std::fs::File;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// How often a wait for the disks checks for a stop request.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The specification in the primary's Hello.
+pub(crate) fn offered_spec(hello: &Hello) -> Result<Spec> {
+    let spec: Spec =
+        serde_json::from_slice(&hello.spec).context("cannot parse the primary's specification")?;
+    // Not `validate`: the primary's boot files are of no use here, and may have been dropped.
+    spec.protection.validate(spec.machine.kind()).map_err(pollux_api::Error::from)?;
+    Ok(spec)
+}
+
+/// The receiving end of a copy.
+pub(crate) struct Receiver<'a> {
+    /// Names this host's images. Replicated images that do not exist are created.
+    pub(crate) spec: &'a Spec,
+    /// Written into the labels of the images.
+    pub(crate) store: &'a ArbiterPlace,
+    pub(crate) allow_stale: &'a [LabelName],
+    /// Ends the copy early.
+    pub(crate) stop: &'a EventSender,
+}
+
+impl Receiver<'_> {
+    /// Receives the copy. The caller then attaches the devices and calls `Visit::ready`.
+    pub(crate) fn receive(
+        &self,
+        visit: &mut Visit,
+        memory: Box<dyn MemorySource>,
+    ) -> Result<(AnyMachine, Images)> {
+        let (hello, runs) = (visit.hello.clone(), visit.runs());
+        let mut copy = Copy { receiver: self, hello, runs, images: Vec::new(), label: None, target: None };
+        let builder = machine::kind(self.spec).builder(self.spec, memory);
+        let kind = self.spec.machine.kind().to_string();
+        let machine = visit.take(&mut copy, (builder, &kind, |machine| machine.parts()), self.stop)?;
+        ensure!(copy.images.iter().all(|(_, image)| image.is_shared()), "the primary has not sent its disks");
+        let copied = copy.target.map(Target::into_images).transpose()?.unwrap_or_default();
+        Ok((machine, copy.images.into_iter().chain(copied).collect()))
+    }
+}
+
+struct Copy<'a> {
+    receiver: &'a Receiver<'a>,
+    hello: Hello,
+    runs: bool,
+    images: Images,
+    label: Option<DiskLabel>,
+    /// Owns the replicated images from the first frame on.
+    target: Option<Target>,
+}
+
+impl Copy<'_> {
+    /// Opens the disks on a thread that can be abandoned, because a disk may hang.
+    fn open(&self) -> Result<Images> {
+        let spec = self.receiver.spec.clone();
+        ensure!(self.runs, "the primary offers a workload that has not started");
+        ensure!(spec.name == self.hello.vm, "this backup is for {}, not for {}", spec.name, self.hello.vm);
+        offered_spec(&self.hello)?;
+        let (sender, opened) = channel();
+        let sizes: Vec<u64> = self.hello.disks.iter().map(|disk| disk.bytes).collect();
+        let open =
+            move || sender.send(create_images(&spec, &sizes).and_then(|()| devices::open_disks(&spec)));
+        std::thread::Builder::new().name("disks".into()).spawn(open)?;
+        loop {
+            match opened.recv_timeout(POLL_INTERVAL) {
+                Ok(opened) => return opened,
+                Err(RecvTimeoutError::Timeout) if !self.receiver.stop.is_stopping() => {}
+                Err(_) => bail!("interrupted"),
+            }
+        }
+    }
+}
+
+/// Creates sparse images of the primary's sizes. An image that has data is never resized.
+fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
+    for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
+        let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
+        if disk.mode == DiskMode::Replicated && is_empty {
+            let file = File::options().create(true).append(true).open(&disk.path);
+            file.and_then(|file| file.set_len(*bytes))
+                .and_then(|()| pollux_fs::sync_parent(&disk.path))
+                .with_context(|| format!("cannot create {}", disk.path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+impl BackupHost for Copy<'_> {
+    fn open_disks(&mut self) -> Result<Vec<OwnDisk>, String> {
+        self.images = self.open().map_err(|error| describe(&error))?;
+        let disks = self.images.iter().zip(self.receiver.spec.machine.disks());
+        let own = disks.map(|((slot, image), disk)| OwnDisk {
+            slot: *slot,
+            shared: disk.mode == DiskMode::Shared,
+            read_only: disk.readonly,
+            bytes: image.bytes(),
+            content_hash: None,
+        });
+        Ok(own.collect())
+    }
+
+    fn fit(&mut self, greet: &Greet, _: &Hello) -> Result<(), String> {
+        let Receiver { spec, store, allow_stale, .. } = self.receiver;
+        let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
+        self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
+        check_labels(spec, Start::Over { vm, arbiter }, allow_stale).map_err(|error| describe(&error))
+    }
+
+    fn disks_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        let label = self.label.as_ref().ok_or("the primary sends disks before its machine was accepted")?;
+        let target = self.target.get_or_insert_with(|| {
+            let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
+            // The label is completed only when this replica has become the backup.
+            Target::new(replicated, label.unfinished())
+        });
+        target.handle_frame(frame).map_err(|error| error.to_string())?;
+        Ok(std::iter::from_fn(|| target.poll_frame()).collect())
+    }
+}

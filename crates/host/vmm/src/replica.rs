@@ -1,0 +1,71 @@
+//! One replica, from its start to its exit.
+//!
+//! ```text
+//!  StartAs::Primary ─► starting ─► solo ◄──── backup lost ──── primary ─► handing-over ─► exit
+//!                                   ▲ └───── backup joins ───────▲
+//!                                   └─ draining ◄─ claiming ◄─┐
+//!  StartAs::Backup ──► waiting ──► joining ──────► backup ────┘
+//! ```
+//!
+//! Every change of role happens within one call of [`Replica::run`], with the same specification and the same resources.
+
+use crate::context::{Context, HostSettings};
+use crate::{backup, exit, primary};
+use anyhow::{Context as _, Result};
+use pollux_api::Spec;
+use std::path::PathBuf;
+
+/// The role in which a replica starts.
+#[derive(Clone, Debug)]
+pub enum StartAs {
+    /// Boots the workload. With a store it claims a generation, and backups can join.
+    Primary {
+        /// Does not run the guest until the first backup has joined, or until an `Unprotect` request.
+        await_backup: bool,
+    },
+    /// Waits for a primary, joins it, and takes over when it fails. Needs a store.
+    Backup {
+        /// `HOST:PORT`. With port 0 the status has the address.
+        listen: String,
+    },
+    /// Boots the workload without a store, and writes a recording of all its inputs.
+    Recorder {
+        file: PathBuf,
+        /// Also records a state digest after every so many steps.
+        digest_steps: Option<u64>,
+    },
+}
+
+/// A replica of a workload, on any kind of machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica;
+
+impl Replica {
+    /// Runs a replica until the workload exits, the replica is stopped, or another replica holds the workload.
+    ///
+    /// Returns the exit status for the process ([`exit`]). The call serves the API on `host.socket` and handles SIGINT,
+    /// SIGTERM and SIGHUP, and its threads live until the process exits: call it once per process.
+    pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
+        spec.validate().map_err(pollux_api::Error::from)?;
+        let mut context = Context::new(spec, host)?;
+        let (mut node, mut claim) = match &role {
+            StartAs::Primary { await_backup } => primary::start(&mut context, *await_backup)?,
+            StartAs::Recorder { file, digest_steps } => {
+                (primary::record(&mut context, file, *digest_steps)?, None)
+            }
+            StartAs::Backup { listen } => match backup::join(&mut context, listen)? {
+                Some((node, claim)) => (node, Some(claim)),
+                None => return Ok(0),
+            },
+        };
+        let outcome = context.drive(&mut node);
+        if let Some(claim) = &mut claim {
+            claim.end_after(node.part(), &outcome, node.report().generation);
+        }
+        if let StartAs::Recorder { file, .. } = &role {
+            let finished = context.ports.finish_recording();
+            finished.with_context(|| format!("cannot finish the recording {}", file.display()))?;
+        }
+        Ok(exit::report(&outcome))
+    }
+}

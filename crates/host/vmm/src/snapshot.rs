@@ -1,0 +1,217 @@
+//! Copies a running VM, machine and disks as of one instant, into a directory.
+//!
+//! The calling process receives what a new backup would, and then does not join. The guest therefore pauses as briefly as
+//! for a backup, keeps the backup that it has, and continues whatever happens to the copy.
+
+use crate::listener::{Listener, Peer};
+use crate::machine::AnyMachine;
+use crate::pairing::{self, Found, Own};
+use crate::receiver::Receiver;
+use crate::reprotect::SNAPSHOT_RECEIVED;
+use crate::termination::Cancellation;
+use anyhow::{Context, Result, bail, ensure};
+use pollux_api::spec::{Disk, DiskMode, Machine, Net, Protection, Riscv};
+use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, Workload};
+use pollux_arbiter::Secret;
+use pollux_codec::message::Greet;
+use pollux_io::outfile::{self, Content};
+use pollux_machine::{Freeze, OwnMemory, Pieces};
+use pollux_replica::Event;
+use pollux_storage::image::Image;
+use pollux_storage::label;
+use pollux_store::ArbiterPlace;
+use pollux_store::random::random_bytes;
+use pollux_trust::Policy;
+use pollux_types::{Icount, SlotId};
+use std::fs;
+use std::io::Write;
+use std::net::{IpAddr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The file with the machine's state.
+pub const MACHINE: &str = "machine.snapshot";
+/// The specification that continues from the snapshot.
+pub const SPEC: &str = "spec.toml";
+/// The checksums of the disks, by which a restore detects that a VM has written to them since.
+pub(crate) const CHECKSUMS: &str = "disks.sums";
+
+/// How long the primary may take to connect, and how often that is checked.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The file name of a disk in a snapshot.
+#[must_use]
+pub fn disk_name(slot: SlotId) -> String {
+    format!("disk{slot}.img")
+}
+
+/// The line of a disk in [`CHECKSUMS`].
+pub(crate) fn checksum(disk: &Path) -> Result<String> {
+    let name = disk.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    Ok(format!("{:016x}  {name}", Image::open(disk, true, true)?.content_hash()?))
+}
+
+/// How a snapshot is received.
+#[derive(Clone, Debug)]
+pub struct SnapshotOptions {
+    /// An address of this host that the primary can connect to.
+    pub listen: IpAddr,
+    /// Must admit the primary's host.
+    pub policy: Policy,
+    /// The most bytes per second. The default is the workload's `clone-bandwidth`.
+    pub bandwidth: Option<ByteSize>,
+}
+
+/// Copies `workload` into `directory`, which must not exist, and returns the instant. A failure removes the directory.
+pub fn create(
+    workload: &Workload,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<Icount> {
+    let spec = continuation(workload.spec()?)?;
+    in_new_directory(directory, || {
+        let mut local = spec.clone();
+        local.resolve_paths(directory);
+        let mut machine = receive(workload, &local, directory, options, cancel)?;
+        pollux_fs::replace(&directory.join(SPEC), 0o600, spec.to_toml()?.as_bytes())?;
+        let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
+        save(&mut machine, &disks, directory, cancel)
+    })
+    .with_context(|| format!("cannot snapshot {}", workload.name))
+}
+
+/// Creates `directory` for this user only, and removes it again if `fill` fails.
+pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Result<T>) -> Result<T> {
+    let created = fs::DirBuilder::new().mode(0o700).create(directory);
+    created.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    fill().inspect_err(|_| drop(fs::remove_dir_all(directory)))
+}
+
+/// The specification of a VM that continues from the snapshot. Its interfaces are unattached, because the original
+/// still uses their addresses.
+fn continuation(spec: Spec) -> Result<Spec, Error> {
+    let unsupported =
+        |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: {cause}", spec.name));
+    let Machine::Riscv(riscv) = &spec.machine else {
+        return Err(unsupported("native workloads do not support snapshots"));
+    };
+    if riscv.disks.iter().any(|disk| disk.mode == DiskMode::Shared) {
+        return Err(unsupported("it has a shared disk").hint("copy that disk with the tools of its storage"));
+    }
+    let disks = (0..=SlotId::MAX)
+        .zip(&riscv.disks)
+        .map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() });
+    let machine = Machine::Riscv(Riscv {
+        kernel: None,
+        initrd: None,
+        bios: None,
+        engine: None,
+        snapshot: Some(MACHINE.into()),
+        disks: disks.collect(),
+        ..riscv.clone()
+    });
+    let nets = vec![Net::default(); spec.nets.len() + usize::from(!spec.ports.is_empty())];
+    let protection = Protection { enabled: None, prefer: Vec::new(), ..spec.protection };
+    Ok(Spec {
+        name: spec.name,
+        memory: spec.memory,
+        clock: spec.clock,
+        nets,
+        machine,
+        protection,
+        ..Spec::default()
+    })
+}
+
+fn receive(
+    workload: &Workload,
+    spec: &Spec,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<AnyMachine> {
+    // Sent over the API, which only the workload's owner can use. It replaces the secret of a claim.
+    let secret = Secret(random_bytes().context("cannot read random bytes")?);
+    let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
+    let address = socket.local_addr()?.to_string();
+    let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
+        let trusted = |greet: &Greet| {
+            Ok((
+                Found { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_spent: false },
+                Some(secret),
+            ))
+        };
+        Ok(pairing::meet(link, reader, Own::default(), trusted)?)
+    })?;
+    let generation = workload.status()?.generation;
+    workload.call(ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth })?;
+    let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;
+    let started = Instant::now();
+    let Peer { mut visit, .. } = loop {
+        if let Some(peer) = listener.next(POLL_INTERVAL) {
+            break peer;
+        }
+        cancel.check()?;
+        if let Some(cause) = workload.status()?.join_error {
+            bail!(cause);
+        }
+        ensure!(
+            started.elapsed() < CONNECT_TIMEOUT,
+            "the primary has not connected within {CONNECT_TIMEOUT:?}"
+        );
+    };
+    listener.set_busy(true);
+    let (store, stop) = (&ArbiterPlace::Folder(directory.into()), &cancel.events);
+    let (mut machine, _) =
+        Receiver { spec, store, allow_stale: &[], stop }.receive(&mut visit, Box::new(OwnMemory))?;
+    // This refusal is the expected end of the handshake.
+    let _ = visit.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
+    Ok(machine)
+}
+
+/// A primary that has lost its backup needs a new one, and this copy cannot succeed any more. Watches while the returned
+/// value lives.
+fn cancel_on_new_generation(workload: Workload, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
+    let (guard, events) = (Arc::new(()), cancel.events.clone());
+    let is_copying = Arc::downgrade(&guard);
+    std::thread::Builder::new().name("watchdog".into()).spawn(move || {
+        while is_copying.strong_count() > 0
+            && workload.status().is_ok_and(|status| status.generation == generation)
+        {
+            std::thread::sleep(10 * POLL_INTERVAL);
+        }
+        if is_copying.strong_count() > 0 {
+            let _ = events.send(Event::Stop);
+        }
+    })?;
+    Ok(guard)
+}
+
+/// Writes the machine and the checksums beside `disks`, which are complete and closed.
+pub(crate) fn save(
+    machine: &mut impl Freeze,
+    disks: &[PathBuf],
+    directory: &Path,
+    cancel: &Cancellation,
+) -> Result<Icount> {
+    let path = directory.join(MACHINE);
+    let cannot = || format!("cannot write {}", path.display());
+    let mut file = outfile::create(&path, Content::Snapshot)?;
+    for piece in Pieces::of(machine) {
+        cancel.check()?;
+        file.write_all(&piece).with_context(cannot)?;
+    }
+    file.sync_all().with_context(cannot)?;
+    let sums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
+    pollux_fs::replace(&directory.join(CHECKSUMS), 0o600, sums.as_bytes()).with_context(cannot)?;
+    for disk in disks {
+        // The images were labelled as those of a joining backup. Now they belong to no workload.
+        label::remove(disk)?;
+        let _ = fs::remove_file(format!("{}.pollux-changes", disk.display()));
+    }
+    Ok(machine.icount())
+}

@@ -1,0 +1,56 @@
+//! The status and the specification of a replica, shared between its threads.
+
+use pollux_api::{ReplicaStatus, Spec};
+use pollux_io::clock;
+use pollux_replica::HostTime;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Findings older than this are not reported: their observer has stopped.
+const FINDINGS_MAX_AGE: Duration = Duration::from_secs(30);
+
+/// Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedStatus {
+    status: Arc<Mutex<ReplicaStatus>>,
+    spec: Arc<Mutex<Spec>>,
+    findings_at: Arc<Mutex<Option<Instant>>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl SharedStatus {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ReplicaStatus> {
+        lock(&self.status)
+    }
+
+    /// The status for a client.
+    pub(crate) fn report(&self) -> ReplicaStatus {
+        let is_fresh = lock(&self.findings_at).is_some_and(|at| at.elapsed() < FINDINGS_MAX_AGE);
+        let mut status = self.lock().clone();
+        status.findings = status.findings.filter(|_| is_fresh);
+        status.clock_origin_ms = clock::wall_ms(HostTime(0));
+        status
+    }
+
+    pub(crate) fn set_findings(&self, findings: Vec<String>) {
+        self.lock().findings = Some(findings);
+        *lock(&self.findings_at) = Some(Instant::now());
+    }
+
+    pub(crate) fn set_spec(&self, spec: &Spec) {
+        lock(&self.spec).clone_from(spec);
+        let mut status = self.lock();
+        (status.name, status.kind) = (spec.name.clone(), spec.machine.kind());
+        status.strategy = spec.protection.strategy().with_defaults();
+    }
+
+    /// The specification with the current strategy, which may have changed since the start.
+    pub(crate) fn spec(&self) -> Spec {
+        let (mut spec, strategy) = (lock(&self.spec).clone(), self.lock().strategy);
+        spec.protection.set_strategy(strategy);
+        spec
+    }
+}
