@@ -53,6 +53,8 @@ pub struct Live<M> {
     idle: Option<Option<VirtTime>>,
     /// An operator wants it to stand still.
     pub(crate) is_paused: bool,
+    /// See [`Event::AwaitBackup`].
+    awaits_backup: bool,
     /// Where the newest idle wait ended.
     awake_at: Option<Icount>,
     /// A VM that is slowed has run its share until then.
@@ -93,6 +95,7 @@ impl<M: Replayable> Live<M> {
             handover: Handover::default(),
             idle: None,
             is_paused: false,
+            awaits_backup: false,
             awake_at: None,
         }
     }
@@ -132,7 +135,7 @@ impl<M: Replayable> Live<M> {
             Pace::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
         };
         // Not amid a step, where nobody could copy it or take it over.
-        if self.is_paused && !self.ending.is_asked() && !self.machine.is_amid() {
+        if (self.is_paused || self.awaits_backup) && !self.ending.is_asked() && !self.machine.is_amid() {
             // A new backup joins behind a flush.
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
             return self
@@ -191,6 +194,7 @@ impl<M: Replayable> Live<M> {
             Event::HandOver(cause) => self.handover.ask(now, cause),
             Event::Network { reached } => self.protocol.handle_network(now, reached),
             Event::Pause(is_paused) => self.is_paused = is_paused,
+            Event::AwaitBackup(awaits_backup) => self.awaits_backup = awaits_backup,
             Event::PowerButton => {
                 // Or it could not shut down.
                 self.is_paused = false;

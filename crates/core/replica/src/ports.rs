@@ -68,6 +68,9 @@ pub enum Event {
     },
     /// An operator wants the guest to execute nothing, or to go on. It is not in the log: whoever takes the VM over runs it.
     Pause(bool),
+    /// Keeps the guest from executing until its first backup has joined (`true`), or lets it start (`false`).
+    /// Independent of [`Self::Pause`].
+    AwaitBackup(bool),
     /// An operator pressed the power button.
     PowerButton,
     /// An operator wants the VM to run on without its backup.

@@ -210,6 +210,7 @@ impl<M: Replayable> Standby<M> {
             | Event::Entropy { .. }
             | Event::PowerButton
             | Event::Pause(_)
+            | Event::AwaitBackup(_)
             | Event::Unprotect
             | Event::MakeRoom
             | Event::Turn

@@ -217,3 +217,17 @@ fn a_flood_of_events_does_not_keep_a_node_from_its_work() {
         assert!(!matches!(node.step(&mut world), Next::Finished(_)));
     }
 }
+
+#[test]
+fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
+    let (mut node, mut world) = (solo(Toy::default(), settings()), World::default());
+    let mut step = |event| {
+        world.events.push_back(event);
+        node.step(&mut world);
+        (node.is_paused(), node.machine().icount > 0)
+    };
+    assert_eq!(step(Event::AwaitBackup(true)), (false, false));
+    assert_eq!(step(Event::Pause(true)), (true, false));
+    assert_eq!(step(Event::AwaitBackup(false)), (true, false));
+    assert_eq!(step(Event::Pause(false)), (false, true));
+}

@@ -264,7 +264,7 @@ impl Control {
         }
         drop(status);
         if was_waiting {
-            self.send(Event::Pause(false))?;
+            self.send(Event::AwaitBackup(false))?;
         }
         if role != Role::Primary {
             return Ok(());
@@ -404,7 +404,7 @@ mod tests {
         control.stop(Duration::from_secs(60)).unwrap();
         assert_eq!(inbox.try_next(), Some(Event::Stop));
         control.unprotect().unwrap();
-        assert_eq!(inbox.try_next(), Some(Event::Pause(false)));
+        assert_eq!(inbox.try_next(), Some(Event::AwaitBackup(false)));
     }
 
     #[test]

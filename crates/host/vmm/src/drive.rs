@@ -98,7 +98,7 @@ fn update_status(node: &mut Node<AnyMachine>, ports: &mut HostPorts) {
     if status.role.is_paired() {
         status.protection = ProtectionState::Protected;
     }
-    status.paused = node.is_paused() && status.protection != ProtectionState::AwaitingBackup;
+    status.paused = node.is_paused();
     (status.strategy, status.checkpointing) = (settings::from_protocol(strategy), !strategy.executes());
     let (count, bytes, pause) = (checkpoints.count, checkpoints.bytes, latency(checkpoints.pauses));
     status.checkpoints = CheckpointStats { count, bytes, pause };

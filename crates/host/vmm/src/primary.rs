@@ -30,7 +30,7 @@ pub(crate) fn start(context: &mut Context, await_backup: bool) -> Result<(Node<A
     if await_backup {
         // The first event, so the guest executes nothing. The end of the first join continues it.
         context.ports.status.lock().protection = ProtectionState::AwaitingBackup;
-        context.ports.sender().send(Event::Pause(true))?;
+        context.ports.sender().send(Event::AwaitBackup(true))?;
     }
     let (machine, mut claim) = boot(context)?;
     context.accept_joins(&machine, claim.as_ref())?;

@@ -23,7 +23,7 @@ impl HostPorts {
             if std::mem::replace(&mut s.protection, ProtectionState::Protected)
                 == ProtectionState::AwaitingBackup
             {
-                let _ = self.sender.send(Event::Pause(false));
+                let _ = self.sender.send(Event::AwaitBackup(false));
             }
             s.timeline.joined_ns = now_ns;
             s.peer = s.join.take().map(|join| join.backup).or(s.peer.take());
