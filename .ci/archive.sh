@@ -1,7 +1,7 @@
-# For the scripts beside it, which source it: where this host gets Debian from.
+# Sourced by the other scripts here: finds this host's Debian mirror.
 
-# Prints the address of the archive that offers release or suite $1: that of the entry, in either source format, that
-# names it. Nothing if there is none.
+# Prints the URI of the apt source, in either format, that has the release or suite $1. Prints nothing if there is
+# none.
 archive_uri() {
     awk -v suite="$1" '
         FILENAME ~ /\.sources$/ {

@@ -1,11 +1,12 @@
-"""A plugin for drgn: opens the core of a Pollux guest with no file of its kernel.
+"""A plugin for drgn: opens a core file of a Pollux guest without a vmlinux file.
 
     pollux observe vm core vm.core
     DRGN_PLUGINS=pollux=contrib/drgn/pollux.py drgn --no-default-symbols -c vm.core
     >>> [task.comm.string_() for task in for_each_task()]
 
 Symbols come from the kernel's kallsyms, types from its BTF, and its page tables are walked here. BTF has no types of
-global variables: those below are known, any other is Object(prog, TYPE, address=prog.symbol(NAME).address).
+global variables: this file lists common ones; for any other, use
+Object(prog, TYPE, address=prog.symbol(NAME).address).
 
 Source: Linux, Documentation/bpf/btf.rst; the RISC-V privileged specification, 12.3 to 12.6.
 """
@@ -34,7 +35,7 @@ PAGE = 4096
 
 
 class Btf:
-    """The kernel's types, each made when it is first asked for."""
+    """The kernel's types, each created on first use."""
 
     def __init__(self, prog):
         start = prog.symbol("__start_BTF").address
@@ -69,7 +70,7 @@ class Btf:
         prog = self.prog
         if number == 0:
             return prog.void_type()
-        # `size` is another type's number in those that have no size of their own.
+        # For kinds without a size, the field `size` holds a type ID.
         kind, name, size, flag, rows = self.raw[number]
         if kind == INT:
             encoding = rows[0][0] >> 24
@@ -110,7 +111,7 @@ class Btf:
 
 
 def map_through_page_tables(prog):
-    """Stacks, modules and `struct page`s are in no segment of the core."""
+    """Stacks, modules and `struct page`s are not in any segment of the core file."""
     info = dict(line.split("=", 1) for line in prog["VMCOREINFO"].string_().decode().splitlines())
     bits, root = int(info["NUMBER(VA_BITS)"], 0), prog.read(prog.symbol("swapper_pg_dir").address, PAGE)
 

@@ -1,9 +1,6 @@
-/*
- * A CPU-bound program without a system, to compare the speed of machines: QEMU with -bios or -kernel, Pollux likewise.
- * Works in M-mode and in S-mode. Prints for each part a checksum, which is the same everywhere, and how long it took by
- * the time CSR; ends the machine through the test finisher. Every part is done ten times, or as
- * often as `rounds=N` on the command line says.
- */
+/* A bare-metal CPU benchmark that runs on QEMU and on Pollux, in M-mode or S-mode. For each part it prints a
+ * checksum, which is the same everywhere, and the duration according to the time CSR. It exits through the test
+ * finisher. Each part runs ten times, or as often as `rounds=N` on the command line says. */
 #include <stddef.h>
 #include <stdint.h>
 
@@ -92,7 +89,7 @@ static u64 matrix(void)
     return sum;
 }
 
-/* Branches that cannot be foretold. */
+/* Unpredictable branches. */
 static u64 sort(void)
 {
     for (int i = 0; i < NUMBERS; i++)
@@ -138,7 +135,7 @@ static u64 crc(void)
     return ~sum;
 }
 
-/* Loads that depend on each other, all over 128 KiB. */
+/* Dependent loads across 128 KiB. */
 static u64 chase(void)
 {
     for (u32 i = 0; i < NODES; i++)
@@ -151,7 +148,7 @@ static u64 chase(void)
     return sum;
 }
 
-/* The number behind `rounds=`, wherever in the device tree it stands. */
+/* Returns the number after `rounds=`, found anywhere in the device tree. */
 static u64 rounds_of(const u8 *fdt)
 {
     const u8 *p = fdt;

@@ -1,4 +1,4 @@
-/* Where a kernel goes on QEMU's virt board; as firmware it is entered at the same address. */
+/* The kernel's load address on QEMU's virt board. As firmware, the program is entered at the same address. */
 OUTPUT_ARCH(riscv)
 ENTRY(_start)
 PHDRS { all PT_LOAD FLAGS(7); }

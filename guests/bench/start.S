@@ -1,4 +1,4 @@
-/* Entry of the benchmark, in M-mode or S-mode: a0 = hart id, a1 = device tree. The first hart to come works. */
+/* Entry of the benchmark, in M-mode or S-mode: a0 = hart ID, a1 = device tree. Only the first hart runs it. */
     .section .text.start, "ax"
     .globl _start
 _start:
@@ -6,7 +6,7 @@ _start:
     li      t1, 1
     amoadd.w t1, t1, (t0)
     bnez    t1, park
-    li      t0, 3 << 13         /* FS: the matrix is of doubles; sstatus is there in both modes */
+    li      t0, 3 << 13         /* enable the FPU; sstatus exists in both modes */
     csrs    sstatus, t0
     csrwi   fcsr, 0
     la      sp, stack_top

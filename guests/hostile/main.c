@@ -1,14 +1,12 @@
-/*
- * A guest that attacks its hosts. The kernel's command line names the attack; it goes on until somebody ends the guest,
- * and says "hostile: ROUNDS" now and then, so that a test sees that it is really at it.
- */
+/* A guest that attacks its hosts. The kernel command line selects the attack, which runs until the guest is
+ * stopped. The guest prints "hostile: ROUNDS" periodically to show progress. */
 #include "../tiny/tiny.h"
 
 enum { READ = 0, WRITE = 1, FLUSH = 4, NEXT = 1, DEVICE_WRITES = 2, INDIRECT = 4 };
 enum { NET = 1, DISK = 2, ENTROPY = 4 };
 enum { HUGE = 8 << 20, PAGE = 4096, HARTS = 8 };
 
-/* Behind the program, in a guest of 64 MiB. */
+/* Free memory after the program, in a guest of 64 MiB. */
 static u8 *const far = (u8 *)0x81000000;
 static const u64 FAR_BYTES = 32 << 20;
 
@@ -19,7 +17,7 @@ static u8 status[16];
 
 void trap(u64 cause, u64 pc, u64 value)
 {
-    /* Whatever an attack has stirred up: it goes on without the interrupt, or behind the instruction. */
+    /* Ignores any trap: masks the interrupt, or skips the instruction. */
     (void)value;
     if (cause >> 63)
         __asm__ volatile("csrw sie, x0");
@@ -34,7 +32,7 @@ static u64 random(u64 *state)
     return *state ^= *state << 17;
 }
 
-/* Requests to the disk, which is reset while they are on their way. */
+/* Resets the disk while requests are in flight. */
 static void disk_and_reset(u32 kind)
 {
     struct device disk = find_device(DISK, queue, 1);
@@ -68,7 +66,7 @@ static void entropy(u64 round)
     kick(&rng, 0);
 }
 
-/* Frames to everybody from a sender that is another one each time. */
+/* Sends broadcast frames, each from a different source address. */
 static void frames(u64 round)
 {
     static struct device net;
@@ -88,7 +86,7 @@ static void frames(u64 round)
     kick(&net, 1);
 }
 
-/* Queues of nonsense: loops, chains into nowhere, lengths that wrap, indirect tables in themselves. */
+/* Offers invalid queues: loops, dangling chains, overflowing lengths and recursive indirect tables. */
 static void descriptors(u64 round)
 {
     static u64 state = 1;
@@ -106,7 +104,7 @@ static void descriptors(u64 round)
     kick(&device, 0);
 }
 
-/* Code in many pages, executed and written anew. */
+/* Executes and rewrites code in many pages. */
 static void code(u64 round)
 {
     for (u64 page = 0; page < 256; page++) {
@@ -120,13 +118,13 @@ static void code(u64 round)
         ((u64 (*)(u64))(far + page * PAGE))(round);
 }
 
-/* Address spaces by the thousand, with tables that change under them. */
+/* Switches between thousands of address spaces while their page tables change. */
 static void spaces(u64 round)
 {
     static u64 tables[256][512] __attribute__((aligned(PAGE)));
     u64 *root = tables[round * 2654435761u % 256];
     for (int i = 0; i < 4; i++)
-        root[i] = (u64)i << 28 | 0xcf; /* a gigabyte each, as it is */
+        root[i] = (u64)i << 28 | 0xcf; /* identity-mapped gigapages */
     root[4 + round % 500] = (0x80000000ul >> 12 << 10) | 0xcf;
     __asm__ volatile("csrw satp, %0" ::"r"(8ul << 60 | (round & 0xffff) << 44 | (u64)root >> 12) : "memory");
     *(volatile u64 *)(far + round % 4096 * PAGE) = round;
@@ -136,14 +134,14 @@ static void spaces(u64 round)
 
 static void firmware(u64 round)
 {
-    sbi(0x54494d45, 0, now() + round % 3, 0, 0);            /* a timer that has run out */
+    sbi(0x54494d45, 0, now() + round % 3, 0, 0);            /* an expired timer */
     sbi(0x735049, 0, 0xff, 0, 0);                           /* interrupts for all harts */
     sbi(0x52464e43, 1, 0xff, 0, PAGE);                      /* their TLBs */
     sbi(0x4442434e, 0, 1 << 20, (u64)far, round);           /* the console, from anywhere */
     sbi(round * 0x9e3779b97f4a7c15ul, round, round, round << 3, round << 40);
 }
 
-/* Every register of every device but the finisher's, which would end it all. */
+/* Accesses every register of every device except the test finisher. */
 static void registers(u64 round)
 {
     static const u64 chips[] = { 0x02000000, 0x0c000000, 0x10000000, 0x10001000, 0x10002000, 0x10003000, 0x101000 };

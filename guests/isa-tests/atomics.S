@@ -23,7 +23,7 @@
     beqz    a1, fail
     ld      a0, 0(s0)
     expect  a0, 6
-    step    2                   /* elsewhere it fails, and is gone */
+    step    2                   /* SC to another address fails, and clears the reservation */
     addi    s1, s0, 64
     lr.d    a0, (s0)
     sc.d    a1, a0, (s1)
@@ -62,7 +62,7 @@
     li      s1, 0x0e000000
     traps   5, lr.w a0, (s1)
     traps   7, amoadd.w a0, a1, (s1)
-    step    7                   /* askew: LR like a load, an AMO like a store */
+    step    7                   /* misaligned: LR faults like a load, an AMO like a store */
     addi    s1, s0, 2
     traps   4, lr.w a0, (s1)
     traps   6, amoadd.w a0, a1, (s1)

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds the tests. `cargo xtask guests` compares the committed ones with what this makes.
+# Builds the tests. `cargo xtask guests` compares the results with the committed binaries.
 set -eu
 cd "$(dirname "$0")"
 compiler=${CC:-riscv64-unknown-elf-gcc}

@@ -1,9 +1,7 @@
-/*
- * What the tests share. Entered in M-mode; hart 0 tests, the others sleep. Ends through the test finisher: 0 if all is
- * well, else the number of the step that failed (s11).
- *
- * Every trap to M-mode leaves cause, value, pc and mstatus in s8, s9, s10, s6 and goes on in M-mode at s7.
- */
+/* Common code of the tests. Entered in M-mode; hart 0 runs the test, and the others sleep. The exit status,
+ * through the test finisher, is 0 or the number of the failed step (s11).
+ * Every trap to M-mode stores mcause, mtval, mepc and mstatus in s8, s9, s10 and s6, and continues in M-mode at
+ * s7. */
     .macro  begin
     .section .text.start, "ax"
     .globl  _start
@@ -38,7 +36,7 @@ _start:
 8:  expect  s8, \cause
     .endm
 
-    /* Goes to a mode (0 U, 1 S) at an address; comes back by a trap. */
+    /* Enters a mode (0 U, 1 S) at an address. The code returns through a trap. */
     .macro  enter mode, address
     li      t5, 3 << 11
     csrc    mstatus, t5

@@ -1,14 +1,14 @@
-/* Traps and interrupts that machine mode leaves to supervisor mode (Priv. spec 3.1.8, 12.1). */
+/* Traps and interrupts that M-mode delegates to S-mode (Priv. spec 3.1.8, 12.1). */
     .include "check.inc"
     begin
-    li      t0, 1 << 2 | 1 << 8 /* illegal instruction, call from U */
+    li      t0, 1 << 2 | 1 << 8 /* illegal instruction, ecall from U */
     csrw    medeleg, t0
     li      t0, 1 << 1 | 1 << 5 | 1 << 9
     csrw    mideleg, t0
     la      t0, trap_s
     csrw    stvec, t0
 
-    step    1                   /* U calls: S gets it and calls M */
+    step    1                   /* an ecall from U traps to S, which calls M */
     enter   0, user_call
     expect  s8, 9
     expect  a1, 8               /* scause */
@@ -20,15 +20,15 @@
     enter   0, user_illegal
     expect  s8, 9
     expect  a1, 2
-    step    3                   /* S itself: SPP says so */
+    step    3                   /* a trap from S sets SPP */
     enter   1, user_illegal
     expect  s8, 9
     expect  a1, 2
     andi    t0, a3, 1 << 8
     beqz    t0, fail
-    step    4                   /* what happens in M stays in M */
+    step    4                   /* a trap from M is never delegated */
     traps   2, .word 0xffffffff
-    step    5                   /* sret goes back to U behind the call */
+    step    5                   /* sret returns to U after the ecall */
     la      t0, trap_s_return
     csrw    stvec, t0
     li      a4, 0
@@ -50,7 +50,7 @@
     la      t0, spin
     bne     a2, t0, fail
     csrci   mip, 2
-    step    7                   /* sip and sie show what is delegated, and no more */
+    step    7                   /* sip and sie show only delegated interrupts */
     li      t0, -1
     csrw    mie, t0
     csrr    t1, sie

@@ -1,4 +1,4 @@
-/* Several harts: sleep and wake by software interrupts, count together with LR/SC, AMOs and a lock. Up to 8. */
+/* Up to 8 harts sleep, wake through software interrupts, and share counters through LR/SC, AMOs and a lock. */
     .include "check.inc"
     .equ    ROUNDS, 3000
     .section .text.start, "ax"
@@ -49,12 +49,12 @@ count:
 
 first:
     li      s11, 1
-    li      t0, 200000          /* 20 ms for the others to come */
+    li      t0, 200000          /* allow 20 ms for the other harts to start */
     rdtime  t1
     add     t0, t0, t1
 5:  rdtime  t1
     bltu    t1, t0, 5b
-    ld      s3, 0(s2)           /* how many we are */
+    ld      s3, 0(s2)           /* the number of harts */
     li      t0, 1
     li      t1, 0x2000000
 6:  bgeu    t0, s3, 7f

@@ -1,4 +1,4 @@
-/* Loads and stores at any address, across a page boundary too: plain memory takes them all. */
+/* Misaligned loads and stores in RAM, also across a page boundary. */
     .include "check.inc"
     begin
     la      s0, pages + 4096 - 8

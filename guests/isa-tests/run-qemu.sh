@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the tests on QEMU, the oracle: `run-qemu.sh [TEST...]`. Prints the number of the step that failed, if one did.
+# Runs the tests on QEMU as the reference: `run-qemu.sh [TEST...]`. Prints the number of a failed step.
 set -u
 cd "$(dirname "$0")"
 failed=0
@@ -8,7 +8,7 @@ for test in "$@"; do
     name=${test%.elf}
     harts=1
     [ "$name" != harts ] || harts=4
-    # QEMU carries atomics on askew addresses out, where Pollux takes the trap that the specification allows.
+    # QEMU executes misaligned atomics, while Pollux raises the exception that the specification allows.
     expected=0
     [ "$name" != atomics ] || expected=7
     timeout 20 qemu-system-riscv64 -M virt -m 32M -smp $harts -display none -monitor none -serial none -bios "$name.elf"

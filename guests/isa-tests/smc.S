@@ -1,7 +1,5 @@
-/*
- * Code that changes under the machine's feet. With fence.i the new instruction must run (Zifencei). Without, the
- * specification allows the old one; on QEMU and on Pollux instruction fetch is coherent, and this holds them to it.
- */
+/* Self-modifying code. After fence.i the new instruction must run (Zifencei). Without fence.i the specification
+ * allows the old one, but QEMU and Pollux keep instruction fetch coherent, and this test checks that too. */
     .include "check.inc"
     begin
     la      s0, patch

@@ -1,4 +1,4 @@
-/* Sv39 (Priv. spec 12.3, 12.4): permissions, accessed and dirty bits, faults. Machine mode looks through MPRV. */
+/* Sv39 (Priv. spec 12.3, 12.4): permissions, accessed and dirty bits, and faults. M-mode tests them through MPRV. */
     .include "check.inc"
     .equ    V, 1
     .equ    R, 2
@@ -27,7 +27,7 @@
     .endm
 
     begin
-    la      t0, middle          /* root[1] -> middle -> leaf; root[2]: RAM as it is */
+    la      t0, middle          /* root[1] -> middle -> leaf; root[2] identity-maps RAM */
     srli    t0, t0, 2
     ori     t0, t0, V
     la      t1, root
@@ -79,7 +79,7 @@
     ld      a1, 0(a0)
     unlook
     expect  a1, 2222
-    step    3                   /* permissions, and no marks by what faults */
+    step    3                   /* permissions; a faulting access sets neither A nor D */
     map     one, V | R
     faults  15, sd a1, 16(a0)
     expect  s9, 0x40000010
@@ -104,7 +104,7 @@
     ld      a1, 0(a0)
     unlook
     expect  a1, 1111
-    step    6                   /* W without R, not valid, no canonical address, superpage askew */
+    step    6                   /* W without R, invalid entry, non-canonical address, misaligned superpage */
     map     one, V | W
     faults  13, ld a1, 0(a0)
     map     one, R | W

@@ -1,11 +1,11 @@
-/* The machine timer of the CLINT, the supervisor's own (Sstc), and sleeping until either (Priv. spec 3.2.1, 3.3.3). */
+/* The CLINT's machine timer, the supervisor timer (Sstc), and wfi (Priv. spec 3.2.1, 3.3.3). */
     .include "check.inc"
     begin
     li      s0, 0x2004000       /* mtimecmp of hart 0 */
     li      s1, 0x200bff8       /* mtime */
     li      s2, 20000           /* 2 ms */
 
-    step    1                   /* time goes forward, and both clocks are one */
+    step    1                   /* time advances, and the CSR agrees with mtime */
     ld      a0, 0(s1)
     rdtime  a1
     ld      a2, 0(s1)
@@ -64,7 +64,7 @@
     expect  s8, 9
     expect  a1, 0x8000000000000005
     bltu    a2, a0, fail
-    step    6                   /* pending is a comparison, not a memory */
+    step    6                   /* the pending bit follows the comparison, and is not latched */
     csrr    t0, mip
     andi    t0, t0, 1 << 5
     beqz    t0, fail
@@ -73,7 +73,7 @@
     csrr    t0, mip
     andi    t0, t0, 1 << 5
     bnez    t0, fail
-    step    7                   /* user mode reads the time only if both modes above let it */
+    step    7                   /* U-mode reads the time only if M-mode and S-mode both allow it */
     csrw    scounteren, zero
     enter   0, user_reads
     expect  s8, 2

@@ -1,4 +1,4 @@
-/* Exceptions and what they leave behind; interrupts through a vectored mtvec (Priv. spec 3.1.6 to 3.1.16). */
+/* Exceptions and their trap values, and interrupts through a vectored mtvec (Priv. spec 3.1.6 to 3.1.16). */
     .include "check.inc"
     begin
 
@@ -9,7 +9,7 @@
     traps   3, ebreak
     step    3
     traps   11, ecall
-    step    4                   /* nobody answers here */
+    step    4                   /* no device at this address */
     li      a0, 0x0e000000
     traps   5, lw a1, 0(a0)
     expect  s9, 0x0e000000
@@ -50,7 +50,7 @@
     expect  s8, 9
     enter   1, supervisor_csr
     expect  s8, 2
-    step    11                  /* TVM, TW, TSR make S-mode ask */
+    step    11                  /* TVM, TW and TSR make these instructions trap in S-mode */
     li      t0, 1 << 20 | 1 << 21 | 1 << 22
     csrs    mstatus, t0
     enter   1, supervisor_satp

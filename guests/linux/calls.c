@@ -1,15 +1,11 @@
-/*
- * Random programs made of system calls: the same seed makes the same calls everywhere, so that a kernel and the library OS
- * can be compared call by call (result, error, effects).
- *
- *     calls SEED COUNT [FIRST [KINDS]]
- *
- * Works in the current folder, which should be empty. Prints a line for each call from number FIRST on (all by default),
- * and at the end what all of them come to. KINDS is a sum of 1 (files), 2 (pipes and sockets), 4 (epoll), 8 (memory) and
- * 16 (signals), which are the default, and 32 (TCP over 127.0.0.1, which a busy kernel may deliver late).
- * Numbers that a kernel may choose (inodes, times, process ids) are left out.
- * No C library, so that every syscall is one that this file makes.
- */
+/* Makes random syscalls. The same seed gives the same syscalls everywhere, so the results, errors and effects on
+ * Linux and on the library OS can be compared.
+ * Usage: calls SEED COUNT [FIRST [KINDS]]
+ * It works in the current directory, which should be empty. It prints a line for each syscall from number FIRST
+ * on, and a checksum at the end. KINDS is a sum of 1 (files), 2 (pipes and sockets), 4 (epoll), 8 (memory), 16
+ * (signals) and 32 (TCP over 127.0.0.1). The default is 31, because a busy kernel may deliver TCP data late.
+ * Values that a kernel may choose (inode numbers, times, process IDs) are omitted. It uses no C library, so it
+ * makes no other syscalls. */
 #include "linux.h"
 
 enum { READ = 0, WRITE = 1, CLOSE = 3, FSTAT = 5, LSEEK = 8, MMAP = 9, MPROTECT = 10, MUNMAP = 11, SIGACTION = 13,
@@ -22,7 +18,7 @@ enum { READ = 0, WRITE = 1, CLOSE = 3, FSTAT = 5, LSEEK = 8, MMAP = 9, MPROTECT 
        BIND = 49, NEW_SOCKET = 41, CONNECT = 42, LISTEN = 50, GETSOCKNAME = 51, SETSOCKOPT = 54, GETSOCKOPT = 55, ACCEPT = 288 };
 
 enum { HERE = -100, FDS = 13, NAMES = 10, BUFFER = 16384, REGION = 16 * 4096, RDONLY = 0, RDHUP = 0x2000 };
-/* O_NONBLOCK, which means nothing to a plain file. */
+/* O_NONBLOCK, which has no effect on a regular file. */
 enum { WAS_MAPPED = 04000 };
 
 static u64 state;
@@ -50,7 +46,7 @@ static u64 length(const char *text)
 
 static void say(const char *text) { call(WRITE, 1, (i64)text, length(text), 0, 0, 0); }
 
-/* Lines go out many at a time. */
+/* Output is buffered. */
 static char line[16384];
 static u32 filled;
 
@@ -88,7 +84,7 @@ static u64 hash(const u8 *bytes, u64 len)
     return value;
 }
 
-/* A call and what came of it. */
+/* Records a syscall and its result. */
 static void note(const char *name, i64 a, i64 b, i64 c, i64 result, u64 effect)
 {
     fold(result);
@@ -121,12 +117,12 @@ static void note(const char *name, i64 a, i64 b, i64 c, i64 result, u64 effect)
 static void fill(u64 len)
 {
     u64 value = draw();
-    /* One byte at least, which `transfer` may send in place of none. */
+    /* At least one byte, which `transfer` may send instead of none. */
     for (u64 i = 0; i < len || i == 0; i++)
         buffer[i] = value >> (i % 8 * 8) ^ i;
 }
 
-/* A length: mostly small, sometimes none, sometimes all. */
+/* Returns a length: usually small, sometimes zero or the whole buffer. */
 static u64 some_length(void)
 {
     switch (below(8)) {
@@ -137,12 +133,12 @@ static u64 some_length(void)
     }
 }
 
-/* Mostly a descriptor that may be open. */
+/* Usually returns a descriptor that may be open. */
 static i64 some_fd(void) { return below(20) == 0 ? (i64)below(3) * 1000 - 1 : 3 + (i64)below(FDS - 3); }
 
 static i64 some_name(void) { return (i64)names[below(NAMES)]; }
 
-/* Mostly the buffer, sometimes nothing that is mapped. */
+/* Usually returns the buffer, and sometimes an unmapped address. */
 static i64 some_place(void) { return below(30) == 0 ? 64 : (i64)buffer; }
 
 static u64 stat_effect(i64 result, u32 shows_links)
@@ -151,7 +147,7 @@ static u64 stat_effect(i64 result, u32 shows_links)
         return 0;
     u32 mode = *(u32 *)(buffer + 24), links = *(u64 *)(buffer + 16);
     u64 size = *(u64 *)(buffer + 48);
-    /* Only of plain files and links all kernels say the same size. */
+    /* Kernels agree on the size only for regular files and symbolic links. */
     u32 kind = mode & 0170000;
     if (kind != 0100000 && kind != 0120000)
         size = 0;
@@ -160,7 +156,7 @@ static u64 stat_effect(i64 result, u32 shows_links)
 
 enum { SOCKET = 0140000, PLAIN = 0100000, PIPES = 0010000 };
 
-/* What kind of file a descriptor is of; 0 for none. */
+/* Returns the file type of a descriptor, or 0. */
 static u32 kind_of(i64 fd)
 {
     static u8 stat[256];
@@ -189,12 +185,12 @@ enum { EVENTS = 256 };
 static struct event events[EVENTS];
 static i64 epoll = -1;
 
-/* Reads or writes. An edge-triggered watch may be told again of what it knows, and nobody promises when: after a write that
- * failed, and after a read of a part of what a socket holds, edges are taken and not looked at. */
+/* Reads or writes. Edge-triggered epoll may report spurious events after a failed write and after a partial read
+ * from a socket, so those events are drained and ignored. */
 static i64 transfer(i64 how, i64 fd, i64 place, i64 len, i64 flags)
 {
     int left = 0, writes = how == WRITE || how == WRITEV || how == SENDTO;
-    /* Whether an empty packet counts as unread at a close differs from version to version. */
+    /* Whether an empty packet counts as unread at a close depends on the kernel version. */
     i64 result = call(how, fd, place, writes && !len && option(fd, 3) == 5 ? 1 : len, flags, 0, 0);
     if (!writes && kind_of(fd) == SOCKET)
         call(IOCTL, fd, 0x541b, (i64)&left, 0, 0, 0);
@@ -207,7 +203,7 @@ static void files(void)
 {
     i64 fd = some_fd(), place, result;
     u64 len = some_length();
-    /* How much a socket holds is counted by each kernel in its own way. */
+    /* Kernels account for a socket's buffer differently. */
     if (kind_of(fd) == SOCKET)
         len %= 300;
     switch (below(36)) {
@@ -223,7 +219,7 @@ static void files(void)
         note("openat", *(char *)name, way, mode, result, 0);
         break;
     }
-    /* As often as something is opened, or no descriptor would be free. */
+    /* Close as often as files are opened, so that descriptors do not run out. */
     case 3: case 34: case 35: result = call(CLOSE, fd, 0, 0, 0, 0, 0); note("close", fd, 0, 0, result, 0); break;
     case 4: case 5:
         place = some_place();
@@ -232,8 +228,8 @@ static void files(void)
         break;
     case 6: case 7: case 8:
         fill(len);
-        /* Whether a socket looks at its peer or at the bytes first differs from version to version; whether a file
-         * grows up to where a write fails, from file system to file system. */
+        /* The order of a socket's error checks depends on the kernel version. Whether a failed write extends a
+         * file depends on the file system. */
         place = kind_of(fd) == SOCKET || call(LSEEK, fd, 0, 1, 0, 0, 0) > 0 ? (i64)buffer : some_place();
         result = transfer(WRITE, fd, place, len, 0);
         note("write", fd, len, place == 64, result, 0);
@@ -253,7 +249,7 @@ static void files(void)
     }
     case 11: {
         i64 offset = (i64)below(30000) - 5000, whence = below(4) ? below(3) : below(10) + 5;
-        /* Places in a folder are the file system's. */
+        /* Directory offsets depend on the file system. */
         if (kind_of(fd) == 0040000)
             break;
         result = call(LSEEK, fd, offset, whence, 0, 0, 0);
@@ -285,7 +281,7 @@ static void files(void)
         result = call(FCNTL, fd, command, arg, 0, 0, 0);
         if ((command == 0 || command == 1030) && result >= FDS)
             call(CLOSE, result, 0, 0, 0, 0, 0);
-        /* Whether a file is large is the architecture's to say. */
+        /* O_LARGEFILE depends on the architecture. */
         note("fcntl", fd, command, arg, command == 3 && result >= 0 ? result & ~0100000 : result, 0);
         break;
     }
@@ -341,7 +337,7 @@ static void files(void)
         break;
     }
     case 27: {
-        /* The order is the file system's: names are added up. */
+        /* The order of entries depends on the file system, so the names are summed. */
         u64 names_sum = 0;
         call(LSEEK, fd, 0, 0, 0, 0, 0);
         result = call(GETDENTS, fd, (i64)buffer, BUFFER, 0, 0, 0);
@@ -372,10 +368,10 @@ static void files(void)
     }
     case 31: {
         i64 to = some_fd();
-        /* Between what is no file, kernels differ from version to version. */
+        /* For other file types, the result depends on the kernel version. */
         if (kind_of(fd) != PLAIN || kind_of(to) == SOCKET)
             break;
-        /* A pipe is lent the file's pages, and shows later changes; so does a copy over its own source. */
+        /* A pipe references the file's pages and shows later changes, as does a copy that overlaps its source. */
         if (kind_of(to) == PIPES || inode_of(to) == inode_of(fd))
             len = 0;
         result = call(SENDFILE, to, fd, 0, len, 0, 0);
@@ -403,23 +399,23 @@ static void files(void)
     }
 }
 
-/* Two ends of a connection, which send at once and never wait. */
+/* Creates both ends of a non-blocking connection with TCP_NODELAY. */
 static i64 tcp_pair(int *pair)
 {
-    static i64 door = -1;
+    static i64 listener = -1;
     static u8 address[16] = { 2, 0, 0, 0, 127, 0, 0, 1 };
     int len = sizeof address, on = 1;
-    if (door < 0) {
+    if (listener < 0) {
         i64 low = call(NEW_SOCKET, 2, 1, 0, 0, 0, 0);
-        door = call(FCNTL, low, 0, FDS + 6, 0, 0, 0);
+        listener = call(FCNTL, low, 0, FDS + 6, 0, 0, 0);
         call(CLOSE, low, 0, 0, 0, 0, 0);
-        call(BIND, door, (i64)address, len, 0, 0, 0);
-        call(LISTEN, door, 1, 0, 0, 0, 0);
-        call(GETSOCKNAME, door, (i64)address, (i64)&len, 0, 0, 0);
+        call(BIND, listener, (i64)address, len, 0, 0, 0);
+        call(LISTEN, listener, 1, 0, 0, 0, 0);
+        call(GETSOCKNAME, listener, (i64)address, (i64)&len, 0, 0, 0);
     }
     pair[0] = call(NEW_SOCKET, 2, 1 | 04000, 0, 0, 0, 0);
     call(CONNECT, pair[0], (i64)address, len, 0, 0, 0);
-    pair[1] = call(ACCEPT, door, 0, 0, 04000, 0, 0);
+    pair[1] = call(ACCEPT, listener, 0, 0, 04000, 0, 0);
     for (u32 i = 0; i < 2; i++)
         call(SETSOCKOPT, pair[i], 6, 1, (i64)&on, sizeof on, 0);
     return call(CONNECT, pair[0], (i64)address, len, 0, 0, 0);
@@ -479,7 +475,7 @@ static void streams(void)
     case 6: {
         u64 len = below(2000), flags = 0x40 | (below(3) ? 0 : 2) | (below(4) ? 0 : 0x20);
         result = transfer(RECVFROM, fd, (i64)buffer, len, flags);
-        /* TCP throws away what MSG_TRUNC takes. */
+        /* With MSG_TRUNC, TCP discards the data. */
         u64 there = flags & 0x20 && is_tcp(fd) ? 0 : result > (i64)len ? len : (u64)result;
         note("recvfrom", fd, len, flags, result, result > 0 ? hash(buffer, there) : 0);
         break;
@@ -515,7 +511,7 @@ static void streams(void)
         i64 way = (below(2) + 1) | 4;
         if (below(3) == 0)
             way = 8;
-        /* What has no file of its own shares one, and which is the kernel's to say. */
+        /* Anonymous inodes are shared in a way that depends on the kernel. */
         if (kind_of(fd) == 0 || (kind_of(fd) == PLAIN && call(FCNTL, fd, 3, 0, 0, 0, 0) & WAS_MAPPED))
             break;
         result = call(FLOCK, fd, way, 0, 0, 0, 0);
@@ -537,7 +533,7 @@ static void epolls(void)
         i64 op = below(10) ? below(3) + 1 : 7;
         event.events = below(8) & 5;
         event.events |= below(3) ? 0 : RDHUP;
-        /* TCP has edges whenever an acknowledgement comes. */
+        /* TCP reports an edge for every acknowledgement. */
         event.events |= below(3) || is_tcp(fd) ? 0 : 1u << 31;
         event.events |= below(4) ? 0 : 1u << 30;
         event.data = fd;
@@ -546,7 +542,7 @@ static void epolls(void)
     } else {
         u64 effect = 0;
         result = call(EPOLL_PWAIT, epoll, (i64)events, EVENTS, 0, 0, 8);
-        /* The order is not promised: each descriptor has five bits. */
+        /* The order of events is unspecified, so each descriptor gets five bits. */
         for (i64 i = 0; i < result; i++)
             effect += (u64)(events[i].events % 32 + events[i].events / RDHUP * 2) << (events[i].data - 3) * 5;
         note("epoll_pwait", 0, 0, 0, result, effect);
@@ -564,11 +560,11 @@ static void memory(void)
     switch (below(8)) {
     case 0: case 1: {
         i64 shared = below(2), writes = below(2), anonymous = below(2);
-        /* A socket cannot be mapped, and what was there before is gone all the same. What a private mapping shows of a
-         * file that changes is nobody's promise. */
+        /* Mapping a socket fails, but still removes the previous mapping. It is unspecified whether a private
+         * mapping shows later changes of its file. */
         if (!anonymous && (kind_of(fd) == SOCKET || !shared))
             break;
-        /* On Linux a mapping keeps its file open, and so its lock; in the library OS it does not. */
+        /* On Linux a mapping keeps its file open, and with it the lock. The library OS does not. */
         if (!anonymous && kind_of(fd) == PLAIN) {
             call(FLOCK, fd, 8, 0, 0, 0, 0);
             call(FCNTL, fd, 4, call(FCNTL, fd, 3, 0, 0, 0, 0) | WAS_MAPPED, 0, 0, 0);
@@ -593,7 +589,7 @@ static void memory(void)
         break;
     }
     case 5: case 6: {
-        /* Through the kernel, so that what may not be touched is an error and no signal. */
+        /* Access the memory through a syscall, so that a fault gives an error and not a signal. */
         int pair[2];
         call(PIPE, (i64)pair, 04000, 0, 0, 0, 0);
         u64 len = below(4096);
@@ -655,7 +651,7 @@ static void signals(void)
         break;
     }
     default: {
-        /* Never one whose default is to end. */
+        /* Never a signal whose default action terminates the process. */
         u64 old[4] = { 0, 0, 0, 0 };
         call(SIGACTION, signal, 0, (i64)old, 8, 0, 0);
         if (old[0] == 0 && signal != 17 && signal != 23)
@@ -687,7 +683,7 @@ __attribute__((noreturn, used)) static void begin(i64 *stack)
     kinds = stack[0] > 4 ? parse(args[4]) : 31;
     call(CLOSE_RANGE, 3, ~0u, 0, 0, 0, 0);
     call(UMASK, 022, 0, 0, 0, 0, 0);
-    /* A write to a pipe that nobody reads is an error, and no end. */
+    /* Ignore SIGPIPE, so that a write to a pipe without readers returns an error. */
     u64 ignored[4] = { 1, 0, 0, 0 };
     call(SIGACTION, 13, (i64)ignored, 0, 8, 0, 0);
     for (number = 1; number <= count; number++) {
@@ -706,7 +702,7 @@ __attribute__((noreturn, used)) static void begin(i64 *stack)
     __builtin_unreachable();
 }
 
-/* What the compiler may call. */
+/* Functions that the compiler may call. */
 void *memcpy(void *to, const void *from, u64 len)
 {
     for (u64 i = 0; i < len; i++)

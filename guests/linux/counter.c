@@ -1,12 +1,9 @@
-/*
- * Counts for whoever connects: each line that comes is answered with how many there have been, over all connections, which are
- * served one after the other.
- *
- *     counter PORT [ROUNDS [FILE]]
- *
- * Before each answer it computes for so many rounds, without a call. So a client that counts along sees every answer that is lost, repeated, or of another course of things.
- * With a file it goes on from the number there, and answers when the new one is durable.
- */
+/* A TCP server that responds to each line with the total number of lines so far. It serves one connection at a
+ * time.
+ * Usage: counter PORT [ROUNDS [FILE]]
+ * A client that counts too detects any response that is lost, repeated or contradicted. Before each response the
+ * server computes for ROUNDS iterations without a syscall. With FILE, it continues from the number in that file,
+ * and responds only after the new number is durable. */
 #include "linux.h"
 
 enum { READ = 0, WRITE = 1, CLOSE = 3, OPENAT = 257, PREAD = 17, PWRITE = 18, FDATASYNC = 75,
@@ -15,7 +12,7 @@ enum { READ = 0, WRITE = 1, CLOSE = 3, OPENAT = 257, PREAD = 17, PWRITE = 18, FD
 static u64 count, rounds;
 static i64 file = -1;
 
-/* Answers the lines in `bytes`. */
+/* Responds to the lines in `bytes`. */
 static void answer(i64 client, const u8 *bytes, i64 len)
 {
     for (i64 i = 0; i < len; i++) {
@@ -54,11 +51,11 @@ void begin(const u64 *stack)
         call(PREAD, file, (i64)&count, sizeof count, 0, 0, 0);
     }
     const u8 address[16] = { 2, 0, (u8)(port >> 8), (u8)port };
-    i64 door = call(SOCKET, 2, 1, 0, 0, 0, 0);
-    if (call(BIND, door, (i64)address, sizeof address, 0, 0, 0) || call(LISTEN, door, 8, 0, 0, 0, 0))
+    i64 listener = call(SOCKET, 2, 1, 0, 0, 0, 0);
+    if (call(BIND, listener, (i64)address, sizeof address, 0, 0, 0) || call(LISTEN, listener, 8, 0, 0, 0, 0))
         call(EXIT, 1, 0, 0, 0, 0, 0);
     for (;;) {
-        i64 client = call(ACCEPT, door, 0, 0, 0, 0, 0), len;
+        i64 client = call(ACCEPT, listener, 0, 0, 0, 0, 0), len;
         u8 bytes[512];
         while ((len = call(READ, client, (i64)bytes, sizeof bytes, 0, 0, 0)) > 0)
             answer(client, bytes, len);

@@ -1,7 +1,5 @@
-/*
- * What a Linux program without a C library needs, for x86-64: how to call the kernel, and where it begins, which is
- * `begin` with the stack pointer.
- */
+/* Support for x86-64 Linux programs without a C library: a syscall wrapper, and an entry point that calls `begin`
+ * with the stack pointer. */
 typedef unsigned char u8;
 typedef unsigned short u16;
 typedef unsigned int u32;

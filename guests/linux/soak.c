@@ -1,9 +1,6 @@
-/*
- * Very many cheap system calls, of threads that race: `soak CALLS`. For x86-64.
- *
- * All threads stir every answer into one number, without a lock, and that number chooses the next call. So one answer, signal
- * or turn that differs in a replay changes all that follows, and what is printed at the end.
- */
+/* Racing threads that make many cheap syscalls: `soak CALLS`. For x86-64.
+ * All threads mix every result into one shared number without a lock, and that number selects the next syscall. If
+ * a replay differs in one result, signal or thread switch, the number that is printed at the end differs. */
 #include "linux.h"
 
 enum { READ = 0, WRITE = 1, SIGACTION = 13, SIGPROCMASK = 14, YIELD = 24, SETITIMER = 38, GETPID = 39, CLONE = 56, KILL = 62,
@@ -20,7 +17,7 @@ static void handler(int signal) { stir(signal); }
 
 __attribute__((naked)) static void restore(void) { __asm__("mov $15, %eax; syscall"); }
 
-/* In the form that C libraries have, which the native machine answers without a signal. */
+/* Uses the instruction sequence of C libraries, which the native machine patches to avoid a signal. */
 __attribute__((noinline)) static void ask(i64 number, i64 a, i64 b, i64 c, i64 d)
 {
     register i64 r10 __asm__("r10") = d;

@@ -1,12 +1,12 @@
-# The oracle's harness: runs a table of cases in machine mode and leaves their results where the cases were.
+# The harness of the comparison with QEMU: runs a table of cases in M-mode, and stores each result in place.
 #
 # A case is a record in memory (offsets below, and in tests/oracle/record.rs): registers and CSRs to start with,
 # code to run, and room for a log of traps. The harness loads everything, enters the code with mret, logs every
 # trap, steps over the instruction that trapped, and at the end stores registers and CSRs back into the record.
 # The same image runs on QEMU and on Pollux; the test compares the records afterwards.
 #
-# harness.elf is committed, so that running the tests needs no cross compiler; `cargo xtask guests` checks that
-# build.sh makes it from this.
+# harness.elf is committed, so the tests need no cross compiler. `cargo xtask guests` checks that it matches this
+# source.
 
         .equ FINISHER, 0x100000         # test finisher of the virt board
         .equ FINISHER_PASS, 0x5555
@@ -94,8 +94,9 @@ done:   .dword 0                        # 0x80000020: records finished
 stub:   .dword s_handler                # 0x80000028: where stvec may point
 
         .balign 256
-# Supervisor trap handler, position-independent, mapped by cases that delegate. The machine-mode handler logs
-# the supervisor's CSRs at the ecall, steps sepc over the instruction that trapped and goes on at the sret.
+# The supervisor's trap handler. It is position-independent, and cases that delegate traps map it. At its ecall,
+# the M-mode handler logs the supervisor's CSRs, advances sepc past the trapping instruction, and continues at the
+# sret.
 s_handler:
         .rept 32
         ecall                           # at offset 0, or where a vectored stvec leads
@@ -108,7 +109,7 @@ s_handler:
 start:
         la t0, m_handler
         csrw mtvec, t0
-        li t0, MTIMECMP                 # boards differ in what it is at reset
+        li t0, MTIMECMP                 # its reset value differs between boards
         li t1, -1
         sd t1, 0(t0)
         csrw STIMECMP, t1
@@ -213,7 +214,7 @@ log_supervisor:
         ld t2, R_SKIP(sp)
         add t1, t1, t2
         csrw sepc, t1
-        # As above, by the supervisor's cause. It fits no handler to resume what it cannot step over.
+        # The same for the supervisor's cause: interrupts and failed fetches end the case.
         csrr t1, scause
         bltz t1, end_case
         beqz t1, end_case

@@ -1,4 +1,4 @@
-# The examples, for a guest: `make` there, or `make CC=riscv64-linux-gnu-gcc` on its host.
+# Builds the examples: run `make` in a guest, or `make CC=riscv64-linux-gnu-gcc` on the host.
 CC = gcc
 CFLAGS = -O2 -Wall -Wextra -fPIC -pthread
 
@@ -12,7 +12,7 @@ redis-save.so: redis-save.c orbit.o
 
 orbit.o: orbit.c orbit.h
 
-# Needs a rustc for the guest, such as Debian's in it.
+# Needs a rustc for the guest's architecture.
 sum: sum.rs orbit.rs orbit.o
 	$(AR) rcs liborbit.a orbit.o
 	rustc --edition 2021 -C linker=$(CC) -L . -l static=orbit sum.rs

@@ -1,4 +1,5 @@
-/* What orbit.h promises, tried in a guest: `check`; `check speed`; `check outlive`, which waits until a host has died. */
+/* Tests the API of orbit.h in a guest: `check`, `check speed`, and `check outlive`, which waits for a host to
+ * fail. */
 #include "orbit.h"
 
 #include <assert.h>
@@ -150,7 +151,7 @@ static int compare(const void *a, const void *b)
     return (*(const double *)a > *(const double *)b) - (*(const double *)a < *(const double *)b);
 }
 
-/* Medians of how long the caller stands still, and how long until the task has ended; the same of fork(). */
+/* Prints the median pause of the caller and the median time until the task ends, and the same for fork(). */
 static void measure(struct orbit *orbit, size_t mib)
 {
     double took[4][ROUNDS];

@@ -1,6 +1,6 @@
-/* A compaction check, after Orbit's for LevelDB: the task tries the merge of a store's sorted runs for real, in its copy,
- * and looks whether every key still has its newest value. It comes back with what the merge would save, as an update.
- * A run that is damaged ends the task, and not the store. */
+/* A compaction check, modelled on Orbit's for LevelDB. The task merges a store's sorted runs in its copy, and
+ * checks that every key keeps its newest value. It returns the number of obsolete entries as an update. A corrupt
+ * run crashes the task, but not the store. */
 #include "orbit.h"
 
 #include <assert.h>

@@ -1,6 +1,6 @@
-/* The guest's half of Orbit's tasks; orbit.h says what it does, docs/orbit.md what goes through the port.
- *
- * A call is a write and a read. The machine is copied within the write, and the read finds one byte more in the copy. */
+/* The guest library for Orbit tasks. orbit.h describes the API, and docs/explanation/orbit.md the port's protocol.
+ * A call is a write followed by a read. The machine is copied during the write, and in the copy the read returns
+ * one extra byte. */
 #define _GNU_SOURCE
 #include "orbit.h"
 
@@ -26,10 +26,10 @@ enum { COPY = '!', LOST = '~' };
 enum {
     CALLS_MAX = 16,
     CALL_MS_MAX = 600000,
-    SILENCE_MS = 10000, /* how long an answer may be overdue */
-    LOOK_MS = 10,       /* another thread may read the answer that this one waits for */
+    SILENCE_MS = 10000, /* the timeout for a response */
+    LOOK_MS = 10,       /* another thread may read the response that this one waits for */
     SEND_BYTES = 2040,  /* so that a line fits a page */
-    LINE_BYTES = 33000, /* the longest of the host's */
+    LINE_BYTES = 33000, /* the host's longest line */
 };
 
 struct orbit {
@@ -47,7 +47,7 @@ struct orbit_future {
     unsigned char argument[];
 };
 
-/* A result is a row of these, each before its bytes; the place of what is only sent is NULL. */
+/* A result is a sequence of these headers, each followed by its bytes. The address is NULL for plain data. */
 struct piece {
     const void *place;
     size_t size;
@@ -57,7 +57,7 @@ static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static int port = -1, orbits, is_copy;
 static uint64_t last_id;
 static struct orbit_future *open_calls[CALLS_MAX];
-/* One part is on its way at a time: more could overrun what the host keeps for a guest that reads late. */
+/* Only one part is in flight at a time, because more could overflow the host's buffer if the guest reads late. */
 static struct orbit_future *fetching;
 static char line[LINE_BYTES];
 static size_t line_size;
@@ -74,7 +74,7 @@ static void wait_for_port(short events)
     poll(&(struct pollfd){.fd = port, .events = events}, 1, LOOK_MS);
 }
 
-/* The driver takes a line whole or not at all. */
+/* The driver accepts a line completely or not at all. */
 static int put(const char *text, size_t size)
 {
     while (write(port, text, size) < 0) {
@@ -136,7 +136,7 @@ static void hear_part(struct orbit_future *future, const char *hex)
 {
     for (; hex[0] && hex[1] && future->fetched < future->result.size; hex += 2)
         future->result.data[future->fetched++] = (unsigned char)(digit(hex[0]) * 16 + digit(hex[1]));
-    /* Nothing is owed before more is asked for. */
+    /* No response is due until more is requested. */
     future->lost_at_ms = UINT64_MAX;
     if (fetching == future)
         fetching = NULL;
@@ -167,7 +167,7 @@ static void lose_those_due(uint64_t at_ms)
             give_up(open_calls[i], ORBIT_LOST);
 }
 
-/* Takes in all that has come. */
+/* Reads all pending responses. */
 static void listen_to_port(void)
 {
     char bytes[4096];
@@ -189,7 +189,7 @@ static void listen_to_port(void)
     lose_those_due(now_ms());
 }
 
-/* Without udev nobody makes the link, and the name is in sysfs alone. */
+/* Without udev the link does not exist, and the name is only in sysfs. */
 static int open_port(void)
 {
     char path[128] = "/dev/virtio-ports/" PORT, name[64];
@@ -207,7 +207,7 @@ static int open_port(void)
     }
     if ((port = open(path, O_RDWR | O_NONBLOCK | O_CLOEXEC)) < 0)
         return -1;
-    /* Answers for whoever had the port before may still come: they must be for no call of ours. */
+    /* Responses for the port's previous user may still arrive, and must not match any of our call IDs. */
     if (last_id < now_ms() << 20)
         last_id = now_ms() << 20;
     line_size = 0;
@@ -267,8 +267,8 @@ enum orbit_state orbit_state(struct orbit *orbit)
     return state;
 }
 
-/* In the copy all threads run on. The task gets a process of its own, so that they do not change what it looks at, and so
- * that somebody is left to tell of its crash. */
+/* All threads keep running in the copy. The task runs in a child process, so that they cannot change its memory,
+ * and so that the parent can report its crash. */
 static _Noreturn void be_the_copy(orbit_task task, const void *argument)
 {
     signal(SIGCHLD, SIG_DFL);
@@ -277,7 +277,7 @@ static _Noreturn void be_the_copy(orbit_task task, const void *argument)
         say("returned %" PRIu64 "\n", task(argument));
         _exit(0);
     }
-    int status = 127 << 8; /* as system() says it of a child that could not be made */
+    int status = 127 << 8; /* the status that system() reports if it cannot create a child */
     while (child > 0 && waitpid(child, &status, 0) < 0 && errno == EINTR)
         ;
     say("crashed %d\n", status);
@@ -285,7 +285,7 @@ static _Noreturn void be_the_copy(orbit_task task, const void *argument)
         pause();
 }
 
-/* Obeys the flags; then the place for a new call, or NULL if it has ended already. */
+/* Applies the flags. Returns the slot for a new call, or NULL if the call has already ended. */
 static struct orbit_future **make_room(const struct orbit *orbit, unsigned flags, struct orbit_future *future)
 {
     struct orbit_future **place = NULL;
@@ -361,7 +361,7 @@ void orbit_cancel(struct orbit_future *future)
     pthread_mutex_unlock(&lock);
 }
 
-/* Parts what was sent from the updates. A task may have written anything to the port: no length is believed. */
+/* Separates the data from the updates. Lengths are validated, because a task may write anything to the port. */
 static enum orbit_status sort_pieces(struct orbit_result *result)
 {
     size_t left = result->size;
@@ -437,7 +437,7 @@ static void send_bytes(const unsigned char *bytes, size_t size)
             *to++ = "0123456789abcdef"[*bytes & 15];
         }
         *to++ = '\n';
-        /* A result with a hole must not pass for one. */
+        /* An incomplete result must not be reported as complete. */
         if (put(text, (size_t)(to - text)))
             abort();
     }

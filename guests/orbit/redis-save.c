@@ -1,9 +1,7 @@
-/* Saving without fork(), after Orbit's for redis: a module for an unmodified redis-server.
- *
- *     redis-server --port 7000 --daemonize yes --loadmodule ./redis-save.so
- *     redis-cli -p 7000 orbit.save /var/lib/redis/copy.rdb
- *
- * The command answers at once. The copy runs redis' own SAVE; the file appears under its name when it is whole. */
+/* Saving without fork(), modelled on Orbit's for redis: a module for an unmodified redis-server.
+ * `redis-server --port 7000 --daemonize yes --loadmodule ./redis-save.so`
+ * `redis-cli -p 7000 orbit.save /var/lib/redis/copy.rdb`
+ * The command returns immediately. The copy runs redis's own SAVE, and the file gets its name when it is complete. */
 #define _GNU_SOURCE
 #include "orbit.h"
 
@@ -13,7 +11,7 @@
 #include <string.h>
 #include <unistd.h>
 
-/* What is used of redis' module API, version 1. */
+/* The parts of redis's module API, version 1, that this module uses. */
 static void (*SetModuleAttribs)(void *context, const char *name, int version, int api);
 static int (*CreateCommand)(void *context, const char *name, int (*)(void *, void **, int), const char *flags, int, int, int);
 static void *(*Call)(void *context, const char *command, const char *format, ...);
@@ -25,14 +23,14 @@ static void (*Log)(void *context, const char *level, const char *format, ...);
 
 static struct orbit *saver;
 static struct orbit_future *future;
-/* Where the one that is under way goes. */
+/* The destination of the save in progress. */
 static char *_Atomic path;
 
 static uint64_t save(const void *context)
 {
-    /* In memory: a copy's disks are not of its instant. */
-    char folder[] = "/dev/shm/orbit-XXXXXX", bytes[1 << 16];
-    if (!mkdtemp(folder) || chdir(folder) || !Call((void *)context, "SAVE", ""))
+    /* Save to memory, because a copy's disks are not consistent with its memory. */
+    char directory[] = "/dev/shm/orbit-XXXXXX", bytes[1 << 16];
+    if (!mkdtemp(directory) || chdir(directory) || !Call((void *)context, "SAVE", ""))
         return 0;
     FILE *file = fopen("dump.rdb", "r");
     for (size_t size; file && (size = fread(bytes, 1, sizeof bytes, file));)
@@ -79,7 +77,7 @@ static int command(void *context, void **words, int count)
 
 int RedisModule_OnLoad(void *context)
 {
-    /* A context begins with the function that finds all others. */
+    /* The first field of a context is the function that looks up the API. */
     int (*find)(const char *name, void *to) = *(void **)context;
 #define FIND(name) find("RedisModule_" #name, &name)
     if (FIND(SetModuleAttribs) || FIND(CreateCommand) || FIND(Call) || FIND(StringPtrLen) || FIND(ReplyWithSimpleString) ||

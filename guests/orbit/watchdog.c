@@ -1,5 +1,5 @@
-/* A deadlock watchdog, after Orbit's for MySQL and Apache: the task walks who waits for whom without taking a lock, for
- * nothing moves in its copy. Two workers here take two locks in opposite orders. */
+/* A deadlock watchdog, modelled on Orbit's for MySQL and Apache. The task walks the wait-for graph without
+ * locking, because its copy does not change. Two workers take two locks in opposite orders. */
 #include "orbit.h"
 
 #include <pthread.h>

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds the guest that reboots. `cargo xtask guests` compares the committed one with what this makes.
+# Builds the rebooting guest. `cargo xtask guests` compares the result with the committed binary.
 set -eu
 cd "$(dirname "$0")"
 compiler=${CC:-riscv64-unknown-elf-gcc}

@@ -1,8 +1,6 @@
-/*
- * A guest that reboots for ever, with a request to its disk on the way each time: by turns through the SBI and through
- * the test finisher. It counts its lives on the disk, if it has one, and complains, and ends, if a life finds anything
- * that an earlier one has left in RAM or in a device.
- */
+/* A guest that reboots forever with a disk request in flight, alternately through the SBI and the test finisher.
+ * It counts its boots on the disk, if it has one. It exits with an error if a boot finds state from an earlier one
+ * in RAM or in a device. */
 #include "../tiny/tiny.h"
 
 enum { PAUSE = 20000 }; /* ticks of 100 ns: 2 ms */
@@ -10,7 +8,7 @@ volatile u64 ticks;
 u64 counter;
 static u8 buffer[2][BLOCK] __attribute__((aligned(16)));
 static volatile int step_done;
-/* One in .bss, one far from everything that is loaded. */
+/* One marker in .bss, and one outside the loaded image. */
 static volatile u64 stain;
 static volatile u64 *const far_stain = (u64 *)0x80700000;
 
@@ -100,7 +98,7 @@ void kmain(u64 hart, const u8 *fdt)
     put("\n");
     for (u64 begun = now(); now() - begun < PAUSE;)
         ;
-    /* Nobody waits for this one. */
+    /* This request is still in flight at the reboot. */
     if (disk_bytes)
         disk_begin(1, 1, buffer[1], step, 0);
     if (*lives & 1)

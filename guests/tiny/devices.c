@@ -1,4 +1,4 @@
-/* Network card, disk, entropy, terminal: what the service stands on. */
+/* The drivers for the network, the disk, entropy and the console. */
 #include "tiny.h"
 
 /* ---- network ---- */
@@ -54,7 +54,7 @@ void net_send(const u8 *frame, u32 len)
     while (finished(q, &id, &used))
         ;
     if ((u16)(q->avail.idx - q->seen) >= QUEUE)
-        return; /* All slots are with the device: the frame is lost, as frames may be. */
+        return; /* The transmit queue is full, so the frame is dropped. */
     u16 slot = tx_next++ % QUEUE;
     memset(tx[slot], 0, HEADER);
     memcpy(tx[slot] + HEADER, frame, len);
@@ -128,7 +128,7 @@ void rng_init(void)
     rng = find_device(4, &rng_queue, 1);
 }
 
-/* Waits for random bytes; 0 if there is no device. */
+/* Waits for random bytes. Returns 0 if there is no device. */
 int rng_bytes(u8 *to, u32 n)
 {
     if (!rng.regs || n > sizeof entropy)
@@ -139,7 +139,7 @@ int rng_bytes(u8 *to, u32 n)
     u32 id, len;
     while (!finished(&rng_queue, &id, &len))
         idle();
-    /* Fewer bytes than asked for: those that are missing stay what they were before. */
+    /* If the device returns fewer bytes than requested, the rest keep their old values. */
     memcpy(to, entropy, n);
     return 1;
 }
@@ -179,7 +179,7 @@ void terminal_init(void)
     terminal_listen();
 }
 
-/* Shows what is typed. */
+/* Echoes the input. */
 void terminal_poll(void)
 {
     u32 id, len;

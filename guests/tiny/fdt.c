@@ -1,4 +1,4 @@
-/* What a flattened device tree says (devicetree specification 0.4, section 5). */
+/* A minimal parser for the flattened device tree (Devicetree Specification 0.4, section 5). */
 #include "tiny.h"
 
 static u32 be32(const u8 *p)

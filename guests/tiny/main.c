@@ -1,7 +1,5 @@
-/*
- * The embedded guest: a machine small enough to start in a blink, with a service on every device that Pollux has.
- * Runs in S-mode under an SBI, on QEMU's virt board and on Pollux alike (see ../README.md).
- */
+/* The embedded guest: a small kernel that starts in milliseconds and uses every device that Pollux has. It runs in
+ * S-mode under an SBI, on QEMU's virt board and on Pollux (see ../README.md). */
 #include "tiny.h"
 
 extern char secondary_start[];
@@ -9,7 +7,7 @@ volatile u64 ticks;
 static const char *options = "";
 static volatile u8 *const uart = (u8 *)0x10000000;
 static volatile u64 atomics, reserved, harts_done, woken;
-static volatile int outside; /* an external interrupt was taken and not looked after yet */
+static volatile int outside; /* an external interrupt was taken and is not handled yet */
 static int sstc;
 static u64 boots;
 static u8 scratch[2][BLOCK] __attribute__((aligned(16)));
@@ -45,7 +43,7 @@ static void read_options(const u8 *fdt)
     }
 }
 
-/* What stands behind `name` among the words of the command line; 0 if it is not there. */
+/* Returns the text after `name` on the command line, or 0 if it is absent. */
 static const char *option(const char *name)
 {
     u64 n = strlen(name);
@@ -99,7 +97,7 @@ static volatile u32 *plic_claim(void)
     return (u32 *)(0x0c200004 + 0x1000 * (2 * hart + 1));
 }
 
-/* Interrupts are taken in `idle` alone. An external one is masked here; whoever idled looks after it. */
+/* Interrupts are taken only in `idle`. An external one is masked here, and the caller of `idle` handles it. */
 void trap(u64 cause, u64 pc, u64 value)
 {
     if (cause == (1ul << 63 | 5)) {
@@ -122,7 +120,7 @@ void trap(u64 cause, u64 pc, u64 value)
     }
 }
 
-/* Sleeps until an interrupt is pending, and takes it. Pending beforehand: does not sleep, so that none is missed. */
+/* Sleeps until an interrupt is pending, and takes it. It does not sleep if one is already pending. */
 void idle(void)
 {
     __asm__ volatile("wfi\n csrsi sstatus, 2\n csrci sstatus, 2" ::: "memory");
@@ -130,7 +128,7 @@ void idle(void)
         __asm__ volatile("csrs sie, %0" ::"r"(SEI));
 }
 
-/* Takes what is pending, without waiting. */
+/* Takes pending interrupts without waiting. */
 static void look_up(void)
 {
     __asm__ volatile("csrsi sstatus, 2\n csrci sstatus, 2" ::: "memory");
@@ -140,7 +138,7 @@ static void look_up(void)
 
 static void console_poll(void);
 
-/* Looks after every device that has interrupted: quiets it first, so that what comes later interrupts again. */
+/* Handles every device that has interrupted. Each is acknowledged first, so that a later event interrupts again. */
 static void external(void)
 {
     volatile u32 *claim = plic_claim();

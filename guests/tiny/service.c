@@ -19,11 +19,11 @@ enum { CLIENTS = 64, JOBS = 8, PORT = 7000 };
 u64 counter;
 static u64 history = 0xcbf29ce484222325; /* FNV-1a over client, seq, counter */
 
-/* The newest answer to each client, for requests that come again. */
+/* Each client's newest response, for retransmitted requests. */
 static struct { u64 id, seq; u16 len; char text[80]; } memory[CLIENTS];
 static u32 forgotten;
 
-/* A request that waits for the disk, and the frame that its answer goes back in. */
+/* A request that waits for the disk, and the frame for its response. */
 static struct job { int state; u64 id, seq, block, value; u8 frame[64]; u8 buffer[BLOCK] __attribute__((aligned(16))); } jobs[JOBS];
 enum { FREE, WRITING, FLUSHING, READING };
 
@@ -44,7 +44,7 @@ static void note(u64 value)
         history = (history ^ (value >> i & 0xff)) * 0x100000001b3;
 }
 
-/* The sum over a UDP header and its data with the pseudo header (RFC 768); 0 is right. */
+/* Returns the UDP checksum, including the pseudo header (RFC 768). It is 0 for a valid datagram. */
 static u16 udp_checksum(const u8 *f, u32 size)
 {
     u32 sum = 17 + size;
@@ -89,7 +89,7 @@ static void arp(u8 *f, u32 len)
     net_send(reply, 42);
 }
 
-/* Sends `frame` back to where it came from; addresses and IP header are turned round, the rest is done. */
+/* Swaps the addresses of `frame`, and sends it back. The caller has prepared the rest. */
 static void send_back(u8 *f, u32 ip_len)
 {
     u8 t[6];
@@ -131,12 +131,12 @@ static void answer_text(const u8 *request, const char *text, u32 len)
     memcpy(f + 36, t, 2);
     store16(f + 38, 8 + len);
     store16(f + 40, 0);
-    u32 check = udp_checksum(f, 8 + len); /* indifferent to which address is source and which destination */
+    u32 check = udp_checksum(f, 8 + len); /* the sum does not depend on the order of the addresses */
     store16(f + 40, check ? check : 0xffff);
     send_back(f, 28 + len);
 }
 
-/* Answers, and remembers the answer. */
+/* Sends a response, and caches it. */
 static void answer(const u8 *request, u64 id, u64 seq, const char *word, u64 value, u64 base)
 {
     u32 slot = CLIENTS;
@@ -188,7 +188,7 @@ static void disk_step(int tag, int ok)
 
 static void disk_request(const u8 *f, u64 id, u64 seq, int write, u64 block, u64 value)
 {
-    for (int i = 0; i < JOBS; i++) /* already at it */
+    for (int i = 0; i < JOBS; i++) /* already in progress */
         if (jobs[i].state != FREE && jobs[i].id == id && jobs[i].seq == seq)
             return;
     /* Block 0 holds the boot count, the last 16 are for the self-test. */
@@ -208,7 +208,7 @@ static void disk_request(const u8 *f, u64 id, u64 seq, int write, u64 block, u64
             words[w] = value + w;
         j->state = write ? WRITING : READING;
         if (!disk_begin(write ? 1 : 0, block + 1, j->buffer, disk_step, i))
-            j->state = FREE; /* The client asks again. */
+            j->state = FREE; /* The client will retry. */
         return;
     }
 }
@@ -230,7 +230,7 @@ static void random(const u8 *f, u64 id, u64 seq)
     answer(f, id, seq, fine ? text : "bad", 0, 0);
 }
 
-/* Whether a request was answered before (then it is again) or is a late copy. */
+/* Returns whether a request is a retransmission, whose response is then sent again, or is stale. */
 static int is_old(const u8 *f, u64 id, u64 seq)
 {
     for (u32 i = 0; i < CLIENTS; i++) {
@@ -302,7 +302,7 @@ void frame_arrived(u8 *f, u32 len)
     if (type != 0x0800 || len < 42 || f[14] != 0x45 || !same(f + 30, own_ip, 4))
         return;
     u32 ip_len = load16(f + 16);
-    /* No fragments, no damage. */
+    /* Drop fragments and corrupt packets. */
     if (ip_len < 28 || 14 + ip_len > len || load16(f + 20) & 0x3fff || checksum(f + 14, 20, 0) != 0)
         return;
     if (f[23] == 17)

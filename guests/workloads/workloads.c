@@ -1,13 +1,7 @@
-/*
- * The workloads of `pollux-lab bench`: each is a fixed amount of work and prints a checksum, which is the same on every
- * machine and every host. Uses no C library, so that the program is small, depends on the compiler alone, and is the
- * same in the guest and on the host that it is compared with.
- *
- *     workloads NAME
- *
- * As a guest's init (then it is process 1) it does what guest/driver of `pollux-lab bench` does: runs what `pollux.run=` on
- * the kernel's command line names, between markers on the console.
- */
+/* The workloads of `pollux-lab bench`: `workloads NAME`. Each does a fixed amount of work, and prints a checksum
+ * that is the same on every machine. The program uses no C library, so it is the same in a guest and on the host.
+ * As a guest's init (PID 1), it runs the workloads that `pollux.run=` on the kernel command line names, between
+ * markers on the console. */
 #include <stddef.h>
 #include <stdint.h>
 
@@ -16,7 +10,7 @@ typedef uint16_t u16;
 typedef uint32_t u32;
 typedef uint64_t u64;
 
-/* Linux's system calls: numbers, and the instruction. */
+/* Linux syscall numbers, and the syscall instruction. */
 #if defined(__x86_64__)
 enum { READ = 0, WRITE = 1, CLOSE = 3, MMAP = 9, MUNMAP = 11, GETPID = 39, CLONE = 56, EXECVE = 59, EXIT = 60,
        WAIT4 = 61, GETPPID = 110, MOUNT = 165, OPENAT = 257, DUP3 = 292, PIPE2 = 293 };
@@ -73,7 +67,7 @@ static void say(const char *text)
     call(WRITE, 1, (long)text, (long)n, 0, 0, 0);
 }
 
-/* Every call that fails ends the program: a workload that does less than its work must not look fast. */
+/* Any failed syscall ends the program, so that a workload that skips work cannot look fast. */
 static long must(long result)
 {
     if (result < 0) {
@@ -133,7 +127,7 @@ static u16 crc16(u16 crc, u16 value)
     return crc;
 }
 
-/* integer: what CoreMark does: a list that is searched, reversed and sorted, matrices, a state machine, a CRC. */
+/* integer: the operations of CoreMark: list search, reversal and sorting, matrices, a state machine and a CRC. */
 enum { NODES = 256, SIDE = 24, TEXT = 512 };
 struct node {
     struct node *next;
@@ -206,7 +200,7 @@ static u16 matrices(u16 crc, int round)
     return crc;
 }
 
-/* Tells numbers from other words, as a scanner does. */
+/* Classifies tokens as numbers or other words, like a lexer. */
 static u16 states(u16 crc)
 {
     enum { START, SIGN, INTEGER, FRACTION, EXPONENT, WORD, STATES } state = START;
@@ -304,7 +298,7 @@ static u64 sieve(void)
     return primes;
 }
 
-/* chase: each load's address is the load before; 64 MB, one random cycle. */
+/* chase: pointer chasing through one random cycle in 64 MB. */
 static u64 chase(void)
 {
     enum { CELLS = (64 << 20) / 8 };
@@ -360,7 +354,7 @@ static u64 nbody(void)
     return bits;
 }
 
-/* quiet: comparisons that raise nothing for a NaN, as C's isless has them, and tests for one. */
+/* quiet: quiet floating-point comparisons, such as C's isless, and NaN tests. */
 static u64 quiet(void)
 {
     u64 count = 0;
@@ -389,7 +383,7 @@ static u64 quad(void)
     return bits;
 }
 
-/* crossing: doublewords that begin in one page and end in the next, copied. */
+/* crossing: copies doublewords that cross a page boundary. */
 static u64 load_anywhere(const u8 *from)
 {
     u64 value;
@@ -423,7 +417,7 @@ static u64 crossing(void)
     return sum;
 }
 
-/* getppid: the way into the kernel and back. */
+/* getppid: the cost of a minimal syscall. */
 static u64 getppid_loop(void)
 {
     enum { TIMES = 500000 };
@@ -460,7 +454,7 @@ static u64 pipe_pingpong(void)
     return sum + wait_for(child);
 }
 
-/* fork: a child that ends at once, waited for. */
+/* fork: a child that exits immediately and is waited for. */
 static u64 fork_wait(void)
 {
     u64 sum = 0;
@@ -473,7 +467,7 @@ static u64 fork_wait(void)
     return sum;
 }
 
-/* exec: a child that becomes this program anew, and that does nothing. */
+/* exec: a child that executes this program, which exits immediately. */
 static u64 exec_self(void)
 {
     u64 sum = 0;
@@ -489,7 +483,7 @@ static u64 exec_self(void)
     return sum;
 }
 
-/* fault: memory that is mapped, touched page by page, and given back. */
+/* fault: memory that is mapped, touched page by page, and unmapped. */
 static u64 fault(void)
 {
     enum { BYTES = 16 << 20, PAGE = 4096 };
@@ -543,7 +537,7 @@ static void say_number(u64 value)
     say(p);
 }
 
-/* One run in a process of its own, between its markers; what it says is the answer. */
+/* Runs a workload in a child process, between markers. The child prints the checksum. */
 static void run_between_markers(const char *name, u64 turn)
 {
     char answer[32];
@@ -577,7 +571,7 @@ static void run_between_markers(const char *name, u64 turn)
     say(answer);
 }
 
-/* What follows `key` in the words of `line`; each word is ended with a zero byte. */
+/* Returns the text after `key` in `line`, whose words are NUL-terminated. */
 static char *value_of(char *line, const char *key)
 {
     for (char *word = line; *word; word++) {
@@ -615,7 +609,7 @@ static _Noreturn void be_init(void)
             run_between_markers(name, turn);
     }
     say("@done\n");
-    /* An init that ends takes the kernel down; the host ends the machine. */
+    /* The kernel panics if init exits, so wait for the host to stop the machine. */
     for (;;)
         call(READ, 0, (long)line, 1, 0, 0, 0);
 }

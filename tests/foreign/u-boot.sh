@@ -1,15 +1,12 @@
 #!/usr/bin/env bash
-# Checks that Debian's U-Boot (package u-boot-qemu) runs unpatched, in S-mode under the machine's own SBI and in M-mode as
-# firmware, reads a kernel from a disk, and, in S-mode, starts it with `booti`, with the device tree that it was given.
-#
-#   tests/foreign/u-boot.sh POLLUX U-BOOT-FOLDER KERNEL
-#
-# POLLUX is the program, U-BOOT-FOLDER has qemu-riscv64/ and qemu-riscv64_smode/ (usr/lib/u-boot of the package), KERNEL is
-# an uncompressed Linux Image for riscv64 (boot/vmlinux-* of Debian's linux-image package). Needs mkfs.ext4. Nothing of
-# these is in the repository.
+# Checks that Debian's unmodified U-Boot (package u-boot-qemu) runs in S-mode under the built-in SBI and in M-mode
+# as firmware. It must read a kernel from a disk and, in S-mode, start it with `booti`.
+# Usage: tests/foreign/u-boot.sh POLLUX U-BOOT-DIR KERNEL
+# POLLUX is the binary. U-BOOT-DIR is the package's usr/lib/u-boot, with qemu-riscv64/ and qemu-riscv64_smode/.
+# KERNEL is an uncompressed riscv64 Linux Image (boot/vmlinux-* of Debian's linux-image package). Needs mkfs.ext4.
 set -euo pipefail
 [ $# = 3 ] || { sed -n '2,/^set/{/^#/p}' "$0"; exit 2; }
-pollux=$1 folder=$2 kernel=$3
+pollux=$1 directory=$2 kernel=$3
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 export POLLUX_RUN_DIR=$work
@@ -19,7 +16,7 @@ cp "$kernel" "$work/root/Image"
 truncate -s 128M "$work/disk.img"
 mkfs.ext4 -q -d "$work/root" "$work/disk.img"
 
-# Waits until the console says `$1`, then types `$2`.
+# Waits until the console prints `$1`, and then types `$2`.
 say() {
     for _ in $(seq 1 600); do
         if grep -aq "$1" "$log"; then
@@ -49,7 +46,7 @@ check() {
     if [ "$name" = s-mode ]; then
         say "Linux version" ""
     fi
-    # U-Boot resets; the kernel finds no root to its taste, panics, and reboots: either way the VM ends.
+    # The VM exits either way: U-Boot resets, or the kernel finds no root file system, panics and reboots.
     for _ in $(seq 1 600); do
         kill -0 "$vm" 2>/dev/null || break
         sleep 0.2
@@ -62,6 +59,6 @@ check() {
 }
 
 check s-mode 'setenv bootargs earlycon=sbi console=ttyS0 panic=1; booti 0x88000000 - $fdtcontroladdr' \
-    --kernel "$folder/qemu-riscv64_smode/uboot.elf"
-# In M-mode it is its own firmware, and a kernel that wants an SBI cannot follow it.
-check m-mode reset --bios "$folder/qemu-riscv64/uboot.elf"
+    --kernel "$directory/qemu-riscv64_smode/uboot.elf"
+# In M-mode there is no SBI, so the kernel cannot be started.
+check m-mode reset --bios "$directory/qemu-riscv64/uboot.elf"

@@ -1,11 +1,9 @@
 #!/usr/bin/env bash
-# Checks that the kernel of xv6-riscv runs unpatched, with three harts, alone and in a protected pair whose primary is
-# killed while the guest writes to its disk.
-#
-#   tests/foreign/xv6.sh POLLUX KERNEL FS.IMG
-#
-# POLLUX is the program, KERNEL and FS.IMG are kernel/kernel and fs.img, as xv6-riscv's own `make kernel/kernel fs.img`
-# makes them (a version since August 2022, whose disk driver speaks virtio 1). Nothing of them is in the repository.
+# Checks that the unmodified xv6-riscv kernel runs with three harts, alone and in a protected pair whose primary
+# is killed while the guest writes to its disk.
+# Usage: tests/foreign/xv6.sh POLLUX KERNEL FS.IMG
+# POLLUX is the binary. KERNEL and FS.IMG come from xv6-riscv's `make kernel/kernel fs.img`. The version must be
+# from August 2022 or later, whose disk driver uses virtio 1.
 set -euo pipefail
 [ $# = 3 ] || { sed -n '2,/^set/{/^#/p}' "$0"; exit 2; }
 pollux=$1 kernel=$2 image=$3
@@ -13,7 +11,7 @@ work=$(mktemp -d)
 trap 'kill -9 $(jobs -p) 2>/dev/null; wait 2>/dev/null; rm -rf "$work"' EXIT
 export POLLUX_RUN_DIR=$work
 
-# Waits until the log `$1` has a line with `$2`, from its `$3`th line on.
+# Waits until the log `$1` has a line with `$2`, starting at line `$3`.
 await() {
     for _ in $(seq 1 600); do
         if tail -n "+${3:-1}" "$1" 2>/dev/null | grep -aq "$2"; then return; fi
@@ -24,7 +22,7 @@ await() {
     exit 1
 }
 
-# Types `$2` at the guest whose log is `$1`, and waits until it says `$3` and has a prompt again.
+# Types `$2` into the guest whose log is `$1`, and waits for the output `$3` and the next prompt.
 ask() {
     local from
     from=$(($(wc -l <"$1") + 1))

@@ -3,7 +3,7 @@ import re
 
 PACKAGES = "python3,libpython3.13-testsuite"
 SECONDS = 1500
-# Whatever asks the system for something, one after the other; the rest of the suite is about the language.
+# The tests that use the operating system. The rest of the suite tests the language.
 MODULES = """test_builtin test_posix test_os test_fileio test_file test_io test_bufio test_largefile test_fcntl test_ioctl
 test_mmap test_select test_selectors test_epoll test_poll test_signal test_threadsignals test_thread test_threading
 test_threading_local test_subprocess test_popen test_fork1 test_wait3 test_wait4 test_posixpath
@@ -20,12 +20,12 @@ VERDICT = re.compile(r"^(ok|FAIL|ERROR|skipped.*|expected failure|unexpected suc
 
 
 def passed(text):
-    """A test may say things between its name and its verdict."""
+    """A test may print output between its name and its result."""
     found, name = {}, None
     for line in text.splitlines():
         described = NAME.match(line)
         if described:
-            # What it is about, and the verdict, come with the next line.
+            # The description and the result are on the next line.
             name = described[2] if described[1] in described[2] else f"{described[2]}.{described[1]}"
             continue
         begun = LINE.match(line)
@@ -40,5 +40,5 @@ def passed(text):
 
 
 def prepare(root):
-    # As the package's script would: or every process compiles its modules anew.
+    # Precompile, as the package's script would. Otherwise every process compiles its modules again.
     root.sh("chroot . python3 -m compileall -q -x '/test/(?!support|libregrtest)' /usr/lib/python3.13")

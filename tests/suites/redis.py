@@ -3,14 +3,14 @@ import re
 
 PACKAGES = "redis-server,tcl8.6,procps,grep"
 SECONDS = 400
-# Those about connections, files, signals, forks and replicas, and a few of the many about data types.
+# The tests of connections, files, signals, forks and replicas, and a few of the many tests of data types.
 UNITS = """unit/networking unit/protocol unit/auth unit/limits unit/pubsub unit/pause unit/shutdown unit/other unit/multi
 unit/expire unit/dump unit/wait unit/info unit/introspection unit/querybuf unit/lazyfree unit/oom-score-adj unit/tracking
 unit/keyspace unit/type/string unit/type/incr integration/aof integration/aof-multi-part integration/rdb
 integration/logging integration/shutdown integration/failover integration/replication-2 integration/psync2-pingoff
 integration/redis-cli integration/redis-benchmark""".split()
 HELPER = "cp -r /redis . && cd redis && tclsh8.6 tests/test_helper.tcl --clients 1 --durable --tags -slow"
-# Tens of thousands of round trips between two processes take minutes each: switches of processes are slow.
+# These make tens of thousands of round trips between two processes, which takes minutes each.
 SLOW = [
     "MIGRATE can correctly transfer large values",
     "Client closed in the middle of blocking FLUSHALL ASYNC",

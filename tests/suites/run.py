@@ -15,13 +15,13 @@ import time
 
 HERE = pathlib.Path(__file__).resolve().parent
 TARGET = HERE.parent.parent / "target"
-# Not root: some of these tests would set the host's clock, if they could.
+# Not root, because some of these tests would set the host's clock.
 USER = "65534:65534"
 ENV = ["PATH=/usr/bin:/usr/sbin", "HOME=/tmp", "LANG=C.UTF-8"]
 LATE = "(not done in time)"
-# A line of Pollux's own log, which may stand in the middle of a program's.
+# A line of Pollux's log, which may appear in the middle of a program's line.
 OURS = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z +[A-Z]+ .*\n")
-# The same files under the host's kernel. The namespaces take mounts, changes and processes along when they end.
+# Runs the same files on the host's kernel. The namespaces clean up mounts, changes and processes at exit.
 CHROOT = """set -e
 mount -t tmpfs tmpfs scratch && cd scratch && mkdir upper work all
 mount -t overlay overlay -o lowerdir=../root,upperdir=upper,workdir=work all && cd all
@@ -35,21 +35,21 @@ ip link set lo up && hostname localhost
 class Root:
     """A root file system in the making."""
 
-    def __init__(self, folder, apt):
-        self.path, self.downloads, self.apt = folder / "root", folder / "downloads", apt
+    def __init__(self, directory, apt):
+        self.path, self.downloads, self.apt = directory / "root", directory / "downloads", apt
 
     def sh(self, script):
         subprocess.run(["sh", "-ec", script], cwd=self.path, check=True)
 
     def fetch(self, *words):
-        """`apt-get WORDS` from the archive that the image is from, into `../downloads`."""
+        """Runs `apt-get ARGS` against the image's archive, in `../downloads`."""
         (self.downloads / "lists/partial").mkdir(parents=True, exist_ok=True)
         binary = (self.apt / "sources.list").read_text()
         source = re.sub(r"(?m)^deb ", "deb-src ", binary)
         security = re.sub(r"/? (\w+) main", r"-security \1-security main", source)
         apt = ["apt-get", "-qq", "-c", self.apt / "apt.conf", f"-oDir::Cache={self.downloads}"]
         apt += [f"-oDir::Etc::sourcelist={self.downloads}/sources.list", f"-oDir::State::lists={self.downloads}/lists"]
-        # A version may be in the archive of security updates alone. Who unpacks a file finds out if it is missing.
+        # A version may exist only in the security archive. A missing file is detected when it is unpacked.
         for sources in (source, security):
             (self.downloads / "sources.list").write_text(binary + sources)
             for command in (["update"], words):
@@ -58,17 +58,17 @@ class Root:
                 return
 
 
-def prepare(suite, folder, pollux):
-    """Makes `root` and `root.tar`, once."""
-    if (folder / "root.tar").exists():
+def prepare(suite, directory, pollux):
+    """Creates `root` and `root.tar`, unless they exist."""
+    if (directory / "root.tar").exists():
         return
     said = subprocess.check_output([pollux, "image", "build", "--native", "--json", "--packages", suite.PACKAGES], text=True)
     image = pathlib.Path(json.loads(said)["root"])
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     for name in ("root", "scratch", "host", "native"):
-        (folder / name).mkdir(parents=True)
-    root = Root(folder, image.parent.parent / "apt-amd64")
-    # No test needs these, and each machine would read them at its start.
+        (directory / name).mkdir(parents=True)
+    root = Root(directory, image.parent.parent / "apt-amd64")
+    # No test needs these, and each workload would load them at its start.
     root.sh(f"tar -xf {shlex.quote(str(image))} --exclude='libLLVM*' --exclude='libgallium*' --exclude='libz3*'")
     root.sh("rm -rf usr/share/doc usr/share/man usr/share/locale; printf '127.0.0.1 localhost\\n::1 localhost\\n' >etc/hosts")
     if hasattr(suite, "prepare"):
@@ -76,13 +76,13 @@ def prepare(suite, folder, pollux):
     root.sh("tar --sort=name -cf ../root.new . && mv ../root.new ../root.tar")
 
 
-def run(words, folder, log, seconds):
-    """Writes down what a command says, and how it ends."""
+def run(words, directory, log, seconds):
+    """Saves a command's output and exit status."""
     began, partial = time.monotonic(), log.with_suffix(".partial")
     with open(partial, "wb") as out:
         try:
             how = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": out, "start_new_session": True}
-            end = f"(status {subprocess.run(words, cwd=folder, timeout=seconds, **how).returncode})"
+            end = f"(status {subprocess.run(words, cwd=directory, timeout=seconds, **how).returncode})"
         except subprocess.TimeoutExpired:
             end = LATE
         out.write(f"\n{end} after {time.monotonic() - began:.0f} s\n".encode())
@@ -90,9 +90,9 @@ def run(words, folder, log, seconds):
 
 
 def commands(script, pollux):
-    """How a script is run on each side. A shell stays the first process, which has rules of its own for signals."""
+    """The commands that run a script on each side. A shell remains PID 1, which has special rules for signals."""
     words = ["/usr/bin/env", "-i", "--default-signal", *ENV, "/bin/sh", "-c", f"cd /tmp; {script}; exit $?"]
-    # One CPU, as the machine has.
+    # One CPU, as a native workload has.
     cpu = str(max(os.sched_getaffinity(0)))
     chroot = shlex.join(["exec", "taskset", "-c", cpu, "chroot", f"--userspec={USER}", ".", *words])
     machine = ["--name", f"suite{os.getpid()}", "--memory", "4G", "--user", USER, "--rootfs", "root.tar"]
@@ -104,13 +104,13 @@ def commands(script, pollux):
 
 
 def known(name):
-    """Patterns of the tests that are known not to pass. Each has a reason, two spaces or more behind it."""
+    """The patterns of known failures. Each is followed by at least two spaces and a reason."""
     lines = (HERE / f"{name}.known").read_text().splitlines()
     return dict(re.split(r"\s{2,}", line, maxsplit=1) for line in lines if line and not line.startswith("#"))
 
 
 def judge(suite, part, logs):
-    """The tests that pass on the host, and those of them that do not in the machine."""
+    """Returns the tests that pass on the host, and those of them that fail under Pollux."""
     texts = {side: OURS.sub("", log.read_text(errors="replace")) for side, log in logs.items()}
     passed = {side: {f"{part}:{test}" for test in suite.passed(text)} for side, text in texts.items()}
     late = "".join(f" ({side}: not done in time)" for side, text in texts.items() if LATE in text)
@@ -126,8 +126,8 @@ def main():
     parser.add_argument("--again", choices=["all", "failed", "none"], default="all", help="which parts a machine runs again")
     arguments = parser.parse_args()
     sys.dont_write_bytecode = True
-    suite, folder = importlib.import_module(arguments.suite), TARGET / "suites" / arguments.suite
-    prepare(suite, folder, arguments.pollux)
+    suite, directory = importlib.import_module(arguments.suite), TARGET / "suites" / arguments.suite
+    prepare(suite, directory, arguments.pollux)
     patterns, news, sums = known(arguments.suite), [], [0, 0, 0]
 
     def unknown(tests):
@@ -138,20 +138,20 @@ def main():
         if not any(fnmatch.fnmatchcase(part, pattern) for pattern in arguments.parts):
             continue
         sides = commands(script, arguments.pollux)
-        logs = {side: folder / side / f"{part.replace('/', '-')}.log" for side in sides}
+        logs = {side: directory / side / f"{part.replace('/', '-')}.log" for side in sides}
         has_failed = all(log.exists() for log in logs.values()) and unknown(judge(suite, part, logs)[1])
         if arguments.again == "all" or arguments.again == "failed" and has_failed:
             logs["native"].unlink(missing_ok=True)
         for side, log in logs.items():
             if not log.exists():
-                run(sides[side], folder, log, arguments.seconds or suite.SECONDS)
+                run(sides[side], directory, log, arguments.seconds or suite.SECONDS)
         passed, failed, late = judge(suite, part, logs)
         news += unknown(failed)
         counts = len(passed), len(passed) - len(failed), len(failed) - len(unknown(failed))
         sums = [a + b for a, b in zip(sums, counts)]
         print(f"| {part}{late} |", *(f"{count} |" for count in counts), flush=True)
     print("| all |", *(f"{count} |" for count in sums))
-    print(*news, f"What each part has said is in {folder}/host and native.", sep="\n")
+    print(*news, f"The logs are in {directory}/host and native.", sep="\n")
     sys.exit(1 if news or not sums[0] else 0)
 
 

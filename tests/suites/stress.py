@@ -1,7 +1,7 @@
 """`stress-ng --verify`: the stressors of system calls that need no privilege, a few operations of each."""
 PACKAGES = "stress-ng"
 SECONDS = 90
-# Left out: those of CPUs, caches and devices, and those that are meant to use up a host.
+# Omits the stressors of CPUs, caches and devices, and those that are meant to exhaust a host.
 STRESSORS = """access affinity aio aiol alarm bad-altstack brk cap chdir chmod chown clock close context copy-file daemon
 dentry dir dirdeep dirmany dnotify dup dynlib env epoll eventfd exec exit-group fallocate fault fcntl fd-fork fifo
 file-ioctl filename flock fork fpunch fsize fstat full futex get getdent getrandom hdd hrtimers inotify io-uring iomix
@@ -21,6 +21,6 @@ PARTS = {
 
 
 def passed(text):
-    """A stressor that finds its call missing may say so, and call that a pass."""
+    """A stressor whose syscall is missing may report that and still pass."""
     is_clean = not any(word in text for word in ("skipping", "fail: ", "not implemented"))
     return ["verify"] if is_clean and "passed: 1" in text and "(status 0)" in text else []

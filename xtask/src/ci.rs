@@ -38,7 +38,7 @@ const fn full(name: &'static str, what: &'static str, work: Work) -> Step {
     Step { name, what, always: false, work }
 }
 
-const STEPS: [Step; 17] = [
+const STEPS: [Step; 18] = [
     always("format", "format", Work::Shell("cargo fmt --all --check")),
     always("lints", "lints", Work::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     always("tidy", "house rules", Work::Own(crate::tidy::run)),
@@ -47,8 +47,9 @@ const STEPS: [Step; 17] = [
     full(
         "deny",
         "licences, bans and sources of the dependencies",
-        Work::Shell(".ci/deny bans licenses sources"),
+        Work::Shell(".ci/tool cargo-deny check --hide-inclusion-graph bans licenses sources"),
     ),
+    full("book", "the documentation builds, and its links work", Work::Own(book)),
     full(
         "isa",
         "the bare-metal tests on QEMU, which judges them",
@@ -72,7 +73,11 @@ const STEPS: [Step; 17] = [
         "the demo with a Debian VM",
         Work::Shell("cargo run --release -- demo --vm --no-fallback"),
     ),
-    full("cluster", "docs/cluster.md, on a directory, an etcd and a witness", Work::Shell(CLUSTER)),
+    full(
+        "guides",
+        "the commands of the tutorial and the how-to guides",
+        Work::Shell("cargo build --release; cargo xtask follow"),
+    ),
     full("seeds", "300 fresh seeds of the simulator", Work::Shell(SEEDS)),
     full("chaos", "random faults from a fresh seed: native, VM, three hosts", Work::Shell(CHAOS)),
     full("left", "nothing of all this is left running", Work::Shell(LEFT)),
@@ -93,10 +98,9 @@ const CHAOS: &str = "
     .ci/lab chaos --failovers 3
     for store in directory witness etcd; do .ci/lab chaos --hosts 3 --store $store --failovers 2; done";
 
-const CLUSTER: &str = "
-    [ \"$(id -u)\" = 0 ] || { echo 'cannot create network namespaces: this step needs root'; exit 1; }
-    cargo build --release
-    for choice in '' etcd witness; do cargo xtask follow docs/cluster.md $choice; done";
+const BOOK: &str = "
+    .ci/tool mdbook build docs
+    .ci/tool lychee --offline --include-fragments --no-progress $(git ls-files '*.md')";
 
 /// Programs of this folder's `target`, other tenants of the machine are none of our business.
 const LEFT: &str = "
@@ -132,6 +136,11 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
         println!("{line}");
     }
     Ok(())
+}
+
+/// Builds the documentation, and checks the links and anchors of all Markdown files.
+pub(crate) fn book(root: &Path) -> Result<()> {
+    shell(root, BOOK, None)
 }
 
 /// Prints the steps.

@@ -4,9 +4,9 @@
 //! Not here: anything that a user of Pollux needs.
 
 mod ci;
+mod follow;
 mod guests;
 mod mutants;
-mod page;
 mod pure;
 mod soak;
 mod tidy;
@@ -18,16 +18,18 @@ use std::process::ExitCode;
 const USAGE: &str = "usage: cargo xtask COMMAND
 
   ci [full] [--from STEP] | ci --list
-          format, clippy, tidy, guests, pure and all tests: what must pass before a commit; `full` is all of `.ci/run`
+          run the checks for a commit: format, clippy, tidy, guests, pure and tests; `full` runs all steps of `.ci/run`
   soak [STEP]... | soak --list
-          the checks that are too long for CI; results go to target/soak/
-  tidy    the rules that no other tool checks: heads, sizes, unsafe, crate graph, words, wire format, dependencies
-  guests  rebuild the guest programs and compare them with the committed ones
-  pure    compile the pure crates where there is no standard library
-  follow PAGE [CHOICE]
-          do what a page of the documentation tells its reader to do, line by line; CHOICE: one that it gives (`sh CHOICE`)
+          run the checks that are too long for CI; results go to target/soak/
+  tidy    check the project's own rules: headers, sizes, unsafe, crate graph, vocabulary, documents, dependencies
+  guests  rebuild the guest programs, and compare them with the committed ones
+  pure    compile the pure crates without the standard library
+  book    build the documentation in target/book, and check its links
+  tables  regenerate the limits and the tables of measurements in docs/
+  follow [PAGE]...
+          run the commands of the tutorial and the how-to guides
   mutants [NAME]...
-          take one rule of the protocol out at a time, in a copy, and see that the model check notices";
+          remove one protocol rule at a time from a copy of the source, and check that the tests detect it";
 
 fn main() -> ExitCode {
     match run() {
@@ -59,8 +61,9 @@ fn run() -> Result<()> {
         ["tidy"] => tidy::run(&root),
         ["guests"] => guests::run(&root),
         ["pure"] => pure::run(&root),
-        ["follow", page] => page::run(&root, page, None),
-        ["follow", page, choice] => page::run(&root, page, Some(choice)),
+        ["book"] => ci::book(&root),
+        ["tables"] => tidy::write_tables(&root),
+        ["follow", ref pages @ ..] => follow::run(&root, pages),
         ["mutants", ref names @ ..] => mutants::run(&root, names),
         ["help" | "--help" | "-h"] => {
             println!("{USAGE}");

@@ -14,7 +14,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 type Step = (&'static str, &'static str);
 
 const STEPS: &[Step] = &[
-    ("advisories", ".ci/deny advisories"),
+    ("advisories", ".ci/tool cargo-deny check --hide-inclusion-graph advisories"),
     ("cross", ".ci/cross arm64 check --workspace"),
     ("tests", "cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 soak"),
     (

@@ -17,11 +17,11 @@ pub struct Global {
     /// Print results and errors as JSON, one object per line
     #[arg(long, global = true)]
     pub json: bool,
-    /// Log more; repeat for even more. POLLUX_LOG takes a tracing filter
+    /// Raise the log level and add timestamps; may be repeated
     #[arg(long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
     /// The daemon's state directory [default: /var/lib/pollux/host for root, else ~/.local/state/pollux/host]
-    #[arg(long, global = true, value_name = "DIR", env = "POLLUX_HOST_DIR")]
+    #[arg(long, global = true, value_name = "DIR", env = "POLLUX_HOST_DIR", hide_env_values = true)]
     host_dir: Option<PathBuf>,
 }
 

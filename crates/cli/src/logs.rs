@@ -1,28 +1,52 @@
-//! The program's own log: to standard error, through an [`OutputQueue`], so that nobody who logs ever waits for whoever
-//! reads it. Standard error is a terminal after Ctrl-S, or a pipe to a logger that has stopped, as often as not.
+//! Logging to standard error through an [`OutputQueue`], so that a blocked terminal or pipe never stalls a thread.
 //!
-//! Invariant: no thread but the outlet's writes a line. What finds no room is lost and counted, and the count is
-//! said when the reader reads again. Standard output is the guest's console, or data, and never has a log in it.
+//! If the queue is full, lines are dropped and counted. Standard output carries only the guest's console or results.
 
+use crate::errors::invalid_argument;
 use pollux_io::queue::{OutputQueue, Unit};
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::prelude::*;
 
-/// The way to standard error. `None` once it is closed, or if no thread could be had.
+/// The default log level and format of a kind of command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Style {
+    /// Shares the terminal with the guest's output: only warnings and errors, without timestamps.
+    Foreground,
+    /// Reports its progress without timestamps.
+    Client,
+    /// Runs unattended: informational messages, with timestamps.
+    Service,
+}
+
+struct Timestamps(bool);
+
+impl FormatTime for Timestamps {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        if self.0 { SystemTime.format_time(writer) } else { Ok(()) }
+    }
+}
+
+/// The queue to standard error. `None` after [`Log::close`], or if its thread could not be started.
 #[derive(Clone)]
 pub struct Log(Arc<Mutex<Option<OutputQueue>>>);
 
 impl Log {
-    /// Starts to log what `verbose` (0: info, 1: debug, 2: trace) or `POLLUX_LOG` asks for.
-    pub fn init(verbose: u8) -> Self {
-        let level = ["info,gdbstub=warn", "debug", "trace"][usize::from(verbose.min(2))];
-        let filter = std::env::var("POLLUX_LOG").unwrap_or_else(|_| level.into());
-        let filter = filter.parse().unwrap_or_else(|_| Targets::new().with_default(tracing::Level::INFO));
+    /// Installs the global subscriber. Each `verbose` step raises the level; `POLLUX_LOG` overrides it, and must be valid.
+    pub fn init(style: Style, verbose: u8) -> Result<Self, pollux_api::Error> {
+        let level = usize::from(verbose) + usize::from(style != Style::Foreground);
+        let default = ["warn", "info,gdbstub=warn", "debug", "trace"][level.min(3)];
+        let custom = std::env::var("POLLUX_LOG").ok().filter(|filter| !filter.is_empty());
+        let filter: Targets = custom.as_deref().unwrap_or(default).parse().map_err(|error| {
+            let hint = "use a level such as `debug`, or a list of CRATE=LEVEL";
+            invalid_argument(format!("cannot parse POLLUX_LOG: {error}"), hint)
+        })?;
         let write = |lines: Vec<Vec<u8>>| {
-            // A log that is gone stops nothing; the next line may find one again.
+            // A write error must not stop the workload, and may be temporary.
             let _ = io::stderr().write_all(&lines.concat());
             true
         };
@@ -30,38 +54,39 @@ impl Log {
         tracing_subscriber::fmt()
             .with_max_level(tracing::Level::TRACE)
             .with_target(false)
+            .with_timer(Timestamps(style == Style::Service || verbose > 0 || custom.is_some()))
             .with_ansi(wants_colours(std::env::var_os("NO_COLOR").as_deref(), io::stderr().is_terminal()))
             .with_writer(log.clone())
             .finish()
             .with(filter)
             .init();
-        log
+        Ok(log)
     }
 
-    /// Says a line that is no log: why the program ends.
-    pub fn say(&self, line: &str) {
+    /// Prints a line after the queued log lines, regardless of the log level.
+    pub fn print(&self, line: &str) {
         self.offer(format!("{line}\n").into_bytes());
     }
 
-    /// Gives what waits a short time to be written; nothing is taken from here on.
+    /// Waits briefly for the queued lines to be written. Later lines are dropped.
     pub fn close(&self) {
-        let outlet = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        drop(outlet);
+        let queue = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(queue);
     }
 
     fn offer(&self, line: Vec<u8>) {
-        if let Some(outlet) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            outlet.offer(line);
+        if let Some(queue) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            queue.offer(line);
         }
     }
 }
 
-/// Colours are for people who look at a terminal, and have not said that they want none (no-color.org).
+/// Follows the `NO_COLOR` convention (no-color.org).
 fn wants_colours(no_color: Option<&std::ffi::OsStr>, is_terminal: bool) -> bool {
     is_terminal && no_color.is_none_or(std::ffi::OsStr::is_empty)
 }
 
-/// One event on its way: the subscriber writes each in one piece.
+/// The writer for one event. The subscriber writes each event with a single call.
 pub struct Line(Log);
 
 impl Write for Line {
@@ -88,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_has_colours_only_on_a_terminal_and_only_if_nobody_minds() {
+    fn colours_need_a_terminal_and_no_no_color() {
         let set = |text: &'static str| Some(std::ffi::OsStr::new(text));
         assert!(wants_colours(None, true) && wants_colours(set(""), true));
         assert!(!wants_colours(set("1"), true));

@@ -4,46 +4,36 @@
 #![allow(unreachable_pub)]
 
 mod commands;
+mod errors;
 mod global;
+mod help;
 mod logs;
 mod output;
+#[cfg(test)]
+mod reference;
 mod spec_args;
-mod trusted;
+mod tokens;
 mod wait;
 
 use anyhow::Result;
+use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{cluster, image, protection, run, serve, session, snapshot, ssh, status, volume, workload};
 use global::Global;
 use pollux_api::{Error, ErrorCode};
 use pollux_vmm::exit;
+use std::io::Write;
 use std::process::ExitCode;
 
-/// The status of a process that SIGPIPE has ended, as a shell reports it.
+/// The status of a process that SIGPIPE has killed, as a shell reports it.
 const BROKEN_PIPE: u8 = 141;
 
-/// The headings of `--help`, and the commands under each.
-const GROUPS: [(&str, &[&str]); 6] = [
-    (
-        "Workloads",
-        &[
-            "run", "ls", "status", "inspect", "start", "stop", "restart", "rm", "logs", "exec", "console",
-            "cp", "top",
-        ],
-    ),
-    ("Protection", &["protect", "unprotect", "switchover", "migrate", "test-failover"]),
-    ("Resources", &["image", "volume", "snapshot", "vm"]),
-    ("Cluster", &["cluster"]),
-    ("Diagnosis", &["observe", "debug"]),
-    ("Services", &["serve", "demo"]),
-];
-
-const EXIT_STATUSES: &str = "Exit status: 0 success; 1 failure; 2 wrong usage; 70 another replica holds the workload; \
-    71 divergence; 72 disk failure; 73 guest reset. A foreground workload exits with its guest's status.";
+/// The exit status for invalid arguments.
+const USAGE: u8 = 2;
 
 /// Keeps an unmodified service or VM running when its host dies
 #[derive(Parser, Debug)]
-#[command(version, max_term_width = 100, after_help = EXIT_STATUSES)]
+#[command(version, max_term_width = 100)]
 struct Cli {
     #[command(flatten)]
     global: Global,
@@ -63,7 +53,7 @@ enum Command {
     Inspect(workload::NameArgs),
     /// Start a stopped workload
     Start(wait::WaitArgs),
-    /// Shut a workload down
+    /// Shut down a workload
     Stop(workload::StopArgs),
     /// Stop a workload and start it again
     Restart(workload::StopArgs),
@@ -112,7 +102,7 @@ enum Command {
     /// Run the daemon, a switch or a witness
     #[command(subcommand)]
     Serve(serve::ServeCommand),
-    /// Show a real service that survives the loss of its hosts
+    /// Run Redis on a local cluster, and kill its hosts in turn
     Demo(pollux_demo::DemoArgs),
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
@@ -135,6 +125,17 @@ enum DebugCommand {
     Record(Box<run::RecordArgs>),
     #[command(flatten)]
     Other(pollux_diagnose::DebugCommand),
+}
+
+impl Command {
+    fn log_style(&self) -> logs::Style {
+        match self {
+            Self::Run(args) if !args.detach => logs::Style::Foreground,
+            Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
+            Self::Serve(_) | Self::Replica(_) => logs::Style::Service,
+            _ => logs::Style::Client,
+        }
+    }
 }
 
 /// Returns the exit status.
@@ -177,22 +178,8 @@ fn dispatch(command: Command, global: &Global) -> Result<u8> {
     .map(|()| 0)
 }
 
-/// clap cannot put subcommands under headings, so the list is part of the help template.
 fn command() -> clap::Command {
-    let command = Cli::command();
-    let style = command.get_styles().get_header();
-    let mut list = String::new();
-    for (heading, names) in GROUPS {
-        list += &format!("{style}{heading}:{style:#}\n");
-        for sub in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            list += &format!("  {:<15}{}\n", sub.get_name(), sub.get_about().unwrap_or_default());
-        }
-        list += "\n";
-    }
-    let template = format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}{style}Options:{style:#}\n{{options}}{{after-help}}"
-    );
-    command.help_template(template)
+    help::decorate(Cli::command())
 }
 
 /// `println!` panics if it cannot write. Returns the cause of such a panic, which `main` reports as an error.
@@ -200,53 +187,52 @@ fn print_failure(panic: &(dyn std::any::Any + Send)) -> Option<&str> {
     panic.downcast_ref::<String>()?.strip_prefix("failed printing to ")
 }
 
+/// Reports an error that occurs before the arguments are available and the log is set up.
+fn usage_error(error: &Error) -> ExitCode {
+    let json = std::env::args_os().take_while(|arg| arg != "--").any(|arg| arg == "--json");
+    let _ = writeln!(std::io::stderr(), "{}", errors::render(error, json));
+    ExitCode::from(USAGE)
+}
+
 fn main() -> ExitCode {
     pollux_vmm::serve_if_runner();
-    commands::image_machine::end_with_parent();
+    commands::image_installer::exit_with_parent();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if print_failure(panic.payload()).is_none() {
             default_hook(panic);
         }
     }));
-    let Cli { global, command } =
-        Cli::from_arg_matches(&command().get_matches()).unwrap_or_else(|error| error.exit());
-    let log = logs::Log::init(global.verbose);
+    let matches = match command().try_get_matches() {
+        Ok(matches) => matches,
+        Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => {
+            error.exit()
+        }
+        Err(error) => return usage_error(&errors::from_usage(&error)),
+    };
+    let Cli { global, command } = match Cli::from_arg_matches(&matches) {
+        Ok(cli) => cli,
+        Err(error) => return usage_error(&errors::from_usage(&error)),
+    };
+    let log = match logs::Log::init(command.log_style(), global.verbose) {
+        Ok(log) => log,
+        Err(error) => return usage_error(&error),
+    };
+    let report = |error: anyhow::Error| {
+        let error = errors::from_command(&error, help::action(&help::path(&matches)));
+        log.print(&errors::render(&error, global.json));
+        if error.code == ErrorCode::HeldElsewhere { exit::HALTED } else { exit::FAILED }
+    };
     let status = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| dispatch(command, &global))) {
         Ok(Ok(status)) => status,
         Ok(Err(error)) if output::is_closed_pipe(&error) => BROKEN_PIPE,
-        Ok(Err(error)) => {
-            let error = Error::from_chain(error.as_ref());
-            log.say(&if global.json {
-                serde_json::json!({ "error": error }).to_string()
-            } else {
-                format!("pollux: {error}")
-            });
-            if error.code == ErrorCode::HeldElsewhere { exit::HALTED } else { exit::FAILED }
-        }
+        Ok(Err(error)) => report(error),
         Err(panic) => match print_failure(&*panic) {
             Some(cause) if cause.contains("Broken pipe") => BROKEN_PIPE,
-            Some(cause) => {
-                log.say(&format!("pollux: cannot write to {cause}"));
-                exit::FAILED
-            }
+            Some(cause) => report(anyhow::anyhow!("cannot write to {cause}")),
             None => std::panic::resume_unwind(panic),
         },
     };
     log.close();
     ExitCode::from(status)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_visible_command_is_in_one_group() {
-        let command = command();
-        let visible: Vec<_> =
-            command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(|sub| sub.get_name()).collect();
-        assert_eq!(visible, GROUPS.map(|(_, names)| names).concat());
-        command.clone().debug_assert();
-    }
 }

@@ -1,5 +1,6 @@
 //! The flags that set keys of a specification. A flag overrides the file; `--env` adds to it.
 
+use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
@@ -19,7 +20,7 @@ pub struct SpecArgs {
     /// The specification as a TOML file; flags override its keys
     #[arg(value_name = "FILE.toml")]
     file: Option<PathBuf>,
-    /// The workload's name [default: that of the file or the program]
+    /// The workload's name [default: the name of the file or the program]
     #[arg(long)]
     name: Option<String>,
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
@@ -62,7 +63,7 @@ struct NativeArgs {
     /// Keep a directory in a disk image, which is created if needed; a host directory is copied into one
     #[arg(short, long, value_name = "SOURCE:/TARGET[,size=SIZE]")]
     volume: Vec<Volume>,
-    /// Set an environment variable; without a value, pass on this process's
+    /// Set an environment variable; without a value, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Read environment variables from a file, one per line
@@ -103,7 +104,7 @@ struct RiscvArgs {
     /// Firmware (ELF or flat) that starts in M-mode
     #[arg(long, value_name = "FILE")]
     bios: Option<PathBuf>,
-    /// Continue from this machine snapshot instead of booting
+    /// Resume this machine snapshot instead of booting
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
     /// The number of CPUs, 1 to 8 [default: 1]
@@ -115,10 +116,10 @@ struct RiscvArgs {
     /// Leave out the entropy device
     #[arg(long)]
     no_rng: bool,
-    /// Add the port through which the guest runs tasks in copies of the machine
+    /// Add the port for Orbit tasks, which run in copies of the VM
     #[arg(long)]
     orbit: bool,
-    /// What executes the guest's instructions [default: jit where supported]
+    /// The execution engine [default: jit where supported]
     #[arg(long)]
     engine: Option<Engine>,
     /// What a reboot of the guest does [default: restart]
@@ -193,7 +194,7 @@ struct ProtectionArgs {
     /// What the primary does when only it loses the service network [default: handover]
     #[arg(long)]
     on_net_loss: Option<OnNetLoss>,
-    /// The most bytes per second that are sent to a joining backup [default: no limit]
+    /// The bandwidth limit for creating a backup, in bytes per second [default: no limit]
     #[arg(long, value_name = "SIZE")]
     clone_bandwidth: Option<ByteSize>,
 }
@@ -286,9 +287,10 @@ pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> 
     all.extend_from_slice(entries);
     let expand = |entry: String| match entry.contains('=') || entry.is_empty() {
         true => Ok(entry),
-        false => std::env::var(&entry)
-            .map(|value| format!("{entry}={value}"))
-            .with_context(|| format!("cannot pass on the variable {entry}; write NAME=VALUE")),
+        false => std::env::var(&entry).map(|value| format!("{entry}={value}")).map_err(|error| {
+            invalid_argument(format!("cannot pass on {entry}: {error}"), "export it, or write NAME=VALUE")
+                .into()
+        }),
     };
     all.into_iter().map(expand).collect()
 }
@@ -345,7 +347,7 @@ impl HistoryArgs {
 
 impl StrategyArgs {
     /// `current` with these flags applied, if any was given. A new strategy drops the parameter of the old one.
-    pub fn over(self, current: Strategy) -> Option<Strategy> {
+    pub fn applied_to(self, current: Strategy) -> Option<Strategy> {
         let other = self.strategy.filter(|kind| *kind != current.kind);
         let mut strategy = other.map_or(current, |kind| Strategy { kind, ..Strategy::default() });
         set(&mut strategy.epoch_length, self.epoch_length);
@@ -359,7 +361,7 @@ impl ProtectionArgs {
         set(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
         set_list(&mut protection.prefer, self.prefer);
         self.strategy
-            .over(protection.strategy())
+            .applied_to(protection.strategy())
             .into_iter()
             .for_each(|strategy| protection.set_strategy(strategy));
         protection.warm |= self.warm;

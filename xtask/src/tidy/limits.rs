@@ -1,53 +1,44 @@
-//! Rule: what `docs/limits.md` says of a bound is what the code says.
+//! Fills in the values of the limits page from the constants that its rows name.
 //!
-//! A row is `| what | value | place |`. The value is a number, or numbers with units ("64 MiB", "300 ms"); the place is
-//! `path`: `NAME`, where NAME is a constant, or a field that is given its default there.
+//! A row is ``| description | value | `path`: `NAME` |``, where NAME is a constant, or a field that is given its default
+//! in that file. The unit of the existing value selects bytes, a duration or a plain number.
 
-use super::{Problems, Source};
+use super::Source;
+use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use syn::visit::{self, Visit};
 
-/// Rows whose value is not the code's, or whose place is not there.
-pub(crate) fn check(sources: &[Source], page: &str) -> Problems {
-    let mut problems = Problems::new();
-    for (number, line) in page.lines().enumerate() {
-        let at = format!("docs/limits.md:{}", number + 1);
+pub(super) const PAGE: &str = "docs/reference/limits.md";
+
+const BYTES: [(&str, u128); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
+const NANOSECONDS: [(&str, u128); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000), ("ns", 1)];
+
+/// Returns `page` with the current values. Fails if a row names an unknown constant.
+pub(super) fn update(sources: &[Source], page: &str) -> Result<String> {
+    let mut result = String::new();
+    for line in page.lines() {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let ["", _, value, place, ""] = cells[..] else { continue };
-        let quoted: Vec<&str> = place.split('`').skip(1).step_by(2).collect();
-        let [path, name] = quoted[..] else { continue };
-        let Some(source) = sources.iter().find(|s| s.path == path) else {
-            problems.push(format!("{at}: there is no file {path}"));
-            continue;
-        };
-        match (amount(value), Values::of(&source.file).0.get(name)) {
-            (None, _) => problems.push(format!("{at}: `{value}` is no amount; write it as `64 MiB`")),
-            (_, None) => problems.push(format!("{at}: {path} has no number {name}")),
-            (Some(said), Some(is)) if said != *is => {
-                problems.push(format!("{at}: says {value}, and {name} is {is} ({path})"));
-            }
-            _ => {}
+        if let ["", description, old, location, ""] = cells[..]
+            && let [path, name] = location.split('`').skip(1).step_by(2).collect::<Vec<_>>()[..]
+        {
+            let source = sources.iter().find(|source| source.path == path);
+            let value = source.and_then(|source| Values::of(&source.file).0.remove(name));
+            let value = value.with_context(|| format!("{PAGE}: {path} has no constant {name}"))?;
+            result += &format!("| {description} | {} | {location} |\n", format_like(old, value));
+        } else {
+            result.extend([line, "\n"]);
         }
     }
-    problems
+    Ok(result)
 }
 
-/// A written amount as the code counts it: bytes, nanoseconds or pieces.
-fn amount(text: &str) -> Option<u128> {
-    let (number, unit) = text.split_once(' ').unwrap_or((text, ""));
-    let number: u128 = number.replace(',', "").parse().ok()?;
-    let scale = match unit.split(' ').next()? {
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        "µs" => 1_000,
-        "ms" => 1_000_000,
-        "s" => 1_000_000_000,
-        "min" => 60_000_000_000,
-        _ => 1,
-    };
-    Some(number * scale)
+/// Formats `value` with the largest fitting unit of the same dimension as in `old`.
+fn format_like(old: &str, value: u128) -> String {
+    let old_unit = old.rsplit(' ').next();
+    let units =
+        [BYTES, NANOSECONDS].into_iter().find(|units| units.iter().any(|(unit, _)| Some(*unit) == old_unit));
+    let unit = units.into_iter().flatten().find(|(_, scale)| value.is_multiple_of(*scale));
+    unit.map_or_else(|| value.to_string(), |(unit, scale)| format!("{} {unit}", value / scale))
 }
 
 /// The numbers that a file names.
@@ -126,16 +117,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_that_the_page_says_wrongly_is_found() {
+    fn stale_values_are_replaced() {
         let code = "//! Head.\nconst A_MAX: u64 = 2 << 20;\nconst B: Duration = Duration::from_millis(300);\n\
             const C_MAX: usize = 2 * D_MAX as usize;\nconst D_MAX: usize = 1_000;\n\
             impl Default for S { fn default() -> Self { Self { wait_ns: 5_000_000_000 } } }";
         let source = Source::parse("a.rs", code).expect("Rust");
         let row = |value: &str, name: &str| format!("| it | {value} | `a.rs`: `{name}` |\n");
-        let right = [row("2 MiB", "A_MAX"), row("300 ms", "B"), row("1,000", "D_MAX"), row("5 s", "wait_ns")];
-        assert!(check(std::slice::from_ref(&source), &right.concat()).is_empty());
-        let wrong = [row("3 MiB", "A_MAX"), row("300", "B"), row("1", "E_MAX"), row("much", "D_MAX")];
-        assert_eq!(check(std::slice::from_ref(&source), &wrong.concat()).len(), 4);
-        assert_eq!(check(&[], &row("2 MiB", "A_MAX")), ["docs/limits.md:1: there is no file a.rs"]);
+        let stale = [row("3 KiB", "A_MAX"), row("1 s", "B"), row("1", "D_MAX"), row("5 s", "wait_ns")];
+        let current =
+            [row("2 MiB", "A_MAX"), row("300 ms", "B"), row("1000", "D_MAX"), row("5 s", "wait_ns")];
+        let sources = [source];
+        assert_eq!(update(&sources, &stale.concat()).unwrap(), current.concat());
+        assert!(update(&sources, &row("1", "E_MAX")).is_err());
     }
 }

@@ -3,7 +3,6 @@
 //! Each rule is a function from the tree to problems, in a file of its own; a problem says where and what to
 //! do. All rules run, so that one look shows everything.
 
-mod cites;
 mod deps;
 mod graph;
 mod heads;
@@ -11,26 +10,38 @@ mod ignored;
 mod joined;
 mod limits;
 mod lines;
+mod paths;
 mod purity;
 mod ratchet;
 mod size;
 mod source;
+mod tables;
 mod tests_named;
 mod tree;
 mod twice;
 mod unsafety;
+mod vocabulary;
 mod wire;
 mod words;
 
 pub(crate) use purity::PURE;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use source::Source;
 use std::path::Path;
 use tree::Tree;
 
 /// What a rule found: one line each, `path:line: what to do`.
 type Problems = Vec<String>;
+
+/// Rewrites the generated tables of the documentation.
+pub(crate) fn write_tables(root: &Path) -> Result<()> {
+    let tree = Tree::read(root)?;
+    for (path, text) in tables::generate(&tree, &Source::parse_all(&tree, &mut Problems::new()))? {
+        std::fs::write(root.join(&path), text).with_context(|| format!("cannot write {path}"))?;
+    }
+    Ok(())
+}
 
 /// Runs every rule; an error if any of them found something.
 pub(crate) fn run(root: &Path) -> Result<()> {
@@ -46,15 +57,15 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/layout.md").unwrap_or_default())?);
     problems.extend(words::check(&tree));
-    let page = |name| tree.text(name).unwrap_or_default();
-    problems.extend(cites::check(&sources, page("docs/design.md"), page("docs/style.md")));
+    problems.extend(vocabulary::check(&tree)?);
+    problems.extend(paths::check(&tree));
     let pages = || tree.texts().filter(|(path, _)| path.ends_with(".md"));
     // What the limits' page names are constants.
-    let others = || pages().filter(|(path, _)| *path != "docs/limits.md");
+    let others = || pages().filter(|(path, _)| *path != limits::PAGE);
     problems.extend(tests_named::check(&sources, others()));
     problems.extend(lines::check(pages()));
     problems.extend(twice::check(pages()));
-    problems.extend(limits::check(&sources, page("docs/limits.md")));
+    problems.extend(tables::check(&tree, &sources));
     problems.extend(wire::check(&sources, tree.text("docs/wire.md").unwrap_or_default()));
     let (manifest, table) = (tree.text("Cargo.toml"), tree.text("docs/dependencies.md"));
     problems.extend(deps::check(

@@ -23,7 +23,7 @@ pub(crate) fn check<'a>(sources: &[Source], pages: impl Iterator<Item = (&'a str
 fn named(line: &str) -> impl Iterator<Item = &str> {
     let sentence = |name: &&str| {
         name.bytes().all(|b| b == b'_' || b.is_ascii_lowercase() || b.is_ascii_digit())
-            && name.matches('_').count() >= 4
+            && name.matches('_').count() >= 3
     };
     line.split('`').skip(1).step_by(2).filter(sentence)
 }

@@ -27,6 +27,11 @@ impl Tree {
         Ok(Self(files))
     }
 
+    /// Whether the path of any file starts with `prefix`.
+    pub(crate) fn has_prefix(&self, prefix: &str) -> bool {
+        self.0.range(prefix.to_owned()..).next().is_some_and(|(path, _)| path.starts_with(prefix))
+    }
+
     /// A tree of these texts.
     #[cfg(test)]
     pub(crate) fn of(files: &[(&str, &str)]) -> Self {

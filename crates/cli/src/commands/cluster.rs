@@ -1,6 +1,7 @@
 //! `pollux cluster`: membership, hosts and events.
 
 use super::{daemon, store, trust};
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use crate::output::or_dash;
 use crate::wait::{self, POLL_INTERVAL, Watchdog};
@@ -39,7 +40,7 @@ pub enum ClusterCommand {
     /// Join a cluster with this host, and start the daemon
     Join {
         /// The output of `pollux cluster token`
-        token: Token,
+        token: String,
         #[command(flatten)]
         host: HostArgs,
     },
@@ -62,7 +63,7 @@ pub enum ClusterCommand {
     Remove {
         /// The host
         host: String,
-        /// The host will never return; data that only its disks have is lost
+        /// Remove a host that is down; data that exists only on its disks is lost
         #[arg(long)]
         force: bool,
     },
@@ -77,14 +78,14 @@ pub enum ClusterCommand {
     },
     /// Show and change this host's key, known peers and tokens
     Trust(trust::TrustCommand),
-    /// Initialise a store, and show or end the claims in it
+    /// Initialise a store, and show or release the claims in it
     #[command(subcommand)]
     Store(store::StoreCommand),
 }
 
 #[derive(Args, Debug)]
 pub struct HostArgs {
-    /// Where other hosts reach this one [default: its first address, port 7877]
+    /// The address at which other hosts reach this one [default: its first address, port 7877]
     #[arg(long, value_name = "IP:PORT")]
     address: Option<SocketAddr>,
     /// The failure domain; the replicas of a workload never share one
@@ -109,7 +110,7 @@ pub fn run(command: ClusterCommand, global: &Global) -> Result<()> {
             host.finish(&daemon::create_cluster(&global.dir(), config)?, global)
         }
         ClusterCommand::Token { name } => token(name, global),
-        ClusterCommand::Join { token, host } => join(&token, &host, global),
+        ClusterCommand::Join { token, host } => join(&token.parse()?, &host, global),
         ClusterCommand::Leave => {
             let (dir, host) = (global.dir(), global.config()?.name);
             // Another host may have removed this one already.
@@ -159,10 +160,9 @@ impl HostArgs {
             None => {
                 let addresses = Policy::reachable(([0, 0, 0, 0], PORT).into())
                     .context("cannot list this host's addresses")?;
-                addresses
-                    .into_iter()
-                    .next()
-                    .context("this host has only loopback addresses; choose one with --address")?
+                addresses.into_iter().next().ok_or_else(|| {
+                    invalid_argument("this host has only loopback addresses", "choose one with --address")
+                })?
             }
         };
         let (rack, memory_bytes) = (self.rack.clone(), self.memory.map(|size| size.0));
@@ -208,14 +208,13 @@ fn join(token: &Token, host: &HostArgs, global: &Global) -> Result<()> {
     let (dir, config) = (global.dir(), host.config(global)?);
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
-    let membership = pollux_daemon::membership(&dir, &peer.addresses).with_context(|| {
-        format!("cannot join: {} has accepted the token and not described its cluster", peer.name)
-    })?;
+    let membership = pollux_daemon::membership(&dir, &peer.addresses)
+        .with_context(|| format!("cannot get the cluster's configuration from {}", peer.name))?;
     check_host_name(&membership.name.0)
-        .context("cannot join; choose a name with `pollux cluster token NAME`")?;
+        .context("cannot use this host's name\nhint: choose one with `pollux cluster token NAME`")?;
     dir.trust().set_name(&membership.name.0)?;
     let config = Config { name: membership.name, store: membership.store, ..config };
-    daemon::enlist(&dir, &config)?;
+    daemon::register(&dir, &config)?;
     host.finish(&config, global)
 }
 

@@ -1,7 +1,7 @@
 //! This host's membership in a cluster, and the start and stop of its daemon.
 
 use crate::global::Global;
-use crate::trusted;
+use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{HostName, Request};
@@ -29,16 +29,16 @@ pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
         config.name = HostName(trust.name());
     }
     check_host_name(&config.name.0)
-        .context("cannot use this host's name; choose one with `pollux cluster init --name`")?;
+        .context("cannot use this host's name\nhint: choose one with `pollux cluster init --name`")?;
     trust.set_name(&config.name.0)?;
-    let store = trusted::resolve_store(&config.store, &policy)?;
+    let store = tokens::resolve_store(&config.store, &policy)?;
     trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
     config.store = store.absolute().to_string();
-    enlist(dir, &config).map(|()| config)
+    register(dir, &config).map(|()| config)
 }
 
 /// Records the membership in the store, and then on this host.
-pub fn enlist(dir: &HostDir, config: &Config) -> Result<()> {
+pub fn register(dir: &HostDir, config: &Config) -> Result<()> {
     pollux_daemon::enlist(config, &dir.trust().key()?.to_string(), open_store(dir, config)?)?;
     Ok(dir.set_config(Some(config))?)
 }
@@ -76,7 +76,11 @@ pub fn start(global: &Global) -> Result<()> {
     while daemon.call(&Request::Hosts).is_err() {
         // Another command may have started a daemon at the same time.
         let has_failed = child.try_wait()?.is_some() && !daemon.is_listening();
-        ensure!(!has_failed && started.elapsed() < TIMEOUT, "cannot start the daemon; see {}", log.display());
+        ensure!(
+            !has_failed && started.elapsed() < TIMEOUT,
+            "cannot start the daemon: it does not respond\nhint: see {}",
+            log.display()
+        );
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -98,7 +102,10 @@ pub fn serve(global: &Global) -> Result<()> {
     let (dir, config) = (global.dir(), global.config()?);
     let store = open_store(&dir, &config)?;
     let listener = TcpListener::bind(&config.address).with_context(|| {
-        format!("cannot listen on {}; this host's daemon may be running already", config.address)
+        format!(
+            "cannot listen on {}\nhint: check whether this host's daemon is already running",
+            config.address
+        )
     })?;
     pollux_daemon::run(config, dir, store, listener).context("cannot start the daemon")
 }

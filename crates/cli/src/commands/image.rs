@@ -1,6 +1,7 @@
-//! `pollux image`: Debian guests, built with the host's own apt and no root.
+//! `pollux image`: builds Debian guests with the host's apt, without root.
 
-use super::image_machine::OwnBinary;
+use super::image_installer::InstallerVm;
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use crate::spec_args::SpecArgs;
 use anyhow::{Context, Result, ensure};
@@ -13,15 +14,15 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
-    /// Build a Debian 13 VM, or with --native a root file system; cached
+    /// Build a Debian 13 VM image, or with --native a root file system
     Build(Box<BuildArgs>),
-    /// Take in a disk image that boots elsewhere: find its kernel, initial RAM disk and command line
+    /// Import a bootable disk image, and extract its kernel and initial RAM disk
     Import(super::image_import::ImportArgs),
-    /// Enlarge a raw disk image, and the file system on it where that fills it
+    /// Enlarge a raw disk image, and its ext4 file system if it has no partitions
     Resize(super::image_import::ResizeArgs),
-    /// Show the images that were built here
+    /// List the cached images
     Ls(super::image_cache::ListArgs),
-    /// Remove images that have not been used recently; never one that a build or a workload uses
+    /// Remove cached images that have not been used recently
     Rm(super::image_cache::PruneArgs),
     /// Check whether a program can start as a native workload, and what it needs
     Check(Box<SpecArgs>),
@@ -29,19 +30,19 @@ pub enum ImageCommand {
 
 #[derive(Args, Debug)]
 pub struct BuildArgs {
-    /// Debian packages beside the base system; '' for none
+    /// Debian packages to add to the base system; '' for none
     #[arg(long, value_delimiter = ',', default_value = "redis-server")]
     packages: Vec<String>,
-    /// The guest's first process: systemd on a Debian whose packages install themselves, or the fastest boot
+    /// The guest's init system
     #[arg(long, value_enum, default_value_t = InitKind::Systemd)]
     init: InitKind,
     /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
     #[arg(long, conflicts_with_all = ["init", "size", "overlay", "copy"])]
     native: bool,
-    /// Take the root file system from a container image, as `docker save` or `skopeo copy` write it: a file or a directory
+    /// Import the root file system from the output of `docker save` or `skopeo copy`
     #[arg(long, value_name = "IMAGE.tar", requires = "native", conflicts_with_all = ["packages", "mirror", "keyring"])]
     from_oci: Option<PathBuf>,
-    /// With --native: keep only these programs, with their libraries, and these files and directories, beside /etc and /var
+    /// With --native: keep only these paths, the libraries of the programs among them, /etc and /var
     #[arg(
         long,
         value_name = "PATH,...",
@@ -53,33 +54,33 @@ pub struct BuildArgs {
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
     #[arg(long)]
     size: Option<ByteSize>,
-    /// Where images are kept [default: the user's cache directory]
+    /// The image cache [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// A directory whose content is laid over the root file system
+    /// A directory to copy over the root file system
     #[arg(long, value_name = "DIR")]
     overlay: Option<PathBuf>,
     /// A Debian mirror, for hosts whose apt has no Debian source
     #[arg(long, value_name = "URI")]
     mirror: Option<String>,
-    /// The keyring that the mirror's signatures are checked with
+    /// The keyring for verifying the mirror's signatures
     #[arg(long, value_name = "FILE")]
     keyring: Option<PathBuf>,
-    /// Copy the root disk to this file, and name the copy: the cached one stays as it is
+    /// Copy the root disk to this file, and use the copy in the printed specification
     #[arg(long, value_name = "FILE")]
     copy: Option<PathBuf>,
     #[command(flatten)]
     system: SystemArgs,
 }
 
-/// What only a guest with systemd has.
+/// Options for guests with systemd.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Guests with systemd")]
 struct SystemArgs {
-    /// Do without trixie-updates and trixie-security
+    /// Do not use trixie-updates and trixie-security
     #[arg(long)]
     no_updates: bool,
-    /// Install what packages recommend, too
+    /// Also install recommended packages
     #[arg(long)]
     recommends: bool,
     /// The guest's host name
@@ -88,13 +89,13 @@ struct SystemArgs {
     /// Public keys that may log in as root over ssh (installs openssh-server)
     #[arg(long, value_name = "FILE")]
     ssh_key: Option<PathBuf>,
-    /// Let `pollux vm ssh` in: a key pair of yours, made when first asked for and kept beside the images
+    /// Allow `pollux vm ssh`, with a key pair that is created in the image cache
     #[arg(long)]
     ssh: bool,
-    /// Root's password, in the first line of a file
+    /// Read root's password from the first line of this file
     #[arg(long, value_name = "FILE")]
     root_password: Option<PathBuf>,
-    /// A root shell on the console, without a password
+    /// Start a root shell on the console, without a password
     #[arg(long)]
     autologin: bool,
     /// cloud-init's user-data (NoCloud; installs cloud-init)
@@ -105,17 +106,16 @@ struct SystemArgs {
     meta_data: Option<PathBuf>,
 }
 
-/// The first process of a guest.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum InitKind {
-    /// Debian as its installer makes it
+    /// A standard Debian installation
     Systemd,
-    /// No package's script is run; a root shell on the console
+    /// Fastest boot: package scripts are not run, and the console has a root shell
     Minimal,
 }
 
 impl SystemArgs {
-    /// Whether anything was asked for.
+    /// Whether any of these flags was given.
     fn is_used(&self) -> bool {
         let files = [&self.ssh_key, &self.root_password, &self.user_data, &self.meta_data];
         let flags =
@@ -128,7 +128,7 @@ impl SystemArgs {
         let password = file(&self.root_password)?.map(|text| text.lines().next().unwrap_or("").to_owned());
         let mut keys = file(&self.ssh_key)?;
         if self.ssh {
-            keys = Some(keys.unwrap_or_default() + &super::ssh::own_public_key(cache)?);
+            keys = Some(keys.unwrap_or_default() + &super::ssh::public_key(cache)?);
         }
         Ok(System {
             updates: !self.no_updates,
@@ -145,23 +145,22 @@ impl SystemArgs {
     }
 }
 
-/// A small file that a user names.
+/// Reads a key or configuration file of at most 1 MiB.
 fn read_text(path: &Path) -> Result<String> {
-    /// More is no key and no configuration.
-    const BYTES_MAX: u64 = 1 << 20;
+    const MAX_BYTES: u64 = 1 << 20;
     let read = || -> std::io::Result<String> {
         let mut text = String::new();
         let file = std::fs::File::open(path)?;
-        std::io::Read::read_to_string(&mut std::io::Read::take(file, BYTES_MAX + 1), &mut text)?;
+        std::io::Read::read_to_string(&mut std::io::Read::take(file, MAX_BYTES + 1), &mut text)?;
         Ok(text)
     };
     let text = read().with_context(|| format!("cannot read {}", path.display()))?;
-    ensure!(text.len() as u64 <= BYTES_MAX, "{} has more than {BYTES_MAX} bytes", path.display());
+    ensure!(text.len() as u64 <= MAX_BYTES, "cannot read {}: larger than 1 MiB", path.display());
     Ok(text)
 }
 
 pub fn run(command: ImageCommand, global: &Global) -> Result<u8> {
-    end_on_signals()?;
+    cancel_on_signals()?;
     match command {
         ImageCommand::Build(args) => build(*args, global),
         ImageCommand::Import(args) => print(&super::image_import::import(args)?, global),
@@ -191,8 +190,8 @@ fn check(args: SpecArgs, global: &Global) -> Result<u8> {
     Ok(u8::from(!report.missing.is_empty()))
 }
 
-/// A signal ends the machine and the programs of a build and removes what is half made; the next one ends this process.
-fn end_on_signals() -> Result<()> {
+/// The first signal cancels a build, which then removes its partial output. The second exits at once.
+fn cancel_on_signals() -> Result<()> {
     let mut signals = pollux_io::signals::endings()?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for _ in signals.forever() {
@@ -205,9 +204,15 @@ fn end_on_signals() -> Result<()> {
     Ok(())
 }
 
-/// A root file system for programs without a kernel.
+/// Builds a root file system for native workloads.
 fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
-    ensure!(!args.system.is_used(), "--native has none of the options of guests with systemd");
+    ensure!(
+        !args.system.is_used(),
+        invalid_argument(
+            "--native conflicts with the options for guests with systemd",
+            "leave those options out"
+        )
+    );
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
         cache_dir: args.cache,
@@ -217,16 +222,15 @@ fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
     };
     let Some(container) = args.from_oci else {
         let root = pollux_image::build_root_of(&options, &args.only, &mut Bar::default())?;
-        let text = format!("pollux run --rootfs {} -- PROGRAM", root.display());
-        return global.print(&serde_json::json!({ "root": root }), text);
+        return global.print(&serde_json::json!({ "root": root }), root.display());
     };
-    let (root, words) = pollux_image::import_container(&container, &options, &mut Bar::default())?;
-    // Whoever made the image wrote them, and the line below is for a shell.
-    let ports = words.ports.iter().filter(|port| port.parse::<Port>().is_ok());
+    let (root, config) = pollux_image::import_container(&container, &options, &mut Bar::default())?;
+    // The image is untrusted, and the user may paste the suggested command into a shell.
+    let ports = config.ports.iter().filter(|port| port.parse::<Port>().is_ok());
     let ports = ports.filter_map(|port| Some((port, port.split('/').next()?)));
     let publish: String = ports.map(|(port, number)| format!(" -p {number}:{port}")).collect();
-    let text = format!("pollux run --rootfs {}{publish}", root.display());
-    global.print(&serde_json::json!({ "root": root, "image": words }), text)
+    tracing::info!("run it with: pollux run --rootfs {}{publish}", root.display());
+    global.print(&serde_json::json!({ "root": root, "image": config }), root.display())
 }
 
 fn build(args: BuildArgs, global: &Global) -> Result<()> {
@@ -236,7 +240,13 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
     let init = match args.init {
         InitKind::Systemd => Init::Systemd(Box::new(args.system.read(args.cache.as_deref())?)),
         InitKind::Minimal => {
-            ensure!(!args.system.is_used(), "--init minimal has none of the options of guests with systemd");
+            ensure!(
+                !args.system.is_used(),
+                invalid_argument(
+                    "--init minimal conflicts with the options for guests with systemd",
+                    "use --init systemd"
+                )
+            );
             Init::Minimal
         }
     };
@@ -250,22 +260,22 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
         keyring: args.keyring,
         init,
     };
-    let mut image: Image = pollux_image::build_with(&options, &mut OwnBinary, &mut Bar::default())?;
+    let mut image: Image = pollux_image::build_with(&options, &mut InstallerVm, &mut Bar::default())?;
     if let Init::Systemd(system) = &options.init
         && system.access == Access::default()
     {
         eprintln!(
-            "nobody can log in to this guest; see --ssh, --ssh-key, --root-password, --user-data, --autologin"
+            "note: this guest has no login; see --ssh, --ssh-key, --root-password, --user-data, --autologin"
         );
     }
     if let Some(copy) = args.copy {
         pollux_image::fresh_disk_copy(&image.disk, &copy)
             .with_context(|| format!("cannot copy the disk to {}", copy.display()))?;
-        // What was there before belonged to a VM, perhaps; this does not.
+        // The replaced file may have had a label, which does not apply to the new copy.
         pollux_storage::label::remove(&copy)?;
         image.disk = copy.canonicalize().unwrap_or(copy);
     } else if !global.json {
-        println!("# the disk below is the cached one: copy it (--copy FILE) before a VM writes to it");
+        println!("# This is the cached disk. Use --copy FILE to get a disk that a VM may write to.");
     }
     print(&image, global)
 }

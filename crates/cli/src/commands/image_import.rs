@@ -1,4 +1,4 @@
-//! `pollux image import` and `resize`: disk images that others have made.
+//! `pollux image import` and `resize`: third-party disk images.
 
 use crate::global::Global;
 use anyhow::{Context, Result};
@@ -12,10 +12,10 @@ use std::path::PathBuf;
 pub struct ImportArgs {
     /// A raw or qcow2 disk image with a kernel inside; it is copied, not changed
     file: PathBuf,
-    /// The new directory with kernel, initial RAM disk and disk [default: FILE without its ending]
+    /// The directory to create for the kernel, initial RAM disk and disk [default: FILE without its extension]
     #[arg(long, value_name = "DIR")]
     into: Option<PathBuf>,
-    /// Size of the new disk, if it is to be larger
+    /// Enlarge the new disk to this size
     #[arg(long)]
     size: Option<ByteSize>,
 }
@@ -24,7 +24,7 @@ pub struct ImportArgs {
 pub struct ResizeArgs {
     /// A raw disk image that no VM uses
     disk: PathBuf,
-    /// Its new size, e.g. 8G
+    /// The new size, such as 8G
     size: ByteSize,
 }
 
@@ -41,9 +41,7 @@ pub fn import(args: ImportArgs) -> Result<Image> {
 pub fn resize(args: &ResizeArgs, global: &Global) -> Result<()> {
     let bytes = args.size.0;
     if !pollux_image::resize(&args.disk, bytes)? {
-        eprintln!(
-            "the disk is larger; its partition and file system are the guest's to enlarge (growpart, resize2fs; cloud-init does both)"
-        );
+        eprintln!("note: enlarge the partition and file system in the guest, with growpart and resize2fs");
     }
     global.done(format_args!("{} has {bytes} bytes", args.disk.display()))
 }

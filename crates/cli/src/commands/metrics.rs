@@ -1,40 +1,58 @@
-//! `pollux status --prometheus`: what instances say of themselves, as metrics.
+//! `pollux status --prometheus`: the status of replicas as Prometheus metrics.
 //!
-//! Source: Prometheus, *Exposition formats*, version 0.0.4. No label holds a guest's words: it could make series without end.
+//! Source: Prometheus, *Exposition formats*, version 0.0.4. No label contains text from a guest, which could
+//! otherwise create unlimited series.
 
 use pollux_api::ReplicaStatus;
 
-/// A name behind `pollux_`, what it says, and its value if an instance has one.
-type Metric = (&'static str, &'static str, fn(&ReplicaStatus) -> Option<f64>);
+/// The name without the prefix `pollux_`, the help text, and a function that returns the value, if any.
+pub type Metric = (&'static str, &'static str, fn(&ReplicaStatus) -> Option<f64>);
 
 const UP: &str = "up";
-const METRICS: [Metric; 14] = [
-    (UP, "Whether the instance answers", |_| Some(1.0)),
-    ("live", "Whether it runs the VM", |s| Some(s.role.is_running().into())),
-    ("protected", "Whether it is one of a pair", |s| Some(s.role.is_paired().into())),
-    ("paused", "Whether its guest is paused", |s| Some(s.paused.into())),
-    ("generation", "The VM's generation, which rises with each failover", |s| Some(s.generation as f64)),
-    ("findings", "What is wrong in the guest; absent without an observer", |s| {
+pub const METRICS: [Metric; 14] = [
+    (UP, "1 if the replica responds", |_| Some(1.0)),
+    ("primary", "1 if the replica is the primary, with or without a backup", |s| {
+        Some(s.role.is_running().into())
+    }),
+    ("protected", "1 if the workload has both a primary and a backup", |s| Some(s.role.is_paired().into())),
+    ("paused", "1 if an operator has paused the guest", |s| Some(s.paused.into())),
+    ("generation", "The workload's generation, which increases with each failover", |s| {
+        Some(s.generation as f64)
+    }),
+    ("findings", "Faults detected in the guest; absent unless `pollux observe watch` runs", |s| {
         Some(s.findings.as_ref()?.len() as f64)
     }),
-    ("lag_seconds", "How far the backup is behind", |s| Some(s.log.lag_ns as f64 / 1e9)),
-    ("held_outputs", "Outputs that wait for the backup", |s| Some(s.outputs.held as f64)),
-    ("hung_disks", "Disks that do not answer", |s| Some(s.devices.disks_hung.len() as f64)),
-    ("lost_networks", "Cards that reach no network", |s| Some(s.devices.nets_down.len() as f64)),
-    ("steps_total", "Steps of the machine", |s| Some(s.machine.icount as f64)),
-    ("sent_bytes_total", "Bytes sent to the other side", |s| Some(s.log.sent_bytes as f64)),
-    ("dropped_packets_total", "Packets lost on this host", |s| Some(s.devices.packets_dropped as f64)),
-    ("guest_restarts_total", "Reboots of the guest", |s| Some(s.machine.reboots as f64)),
+    ("lag_seconds", "How far the backup's execution is behind the primary's", |s| {
+        Some(s.log.lag_ns as f64 / 1e9)
+    }),
+    ("held_outputs", "Outputs that wait for the backup's acknowledgement", |s| Some(s.outputs.held as f64)),
+    ("hung_disks", "Disks with a request older than disk-timeout", |s| {
+        Some(s.devices.disks_hung.len() as f64)
+    }),
+    ("interfaces_down", "Network interfaces that are disconnected", |s| {
+        Some(s.devices.nets_down.len() as f64)
+    }),
+    ("steps_total", "Instructions of a VM, or syscalls of a native workload", |s| {
+        Some(s.machine.icount as f64)
+    }),
+    ("sent_bytes_total", "Bytes sent to the other replica", |s| Some(s.log.sent_bytes as f64)),
+    ("dropped_packets_total", "Packets dropped on this host", |s| Some(s.devices.packets_dropped as f64)),
+    ("guest_reboots_total", "Reboots of the guest", |s| Some(s.machine.reboots as f64)),
 ];
 
-/// Of instances by name; one without a status does not answer.
-pub fn text(instances: &[(&str, Option<&ReplicaStatus>)]) -> String {
+/// The Prometheus type of a metric.
+pub fn kind(metric: &str) -> &'static str {
+    if metric.ends_with("_total") { "counter" } else { "gauge" }
+}
+
+/// Renders the metrics of named replicas. A replica without a status is reported as down.
+pub fn text(replicas: &[(&str, Option<&ReplicaStatus>)]) -> String {
     let mut text = String::new();
-    for (metric, help, of) in METRICS {
-        let kind = if metric.ends_with("_total") { "counter" } else { "gauge" };
+    for (metric, help, value_of) in METRICS {
+        let kind = kind(metric);
         text += &format!("# HELP pollux_{metric} {help}.\n# TYPE pollux_{metric} {kind}\n");
-        for (name, status) in instances {
-            if let Some(value) = status.map_or((metric == UP).then_some(0.0), of) {
+        for (name, status) in replicas {
+            if let Some(value) = status.map_or((metric == UP).then_some(0.0), value_of) {
                 let name = name.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
                 text += &format!("pollux_{metric}{{name=\"{name}\"}} {value}\n");
             }

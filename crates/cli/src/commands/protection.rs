@@ -48,7 +48,7 @@ fn is_applied(info: &WorkloadInfo) -> bool {
 
 pub fn protect(args: &ProtectArgs, global: &Global) -> Result<()> {
     let workload = global.workload(&args.wait.name)?;
-    let strategy = args.strategy.over(workload.info()?.spec.protection.strategy());
+    let strategy = args.strategy.applied_to(workload.info()?.spec.protection.strategy());
     if strategy.is_some() && workload.status().is_ok_and(|status| status.paused) {
         let message = format!("cannot change the strategy of {}: it is paused", workload.name);
         return Err(Error::new(ErrorCode::WrongState, message).hint("use `pollux vm resume`").into());
@@ -92,10 +92,10 @@ fn run_task(args: &WaitArgs, verb: &str, task: Task, global: &Global) -> Result<
         other => return Err(other.unexpected().into()),
     };
     let failure = |info: &WorkloadInfo| info.done.clone().filter(|done| done.task == number)?.failure;
-    let is_over = |info: &WorkloadInfo| {
+    let is_finished = |info: &WorkloadInfo| {
         failure(info).is_some() || info.has_finished(number) && wait::is_as_specified(info)
     };
-    let info = wait::until(&workload, verb, |info| args.no_wait || is_over(info))?;
+    let info = wait::until(&workload, verb, |info| args.no_wait || is_finished(info))?;
     match failure(&info) {
         Some(cause) => {
             Err(Error::new(ErrorCode::StateNotReached, format!("cannot {verb} {}: {cause}", args.name))

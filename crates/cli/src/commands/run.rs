@@ -1,14 +1,15 @@
 //! `pollux run`, `pollux debug record`, and the hidden `pollux replica`.
 
 use super::{daemon, workload};
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use crate::spec_args::SpecArgs;
-use crate::trusted::{self, TrustArgs};
+use crate::tokens::{self, TrustArgs};
 use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_api::spec::SpecFile;
-use pollux_api::{Request, Spec, paths};
+use pollux_api::{Error, ErrorCode, Request, Spec, paths};
 use pollux_storage::label::LabelName;
 use pollux_store::ArbiterPlace;
 use pollux_vmm::{HostSettings, Replica, StartAs};
@@ -18,7 +19,7 @@ use std::path::PathBuf;
 #[derive(Args, Debug)]
 #[group(id = "local")]
 struct LocalArgs {
-    /// Use a stale or foreign disk with this label, as the refusal names it
+    /// Allow a stale or foreign disk with this label, which the error message shows
     #[arg(long, value_name = "NAME@GENERATION")]
     allow_stale_disk: Vec<LabelName>,
     #[command(flatten)]
@@ -26,14 +27,10 @@ struct LocalArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:
-  pollux run -p 8000:8000 --rootfs root.tar -- python3 -m http.server
-  pollux run -d --name db --net switch=tcp:10.0.0.9:7880 -v data:/data --rootfs root.tar -- redis-server
-  pollux run --kernel Image --disk root.img --append root=/dev/vda")]
 pub struct RunArgs {
     /// Run the workload in the cluster, and return once it is protected. Its files are copied to the daemon's directory
     #[arg(short, long, conflicts_with_all = ["allow_stale_disk", "insecure"])]
-    detach: bool,
+    pub detach: bool,
     /// Print the specification instead of running it
     #[arg(long)]
     dry_run: bool,
@@ -48,7 +45,7 @@ pub struct RecordArgs {
     /// The recording to write
     #[arg(long, value_name = "FILE")]
     log: PathBuf,
-    /// Also record a state digest after every so many steps; slow, and locates a divergence
+    /// Also record a state digest at this interval; slow, but helps to locate a divergence
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     digest_steps: Option<u64>,
     #[command(flatten)]
@@ -73,7 +70,7 @@ pub struct ReplicaArgs {
     /// Do not run the guest until a backup has joined
     #[arg(long, conflicts_with = "listen")]
     await_backup: bool,
-    /// The API socket [default: NAME.sock in the run directory]
+    /// The API socket [default: NAME.sock in the runtime directory]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
     /// The prefix of this process's name in claims [default: the host name]
@@ -96,7 +93,7 @@ impl LocalArgs {
     /// The settings of this host. Replaces the tokens of switches in `spec` by their addresses.
     fn settings(self, spec: &mut Spec, socket: Option<PathBuf>) -> Result<HostSettings> {
         let policy = self.trust.policy();
-        trusted::resolve_switches(&mut spec.nets, &policy)?;
+        tokens::resolve_switches(&mut spec.nets, &policy)?;
         let socket = match socket {
             Some(socket) => socket,
             None => paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA),
@@ -112,23 +109,31 @@ pub fn run(args: RunArgs, global: &Global) -> Result<u8> {
     }
     if args.detach {
         let has_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
-        ensure!(!has_flag, "cannot use --trust with -d: the daemon has its own keys");
+        let message = "cannot use --trust with -d: the daemon has its own keys";
+        ensure!(!has_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
         return create_and_start(args.spec.load(Spec::validate_managed)?, global).map(|()| 0);
     }
     let mut spec = args.spec.load(Spec::validate_foreground)?;
     let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
-    ensure!(!is_taken, "cannot run {}: a workload of the cluster has this name", spec.name);
+    ensure!(
+        !is_taken,
+        name_taken(format!("cannot run {}: a workload of the cluster has this name", spec.name))
+    );
     let host = args.local.settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Primary { await_backup: false }, host)
+}
+
+fn name_taken(message: String) -> Error {
+    Error::new(ErrorCode::AlreadyExists, message).hint("choose another name with --name")
 }
 
 fn create_and_start(spec: Spec, global: &Global) -> Result<()> {
     let name = spec.name.clone();
     // Commands would find the foreground workload first.
     let is_taken = global.client().foreground_workloads()?.iter().any(|other| other.name == name);
-    ensure!(!is_taken, "cannot create {name}: a foreground workload has this name");
+    ensure!(!is_taken, name_taken(format!("cannot create {name}: a foreground workload has this name")));
     daemon::ensure_running(global)?;
-    // Copying large disks takes any time.
+    // Copying large disks can take arbitrarily long.
     global.client().daemon().with_timeout(None).call(&Request::Create { spec: Box::new(spec) })?;
     workload::start(&WaitArgs { name, no_wait: false }, global)
 }
@@ -145,7 +150,7 @@ pub fn replica(args: ReplicaArgs) -> Result<u8> {
     let role = match (args.role, args.listen) {
         (Role::Backup, Some(listen)) => StartAs::Backup { listen },
         (_, listen) => {
-            ensure!(listen.is_none(), "--listen is for --role backup");
+            ensure!(listen.is_none(), invalid_argument("a primary does not listen", "leave out --listen"));
             StartAs::Primary { await_backup: args.await_backup }
         }
     };

@@ -26,7 +26,7 @@ pub struct ExecArgs {
     /// Pass the standard input on to the program
     #[arg(short, long)]
     interactive: bool,
-    /// Add an environment variable; without a value, pass on this process's
+    /// Add an environment variable; without a value, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// The user, by name or number [default: the workload's]
@@ -49,12 +49,12 @@ pub struct LogsArgs {
     follow: bool,
 }
 
-/// The sending half of a session. The lock keeps the messages of several threads whole.
+/// The sending half of a session. The lock keeps the messages of several threads from interleaving.
 #[derive(Clone)]
 struct Sender(Arc<Mutex<UnixStream>>);
 
 impl Sender {
-    fn of(connection: &Connection) -> io::Result<Self> {
+    fn new(connection: &Connection) -> io::Result<Self> {
         Ok(Self(Arc::new(Mutex::new(connection.stream().try_clone()?))))
     }
 
@@ -101,7 +101,7 @@ pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
     let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
     let mut signals = pollux_io::signals::endings()?;
     let mut connection = open(&name, ReplicaRequest::Exec(request), global)?;
-    let (sender, (consumed, credits)) = (Sender::of(&connection)?, channel());
+    let (sender, (consumed, credits)) = (Sender::new(&connection)?, channel());
     let input = sender.clone();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         if interactive {
@@ -152,13 +152,17 @@ fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
 pub fn logs(args: &LogsArgs, global: &Global) -> Result<()> {
     let mut connection = open(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
     let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
-    anyhow::ensure!(is_complete || args.follow, "cannot read all output: {} has exited or moved", args.name);
+    let message = format!("cannot read all output: {} has exited or moved to another host", args.name);
+    anyhow::ensure!(
+        is_complete || args.follow,
+        Error::new(ErrorCode::Unreachable, message).hint("try again")
+    );
     Ok(())
 }
 
 pub fn console(name: &str, global: &Global) -> Result<()> {
     let mut connection = open(name, ReplicaRequest::Console, global)?;
-    let (sender, socket) = (Sender::of(&connection)?, connection.stream().try_clone()?);
+    let (sender, socket) = (Sender::new(&connection)?, connection.stream().try_clone()?);
     eprintln!("attached to {name}; Ctrl-] detaches");
     let terminal = RawTerminal::enter();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {

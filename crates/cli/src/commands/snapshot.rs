@@ -1,5 +1,6 @@
 //! `pollux snapshot`.
 
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use anyhow::Result;
 use clap::Subcommand;
@@ -12,14 +13,14 @@ use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Copy a running VM, machine and disks as of one instant, into a directory on this host
+    /// Save a running VM's memory and disks, as of one instant, in a directory on this host
     Create {
         /// The VM
         name: String,
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// The most bytes per second [default: the VM's clone-bandwidth]
+        /// The bandwidth limit in bytes per second [default: the VM's clone-bandwidth]
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
     },
@@ -40,7 +41,7 @@ pub enum SnapshotCommand {
         /// The VM, if the history has recordings of several
         #[arg(long)]
         name: Option<String>,
-        /// What executes the recorded instructions [default: jit where supported]
+        /// The execution engine [default: jit where supported]
         #[arg(long)]
         engine: Option<Engine>,
     },
@@ -50,7 +51,10 @@ pub fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
     let cancel = Cancellation::on_signals()?;
     let (icount, directory) = match command {
         SnapshotCommand::Create { name, directory, bandwidth } => {
-            anyhow::ensure!(bandwidth != Some(ByteSize(0)), "--bandwidth must be more than 0");
+            anyhow::ensure!(
+                bandwidth != Some(ByteSize(0)),
+                invalid_argument("--bandwidth is 0", "leave it out for no limit")
+            );
             let options = SnapshotOptions { bandwidth, ..global.snapshot_options(Some(&name))? };
             (snapshot::create(&global.workload(&name)?, &directory, &options, &cancel)?, directory)
         }

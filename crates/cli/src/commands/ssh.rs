@@ -1,8 +1,9 @@
-//! `pollux vm ssh` and `pollux cp`: the host's own ssh, at a guest behind a switch's forward of its port 22.
+//! `pollux vm ssh` and `pollux cp`: run the host's `ssh` and `scp` against a guest's published port 22.
 //!
-//! The switch gives every guest the same outside address, so a guest is known by its VM's name: its host key is kept
-//! under that, in a file of ours. The key to log in with is one per user, beside the images (`image build --ssh`).
+//! All guests behind a switch share its address, so host keys are stored under the VM's name. The login key and the
+//! known hosts are in the image cache.
 
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -14,22 +15,21 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// How a guest is reached.
 #[derive(Args, Debug)]
-pub struct Way {
+pub struct SshOptions {
     /// The host where the switch runs
     #[arg(long, default_value = "127.0.0.1")]
     host: String,
-    /// The switch's port that leads to the guest's port 22 (`-p 127.0.0.1:2222:22`)
+    /// The published port for the guest's port 22 (`-p 127.0.0.1:2222:22`)
     #[arg(long, default_value_t = 2222)]
     port: u16,
-    /// A private key [default: the one of `image build --ssh`]
+    /// A private key [default: the key from `image build --ssh`]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Who to log in as
+    /// The user to log in as
     #[arg(long, default_value = "root")]
     user: String,
-    /// Where images are kept [default: the user's cache directory]
+    /// The image cache [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
 }
@@ -37,10 +37,10 @@ pub struct Way {
 #[derive(Args, Debug)]
 pub struct SshArgs {
     #[command(flatten)]
-    way: Way,
+    options: SshOptions,
     /// The VM
     name: String,
-    /// What to run there [default: a shell]
+    /// The command to run [default: a shell]
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<OsString>,
 }
@@ -48,52 +48,51 @@ pub struct SshArgs {
 #[derive(Args, Debug)]
 pub struct CpArgs {
     #[command(flatten)]
-    way: Way,
-    /// Copy directories, too
+    options: SshOptions,
+    /// Copy directories recursively
     #[arg(short)]
     recursive: bool,
-    /// From where to where; the guest's side is NAME:PATH
+    /// The sources and the destination; write a path in the guest as NAME:PATH
     #[arg(num_args = 2.., required = true)]
     paths: Vec<String>,
 }
 
-/// The directory with our key.
-fn folder(cache: Option<&Path>) -> PathBuf {
+fn key_dir(cache: Option<&Path>) -> PathBuf {
     cache.map_or_else(pollux_image::default_cache, Path::to_owned).join("ssh")
 }
 
-/// The public key of `image build --ssh`; made when it is first asked for.
-pub fn own_public_key(cache: Option<&Path>) -> Result<String> {
-    let folder = folder(cache);
-    let key = folder.join("id_ed25519");
-    let public = folder.join("id_ed25519.pub");
+/// The public key of `image build --ssh`. The key pair is created on first use.
+pub fn public_key(cache: Option<&Path>) -> Result<String> {
+    let key_dir = key_dir(cache);
+    let key = key_dir.join("id_ed25519");
+    let public = key_dir.join("id_ed25519.pub");
     if !key.exists() || !public.exists() {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-        made.with_context(|| format!("cannot make {}", folder.display()))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&key_dir);
+        created.with_context(|| format!("cannot create {}", key_dir.display()))?;
         let mut command = Command::new("ssh-keygen");
         command.args(["-q", "-t", "ed25519", "-N", "", "-C", "pollux", "-f"]).arg(&key);
-        let status = command.status().context("ssh-keygen is not on this host (package openssh-client)")?;
-        ensure!(status.success(), "ssh-keygen ended with {status}");
+        let status = command.status().context("cannot run ssh-keygen\nhint: install openssh-client")?;
+        ensure!(status.success(), "cannot create an SSH key: ssh-keygen failed with {status}");
     }
     fs::read_to_string(&public).with_context(|| format!("cannot read {}", public.display()))
 }
 
-/// What ssh and scp share. `port`: the flag that each has for it.
-fn command(program: &str, port: &str, way: &Way, name: &str) -> Result<Command> {
+/// The command with the options that ssh and scp share. `port` is the program's flag for the port.
+fn command(program: &str, port: &str, options: &SshOptions, name: &str) -> Result<Command> {
     ensure!(
         !name.is_empty() && !name.starts_with('-') && !name.contains(char::is_whitespace),
-        "{name:?} is no VM's name"
+        invalid_argument(format!("invalid VM name {name:?}"), "`pollux ls` lists the names")
     );
-    let folder = folder(way.cache.as_deref());
-    let own = folder.join("id_ed25519");
-    let key = way.key.clone().or_else(|| own.exists().then_some(own));
+    let key_dir = key_dir(options.cache.as_deref());
+    let default_key = key_dir.join("id_ed25519");
+    let key = options.key.clone().or_else(|| default_key.exists().then_some(default_key));
     let mut command = Command::new(program);
-    command.args([port, &way.port.to_string()]);
+    command.args([port, &options.port.to_string()]);
     command.arg("-o").arg(format!("HostKeyAlias={name}"));
-    // A VM's first key is believed, another one later is not.
+    // Trust on first use.
     command.args(["-o", "StrictHostKeyChecking=accept-new", "-o", "CheckHostIP=no"]);
-    if fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder).is_ok() {
-        let known = folder.join("known_hosts");
+    if fs::DirBuilder::new().recursive(true).mode(0o700).create(&key_dir).is_ok() {
+        let known = key_dir.join("known_hosts");
         command.arg("-o").arg(format!("UserKnownHostsFile=\"{}\"", known.display()));
     }
     if let Some(key) = key {
@@ -103,9 +102,8 @@ fn command(program: &str, port: &str, way: &Way, name: &str) -> Result<Command> 
 }
 
 fn run(mut command: Command, program: &str) -> Result<u8> {
-    let status = command
-        .status()
-        .with_context(|| format!("{program} is not on this host (package openssh-client)"))?;
+    let status =
+        command.status().with_context(|| format!("cannot run {program}\nhint: install openssh-client"))?;
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 
@@ -125,15 +123,15 @@ fn check_target(name: &str, global: &Global) -> Result<()> {
 
 pub fn ssh(args: SshArgs, global: &Global) -> Result<u8> {
     check_target(&args.name, global)?;
-    let mut command = command("ssh", "-p", &args.way, &args.name)?;
-    command.arg(format!("{}@{}", args.way.user, args.way.host)).args(args.command);
+    let mut command = command("ssh", "-p", &args.options, &args.name)?;
+    command.arg(format!("{}@{}", args.options.user, args.options.host)).args(args.command);
     run(command, "ssh")
 }
 
 pub fn cp(args: CpArgs, global: &Global) -> Result<u8> {
-    let (name, paths) = remote(&args.paths, &args.way)?;
+    let (name, paths) = scp_paths(&args.paths, &args.options)?;
     check_target(&name, global)?;
-    let mut command = command("scp", "-P", &args.way, &name)?;
+    let mut command = command("scp", "-P", &args.options, &name)?;
     if args.recursive {
         command.arg("-r");
     }
@@ -141,56 +139,60 @@ pub fn cp(args: CpArgs, global: &Global) -> Result<u8> {
     run(command, "scp")
 }
 
-/// The one guest that `paths` name, and the paths as scp has them.
-fn remote(paths: &[String], way: &Way) -> Result<(String, Vec<String>)> {
+/// Returns the VM that `paths` name, and the paths in scp's syntax.
+fn scp_paths(paths: &[String], options: &SshOptions) -> Result<(String, Vec<String>)> {
     let mut name = None;
-    let mut words = Vec::new();
+    let mut args = Vec::new();
     for path in paths {
         // With a slash before it, a colon is part of a file's name.
         match path.split_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/')) {
             Some((host, inside)) => {
-                ensure!(name.as_deref().is_none_or(|n| n == host), "only one guest at a time");
+                ensure!(
+                    name.as_deref().is_none_or(|n| n == host),
+                    invalid_argument("the paths name several VMs", "copy through the host")
+                );
                 name = Some(host.to_owned());
-                words.push(format!("{}@{}:{inside}", way.user, way.host));
+                args.push(format!("{}@{}:{inside}", options.user, options.host));
             }
-            None if path.contains(':') || path.starts_with('-') => words.push(format!("./{path}")),
-            None => words.push(path.clone()),
+            None if path.contains(':') || path.starts_with('-') => args.push(format!("./{path}")),
+            None => args.push(path.clone()),
         }
     }
-    Ok((name.context("none of the paths is in a guest; that is NAME:PATH")?, words))
+    Ok((name.ok_or_else(|| invalid_argument("no path is in a VM", "write such a path as NAME:PATH"))?, args))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn way(cache: &Path) -> Way {
-        Way { host: "h".into(), port: 2222, key: None, user: "root".into(), cache: Some(cache.into()) }
+    fn options(cache: &Path) -> SshOptions {
+        SshOptions { host: "h".into(), port: 2222, key: None, user: "root".into(), cache: Some(cache.into()) }
     }
 
     #[test]
-    fn a_guest_is_known_by_its_vms_name_and_its_key_is_kept_apart() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let command = command("ssh", "-p", &way(folder.path()), "db").expect("a command");
-        let words: Vec<_> = command.get_args().map(|w| w.to_string_lossy().into_owned()).collect();
-        assert!(words.contains(&"HostKeyAlias=db".into()) && words.contains(&"2222".into()), "{words:?}");
-        assert!(words.iter().any(|w| w.contains("known_hosts")), "{words:?}");
+    fn host_key_is_stored_under_the_vm_name() {
+        let key_dir = tempfile::tempdir().expect("a directory");
+        let command = command("ssh", "-p", &options(key_dir.path()), "db").expect("a command");
+        let args: Vec<_> = command.get_args().map(|w| w.to_string_lossy().into_owned()).collect();
+        assert!(args.contains(&"HostKeyAlias=db".into()) && args.contains(&"2222".into()), "{args:?}");
+        assert!(args.iter().any(|w| w.contains("known_hosts")), "{args:?}");
         for bad in ["", "-oProxyCommand=x", "a b"] {
-            assert!(super::command("ssh", "-p", &way(folder.path()), bad).is_err(), "{bad:?}");
+            assert!(super::command("ssh", "-p", &options(key_dir.path()), bad).is_err(), "{bad:?}");
         }
     }
 
     #[test]
-    fn a_copy_has_one_guest_on_either_side_and_no_path_becomes_an_option() {
-        let way = way(Path::new("/nowhere"));
-        let of = |paths: &[&str]| remote(&paths.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>(), &way);
-        let (name, words) = of(&["db:/etc/hosts", "here"]).expect("a guest");
-        assert_eq!((name.as_str(), words), ("db", vec!["root@h:/etc/hosts".to_owned(), "here".into()]));
-        assert_eq!(of(&["-x", "db:"]).expect("a guest").1, ["./-x", "root@h:"]);
+    fn copy_involves_one_vm_and_no_path_becomes_an_option() {
+        let options = options(Path::new("/nowhere"));
+        let convert =
+            |paths: &[&str]| scp_paths(&paths.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>(), &options);
+        let (name, args) = convert(&["db:/etc/hosts", "here"]).expect("a guest");
+        assert_eq!((name.as_str(), args), ("db", vec!["root@h:/etc/hosts".to_owned(), "here".into()]));
+        assert_eq!(convert(&["-x", "db:"]).expect("a guest").1, ["./-x", "root@h:"]);
         assert_eq!(
-            of(&["./a:b", "db:c"]).expect("a guest").1,
+            convert(&["./a:b", "db:c"]).expect("a guest").1,
             ["./a:b".replace("./", "././"), "root@h:c".into()]
         );
-        assert!(of(&["a", "b"]).is_err() && of(&["a:x", "b:y"]).is_err());
+        assert!(convert(&["a", "b"]).is_err() && convert(&["a:x", "b:y"]).is_err());
     }
 }

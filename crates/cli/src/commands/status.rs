@@ -1,6 +1,7 @@
 //! `pollux status`: one workload in detail, or the replicas and switches on this host.
 
 use super::{metrics, protection};
+use crate::errors::invalid_argument;
 use crate::global::Global;
 use crate::output::{or_dash, sanitize, table};
 use anyhow::Result;
@@ -48,7 +49,8 @@ struct LocalSwitch {
 }
 
 pub fn run(args: &StatusArgs, global: &Global) -> Result<()> {
-    anyhow::ensure!(!(args.prometheus && global.json), "cannot use --json with --prometheus");
+    let conflict = invalid_argument("--json conflicts with --prometheus", "use only one of them");
+    anyhow::ensure!(!(args.prometheus && global.json), conflict);
     let Some(name) = &args.name else { return show_host(args.prometheus, global) };
     let workload = Workload { side: protection::side(args.backup), ..global.workload(name)? };
     let (info, replica) = (workload.info()?, workload.status().ok());

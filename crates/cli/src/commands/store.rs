@@ -3,6 +3,7 @@
 use crate::global::Global;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::{Arbiter, Claim, Decision};
 use pollux_store::{AnyArbiter, ArbiterPlace};
 use pollux_trust::Policy;
@@ -18,11 +19,11 @@ pub enum StoreCommand {
     },
     /// Show the newest generation of a workload, and its holder
     Show(ClaimArgs),
-    /// End the claim of a dead replica. Use it ONLY if the workload runs on no host, including paused and partitioned ones
+    /// Release the claim of a dead replica. Use it ONLY if the workload runs on no host, including paused and partitioned ones
     Forget {
         #[command(flatten)]
         claim: ClaimArgs,
-        /// Remove all generations; the labels of the workload's disks then refuse a start
+        /// Remove all generations; the workload's existing disks then count as stale
         #[arg(long)]
         all: bool,
     },
@@ -68,12 +69,14 @@ pub fn run(command: StoreCommand, global: &Global) -> Result<()> {
             let holder = newest.filter(|claim| !claim.is_end()).map(|claim| claim.holder);
             global.print(&json!({ "name": name, "generation": generation, "holder": holder }), text)
         }
-        StoreCommand::Forget { claim: args, all: false } => match end(&mut args.open(global)?, &args.name)? {
-            Some(Claim { vm, generation, holder, .. }) => {
-                global.done(format_args!("{vm}: ended generation {generation} of {holder}"))
+        StoreCommand::Forget { claim: args, all: false } => {
+            match release(&mut args.open(global)?, &args.name)? {
+                Some(Claim { vm, generation, holder, .. }) => {
+                    global.done(format_args!("{vm}: released generation {generation} of {holder}"))
+                }
+                None => global.done(format_args!("{}: no replica holds it", args.name)),
             }
-            None => global.done(format_args!("{}: no replica holds it", args.name)),
-        },
+        }
         StoreCommand::Forget { claim: args, all: true } => {
             let mut arbiter = args.open(global)?;
             let removed = arbiter.forget(&args.name)?;
@@ -83,14 +86,16 @@ pub fn run(command: StoreCommand, global: &Global) -> Result<()> {
     }
 }
 
-/// Ends the newest generation in its holder's place. The claims stay, so that the marks of images go on saying what is true.
-fn end(arbiter: &mut AnyArbiter, vm: &str) -> Result<Option<Claim>> {
+/// Retires the newest generation on behalf of its holder. Earlier claims stay, so that disk labels remain valid.
+fn release(arbiter: &mut AnyArbiter, vm: &str) -> Result<Option<Claim>> {
     let Some(claim) = arbiter.newest(vm)?.filter(|claim| !claim.is_end()) else { return Ok(None) };
+    let held =
+        |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
     match arbiter.end(vm, claim.generation, &claim.holder)? {
         Decision::Won => Ok(Some(claim)),
-        Decision::Lost { holder } => bail!("{holder} has just taken {vm}: it runs there"),
+        Decision::Lost { holder } => bail!(held(format!("{holder} has just claimed {vm}"))),
         Decision::Elsewhere => {
-            bail!("{vm} has just been claimed by another replica; check with `pollux cluster store show`")
+            bail!(held(format!("another replica has just claimed {vm}")))
         }
     }
 }
@@ -102,18 +107,18 @@ mod tests {
     use pollux_types::Generation;
 
     #[test]
-    fn a_vm_whose_host_died_may_be_started_behind_its_last_generation_and_not_at_the_first() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let place = ArbiterPlace::Folder(folder.path().into());
-        place.init(&Policy::default()).expect("room");
-        let mut arbiter = place.open(&Policy::default()).expect("usable");
-        assert_eq!(end(&mut arbiter, "vm").expect("reachable"), None, "it never ran");
+    fn release_retires_the_newest_generation_once() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = ArbiterPlace::Folder(dir.path().into());
+        store.init(&Policy::default()).expect("initialise the store");
+        let mut arbiter = store.open(&Policy::default()).expect("usable");
+        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None, "it never ran");
         let (vm, holder, secret) = ("vm".to_owned(), "dead".to_owned(), Secret([1; 32]));
         let claim = Claim { vm, generation: Generation(1), holder, after: None, secret };
         assert_eq!(arbiter.claim(&claim).expect("reachable"), Decision::Won);
-        assert_eq!(end(&mut arbiter, "vm").expect("reachable"), Some(claim));
+        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), Some(claim));
         let newest = arbiter.newest("vm").expect("reachable").expect("an end");
         assert!(newest.is_end() && newest.generation == Generation(2), "{newest:?}");
-        assert_eq!(end(&mut arbiter, "vm").expect("reachable"), None);
+        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None);
     }
 }

@@ -1,8 +1,9 @@
 //! `pollux serve switch`: the network outside the workload's fault domain.
 
 use super::daemon;
+use crate::errors::invalid_argument;
 use crate::global::Global;
-use crate::trusted::{TokenArgs, TrustArgs};
+use crate::tokens::{TokenArgs, TrustArgs};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Port;
@@ -60,7 +61,7 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
         SwitchAddr::Unix(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
         SwitchAddr::Tcp(address) => {
             if !args.cluster {
-                args.tokens.give_out(&policy, Role::Switch, address.parse()?, global)?;
+                args.tokens.issue(&policy, Role::Switch, address.parse()?, global)?;
             }
             format!("switch-{}", address.rsplit(':').next().unwrap_or_default())
         }
@@ -76,7 +77,7 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
     let _server = serve().inspect_err(|error| {
         tracing::warn!("`pollux status` will not show this switch: {}", describe(error))
     });
-    tracing::info!(listen = %bound.listen, "switching");
+    tracing::info!(listen = %bound.listen, "the switch is running");
     Ok(switch.run(&stopper)?)
 }
 
@@ -84,7 +85,7 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
 fn announce(listen: &SwitchAddr, global: &Global) -> Result<Policy> {
     ensure!(
         matches!(listen, SwitchAddr::Tcp(_)),
-        "--cluster needs --listen tcp:HOST:PORT, which other hosts can reach"
+        invalid_argument("--cluster needs a TCP address", "use --listen tcp:HOST:PORT")
     );
     let (dir, config) = (global.dir(), global.config()?);
     // In the background: while the store is down, the switch still serves the hosts that know it.

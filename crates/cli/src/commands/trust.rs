@@ -1,9 +1,10 @@
 //! `pollux cluster trust`: this host's key, known peers and tokens.
 
 use crate::global::Global;
-use crate::trusted;
-use anyhow::{Context, Result, ensure};
+use crate::tokens;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use pollux_api::{Error, ErrorCode};
 use pollux_trust::{Invitation, Role, Token, Trust};
 use serde_json::json;
 use std::path::PathBuf;
@@ -11,13 +12,12 @@ use std::path::PathBuf;
 #[derive(Args, Debug)]
 pub struct TrustCommand {
     /// The trust directory [default: that of the daemon in a cluster; /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
-    #[arg(long, value_name = "DIR", env = "POLLUX_TRUST", global = true)]
+    #[arg(long, value_name = "DIR", env = "POLLUX_TRUST", hide_env_values = true, global = true)]
     trust: Option<PathBuf>,
     #[command(subcommand)]
     action: Action,
 }
 
-/// What a peer is, on the command line.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum RoleArg {
     Host,
@@ -39,42 +39,42 @@ impl From<RoleArg> for Role {
 
 #[derive(Subcommand, Debug)]
 enum Action {
-    /// Show this host's key, the peers that it knows, and its open tokens
+    /// Show this host's key, its known peers and its unused tokens
     Show,
-    /// Print a token that lets one more peer call what listens on this host
+    /// Print a token that admits one peer to a server on this host
     Token {
-        /// Where that listens, as others reach it; may be repeated
+        /// The server's address, as the peer reaches it; may be repeated
         #[arg(value_name = "HOST:PORT", required = true)]
         address: Vec<String>,
-        /// What listens there
+        /// The server's role
         #[arg(long, value_enum, default_value = "host")]
         of: RoleArg,
-        /// What the peer will be
+        /// The peer's role
         #[arg(long, value_enum, default_value = "host")]
         role: RoleArg,
-        /// The peer's name here [default: what it calls itself]
+        /// The name under which the peer is listed [default: its host name]
         #[arg(long)]
         name: Option<String>,
         /// How long the token is valid
         #[arg(long, value_name = "DURATION", default_value = "1h")]
         valid: pollux_api::Interval,
     },
-    /// Use a token, so that both sides know each other
+    /// Use a token to exchange keys with a server
     Join {
-        /// The line that the other side has printed
+        /// The token that the server has printed
         token: String,
     },
-    /// Forget a peer: its key opens nothing here from now on. What it is connected to is not cut
+    /// Revoke a peer's key; existing connections stay open
     Forget {
-        /// Its name, as `pollux cluster trust show` has it
+        /// The peer's name in `pollux cluster trust show`
         name: String,
     },
-    /// Show or set what this host calls itself
+    /// Show or set this host's name
     Name {
         /// The new name
         name: Option<String>,
     },
-    /// Give this host a new key. Peers take it over when this host next speaks to them; nothing has to stop
+    /// Replace this host's key; peers accept the new key at the next connection
     Rotate,
 }
 
@@ -94,18 +94,19 @@ pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
         }
         Action::Join { token } => {
             let token: Token = token.parse()?;
-            let address = trusted::join(&trust, &token)?;
+            let address = tokens::join(&trust, &token)?;
             global.print(
                 &json!({ "name": token.name, "address": address }),
-                format_args!("{} at {address} is known", token.name),
+                format_args!("added {} at {address} as a known peer", token.name),
             )
         }
         Action::Forget { name } => {
             let peer = trust.forget(name)?;
-            let peer = peer.with_context(|| {
-                format!("{name} is not known here; `pollux cluster trust show` lists the peers")
+            let peer = peer.ok_or_else(|| {
+                Error::new(ErrorCode::NotFound, format!("{name} is not a known peer"))
+                    .hint("`pollux cluster trust show` lists the peers")
             })?;
-            global.done(format_args!("{name} is forgotten (its key was {})", peer.key))
+            global.done(format_args!("removed {name} with key {}", peer.key))
         }
         Action::Name { name } => {
             name.iter().try_for_each(|name| trust.set_name(name))?;
@@ -138,13 +139,13 @@ fn show(trust: &Trust, json: bool) -> Result<()> {
     }
     println!("{name} {key} ({})", trust.folder().display());
     if let Some(cluster) = trust.cluster()? {
-        println!("of the cluster {cluster}");
+        println!("cluster: {cluster}");
     }
     for peer in known.peers() {
-        println!("knows {peer}");
+        println!("peer: {peer}");
     }
     if open > 0 {
-        println!("{open} open tokens");
+        println!("unused tokens: {open}");
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::global::Global;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use pollux_api::{ByteSize, DiskReport, ReplicaRequest, Response};
+use pollux_api::{ByteSize, DiskReport, Error, ErrorCode, ReplicaRequest, Response};
 use pollux_storage::volume;
 use pollux_volume::{Node, Tree};
 use serde::Serialize;
@@ -35,7 +35,7 @@ pub enum VolumeCommand {
         source: String,
         /// The destination; in an existing directory the copy keeps its name
         to: PathBuf,
-        /// Read a damaged volume up to the damage
+        /// Read a corrupt volume, as it was before the corruption
         #[arg(long)]
         damaged: bool,
     },
@@ -50,7 +50,11 @@ pub fn run(command: &VolumeCommand, global: &Global) -> Result<u8> {
     match command {
         VolumeCommand::Verify { name } => return verify(name, global),
         VolumeCommand::Create { image, size, from } => {
-            ensure!(!image.exists(), "cannot create {}: it exists", image.display());
+            let message = format!("cannot create {}: the file exists", image.display());
+            ensure!(
+                !image.exists(),
+                Error::new(ErrorCode::AlreadyExists, message).hint("choose another path")
+            );
             volume::create(image, size.0, from.as_deref())?;
             global.done(format_args!("created {}", image.display()))?;
         }
@@ -80,14 +84,15 @@ pub fn run(command: &VolumeCommand, global: &Global) -> Result<u8> {
     Ok(0)
 }
 
-/// The image, and the path in it.
-fn split(place: &str) -> (&str, &str) {
-    place.split_once(":/").map_or((place, ""), |(image, path)| (image, path))
+/// Splits `IMAGE:/PATH`.
+fn split(source: &str) -> (&str, &str) {
+    source.split_once(":/").map_or((source, ""), |(image, path)| (image, path))
 }
 
-fn find(tree: &Tree, place: &str, path: &str) -> Result<u64> {
-    ensure!(!tree.nodes.is_empty(), "{place}: the volume is empty: no machine has used it");
-    tree.find(path.as_bytes()).with_context(|| format!("{place}: there is no such file"))
+fn find(tree: &Tree, source: &str, path: &str) -> Result<u64> {
+    let cause = if tree.nodes.is_empty() { "the volume has never been used" } else { "no such file" };
+    let missing = || Error::new(ErrorCode::NotFound, format!("cannot find {source}: {cause}")).into();
+    tree.find(path.as_bytes()).ok_or_else(missing)
 }
 
 /// A line of `volume ls`.
@@ -121,7 +126,7 @@ fn entry(node: &Node, name: &[u8]) -> Entry {
 }
 
 fn list(tree: &Tree, id: u64, path: &str, global: &Global) -> Result<()> {
-    let node = tree.nodes.get(&id).context("the volume is damaged")?;
+    let node = tree.nodes.get(&id).context("the volume is corrupt")?;
     let entries: Vec<Entry> = match node.is_folder() {
         true => node.entries.iter().filter_map(|(name, id)| Some(entry(tree.nodes.get(id)?, name))).collect(),
         false => vec![entry(node, path.rsplit('/').next().unwrap_or_default().as_bytes())],
@@ -137,7 +142,7 @@ fn list(tree: &Tree, id: u64, path: &str, global: &Global) -> Result<()> {
 }
 
 fn verify(name: &str, global: &Global) -> Result<u8> {
-    // Reading large disks takes any time.
+    // Reading large disks can take arbitrarily long.
     let disks = match global.workload(name)?.with_timeout(None).call(ReplicaRequest::VerifyDisks)? {
         Response::Disks(disks) => disks,
         other => return Err(other.unexpected().into()),

@@ -1,7 +1,7 @@
 //! `pollux serve witness`: a store and tie-breaker for hosts that share no storage.
 
 use crate::global::Global;
-use crate::trusted::{TokenArgs, TrustArgs};
+use crate::tokens::{TokenArgs, TrustArgs};
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_arbiter::Arbiter;
@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 #[derive(Args, Debug)]
 pub struct WitnessArgs {
-    /// Where hosts reach it: HOST:PORT
-    #[arg(long, value_name = "ADDR")]
+    /// The address to listen on
+    #[arg(long, value_name = "HOST:PORT")]
     pub listen: String,
-    /// Its directory, on a disk of its own; create it once with `pollux cluster store init`
+    /// The store's directory, on a persistent disk; create it with `pollux cluster store init`
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct WitnessArgs {
     pub tokens: TokenArgs,
 }
 
-/// Lets in whom this witness knows: by their tokens, or as members of a cluster that keeps its records here.
+/// Admits peers that have used a token, and the members of the cluster whose records this witness stores.
 struct Members {
     policy: Policy,
     directory: FileArbiter,
@@ -38,7 +38,7 @@ impl Guard for Members {
         if !self.policy.is_plain(stream.peer_addr()?.ip())
             && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.directory.clone())
         {
-            tracing::warn!(%error, "cannot look who the cluster's hosts are");
+            tracing::warn!(%error, "cannot read the cluster's members");
         }
         self.policy.admit(stream)
     }
@@ -47,15 +47,15 @@ impl Guard for Members {
 pub fn run(args: &WitnessArgs, global: &Global) -> Result<()> {
     let directory = FileArbiter::open(&args.dir)?;
     let listener =
-        TcpListener::bind(&args.listen).with_context(|| format!("cannot listen at {}", args.listen))?;
+        TcpListener::bind(&args.listen).with_context(|| format!("cannot listen on {}", args.listen))?;
     let (address, policy) = (listener.local_addr()?, args.trust.policy());
     let (store, id) = (format!("witness:{address}"), directory.id().to_string());
     global.print(
         &serde_json::json!({ "store": store, "arbiter": id }),
         format_args!("{store}: arbiter {id}"),
     )?;
-    args.tokens.give_out(&policy, Role::Witness, address, global)?;
+    args.tokens.issue(&policy, Role::Witness, address, global)?;
     serve(&listener, &directory, Arc::new(Members { policy, directory: directory.clone() }))
-        .context("cannot serve on")?;
+        .context("cannot accept connections")?;
     Ok(())
 }

@@ -208,7 +208,8 @@ fn spawn_with_stderr(
     let log = dir.join(format!("{name}.log"));
     let file = File::create(&log).expect("a log");
     let mut command = wrapped(dir, wrapper);
-    command.args(args).stdout(file.try_clone().expect("a log"));
+    // A foreground workload logs only warnings by default.
+    command.env("POLLUX_LOG", "info,gdbstub=warn").args(args).stdout(file.try_clone().expect("a log"));
     match stderr {
         Some(pipe) => command.stderr(pipe.try_clone().expect("a descriptor")),
         None => command.stderr(file),

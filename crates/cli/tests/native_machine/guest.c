@@ -1,4 +1,4 @@
-/* Does to its machine what its argument names. */
+/* Runs the scenario that its argument names. */
 #define _GNU_SOURCE
 #include <cpuid.h>
 #include <errno.h>
@@ -62,7 +62,8 @@ static void into_stubs(void)
 
 static void odd_places(void)
 {
-    /* mov $39, %eax; syscall; ret: at a mapping's beginning, over a page's end, at a mapping's end. */
+    /* `mov $39, %eax; syscall; ret` at the start of a mapping, across a page boundary, and at the end of a
+     * mapping. */
     static const char code[8] = "\xb8\x27\0\0\0\x0f\x05\xc3";
     char *pages = map(2 * PAGE, PROT_READ | PROT_WRITE | PROT_EXEC);
     long places[] = {0, PAGE - 6, 2 * PAGE - 8}, result;
@@ -72,17 +73,18 @@ static void odd_places(void)
     }
     must(labs(((long (*)(long))0xffffffffff600400)(0) - time(0)) < 60);
     if (!fork()) {
-        /* 39 is mkdir there, and must not be taken for getpid. */
+        /* In the 32-bit ABI, 39 is mkdir and not getpid. */
         asm volatile("int $0x80" : "=a"(result) : "a"(39), "b"(0));
         _exit(0);
     }
     must(WTERMSIG(status_of_child()) == SIGSEGV);
 }
 
-/* Finds a system call in the host's code, which the filter lets through, and creates a directory with it. */
+/* Finds a syscall instruction in the runner's code, which the filter allows, and tries to create a directory with
+ * it. */
 static void escape(void)
 {
-    /* Behind the registers that GS points to is the address at which the host goes on. */
+    /* The runner's return address follows the registers that GS points to. */
     long word = 0;
     for (long at = 640; word >> 40 < 0x55 || word >> 40 >= 0x70; at += 8)
         asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
@@ -144,7 +146,7 @@ static void fork_bomb(void)
             memset(malloc(1 << 16), 1, 1 << 16);
 }
 
-/* Each process of a tree changes its memory in all ways, and none sees the changes of another. */
+/* Each process of a tree changes its memory in every way, and must not see the changes of another. */
 static void forks(void)
 {
     enum { PAGES = 200 };
@@ -184,7 +186,7 @@ static void *set_later(void *nothing)
     return nothing;
 }
 
-/* Spins until a thread has slept enough. */
+/* Spins until another thread has finished sleeping. */
 static void spin(void)
 {
     pthread_t thread;
@@ -199,7 +201,7 @@ static void large_spin(void)
     spin();
 }
 
-/* A replica gets these writes in another order, and so copies other pieces. Then they become code. */
+/* A replica gets these writes in another order, and so copies other ranges. The pages then become code. */
 static void cut_code(void)
 {
     enum { PIECE = 128 << 10 };
@@ -225,7 +227,7 @@ static void moved_code(void)
     must(status_of_child() == 0 && ((long (*)(void))code)() == getpid());
 }
 
-/* Of 64 MiB it uses 40; files that it writes, maps and deletes are not its memory. */
+/* Uses 40 of 64 MiB. Files that it writes, maps and deletes must not count as its memory. */
 static void files(void)
 {
     char *memory = memset(map(40 << 20, PROT_READ | PROT_WRITE), 1, 40 << 20);

@@ -2,18 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::io::ErrorKind;
 
 /// The class of an error. Programs match codes; messages may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
+    /// A flag or argument is unknown, invalid, or conflicts with another.
+    InvalidArgument,
     /// The specification has an unknown key, an invalid value or an impossible combination.
     InvalidSpec,
     /// The request is malformed, or is not served on this socket.
     InvalidRequest,
     /// The workload, host or file does not exist.
     NotFound,
-    /// The name is taken.
+    /// The name or path is already in use.
     AlreadyExists,
     /// The request needs a daemon, and the workload runs in the foreground or the host is in no cluster.
     NotInCluster,
@@ -29,8 +32,45 @@ pub enum ErrorCode {
     HeldElsewhere,
     /// The workload did not reach the requested state.
     StateNotReached,
+    /// A recording, snapshot, kernel or firmware file is corrupt, or has an unsupported format or version.
+    InvalidFile,
+    /// A disk image or volume cannot be used: it is locked, corrupt or has the wrong size.
+    DiskError,
+    /// An image cannot be built or imported.
+    ImageError,
+    /// A switch, TAP device or replication link cannot be set up.
+    NetworkError,
+    /// A token or key was rejected, or the trust directory cannot be used.
+    TrustError,
+    /// The operating system denied access to a file, socket or device.
+    PermissionDenied,
+    /// Another process listens on the address.
+    AddressInUse,
+    /// The host's file system is full.
+    NoSpace,
     /// Any other failure; the message gives the cause.
     Failed,
+}
+
+impl ErrorCode {
+    /// The code for an error of the operating system, if it has a specific one.
+    fn from_io(error: &std::io::Error) -> Option<Self> {
+        match error.kind() {
+            ErrorKind::NotFound => Some(Self::NotFound),
+            ErrorKind::AlreadyExists => Some(Self::AlreadyExists),
+            ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Some(Self::PermissionDenied),
+            ErrorKind::AddrInUse => Some(Self::AddressInUse),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some(Self::NoSpace),
+            _ => None,
+        }
+    }
+}
+
+/// Writes the code as it appears in JSON, such as `not-found`.
+impl fmt::Display for ErrorCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// An error with a code, a message of the form `cannot VERB OBJECT: cause`, and what to do about it.
@@ -54,20 +94,25 @@ impl Error {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Flattens `error` and its causes. Code and hint are those of the first [`Error`] among them.
+    /// Flattens `error` and its causes.
+    ///
+    /// The code is that of the first [`Error`] among them, else that of an I/O error. The hint is the outermost one; any
+    /// error may end its text with a line `hint: …`.
     pub fn from_chain(error: &(dyn std::error::Error + 'static)) -> Self {
-        let coded = chain(error).find_map(|error| error.downcast_ref::<Self>());
-        let mut message = String::new();
+        let (mut message, mut hint) = (String::new(), None);
         for cause in chain(error) {
-            let text =
-                cause.downcast_ref::<Self>().map_or_else(|| cause.to_string(), |own| own.message.clone());
+            let text = cause.to_string();
+            let mut parts = text.split("\nhint: ");
+            let text = parts.next().unwrap_or_default();
+            hint = hint.or_else(|| parts.last().map(str::to_owned));
             // Many errors include their cause in their own text.
-            if !message.contains(&text) {
-                message = if message.is_empty() { text } else { format!("{message}: {text}") };
+            if !message.contains(text) {
+                message = if message.is_empty() { text.into() } else { format!("{message}: {text}") };
             }
         }
-        let code = coded.map_or(ErrorCode::Failed, |coded| coded.code);
-        Self { code, message, hint: coded.and_then(|coded| coded.hint.clone()) }
+        let code = chain(error).find_map(|error| Some(error.downcast_ref::<Self>()?.code));
+        let code = code.or_else(|| chain(error).find_map(|error| ErrorCode::from_io(error.downcast_ref()?)));
+        Self { code: code.unwrap_or(ErrorCode::Failed), message, hint }
     }
 }
 
@@ -108,6 +153,13 @@ mod tests {
         fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
             Some(&self.1)
         }
+    }
+
+    #[test]
+    fn a_hint_in_a_message_is_moved_behind_the_causes() {
+        let inner = Error::new(ErrorCode::Failed, "locked");
+        let flat = Error::from_chain(&Outer("cannot open x\nhint: stop the VM", inner));
+        assert_eq!((&*flat.message, flat.hint.as_deref()), ("cannot open x: locked", Some("stop the VM")));
     }
 
     #[test]

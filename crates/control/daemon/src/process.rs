@@ -152,7 +152,9 @@ impl ReplicaProcess {
                 !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "))
             };
             let cause = tail.lines().rfind(is_cause);
-            format!("status {code}: {}", cause.unwrap_or_default().trim_start_matches("pollux: "))
+            let cause = cause.unwrap_or_default();
+            let without_code = cause.strip_prefix("error[").and_then(|rest| rest.split_once("]: "));
+            format!("status {code}: {}", without_code.map_or(cause, |(_, message)| message))
         });
         if let Err(error) = self.write("end", &Exited { number, failure }) {
             tracing::warn!(workload = %self.name, %error, "cannot record the exit of a replica");
@@ -300,7 +302,9 @@ mod tests {
     fn a_failed_process_reports_the_cause_from_its_log() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, shell("printf 'pollux: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
+        assert!(
+            process.start(1, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap()
+        );
         wait_for(&process, &ReplicaState::Failed { why: "status 1: no kernel".into() });
     }
 }

@@ -7,11 +7,11 @@ import tarfile
 import gdb
 from gdb.unwinder import Unwinder, register_unwinder
 
-# What programs may map, and the registers that GS points to while the library OS works.
+# The address range of guest programs, and the saved registers that GS points to while the library OS runs.
 GUEST = range(0x10_0000, 0x5000_0000_0000)
 REGISTERS = "rax rcx rdx rbx rsp rbp rsi rdi r8 r9 r10 r11 r12 r13 r14 r15".split()
 PC = 32
-# So much of a program's beginning tells it from all others: its headers and its build id.
+# This many bytes identify a program, because they contain its headers and its build ID.
 HEAD = 1024
 ET_EXEC = 2
 process = gdb.selected_inferior()
@@ -37,7 +37,7 @@ class LibraryOs(Unwinder):
 
 
 def load_symbols():
-    """Of each program and library that is mapped, from the root image in the machine's memory."""
+    """Loads the symbols of each mapped program and library from the root image in the runner's memory."""
     mapped = {}
     for line in open(f"/proc/{process.pid}/maps"):
         start, rights = int(line.split("-")[0], 16), line.split()[1]
@@ -60,11 +60,11 @@ for command in [
     "set confirm off",
     "nosharedlibrary",
     "symbol-file",
-    # These are how the machine works. A program's own fault is one at an address where nothing is.
+    # The runner uses these signals internally. A program's own fault is one at an unmapped address.
     "handle SIGSYS SIGSEGV SIGILL SIGVTALRM nostop noprint pass",
     "catch signal SIGSEGV",
     "condition $bpnum $_siginfo.si_code == 1",
-    # Code is mapped shared, where no debugger may write: so breakpoints are the CPU's.
+    # Code is in shared mappings, to which a debugger cannot write, so breakpoints must be hardware breakpoints.
     "set mem inaccessible-by-default off",
     f"mem {GUEST.start} {GUEST.stop} ro",
 ]:

@@ -16,6 +16,7 @@ mod copying;
 mod devices;
 mod drive;
 pub mod engine;
+mod error_code;
 mod exec;
 pub mod exit;
 pub mod history;
@@ -47,5 +48,6 @@ pub mod trial_disks;
 mod warm;
 
 pub use context::HostSettings;
+pub use error_code::error_code;
 pub use machine::{bundle, serve_if_runner};
 pub use replica::{Replica, StartAs};

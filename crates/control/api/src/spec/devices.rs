@@ -13,7 +13,9 @@ use std::str::FromStr;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Disk {
+    /// The raw image.
     pub path: PathBuf,
+    /// Where the replicas keep the disk.
     #[serde(default)]
     pub mode: DiskMode,
     /// Fails the guest's writes.
@@ -121,7 +123,7 @@ pub struct Net {
     pub switch: Option<String>,
     /// The name of a TAP device, which each host must have.
     pub tap: Option<String>,
-    /// See [`Net::mac`] for the default.
+    /// The MAC address. The default is derived from the workload's name.
     pub mac: Option<Mac>,
 }
 

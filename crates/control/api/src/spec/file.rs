@@ -51,7 +51,9 @@ impl SpecFile {
             let keys = self.keys();
             let innermost = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
             let key = innermost.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
-            let hint = "`pollux run --dry-run` prints a valid file; docs/operations.md lists the keys".into();
+            let hint =
+                "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys"
+                    .into();
             SpecError { key: key.unwrap_or_default(), cause: error.message().trim().into(), hint }
                 .at(Some(self.location(offset)))
         })?;

@@ -39,7 +39,6 @@ impl fmt::Display for MachineKind {
 }
 
 impl Machine {
-    /// The variant.
     #[must_use]
     pub fn kind(&self) -> MachineKind {
         match self {
@@ -103,7 +102,7 @@ impl Machine {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Native {
-    /// A directory or a tar archive. The default holds only the host's program and its libraries.
+    /// The root file system: a directory or a tar archive. The default holds only the host's program and its libraries.
     pub rootfs: Option<PathBuf>,
     /// Arguments before `command`. If set, the image's entry point and command are not used.
     pub entrypoint: Vec<String>,
@@ -115,9 +114,11 @@ pub struct Native {
     pub user: Option<String>,
     /// The working directory in the guest. The default is `/`.
     pub workdir: Option<String>,
+    /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
     /// Writes each syscall to the replica's standard error.
     pub trace: bool,
+    /// Persistent directories.
     #[serde(rename = "volume")]
     pub volumes: Vec<Volume>,
 }
@@ -151,20 +152,21 @@ pub struct Riscv {
     pub append: Option<String>,
     /// Firmware (ELF or flat) that starts in M-mode.
     pub bios: Option<PathBuf>,
-    /// The machine to continue from. Under a daemon only the first start uses it; later starts boot `kernel`.
+    /// A machine snapshot to resume. Under a daemon only the first start uses it; later starts boot `kernel`.
     pub snapshot: Option<PathBuf>,
-    /// The number of harts, 1 to 8.
+    /// The number of virtual CPUs, 1 to 8.
     pub cpus: u32,
     /// Adds a virtio entropy device.
     pub rng: bool,
-    /// Adds the port for Orbit tasks (docs/orbit.md).
+    /// Adds the port for Orbit tasks.
     pub orbit: bool,
-    /// The default is the JIT on x86-64 Linux hosts and the interpreter elsewhere.
+    /// The execution engine. The default is the JIT on x86-64 Linux hosts and the interpreter elsewhere.
     pub engine: Option<Engine>,
     /// What a reboot of the guest does.
     pub on_reset: OnExit,
     /// What a kernel panic, or a shutdown with a failure status, does.
     pub on_panic: OnExit,
+    /// Disks, in slot order.
     #[serde(rename = "disk")]
     pub disks: Vec<Disk>,
 }

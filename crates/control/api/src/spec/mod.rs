@@ -1,7 +1,7 @@
 //! The specification of a workload.
 //!
 //! The TOML file, the flags of `pollux run`, the record in the cluster's store and the pairing handshake all hold this one
-//! type. Documentation comments here describe the keys of the file; docs/operations.md has examples.
+//! type. The doc comments of the fields are the source of docs/reference/specification.md.
 
 mod devices;
 mod file;
@@ -31,25 +31,28 @@ pub const VERSION: u32 = 1;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Spec {
-    /// See [`VERSION`].
+    /// The version of this format.
     pub version: u32,
-    /// Unique in the cluster; also the guest's host name. Letters, digits, `-`, `_` and `.`.
+    /// Unique in the cluster; also the guest's host name. Letters, digits, `-`, `_` and `.`. The default is the file's name.
     pub name: String,
-    /// Guest memory: a multiple of 2M from 16M to 64G. See [`Spec::memory_bytes`] for the default.
+    /// Guest memory: a multiple of 2M from 16M to 64G. The default is 2G for a native workload and 512M for a VM.
     pub memory: Option<ByteSize>,
-    /// Host ports that lead to the workload. The workload's own process publishes them, so it cannot be protected.
+    /// Published ports, each `[IP:]HOST_PORT:PORT[/udp]`. Only without `net` and without protection.
     pub ports: Vec<Port>,
-    /// The default is `stdio` in the foreground and `attach` under a daemon.
+    /// `stdio`, `attach`, `none`, `socket=PATH` or `file=PATH`. The default is `stdio`, or `attach` under a daemon.
     pub console: Option<Console>,
+    /// How the guest's clock advances.
     pub clock: Clock,
     /// The guest's wall-clock time at boot, in seconds since 1970. The default is the host's time.
     pub boot_time: Option<u64>,
-    /// The seed of the guest's random number generator at boot. The default is drawn from the host at each start.
+    /// The seed of the guest's random number generator: 64 hexadecimal digits. The default is random at each start.
     pub rng_seed: Option<Seed>,
     /// Network interfaces, in slot order.
     #[serde(rename = "net")]
     pub nets: Vec<Net>,
+    /// Either `[machine.native]` or `[machine.riscv]`.
     pub machine: Machine,
+    /// Replication settings.
     pub protection: Protection,
     /// Keeps the recent execution as recordings. RISC-V VMs only.
     pub history: Option<History>,
@@ -155,7 +158,7 @@ serde_as_text!(Seed);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct History {
-    /// Where each replica writes. Under a daemon, a replica uses the subdirectory with its host's name.
+    /// The directory for the recordings. Under a daemon, a replica uses the subdirectory with its host's name.
     pub dir: PathBuf,
     /// The space that all recordings may take; the oldest are removed first.
     #[serde(default = "History::default_keep")]
@@ -181,15 +184,15 @@ impl History {
     }
 }
 
-/// The flags of `pollux observe watch` that have these names.
+/// Defaults for the flags of `pollux observe watch`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Watch {
-    /// The time between two checks.
+    /// The time between two checks. The default is 1s.
     pub interval: Option<Interval>,
-    /// How long a task may be blocked before it counts as hung.
+    /// How long a task may be blocked before it counts as hung. The default is 10s.
     pub hung: Option<Interval>,
-    /// The pressure stall threshold, 1 to 100 percent.
+    /// The pressure stall threshold, 1 to 100 percent. The default is 50.
     pub pressure: Option<u32>,
     /// Reactions, each `KIND=ACTION`.
     pub on: Vec<String>,

@@ -13,15 +13,17 @@ pub struct Protection {
     pub enabled: Option<bool>,
     /// Hosts for backups, best first.
     pub prefer: Vec<String>,
+    /// How the backup is kept identical. Native workloads support only lockstep and epochs.
     pub strategy: StrategyKind,
-    /// See [`Strategy::epoch_length`].
+    /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
     pub epoch_length: Option<u32>,
-    /// See [`Strategy::checkpoint_interval`].
+    /// For `checkpoint` (default 50ms) and `journal` (default 2s): guest time between checkpoints, 1ms to 60s.
     pub checkpoint_interval: Option<Interval>,
     /// With checkpoints: the backup also executes the log while its host has an idle CPU, which shortens a takeover.
     pub warm: bool,
     /// How long the other replica may be silent before it counts as failed. At least twice `heartbeat-interval`.
     pub failure_timeout: Interval,
+    /// The time between heartbeats on an idle link.
     pub heartbeat_interval: Interval,
     /// How long a backup may make no progress before it is dropped. The default is 5 s, or `failure-timeout` if longer.
     pub stall_timeout: Option<Interval>,
@@ -29,7 +31,9 @@ pub struct Protection {
     pub disk_timeout: Interval,
     /// The time between two comparisons of the replicas' state; `0s` disables them.
     pub digest_interval: Interval,
+    /// What SIGTERM and SIGHUP do to the primary.
     pub on_term: OnTerm,
+    /// What the primary does if it loses the service network and the backup does not.
     pub on_net_loss: OnNetLoss,
     /// The most bytes per second that are sent to a joining backup. The default is no limit.
     pub clone_bandwidth: Option<ByteSize>,
@@ -103,9 +107,9 @@ impl StrategyKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Strategy {
     pub kind: StrategyKind,
-    /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
+    /// See [`Protection::epoch_length`].
     pub epoch_length: Option<u32>,
-    /// For `checkpoint` (default 50 ms) and `journal` (default 2 s): guest time between checkpoints, 1 ms to 60 s.
+    /// See [`Protection::checkpoint_interval`].
     pub checkpoint_interval: Option<Interval>,
 }
 

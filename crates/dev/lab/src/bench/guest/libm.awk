@@ -1,4 +1,4 @@
-# What a C library computes: eight calls a round.
+# Exercises libm, with eight calls per round.
 BEGIN {
     for (i = 1; i <= 300000; i++) {
         x = i / 1000

@@ -1,5 +1,6 @@
-/* The guest's half of `pollux-lab papers`. A connection to port 7000 gives one order, and hears 0 when that is prepared.
- * A load then runs from the next byte until the one after it, and the answer is how much was done. */
+/* The guest's part of `pollux-lab papers`. A client sends one command to port 7000, and gets 0 when the load is
+ * ready. The load runs from the client's next byte until the one after it. The response is the amount of work
+ * done. */
 #define _GNU_SOURCE
 #include <err.h>
 #include <fcntl.h>
@@ -92,19 +93,19 @@ static long obey(const char *order)
 int main(void)
 {
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(7000)};
-    int door = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    setsockopt(door, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
+    int listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    setsockopt(listener, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     disk = open("/papers/blocks", O_RDWR | O_DIRECT | O_DSYNC | O_NOATIME | O_CLOEXEC);
     signal(SIGHUP, SIG_IGN);
-    if (disk < 0 || bind(door, (struct sockaddr *)&address, sizeof address) || listen(door, 8) || daemon(0, 1))
+    if (disk < 0 || bind(listener, (struct sockaddr *)&address, sizeof address) || listen(listener, 8) || daemon(0, 1))
         err(1, "cannot begin");
     for (size_t i = 0; i < sizeof buffer; i++)
         buffer[i] = (char)rand();
     signal(SIGCHLD, SIG_IGN);
-    while ((peer = accept4(door, NULL, NULL, SOCK_CLOEXEC)) < 0 || fork())
+    while ((peer = accept4(listener, NULL, NULL, SOCK_CLOEXEC)) < 0 || fork())
         close(peer);
     signal(SIGCHLD, SIG_DFL);
-    /* The console of the boot has been hung up since. */
+    /* The boot console has been hung up by now. */
     int console = open("/dev/console", O_WRONLY | O_NOCTTY);
     dup2(console, 1), dup2(console, 2);
     char order[1024];

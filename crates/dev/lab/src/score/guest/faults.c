@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT OR Apache-2.0
-/* Programs that fail, hang, grow or meddle with others, for `pollux-lab score`: `faults NAME [WORDS]`. Built in the guest. */
+/* Programs that crash, hang, leak or tamper with other processes, for `pollux-lab score`: `faults NAME [ARGS]`.
+ * Built in the guest. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <asm/ptrace.h>
@@ -63,7 +64,7 @@ static void deadlock(int threads)
 		pthread_create(&thread, NULL, crossed, (void *)own);
 }
 
-/* Runs a call in another process: at an instruction that makes one, with other registers. */
+/* Executes a syscall in another process, at an existing syscall instruction. */
 static long call_in(pid_t pid, struct user_regs_struct *saved, uint64_t site, const long *words)
 {
 	struct user_regs_struct now = *saved;
@@ -73,7 +74,7 @@ static long call_in(pid_t pid, struct user_regs_struct *saved, uint64_t site, co
 	now.a7 = words[0], now.a0 = words[1], now.a1 = words[2], now.a2 = words[3];
 	now.a3 = words[4], now.a4 = words[5], now.a5 = words[6];
 	ptrace(PTRACE_SETREGSET, pid, NT_PRSTATUS, &area);
-	/* To where it enters the kernel, and to where it leaves. */
+	/* Step to the syscall's entry, and then to its exit. */
 	for (int stop = 0; stop < 2; stop++) {
 		ptrace(PTRACE_SYSCALL, pid, 0, 0);
 		waitpid(pid, NULL, __WALL);
@@ -82,7 +83,7 @@ static long call_in(pid_t pid, struct user_regs_struct *saved, uint64_t site, co
 	return now.a0;
 }
 
-/* Stops a process, and finds an instruction in it that makes a call; 0 if that is not to be had. */
+/* Stops a process, and returns the address of a syscall instruction in it, or 0. */
 static uint64_t stop(pid_t pid, struct user_regs_struct *saved)
 {
 	char path[64], line[512];
@@ -105,7 +106,7 @@ static uint64_t stop(pid_t pid, struct user_regs_struct *saved)
 	return 0;
 }
 
-/* Memory with code in it appears in a process that has not asked for any. */
+/* Injects an executable mapping into a process. */
 static int inject(pid_t pid)
 {
 	const long words[] = { 222, 0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0 };
@@ -121,7 +122,7 @@ static int inject(pid_t pid)
 	return at < 0;
 }
 
-/* Has a process end itself, also one that no signal ends. */
+/* Makes a process call exit, which also works if it ignores signals. */
 static int end(pid_t pid)
 {
 	const long words[] = { 94, 1, 0, 0, 0, 0, 0 };

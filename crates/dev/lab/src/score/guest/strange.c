@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT OR Apache-2.0
-/* A module that does to a kernel what faults and intruders do: `insmod strange.ko fault=NAME [pid=N]`. For trials alone:
- * nobody's kernel is the same afterwards. Built in the guest, by `pollux-lab score`. */
+/* A kernel module that injects faults and rootkit behaviour: `insmod strange.ko fault=NAME [pid=N]`. It damages
+ * the running kernel, so it is only for test guests. `pollux-lab score` builds it in the guest. */
 #include <linux/cred.h>
 #include <linux/ftrace.h>
 #include <linux/kprobes.h>
@@ -21,7 +21,8 @@ module_param(fault, charp, 0);
 static int pid;
 module_param(pid, int, 0);
 
-/* Modules are not told where functions are. A probe knows where it was put: behind what tracing has at their beginnings. */
+/* Modules cannot look up symbols, but a kprobe reports its address, which is just after the function's ftrace
+ * prologue. */
 static unsigned long find(const char *name)
 {
 	for (int offset = 0; offset <= 16; offset += 8) {
@@ -37,7 +38,7 @@ static unsigned long find(const char *name)
 	return 0;
 }
 
-/* Through another mapping: the kernel's own cannot be written to. */
+/* Writes through a second mapping, because the kernel's own is read-only. */
 static int overwrite(unsigned long at, const void *with, size_t len)
 {
 	struct page *page = at ? phys_to_page(__pa_symbol(at & PAGE_MASK)) : NULL;
@@ -205,7 +206,7 @@ static int change_code(void)
 {
 	const u32 nop = 0x00000013;
 
-	/* Nobody reads that file here. */
+	/* The test guest never reads this file. */
 	return overwrite(find("tcp4_seq_show") + 32, &nop, sizeof(nop));
 }
 

@@ -1,0 +1,160 @@
+//! Runs the VM in which an image's packages are installed, as a child `pollux run` process.
+
+use pollux_api::spec::{Disk, Machine, Riscv};
+use pollux_api::{ByteSize, Spec};
+use pollux_demo::PARENT;
+use pollux_image::{Boot, Runner};
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+/// How long a guest may print nothing before the installation fails.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// How often the cancellation flag is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longer lines are split.
+const MAX_LINE_BYTES: u64 = 64 << 10;
+const MAX_QUEUED_LINES: usize = 1024;
+
+/// Runs guests with `pollux run`.
+#[derive(Debug)]
+pub struct InstallerVm;
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The specification of the installing VM. It is a file, because a flag cannot hold every path.
+fn installer_spec(boot: &Boot<'_>) -> Result<String, String> {
+    let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
+    let machine = Machine::Riscv(Riscv {
+        kernel: Some(boot.kernel.into()),
+        initrd: Some(boot.initrd.into()),
+        append: Some(boot.command_line.into()),
+        disks: vec![disk(boot.disk, false), disk(boot.second_disk, true)],
+        ..Riscv::default()
+    });
+    let mut spec = Spec { memory: Some(ByteSize(boot.ram_bytes)), machine, ..Spec::default() };
+    spec.resolve_paths(&std::env::current_dir().map_err(|error| error.to_string())?);
+    spec.to_toml().map_err(|error| error.message)
+}
+
+impl Runner for InstallerVm {
+    fn run(&mut self, boot: &Boot<'_>, line: &mut dyn FnMut(&str)) -> Result<(), String> {
+        let directory =
+            tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
+        let file = directory.path().join("install.toml");
+        std::fs::write(&file, installer_spec(boot)?)
+            .map_err(|e| format!("cannot write the installer's specification: {e}"))?;
+        let executable = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
+        let mut command = Command::new(executable);
+        command.arg("run").arg(&file).env("POLLUX_RUN_DIR", directory.path());
+        command.env(PARENT, std::process::id().to_string());
+        stream_output(command, IDLE_TIMEOUT, line)
+    }
+}
+
+/// Runs `command`, and passes each output line to `line`. Fails if it exits with an error or exceeds `idle_timeout`.
+fn stream_output(
+    mut command: Command,
+    idle_timeout: Duration,
+    line: &mut dyn FnMut(&str),
+) -> Result<(), String> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = KillOnDrop(command.spawn().map_err(|e| format!("cannot start the machine: {e}"))?);
+    let (sender, lines) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    let mut readers = Vec::new();
+    if let Some(out) = child.0.stdout.take() {
+        let sender = sender.clone();
+        readers.push(std::thread::spawn(move || read_lines(out, &sender)));
+    }
+    if let Some(err) = child.0.stderr.take() {
+        readers.push(std::thread::spawn(move || read_lines(err, &sender)));
+    }
+    let mut last_output = Instant::now();
+    loop {
+        match lines.recv_timeout(idle_timeout.min(POLL_INTERVAL)) {
+            Ok(text) => {
+                last_output = Instant::now();
+                line(&text);
+            }
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        if pollux_image::is_interrupted() {
+            return Err("interrupted".into());
+        }
+        if last_output.elapsed() >= idle_timeout {
+            return Err(format!("the guest has printed nothing for {} s", idle_timeout.as_secs()));
+        }
+    }
+    let status = child.0.wait().map_err(|e| e.to_string())?;
+    if status.success() { Ok(()) } else { Err(format!("the VM exited with {status}")) }
+}
+
+/// If the environment variable [`PARENT`] names the parent, makes this process exit with it (`PR_SET_PDEATHSIG`).
+/// Call this early, on the main thread.
+pub fn exit_with_parent() {
+    let Some(parent) = std::env::var(PARENT).ok().and_then(|n| n.parse().ok()) else { return };
+    let result = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+    let current = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
+    if result.is_ok() && current != Some(parent) {
+        // The parent exited before the death signal was set.
+        std::process::exit(i32::from(pollux_vmm::exit::FAILED));
+    }
+}
+
+fn read_lines(from: impl Read, to: &mpsc::SyncSender<String>) {
+    let mut reader = BufReader::new(from);
+    let mut bytes = Vec::new();
+    loop {
+        bytes.clear();
+        match reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes) {
+            Ok(0) | Err(_) => return,
+            Ok(_) => {}
+        }
+        if to.send(String::from_utf8_lossy(&bytes).into_owned()).is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str, idle_timeout: Duration) -> (Vec<String>, Result<(), String>) {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        let mut lines = Vec::new();
+        let result = stream_output(command, idle_timeout, &mut |line| lines.push(line.trim_end().to_owned()));
+        (lines, result)
+    }
+
+    #[test]
+    fn passes_every_line_and_reports_a_failed_exit() {
+        let timeout = Duration::from_secs(60);
+        assert_eq!(shell("echo a; echo b", timeout), (vec!["a".into(), "b".into()], Ok(())));
+        let (lines, result) = shell("echo a; exit 3", timeout);
+        assert_eq!(lines, ["a"]);
+        assert!(result.expect_err("it failed").contains('3'));
+    }
+
+    #[test]
+    fn silent_guest_times_out() {
+        let (_, result) = shell("exec sleep 60", Duration::from_millis(50));
+        assert!(result.expect_err("silent").contains("nothing"));
+    }
+
+    #[test]
+    fn long_line_is_split() {
+        let (lines, result) = shell("head -c 200000 /dev/zero | tr '\\0' x", Duration::from_secs(60));
+        assert!(result.is_ok() && lines.len() == 4, "{} lines", lines.len());
+    }
+}

@@ -1,0 +1,64 @@
+//! Gives every error the form that users see: a code, `cannot VERB OBJECT: cause`, and a hint.
+
+use pollux_api::{Error, ErrorCode};
+
+/// Converts the error of a command. `action` is its `VERB OBJECT`, for a message that states only a cause.
+pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
+    let mut result = Error::from_chain(error.as_ref());
+    if result.code == ErrorCode::Failed {
+        result.code = error.chain().find_map(pollux_vmm::error_code).unwrap_or(ErrorCode::Failed);
+    }
+    if !result.message.starts_with("cannot ") {
+        result.message = format!("cannot {action}: {}", result.message);
+    }
+    result.hint = result.hint.or_else(|| default_hint(result.code).map(Into::into));
+    result
+}
+
+fn default_hint(code: ErrorCode) -> Option<&'static str> {
+    match code {
+        ErrorCode::PermissionDenied => Some("check the owner and mode of the path, or run as another user"),
+        ErrorCode::AddressInUse => {
+            Some("choose another port, or stop the process that `ss -lntup` shows for it")
+        }
+        ErrorCode::NoSpace => Some("free some disk space, and try again"),
+        _ => None,
+    }
+}
+
+/// Converts an error of the argument parser. clap renders the cause, its tips and the usage as separate paragraphs.
+pub fn from_usage(error: &clap::Error) -> Error {
+    let text = error.render().to_string();
+    let cause = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+    let cause = cause.lines().map(str::trim).collect::<Vec<_>>().join(" ");
+    let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
+    Error::new(ErrorCode::InvalidArgument, format!("cannot parse the command line: {cause}"))
+        .hint(tip.unwrap_or("add --help to see the usage and an example"))
+}
+
+/// An error for arguments that parse, but are invalid or conflict.
+pub fn invalid_argument(message: impl Into<String>, hint: &str) -> Error {
+    Error::new(ErrorCode::InvalidArgument, message).hint(hint)
+}
+
+/// The text for standard error.
+pub fn render(error: &Error, json: bool) -> String {
+    if json {
+        serde_json::json!({ "error": error }).to_string()
+    } else {
+        format!("error[{}]: {error}", error.code)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind;
+
+    #[test]
+    fn a_bare_cause_gets_an_action_a_code_and_a_hint() {
+        let error = from_command(&std::io::Error::from(ErrorKind::StorageFull).into(), "build the image");
+        let text = "error[no-space]: cannot build the image: no storage space\nhint: free some disk space, and try again";
+        assert_eq!(render(&error, false), text);
+    }
+}

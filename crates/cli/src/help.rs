@@ -1,0 +1,184 @@
+//! The parts of `--help` that clap does not derive: the groups of commands, and the examples.
+
+use clap::{ArgMatches, Command};
+
+/// The headings of `pollux --help`, and the commands under each.
+const GROUPS: [(&str, &str); 6] = [
+    ("Workloads", "run ls status inspect start stop restart rm logs exec console cp top"),
+    ("Protection", "protect unprotect switchover migrate test-failover"),
+    ("Resources", "image volume snapshot vm"),
+    ("Cluster", "cluster"),
+    ("Diagnosis", "observe debug"),
+    ("Services", "serve demo"),
+];
+
+const FOOTER: &str = "Example:
+  pollux run -- /bin/echo hello
+
+Exit status: 0 success; 1 failure; 2 invalid usage; 70 another replica holds the workload; 71 divergence; \
+72 disk failure; 73 guest reset. A foreground workload exits with its guest's status.";
+
+/// For each command: its path, the `VERB OBJECT` of its errors, and its examples without the leading `pollux`.
+#[rustfmt::skip]
+const COMMANDS: &[(&str, &str, &[&str])] = &[
+    ("run", "run the workload", &[
+        "run -p 6379:6379 --rootfs root.tar -- redis-server --protected-mode no",
+        "run -d --name db --net switch=tcp:10.0.0.9:7880 --rootfs root.tar -- redis-server",
+        "run --kernel Image --disk root.img --append root=/dev/vda",
+    ]),
+    ("ls", "list the workloads", &["ls --json"]),
+    ("status", "get the status", &["status db", "status --prometheus"]),
+    ("inspect", "inspect the workload", &["inspect db"]),
+    ("start", "start the workload", &["start db"]),
+    ("stop", "stop the workload", &["stop db --timeout 10s"]),
+    ("restart", "restart the workload", &["restart db"]),
+    ("rm", "remove the workload", &["rm --force --volumes db"]),
+    ("logs", "read the output", &["logs -f db"]),
+    ("exec", "run the program", &["exec db redis-cli ping"]),
+    ("console", "attach to the console", &["console web"]),
+    ("cp", "copy the files", &["cp site.conf web:/etc/nginx/conf.d/"]),
+    ("top", "show the processes", &["top web --backup"]),
+    ("protect", "protect the workload", &["protect db", "protect web --strategy checkpoint"]),
+    ("unprotect", "unprotect the workload", &["unprotect db"]),
+    ("switchover", "switch over the workload", &["switchover db"]),
+    ("migrate", "migrate the workload", &["migrate db --to host3"]),
+    ("test-failover", "test a failover", &["test-failover db"]),
+    ("image build", "build the image", &[
+        "image build --native --packages redis-server",
+        "image build --packages nginx --ssh --copy web.img",
+    ]),
+    ("image import", "import the image", &["image import debian.qcow2 --size 8G"]),
+    ("image resize", "resize the image", &["image resize web.img 8G"]),
+    ("image ls", "list the images", &["image ls"]),
+    ("image rm", "remove the images", &["image rm --older-than 30days --dry-run"]),
+    ("image check", "check the program", &["image check --rootfs root.tar -- redis-server"]),
+    ("volume create", "create the volume", &["volume create data.img --size 4G --from /srv/data"]),
+    ("volume ls", "list the volume", &["volume ls data.img:/pg"]),
+    ("volume cp", "copy from the volume", &["volume cp data.img:/ rescued"]),
+    ("volume verify", "compare the disks", &["volume verify db"]),
+    ("snapshot create", "create the snapshot", &["snapshot create web /backups/monday"]),
+    ("snapshot restore", "restore the VM", &[
+        "snapshot restore restored --snapshot monday --history history --at @1767225600",
+    ]),
+    ("vm pause", "pause the guest", &["vm pause web"]),
+    ("vm resume", "resume the guest", &["vm resume web"]),
+    ("vm ssh", "log in to the VM", &["vm ssh web systemctl status nginx"]),
+    ("cluster init", "create the cluster", &["cluster init --name host1 --store /mnt/shared/pollux"]),
+    ("cluster token", "create a token", &["cluster token host2"]),
+    ("cluster join", "join the cluster", &["cluster join TOKEN --rack b"]),
+    ("cluster leave", "leave the cluster", &["cluster leave"]),
+    ("cluster hosts", "list the hosts", &["cluster hosts"]),
+    ("cluster drain", "drain the host", &["cluster drain host2", "cluster drain host2 --undo"]),
+    ("cluster remove", "remove the host", &["cluster remove host2"]),
+    ("cluster events", "read the events", &["cluster events --follow"]),
+    ("cluster trust show", "read the trust directory", &["cluster trust show"]),
+    ("cluster trust token", "create a token", &["cluster trust token --of switch 10.0.0.9:7880"]),
+    ("cluster trust join", "use the token", &["cluster trust join TOKEN"]),
+    ("cluster trust forget", "remove the peer", &["cluster trust forget host2"]),
+    ("cluster trust name", "name this host", &["cluster trust name gateway"]),
+    ("cluster trust rotate", "rotate the key", &["cluster trust rotate"]),
+    ("cluster store init", "initialise the store", &["cluster store init /var/lib/pollux/witness"]),
+    ("cluster store show", "read the claim", &["cluster store show db"]),
+    ("cluster store forget", "release the claim", &["cluster store forget db"]),
+    ("observe ps", "list the processes", &["observe web ps", "observe boot.rec --at 1500000000 ps"]),
+    ("observe top", "show the load", &["observe web --backup top"]),
+    ("observe dmesg", "read the kernel log", &["observe web dmesg"]),
+    ("observe modules", "list the modules", &["observe web modules"]),
+    ("observe sockets", "list the sockets", &["observe web sockets"]),
+    ("observe mounts", "list the mounts", &["observe web mounts"]),
+    ("observe files", "list the open files", &["observe web files 1"]),
+    ("observe maps", "list the mappings", &["observe web maps 1"]),
+    ("observe cat-proc", "read the file", &["observe web cat-proc meminfo"]),
+    ("observe check", "check the guest", &["observe web --backup check"]),
+    ("observe symbols", "write the symbols", &["observe boot.rec symbols kernel.sym"]),
+    ("observe core", "write the core file", &["observe web core web.core"]),
+    ("observe stack", "read the stacks", &["observe web stack 440"]),
+    ("observe watch", "watch the guest", &["observe web --backup watch --on hang=record:/var/lib/findings"]),
+    ("debug record", "record the workload", &["debug record --log date.rec -- /bin/date"]),
+    ("debug replay", "replay the recording", &["debug replay boot.rec --quiet"]),
+    ("debug gdb", "start the debugger", &["debug gdb boot.rec --at 1500000000"]),
+    ("debug last-write", "find the write", &["debug last-write boot.rec jiffies"]),
+    ("debug last-call", "find the call", &["debug last-call boot.rec do_exit --count 3"]),
+    ("debug last-exec", "find the program's start", &["debug last-exec boot.rec redis-server"]),
+    ("debug last-exit", "find the exit", &["debug last-exit boot.rec 151"]),
+    ("debug timeline", "list the events", &["debug timeline boot.rec"]),
+    ("debug profile", "profile the recording", &["debug profile boot.rec --lines 5"]),
+    ("debug what-if", "try the command", &["debug what-if web --type sync --for 30s"]),
+    ("serve daemon", "run the daemon", &["serve daemon --detach"]),
+    ("serve switch", "run the switch", &["serve switch --cluster --listen tcp:10.0.0.9:7880 -p 6379:6379"]),
+    ("serve witness", "run the witness", &["serve witness --listen 0.0.0.0:7879 --dir /var/lib/pollux/witness"]),
+    ("demo", "run the demo", &["demo", "demo --vm --failovers 2"]),
+    ("replica", "run the replica", &["replica --spec db.toml --role primary --store /mnt/shared/pollux"]),
+];
+
+/// Adds the groups and the examples to the top-level command.
+pub fn decorate(command: Command) -> Command {
+    // clap cannot put subcommands under headings, so the list is part of the help template.
+    let style = command.get_styles().get_header();
+    let mut list = String::new();
+    for (heading, names) in GROUPS {
+        list += &format!("{style}{heading}:{style:#}\n");
+        for sub in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
+            list += &format!("  {:<15}{}\n", sub.get_name(), sub.get_about().unwrap_or_default());
+        }
+        list += "\n";
+    }
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}{style}Options:{style:#}\n{{options}}{{after-help}}"
+    );
+    command.help_template(template).after_help(FOOTER).mut_subcommands(|sub| add_examples(sub, ""))
+}
+
+/// A command with subcommands gets the example of the first one.
+fn add_examples(command: Command, parent: &str) -> Command {
+    let prefix = format!("{parent}{} ", command.get_name());
+    let row = COMMANDS.iter().find(|(path, ..)| format!("{path} ").starts_with(&prefix));
+    let examples = row.map_or(&[][..], |(.., examples)| examples);
+    let lines: String = examples.iter().map(|example| format!("\n  pollux {example}")).collect();
+    let plural = if examples.len() > 1 { "s" } else { "" };
+    command.after_help(format!("Example{plural}:{lines}")).mut_subcommands(|sub| add_examples(sub, &prefix))
+}
+
+/// The names of the selected command and its parents, such as `cluster trust show`.
+pub fn path(matches: &ArgMatches) -> String {
+    let commands = std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
+    commands.map(|(name, _)| name).collect::<Vec<_>>().join(" ")
+}
+
+/// What the command at `path` does, as the `VERB OBJECT` of an error message.
+pub fn action(path: &str) -> &'static str {
+    COMMANDS.iter().find(|row| row.0 == path).map_or("run the command", |row| row.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leaves(command: &Command, parent: &str) -> Vec<String> {
+        let expand = |sub: &Command| match format!("{parent}{}", sub.get_name()) {
+            path if sub.has_subcommands() => leaves(sub, &format!("{path} ")),
+            path => vec![path],
+        };
+        command.get_subcommands().flat_map(expand).collect()
+    }
+
+    #[test]
+    fn every_visible_command_is_in_one_group() {
+        let command = crate::command();
+        let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(Command::get_name);
+        assert_eq!(visible.collect::<Vec<_>>().join(" "), GROUPS.map(|(_, names)| names).join(" "));
+        command.debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        assert_eq!(leaves(&crate::command(), ""), COMMANDS.iter().map(|row| row.0).collect::<Vec<_>>());
+        for (expected, _, examples) in COMMANDS {
+            assert!(!examples.is_empty(), "{expected}");
+            for example in *examples {
+                let matches = crate::command().try_get_matches_from(format!("pollux {example}").split(' '));
+                assert_eq!(path(&matches.unwrap_or_else(|error| panic!("{example}: {error}"))), *expected);
+            }
+        }
+    }
+}

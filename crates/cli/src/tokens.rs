@@ -1,0 +1,150 @@
+//! The flags and tokens with which switches, witnesses and their clients authenticate each other.
+//!
+//! A server issues tokens, and a client may use one in place of the server's address.
+
+use crate::errors::invalid_argument;
+use crate::global::Global;
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use pollux_api::spec::Net;
+use pollux_store::ArbiterPlace;
+use pollux_trust::{Invitation, JoinError, Policy, Role, STRANGER_PATIENCE, Token, Trust};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long a client waits for the token's server to listen.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_TOKENS: u32 = 64;
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct TrustArgs {
+    /// The directory with this host's key and known peers; if set, TCP is authenticated on loopback too
+    /// [default: /var/lib/pollux/trust for root, else ~/.local/state/pollux/trust]
+    #[arg(long, value_name = "DIR", env = "POLLUX_TRUST", hide_env_values = true)]
+    pub trust: Option<PathBuf>,
+    /// Use TCP without authentication or encryption, also between hosts
+    #[arg(long)]
+    pub insecure: bool,
+}
+
+impl TrustArgs {
+    /// The policy that decides which TCP connections use TLS.
+    pub fn policy(&self) -> Policy {
+        Policy::new(self.trust.clone(), self.insecure)
+    }
+}
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct TokenArgs {
+    /// Print N tokens, each of which admits one host within an hour [default: 2 if no host is known yet]
+    #[arg(long, value_name = "N")]
+    pub tokens: Option<u32>,
+    /// Write the tokens to this file, with mode 0600, instead of printing them
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+}
+
+impl TokenArgs {
+    /// Issues tokens for a server with role `own` at `bound`, if they were requested or no host is known yet.
+    pub fn issue(&self, policy: &Policy, own: Role, bound: SocketAddr, global: &Global) -> Result<()> {
+        if policy.is_plain(bound.ip()) {
+            let is_requested = self.tokens.is_some() || self.token_file.is_some();
+            ensure!(
+                !is_requested,
+                invalid_argument(
+                    format!("cannot issue tokens: connections to {bound} are not authenticated"),
+                    "add --trust DIR, or leave out --tokens and --token-file"
+                )
+            );
+            return Ok(());
+        }
+        let trust = policy.trust();
+        let has_no_hosts = !trust.known()?.peers().iter().any(|peer| peer.is_any_of(&[Role::Host]));
+        // One for each host of a pair.
+        let needed = 2;
+        let is_requested = has_no_hosts || self.token_file.is_some();
+        let count = self.tokens.unwrap_or(if is_requested { needed } else { 0 });
+        let message = format!("cannot issue {count} tokens: the limit is {MAX_TOKENS}");
+        ensure!(
+            count <= MAX_TOKENS,
+            invalid_argument(message, "create more with `pollux cluster trust token`")
+        );
+        if count == 0 {
+            return Ok(());
+        }
+        let addresses = Policy::reachable(bound).context("cannot list this host's addresses")?;
+        let (joiner, valid) = (Role::Host, Invitation::VALID);
+        let invitation = Invitation { name: None, joiner, own, addresses, valid };
+        let tokens: Result<Vec<_>, _> = (0..count).map(|_| trust.invite(&invitation)).collect();
+        let text: String = tokens?.iter().map(|token| format!("{token}\n")).collect();
+        match &self.token_file {
+            Some(path) => {
+                let _ = std::fs::remove_file(path);
+                let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+                let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+                written.with_context(|| format!("cannot write {}", path.display()))?;
+            }
+            None => {
+                tracing::info!("each of these tokens admits one host, and expires in an hour:");
+                text.lines()
+                    .try_for_each(|token| global.print(&serde_json::json!({ "token": token }), token))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Uses a token, and returns the address at which its server responded.
+pub fn join(trust: &Trust, token: &Token) -> Result<String, JoinError> {
+    let peer = trust.join(token, &[], STRANGER_PATIENCE)?;
+    tracing::info!(peer = peer.name, key = %peer.key, "added a known peer; later connections need no token");
+    Ok(peer.addresses.into_iter().next().unwrap_or_default())
+}
+
+/// Returns `text` if it is an address. If it is a token, uses it and returns the server's address.
+fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
+    if !Token::is_meant(text) {
+        return Ok(text.into());
+    }
+    let (token, trust, started): (Token, _, _) = (text.parse()?, policy.trust(), Instant::now());
+    let message = format!("cannot use the token: {} is a {}, not a {role}", token.name, token.role);
+    ensure!(
+        token.role == role,
+        invalid_argument(message, &format!("use a token that the {role} has printed"))
+    );
+    loop {
+        let error = match join(trust, &token) {
+            Ok(address) => return Ok(address),
+            Err(error) => error,
+        };
+        // If the token was used before, the peer is known, even if the token has since expired.
+        let known = trust.known()?.by_key(&token.key).and_then(|peer| peer.addresses.first().cloned());
+        if let Some(address) = known {
+            return Ok(address);
+        }
+        if !matches!(error, JoinError::Unreached { .. }) || started.elapsed() >= JOIN_TIMEOUT {
+            return Err(error.into());
+        }
+        std::thread::sleep(JOIN_RETRY_INTERVAL);
+    }
+}
+
+/// The store that `text` names, by its URL or by a witness's token.
+pub fn resolve_store(text: &str, policy: &Policy) -> Result<ArbiterPlace> {
+    let address = resolve_address(text, Role::Witness, policy)?;
+    Ok(if Token::is_meant(text) { ArbiterPlace::Witness(address) } else { address.parse()? })
+}
+
+/// Replaces the tokens of switches by their addresses. A token is a secret, and must not reach a status or a peer.
+pub fn resolve_switches(nets: &mut [Net], policy: &Policy) -> Result<()> {
+    for switch in
+        nets.iter_mut().filter_map(|net| net.switch.as_mut()).filter(|switch| Token::is_meant(switch))
+    {
+        *switch = format!("tcp:{}", resolve_address(switch, Role::Switch, policy)?);
+    }
+    Ok(())
+}

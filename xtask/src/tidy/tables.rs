@@ -1,0 +1,83 @@
+//! Rule: the generated tables of the documentation match their sources. `cargo xtask tables` rewrites them.
+//!
+//! `docs/data/NAME.md` is generated from `docs/data/NAME.json`, and the values of the limits page from the constants.
+
+use super::tree::Tree;
+use super::{Problems, Source, limits};
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+/// The path and the expected content of each generated file.
+pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, String)>> {
+    let page = tree.text(limits::PAGE).context("cannot read the limits page")?;
+    let mut files = vec![(limits::PAGE.to_owned(), limits::update(sources, page)?)];
+    for (name, table) in [("native", native as fn(&Value) -> Option<String>), ("vm", vm), ("soak", soak)] {
+        let path = format!("docs/data/{name}.json");
+        let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
+        let table = data.and_then(|data| table(&data)).with_context(|| format!("cannot parse {path}"))?;
+        files.push((format!("docs/data/{name}.md"), table));
+    }
+    Ok(files)
+}
+
+/// Generated files that differ from the committed ones.
+pub(super) fn check(tree: &Tree, sources: &[Source]) -> Problems {
+    match generate(tree, sources) {
+        Ok(files) => files
+            .iter()
+            .filter(|(path, text)| tree.text(path) != Some(text))
+            .map(|(path, _)| format!("{path}: out of date; run `cargo xtask tables`"))
+            .collect(),
+        Err(error) => vec![format!("{error:#}")],
+    }
+}
+
+/// The output of `pollux-lab bench native`.
+fn native(data: &Value) -> Option<String> {
+    let mut table = "| Time (speed) | Linux | Unprotected | Protected |\n|---|---:|---:|---:|\n".to_owned();
+    for row in data["rows"].as_array()? {
+        table += &format!("| {} | {:.1} |", row["name"].as_str()?, row["median"][0].as_f64()?);
+        for column in [1, 2] {
+            table +=
+                &format!(" {:.1} ({:.2}) |", row["median"][column].as_f64()?, row["speed"][column].as_f64()?);
+        }
+        table += "\n";
+    }
+    Some(table)
+}
+
+/// The output of `pollux-lab bench vm`.
+fn vm(data: &Value) -> Option<String> {
+    let mut table = "| Seconds (speed) | QEMU | Unprotected | Protected |\n|---|---:|---:|---:|\n".to_owned();
+    for row in data["rows"].as_array()? {
+        table += &format!("| {} | {:.2} |", row["name"].as_str()?, row["median_s"]["qemu"].as_f64()?);
+        for system in ["pollux", "protected"] {
+            table += &format!(
+                " {:.2} ({:.1}) |",
+                row["median_s"][system].as_f64()?,
+                row["speed"][system].as_f64()?
+            );
+        }
+        table += "\n";
+    }
+    let mean = |system: &str| data["geometric_mean_of_speeds"][system].as_f64();
+    Some(
+        table
+            + &format!(
+                "| **geometric mean** | | **({:.1})** | **({:.1})** |\n",
+                mean("pollux")?,
+                mean("protected")?
+            ),
+    )
+}
+
+/// The output of `cargo xtask soak`.
+fn soak(data: &Value) -> Option<String> {
+    let mut table = "| Step | Command | Outcome | Seconds |\n|---|---|---|---:|\n".to_owned();
+    for step in data.as_array()? {
+        let [name, command, outcome] = ["step", "command", "outcome"].map(|key| step[key].as_str());
+        table +=
+            &format!("| {} | `{}` | {} | {:.0} |\n", name?, command?, outcome?, step["duration_s"].as_f64()?);
+    }
+    Some(table)
+}
