@@ -17,8 +17,7 @@ pub(crate) fn sealed(mut archive: Vec<u8>) -> Vec<u8> {
 pub(crate) fn entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Vec<u8> {
     let (mut bytes, size) = (vec![0; BLOCK], format!("{:011o}", content.len()));
     let zeros = [108, 116, 136, 263, 264, 329, 337].map(|at| (at, "0"));
-    for (at, text) in
-        [(0, name), (100, "0000755"), (124, &size), (157, link), (257, "ustar")].into_iter().chain(zeros)
+    for (at, text) in [(0, name), (100, "0000755"), (124, &size), (157, link), (257, "ustar")].into_iter().chain(zeros)
     {
         bytes[at..at + text.len()].copy_from_slice(text.as_bytes());
     }

@@ -1,20 +1,20 @@
-//! What a peer may say: frames, messages, records.
+//! The replication channel: frames, messages and records.
 //!
-//! Held true of any bytes, as they are and with right checksums: no panic; the messages that come out do not depend
-//! on the pieces that the bytes arrive in; a message that came out, encoded, comes out again, whole or in pieces.
+//! Invariants for any bytes, with and without repaired checksums: no panic; the decoded messages do not
+//! depend on how the input is split; a decoded message round-trips, also when it is fragmented.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use pollux_codec::frame::{FrameDecoder, FrameError};
-use pollux_codec::message::Wire;
+use pollux_codec::message::WireMessage;
 use pollux_codec::record;
 use pollux_fuzz::seal;
 
-fn decode(bytes: &[u8], piece: usize) -> (Vec<Wire>, Option<FrameError>, u64) {
+fn decode(bytes: &[u8], chunk_len: usize) -> (Vec<WireMessage>, Option<FrameError>, u64) {
     let mut decoder = FrameDecoder::new();
     let mut all = Vec::new();
-    for piece in bytes.chunks(piece) {
-        decoder.push(piece);
+    for chunk_len in bytes.chunks(chunk_len) {
+        decoder.push(chunk_len);
         loop {
             match decoder.poll() {
                 Ok(Some(wire)) => all.push(wire),
@@ -28,15 +28,15 @@ fn decode(bytes: &[u8], piece: usize) -> (Vec<Wire>, Option<FrameError>, u64) {
 }
 
 fn check(bytes: &[u8]) {
-    let whole = decode(bytes, bytes.len().max(1));
-    let pieces = decode(bytes, 1 + bytes.len() / 7);
-    assert_eq!(whole, pieces);
+    let unchunked = decode(bytes, bytes.len().max(1));
+    let chunked = decode(bytes, 1 + bytes.len() / 7);
+    assert_eq!(unchunked, chunked);
     let mut again = Vec::new();
-    whole.0.iter().for_each(|wire| wire.encode_into(&mut again));
-    // A batch of more records than fit into one frame is not made by decoding one.
+    unchunked.0.iter().for_each(|wire| wire.encode_into(&mut again));
+    // A decoded batch always fits into one frame again.
     let (second, error, end) = decode(&again, again.len().max(1));
-    assert_eq!((&second, error, end), (&whole.0, None, again.len() as u64));
-    let again: Vec<u8> = second.iter().flat_map(Wire::encode_in_pieces).collect();
+    assert_eq!((&second, error, end), (&unchunked.0, None, again.len() as u64));
+    let again: Vec<u8> = second.iter().flat_map(WireMessage::encode_chunked).collect();
     let (third, error, end) = decode(&again, again.len().max(1));
     assert_eq!((third, error, end), (second, None, again.len() as u64));
 }

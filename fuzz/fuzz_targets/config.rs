@@ -13,7 +13,7 @@ use libfuzzer_sys::fuzz_target;
 use pollux_api::spec::{Console, Disk, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
-use pollux_riscv::config::{HARTS_MAX, SLOTS};
+use pollux_riscv::config::{MAX_HARTS, SLOTS};
 use std::fmt::{Debug, Display};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -33,7 +33,7 @@ fn spec_file(text: String) {
     let memory = spec.memory_bytes();
     assert!(memory.is_multiple_of(2 << 20) && (16 << 20..=64 << 30).contains(&memory));
     if let Machine::Riscv(riscv) = &spec.machine {
-        assert!((1..=HARTS_MAX).contains(&riscv.cpus) && riscv.disks.len() + spec.nets.len() <= SLOTS);
+        assert!((1..=MAX_HARTS).contains(&riscv.cpus) && riscv.disks.len() + spec.nets.len() <= SLOTS);
     }
     assert!(spec.nets.iter().enumerate().all(|(index, net)| net.mac(&spec.name, index)[0] & 1 == 0));
     assert_eq!(open(spec.to_toml().expect("all paths are UTF-8")).parse(), Ok(spec));
@@ -53,7 +53,7 @@ fn flag(text: &str) {
     let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));
 }
 
-/// Lines as a switch's flags.
+/// Uses each line as the value of a switch's flags.
 fn switch(text: &str) {
     let mut config = Config::new(SwitchAddr::Unix("switch".into()));
     for line in text.lines() {
@@ -67,8 +67,7 @@ fn switch(text: &str) {
         if let Ok(address) = line.parse::<Ipv4Addr>() {
             let _ = config.subnet.has_host(address);
             config.gateway = address;
-            (config.dns, config.dhcp_first) =
-                (None, config.dhcp_first.filter(|_| address.octets()[3] & 1 == 0));
+            (config.dns, config.dhcp_first) = (None, config.dhcp_first.filter(|_| address.octets()[3] & 1 == 0));
         }
     }
     if config.check().is_ok() {
@@ -76,14 +75,14 @@ fn switch(text: &str) {
     }
 }
 
-/// A claim as it is, and with its checksum put right.
+/// Decodes a claim, with and without a repaired checksum.
 fn claim(text: &str) {
     let body = text.rsplit_once("check ").map_or(text, |(body, _)| body);
     let sealed = format!("{body}check {:08x}\n", crc32c(body.as_bytes()));
     for bytes in [text.as_bytes(), sealed.as_bytes()] {
         if let Ok(claim) = pollux_arbiter::decode(bytes) {
             assert_eq!(pollux_arbiter::encode(&claim), bytes);
-            let _ = (claim.is_end(), pollux_arbiter::first_generation(Some(&claim)));
+            let _ = (claim.is_tombstone(), pollux_arbiter::first_generation(Some(&claim)));
         }
     }
 }

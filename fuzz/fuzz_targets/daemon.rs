@@ -5,14 +5,14 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_arbiter::registry::Registry;
+use pollux_arbiter::kv::KvStore;
 use pollux_cluster::HostName;
 use pollux_daemon::{HostDir, fuzz};
-use pollux_store::FileArbiter;
+use pollux_store::DirectoryStore;
 use std::path::{Component, Path, PathBuf};
 
 fn directory() -> PathBuf {
-    pollux_fuzz::folder("daemon")
+    pollux_fuzz::temp_dir("daemon")
 }
 
 fn is_workload_file(file: &Path, host: &HostDir) -> bool {
@@ -23,20 +23,20 @@ fn is_workload_file(file: &Path, host: &HostDir) -> bool {
 fuzz_target!(|bytes: &[u8]| {
     let (host, store) = (HostDir(directory().join("host")), directory().join("store"));
     let _ = std::fs::remove_dir_all(directory());
-    FileArbiter::init(&store).expect("room");
-    let mut store = FileArbiter::open(&store).expect("usable");
+    DirectoryStore::init(&store).unwrap();
+    let mut store = DirectoryStore::open(&store).unwrap();
     let (mut rest, mut number) = (bytes, 1);
-    while let Some((length, behind)) = rest.split_first_chunk::<2>() {
-        let length = usize::from(u16::from_le_bytes(*length)).min(behind.len());
-        let (part, behind) = behind.split_at(length);
+    while let Some((length, remainder)) = rest.split_first_chunk::<2>() {
+        let length = usize::from(u16::from_le_bytes(*length)).min(remainder.len());
+        let (part, remainder) = remainder.split_at(length);
         let name = ["a", "b", "c"][number / 3 % 3];
         match number {
-            1 => drop(store.create("events/000000000001", part).expect("room")),
-            _ if number % 3 == 2 => drop(store.create(&format!("hosts/{name}"), part).expect("room")),
-            _ if number % 3 == 0 => store.beat(name, part).expect("room"),
-            _ => drop(store.create(&format!("vms/{name}"), part).expect("room")),
+            1 => drop(store.create("events/000000000001", part).unwrap()),
+            _ if number % 3 == 2 => drop(store.create(&format!("hosts/{name}"), part).unwrap()),
+            _ if number % 3 == 0 => store.heartbeat(name, part).unwrap(),
+            _ => drop(store.create(&format!("vms/{name}"), part).unwrap()),
         }
-        (rest, number) = (behind, number + 1);
+        (rest, number) = (remainder, number + 1);
     }
     let files = fuzz::records(&mut store, &host, &HostName("a".into())).expect("readable");
     for file in files {

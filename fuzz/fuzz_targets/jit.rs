@@ -1,7 +1,7 @@
-//! The JIT against the interpreter on programs that the fuzzer makes: the generator and the duel are those of the
-//! JIT's own random tests, but chance is the fuzzer's bytes.
+//! Compares the JIT with the interpreter on generated programs. The generator and the comparison are those of
+//! the JIT's randomised tests, with the fuzzer's bytes as the source of randomness.
 //!
-//! Held true: no panic, and at every stop the two machines are the same, to the bit and to the step.
+//! Invariants: no panic; both machines have identical state and step counts at every stop.
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
 
@@ -9,8 +9,6 @@
 mod asm;
 #[path = "../../crates/riscv/jit/tests/fuzz/boot.rs"]
 mod boot;
-#[path = "../../tests/chance.rs"]
-mod chance;
 #[path = "../../crates/riscv/jit/tests/fuzz/choose.rs"]
 mod choose;
 #[path = "../../crates/riscv/jit/tests/fuzz/duel.rs"]
@@ -21,6 +19,8 @@ mod layout;
 mod numbers;
 #[path = "../../crates/riscv/jit/tests/fuzz/privileged.rs"]
 mod privileged;
+#[path = "../../tests/prng.rs"]
+mod prng;
 #[path = "../../crates/riscv/jit/tests/fuzz/program.rs"]
 mod program;
 #[path = "../../crates/riscv/jit/tests/fuzz/straight.rs"]
@@ -30,14 +30,14 @@ mod tangled;
 #[path = "../../crates/riscv/jit/tests/fuzz/trace.rs"]
 mod trace;
 
-/// Chance, from the fuzzer's bytes for as long as there are any, then from a seed.
+/// A random number generator that returns the fuzzer's bytes first, and then a seeded sequence.
 mod rng {
-    use super::chance::splitmix;
+    use super::prng::splitmix;
     use std::cell::RefCell;
 
     thread_local! {
-        /// The bytes of the input at hand; every generator starts at their beginning, so that a second duel on the
-        /// same input is the same duel.
+        /// The current input. Every generator starts at its first byte, so a repeated comparison gets the
+        /// same program.
         pub static INPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     }
 
@@ -77,15 +77,15 @@ use boot::World;
 use duel::{Plan, duel};
 use libfuzzer_sys::fuzz_target;
 
-/// Steps of one duel.
+/// The steps per comparison.
 const STEPS: u64 = 2000;
 
 fuzz_target!(|bytes: &[u8]| {
-    let (how, rest) = bytes.split_first().unwrap_or((&0, &[]));
+    let (selector, rest) = bytes.split_first().unwrap_or((&0, &[]));
     rng::INPUT.set(rest.to_vec());
-    let world = [World::Machine, World::Supervisor, World::User][usize::from(how >> 2) % 3];
-    let plan = Plan { world, harts: if how & 3 == 3 { 3 } else { 1 }, steps: STEPS, cold: false };
-    if let Err(report) = duel(u64::from(*how), plan) {
+    let world = [World::Machine, World::Supervisor, World::User][usize::from(selector >> 2) % 3];
+    let plan = Plan { world, harts: if selector & 3 == 3 { 3 } else { 1 }, steps: STEPS, cold: false };
+    if let Err(report) = duel(u64::from(*selector), plan) {
         panic!("{report}");
     }
 });

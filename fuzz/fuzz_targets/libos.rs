@@ -1,4 +1,4 @@
-//! What a program may ask of the library OS, and what a root image and an ELF file may hold: see the file that this compiles.
+//! Syscalls, root images and ELF files in the library OS. The included file lists the invariants.
 #![no_main]
 
 #[path = "../../crates/linux/libos/tests/hostile/drive.rs"]

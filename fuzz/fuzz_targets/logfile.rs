@@ -1,7 +1,7 @@
-//! Recordings, as files that somebody else may have written.
+//! Recording files from an untrusted source.
 //!
-//! Held true of any bytes, as they are and with right checksums: no panic; what is read does not depend on the
-//! pieces that the file is read in; records rise; what is said to be good is within the file.
+//! Invariants for any bytes, with and without repaired checksums: no panic; the result does not depend on how
+//! the file is split; LSNs increase; the valid prefix lies within the file.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -11,11 +11,11 @@ use pollux_types::Record;
 
 type Read = (Option<LogHeader>, Vec<u8>, Vec<Record>, Result<LogEnd, LogError>);
 
-fn read(bytes: &[u8], piece: usize) -> Read {
+fn read(bytes: &[u8], chunk_len: usize) -> Read {
     let mut reader = LogReader::new();
     let (mut header, mut snapshot, mut all) = (None, Vec::new(), Vec::new());
-    'file: for piece in bytes.chunks(piece) {
-        reader.push(piece);
+    'file: for chunk_len in bytes.chunks(chunk_len) {
+        reader.push(chunk_len);
         loop {
             match reader.poll() {
                 Ok(Some(LogItem::Header(found))) => assert!(header.replace(found).is_none()),
@@ -33,18 +33,18 @@ fn read(bytes: &[u8], piece: usize) -> Read {
 }
 
 fn check(bytes: &[u8]) {
-    let whole = read(bytes, bytes.len().max(1));
-    // Where a damaged file is cut off may show in its end, not in what came before.
-    let pieces = read(bytes, 1 + bytes.len() / 5);
-    assert_eq!((&whole.0, &whole.1, &whole.2), (&pieces.0, &pieces.1, &pieces.2));
-    assert_eq!(whole.3.is_ok(), pieces.3.is_ok());
-    let rises = |pair: &[Record]| pair[0].lsn < pair[1].lsn && pair[0].icount <= pair[1].icount;
-    assert!(whole.2.windows(2).all(rises));
-    if let Ok(LogEnd::Cut { good_bytes, torn_bytes }) = whole.3 {
-        assert_eq!(good_bytes + torn_bytes, bytes.len() as u64);
+    let unchunked = read(bytes, bytes.len().max(1));
+    // For a corrupt file, only the reported end may depend on the chunk size.
+    let chunked = read(bytes, 1 + bytes.len() / 5);
+    assert_eq!((&unchunked.0, &unchunked.1, &unchunked.2), (&chunked.0, &chunked.1, &chunked.2));
+    assert_eq!(unchunked.3.is_ok(), chunked.3.is_ok());
+    let is_ordered = |pair: &[Record]| pair[0].lsn < pair[1].lsn && pair[0].icount <= pair[1].icount;
+    assert!(unchunked.2.windows(2).all(is_ordered));
+    if let Ok(LogEnd::Truncated { valid_bytes, torn_bytes }) = unchunked.3 {
+        assert_eq!(valid_bytes + torn_bytes, bytes.len() as u64);
         if torn_bytes > 0 {
-            let good = read(&bytes[..good_bytes as usize], good_bytes as usize);
-            assert_eq!((good.2, good.3), (whole.2, Ok(LogEnd::Cut { good_bytes, torn_bytes: 0 })));
+            let good = read(&bytes[..valid_bytes as usize], valid_bytes as usize);
+            assert_eq!((good.2, good.3), (unchunked.2, Ok(LogEnd::Truncated { valid_bytes, torn_bytes: 0 })));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a guest's process may say to its node, and what code may look like in which `cpuid` is looked for.
+//! Messages from a native runner to its host process, and the machine code that is scanned for `cpuid`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| pollux_native::read_anything(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| pollux_native::fuzz_decoders(bytes));

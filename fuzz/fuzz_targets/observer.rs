@@ -1,7 +1,7 @@
-//! Whoever looks into a guest whose kernel lies.
+//! The observer on corrupt or malicious kernel memory.
 //!
-//! Input: lies, each a place in the toy kernel's memory and a word that is written there. Held true: every view ends,
-//! without a panic, in bounded memory.
+//! The input is a list of edits, each an address in the test kernel's memory and a 64-bit value. Invariants:
+//! every view terminates in bounded memory, without a panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,27 +13,26 @@ use pollux_observer::detect::watch::Watch;
 #[path = "../../crates/debug/observer/tests/toy/mod.rs"]
 mod toy;
 
-/// Lies in one kernel.
-const LIES_MAX: usize = 64;
+/// The most edits per input.
+const MAX_EDITS: usize = 64;
 
 fuzz_target!(|bytes: &[u8]| {
     let mut choices = Choices(bytes);
-    let mut toy = toy::Toy::guest();
-    let words: Vec<usize> =
-        (0..toy.ram.len()).step_by(8).filter(|at| toy.ram[*at..at + 8] != [0; 8]).collect();
-    for _ in 0..LIES_MAX {
+    let mut toy = toy::ToyKernel::guest();
+    let words: Vec<usize> = (0..toy.ram.len()).step_by(8).filter(|at| toy.ram[*at..at + 8] != [0; 8]).collect();
+    for _ in 0..MAX_EDITS {
         if choices.0.is_empty() {
             break;
         }
         let [at, to] = [choices.u16(), choices.u16()].map(|word| words[usize::from(word) % words.len()]);
-        let lie = match choices.u8() {
-            // A pointer to somewhere that means something, or near it.
-            how @ 0..128 => 0xffff_ffff_8000_0000 + to as u64 + u64::from(how % 4 * 8),
-            // What stands elsewhere.
+        let value = match choices.u8() {
+            // A pointer to a used word, or close to one.
+            selector @ 0..128 => 0xffff_ffff_8000_0000 + to as u64 + u64::from(selector % 4 * 8),
+            // The value of another word.
             128..192 => u64::from_le_bytes(toy.ram[to..to + 8].try_into().unwrap()),
-            how => u64::from(choices.u16()) << (how % 8 * 8),
+            selector => u64::from(choices.u16()) << (selector % 8 * 8),
         };
-        toy.ram[at..at + 8].copy_from_slice(&lie.to_le_bytes());
+        toy.ram[at..at + 8].copy_from_slice(&value.to_le_bytes());
     }
     let Ok(kernel) = Kernel::open(&toy) else { return };
     let _ = (
@@ -48,7 +47,7 @@ fuzz_target!(|bytes: &[u8]| {
     for task in kernel.leaders().iter().take(8) {
         let _ = (kernel.files(task), kernel.threads(task), kernel.stack(task), kernel.mappings(task));
     }
-    let _ = (kernel.check(&Thresholds::default()), kernel.doubts());
+    let _ = (kernel.check(&Thresholds::default()), kernel.warnings());
     let mut watch = Watch::new(Thresholds::default(), None);
-    let _ = (watch.look(&toy), watch.look(&toy));
+    let _ = (watch.check(&toy), watch.check(&toy));
 });

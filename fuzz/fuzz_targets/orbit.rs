@@ -1,22 +1,22 @@
-//! What a guest says through the port for Orbit's tasks, and what a copy's process says of its task.
+//! Messages from a guest on the Orbit port, and task outcomes from the process that runs a copy.
 //!
-//! Held true: no panic; the same is heard in any pieces; an outcome that is taken is what was sent, and what the guest is told
-//! of it has neither of the two bytes that mean something by themselves.
+//! Invariants: no panic; the messages do not depend on how the input is split; an outcome round-trips; the
+//! response to the guest contains neither of the two control bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_codec::orbit::{COPY, LOST, Outcome, Reader, part};
+use pollux_codec::orbit::{COPY, LOST, LineReader, TaskOutcome, part_line};
 
 fuzz_target!(|bytes: &[u8]| {
-    let [whole, pieces] = [usize::MAX, 3].map(|size| {
-        let (mut reader, mut heard) = (Reader::default(), Vec::new());
-        bytes.chunks(size).for_each(|piece| reader.push(piece, |said| heard.push(said)));
-        heard
+    let [unchunked, chunked] = [usize::MAX, 3].map(|size| {
+        let (mut reader, mut received) = (LineReader::default(), Vec::new());
+        bytes.chunks(size).for_each(|chunk| reader.push(chunk, |message| received.push(message)));
+        received
     });
-    assert_eq!(whole, pieces);
-    if let Some(outcome) = Outcome::decode(bytes) {
+    assert_eq!(unchunked, chunked);
+    if let Some(outcome) = TaskOutcome::decode(bytes) {
         assert_eq!(outcome.encode(), bytes);
-        let told = [outcome.line(1), part(1, &outcome.data)].concat();
-        assert!(!told.contains(&COPY) && !told.contains(&LOST));
+        let response = [outcome.done_line(1), part_line(1, &outcome.data)].concat();
+        assert!(!response.contains(&COPY) && !response.contains(&LOST));
     }
 });

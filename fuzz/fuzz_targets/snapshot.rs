@@ -1,19 +1,19 @@
-//! Snapshots, as files or peers may give them: the container, and the machine that is made of one.
+//! VM snapshots from a file or a peer: the container format, and the restored machine.
 //!
-//! Held true of any bytes, as they are and with right checksums: no panic, neither in reading nor in running what
-//! was read; a machine that was made of a snapshot makes one of itself that is read back as the same machine.
+//! Invariants for any bytes, with and without repaired checksums: no panic while the machine is restored or
+//! runs; a restored machine survives a snapshot round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use pollux_codec::snapshot;
-use pollux_fuzz::life::live;
+use pollux_fuzz::exercise::run_briefly;
 use pollux_fuzz::seal;
 use pollux_riscv::Computer;
 
-/// Larger machines are not built: every one costs the fuzzer its size.
-const RAM_BYTES_MAX: u64 = 8 << 20;
+/// Larger machines are skipped, because their allocation slows the fuzzer.
+const MAX_RAM_BYTES: u64 = 8 << 20;
 
-/// How much RAM the snapshot wants: the configuration's first number.
+/// Returns the RAM size, which is the first number of the configuration section.
 fn ram_bytes(bytes: &[u8]) -> Option<u64> {
     let sections = snapshot::decode(bytes).ok()?;
     let config = sections.iter().find(|section| section.0 == 0xff00)?;
@@ -21,14 +21,14 @@ fn ram_bytes(bytes: &[u8]) -> Option<u64> {
 }
 
 fn check(bytes: &[u8]) {
-    if ram_bytes(bytes).is_some_and(|ram| ram > RAM_BYTES_MAX) {
+    if ram_bytes(bytes).is_some_and(|ram| ram > MAX_RAM_BYTES) {
         return;
     }
     let Ok(mut machine) = Computer::restore(bytes) else { return };
     let saved = machine.snapshot();
     let again = Computer::restore(&saved).expect("its own snapshot");
-    assert!(saved == again.snapshot(), "a snapshot of a restored machine is another's");
-    live(&mut machine);
+    assert!(saved == again.snapshot(), "the snapshot does not round-trip");
+    run_briefly(&mut machine);
     Computer::restore(&machine.snapshot()).expect("its own snapshot");
 }
 

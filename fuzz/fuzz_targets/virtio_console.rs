@@ -1,4 +1,4 @@
-//! The virtio console against a hostile guest; what is held true is in `pollux_fuzz::guest`.
+//! virtio-console under a hostile guest. `pollux_fuzz::guest` lists the invariants.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -6,6 +6,6 @@ use pollux_fuzz::guest;
 use pollux_riscv::DeviceConfig;
 
 fuzz_target!(|bytes: &[u8]| {
-    guest::play(bytes, DeviceConfig::Console, 2);
-    guest::play(bytes, DeviceConfig::Orbit, 4);
+    guest::run(bytes, DeviceConfig::Console, 2);
+    guest::run(bytes, DeviceConfig::Orbit, 4);
 });

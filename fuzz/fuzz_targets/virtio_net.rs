@@ -1,4 +1,4 @@
-//! The virtio network card against a hostile guest; what is held true is in `pollux_fuzz::guest`.
+//! virtio-net under a hostile guest. `pollux_fuzz::guest` lists the invariants.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -6,5 +6,5 @@ use pollux_fuzz::guest;
 use pollux_riscv::DeviceConfig;
 
 fuzz_target!(|bytes: &[u8]| {
-    guest::play(bytes, DeviceConfig::Net { mac: [2; 6] }, 2);
+    guest::run(bytes, DeviceConfig::Net { mac: [2; 6] }, 2);
 });

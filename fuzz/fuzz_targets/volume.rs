@@ -1,4 +1,4 @@
-//! What the image of a program's volume may hold: see the file that this compiles.
+//! Volume images of native workloads. The included file lists the invariants.
 #![no_main]
 
 #[path = "../../crates/linux/volume/tests/anything/drive.rs"]

@@ -1,41 +1,41 @@
-//! What anybody who reaches a witness may ask it, on a real folder.
+//! Requests to a witness, executed on a real directory.
 //!
-//! Held true of any questions: no panic; nothing is written outside the folder; what was claimed is neither lost nor given
-//! again, whatever is asked in between (but to forget the VM); and an entry that is there can be read.
+//! Invariants for any requests: no panic; nothing is written outside the directory; an existing claim is
+//! neither lost nor granted again; every listed entry can be read.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_arbiter::registry::Registry;
+use pollux_arbiter::kv::KvStore;
 use pollux_arbiter::{Claim, Decision, Secret};
-use pollux_store::FileArbiter;
-use pollux_store::witness::answer_bytes;
+use pollux_store::DirectoryStore;
+use pollux_store::witness::handle_request_bytes;
 use pollux_types::Generation;
 use std::path::PathBuf;
 
 fn claim(holder: &str) -> Claim {
     let (generation, secret) = (Generation(1), Secret([1; 32]));
-    // No question of the fuzzer's can forget it: it does not come to this name.
-    Claim { vm: "nobody-guesses-this-name".into(), generation, holder: holder.into(), after: None, secret }
+    // The fuzzer will not guess this name, so no request deletes the claim.
+    Claim { vm: "a-name-that-is-not-guessed".into(), generation, holder: holder.into(), predecessor: None, secret }
 }
 
-fn folder() -> PathBuf {
-    pollux_fuzz::folder("witness")
+fn work_dir() -> PathBuf {
+    pollux_fuzz::temp_dir("witness")
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let (parent, folder) = (folder(), folder().join("claims"));
+    let (parent, work_dir) = (work_dir(), work_dir().join("claims"));
     let _ = std::fs::remove_dir_all(&parent);
-    FileArbiter::init(&folder).expect("room");
-    let mut arbiter = FileArbiter::open(&folder).expect("usable");
+    DirectoryStore::init(&work_dir).unwrap();
+    let mut arbiter = DirectoryStore::open(&work_dir).unwrap();
     assert_eq!(arbiter.claim(&claim("a")).expect("reachable"), Decision::Won);
-    // Frames, one after the other; a length that is too long ends them.
+    // The input is a sequence of requests, each after a 16-bit length.
     let mut rest = bytes;
-    while let Some((length, behind)) = rest.split_first_chunk::<2>() {
-        let length = usize::from(u16::from_le_bytes(*length)).min(behind.len());
-        let (question, behind) = behind.split_at(length);
-        let frame = [&(length as u32).to_le_bytes()[..], question].concat();
-        let _ = answer_bytes(&mut arbiter, &frame);
-        rest = behind;
+    while let Some((length, remainder)) = rest.split_first_chunk::<2>() {
+        let length = usize::from(u16::from_le_bytes(*length)).min(remainder.len());
+        let (request, remainder) = remainder.split_at(length);
+        let frame = [&(length as u32).to_le_bytes()[..], request].concat();
+        let _ = handle_request_bytes(&mut arbiter, &frame);
+        rest = remainder;
     }
     assert_eq!(arbiter.claim(&claim("a")).expect("reachable"), Decision::Won);
     assert_eq!(arbiter.claim(&claim("b")).expect("reachable"), Decision::Lost { holder: "a".into() });
@@ -43,7 +43,7 @@ fuzz_target!(|bytes: &[u8]| {
     for entry in entries {
         assert_eq!(arbiter.get(&entry.key).expect("readable"), Some(entry));
     }
-    let names: Vec<_> = std::fs::read_dir(&parent).expect("there").flatten().collect();
-    assert_eq!(names.len(), 1, "something outside the folder");
+    let names: Vec<_> = std::fs::read_dir(&parent).unwrap().flatten().collect();
+    assert_eq!(names.len(), 1, "a file was created outside the directory");
     let _ = std::fs::remove_dir_all(&parent);
 });

@@ -1,17 +1,17 @@
-//! A fuzzer's bytes, read as decisions. Where they end, every decision is the first one, so that every input is
-//! a whole story and a shorter input a simpler one.
+//! Reads a fuzzer's input as a sequence of decisions. After the end of the input every value is zero, so
+//! every input is valid and a shorter input is a simpler scenario.
 
-/// The bytes that are left.
+/// The unread part of the input.
 #[derive(Clone, Copy, Debug)]
 pub struct Choices<'a>(pub &'a [u8]);
 
 impl<'a> Choices<'a> {
-    /// Whether there is nothing left to decide by.
+    /// Returns whether the input is exhausted.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next `len` bytes, or as many as there are.
+    /// Reads up to `len` bytes.
     pub fn take(&mut self, len: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(len.min(self.0.len()));
         self.0 = rest;
@@ -25,27 +25,27 @@ impl<'a> Choices<'a> {
         bytes
     }
 
-    /// One byte.
+    /// Reads a byte.
     pub fn u8(&mut self) -> u8 {
         self.array::<1>()[0]
     }
 
-    /// Two bytes.
+    /// Reads a little-endian `u16`.
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes(self.array())
     }
 
-    /// Four bytes.
+    /// Reads a little-endian `u32`.
     pub fn u32(&mut self) -> u32 {
         u32::from_le_bytes(self.array())
     }
 
-    /// Eight bytes.
+    /// Reads a little-endian `u64`.
     pub fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.array())
     }
 
-    /// A number below `end`, from no more bytes than it needs.
+    /// Returns a number below `end`, using as few bytes as possible.
     pub fn below(&mut self, end: u64) -> u64 {
         match end {
             0..=1 => 0,
@@ -56,13 +56,13 @@ impl<'a> Choices<'a> {
         }
     }
 
-    /// Of `n` times, one; by one byte.
+    /// Returns true for one in `n` inputs.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == n - 1
     }
 
-    /// A piece: a length byte and so many bytes.
-    pub fn piece(&mut self) -> &'a [u8] {
+    /// Reads a length byte, and then that many bytes.
+    pub fn bytes(&mut self) -> &'a [u8] {
         let len = usize::from(self.u8());
         self.take(len)
     }

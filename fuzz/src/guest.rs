@@ -1,13 +1,13 @@
-//! A hostile guest on one device, and a world that answers it at will: what all virtio targets do.
+//! A hostile guest driver for one virtio device, and a host that responds arbitrarily. All virtio targets use
+//! it.
 //!
-//! The fuzzer's bytes decide everything: which registers are read and written, what lies in rings, descriptors and
-//! buffers, what the world sends, when the board is saved and restored. Decisions that lead deep (a chain of good
-//! buffers, a request with a good header) are short, so that the fuzzer need not find them by chance.
+//! The input selects register accesses, the contents of rings, descriptors and buffers, the host's inputs,
+//! and when the board is saved and restored. Valid chains and request headers take only a few input bytes, so
+//! the fuzzer reaches the code behind them.
 //!
-//! Held true: no panic; what one kick makes the device say, and what it holds for the guest, is bounded; what it says
-//! to the world makes sense there (a disk request lies on the disk); what the host still does is what the board knows
-//! that it does, across all resets; a board restored from its own state says and does
-//! the same. The bench is that of the machine's own tests.
+//! Invariants: no panic; the output of one notification and the data that the device buffers are bounded;
+//! disk requests lie within the disk; the board and the host agree on the pending requests across resets; a
+//! restored board has the same state.
 
 use crate::driver::*;
 use crate::{Choices, bounds};
@@ -15,12 +15,12 @@ use pollux_riscv::board::{Board, VIRTIO_BASE};
 use pollux_riscv::{DeviceConfig, RAM_BASE};
 use pollux_types::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Input, Output, VirtTime};
 
-/// Bytes of the disk that is fuzzed.
+/// The size of the disk.
 pub const DISK_BYTES: u64 = 1 << 20;
-/// Decisions of one story: longer ones are slow, and show nothing more.
-const DEEDS_MAX: usize = 200;
-/// Where buffers of good chains lie.
-const GOOD: u64 = RAM_BASE + 0x20_0000;
+/// The most actions per input. Longer inputs are slow and find nothing more.
+const MAX_ACTIONS: usize = 200;
+/// The address of the buffers of valid chains.
+const BUFFER_BASE: u64 = RAM_BASE + 0x20_0000;
 
 struct Guest<'a> {
     choices: Choices<'a>,
@@ -30,8 +30,8 @@ struct Guest<'a> {
     host: bounds::Host,
 }
 
-/// Plays the story that `bytes` tell to a board with `device` in its first slot, which has so many queues.
-pub fn play(bytes: &[u8], device: DeviceConfig, queues: u32) {
+/// Runs the actions in `bytes` against a board with `device`, which has `queues` virtqueues, in slot 0.
+pub fn run(bytes: &[u8], device: DeviceConfig, queues: u32) {
     let mut guest = Guest {
         choices: Choices(bytes),
         bench: Bench::new(vec![device]),
@@ -40,39 +40,39 @@ pub fn play(bytes: &[u8], device: DeviceConfig, queues: u32) {
         host: bounds::Host::default(),
     };
     guest.restart();
-    for _ in 0..DEEDS_MAX {
+    for _ in 0..MAX_ACTIONS {
         if guest.choices.is_empty() {
             break;
         }
-        guest.act();
-        guest.listen();
+        guest.step();
+        guest.check_outputs();
     }
     guest.check_restored();
 }
 
 impl Guest<'_> {
-    fn act(&mut self) {
+    fn step(&mut self) {
         match self.choices.below(16) {
-            0 => self.good_chain(),
-            1 => self.good_request(),
-            2 => self.answer(),
+            0 => self.valid_chain(),
+            1 => self.block_request(),
+            2 => self.complete_request(),
             3 => self.packet(),
-            4 => self.typed(),
+            4 => self.console_input(),
             5 => self.entropy(),
             6 => self.descriptor(),
             7 => self.offer(),
             8 => self.kick(),
             9 => self.write_register(),
             10 => self.read_register(),
-            11 => self.scribble(),
+            11 => self.write_memory(),
             12 => self.bench.save_and_restore(),
             13 => self.restart(),
             14 => self.disk_done(),
-            _ => self.look(),
+            _ => self.poll_board(),
         }
     }
 
-    /// Reset and honest negotiation; rings of a size of the guest's choice.
+    /// Resets the device and negotiates correctly, with a ring size from the input.
     fn restart(&mut self) {
         let size = 1 << self.choices.below(9);
         self.rings = self.bench.start(0, self.queues, size);
@@ -82,10 +82,10 @@ impl Guest<'_> {
         self.choices.below(u64::from(self.queues)) as usize
     }
 
-    /// An address: near a ring, near a buffer, at an edge of RAM, or anything.
+    /// Returns an address near a buffer, near a ring, at an edge of RAM, or anywhere.
     fn addr(&mut self) -> u64 {
         match self.choices.below(8) {
-            0..3 => GOOD + self.choices.below(0x1_0000),
+            0..3 => BUFFER_BASE + self.choices.below(0x1_0000),
             3 | 4 => RAM_BASE + self.choices.below(0x1_0000),
             5 => RAM_END.wrapping_sub(self.choices.below(0x100)),
             6 => RAM_BASE.wrapping_sub(self.choices.below(0x100)),
@@ -102,21 +102,21 @@ impl Guest<'_> {
         }
     }
 
-    /// Buffers that are in order and in RAM, whatever is in them; then a kick.
-    fn good_chain(&mut self) {
+    /// Offers a valid descriptor chain with arbitrary contents, and notifies the device.
+    fn valid_chain(&mut self) {
         let ring = self.ring();
         let count = 1 + self.choices.below(4).min(u64::from(self.rings[ring].size) - 1);
         let readable = self.choices.below(count + 1);
         let buf = |i: u64, choices: &mut Choices<'_>| {
             let len = u32::from(choices.u16()) % 5000;
-            Buf { addr: GOOD + 0x1_0000 * i, len, writable: i >= readable }
+            Buf { addr: BUFFER_BASE + 0x1_0000 * i, len, writable: i >= readable }
         };
         let bufs: Vec<Buf> = (0..count).map(|i| buf(i, &mut self.choices)).collect();
         self.rings[ring].offer_and_kick(&mut self.bench, &bufs);
     }
 
-    /// A disk request with a header: kinds that there are and others, sectors on the disk and others.
-    fn good_request(&mut self) {
+    /// Offers a block request, whose type and sector may be invalid.
+    fn block_request(&mut self) {
         let kind = self.choices.u8();
         let kind = if kind < 0x40 { [0u32, 1, 4, 8, 11, 13][usize::from(kind) % 6] } else { u32::from(kind) };
         let sector = match self.choices.below(8) {
@@ -124,19 +124,19 @@ impl Guest<'_> {
             _ => self.choices.below(2100),
         };
         let header = [&kind.to_le_bytes()[..], &[0; 4], &sector.to_le_bytes()].concat();
-        let at = GOOD + 0x8_0000 + 16 * self.choices.below(16);
+        let at = BUFFER_BASE + 0x8_0000 + 16 * self.choices.below(16);
         self.write(at, &header);
         let head = Buf { addr: at, len: 16, writable: false };
-        let (addr, len) = (GOOD + self.choices.below(0x1_0000), self.len());
+        let (addr, len) = (BUFFER_BASE + self.choices.below(0x1_0000), self.len());
         let mut data = Buf { addr, len, writable: kind != 1 };
         if matches!(kind, 11 | 13) {
-            // A range to make zeros of.
+            // The range of a discard or write-zeroes request.
             let (sectors, flags) = (u64::from(self.choices.u16()), u64::from(self.choices.u8() % 3));
             let range = [self.choices.below(2100), sectors | flags << 32].map(u64::to_le_bytes).concat();
-            data = Buf { addr: GOOD + 0xa_0000, len: 16, writable: false };
+            data = Buf { addr: BUFFER_BASE + 0xa_0000, len: 16, writable: false };
             self.write(data.addr, &range);
         }
-        let status = Buf { addr: GOOD + 0x9_0000, len: 1 + self.choices.below(2) as u32, writable: true };
+        let status = Buf { addr: BUFFER_BASE + 0x9_0000, len: 1 + self.choices.below(2) as u32, writable: true };
         let ring = self.ring();
         if self.rings[ring].size >= 4 {
             let bufs = if len == 0 { vec![head, status] } else { vec![head, data, status] };
@@ -151,10 +151,9 @@ impl Guest<'_> {
         let flags = u16::from(self.choices.u8() & 15);
         let buf = Buf { addr: self.addr(), len: self.len(), writable: false };
         let next = if self.choices.one_in(8) { self.choices.u16() } else { self.choices.below(size) as u16 };
-        // An indirect table is as easily written as a direct one: it lies where good buffers do.
-        let at = if self.choices.one_in(3) { GOOD } else { self.rings[ring].desc } + 16 * u64::from(index);
-        let fields =
-            [&buf.addr.to_le_bytes()[..], &buf.len.to_le_bytes(), &flags.to_le_bytes(), &next.to_le_bytes()];
+        // Sometimes write the descriptor to the buffer area, where it can serve as an indirect table.
+        let at = if self.choices.one_in(3) { BUFFER_BASE } else { self.rings[ring].desc } + 16 * u64::from(index);
+        let fields = [&buf.addr.to_le_bytes()[..], &buf.len.to_le_bytes(), &flags.to_le_bytes(), &next.to_le_bytes()];
         self.write(at, &fields.concat());
     }
 
@@ -173,13 +172,13 @@ impl Guest<'_> {
         self.rings[ring].kick(&mut self.bench);
     }
 
-    /// Outside RAM nothing is written, as a hart's store would fault.
+    /// A write outside RAM is dropped, as a hart's store would fault.
     fn write(&mut self, addr: u64, bytes: &[u8]) {
         let _ = self.bench.ram.write(GuestAddr(addr), bytes);
     }
 
-    fn scribble(&mut self) {
-        let (addr, bytes) = (self.addr(), self.choices.piece());
+    fn write_memory(&mut self) {
+        let (addr, bytes) = (self.addr(), self.choices.bytes());
         self.write(addr, bytes);
     }
 
@@ -206,14 +205,10 @@ impl Guest<'_> {
         self.bench.load(addr, bytes);
     }
 
-    fn look(&mut self) {
+    fn poll_board(&mut self) {
         self.bench.now = VirtTime(self.bench.now.0.saturating_add(u64::from(self.choices.u32())));
         let board = &self.bench.board;
-        let _ = (
-            board.packet_room(&self.bench.ram, 0),
-            board.console_room(ConsoleId::Virtio(0)),
-            board.interrupts(0),
-        );
+        let _ = (board.packet_room(&self.bench.ram, 0), board.console_room(ConsoleId::Virtio(0)), board.interrupts(0));
         let rate = ClockRate(self.choices.u64());
         self.bench.apply(&Input::Clock { time: self.bench.now, rate });
     }
@@ -224,48 +219,48 @@ impl Guest<'_> {
         self.bench.apply(&Input::Packet { slot: 0, frame });
     }
 
-    fn typed(&mut self) {
+    fn console_input(&mut self) {
         let bytes = vec![b'x'; usize::from(self.choices.u16()) % 5000];
         self.bench.apply(&Input::Console { console: ConsoleId::Virtio(0), bytes });
     }
 
     fn entropy(&mut self) {
-        let (request, bytes) = (u64::from(self.choices.u8()), self.choices.piece().to_vec());
-        self.guess(&Input::Entropy { slot: 0, request, bytes });
+        let (request, bytes) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
+        self.unsolicited_input(&Input::Entropy { slot: 0, request, bytes });
     }
 
-    /// An answer to what may never have been asked.
+    /// Completes a request that may not exist.
     fn disk_done(&mut self) {
-        let (request, data) = (u64::from(self.choices.u8()), self.choices.piece().to_vec());
+        let (request, data) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
         let status = if self.choices.one_in(3) { DiskStatus::IoError } else { DiskStatus::Ok };
-        self.guess(&Input::DiskDone { slot: 0, request, status, data });
+        self.unsolicited_input(&Input::DiskDone { slot: 0, request, status, data });
     }
 
-    fn guess(&mut self, input: &Input) {
-        self.host.settle(input);
+    fn unsolicited_input(&mut self, input: &Input) {
+        self.host.complete(input);
         self.bench.apply(input);
     }
 
-    /// One of the answers that are owed, or were; the right one or nearly, however late.
-    fn answer(&mut self) {
+    /// Completes a pending or an earlier request, possibly with the wrong length.
+    fn complete_request(&mut self) {
         let nth = usize::from(self.choices.u8());
-        let how = self.choices.u8();
-        let status = if how & 6 == 6 { DiskStatus::IoError } else { DiskStatus::Ok };
-        let len = |asked: u32| if how & 0xc0 == 0xc0 { asked / 2 + 1 } else { asked };
-        if let Some(input) = self.host.answer(nth, how & 1 != 0, status, how, len) {
+        let selector = self.choices.u8();
+        let status = if selector & 6 == 6 { DiskStatus::IoError } else { DiskStatus::Ok };
+        let len = |requested: u32| if selector & 0xc0 == 0xc0 { requested / 2 + 1 } else { requested };
+        if let Some(input) = self.host.answer(nth, selector & 1 != 0, status, selector, len) {
             self.bench.apply(&input);
         }
     }
 
-    /// What the device has said makes sense and is within bounds.
-    fn listen(&mut self) {
+    /// Checks that the device's outputs are valid and bounded.
+    fn check_outputs(&mut self) {
         for output in bounds::listen(&mut self.bench, DISK_BYTES) {
             match &output {
                 Output::Packet { slot: 0, .. }
                 | Output::Disk(DiskRequest { slot: 0, .. })
                 | Output::EntropyWanted { slot: 0, .. }
                 | Output::Console { console: ConsoleId::Virtio(0), .. } => {}
-                other => panic!("not this device's to say: {other:?}"),
+                other => panic!("unexpected output from this device: {other:?}"),
             }
             self.host.hear(&output);
         }
@@ -275,6 +270,6 @@ impl Guest<'_> {
     fn check_restored(&mut self) {
         let before = self.bench.board.save();
         self.bench.save_and_restore();
-        assert!(before == Board::save(&self.bench.board), "a restored board is another's");
+        assert!(before == Board::save(&self.bench.board), "the restored board differs");
     }
 }

@@ -1,4 +1,5 @@
-//! Ethernet frames that a fuzzer decides on: a form, then fields, then damage, then (mostly) right lengths and checksums.
+//! Builds Ethernet frames from fuzzer input: a protocol, its fields, optional corruption, and usually valid
+//! lengths and checksums.
 //!
 //! Sources: RFC 826 (ARP), 791 (IPv4), 768 (UDP), 9293 (TCP), 792 (ICMP), 2131 (DHCP).
 
@@ -7,19 +8,20 @@ use std::net::Ipv4Addr;
 
 type Mac = [u8; 6];
 
-/// Who is there.
+/// The addresses on the test network.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    /// The gateway.
+pub struct Topology {
+    /// The gateway's MAC and IP address.
     pub gateway: (Mac, Ipv4Addr),
-    /// Ports at the gateway's address that lead to sockets of ours, over TCP and UDP.
-    pub outside: [u16; 2],
+    /// The TCP and the UDP port at the gateway's address that lead to the target's own sockets.
+    pub host_ports: [u16; 2],
     /// The port that clients are forwarded to.
     pub guest_port: u16,
 }
 
-/// A TCP segment of the gateway's: its port, the guest's, the sequence number behind it, its acknowledgement.
-pub type Seen = (u16, u16, u32, u32);
+/// The gateway's last segment on a connection: its port, the guest's port, its next sequence number and its
+/// acknowledgement number.
+pub type TcpState = (u16, u16, u32, u32);
 
 fn be16(bytes: &[u8], at: usize) -> u16 {
     bytes.get(at..at + 2).map_or(0, |b| u16::from_be_bytes([b[0], b[1]]))
@@ -29,25 +31,24 @@ fn be32(bytes: &[u8], at: usize) -> u32 {
     u32::from(be16(bytes, at)) << 16 | u32::from(be16(bytes, at + 2))
 }
 
-/// Remembers the last segment on each pair of ports.
-pub fn watch(frame: &[u8], seen: &mut Vec<Seen>) {
+/// Records the gateway's last segment on each connection.
+pub fn track_tcp(frame: &[u8], connections: &mut Vec<TcpState>) {
     if be16(frame, 12) != 0x800 || frame.get(23) != Some(&6) || frame.len() < 54 {
         return;
     }
     let flags = frame[47];
     let payload = usize::from(be16(frame, 16)).saturating_sub(20 + usize::from(frame[46] >> 4) * 4);
-    let next =
-        be32(frame, 38).wrapping_add(payload as u32 + u32::from(flags & 1) + u32::from(flags >> 1 & 1));
+    let next = be32(frame, 38).wrapping_add(payload as u32 + u32::from(flags & 1) + u32::from(flags >> 1 & 1));
     let ports = (be16(frame, 34), be16(frame, 36));
-    seen.retain(|other| (other.0, other.1) != ports);
-    seen.push((ports.0, ports.1, next, be32(frame, 42)));
-    if seen.len() > 8 {
-        seen.remove(0);
+    connections.retain(|other| (other.0, other.1) != ports);
+    connections.push((ports.0, ports.1, next, be32(frame, 42)));
+    if connections.len() > 8 {
+        connections.remove(0);
     }
 }
 
-/// Whether a frame leads to nobody but the guests, the gateway, and sockets of ours. Stricter than the gateway.
-pub fn stays_inside(frame: &[u8], plan: &Plan) -> bool {
+/// Returns whether a frame can reach only the guests, the gateway and the target's own sockets.
+pub fn stays_inside(frame: &[u8], topology: &Topology) -> bool {
     if be16(frame, 12) != 0x800 {
         return true;
     }
@@ -57,66 +58,66 @@ pub fn stays_inside(frame: &[u8], plan: &Plan) -> bool {
         return true;
     }
     let segment = 14 + 4 * usize::from(frame[14] & 15);
-    // Only a SYN alone makes the gateway call anybody.
+    // Only a plain SYN makes the gateway open a connection.
     if protocol == 6 && frame.get(segment + 13).is_none_or(|flags| flags & 0x17 != 2) {
         return true;
     }
     let port = be16(frame, segment + 2);
-    to[..3] == [10, 0, 2] && (port == 67 || port == 53 || port == plan.outside[usize::from(protocol == 17)])
+    to[..3] == [10, 0, 2] && (port == 67 || port == 53 || port == topology.host_ports[usize::from(protocol == 17)])
 }
 
-/// A frame of guest `who`.
-pub fn frame(choices: &mut Choices<'_>, who: u8, plan: &Plan, seen: &[Seen]) -> Vec<u8> {
-    let form = choices.u8();
-    let own: Mac = [0x52, 0x54, 0, 0, 0, if form & 0x80 == 0 { who + 1 } else { 1 }];
-    let address = Ipv4Addr::new(10, 0, 2, if form & 0x40 == 0 { 15 } else { choices.u8() });
+/// Builds a frame from the guest `guest_index`.
+pub fn frame(choices: &mut Choices<'_>, guest_index: u8, topology: &Topology, connections: &[TcpState]) -> Vec<u8> {
+    let frame_kind = choices.u8();
+    let own: Mac = [0x52, 0x54, 0, 0, 0, if frame_kind & 0x80 == 0 { guest_index + 1 } else { 1 }];
+    let address = Ipv4Addr::new(10, 0, 2, if frame_kind & 0x40 == 0 { 15 } else { choices.u8() });
     let from = (own, address);
-    let mut frame = match form & 7 {
-        0 | 1 => tcp(choices, from, plan, seen),
-        2 => udp(choices, from, plan),
-        3 => dhcp(choices, from, plan),
-        4 => arp(choices, from, plan),
-        5 => icmp(choices, from, plan),
-        6 => udp(choices, from, plan),
-        _ => return [&header(choices, from.0, plan, choices_type(form)), choices.piece()].concat(),
+    let mut frame = match frame_kind & 7 {
+        0 | 1 => tcp(choices, from, topology, connections),
+        2 => udp(choices, from, topology),
+        3 => dhcp(choices, from, topology),
+        4 => arp(choices, from, topology),
+        5 => icmp(choices, from, topology),
+        6 => udp(choices, from, topology),
+        _ => return [&header(choices, from.0, topology, ether_type(frame_kind)), choices.bytes()].concat(),
     };
-    if form & 0x38 == 0x38 {
+    if frame_kind & 0x38 == 0x38 {
         return damaged(choices, frame);
     }
-    if form & 8 != 0 {
+    if frame_kind & 8 != 0 {
         frame = damaged(choices, frame);
-        seal(&mut frame);
+        repair_checksums(&mut frame);
     }
     frame
 }
 
-fn choices_type(form: u8) -> u16 {
-    [0x800, 0x806, 0x8035, 0x86dd][usize::from(form >> 3 & 3)]
+fn ether_type(frame_kind: u8) -> u16 {
+    [0x800, 0x806, 0x8035, 0x86dd][usize::from(frame_kind >> 3 & 3)]
 }
 
-/// Up to four bytes changed; perhaps cut short, perhaps grown.
+/// Changes up to three bytes, and may truncate or extend the frame.
 fn damaged(choices: &mut Choices<'_>, mut frame: Vec<u8>) -> Vec<u8> {
-    let how = choices.u8();
-    for _ in 0..how & 3 {
+    let selector = choices.u8();
+    for _ in 0..selector & 3 {
         let at = choices.below(frame.len().min(256) as u64) as usize;
         frame[at] = choices.u8();
     }
-    match how >> 5 {
+    match selector >> 5 {
         0 => frame.truncate(usize::from(choices.u16()) % (frame.len() + 1)),
-        1 => frame.resize(frame.len() + usize::from(choices.u16()) % 2000, how),
+        1 => frame.resize(frame.len() + usize::from(choices.u16()) % 2000, selector),
         _ => {}
     }
     frame
 }
 
-fn header(choices: &mut Choices<'_>, own: Mac, plan: &Plan, kind: u16) -> [u8; 14] {
+fn header(choices: &mut Choices<'_>, own: Mac, topology: &Topology, kind: u16) -> [u8; 14] {
     let to = match choices.below(8) {
-        0..5 => plan.gateway.0,
+        0..5 => topology.gateway.0,
         5 => [0xff; 6],
         6 => [0x52, 0x54, 0, 0, 0, choices.u8()],
         _ => [choices.u8(), 0, 0, 0, 0, 9],
     };
-    let own = if choices.one_in(16) { plan.gateway.0 } else { own };
+    let own = if choices.one_in(16) { topology.gateway.0 } else { own };
     let mut header = [0; 14];
     header[..6].copy_from_slice(&to);
     header[6..12].copy_from_slice(&own);
@@ -128,11 +129,11 @@ fn ipv4(
     choices: &mut Choices<'_>,
     from: (Mac, Ipv4Addr),
     to: Ipv4Addr,
-    plan: &Plan,
+    topology: &Topology,
     protocol: u8,
     body: &[u8],
 ) -> Vec<u8> {
-    let mut frame = header(choices, from.0, plan, 0x800).to_vec();
+    let mut frame = header(choices, from.0, topology, 0x800).to_vec();
     let len = (20 + body.len()) as u16;
     frame.extend_from_slice(&[0x45, 0]);
     frame.extend_from_slice(&len.to_be_bytes());
@@ -140,15 +141,16 @@ fn ipv4(
     frame.extend_from_slice(&from.1.octets());
     frame.extend_from_slice(&to.octets());
     frame.extend_from_slice(body);
-    seal(&mut frame);
+    repair_checksums(&mut frame);
     frame
 }
 
-/// A segment of a connection that was seen, or of one to be; near to what it should be in every field.
-fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan, seen: &[Seen]) -> Vec<u8> {
-    let how = choices.u8();
-    let known = seen.get(usize::from(how & 7)).copied().filter(|_| how & 0x40 == 0);
-    let (to_port, own_port, ack, seq) = known.unwrap_or((plan.outside[0], 1000 + u16::from(how & 7), 0, 77));
+/// Builds a segment of a known or a new connection, with nearly correct values in every field.
+fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology, connections: &[TcpState]) -> Vec<u8> {
+    let selector = choices.u8();
+    let known = connections.get(usize::from(selector & 7)).copied().filter(|_| selector & 0x40 == 0);
+    let (to_port, own_port, ack, seq) =
+        known.unwrap_or((topology.host_ports[0], 1000 + u16::from(selector & 7), 0, 77));
     let near = |choices: &mut Choices<'_>| {
         if choices.one_in(4) { u32::from(choices.u16()).wrapping_sub(4000) } else { 0 }
     };
@@ -158,8 +160,8 @@ fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan, seen: &[Se
         (Some(_), 0x60..0x80) => 0x12,
         (_, flags) => flags & 0x3f,
     };
-    let payload = if how & 0x10 == 0 { 0 } else { choices.u16() % 1461 };
-    let options = if how & 0x20 == 0 { &[][..] } else { choices.take(12) };
+    let payload = if selector & 0x10 == 0 { 0 } else { choices.u16() % 1461 };
+    let options = if selector & 0x20 == 0 { &[][..] } else { choices.take(12) };
     let mut body = Vec::new();
     body.extend_from_slice(&own_port.to_be_bytes());
     body.extend_from_slice(&to_port.to_be_bytes());
@@ -167,12 +169,12 @@ fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan, seen: &[Se
     body.extend_from_slice(&ack.wrapping_add(near(choices)).to_be_bytes());
     let words = 5 + options.len().div_ceil(4);
     body.extend_from_slice(&[(words << 4) as u8, flags]);
-    body.extend_from_slice(&if how & 0x80 == 0 { 8192 } else { choices.u16() }.to_be_bytes());
+    body.extend_from_slice(&if selector & 0x80 == 0 { 8192 } else { choices.u16() }.to_be_bytes());
     body.extend_from_slice(&[0; 4]);
     body.extend_from_slice(options);
     body.resize(4 * words, 0);
-    body.resize(4 * words + usize::from(payload), how);
-    ipv4(choices, from, plan.gateway.1, plan, 6, &body)
+    body.resize(4 * words + usize::from(payload), selector);
+    ipv4(choices, from, topology.gateway.1, topology, 6, &body)
 }
 
 fn udp_body(ports: (u16, u16), payload: &[u8]) -> Vec<u8> {
@@ -185,62 +187,60 @@ fn udp_body(ports: (u16, u16), payload: &[u8]) -> Vec<u8> {
     body
 }
 
-fn udp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan) -> Vec<u8> {
-    let how = choices.u8();
-    let (to, port) = match how & 3 {
-        0 | 1 => (plan.gateway.1, plan.outside[1]),
+fn udp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology) -> Vec<u8> {
+    let selector = choices.u8();
+    let (to, port) = match selector & 3 {
+        0 | 1 => (topology.gateway.1, topology.host_ports[1]),
         2 => (Ipv4Addr::new(10, 0, 2, 3), 53),
         _ => (Ipv4Addr::new(10, 0, 2, choices.u8()), choices.u16()),
     };
-    let payload = vec![how; usize::from(choices.u16()) % 1600];
-    ipv4(choices, from, to, plan, 17, &udp_body((2000 + u16::from(how >> 2 & 15), port), &payload))
+    let payload = vec![selector; usize::from(choices.u16()) % 1600];
+    ipv4(choices, from, to, topology, 17, &udp_body((2000 + u16::from(selector >> 2 & 15), port), &payload))
 }
 
-/// A request whose options are the fuzzer's.
-fn dhcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan) -> Vec<u8> {
-    let how = choices.u8();
+/// Builds a DHCP request with options from the input.
+fn dhcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology) -> Vec<u8> {
+    let selector = choices.u8();
     let mut payload = vec![0; 240];
     payload[..3].copy_from_slice(&[1, 1, 6]);
-    payload[10] = how & 0x80;
-    if how & 0x40 != 0 {
+    payload[10] = selector & 0x80;
+    if selector & 0x40 != 0 {
         payload[12..16].copy_from_slice(&from.1.octets());
     }
-    payload[28..34].copy_from_slice(&[2, 0, 0, 0, how & 7, choices.u8()]);
+    payload[28..34].copy_from_slice(&[2, 0, 0, 0, selector & 7, choices.u8()]);
     payload[236..].copy_from_slice(&[99, 130, 83, 99]);
-    payload.extend_from_slice(&[53, 1, 1 + (how >> 3 & 7)]);
-    if how & 0x20 != 0 {
+    payload.extend_from_slice(&[53, 1, 1 + (selector >> 3 & 7)]);
+    if selector & 0x20 != 0 {
         payload.extend_from_slice(&[50, 4, 10, 0, 2, choices.u8()]);
     }
-    payload.extend_from_slice(choices.piece());
+    payload.extend_from_slice(choices.bytes());
     payload.push(255);
-    let to = if how & 1 == 0 { Ipv4Addr::BROADCAST } else { plan.gateway.1 };
-    let source = if how & 2 == 0 { Ipv4Addr::UNSPECIFIED } else { from.1 };
-    ipv4(choices, (from.0, source), to, plan, 17, &udp_body((68, 67), &payload))
+    let to = if selector & 1 == 0 { Ipv4Addr::BROADCAST } else { topology.gateway.1 };
+    let source = if selector & 2 == 0 { Ipv4Addr::UNSPECIFIED } else { from.1 };
+    ipv4(choices, (from.0, source), to, topology, 17, &udp_body((68, 67), &payload))
 }
 
-fn arp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan) -> Vec<u8> {
-    let mut frame = header(choices, from.0, plan, 0x806).to_vec();
-    let how = choices.u8();
-    frame.extend_from_slice(&[0, 1, 8, 0, 6, 4, 0, 1 + (how & 1)]);
+fn arp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology) -> Vec<u8> {
+    let mut frame = header(choices, from.0, topology, 0x806).to_vec();
+    let selector = choices.u8();
+    frame.extend_from_slice(&[0, 1, 8, 0, 6, 4, 0, 1 + (selector & 1)]);
     frame.extend_from_slice(&from.0);
     frame.extend_from_slice(&from.1.octets());
     frame.extend_from_slice(&[0; 6]);
-    let target = if how & 2 == 0 { plan.gateway.1 } else { Ipv4Addr::new(10, 0, 2, choices.u8()) };
+    let target = if selector & 2 == 0 { topology.gateway.1 } else { Ipv4Addr::new(10, 0, 2, choices.u8()) };
     frame.extend_from_slice(&target.octets());
     frame
 }
 
-fn icmp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), plan: &Plan) -> Vec<u8> {
-    let how = choices.u8();
-    let mut body = vec![if how & 1 == 0 { 8 } else { how >> 1 }, 0, 0, 0];
-    body.resize(4 + usize::from(choices.u16()) % 2000, how);
-    ipv4(choices, from, plan.gateway.1, plan, 1, &body)
+fn icmp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology) -> Vec<u8> {
+    let selector = choices.u8();
+    let mut body = vec![if selector & 1 == 0 { 8 } else { selector >> 1 }, 0, 0, 0];
+    body.resize(4 + usize::from(choices.u16()) % 2000, selector);
+    ipv4(choices, from, topology.gateway.1, topology, 1, &body)
 }
 
 fn sum(bytes: &[u8], start: u32) -> u32 {
-    bytes
-        .chunks(2)
-        .fold(start, |sum, pair| sum + (u32::from(pair[0]) << 8) + pair.get(1).map_or(0, |&b| u32::from(b)))
+    bytes.chunks(2).fold(start, |sum, pair| sum + (u32::from(pair[0]) << 8) + pair.get(1).map_or(0, |&b| u32::from(b)))
 }
 
 fn fold(mut sum: u32) -> u16 {
@@ -250,18 +250,18 @@ fn fold(mut sum: u32) -> u16 {
     !(sum as u16)
 }
 
-/// Right checksums for an IPv4 packet and what is in it; its total length becomes what is there.
-pub fn seal(frame: &mut [u8]) {
+/// Sets the total length and all checksums of an IPv4 packet to match its contents.
+pub fn repair_checksums(frame: &mut [u8]) {
     if frame.len() < 34 || be16(frame, 12) != 0x800 {
         return;
     }
-    let head = (4 * usize::from(frame[14] & 15)).clamp(20, frame.len() - 14);
+    let header_len = (4 * usize::from(frame[14] & 15)).clamp(20, frame.len() - 14);
     let packet = &mut frame[14..];
     let len = packet.len().min(0xffff);
     let packet = &mut packet[..len];
     packet[2..4].copy_from_slice(&(len as u16).to_be_bytes());
     packet[10..12].fill(0);
-    let crc = fold(sum(&packet[..head], 0));
+    let crc = fold(sum(&packet[..header_len], 0));
     packet[10..12].copy_from_slice(&crc.to_be_bytes());
     let at = match packet[9] {
         6 => 16,
@@ -269,18 +269,18 @@ pub fn seal(frame: &mut [u8]) {
         1 => 2,
         _ => return,
     };
-    let body = len - head;
+    let body = len - header_len;
     if body < at + 2 {
         return;
     }
     let pseudo = if packet[9] == 1 { 0 } else { sum(&packet[12..20], u32::from(packet[9]) + body as u32) };
     if packet[9] == 17 {
-        packet[head + 4..head + 6].copy_from_slice(&(body as u16).to_be_bytes());
+        packet[header_len + 4..header_len + 6].copy_from_slice(&(body as u16).to_be_bytes());
     }
-    packet[head + at..head + at + 2].fill(0);
-    let crc = match fold(sum(&packet[head..], pseudo)) {
+    packet[header_len + at..header_len + at + 2].fill(0);
+    let crc = match fold(sum(&packet[header_len..], pseudo)) {
         0 if packet[9] == 17 => 0xffff,
         crc => crc,
     };
-    packet[head + at..head + at + 2].copy_from_slice(&crc.to_be_bytes());
+    packet[header_len + at..header_len + at + 2].copy_from_slice(&crc.to_be_bytes());
 }

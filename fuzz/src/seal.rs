@@ -1,8 +1,8 @@
-//! Puts right checksums and lengths into bytes that a fuzzer has changed.
+//! Repairs the checksums and lengths in bytes that a fuzzer has mutated.
 //!
-//! Why: a checksum that is wrong ends every decoder at once, and no fuzzer finds a right one. Damage that is
-//! told by a checksum is the codec's own tests' business; what fuzzing is for is a peer that is faulty or
-//! hostile, and that one computes checksums well. The layouts are those of `docs/wire.md`.
+//! A decoder stops at a wrong checksum, and a fuzzer cannot guess a right one. The codec's tests cover
+//! accidental corruption; fuzzing covers a faulty or hostile peer, which computes valid checksums.
+//! `docs/internals/wire.md` describes the layouts.
 
 use pollux_codec::crc32c;
 use pollux_codec::message::kind;
@@ -16,29 +16,29 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// A row of frames: each that has room for a header becomes whole and right, whatever it says.
+/// Repairs a sequence of frames.
 pub fn frames(bytes: &mut [u8]) {
     let mut at = 0;
     while bytes.len() - at >= frame::HEADER_BYTES {
-        let (head, rest) = bytes[at..].split_at_mut(frame::HEADER_BYTES);
-        head[..3].copy_from_slice(&frame::MAGIC);
-        head[3] = frame::VERSION;
-        head[5] &= 1;
-        head[6..8].fill(0);
-        let stored = (u32_at(head, 8) as usize).min(rest.len());
-        put_u32(head, 8, stored as u32);
-        // A frame that comes in one piece is sealed as well; one level of that is all there may be.
-        if head[4] == kind::PIECE && rest[..stored].get(4) == Some(&kind::RECORDS) {
+        let (header, rest) = bytes[at..].split_at_mut(frame::HEADER_BYTES);
+        header[..3].copy_from_slice(&frame::MAGIC);
+        header[3] = frame::VERSION;
+        header[5] &= 1;
+        header[6..8].fill(0);
+        let stored = (u32_at(header, 8) as usize).min(rest.len());
+        put_u32(header, 8, stored as u32);
+        // Also repair a frame that is nested in a fragment. There is only one level of nesting.
+        if header[4] == kind::CHUNK && rest[..stored].get(4) == Some(&kind::RECORDS) {
             frames(&mut rest[..stored]);
         }
-        put_u32(head, 20, crc32c(&rest[..stored]));
-        let crc = crc32c(&head[..24]);
-        put_u32(head, 24, crc);
+        put_u32(header, 20, crc32c(&rest[..stored]));
+        let crc = crc32c(&header[..24]);
+        put_u32(header, 24, crc);
         at += frame::HEADER_BYTES + stored;
     }
 }
 
-/// A log file: its header, a snapshot of any content, then frames.
+/// Repairs a log file: its header, and the frames after the snapshot.
 pub fn log(bytes: &mut [u8]) {
     const FIXED: usize = 40;
     if bytes.len() < FIXED + 4 {
@@ -47,23 +47,23 @@ pub fn log(bytes: &mut [u8]) {
     bytes[..8].copy_from_slice(&logfile::MAGIC);
     bytes[8..10].copy_from_slice(&logfile::FORMAT.to_le_bytes());
     bytes[10..12].fill(0);
-    let room = bytes.len() - FIXED - 4;
-    let name = (u32_at(bytes, 32) as usize).min(room).min(logfile::VM_NAME_BYTES_MAX);
-    let config = (u32_at(bytes, 36) as usize).min(room - name);
+    let available = bytes.len() - FIXED - 4;
+    let name = (u32_at(bytes, 32) as usize).min(available).min(logfile::MAX_VM_NAME_BYTES);
+    let config = (u32_at(bytes, 36) as usize).min(available - name);
     put_u32(bytes, 32, name as u32);
     put_u32(bytes, 36, config as u32);
-    let whole = FIXED + name + config + 4;
-    put_u32(bytes, 12, whole as u32);
-    let crc = crc32c(&bytes[..whole - 4]);
-    put_u32(bytes, whole - 4, crc);
-    let snapshot = u64::from(u32_at(bytes, 24)).min((bytes.len() - whole) as u64);
-    // The bytes above stay: a snapshot may be longer than the file, or than any.
+    let header_len = FIXED + name + config + 4;
+    put_u32(bytes, 12, header_len as u32);
+    let crc = crc32c(&bytes[..header_len - 4]);
+    put_u32(bytes, header_len - 4, crc);
+    let snapshot = u64::from(u32_at(bytes, 24)).min((bytes.len() - header_len) as u64);
+    // The high half of the length is kept, so a snapshot can claim to be longer than the file.
     if bytes[28..32] == [0; 4] {
-        frames(&mut bytes[whole + snapshot as usize..]);
+        frames(&mut bytes[header_len + snapshot as usize..]);
     }
 }
 
-/// A snapshot: its header, and as many sections as the bytes hold.
+/// Repairs a snapshot: its header, and as many sections as fit.
 pub fn snapshot(bytes: &mut [u8]) {
     const HEADER: usize = 28;
     const SECTION: usize = 20;
@@ -72,13 +72,13 @@ pub fn snapshot(bytes: &mut [u8]) {
     }
     let (mut at, mut count) = (HEADER, 0);
     while bytes.len() - at >= SECTION {
-        let (head, rest) = bytes[at..].split_at_mut(SECTION);
-        // Sections are found by their kind: small ones are the board's, the rest the machine's.
-        let len = (u32_at(head, 4) as usize).min(rest.len());
-        head[4..12].copy_from_slice(&(len as u64).to_le_bytes());
-        put_u32(head, 12, crc32c(&rest[..len]));
-        let crc = crc32c(&head[..16]);
-        put_u32(head, 16, crc);
+        let (header, rest) = bytes[at..].split_at_mut(SECTION);
+        // A section is truncated to the remaining input.
+        let len = (u32_at(header, 4) as usize).min(rest.len());
+        header[4..12].copy_from_slice(&(len as u64).to_le_bytes());
+        put_u32(header, 12, crc32c(&rest[..len]));
+        let crc = crc32c(&header[..16]);
+        put_u32(header, 16, crc);
         (at, count) = (at + SECTION + len, count + 1);
     }
     let total = bytes.len() as u64;

@@ -1,7 +1,7 @@
-//! What was compared: how often each instruction was executed to its end, and how often it trapped.
+//! Counts how often each compared instruction completed and how often it trapped.
 //!
-//! An instruction counts if control cannot but have reached it, in a case that both machines ended alike and
-//! at its regular end.
+//! An instruction counts only if control certainly reached it, in a case that ran to its regular end with
+//! equal results on both machines.
 
 use crate::record::{Case, END, MEPC, traps, word};
 use pollux_isa::OPCODES;
@@ -9,7 +9,7 @@ use pollux_isa::compressed::{COMPRESSED, expand};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// How often each instruction was executed on both machines, and how often it trapped there.
+/// Completion and trap counts by mnemonic.
 #[derive(Default)]
 pub(crate) struct Coverage {
     counts: BTreeMap<&'static str, (u64, u64)>,
@@ -40,8 +40,8 @@ impl Coverage {
         }
     }
 
-    /// The names in `expected` that were never executed to the end (or, if they do nothing but trap, never
-    /// trapped).
+    /// Returns the names in `expected` that never completed or, for instructions that always trap, never
+    /// trapped.
     pub(crate) fn missing(&self, expected: impl Iterator<Item = &'static str>) -> Vec<&'static str> {
         let only_trap = ["ecall", "ebreak", "c.ebreak"];
         let covered = |name: &&str| {
@@ -51,7 +51,7 @@ impl Coverage {
         expected.filter(|name| !covered(name)).collect()
     }
 
-    /// The table, four columns of "name executed/trapped".
+    /// Formats the counts in four columns of "name executed/trapped".
     pub(crate) fn table(&self) -> String {
         let mut order: Vec<&str> = OPCODES.iter().map(|info| info.name).collect();
         order.extend(COMPRESSED.iter().map(|info| info.name));

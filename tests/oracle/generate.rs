@@ -1,50 +1,49 @@
-//! Writes the code of a case: random instructions from the tables of `pollux-isa`, made harmless.
+//! Generates the code of a case from random, constrained instructions in the `pollux-isa` tables.
 //!
-//! Harmless means: control goes forward only and lands on instructions; memory is touched only in the case's
-//! scratch area, or so far outside that the access faults. To know where an access goes the writer follows
-//! which registers still hold the value they started with. Everything else is left to chance, reserved
-//! encodings included.
+//! Control flow only goes forward and lands on instruction boundaries. Memory accesses stay in the case's
+//! scratch area or go so far outside that they fault; to ensure this, the writer tracks which registers still
+//! hold their initial values. Everything else is random, including reserved encodings.
 
 use crate::random::Random;
-use crate::record::{CODE_BYTES, Case, Placed, SCRATCH, SCRATCH_BYTES};
+use crate::record::{CODE_BYTES, Case, PlacedInst, SCRATCH, SCRATCH_BYTES};
 use pollux_isa::compressed::{COMPRESSED, CompressedInfo, expand};
 use pollux_isa::{Format, Inst, OPCODES, Opcode, OpcodeInfo, decode, decode_compressed};
 
-/// From here on nothing is mapped on the board.
-const WILD: u64 = 1 << 48;
-/// Bytes that an access at an address may touch.
+/// Nothing is mapped at or above this address.
+const UNMAPPED_BASE: u64 = 1 << 48;
+/// Maximum size of one access.
 const ACCESS_BYTES: u64 = 8;
 
-/// How an instruction's immediate, or a register, is completed once its target's place is known.
+/// A fix-up of an immediate or register, applied once the jump target's address is known.
 #[derive(Clone, Copy)]
 enum Patch {
     /// B-type branch.
     Branch,
     /// `jal`.
     Jump,
-    /// `jalr` off a register with this value.
+    /// `jalr` with a base register that holds this value.
     JumpVia(u64),
     /// `c.beqz`, `c.bnez`.
     CompressedBranch,
     /// `c.j`.
     CompressedJump,
-    /// The register is to hold the target's address.
+    /// The register must hold the target's address.
     Register(usize),
 }
 
-/// What one row of the tables asks for.
+/// An entry of the opcode tables.
 #[derive(Clone, Copy)]
 pub(crate) enum Row {
     Full(&'static OpcodeInfo),
-    Half(&'static CompressedInfo),
+    Compressed(&'static CompressedInfo),
 }
 
 impl Row {
-    /// Its mnemonic.
+    /// Returns the mnemonic.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Row::Full(info) => info.name,
-            Row::Half(info) => info.name,
+            Row::Compressed(info) => info.name,
         }
     }
 }
@@ -53,23 +52,23 @@ impl Row {
 pub(crate) struct Writer<'a> {
     pub(crate) case: Case,
     pub(crate) random: &'a mut Random,
-    /// Values of integer registers as far as they are known.
+    /// Values of the integer registers, where known.
     known: [Option<u64>; 32],
-    /// Initial values, of registers that are patched later.
+    /// Initial register values, which fix-ups may change.
     initial: [u64; 32],
-    /// Registers whose initial value something already relies upon.
-    relied: u32,
+    /// Bitmask of registers whose initial value is already in use.
+    pinned: u32,
     hot: [u32; 6],
     at: usize,
     patches: Vec<(usize, Patch, usize)>,
-    /// Instructions before this one may be jumped over, and will be by the next if it aims there.
+    /// Instructions before this index may be skipped. `skipping_to` is the target of the next instruction.
     uncertain_until: usize,
     skipping_to: usize,
-    /// Whether there has been an `lr`.
+    /// Whether an `lr` has been emitted.
     reserved: bool,
 }
 
-/// Whether the row's instruction belongs to the unprivileged suite.
+/// Returns whether the instruction belongs to the unprivileged suite.
 pub(crate) fn is_unprivileged(info: &OpcodeInfo) -> bool {
     !matches!(info.opcode, Opcode::Wfi | Opcode::Mret | Opcode::Sret)
 }
@@ -83,7 +82,7 @@ impl<'a> Writer<'a> {
             random,
             known,
             initial,
-            relied: 0,
+            pinned: 0,
             hot,
             at: 0,
             patches: Vec::new(),
@@ -116,16 +115,17 @@ impl<'a> Writer<'a> {
         self.initial[r] = self.case.code_base;
     }
 
-    /// Whether an access at `address` is harmless.
-    fn harmless(&self, address: u64) -> bool {
+    /// Returns whether an access at `address` stays in the scratch area or faults.
+    fn is_safe(&self, address: u64) -> bool {
         let scratch = self.case.base + SCRATCH as u64;
         let inside = scratch..=scratch + SCRATCH_BYTES as u64 - ACCESS_BYTES;
-        inside.contains(&address) || (WILD..=u64::MAX - 4096).contains(&address)
+        inside.contains(&address) || (UNMAPPED_BASE..=u64::MAX - 4096).contains(&address)
     }
 
-    /// QEMU lets a misaligned `sc` without a reservation fail quietly, where the specification wants a trap.
-    /// And what an `sc` does that does not match the `lr` before it, the specification leaves open.
-    fn is_judged(&self, info: &OpcodeInfo, address: u64) -> bool {
+    /// Excludes two `sc` cases. QEMU fails a misaligned `sc` without a reservation silently, where the
+    /// specification requires a trap. The specification leaves the result of an `sc` that does not match the
+    /// preceding `lr` open.
+    fn is_comparable(&self, info: &OpcodeInfo, address: u64) -> bool {
         match info.opcode {
             Opcode::ScW => address.is_multiple_of(4) && !self.reserved,
             Opcode::ScD => address.is_multiple_of(8) && !self.reserved,
@@ -133,7 +133,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// The address that `inst` accesses: `None` if none, `Some(None)` if it cannot be known.
+    /// Returns the address that `inst` accesses: `None` without an access, `Some(None)` if it is unknown.
     fn access(&self, inst: &Inst) -> Option<Option<u64>> {
         let base = self.known[usize::from(inst.rs1)];
         let offset = i64::from(inst.imm) as u64;
@@ -149,19 +149,19 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// QEMU's compare-and-swap into x0 writes its zero itself, and what reads that later goes wrong.
-    fn away_from_zero(word: u32, len: usize) -> u32 {
+    /// Redirects an `amocas` whose destination is x0, because QEMU then corrupts its zero register.
+    fn avoid_x0_destination(word: u32, len: usize) -> u32 {
         let swaps = [Opcode::AmocasW, Opcode::AmocasD, Opcode::AmocasQ];
         let inst = if len == 4 { decode(word) } else { None };
         let into_zero = inst.is_some_and(|inst| swaps.contains(&inst.opcode) && inst.rd == 0);
         if into_zero { word | 10 << 7 } else { word }
     }
 
-    /// Puts an instruction down.
-    fn place(&mut self, word: u32, len: usize) {
-        let word = Self::away_from_zero(word, len);
+    /// Appends an instruction and updates the register tracking.
+    fn append(&mut self, word: u32, len: usize) {
+        let word = Self::avoid_x0_destination(word, len);
         let certain = self.case.code.len() >= self.uncertain_until;
-        self.case.code.push(Placed { at: self.at, word, len, certain });
+        self.case.code.push(PlacedInst { at: self.at, word, len, certain });
         self.uncertain_until = self.uncertain_until.max(core::mem::take(&mut self.skipping_to));
         self.at += len;
         let inst = if len == 4 { decode(word) } else { decode_compressed(word as u16) };
@@ -170,13 +170,7 @@ impl<'a> Writer<'a> {
         };
         let writes_none = matches!(
             format,
-            Format::B
-                | Format::Store
-                | Format::FStore
-                | Format::Fence
-                | Format::SFence
-                | Format::Cbo
-                | Format::Bare
+            Format::B | Format::Store | Format::FStore | Format::Fence | Format::SFence | Format::Cbo | Format::Bare
         );
         let writes_float = matches!(
             format,
@@ -191,7 +185,7 @@ impl<'a> Writer<'a> {
         );
         self.reserved |= format == Format::Lr;
         if self.access(&inst).is_some() {
-            self.relied |= 1 << inst.rs1;
+            self.pinned |= 1 << inst.rs1;
         }
         if !writes_none && !writes_float && inst.rd != 0 {
             self.known[usize::from(inst.rd)] = None;
@@ -201,16 +195,17 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Makes the next instruction's target one of the few after it.
-    fn aim(&mut self, patch: Patch) {
+    /// Makes the next instruction jump to one of the four instructions after it.
+    fn set_forward_target(&mut self, patch: Patch) {
         let here = self.case.code.len();
         let target = here + 1 + self.random.below(4);
         self.skipping_to = target;
         self.patches.push((here, patch, target));
     }
 
-    /// Replaces register fields that are free by registers that this case favours.
-    fn favour(&mut self, mut word: u32, info: &OpcodeInfo) -> u32 {
+    /// Biases the register fields toward this case's hot registers, and the rounding mode toward valid
+    /// values.
+    fn bias_fields(&mut self, mut word: u32, info: &OpcodeInfo) -> u32 {
         for shift in [7, 15, 20] {
             if info.mask >> shift & 31 == 0 && self.random.chance(60) {
                 word = word & !(31 << shift) | self.random.pick(&self.hot) << shift;
@@ -226,10 +221,9 @@ impl<'a> Writer<'a> {
         word
     }
 
-    /// A register in `choices` that nothing relies upon and that still holds its initial value.
-    fn fresh(&mut self) -> Option<usize> {
-        let free: Vec<usize> =
-            (1..32).filter(|&r| self.known[r].is_some() && self.relied & 1 << r == 0).collect();
+    /// Returns a random register that still holds its initial value and is not pinned.
+    fn unpinned_register(&mut self) -> Option<usize> {
+        let free: Vec<usize> = (1..32).filter(|&r| self.known[r].is_some() && self.pinned & 1 << r == 0).collect();
         if free.is_empty() { None } else { Some(self.random.pick(&free)) }
     }
 
@@ -237,16 +231,16 @@ impl<'a> Writer<'a> {
     pub(crate) fn emit(&mut self, row: Row) -> bool {
         match row {
             Row::Full(info) => self.emit_full(info),
-            Row::Half(info) => self.emit_half(info),
+            Row::Compressed(info) => self.emit_compressed(info),
         }
     }
 
     fn emit_full(&mut self, info: &'static OpcodeInfo) -> bool {
         let word = info.value | self.random.next() as u32 & !info.mask;
-        let mut word = self.favour(word, info);
+        let mut word = self.bias_fields(word, info);
         match info.format {
-            Format::B => self.aim(Patch::Branch),
-            Format::J => self.aim(Patch::Jump),
+            Format::B => self.set_forward_target(Patch::Branch),
+            Format::J => self.set_forward_target(Patch::Jump),
             Format::Load if info.opcode == Opcode::Jalr => return self.emit_jalr(word),
             Format::Csr | Format::CsrI => {
                 // Floating-point CSRs, and now and then one that does not exist.
@@ -258,11 +252,11 @@ impl<'a> Writer<'a> {
             }
             _ => {}
         }
-        self.place(word, 4);
+        self.append(word, 4);
         true
     }
 
-    /// A load, store, atomic or cache-block operation.
+    /// Emits a load, store, atomic or cache-block operation.
     fn emit_access(&mut self, info: &OpcodeInfo, word: u32) -> bool {
         for _ in 0..64 {
             let base = self.random.below(32);
@@ -275,17 +269,15 @@ impl<'a> Writer<'a> {
             if value >> 32 == scratch >> 32 && self.random.chance(95) {
                 word = match info.format {
                     Format::Load | Format::FLoad => word & 0xf_ffff | imm << 20,
-                    Format::Store | Format::FStore => {
-                        word & !0xfe00_0f80 | (imm & 31) << 7 | (imm >> 5 & 127) << 25
-                    }
+                    Format::Store | Format::FStore => word & !0xfe00_0f80 | (imm & 31) << 7 | (imm >> 5 & 127) << 25,
                     _ => word,
                 };
             } else if self.random.chance(80) {
                 continue;
             }
             let address = decode(word).and_then(|inst| self.access(&inst)).flatten();
-            if address.is_some_and(|address| self.harmless(address) && self.is_judged(info, address)) {
-                self.place(word, 4);
+            if address.is_some_and(|address| self.is_safe(address) && self.is_comparable(info, address)) {
+                self.append(word, 4);
                 return true;
             }
         }
@@ -295,52 +287,50 @@ impl<'a> Writer<'a> {
     fn emit_jalr(&mut self, word: u32) -> bool {
         let code = self.case.code_base;
         let Some(base) = (1..32).find(|&r| self.known[r] == Some(code)) else { return false };
-        self.relied |= 1 << base;
-        self.aim(Patch::JumpVia(code));
-        self.place(word & !(31 << 15) | (base as u32) << 15, 4);
+        self.pinned |= 1 << base;
+        self.set_forward_target(Patch::JumpVia(code));
+        self.append(word & !(31 << 15) | (base as u32) << 15, 4);
         true
     }
 
-    fn emit_half(&mut self, info: &'static CompressedInfo) -> bool {
+    fn emit_compressed(&mut self, info: &'static CompressedInfo) -> bool {
         for _ in 0..400 {
             let half = info.value | self.random.next() as u16 & !info.mask;
-            let Some(inst) =
-                expand(half).filter(|(row, _)| row.name == info.name).and(decode_compressed(half))
-            else {
-                // Reserved, or another row's: rare enough to be welcome as it is.
+            let Some(inst) = expand(half).filter(|(row, _)| row.name == info.name).and(decode_compressed(half)) else {
+                // The encoding is reserved or belongs to another row. Keep a reserved one occasionally.
                 if expand(half).is_none() && self.random.chance(2) {
-                    self.place(half.into(), 2);
+                    self.append(half.into(), 2);
                     return true;
                 }
                 continue;
             };
             match inst.opcode {
-                Opcode::Beq | Opcode::Bne => self.aim(Patch::CompressedBranch),
-                Opcode::Jal => self.aim(Patch::CompressedJump),
+                Opcode::Beq | Opcode::Bne => self.set_forward_target(Patch::CompressedBranch),
+                Opcode::Jal => self.set_forward_target(Patch::CompressedJump),
                 Opcode::Jalr => {
-                    let Some(r) = self.fresh() else { return false };
-                    self.relied |= 1 << r;
+                    let Some(r) = self.unpinned_register() else { return false };
+                    self.pinned |= 1 << r;
                     self.known[r] = None;
-                    self.aim(Patch::Register(r));
-                    self.place(u32::from(half & !(31 << 7)) | (r as u32) << 7, 2);
+                    self.set_forward_target(Patch::Register(r));
+                    self.append(u32::from(half & !(31 << 7)) | (r as u32) << 7, 2);
                     return true;
                 }
                 _ => {
                     if let Some(address) = self.access(&inst)
-                        && !address.is_some_and(|address| self.harmless(address))
+                        && !address.is_some_and(|address| self.is_safe(address))
                     {
                         continue;
                     }
                 }
             }
-            self.place(half.into(), 2);
+            self.append(half.into(), 2);
             return true;
         }
         false
     }
 
-    /// Whatever the bits say, as long as it is reserved or computes.
-    pub(crate) fn emit_noise(&mut self) {
+    /// Emits a random word if it is reserved or a pure computation.
+    pub(crate) fn emit_random_word(&mut self) {
         let word = match self.random.below(3) {
             0 => self.random.next() as u32 | 3,
             _ => {
@@ -348,23 +338,23 @@ impl<'a> Writer<'a> {
                 (info.value | self.random.next() as u32 & !info.mask) ^ 1 << (2 + self.random.below(30))
             }
         };
-        let harmless = match decode(word) {
+        let is_allowed = match decode(word) {
             None => true,
             Some(inst) => {
                 let format = inst.opcode.info().map(|info| info.format);
-                let steers = matches!(
+                let affects_control = matches!(
                     format,
                     Some(Format::B | Format::J | Format::Csr | Format::CsrI | Format::Bare | Format::SFence)
                 );
-                inst.opcode != Opcode::Jalr && !steers && self.access(&inst).is_none()
+                inst.opcode != Opcode::Jalr && !affects_control && self.access(&inst).is_none()
             }
         };
-        if harmless {
-            self.place(word, 4);
+        if is_allowed {
+            self.append(word, 4);
         }
     }
 
-    /// `lr` and `sc` on one address, with a little in between.
+    /// Emits `lr` and `sc` on one address, optionally with an `addi` between them.
     pub(crate) fn emit_reservation(&mut self) {
         if self.case.code.len() < self.uncertain_until {
             return;
@@ -373,31 +363,30 @@ impl<'a> Writer<'a> {
         let (lr, sc) = if double { (Opcode::LrD, Opcode::ScD) } else { (Opcode::LrW, Opcode::ScW) };
         let scratch = self.case.base + SCRATCH as u64;
         let inside = scratch..scratch + SCRATCH_BYTES as u64 - 8;
-        let bases: Vec<usize> = (1..32)
-            .filter(|&r| self.known[r].is_some_and(|v| v.is_multiple_of(8) && inside.contains(&v)))
-            .collect();
+        let bases: Vec<usize> =
+            (1..32).filter(|&r| self.known[r].is_some_and(|v| v.is_multiple_of(8) && inside.contains(&v))).collect();
         let (Some(lr), Some(sc), false) = (lr.info(), sc.info(), bases.is_empty()) else { return };
         let base = self.random.pick(&bases) as u32;
         // Neither rd may be the base, or its value would be lost.
         let mut rd = || (base + 1 + self.random.below(31) as u32) & 31;
         let (lr_rd, sc_rd) = (rd(), rd());
-        self.place(lr.value | lr_rd << 7 | base << 15, 4);
+        self.append(lr.value | lr_rd << 7 | base << 15, 4);
         if self.random.chance(50)
             && let Some(addi) = Opcode::Addi.info()
         {
-            self.place(addi.value | lr_rd << 7 | lr_rd << 15 | 0x123 << 20, 4);
+            self.append(addi.value | lr_rd << 7 | lr_rd << 15 | 0x123 << 20, 4);
         }
         let rs2 = self.random.below(32) as u32;
-        self.place(sc.value | sc_rd << 7 | base << 15 | rs2 << 20, 4);
+        self.append(sc.value | sc_rd << 7 | base << 15 | rs2 << 20, 4);
     }
 
-    /// Overwrites the instruction after next and executes it.
+    /// Emits code that overwrites a later instruction and then executes it.
     pub(crate) fn emit_self_modification(&mut self) {
-        let Some(pointer) = self.fresh() else { return };
-        self.relied |= 1 << pointer;
+        let Some(pointer) = self.unpinned_register() else { return };
+        self.pinned |= 1 << pointer;
         self.known[pointer] = None;
-        let Some(value) = self.fresh() else { return };
-        self.relied |= 1 << value;
+        let Some(value) = self.unpinned_register() else { return };
+        self.pinned |= 1 << value;
         self.known[value] = None;
         let (Some(sw), Some(fence), Some(addi), Some(xori)) =
             (Opcode::Sw.info(), Opcode::FenceI.info(), Opcode::Addi.info(), Opcode::Xori.info())
@@ -409,22 +398,22 @@ impl<'a> Writer<'a> {
         self.initial[value] = (xori.value | fields).into();
         let here = self.case.code.len();
         self.patches.push((here, Patch::Register(pointer), here + 2));
-        self.place(sw.value | (pointer as u32) << 15 | (value as u32) << 20, 4);
-        self.place(fence.value, 4);
-        self.place(addi.value | fields, 4);
+        self.append(sw.value | (pointer as u32) << 15 | (value as u32) << 20, 4);
+        self.append(fence.value, 4);
+        self.append(addi.value | fields, 4);
     }
 
-    /// Room for another instruction or template, the end included.
+    /// Returns whether another instruction or template fits, including the final `ebreak`.
     pub(crate) fn has_room(&self) -> bool {
         self.at + 24 <= CODE_BYTES
     }
 
-    /// Ends the code, completes what was left open, and returns the case with the place where it ends.
+    /// Terminates the code, applies the fix-ups, and returns the case and its end address.
     pub(crate) fn finish(mut self) -> (Case, u64) {
         let end = self.case.code_base + self.at as u64;
         let last = self.case.code.len();
         if let Some(ebreak) = Opcode::Ebreak.info() {
-            self.case.code.push(Placed { at: self.at, word: ebreak.value, len: 4, certain: true });
+            self.case.code.push(PlacedInst { at: self.at, word: ebreak.value, len: 4, certain: true });
         }
         for (from, patch, to) in core::mem::take(&mut self.patches) {
             let target = self.case.code[to.min(last)].at;
@@ -436,7 +425,7 @@ impl<'a> Writer<'a> {
                 Patch::Jump => *word = *word & 0xfff | jump_bits(distance),
                 Patch::JumpVia(base) => {
                     let imm = (code_base + target as u64 - base) as u32;
-                    // Bit 0 is cleared by the jump: set it as often as not.
+                    // The jump clears bit 0, so set it randomly.
                     *word = *word & 0xf_ffff | (imm | self.random.next() as u32 & 1) << 20;
                 }
                 Patch::CompressedBranch => {
@@ -465,8 +454,8 @@ fn jump_bits(distance: u32) -> u32 {
     (distance & 0x7fe) << 20 | (distance >> 11 & 1) << 20 | distance & 0xf_f000
 }
 
-/// Every row of both tables that suits `wanted`.
+/// Returns the full-size rows that satisfy `wanted`, and all compressed rows.
 pub(crate) fn rows(wanted: impl Fn(&OpcodeInfo) -> bool) -> Vec<Row> {
     let full = OPCODES.iter().filter(|info| wanted(info)).map(Row::Full);
-    full.chain(COMPRESSED.iter().map(Row::Half)).collect()
+    full.chain(COMPRESSED.iter().map(Row::Compressed)).collect()
 }

@@ -1,6 +1,6 @@
-//! The judge: QEMU's `virt` board with a CPU that has what Pollux has and nothing more.
+//! The reference: QEMU's `virt` board with exactly the CPU extensions that Pollux implements.
 //!
-//! RAM is a file shared with QEMU, so the results need not squeeze through a UART.
+//! RAM is a shared file, so the results can be read directly.
 
 use crate::record::{RAM_BYTES, RECORDS};
 use std::process::{Command, Stdio};
@@ -9,18 +9,18 @@ use std::{fs, thread};
 
 pub(crate) const QEMU: &str = "qemu-system-riscv64";
 
-/// From nothing (`rv64i`) up to what Pollux implements. `svadu` without `svade`: `menvcfg.ADUE` then decides about accessed
-/// and dirty bits.
+/// The `rv64i` base plus Pollux's extensions. With `svadu` and without `svade`, `menvcfg.ADUE` controls the
+/// accessed and dirty bits.
 const CPU: &str = "rv64i,m=on,a=on,f=on,d=on,c=on,s=on,u=on,zicsr=on,zifencei=on,zicntr=on,zihintpause=on,\
                    b=on,zba=on,zbb=on,zbs=on,zicbom=on,zicboz=on,sstc=on,sv39=on,sv48=on,svade=off,svadu=on,\
                    zicond=on,zimop=on,zca=on,zcb=on,zcmop=on,zawrs=on,zacas=on,zfa=on,zfhmin=on,zbc=on,\
                    zbkb=on,svinval=on,svnapot=on,svpbmt=on,\
                    pmp=on,mmu=on,pmu-mask=0";
 
-/// Longest that QEMU may take over one batch.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// Timeout for one batch.
+const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Boots `image` and returns the memory it leaves, up to `used` bytes.
+/// Boots `image` and returns the final contents of the memory that it occupies.
 pub(crate) fn run(image: &[u8]) -> Vec<u8> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (firmware, ram) = (directory.path().join("image.bin"), directory.path().join("ram"));
@@ -40,10 +40,10 @@ pub(crate) fn run(image: &[u8]) -> Vec<u8> {
             assert!(status.success(), "QEMU failed: {status}");
             break;
         }
-        if started.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             qemu.kill().expect("QEMU can be stopped");
             qemu.wait().expect("QEMU can be waited for");
-            eprintln!("QEMU did not finish within {PATIENCE:?}");
+            eprintln!("QEMU did not finish within {TIMEOUT:?}");
             break;
         }
         thread::sleep(Duration::from_millis(10));

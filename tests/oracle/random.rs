@@ -1,51 +1,45 @@
-//! Random numbers that are the same for ever: a failure is named by its seed and case number.
+//! Reproducible random values: a seed and a case number identify a failure.
 
-#[path = "../chance.rs"]
-mod chance;
+#[path = "../prng.rs"]
+mod prng;
 
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// The stream of case `index` under `seed`.
-    pub(crate) fn of_case(seed: u64, index: usize) -> Self {
+    /// Creates the stream for case `index` of `seed`.
+    pub(crate) fn for_case(seed: u64, index: usize) -> Self {
         let mut random = Self(seed ^ (index as u64).wrapping_mul(0xd134_2543_de82_ef95));
         random.next();
         random
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        chance::splitmix(&mut self.0)
+        prng::splitmix(&mut self.0)
     }
 
-    /// A number in `0..n`.
+    /// Returns a number in `0..n`.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         (self.next() % n as u64) as usize
     }
 
-    /// True `percent` times in a hundred.
+    /// Returns true with probability `percent` / 100.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.next() % 100 < percent
     }
 
-    /// One of `choices`.
+    /// Returns a random element of `choices`.
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
-    /// An integer with a taste for the edges.
+    /// Returns an integer biased toward edge cases.
     pub(crate) fn integer(&mut self) -> u64 {
         let shift = self.below(64);
         match self.below(12) {
             0 => 0,
             1 => u64::MAX,
             2 => self.pick(&[1, 2, 63, 64, 31, 32, 0x8000_0000, 0x7fff_ffff, 0xffff_ffff]),
-            3 => self.pick(&[
-                i32::MIN as u64,
-                i64::MIN as u64,
-                i64::MAX as u64,
-                i16::MIN as u64,
-                i8::MIN as u64,
-            ]),
+            3 => self.pick(&[i32::MIN as u64, i64::MIN as u64, i64::MAX as u64, i16::MIN as u64, i8::MIN as u64]),
             4 => (1u64 << shift).wrapping_sub(1),
             5 => 1 << shift,
             6 => (1u64 << shift).wrapping_neg(),
@@ -56,8 +50,8 @@ impl Random {
         }
     }
 
-    /// A pattern for a floating-point register: doubles and boxed singles, special and random, and singles
-    /// that are not boxed properly.
+    /// Returns a floating-point register value: a special or random double, or a narrower value that is
+    /// usually NaN-boxed.
     pub(crate) fn float(&mut self) -> u64 {
         if self.chance(45) {
             return self.float_of(52, 11);
@@ -77,7 +71,7 @@ impl Random {
             2 => 1 + self.next() % 3,
             3 => special - 1 - self.next() % 3,
             4 | 5 => self.next() % special,
-            // Around the sizes of the integers, for conversions.
+            // Near the integer limits, to test conversions.
             6 | 7 => special / 2 + 28 + self.next() % 40,
             _ => special / 2 - 4 + self.next() % 8,
         }

@@ -1,5 +1,5 @@
-//! A case as the harness sees it: a record in memory, at once input and output. `guests/oracle/harness.S` has
-//! the same offsets; a mistake here shows as every case failing.
+//! Memory layout of a case record, which is both the input and the output of the harness. The offsets must
+//! match `guests/oracle/harness.S`; otherwise every case fails.
 
 use pollux_isa::{Inst, decode, decode_compressed};
 
@@ -7,9 +7,9 @@ use pollux_isa::{Inst, decode, decode_compressed};
 const HARNESS: &[u8] = include_bytes!("../../guests/oracle/harness.elf");
 /// Start of RAM, where the image is loaded and entered.
 pub(crate) const RAM_BASE: u64 = 0x8000_0000;
-/// RAM that both machines have.
+/// RAM size of both machines.
 pub(crate) const RAM_BYTES: usize = 128 << 20;
-/// Where the records begin, from the start of RAM.
+/// Offset of the first record in RAM.
 pub(crate) const RECORDS: usize = 0x1_0000;
 /// The supervisor's trap handler in the harness, an `ecall` and an `sret`.
 pub(crate) const STUB: u64 = RAM_BASE + 0x100;
@@ -23,14 +23,14 @@ const HEADER_DONE: usize = 0x20;
 pub(crate) const F: usize = 0x100;
 /// `fcsr`.
 pub(crate) const FCSR: usize = 0x200;
-/// Where the case starts.
+/// Entry address of the case.
 pub(crate) const ENTRY: usize = 0x208;
-/// Where it ends.
+/// End address of the case.
 pub(crate) const END: usize = 0x210;
 /// Length of every instruction, or 0.
 pub(crate) const SKIP: usize = 0x218;
-/// Traps after which it ends.
-pub(crate) const TRAPS_MAX: usize = 0x220;
+/// Number of traps after which the case ends.
+pub(crate) const TRAP_LIMIT: usize = 0x220;
 /// Traps so far.
 pub(crate) const TRAPS: usize = 0x228;
 /// CSRs, as in [`CSRS`].
@@ -39,17 +39,16 @@ pub(crate) const CSR: usize = 0x250;
 pub(crate) const LOG: usize = 0x310;
 /// Words per trap in the log.
 pub(crate) const LOG_WORDS: usize = 5;
-/// Room in the log.
+/// Capacity of the trap log.
 pub(crate) const LOG_TRAPS: usize = 8;
-/// Code.
 pub(crate) const CODE: usize = 0x480;
-/// Room for it.
+/// Size of the code area.
 pub(crate) const CODE_BYTES: usize = 0x180;
-/// Memory to play with.
+/// Scratch memory for loads and stores.
 pub(crate) const SCRATCH: usize = 0x600;
-/// Its size.
+/// Size of the scratch memory.
 pub(crate) const SCRATCH_BYTES: usize = 0x200;
-/// The record's size; what follows, up to the stride, is the case's own.
+/// Size of a record. The case may use the rest of its stride freely.
 pub(crate) const RECORD_BYTES: usize = 0x800;
 
 /// The CSRs that the harness loads and stores, in its order.
@@ -80,7 +79,7 @@ pub(crate) const CSRS: [&str; 24] = [
     "mepc",
 ];
 
-// Where the registers of the last traps are.
+// Offsets of the CSRs that describe the last traps.
 pub(crate) const SCAUSE: usize = CSR + 8 * 9;
 pub(crate) const STVAL: usize = CSR + 8 * 10;
 pub(crate) const MCAUSE: usize = CSR + 8 * 21;
@@ -90,25 +89,25 @@ pub(crate) const MEPC: usize = CSR + 8 * 23;
 
 /// One instruction of a case's code.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Placed {
+pub(crate) struct PlacedInst {
     /// Offset from the start of the code.
     pub(crate) at: usize,
-    /// The word, or halfword.
+    /// The 32-bit or 16-bit encoding.
     pub(crate) word: u32,
-    /// Its length.
+    /// Length in bytes.
     pub(crate) len: usize,
-    /// Whether control cannot but come here (if the case does not end early).
+    /// Whether control always reaches the instruction, unless the case ends early.
     pub(crate) certain: bool,
 }
 
-impl Placed {
-    /// What it decodes to, if it is not reserved.
+impl PlacedInst {
+    /// Decodes the instruction. Returns `None` for a reserved encoding.
     pub(crate) fn decode(&self) -> Option<Inst> {
         if self.len == 4 { decode(self.word) } else { decode_compressed(self.word as u16) }
     }
 }
 
-/// A case: its memory and what is known of its code.
+/// A test case: its memory and its instructions.
 #[derive(Clone)]
 pub(crate) struct Case {
     /// `stride` bytes of memory.
@@ -117,8 +116,7 @@ pub(crate) struct Case {
     pub(crate) base: u64,
     /// Address that the code runs at.
     pub(crate) code_base: u64,
-    /// The code.
-    pub(crate) code: Vec<Placed>,
+    pub(crate) code: Vec<PlacedInst>,
 }
 
 impl Case {
@@ -130,8 +128,8 @@ impl Case {
         set_word(&mut self.bytes, at, value);
     }
 
-    /// The instruction at this address.
-    pub(crate) fn at(&self, address: u64) -> Option<&Placed> {
+    /// Returns the instruction at `address`.
+    pub(crate) fn at(&self, address: u64) -> Option<&PlacedInst> {
         self.code.iter().find(|inst| self.code_base + inst.at as u64 == address)
     }
 
@@ -149,7 +147,7 @@ impl Case {
     }
 }
 
-/// The word at `at` of a record.
+/// Returns the word at offset `at` of a record.
 pub(crate) fn word(record: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(record[at..at + 8].try_into().expect("eight bytes"))
 }
@@ -159,13 +157,13 @@ pub(crate) fn set_word(record: &mut [u8], at: usize, value: u64) {
     record[at..at + 8].copy_from_slice(&value.to_le_bytes());
 }
 
-/// The traps in a record's log: tag (1: supervisor's), cause, epc, tval, mstatus.
+/// Returns the logged traps: tag (1 for supervisor), cause, epc, tval, mstatus.
 pub(crate) fn traps(record: &[u8]) -> Vec<[u64; LOG_WORDS]> {
     let count = (word(record, TRAPS) as usize).min(LOG_TRAPS);
     (0..count).map(|t| core::array::from_fn(|w| word(record, LOG + 8 * (t * LOG_WORDS + w)))).collect()
 }
 
-/// The harness as it lies in memory: what the ELF file's first loadable segment holds, from the start of RAM.
+/// Returns the harness's loadable ELF segment at the start of RAM.
 fn harness() -> &'static [u8] {
     let headers = word(HARNESS, 0x20) as usize;
     let size = u16::from_le_bytes([HARNESS[0x36], HARNESS[0x37]]) as usize;
@@ -178,24 +176,24 @@ fn harness() -> &'static [u8] {
     &HARNESS[word(segment, 0x08) as usize..][..word(segment, 0x20) as usize]
 }
 
-/// Many cases with the harness, ready to be booted.
+/// The cases of one boot image.
 pub(crate) struct Batch {
     pub(crate) cases: Vec<Case>,
     pub(crate) stride: usize,
 }
 
 impl Batch {
-    /// Address of record `index`.
+    /// Returns the address of record `index`.
     pub(crate) fn base(index: usize, stride: usize) -> u64 {
         RAM_BASE + (RECORDS + index * stride) as u64
     }
 
-    /// Most cases of this stride that a batch can hold.
-    pub(crate) fn cases_max(stride: usize) -> usize {
+    /// Returns the maximum number of cases in a batch with this stride.
+    pub(crate) fn max_cases(stride: usize) -> usize {
         (RAM_BYTES / 2 - RECORDS) / stride
     }
 
-    /// The flat image.
+    /// Builds the flat boot image.
     pub(crate) fn image(&self) -> Vec<u8> {
         let mut image = harness().to_vec();
         image.resize(RECORDS, 0);
@@ -213,12 +211,12 @@ impl Batch {
         image
     }
 
-    /// Memory that a machine left, `index`th record.
+    /// Returns record `index` from a machine's final memory.
     pub(crate) fn result<'a>(&self, ram: &'a [u8], index: usize) -> &'a [u8] {
         &ram[RECORDS + index * self.stride..][..self.stride]
     }
 
-    /// How many records a machine finished.
+    /// Returns the number of cases that a machine completed.
     pub(crate) fn finished(ram: &[u8]) -> u64 {
         word(ram, HEADER_DONE)
     }

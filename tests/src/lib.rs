@@ -1,2 +1,2 @@
-//! A home for tests that judge the whole machine by an oracle; see `oracle/`. Tests with real processes live with the
-//! command that they start, in `crates/cli/tests`.
+//! Tests that compare the whole machine with a reference implementation; see `oracle/`. Tests with real
+//! processes are in `crates/cli/tests`.

@@ -1,9 +1,9 @@
-//! `cargo xtask ci`: every check, in the order of what fails fastest. Stops at the first that fails, and says
-//! which command repeats it.
+//! `cargo xtask ci`: runs the checks, the fastest first. It stops at the first failure, and prints the
+//! command that resumes there.
 //!
-//! One list for both: `cargo xtask ci` runs the steps of before a commit, `cargo xtask ci full` all of them. `.ci/run`
-//! installs the tools and runs the latter. No step is left out: one that lacks a tool or root fails. What takes too long
-//! for CI is in `soak`.
+//! `cargo xtask ci` runs the steps for a commit, and `cargo xtask ci full` runs all of them. `.ci/run`
+//! installs the tools and runs the latter. No step is skipped: one that lacks a tool or root fails. Longer
+//! checks are in `soak`.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
@@ -12,75 +12,67 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 /// What a step runs.
-enum Work {
-    /// A chore of this program.
-    Own(fn(&Path) -> Result<()>),
-    /// A shell command in the workspace's folder.
+enum Action {
+    /// A function of this program.
+    Function(fn(&Path) -> Result<()>),
+    /// A shell script, run in the workspace root.
     Shell(&'static str),
-    /// The same; the closing lines of its test programs are shown once more at the end of everything.
+    /// Like `Shell`. The `test result` lines are printed again at the end of the run.
     Tests(&'static str),
 }
 
 struct Step {
-    /// A word to name it by, for `--from`.
+    /// The name for `--from`.
     name: &'static str,
-    what: &'static str,
-    /// Before each commit, too, or only in the full run.
-    always: bool,
-    work: Work,
+    description: &'static str,
+    /// Whether `cargo xtask ci` runs it without `full`.
+    before_commit: bool,
+    action: Action,
 }
 
-const fn always(name: &'static str, what: &'static str, work: Work) -> Step {
-    Step { name, what, always: true, work }
+const fn before_commit(name: &'static str, description: &'static str, action: Action) -> Step {
+    Step { name, description, before_commit: true, action }
 }
 
-const fn full(name: &'static str, what: &'static str, work: Work) -> Step {
-    Step { name, what, always: false, work }
+const fn full(name: &'static str, description: &'static str, action: Action) -> Step {
+    Step { name, description, before_commit: false, action }
 }
 
 const STEPS: [Step; 18] = [
-    always("format", "format", Work::Shell("cargo fmt --all --check")),
-    always("lints", "lints", Work::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
-    always("tidy", "house rules", Work::Own(crate::tidy::run)),
-    always("guests", "guest programs are what their sources make", Work::Own(crate::guests::run)),
-    always("pure", "the pure crates compile without a standard library", Work::Own(crate::pure::run)),
+    before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
+    before_commit("lints", "lints", Action::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
+    before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
+    before_commit("guests", "guest binaries match their sources", Action::Function(crate::guests::run)),
+    before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
     full(
         "deny",
         "licences, bans and sources of the dependencies",
-        Work::Shell(".ci/tool cargo-deny check --hide-inclusion-graph bans licenses sources"),
+        Action::Shell(".ci/tool cargo-deny check --hide-inclusion-graph bans licenses sources"),
     ),
-    full("book", "the documentation builds, and its links work", Work::Own(book)),
-    full(
-        "isa",
-        "the bare-metal tests on QEMU, which judges them",
-        Work::Shell("sh guests/isa-tests/run-qemu.sh"),
-    ),
+    full("book", "the documentation builds, and its links work", Action::Function(book)),
+    full("isa", "the bare-metal tests pass on QEMU", Action::Shell("sh guests/isa-tests/run-qemu.sh")),
     full(
         "fuzz",
         "the fuzz targets compile",
-        Work::Shell("cargo check --manifest-path fuzz/Cargo.toml --target-dir target"),
+        Action::Shell("cargo check --manifest-path fuzz/Cargo.toml --target-dir target"),
     ),
-    always("tests", "tests: the README's command", Work::Tests("cargo test --workspace")),
+    before_commit("tests", "tests: the README's command", Action::Tests("cargo test --workspace")),
     full(
         "ignored",
         "tests that need tools, root or Debian packages",
-        Work::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
+        Action::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
     ),
-    full("release", "the release binary builds and has no fault hooks", Work::Shell(RELEASE)),
-    full("demo", "the README's demo: native redis", Work::Shell("cargo run --release -- demo --no-fallback")),
-    full(
-        "demo-vm",
-        "the demo with a Debian VM",
-        Work::Shell("cargo run --release -- demo --vm --no-fallback"),
-    ),
+    full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
+    full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
+    full("demo-vm", "the demo with a Debian VM", Action::Shell("cargo run --release -- demo --vm --no-fallback")),
     full(
         "guides",
         "the commands of the tutorial and the how-to guides",
-        Work::Shell("cargo build --release; cargo xtask follow"),
+        Action::Shell("cargo build --release; cargo xtask follow"),
     ),
-    full("seeds", "300 fresh seeds of the simulator", Work::Shell(SEEDS)),
-    full("chaos", "random faults from a fresh seed: native, VM, three hosts", Work::Shell(CHAOS)),
-    full("left", "nothing of all this is left running", Work::Shell(LEFT)),
+    full("seeds", "300 fresh seeds of the simulator", Action::Shell(SEEDS)),
+    full("chaos", "random faults from a fresh seed: native, VM, three hosts", Action::Shell(CHAOS)),
+    full("left", "no process is left running", Action::Shell(LEFTOVERS)),
 ];
 
 const RELEASE: &str = "
@@ -102,37 +94,37 @@ const BOOK: &str = "
     .ci/tool mdbook build docs
     .ci/tool lychee --offline --include-fragments --no-progress $(git ls-files '*.md')";
 
-/// Programs of this folder's `target`, other tenants of the machine are none of our business.
-const LEFT: &str = "
+/// Looks only at programs in this workspace's `target` directory.
+const LEFTOVERS: &str = "
     left=$(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F \" $PWD/target/\" | grep -v /xtask || true)
     [ -z \"$left\" ] || { echo \"still running: $left\"; exit 1; }";
 
-/// Runs the steps: those of before a commit, or all; from the named one on.
+/// Runs the steps for a commit, or `all` steps, starting at the step `from`.
 pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     let first = match from {
         None => 0,
         Some(name) => STEPS
             .iter()
             .position(|step| step.name == name)
-            .with_context(|| format!("ci: no step is called {name}; `cargo xtask ci --list` names them"))?,
+            .with_context(|| format!("cannot run step {name}: no such step\nhint: cargo xtask ci --list"))?,
     };
-    let began = Instant::now();
-    let mut closing = Vec::new();
-    for step in STEPS[first..].iter().filter(|step| all || step.always) {
-        println!("\n=== {}: {} ({} s)", step.name, step.what, began.elapsed().as_secs());
-        let repeat = match step.work {
-            Work::Own(_) => format!("cargo xtask {}", step.name),
-            Work::Shell(_) | Work::Tests(_) => format!("cargo xtask ci full --from {}", step.name),
+    let start = Instant::now();
+    let mut summaries = Vec::new();
+    for step in STEPS[first..].iter().filter(|step| all || step.before_commit) {
+        println!("\n=== {}: {} ({} s)", step.name, step.description, start.elapsed().as_secs());
+        let repeat = match step.action {
+            Action::Function(_) => format!("cargo xtask {}", step.name),
+            Action::Shell(_) | Action::Tests(_) => format!("cargo xtask ci full --from {}", step.name),
         };
-        match step.work {
-            Work::Own(chore) => chore(root),
-            Work::Shell(script) => shell(root, script, None),
-            Work::Tests(script) => shell(root, script, Some(&mut closing)),
+        match step.action {
+            Action::Function(function) => function(root),
+            Action::Shell(script) => shell(root, script, None),
+            Action::Tests(script) => shell(root, script, Some(&mut summaries)),
         }
-        .with_context(|| format!("ci: {} failed; `{repeat}` goes on from there", step.name))?;
+        .with_context(|| format!("step {} has failed\nhint: `{repeat}` resumes there", step.name))?;
     }
-    println!("\n=== done ({} s)", began.elapsed().as_secs());
-    for line in closing {
+    println!("\n=== done ({} s)", start.elapsed().as_secs());
+    for line in summaries {
         println!("{line}");
     }
     Ok(())
@@ -146,40 +138,39 @@ pub(crate) fn book(root: &Path) -> Result<()> {
 /// Prints the steps.
 pub(crate) fn list() {
     for step in &STEPS {
-        println!("{:8} {:5} {}", step.name, if step.always { "" } else { "full" }, step.what);
+        println!("{:8} {:5} {}", step.name, if step.before_commit { "" } else { "full" }, step.description);
     }
 }
 
-/// Runs a script; with `closing`, what its test programs say at their ends is put there.
-fn shell(root: &Path, script: &str, closing: Option<&mut Vec<String>>) -> Result<()> {
+/// Runs a script. If `summaries` is given, the `test result` lines are appended to it.
+fn shell(root: &Path, script: &str, summaries: Option<&mut Vec<String>>) -> Result<()> {
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(root);
-    let Some(closing) = closing else {
-        ensure!(command.status().context("cannot run sh")?.success(), "it ended with an error");
+    let Some(summaries) = summaries else {
+        ensure!(command.status().context("cannot run sh")?.success(), "the script has failed");
         return Ok(());
     };
     let mut child = command.stdout(Stdio::piped()).spawn().context("cannot run sh")?;
     let Some(stdout) = child.stdout.take() else { bail!("sh has no output") };
-    copy(BufReader::new(stdout), &mut std::io::stdout(), closing)
-        .context("cannot copy what the tests say")?;
-    ensure!(child.wait().context("cannot wait for sh")?.success(), "it ended with an error");
+    copy(BufReader::new(stdout), &mut std::io::stdout(), summaries).context("cannot copy the tests' output")?;
+    ensure!(child.wait().context("cannot wait for sh")?.success(), "the script has failed");
     Ok(())
 }
 
-/// Copies lines, and keeps those in which a test program says how it ended.
-fn copy(mut from: impl BufRead, to: &mut impl Write, closing: &mut Vec<String>) -> std::io::Result<()> {
+/// Copies lines, and collects the `test result` lines.
+fn copy(mut from: impl BufRead, to: &mut impl Write, summaries: &mut Vec<String>) -> std::io::Result<()> {
     let mut line = Vec::new();
     while from.read_until(b'\n', &mut line)? > 0 {
         to.write_all(&line)?;
         if line.starts_with(b"test result") {
-            closing.push(String::from_utf8_lossy(&line).trim_end().to_owned());
+            summaries.push(String::from_utf8_lossy(&line).trim_end().to_owned());
         }
         line.clear();
     }
     to.flush()
 }
 
-/// The cargo that runs this program, in the workspace.
+/// Returns a command for the cargo that runs this program, in the workspace root.
 pub(crate) fn cargo_command(root: &Path) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
@@ -191,20 +182,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_that_fails_is_an_error_and_the_closing_lines_of_tests_are_kept() {
+    fn failed_step_is_an_error_and_test_summaries_are_kept() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         assert!(shell(root, "exit 3", None).is_err());
-        assert!(shell(root, "false; true", None).is_err(), "no failure in a script is passed over");
+        assert!(shell(root, "false; true", None).is_err(), "a failure in the middle fails the script");
         assert!(shell(root, "exit 3", Some(&mut Vec::new())).is_err());
-        let (mut shown, mut closing) = (Vec::new(), Vec::new());
-        copy(&b"one\ntest result: ok. 3 passed\ntwo"[..], &mut shown, &mut closing)
-            .expect("memory does not fail");
+        let (mut shown, mut summaries) = (Vec::new(), Vec::new());
+        copy(&b"one\ntest result: ok. 3 passed\ntwo"[..], &mut shown, &mut summaries).expect("memory does not fail");
         assert_eq!(shown, b"one\ntest result: ok. 3 passed\ntwo");
-        assert_eq!(closing, ["test result: ok. 3 passed"]);
+        assert_eq!(summaries, ["test result: ok. 3 passed"]);
     }
 
     #[test]
-    fn no_two_steps_have_one_name() {
+    fn step_names_are_unique() {
         let mut names: Vec<_> = STEPS.iter().map(|step| step.name).collect();
         names.sort_unstable();
         names.dedup();

@@ -45,10 +45,8 @@ fn all_guides(root: &Path) -> Result<Vec<PathBuf>> {
 
 /// Follows `pages`, which are relative to `root`, or all guides if there are none.
 pub(crate) fn run(root: &Path, pages: &[&str]) -> Result<()> {
-    let pages =
-        if pages.is_empty() { all_guides(root)? } else { pages.iter().map(|page| root.join(page)).collect() };
-    let path =
-        format!("{}:{}", root.join("target/release").display(), std::env::var("PATH").unwrap_or_default());
+    let pages = if pages.is_empty() { all_guides(root)? } else { pages.iter().map(|page| root.join(page)).collect() };
+    let path = format!("{}:{}", root.join("target/release").display(), std::env::var("PATH").unwrap_or_default());
     for page in pages {
         println!("\n--- {}", page.display());
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -57,15 +55,9 @@ pub(crate) fn run(root: &Path, pages: &[&str]) -> Result<()> {
         std::fs::write(&file, script(&with_prerequisites(&page)?)).context("cannot write the script")?;
         let mut command = Command::new("timeout");
         command.args([TIMEOUT, "bash"]).arg(&file).current_dir(&directory).env("PATH", &path);
-        command
-            .env("POLLUX_RUN_DIR", directory.path())
-            .env("POLLUX_HOST_DIR", directory.path().join("state"));
+        command.env("POLLUX_RUN_DIR", directory.path()).env("POLLUX_HOST_DIR", directory.path().join("state"));
         let status = command.stdin(std::process::Stdio::null()).status().context("cannot run bash")?;
-        ensure!(
-            status.success(),
-            "cannot follow {}: the last command before the cleanup failed",
-            page.display()
-        );
+        ensure!(status.success(), "cannot follow {}: the last command before the cleanup failed", page.display());
     }
     Ok(())
 }
@@ -81,8 +73,7 @@ mod tests {
         std::fs::write(directory.path().join("a.md"), first).unwrap();
         let follow = |commands: &str| {
             let page = directory.path().join("b.md");
-            std::fs::write(&page, format!("This guide continues [A](a.md).\n```sh\n{commands}\n```\n"))
-                .unwrap();
+            std::fs::write(&page, format!("This guide continues [A](a.md).\n```sh\n{commands}\n```\n")).unwrap();
             let script = script(&with_prerequisites(&page).unwrap());
             let output = Command::new("bash").args(["-c", &script]).output().unwrap();
             (output.status.success(), String::from_utf8(output.stdout).unwrap())

@@ -1,9 +1,8 @@
-//! `cargo xtask guests`: the committed guest programs are what their sources make.
+//! `cargo xtask guests`: checks that the committed guest binaries match their sources.
 //!
-//! Each `guests/NAME/build.sh` is run in a copy of the folder of all guests (one may take sources from another), and
-//! the ELF files that come out are compared with the committed ones. Without the cross compiler nothing is checked, and
-//! that is said. Compilers differ: under another version than `compiler-version` names, the guest is built and not
-//! compared, and that is said, too.
+//! Each `guests/NAME/build.sh` runs in a copy of `guests/`, and the resulting ELF files are compared with the
+//! committed ones. If the cross compiler's version differs from the file `compiler-version`, the guest is
+//! only built, and a message says so.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
@@ -15,63 +14,59 @@ const COMPILER: &str = "riscv64-unknown-elf-gcc";
 /// Rebuilds every guest that has a `build.sh`.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let version = Command::new(COMPILER).arg("-dumpfullversion").output();
-    let version =
-        version.with_context(|| format!("guests: cannot run {COMPILER} (.ci/install-tools installs it)"))?;
+    let version = version.with_context(|| format!("guests: cannot run {COMPILER} (.ci/install-tools installs it)"))?;
     let version = String::from_utf8_lossy(&version.stdout).trim().to_owned();
     let mut compared = 0;
-    for guest in folders(&root.join("guests"))? {
+    for guest in subdirectories(&root.join("guests"))? {
         if guest.join("build.sh").exists() {
             compared += check(&guest, &version).with_context(|| format!("guests: {}", guest.display()))?;
         } else if let Some(program) = programs(&guest)?.first() {
-            bail!("guests: {} has no build.sh beside it that makes it", program.display());
+            bail!("guests: {} has no build.sh", program.display());
         }
     }
-    println!("guests: {compared} programs are what their sources make");
+    println!("guests: {compared} binaries match their sources");
     Ok(())
 }
 
 /// Rebuilds one guest; returns how many programs were compared.
 fn check(guest: &Path, version: &str) -> Result<usize> {
-    let scratch = tempfile::tempdir().context("cannot make a temporary folder")?;
+    let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let copies = scratch.path().join("guests");
-    copy_files(guest.parent().context("a guest lies in a folder")?, &copies)?;
-    let copy = copies.join(guest.file_name().context("a guest's folder has a name")?);
+    copy_files(guest.parent().context("the guest has no parent directory")?, &copies)?;
+    let copy = copies.join(guest.file_name().context("the guest's directory has no name")?);
     let committed = programs(&copy)?;
     ensure!(!committed.is_empty(), "no program (*.elf) is committed");
     for program in &committed {
         fs::remove_file(program)?;
     }
-    let made_by = fs::read_to_string(guest.join("compiler-version")).unwrap_or_default();
+    let built_with = fs::read_to_string(guest.join("compiler-version")).unwrap_or_default();
     let output = Command::new("sh").arg("build.sh").current_dir(&copy).output()?;
     ensure!(output.status.success(), "build.sh failed:\n{}", String::from_utf8_lossy(&output.stderr));
-    if made_by.trim() != version {
+    if built_with.trim() != version {
         println!(
-            "guests: {} was made by gcc {:?}, this is {version}: it builds, bytes are not compared",
+            "guests: {} was built with gcc {:?}, but this is {version}: it builds, and is not compared",
             guest.display(),
-            made_by.trim()
+            built_with.trim()
         );
         return Ok(0);
     }
     for program in &committed {
         let name = program.strip_prefix(&copy)?;
-        let built = fs::read(program).with_context(|| format!("build.sh did not make {}", name.display()))?;
+        let built = fs::read(program).with_context(|| format!("build.sh did not create {}", name.display()))?;
         if built != fs::read(guest.join(name))? {
-            bail!(
-                "{} is not what its sources make with gcc {version}; rebuild and commit it",
-                name.display()
-            );
+            bail!("{} does not match its sources with gcc {version}\nhint: rebuild and commit it", name.display());
         }
     }
     Ok(committed.len())
 }
 
-/// The folders in a folder; none if there is no such folder.
-fn folders(folder: &Path) -> Result<Vec<PathBuf>> {
-    if !folder.exists() {
+/// Returns the subdirectories of a directory, which need not exist.
+fn subdirectories(directory: &Path) -> Result<Vec<PathBuf>> {
+    if !directory.exists() {
         return Ok(Vec::new());
     }
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             found.push(path);
@@ -81,10 +76,10 @@ fn folders(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The ELF files in a folder and below.
-fn programs(folder: &Path) -> Result<Vec<PathBuf>> {
+/// Returns the ELF files below a directory.
+fn programs(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(programs(&path)?);
@@ -100,7 +95,7 @@ fn copy_files(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let path = entry?.path();
-        let target = to.join(path.file_name().context("a file has a name")?);
+        let target = to.join(path.file_name().context("the file has no name")?);
         if path.is_dir() {
             copy_files(&path, &target)?;
         } else {
@@ -115,11 +110,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_its_sources_do_not_make_is_found() {
-        let guests = tempfile::tempdir().expect("a temporary folder");
+    fn outdated_binary_is_found() {
+        let guests = tempfile::tempdir().expect("create a directory");
         let guest = guests.path().join("tiny");
-        fs::create_dir(&guest).expect("room");
-        let write = |name: &str, text: &str| fs::write(guest.join(name), text).expect("room");
+        fs::create_dir(&guest).unwrap();
+        let write = |name: &str, text: &str| fs::write(guest.join(name), text).unwrap();
         write("build.sh", "cat source > tiny.elf");
         write("source", "one");
         write("tiny.elf", "one");
@@ -127,16 +122,16 @@ mod tests {
         assert_eq!(check(&guest, "1").expect("equal"), 1);
         write("source", "two");
         let error = check(&guest, "1").expect_err("unequal");
-        assert!(error.to_string().contains("not what its sources make with gcc 1"), "{error}");
-        assert_eq!(check(&guest, "2").expect("it builds"), 0, "another compiler proves nothing");
+        assert!(error.to_string().contains("does not match its sources with gcc 1"), "{error}");
+        assert_eq!(check(&guest, "2").expect("it builds"), 0, "nothing is compared with another compiler");
         write("build.sh", "exit 1");
         assert!(check(&guest, "1").is_err());
         assert_eq!(fs::read(guest.join("tiny.elf")).expect("untouched"), b"one");
     }
 
     #[test]
-    fn a_guest_may_take_sources_from_its_neighbour() {
-        let guests = tempfile::tempdir().expect("a temporary folder");
+    fn guest_may_use_sources_of_another_guest() {
+        let guests = tempfile::tempdir().expect("create a directory");
         for (name, text) in [
             ("tiny/library", "shared"),
             ("reboot/build.sh", "cat ../tiny/library > reboot.elf"),
@@ -144,8 +139,8 @@ mod tests {
             ("reboot/compiler-version", "1"),
         ] {
             let path = guests.path().join(name);
-            fs::create_dir_all(path.parent().expect("a folder")).expect("room");
-            fs::write(path, text).expect("room");
+            fs::create_dir_all(path.parent().expect("a directory")).unwrap();
+            fs::write(path, text).unwrap();
         }
         assert_eq!(check(&guests.path().join("reboot"), "1").expect("built"), 1);
     }

@@ -1,7 +1,4 @@
-//! The project's own chores: `cargo xtask ci` is the whole loop, the other commands are its parts.
-//!
-//! Why a program and not scripts: it runs wherever the project builds, and its rules are tested like the rest.
-//! Not here: anything that a user of Pollux needs.
+//! Development tasks. `cargo xtask ci` runs the checks; the other commands are its parts.
 
 mod ci;
 mod follow;
@@ -73,10 +70,10 @@ fn run() -> Result<()> {
     }
 }
 
-/// The workspace's folder: this crate's parent. Cargo names it when it runs this; what was compiled in may be that of
-/// another copy of the workspace, whose `target` was copied.
+/// Returns the workspace root. The variable is read at run time, because the compiled-in value is wrong if
+/// `target` was copied from another checkout.
 fn root() -> Result<PathBuf> {
     let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
     let here = Path::new(&here);
-    Ok(here.parent().context("xtask lies in the workspace")?.to_owned())
+    Ok(here.parent().context("cannot find the workspace root")?.to_owned())
 }

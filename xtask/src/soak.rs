@@ -76,8 +76,7 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
         let step = STEPS.iter().find(|step| step.0 == *name).copied();
         step.with_context(|| format!("cannot run step {name}: no such step\nhint: cargo xtask soak --list"))
     };
-    let steps =
-        if names.is_empty() { STEPS.to_vec() } else { names.iter().map(find).collect::<Result<_>>()? };
+    let steps = if names.is_empty() { STEPS.to_vec() } else { names.iter().map(find).collect::<Result<_>>()? };
     let args = ["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"];
     let git = Command::new("git").args(args).current_dir(root).output().context("cannot run git")?;
     ensure!(git.status.success(), "cannot find the commit: {}", String::from_utf8_lossy(&git.stderr));
@@ -97,27 +96,14 @@ fn run_steps(root: &Path, steps: &[Step], seed: u64, commit: &str, results: &Pat
         println!("\n=== {step}: {command}");
         let start = Instant::now();
         let status = Command::new("sh").args(["-euc", &command]).current_dir(root).status();
-        let outcome =
-            if status.context("cannot run sh")?.success() { Outcome::Passed } else { Outcome::Failed };
+        let outcome = if status.context("cannot run sh")?.success() { Outcome::Passed } else { Outcome::Failed };
         let seed = template.contains("$SEED").then_some(seed);
-        records.push(Record {
-            step,
-            command,
-            seed,
-            duration_s: start.elapsed().as_secs_f64(),
-            outcome,
-            commit,
-        });
+        records.push(Record { step, command, seed, duration_s: start.elapsed().as_secs_f64(), outcome, commit });
         pollux_fs::replace(results, 0o644, &serde_json::to_vec_pretty(&records)?)
             .with_context(|| format!("cannot write {}", results.display()))?;
     }
     let failed: Vec<_> = records.iter().filter(|r| r.outcome == Outcome::Failed).map(|r| r.step).collect();
-    println!(
-        "\n=== {} of {} steps passed; results: {}",
-        steps.len() - failed.len(),
-        steps.len(),
-        results.display()
-    );
+    println!("\n=== {} of {} steps passed; results: {}", steps.len() - failed.len(), steps.len(), results.display());
     ensure!(failed.is_empty(), "soak: failed steps: {}", failed.join(" "));
     Ok(())
 }
@@ -127,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_step_fails_the_run_and_later_steps_still_run_and_are_recorded() {
+    fn failed_step_is_recorded_and_later_steps_run() {
         let directory = tempfile::tempdir().expect("a directory");
         let (root, results) = (directory.path(), directory.path().join("results.json"));
         let steps = [("first", "false; true"), ("second", "test $SEED = 7")];
@@ -142,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_step_is_refused_before_any_step_runs() {
+    fn unknown_step_is_rejected_before_any_step_runs() {
         let error = run(Path::new("/missing"), &["cross", "typo"]).expect_err("unknown");
         assert!(error.to_string().contains("step typo"), "{error}");
     }

@@ -18,9 +18,7 @@ pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
 fn default_hint(code: ErrorCode) -> Option<&'static str> {
     match code {
         ErrorCode::PermissionDenied => Some("check the owner and mode of the path, or run as another user"),
-        ErrorCode::AddressInUse => {
-            Some("choose another port, or stop the process that `ss -lntup` shows for it")
-        }
+        ErrorCode::AddressInUse => Some("choose another port, or stop the process that `ss -lntup` shows for it"),
         ErrorCode::NoSpace => Some("free some disk space, and try again"),
         _ => None,
     }
@@ -43,11 +41,7 @@ pub fn invalid_argument(message: impl Into<String>, hint: &str) -> Error {
 
 /// The text for standard error.
 pub fn render(error: &Error, json: bool) -> String {
-    if json {
-        serde_json::json!({ "error": error }).to_string()
-    } else {
-        format!("error[{}]: {error}", error.code)
-    }
+    if json { serde_json::json!({ "error": error }).to_string() } else { format!("error[{}]: {error}", error.code) }
 }
 
 #[cfg(test)]
@@ -58,7 +52,8 @@ mod tests {
     #[test]
     fn a_bare_cause_gets_an_action_a_code_and_a_hint() {
         let error = from_command(&std::io::Error::from(ErrorKind::StorageFull).into(), "build the image");
-        let text = "error[no-space]: cannot build the image: no storage space\nhint: free some disk space, and try again";
+        let text =
+            "error[no-space]: cannot build the image: no storage space\nhint: free some disk space, and try again";
         assert_eq!(render(&error, false), text);
     }
 }

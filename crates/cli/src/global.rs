@@ -49,8 +49,8 @@ impl Global {
     /// Like [`Global::find_config`], for commands that need a cluster.
     pub fn config(&self) -> Result<Config> {
         let message = format!("cannot find a cluster: {} has no configuration", self.dir().path().display());
-        let error = Error::new(ErrorCode::NotInCluster, message)
-            .hint("run `pollux cluster init` or `pollux cluster join`");
+        let error =
+            Error::new(ErrorCode::NotInCluster, message).hint("run `pollux cluster init` or `pollux cluster join`");
         Ok(self.find_config()?.ok_or(error)?)
     }
 
@@ -67,11 +67,7 @@ impl Global {
     }
 
     pub fn diagnose(&self) -> Result<pollux_diagnose::Options> {
-        Ok(pollux_diagnose::Options {
-            client: self.client(),
-            json: self.json,
-            snapshot: self.snapshot_options(None)?,
-        })
+        Ok(pollux_diagnose::Options { client: self.client(), json: self.json, snapshot: self.snapshot_options(None)? })
     }
 
     /// Prints `value` with `--json`, and `text` otherwise.

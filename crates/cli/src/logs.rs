@@ -76,7 +76,7 @@ impl Log {
 
     fn offer(&self, line: Vec<u8>) {
         if let Some(queue) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            queue.offer(line);
+            queue.try_push(line);
         }
     }
 }

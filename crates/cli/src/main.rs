@@ -205,9 +205,7 @@ fn main() -> ExitCode {
     }));
     let matches = match command().try_get_matches() {
         Ok(matches) => matches,
-        Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => {
-            error.exit()
-        }
+        Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         Err(error) => return usage_error(&errors::from_usage(&error)),
     };
     let Cli { global, command } = match Cli::from_arg_matches(&matches) {

@@ -5,11 +5,9 @@ use std::fmt::Display;
 /// Prints rows in columns that are as wide as their widest cell.
 pub fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     let rows: Vec<[String; N]> = std::iter::once(header.map(Into::into)).chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
+    let widths: [usize; N] = std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
     for row in rows {
-        let cells: Vec<_> =
-            row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", sanitize(cell))).collect();
+        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", sanitize(cell))).collect();
         println!("{}", cells.join("  ").trim_end());
     }
 }

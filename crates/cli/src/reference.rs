@@ -37,11 +37,10 @@ fn doc(attributes: &[Attribute]) -> String {
 
 /// The name under which serde writes a field or variant.
 fn serde_name(ident: &syn::Ident, attributes: &[Attribute]) -> String {
-    let renamed =
-        attributes.iter().filter(|attribute| attribute.path().is_ident("serde")).find_map(|attribute| {
-            let arguments = attribute.meta.require_list().ok()?.tokens.to_string();
-            Some(arguments.strip_prefix("rename = ")?.trim_matches('"').to_owned())
-        });
+    let renamed = attributes.iter().filter(|attribute| attribute.path().is_ident("serde")).find_map(|attribute| {
+        let arguments = attribute.meta.require_list().ok()?.tokens.to_string();
+        Some(arguments.strip_prefix("rename = ")?.trim_matches('"').to_owned())
+    });
     let kebab = |(index, letter): (usize, char)| match letter {
         '_' => "-".into(),
         'A'..='Z' if index > 0 => format!("-{letter}"),
@@ -117,14 +116,11 @@ fn key_row(items: &[Item], field: &syn::Field, defaults: &serde_json::Value) -> 
     // These two enums are not written as the name of a variant.
     if !["machine", "console"].contains(&&*key) {
         text.extend(
-            variants(items, &name.ident.to_string())
-                .iter()
-                .map(|(value, doc)| format!("<br>`{value}`: {doc}")),
+            variants(items, &name.ident.to_string()).iter().map(|(value, doc)| format!("<br>`{value}`: {doc}")),
         );
     }
     let value = &defaults[&key];
-    let is_scalar =
-        value.is_boolean() || value.is_number() || value.as_str().is_some_and(|text| !text.is_empty());
+    let is_scalar = value.is_boolean() || value.is_number() || value.as_str().is_some_and(|text| !text.is_empty());
     format!("| `{key}` | {} | {text} |\n", if is_scalar { format!("`{value}`") } else { String::new() })
 }
 
@@ -162,9 +158,10 @@ fn error_codes() {
 
 #[test]
 fn metrics() {
-    let mut page = "`pollux status --prometheus` prints these metrics for each replica on the host. The label `name` is the\n\
+    let mut page =
+        "`pollux status --prometheus` prints these metrics for each replica on the host. The label `name` is the\n\
         workload's name.\n\n| Metric | Type | Meaning |\n|---|---|---|\n"
-        .to_owned();
+            .to_owned();
     for (name, help, _) in crate::commands::metrics::METRICS {
         page += &format!("| `pollux_{name}` | {} | {help} |\n", crate::commands::metrics::kind(name));
     }

@@ -4,11 +4,11 @@ use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
-    Clock, Console, CpuModel, Disk, Engine, History, Machine, Native, Net, OnExit, OnNetLoss, OnTerm, Port,
-    Protection, Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
+    Clock, Console, CpuModel, Disk, Engine, History, Machine, Native, Net, OnExit, OnNetLoss, OnTerm, Port, Protection,
+    Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
-use pollux_io::outfile::Inputs;
+use pollux_io::outfile::InputFiles;
 use std::path::{Path, PathBuf};
 
 /// The largest `--env-file`, in bytes.
@@ -222,15 +222,14 @@ impl SpecArgs {
         let mut spec = file.as_ref().map_or_else(|| Ok(Spec::default()), SpecFile::parse)?;
         self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
         let checked = self.apply(&mut spec).and_then(|()| validate(&spec));
-        checked.map_err(|error| {
-            file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone()))
-        })?;
+        checked
+            .map_err(|error| file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone())))?;
         spec.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
         // The replica protects the files that the specification names, but does not know the specification's own.
         if let (Some(file), Some(Console::File(console))) = (&path, &spec.console) {
-            let mut inputs = Inputs::default();
+            let mut inputs = InputFiles::default();
             inputs.add("specification", file);
-            inputs.refuse(console).context("cannot open the console")?;
+            inputs.check_output(console).context("cannot open the console")?;
         }
         Ok(spec)
     }
@@ -246,8 +245,7 @@ impl SpecArgs {
         set(&mut spec.rng_seed, self.rng_seed);
         self.protection.apply(&mut spec.protection);
         self.history.apply(&mut spec.history)?;
-        let (has_native, has_riscv) =
-            (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
+        let (has_native, has_riscv) = (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
         if has_riscv && spec.machine == Machine::default() {
             spec.machine = Machine::Riscv(Riscv::default());
         }
@@ -277,19 +275,16 @@ fn default_name(machine: &Machine) -> String {
 pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for path in files {
-        let text =
-            String::from_utf8(pollux_io::files::read_file(path, "environment file", ENV_FILE_BYTES_MAX)?);
+        let text = String::from_utf8(pollux_io::files::read_file(path, "environment file", ENV_FILE_BYTES_MAX)?);
         let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-        let lines =
-            text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
         all.extend(lines.map(str::to_owned));
     }
     all.extend_from_slice(entries);
     let expand = |entry: String| match entry.contains('=') || entry.is_empty() {
         true => Ok(entry),
         false => std::env::var(&entry).map(|value| format!("{entry}={value}")).map_err(|error| {
-            invalid_argument(format!("cannot pass on {entry}: {error}"), "export it, or write NAME=VALUE")
-                .into()
+            invalid_argument(format!("cannot pass on {entry}: {error}"), "export it, or write NAME=VALUE").into()
         }),
     };
     all.into_iter().map(expand).collect()

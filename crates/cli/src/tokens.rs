@@ -7,8 +7,8 @@ use crate::global::Global;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Net;
-use pollux_store::ArbiterPlace;
-use pollux_trust::{Invitation, JoinError, Policy, Role, STRANGER_PATIENCE, Token, Trust};
+use pollux_store::StoreUrl;
+use pollux_trust::{HANDSHAKE_TIMEOUT, Invitation, JoinError, Policy, Role, Token, Trust};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
@@ -51,7 +51,7 @@ pub struct TokenArgs {
 impl TokenArgs {
     /// Issues tokens for a server with role `own` at `bound`, if they were requested or no host is known yet.
     pub fn issue(&self, policy: &Policy, own: Role, bound: SocketAddr, global: &Global) -> Result<()> {
-        if policy.is_plain(bound.ip()) {
+        if policy.is_plaintext(bound.ip()) {
             let is_requested = self.tokens.is_some() || self.token_file.is_some();
             ensure!(
                 !is_requested,
@@ -63,22 +63,19 @@ impl TokenArgs {
             return Ok(());
         }
         let trust = policy.trust();
-        let has_no_hosts = !trust.known()?.peers().iter().any(|peer| peer.is_any_of(&[Role::Host]));
+        let has_no_hosts = !trust.known()?.peers().iter().any(|peer| peer.has_any_role(&[Role::Host]));
         // One for each host of a pair.
         let needed = 2;
         let is_requested = has_no_hosts || self.token_file.is_some();
         let count = self.tokens.unwrap_or(if is_requested { needed } else { 0 });
         let message = format!("cannot issue {count} tokens: the limit is {MAX_TOKENS}");
-        ensure!(
-            count <= MAX_TOKENS,
-            invalid_argument(message, "create more with `pollux cluster trust token`")
-        );
+        ensure!(count <= MAX_TOKENS, invalid_argument(message, "create more with `pollux cluster trust token`"));
         if count == 0 {
             return Ok(());
         }
-        let addresses = Policy::reachable(bound).context("cannot list this host's addresses")?;
-        let (joiner, valid) = (Role::Host, Invitation::VALID);
-        let invitation = Invitation { name: None, joiner, own, addresses, valid };
+        let addresses = Policy::reachable_addresses(bound).context("cannot list this host's addresses")?;
+        let (joiner, valid) = (Role::Host, Invitation::DEFAULT_VALIDITY);
+        let invitation = Invitation { name: None, joiner, issuer: own, addresses, valid };
         let tokens: Result<Vec<_>, _> = (0..count).map(|_| trust.invite(&invitation)).collect();
         let text: String = tokens?.iter().map(|token| format!("{token}\n")).collect();
         match &self.token_file {
@@ -90,8 +87,7 @@ impl TokenArgs {
             }
             None => {
                 tracing::info!("each of these tokens admits one host, and expires in an hour:");
-                text.lines()
-                    .try_for_each(|token| global.print(&serde_json::json!({ "token": token }), token))?;
+                text.lines().try_for_each(|token| global.print(&serde_json::json!({ "token": token }), token))?;
             }
         }
         Ok(())
@@ -100,22 +96,19 @@ impl TokenArgs {
 
 /// Uses a token, and returns the address at which its server responded.
 pub fn join(trust: &Trust, token: &Token) -> Result<String, JoinError> {
-    let peer = trust.join(token, &[], STRANGER_PATIENCE)?;
+    let peer = trust.join(token, &[], HANDSHAKE_TIMEOUT)?;
     tracing::info!(peer = peer.name, key = %peer.key, "added a known peer; later connections need no token");
     Ok(peer.addresses.into_iter().next().unwrap_or_default())
 }
 
 /// Returns `text` if it is an address. If it is a token, uses it and returns the server's address.
 fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
-    if !Token::is_meant(text) {
+    if !Token::looks_like_token(text) {
         return Ok(text.into());
     }
     let (token, trust, started): (Token, _, _) = (text.parse()?, policy.trust(), Instant::now());
     let message = format!("cannot use the token: {} is a {}, not a {role}", token.name, token.role);
-    ensure!(
-        token.role == role,
-        invalid_argument(message, &format!("use a token that the {role} has printed"))
-    );
+    ensure!(token.role == role, invalid_argument(message, &format!("use a token that the {role} has printed")));
     loop {
         let error = match join(trust, &token) {
             Ok(address) => return Ok(address),
@@ -126,7 +119,7 @@ fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
         if let Some(address) = known {
             return Ok(address);
         }
-        if !matches!(error, JoinError::Unreached { .. }) || started.elapsed() >= JOIN_TIMEOUT {
+        if !matches!(error, JoinError::Unreachable { .. }) || started.elapsed() >= JOIN_TIMEOUT {
             return Err(error.into());
         }
         std::thread::sleep(JOIN_RETRY_INTERVAL);
@@ -134,15 +127,14 @@ fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
 }
 
 /// The store that `text` names, by its URL or by a witness's token.
-pub fn resolve_store(text: &str, policy: &Policy) -> Result<ArbiterPlace> {
+pub fn resolve_store(text: &str, policy: &Policy) -> Result<StoreUrl> {
     let address = resolve_address(text, Role::Witness, policy)?;
-    Ok(if Token::is_meant(text) { ArbiterPlace::Witness(address) } else { address.parse()? })
+    Ok(if Token::looks_like_token(text) { StoreUrl::Witness(address) } else { address.parse()? })
 }
 
 /// Replaces the tokens of switches by their addresses. A token is a secret, and must not reach a status or a peer.
 pub fn resolve_switches(nets: &mut [Net], policy: &Policy) -> Result<()> {
-    for switch in
-        nets.iter_mut().filter_map(|net| net.switch.as_mut()).filter(|switch| Token::is_meant(switch))
+    for switch in nets.iter_mut().filter_map(|net| net.switch.as_mut()).filter(|switch| Token::looks_like_token(switch))
     {
         *switch = format!("tcp:{}", resolve_address(switch, Role::Switch, policy)?);
     }

@@ -27,9 +27,7 @@ pub struct WaitArgs {
 /// Whether a workload runs, with a backup if and only if its specification asks for one.
 pub fn is_as_specified(info: &WorkloadInfo) -> bool {
     match info.spec.protection.enabled {
-        Some(true) => {
-            info.diagnosis.state == State::Protected && info.primary.is_some() && info.backup.is_some()
-        }
+        Some(true) => info.diagnosis.state == State::Protected && info.primary.is_some() && info.backup.is_some(),
         _ => info.diagnosis.state == State::Unprotected && info.primary.is_some() && info.backup.is_none(),
     }
 }
@@ -54,25 +52,17 @@ impl Watchdog {
             Err(error) => {
                 self.blocked_for += elapsed;
                 let is_transient = matches!(error.code, ErrorCode::Unreachable | ErrorCode::StoreUnavailable);
-                return if is_transient && self.blocked_for < BLOCKED_TIMEOUT {
-                    Ok(())
-                } else {
-                    Err(error.clone())
-                };
+                return if is_transient && self.blocked_for < BLOCKED_TIMEOUT { Ok(()) } else { Err(error.clone()) };
             }
         };
         let Diagnosis { state, cause, hint } = diagnosis;
         // An unprotected workload has a hint even while it is being moved.
         let is_moving = task.is_some() && info.is_ok_and(|info| info.backup.is_some());
-        if matches!(state, State::Down | State::Blocked | State::Unprotected) && hint.is_some() && !is_moving
-        {
+        if matches!(state, State::Down | State::Blocked | State::Unprotected) && hint.is_some() && !is_moving {
             self.blocked_for += elapsed;
         }
-        let since = self
-            .last
-            .take()
-            .filter(|(last, _)| last == diagnosis)
-            .map_or_else(Instant::now, |(_, since)| since);
+        let since =
+            self.last.take().filter(|(last, _)| last == diagnosis).map_or_else(Instant::now, |(_, since)| since);
         self.last = Some((diagnosis.clone(), since));
         let is_stopped = *state == State::Stopped && *desired != DesiredState::Running;
         if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
@@ -84,18 +74,12 @@ impl Watchdog {
 }
 
 /// Polls until `is_done`. Fails with `StateNotReached` and the cause if the workload does not get there.
-pub fn until(
-    workload: &Workload,
-    verb: &str,
-    is_done: impl Fn(&WorkloadInfo) -> bool,
-) -> Result<WorkloadInfo, Error> {
+pub fn until(workload: &Workload, verb: &str, is_done: impl Fn(&WorkloadInfo) -> bool) -> Result<WorkloadInfo, Error> {
     let (mut watchdog, mut printed_at) = (Watchdog::new(), Instant::now());
     loop {
         match workload.info() {
             Ok(info) if is_done(&info) => return Ok(info),
-            Ok(info)
-                if info.diagnosis.state == State::Protecting && printed_at.elapsed() > PROGRESS_INTERVAL =>
-            {
+            Ok(info) if info.diagnosis.state == State::Protecting && printed_at.elapsed() > PROGRESS_INTERVAL => {
                 printed_at = Instant::now();
                 tracing::info!("{}: {}", info.name, info.diagnosis.cause);
             }

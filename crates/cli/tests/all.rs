@@ -6,7 +6,11 @@ mod common;
 mod bad_input;
 mod cluster;
 mod debian;
+#[cfg(target_arch = "x86_64")]
+mod debian_services;
 mod debug;
+#[cfg(target_arch = "x86_64")]
+mod differential;
 mod disks;
 #[cfg(target_arch = "x86_64")]
 mod exec;
@@ -15,24 +19,20 @@ mod history;
 mod hostile;
 mod image_build;
 #[cfg(target_arch = "x86_64")]
-mod like_linux;
-#[cfg(target_arch = "x86_64")]
 mod matrix;
 #[cfg(target_arch = "x86_64")]
 mod native_machine;
-#[cfg(target_arch = "x86_64")]
-mod natives;
 mod observe;
 mod orbit;
 #[cfg(target_arch = "x86_64")]
 mod programs;
 mod protect;
 mod reboots;
-mod services;
 mod snapshots;
 mod starts;
 mod systemd;
 mod trust;
+mod vm_services;
 #[cfg(target_arch = "x86_64")]
 mod volumes;
 mod watch;

@@ -1,5 +1,5 @@
-//! The real thing: unmodified Debian, its kernel and its redis-server. Needs apt and a few minutes, so the tests
-//! are ignored by default; CI runs them.
+//! Unmodified Debian in a VM, with its kernel and its redis-server. The tests need apt and a few minutes, so
+//! they are ignored by default; CI runs them.
 
 use crate::common::guest::*;
 use crate::common::*;
@@ -27,27 +27,27 @@ fn boots_and_powers_off(extra: &[&str]) {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_shuts_down_in_good_order_when_its_power_button_is_pressed() {
+fn debian_shuts_down_cleanly_on_the_power_button() {
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
-    // Its last word is the kernel's, behind init's and redis's.
+    // The kernel prints this after init has stopped all services.
     succeed(dir.path(), &["stop", "vm", "--timeout", "120s"]);
     vm.wait_for("Power down");
     vm.process.expect_exit(0);
 }
 
-/// Lets the guest count its lives on its disk, twice, with a reboot between them.
-fn live_twice(vm: &mut Vm) {
-    for life in 1..=2 {
+/// Boots the guest twice, with a reboot in between. The guest counts its boots on its disk.
+fn boot_twice(vm: &mut Vm) {
+    for boot in 1..=2 {
         vm.wait_for("root@pollux");
         vm.type_line("echo >> /lives; sync; echo life $(wc -l < /lives)");
-        vm.wait_for(&format!("life {life}\r\n"));
-        if life == 1 {
+        vm.wait_for(&format!("life {boot}\r\n"));
+        if boot == 1 {
             vm.type_line("reboot");
-            // The shell that is about to end prompts once more; what is typed at it is lost.
+            // The old shell prompts once more before it exits, and input to it would be lost.
             vm.wait_for("Restarting system");
         }
     }
@@ -60,30 +60,30 @@ fn debian_reboots() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
-    live_twice(&mut vm);
+    boot_twice(&mut vm);
     vm.type_line("poweroff");
     vm.process.expect_exit(0);
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_reboots_in_a_pair_which_stays_one() {
+fn debian_stays_protected_through_a_reboot() {
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let (mut vm, mut backup) = debian_pair(f, &[], &[]);
-    live_twice(&mut vm);
+    let dir_path = dir.path();
+    let (mut vm, mut backup) = debian_pair(dir_path, &[], &[]);
+    boot_twice(&mut vm);
     for (name, role) in [("vm", Role::Primary), ("backup", Role::Backup)] {
-        assert_eq!(status(f, name).map(|status| status.role), Ok(role), "{name}");
+        assert_eq!(status(dir_path, name).map(|status| status.role), Ok(role), "{name}");
     }
-    assert_eq!(status(f, "vm").expect("it answers").machine.reboots, 1);
+    assert_eq!(status(dir_path, "vm").expect("it answers").machine.reboots, 1);
     vm.process.signal(Signal::KILL);
-    eventually("the backup is live", || status(f, "backup").ok().filter(|s| s.role == Role::Solo));
+    eventually("the backup has taken over", || status(dir_path, "backup").ok().filter(|s| s.role == Role::Solo));
     assert!(backup.is_running() && !backup.log().contains("differ"), "{}", backup.log());
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_debian_that_panics_ends_its_vm_or_begins_again_as_on_panic_says() {
+fn kernel_panic_follows_the_on_panic_setting() {
     let image = image();
     for on_panic in ["stop", "restart"] {
         let dir = tempfile::tempdir().expect("a directory");
@@ -105,13 +105,13 @@ fn a_debian_that_panics_ends_its_vm_or_begins_again_as_on_panic_says() {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_boots_to_a_shell_and_powers_off_with_one_hart() {
+fn debian_boots_with_one_hart() {
     boots_and_powers_off(&[]);
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn debian_boots_to_a_shell_and_powers_off_with_four_harts() {
+fn debian_boots_with_four_harts() {
     boots_and_powers_off(&["--cpus", "4"]);
 }
 
@@ -123,7 +123,7 @@ fn unmodified_opensbi_boots_debian() {
     boots_and_powers_off(&["--bios", FIRMWARE]);
 }
 
-/// A line to redis and the line that it answers.
+/// Sends an inline command to redis, and returns the reply.
 fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<String> {
     writeln!(stream.get_mut(), "{command}\r")?;
     let mut line = String::new();
@@ -136,37 +136,37 @@ fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<St
 }
 
 fn connect(service: SocketAddr, timeout: Duration) -> BufReader<TcpStream> {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         if let Ok(stream) = TcpStream::connect(service) {
             let _ = stream.set_read_timeout(Some(Duration::from_secs(20)));
             let _ = stream.set_nodelay(true);
             let mut reader = BufReader::new(stream);
-            if redis(&mut reader, "PING").is_ok_and(|answer| answer == "+PONG") {
+            if redis(&mut reader, "PING").is_ok_and(|response| response == "+PONG") {
                 return reader;
             }
         }
-        assert!(begun.elapsed() < timeout, "redis does not answer");
+        assert!(start.elapsed() < timeout, "redis does not respond");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// A recorded boot with network and disk traffic, and what is left of it: the recording, and the disk at its end.
+/// A recording of a boot with network and disk traffic. The directory also has the disk's final state.
 struct Recorded {
     dir: tempfile::TempDir,
     log: String,
 }
 
-fn record_a_boot(image: &pollux_image::Image, extra: &[&str]) -> Recorded {
+fn record_boot(image: &pollux_image::Image, extra: &[&str]) -> Recorded {
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let disk = fresh_disk(image, f.join("disk.img"));
-    let switch = Switch::start(f, &["6379"]);
-    let log = f.join("boot.log").display().to_string();
+    let dir_path = dir.path();
+    let disk = fresh_disk(image, dir_path.join("disk.img"));
+    let switch = Switch::start(dir_path, &["6379"]);
+    let log = dir_path.join("boot.log").display().to_string();
     let mut args = strings(&["--log", &log, "--net", &switch.net]);
     args.extend(strings(extra));
     args.extend(kernel_args(image, &disk));
-    let mut vm = Vm::start(f, &["debug", "record"], &args);
+    let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
     let mut client = connect(switch.published[0], BOOT_TIMEOUT);
     for i in 0..200 {
         assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("an answer"), "+OK");
@@ -175,71 +175,64 @@ fn record_a_boot(image: &pollux_image::Image, extra: &[&str]) -> Recorded {
     vm.wait_for("typed");
     std::thread::sleep(Duration::from_millis(300));
     // Forced, so that the recording ends with a guest that still serves.
-    succeed(f, &["stop", "--force", "vm"]);
+    succeed(dir_path, &["stop", "--force", "vm"]);
     vm.process.expect_exit(0);
     Recorded { dir, log }
 }
 
-fn replay(words: &[&str]) -> (Option<i32>, serde_json::Value, String) {
-    let output = Command::new(POLLUX)
-        .args(["debug", "replay", "--quiet", "--json"])
-        .args(words)
-        .output()
-        .expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_default(), said)
+fn replay(args: &[&str]) -> (Option<i32>, serde_json::Value, String) {
+    let output =
+        Command::new(POLLUX).args(["debug", "replay", "--quiet", "--json"]).args(args).output().expect("it runs");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_default(), stderr)
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_recorded_boot_replays_to_the_same_digests_warm_cold_from_the_middle_and_then_fails_over() {
+fn recorded_boot_replays_and_then_fails_over() {
     let image = image();
-    let recorded = record_a_boot(image, &["--digest-interval", "50ms"]);
-    let f = recorded.dir.path();
-    let end = f.join("end.snapshot").display().to_string();
-    // Recorded with the JIT, where there is one.
-    let (code, warm, said) = replay(&[&recorded.log, "--snapshot", &end, "--engine", "interpreter"]);
-    assert_eq!(code, Some(0), "{said}");
+    let recorded = record_boot(image, &["--digest-interval", "50ms"]);
+    let dir_path = recorded.dir.path();
+    let end = dir_path.join("end.snapshot").display().to_string();
+    // The recording was made with the JIT, if the host has one.
+    let (code, warm, output) = replay(&[&recorded.log, "--snapshot", &end, "--engine", "interpreter"]);
+    assert_eq!(code, Some(0), "{output}");
     assert!(warm["digests_equal"].as_u64() >= Some(20), "{warm}");
     let half = (warm["icount"].as_u64().expect("a count") / 2).to_string();
-    let middle = f.join("middle.snapshot").display().to_string();
-    let (code, _, said) = replay(&[&recorded.log, "--until", &half, "--snapshot", &middle]);
-    assert_eq!(code, Some(0), "{said}");
-    let (code, second, said) = replay(&[&recorded.log, "--from", &middle, "--cold", "20"]);
-    assert_eq!(code, Some(0), "{said}");
-    assert_eq!(second["state"], warm["state"], "from the middle, in another process, with cold caches");
+    let middle = dir_path.join("middle.snapshot").display().to_string();
+    let (code, _, output) = replay(&[&recorded.log, "--until", &half, "--snapshot", &middle]);
+    assert_eq!(code, Some(0), "{output}");
+    let (code, second, output) = replay(&[&recorded.log, "--from", &middle, "--cold", "20"]);
+    assert_eq!(code, Some(0), "{output}");
+    assert_eq!(second["state"], warm["state"], "replay from a snapshot in another process, with cold caches");
     assert_eq!(second["icount"], warm["icount"]);
-    let (code, diverged, said) = replay(&[&recorded.log, "--flip", &format!("{half}:0x80400000")]);
-    assert_eq!(code, Some(71), "a flipped bit is found: {said}");
+    let (code, diverged, output) = replay(&[&recorded.log, "--flip", &format!("{half}:0x80400000")]);
+    assert_eq!(code, Some(71), "a flipped bit is detected: {output}");
     assert!(diverged["what"].as_str().is_some_and(|what| what.contains("page 0x80400")), "{diverged}");
-    fail_over(image, f, &end, false);
-    fail_over(image, f, &end, true);
+    fail_over(image, dir_path, &end, false);
+    fail_over(image, dir_path, &end, true);
 }
 
 #[cfg(target_arch = "x86_64")]
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_boot_recorded_with_the_interpreter_replays_with_both_engines_to_the_same_digests() {
+fn recorded_boot_replays_identically_with_both_engines() {
     let image = image();
-    let recorded = record_a_boot(image, &["--digest-interval", "50ms", "--engine", "interpreter"]);
+    let recorded = record_boot(image, &["--digest-interval", "50ms", "--engine", "interpreter"]);
     let chained = |engine| {
-        let (code, result, said) = replay(&[&recorded.log, "--engine", engine, "--chain", "20000"]);
-        assert_eq!(code, Some(0), "{said}");
+        let (code, result, output) = replay(&[&recorded.log, "--engine", engine, "--chain", "20000"]);
+        assert_eq!(code, Some(0), "{output}");
         assert!(result["digests_equal"].as_u64() >= Some(20), "{result}");
-        // Idle time has steps, and no digests.
+        // Idle time advances the step count without digests.
         assert!(result["chained"].as_u64() >= Some(10_000), "{result}");
         result["chain"].clone()
     };
-    assert_eq!(
-        chained("jit"),
-        chained("interpreter"),
-        "a digest every 20,000 steps, each hashed with all before"
-    );
+    assert_eq!(chained("jit"), chained("interpreter"), "the chained digests of every 20,000 steps");
 }
 
-/// Kills the primary during a write load, again and again; every acknowledged write must be on the survivor's disk,
-/// and its file system clean once its journal has been replayed. The sides have different engines, if there are two,
-/// in all rounds but the first of three.
+/// Repeatedly kills the primary under a write load. Every acknowledged write must be on the survivor's disk,
+/// and its file system must be clean after journal replay. In two of three rounds the replicas use different
+/// engines.
 fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, shared: bool) {
     let mut random = Random(if shared { 11 } else { 5 });
     for round in 0..rounds(3).min(10) {
@@ -267,15 +260,13 @@ fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, share
         };
         let mut pair = Pair::start(&options);
         let mut client = connect(pair.service, Duration::from_secs(60));
-        let written =
-            write_through_a_kill(&mut pair, &mut client, Duration::from_millis(200 + random.below(800)));
+        let written = write_through_a_kill(&mut pair, &mut client, Duration::from_millis(200 + random.below(800)));
         for i in 0..written {
-            let answer =
-                redis(&mut client, &format!("GET failover:{i}")).expect("the same connection answers");
-            assert_eq!(answer, format!("value-{i}"), "round {round}: an acknowledged write is lost");
+            let response = redis(&mut client, &format!("GET failover:{i}")).expect("the same connection still works");
+            assert_eq!(response, format!("value-{i}"), "round {round}: an acknowledged write is lost");
         }
         drop(client);
-        // Pull the plug on the survivor: only what is on its disk counts.
+        // Kill the survivor too, so that only its disk is checked.
         pair.backup.kill();
         let disk = &pair.disks[usize::from(!shared)];
         check_disk(disk, written, round);
@@ -283,22 +274,22 @@ fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, share
     }
 }
 
-/// Writes key after key; kills the primary after `before`; goes on for half a second and for ten writes, however slow
-/// the host. Returns how many were acknowledged.
+/// Writes keys, and kills the primary after `before`. Continues for at least 500 ms and ten more writes.
+/// Returns the number of acknowledged writes.
 fn write_through_a_kill(pair: &mut Pair, client: &mut BufReader<TcpStream>, before: Duration) -> usize {
-    const AFTERWARDS: usize = 10;
-    let begun = Instant::now();
+    const WRITES_AFTER_KILL: usize = 10;
+    let start = Instant::now();
     let (mut written, mut killed_at) = (0, None);
-    while begun.elapsed() < before + Duration::from_millis(500)
-        || killed_at.is_none_or(|at| written < at + AFTERWARDS)
+    while start.elapsed() < before + Duration::from_millis(500)
+        || killed_at.is_none_or(|at| written < at + WRITES_AFTER_KILL)
     {
-        assert!(begun.elapsed() < Duration::from_secs(120), "{written} writes, killed at {killed_at:?}");
-        if killed_at.is_none() && begun.elapsed() >= before && written > 0 {
+        assert!(start.elapsed() < Duration::from_secs(120), "{written} writes, killed at {killed_at:?}");
+        if killed_at.is_none() && start.elapsed() >= before && written > 0 {
             pair.primary.kill();
             killed_at = Some(written);
         }
-        let answer = redis(client, &format!("SET failover:{written} value-{written}"));
-        assert_eq!(answer.expect("the connection lives"), "+OK", "{}", pair.backup.log());
+        let response = redis(client, &format!("SET failover:{written} value-{written}"));
+        assert_eq!(response.expect("the connection survives"), "+OK", "{}", pair.backup.log());
         written += 1;
     }
     wait_for_role(&pair.dir, "backup", Role::Solo);
@@ -308,11 +299,7 @@ fn write_through_a_kill(pair: &mut Pair, client: &mut BufReader<TcpStream>, befo
 fn check_disk(disk: &Path, written: usize, round: u64) {
     let run = |program: &str, args: &[&str]| {
         let path = std::env::var("PATH").unwrap_or_default();
-        let output = Command::new(program)
-            .args(args)
-            .arg(disk)
-            .env("PATH", format!("{path}:/usr/sbin:/sbin"))
-            .output();
+        let output = Command::new(program).args(args).arg(disk).env("PATH", format!("{path}:/usr/sbin:/sbin")).output();
         output.unwrap_or_else(|e| panic!("{program}: {e}"))
     };
     let preen = run("e2fsck", &["-p"]);
@@ -323,26 +310,23 @@ fn check_disk(disk: &Path, written: usize, round: u64) {
     let list = run("debugfs", &["-R", &format!("ls -p {dir}")]);
     let names = String::from_utf8_lossy(&list.stdout).into_owned();
     let mut log = String::new();
-    for name in names.lines().filter_map(|line| line.split('/').nth(5)).filter(|name| name.ends_with(".aof"))
-    {
+    for name in names.lines().filter_map(|line| line.split('/').nth(5)).filter(|name| name.ends_with(".aof")) {
         let content = run("debugfs", &["-R", &format!("cat {dir}/{name}")]);
         log.push_str(&String::from_utf8_lossy(&content.stdout));
     }
     for i in 0..written {
-        assert!(
-            log.contains(&format!("value-{i}\r\n")),
-            "round {round}: write {i} of {written} is not on the disk"
-        );
+        assert!(log.contains(&format!("value-{i}\r\n")), "round {round}: write {i} of {written} is not on the disk");
     }
 }
 
-/// Makes a disk that is laid out as Debian's cloud images are: the firmware's partition, and the system in another, with
-/// kernel, initial RAM disk and GRUB's configuration in `/boot`.
+/// Creates a disk with the layout of Debian's cloud images: an EFI partition, and a root partition with the
+/// kernel, the initrd and GRUB's configuration in `/boot`.
 fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
     const MIB: u64 = 1 << 20;
     const START: u64 = 16 * MIB;
     let root = fresh_disk(image, dir.join("root.img"));
-    // Of the machine's own, what names the root disk; what comes later in an initial RAM disk replaces what was there.
+    // Point the init script at the second partition. A later cpio archive in an initrd overrides files of an
+    // earlier one.
     let init = include_str!("../../host/image/src/guest/init").replace("/dev/vda", "/dev/vda2");
     let entry = |name: &str, mode: u32, content: &[u8]| {
         let fields = [1, mode, 0, 0, 1, 0, content.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0];
@@ -354,14 +338,14 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes
     };
-    let mut initrd = fs::read(&image.initrd).expect("there");
+    let mut initrd = fs::read(&image.initrd).unwrap();
     initrd.resize(initrd.len().next_multiple_of(4), 0);
     initrd.extend(entry("init", 0o100_755, init.as_bytes()));
     initrd.extend(entry("TRAILER!!!", 0, b""));
     let grub = "menuentry 'Debian GNU/Linux' {\n linux /boot/vmlinux-6-riscv64 root=/dev/vda2 ro\n \
         initrd /boot/initrd.img-6-riscv64\n}\n";
-    fs::write(dir.join("initrd"), initrd).expect("room");
-    fs::write(dir.join("grub.cfg"), grub).expect("room");
+    fs::write(dir.join("initrd"), initrd).unwrap();
+    fs::write(dir.join("grub.cfg"), grub).unwrap();
     let commands = format!(
         "mkdir /boot\nmkdir /boot/grub\nwrite {} /boot/vmlinux-6-riscv64\nwrite {} /boot/initrd.img-6-riscv64\n\
             write {} /boot/grub/grub.cfg\n",
@@ -369,7 +353,7 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         dir.join("initrd").display(),
         dir.join("grub.cfg").display()
     );
-    fs::write(dir.join("commands"), commands).expect("room");
+    fs::write(dir.join("commands"), commands).unwrap();
     let debugfs = Command::new("debugfs")
         .args(["-w", "-f"])
         .arg(dir.join("commands"))
@@ -377,14 +361,14 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         .env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()))
         .output();
     assert!(debugfs.expect("debugfs runs").status.success());
-    let bytes = fs::metadata(&root).expect("there").len();
+    let bytes = fs::metadata(&root).unwrap().len();
     let disk = dir.join("cloud.raw");
-    let file = fs::File::options().read(true).write(true).create_new(true).open(&disk).expect("room");
+    let file = fs::File::options().read(true).write(true).create_new(true).open(&disk).unwrap();
     let total = START + bytes + 2 * MIB;
-    file.set_len(total).expect("room");
+    file.set_len(total).unwrap();
     let mut boot = [0; 512];
     boot[510..].copy_from_slice(&[0x55, 0xaa]);
-    // Type, first sector and length of each partition; the first one is the firmware's.
+    // The type, first sector and length of each partition. The first is the EFI partition.
     for (index, [kind, first, sectors]) in
         [[0xef, 2048, 2048], [0x83, START / 512, bytes / 512]].into_iter().enumerate()
     {
@@ -393,13 +377,12 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         boot[at + 8..at + 12].copy_from_slice(&(first as u32).to_le_bytes());
         boot[at + 12..at + 16].copy_from_slice(&(sectors as u32).to_le_bytes());
     }
-    file.write_all_at(&boot, 0).expect("room");
-    let (mut from, mut buffer, mut at) =
-        (fs::File::open(&root).expect("there"), vec![0; MIB as usize], START);
+    file.write_all_at(&boot, 0).unwrap();
+    let (mut from, mut buffer, mut at) = (fs::File::open(&root).unwrap(), vec![0; MIB as usize], START);
     while let Ok(n @ 1..) = from.read(&mut buffer) {
-        // Holes stay holes.
+        // Keep the image sparse.
         if buffer[..n].iter().any(|byte| *byte != 0) {
-            file.write_all_at(&buffer[..n], at).expect("room");
+            file.write_all_at(&buffer[..n], at).unwrap();
         }
         at += n as u64;
     }
@@ -408,16 +391,16 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_disk_that_boots_by_itself_elsewhere_is_imported_and_boots() {
+fn cloud_disk_is_imported_and_boots() {
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let disk = cloud_disk(image, f);
-    let said = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("it runs");
-    assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-    fs::write(f.join("cloud.toml"), said.stdout).expect("room");
+    let dir_path = dir.path();
+    let disk = cloud_disk(image, dir_path);
+    let output = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("it runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    fs::write(dir_path.join("cloud.toml"), output.stdout).unwrap();
     let mut vm =
-        Vm::start(f, &["run"], &strings(&["--name", "vm", &f.join("cloud.toml").display().to_string()]));
+        Vm::start(dir_path, &["run"], &strings(&["--name", "vm", &dir_path.join("cloud.toml").display().to_string()]));
     vm.wait_for("root@pollux");
     vm.type_line("cat /proc/cmdline");
     vm.wait_for("root=/dev/vda2");

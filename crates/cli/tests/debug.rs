@@ -1,46 +1,46 @@
 //! `pollux debug gdb` with a real gdb, and `pollux debug last-*`, in a recording of the embedded guest.
 
 use crate::common::*;
-use pollux_machine::{Build, OwnMemory, Restore};
+use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_riscv::Computer;
 use pollux_types::GuestAddr;
 use serde_json::Value;
 use std::path::Path;
 
-/// A while of the embedded guest, which computes and computes.
+/// Records the embedded guest under a CPU load.
 fn record(dir: &Path) -> String {
-    record_tiny(dir, &["--append", "load=1"], |status| status.machine.icount > 3 * AT)
+    record_tiny(dir, &["--append", "load=1"], |status| status.machine.icount > 3 * START_ICOUNT)
 }
 
-/// An instant of the recording, and a word of memory that is written again and again around it.
-const AT: u64 = 3_000_000;
+/// An instant at which the guest is computing.
+const START_ICOUNT: u64 = 3_000_000;
 
 fn busy_word(dir: &Path, log: &str) -> u64 {
-    let machines = [AT, AT + 1_000_000].map(|until| {
+    let machines = [START_ICOUNT, START_ICOUNT + 1_000_000].map(|until| {
         let path = dir.join(until.to_string());
-        let words = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
-        let (code, said) = pollux(dir, &[&words[..], &[&path.display().to_string()]].concat());
-        assert_eq!(code, Some(0), "{said}");
-        let mut builder = Computer::builder(Box::new(OwnMemory));
-        builder.push(&std::fs::read(path).expect("it is there")).expect("a snapshot");
+        let candidates = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
+        let (code, output) = pollux(dir, &[&candidates[..], &[&path.display().to_string()]].concat());
+        assert_eq!(code, Some(0), "{output}");
+        let mut builder = Computer::builder(Box::new(HeapMemory));
+        builder.push(&std::fs::read(path).unwrap()).expect("a snapshot");
         builder.finish().expect("a machine")
     });
     let word = |machine: &Computer, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("memory");
-    let mut words = (0x8020_0000u64..0x8040_0000).step_by(8);
-    words.find(|at| word(&machines[0], *at) != word(&machines[1], *at)).expect("it computes")
+    let mut candidates = (0x8020_0000u64..0x8040_0000).step_by(8);
+    candidates.find(|at| word(&machines[0], *at) != word(&machines[1], *at)).expect("find a word that changes")
 }
 
 #[test]
 #[ignore = "needs gdb-multiarch"]
-fn gdb_goes_back_to_the_write_of_a_word_and_finds_the_same_on_its_way_forwards() {
+fn gdb_watchpoints_work_forwards_and_backwards() {
     pollux_testing::require!("gdb-multiarch");
     let dir = tempfile::tempdir().expect("a directory");
     let log = record(dir.path());
     let word = busy_word(dir.path(), &log);
-    let said = gdb(
+    let output = gdb(
         &log,
         &[
-            &format!("monitor go {AT}"),
+            &format!("monitor go {START_ICOUNT}"),
             "maintenance flush register-cache",
             &format!("set $word = {word:#x}"),
             "watch *(long *) $word",
@@ -68,53 +68,52 @@ fn gdb_goes_back_to_the_write_of_a_word_and_finds_the_same_on_its_way_forwards()
             "reverse-continue",
         ],
     );
-    let all = said.join("\n");
-    let words = |what: &str| -> Vec<String> {
-        let line =
-            said.iter().find_map(|line| line.strip_prefix(what)).unwrap_or_else(|| panic!("{what}: {all}"));
+    let all = output.join("\n");
+    let fields = |what: &str| -> Vec<String> {
+        let line = output.iter().find_map(|line| line.strip_prefix(what)).unwrap_or_else(|| panic!("{what}: {all}"));
         line.split_whitespace().map(str::to_owned).collect()
     };
-    let (first, second) = (words("first "), words("second "));
-    let (before, behind, again) = (words("before "), words("behind "), words("again "));
+    let (first, second) = (fields("first "), fields("second "));
+    let (before, after, again) = (fields("before "), fields("behind "), fields("again "));
     assert_ne!(first[1], second[1], "the word has changed: {all}");
-    assert_eq!(before[1], first[1], "what stood there before the second write: {all}");
-    assert_eq!(behind, second, "one step is the write: {all}");
+    assert_eq!(before[1], first[1], "the value before the second write: {all}");
+    assert_eq!(after, second, "one step executes the write: {all}");
     assert_eq!(again, before, "{all}");
-    assert!(said.iter().any(|line| line.starts_with("=> ") && line.contains("\ts")), "a store: {all}");
-    assert_eq!(words("earlier "), before[..1], "{all}");
+    assert!(output.iter().any(|line| line.starts_with("=> ") && line.contains("\ts")), "a store: {all}");
+    assert_eq!(fields("earlier "), before[..1], "{all}");
     assert!(all.contains("(kernel)") && all.contains("icount "), "{all}");
     assert!(all.contains("Usage: monitor"), "{all}");
-    assert_ne!(words("control ")[1], "0", "{all}");
-    assert!(all.contains("Could not write register"), "the past stays as it is: {all}");
-    assert!(all.contains("No more reverse-execution history"), "the recording's beginning: {all}");
+    assert_ne!(fields("control ")[1], "0", "{all}");
+    assert!(all.contains("Could not write register"), "a recording is read-only: {all}");
+    assert!(all.contains("No more reverse-execution history"), "the start of the recording: {all}");
 }
 
 #[test]
-fn last_write_names_the_last_writers_of_a_word_and_says_if_there_was_none() {
+fn last_write_finds_the_writers_of_a_word() {
     let dir = tempfile::tempdir().expect("a directory");
     let log = record(dir.path());
-    let f = dir.path();
-    let word = format!("{:#x}", busy_word(f, &log));
-    let before = (AT + 1_000_000).to_string();
-    let look = |address: &str, more: &[&str]| {
-        pollux(f, &[&["debug", "last-write", &log, address, "--before", &before][..], more].concat())
+    let dir_path = dir.path();
+    let word = format!("{:#x}", busy_word(dir_path, &log));
+    let before = (START_ICOUNT + 1_000_000).to_string();
+    let last_write = |address: &str, more: &[&str]| {
+        pollux(dir_path, &[&["debug", "last-write", &log, address, "--before", &before][..], more].concat())
     };
-    let (code, said) = look(&word, &["--count", "3", "--json"]);
-    assert_eq!(code, Some(0), "{said}");
-    let events: Vec<Value> = said.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(events.len(), 3, "{said}");
+    let (code, output) = last_write(&word, &["--count", "3", "--json"]);
+    assert_eq!(code, Some(0), "{output}");
+    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(events.len(), 3, "{output}");
     for pair in events.windows(2) {
-        assert!(pair[0]["icount"].as_u64() > pair[1]["icount"].as_u64(), "newest first: {said}");
-        assert_eq!(pair[0]["old"], pair[1]["new"], "nothing in between: {said}");
+        assert!(pair[0]["icount"].as_u64() > pair[1]["icount"].as_u64(), "newest first: {output}");
+        assert_eq!(pair[0]["old"], pair[1]["new"], "no write is missed: {output}");
     }
-    let (code, interpreted) = look(&word, &["--count", "3", "--json", "--engine", "interpreter"]);
-    assert_eq!((code, interpreted), (Some(0), said), "whatever executes the recording");
-    let (code, said) = look("0x80200000", &[]);
-    assert!(code == Some(1) && said.contains("no such event"), "{said}");
-    let (code, said) = look("0x10", &[]);
-    assert!(code == Some(1) && said.contains("belongs to a device"), "{said}");
-    let (code, said) = look("0x80200ffc", &[]);
-    assert!(code == Some(1) && said.contains("one page"), "{said}");
-    let (code, said) = pollux(f, &["debug", "last-call", &log, "do_exit"]);
-    assert!(code == Some(1) && said.contains("page tables"), "no Linux: {said}");
+    let (code, interpreted) = last_write(&word, &["--count", "3", "--json", "--engine", "interpreter"]);
+    assert_eq!((code, interpreted), (Some(0), output), "both engines agree");
+    let (code, output) = last_write("0x80200000", &[]);
+    assert!(code == Some(1) && output.contains("no such event"), "{output}");
+    let (code, output) = last_write("0x10", &[]);
+    assert!(code == Some(1) && output.contains("belongs to a device"), "{output}");
+    let (code, output) = last_write("0x80200ffc", &[]);
+    assert!(code == Some(1) && output.contains("one page"), "{output}");
+    let (code, output) = pollux(dir_path, &["debug", "last-call", &log, "do_exit"]);
+    assert!(code == Some(1) && output.contains("paging enabled"), "the guest is not Linux: {output}");
 }

@@ -1,4 +1,4 @@
-//! Disks that hang or are slow, and what the images hold when a pair exits.
+//! Hung and slow disks, and the contents of the images after a pair has exited.
 
 use crate::common::*;
 use pollux_api::{DiskReport, Response};
@@ -7,12 +7,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-/// A wrapper for a replica whose disks have the fault that `file` names at the moment.
+/// Returns a wrapper under which a replica's disks have the fault that `file` currently names.
 fn disk_faults(file: &Path) -> Vec<String> {
-    vec!["env".into(), format!("{}={}", pollux_storage::fault::VARIABLE, file.display())]
+    vec!["env".into(), format!("{}={}", pollux_storage::fault::ENV_VAR, file.display())]
 }
 
-/// Runs `test` while four clients write. Its argument waits for so many more acknowledged writes.
+/// Runs `test` while four clients write. Its argument waits for the given number of further acknowledged
+/// writes.
 fn under_load(service: std::net::SocketAddr, test: impl FnOnce(&dyn Fn(u64))) {
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
@@ -20,71 +21,69 @@ fn under_load(service: std::net::SocketAddr, test: impl FnOnce(&dyn Fn(u64))) {
             self.0.store(true, SeqCst);
         }
     }
-    let (is_over, writes) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let (is_done, writes) = (&AtomicBool::new(false), &AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let _stop = Stop(is_over);
+        let _stop = Stop(is_done);
         for id in 1..=4 {
             scope.spawn(move || {
                 let mut client = Client::new(service, id);
-                for value in (1u64..).take_while(|_| !is_over.load(SeqCst)) {
+                for value in (1u64..).take_while(|_| !is_done.load(SeqCst)) {
                     let response = client.call("PUT", &format!(" {} {value:x}", value * id % 97), ms(500));
                     writes.fetch_add(response.is_some().into(), SeqCst);
                 }
             });
         }
         test(&|count| {
-            let wanted = writes.load(SeqCst) + count;
-            eventually("the clients write", || (writes.load(SeqCst) >= wanted).then_some(()));
+            let expected = writes.load(SeqCst) + count;
+            eventually("the clients write", || (writes.load(SeqCst) >= expected).then_some(()));
         });
     });
 }
 
 #[test]
-fn two_sides_that_end_together_under_load_leave_equal_images() {
+fn replicas_that_exit_under_load_leave_equal_images() {
     for round in 0..rounds(1) {
         let fault = tempfile::NamedTempFile::new().expect("a file");
-        let mut pair =
-            Pair::start(&Options { backup: Host::wrapped(disk_faults(fault.path())), ..Options::default() });
+        let mut pair = Pair::start(&Options { backup: Host::wrapped(disk_faults(fault.path())), ..Options::default() });
         under_load(pair.service, |wait_for_writes| {
             wait_for_writes(20);
             // The backup's disk is behind when the VM stops.
-            fs::write(fault.path(), "slow").expect("room");
+            fs::write(fault.path(), "slow").unwrap();
             wait_for_writes(20);
             // SIGTERM would hand the VM over.
             pair.primary.signal(Signal::INT);
             pair.primary.expect_exit(0);
             pair.backup.expect_exit(0);
         });
-        let [ours, theirs] = pair.disks.clone().map(|disk| fs::read(disk).expect("an image"));
-        assert!(ours == theirs, "round {round}: the images differ");
-        assert!(ours.iter().any(|byte| *byte != 0), "round {round}: nothing was written");
+        let [primary_image, backup_image] = pair.disks.clone().map(|disk| fs::read(disk).expect("an image"));
+        assert!(primary_image == backup_image, "round {round}: the images differ");
+        assert!(primary_image.iter().any(|byte| *byte != 0), "round {round}: nothing was written");
     }
 }
 
 #[test]
-fn a_backup_whose_disk_hangs_leaves_the_pair_and_the_vm_goes_on() {
+fn backup_with_a_hung_disk_exits_and_the_vm_continues() {
     let fault = tempfile::NamedTempFile::new().expect("a file");
     let backup = Host::wrapped(disk_faults(fault.path()));
     let mut pair = Pair::start(&Options { backup, ..Options::tiny(&["--disk-timeout", "3s"]) });
     let mut client = pair.client();
-    client.work(ms(100)).expect("every response is right");
-    fs::write(fault.path(), "hang").expect("room");
-    client.work(ms(200)).expect("every response is right");
+    client.exercise(ms(100)).expect("every response is right");
+    fs::write(fault.path(), "hang").unwrap();
+    client.exercise(ms(200)).expect("every response is right");
     pair.backup.expect_exit(72);
     assert!(pair.backup.log().contains("disk-timeout"), "{}", pair.backup.log());
     wait_for_role(&pair.dir, "vm", Role::Solo);
-    client.work(ms(100)).and_then(|()| client.check()).expect("nothing is lost");
+    client.exercise(ms(100)).and_then(|()| client.verify()).expect("nothing is lost");
 }
 
 #[test]
-fn the_disks_of_a_pair_are_compared_under_load_and_the_first_block_that_differs_is_named() {
+fn verify_reports_the_first_differing_block_under_load() {
     let pair = Pair::start(&Options { disk_bytes: 64 << 20, ..Options::default() });
     let verify = || match replica(&pair.dir, "vm").call(ReplicaRequest::VerifyDisks) {
         Ok(Response::Disks(disks)) => disks,
         other => panic!("{other:?}"),
     };
-    let report =
-        |differs_at| [DiskReport { slot: 0, image: pair.disks[0].clone(), bytes: 64 << 20, differs_at }];
+    let report = |differs_at| [DiskReport { slot: 0, image: pair.disks[0].clone(), bytes: 64 << 20, differs_at }];
     under_load(pair.service, |wait_for_writes| {
         for _ in 0..2 {
             wait_for_writes(10);
@@ -92,8 +91,8 @@ fn the_disks_of_a_pair_are_compared_under_load_and_the_first_block_that_differs_
         }
         succeed(&pair.dir, &["volume", "verify", "vm"]);
         // The guest does not write there.
-        let theirs = fs::File::options().write(true).open(&pair.disks[1]).expect("an image");
-        theirs.write_all_at(&[1], (50 << 20) + 5000).expect("room");
+        let backup_image = fs::File::options().write(true).open(&pair.disks[1]).expect("an image");
+        backup_image.write_all_at(&[1], (50 << 20) + 5000).unwrap();
         assert_eq!(verify(), report(Some((50 << 20) + 4096)));
         let (code, output) = pollux(&pair.dir, &["volume", "verify", "vm"]);
         assert!(code == Some(1) && output.contains(&((50 << 20) + 4096).to_string()), "{output}");
@@ -101,16 +100,15 @@ fn the_disks_of_a_pair_are_compared_under_load_and_the_first_block_that_differs_
 }
 
 #[test]
-fn a_host_that_died_comes_back_with_its_old_disk_and_gets_less_than_twice_what_has_changed() {
+fn resync_sends_less_than_twice_the_changed_data() {
     let mut pair = Pair::start(&Options { disk_bytes: 64 << 20, ..Options::default() });
     let mut client = pair.client();
-    client.work(ms(300)).expect("every response is right");
+    client.exercise(ms(300)).expect("every response is right");
     pair.primary.kill();
     for _ in 0..BLOCKS {
-        client.work(ms(20)).expect("every response is right");
+        client.exercise(ms(20)).expect("every response is right");
     }
-    let blocks =
-        |disk| fs::read(disk).expect("an image").chunks(4096).map(<[u8]>::to_vec).collect::<Vec<_>>();
+    let blocks = |disk| fs::read(disk).expect("an image").chunks(4096).map(<[u8]>::to_vec).collect::<Vec<_>>();
     let [old, new] = pair.disks.each_ref().map(blocks);
     let changed = 4096 * old.iter().zip(&new).filter(|(old, new)| old != new).count();
     let mut again = protect(&pair.dir, "backup", "again", &pair.first_host_flags());
@@ -119,42 +117,44 @@ fn a_host_that_died_comes_back_with_its_old_disk_and_gets_less_than_twice_what_h
     });
     assert!(changed > 0 && sent < 2 * changed, "{sent} bytes for {changed} that had changed");
 
-    client.work(ms(200)).and_then(|()| client.check()).expect("nothing is lost");
+    client.exercise(ms(200)).and_then(|()| client.verify()).expect("nothing is lost");
     pair.backup.signal(Signal::INT);
     pair.backup.expect_exit(0);
     again.expect_exit(0);
-    let [ours, theirs] = pair.disks.each_ref().map(blocks);
-    assert!(ours == theirs, "the images differ");
+    let [primary_image, backup_image] = pair.disks.each_ref().map(blocks);
+    assert!(primary_image == backup_image, "the images differ");
 }
 
 #[test]
-fn a_waiting_backup_uses_the_image_that_its_path_names_when_the_primary_arrives() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
-    let [ours, theirs] = [full_disk(dir, "a.img", 2 << 20), full_disk(dir, "b.img", 1 << 20)];
+fn waiting_backup_opens_its_image_at_pairing() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
+    let [primary_image, backup_image] = [full_disk(dir, "a.img", 2 << 20), full_disk(dir, "b.img", 1 << 20)];
     let flags = |disk: &str| strings(&[&TINY_VM[..], &["--disk", disk]].concat());
-    let (mut backup, listen) = Host::default().backup(dir, "backup", &flags(&theirs));
-    let mut primary = Host::default().primary(dir, &listen, &flags(&ours));
+    let (mut backup, listen) = Host::default().backup(dir, "backup", &flags(&backup_image));
+    let mut primary = Host::default().primary(dir, &listen, &flags(&primary_image));
     let cause = finish_join(dir, "vm").expect_err("an image with data is never resized");
     assert!(cause.contains("bytes on the primary"), "{cause}");
     eventually("the backup logs the cause", || backup.log().contains("bytes on the primary").then_some(()));
-    fs::rename(blank_disk(dir, "new.img", 2 << 20), &theirs).expect("renamed");
+    fs::rename(blank_disk(dir, "new.img", 2 << 20), &backup_image).expect("renamed");
     add_backup(dir, "vm", &listen).expect("the new image fits");
     primary.signal(Signal::INT);
     primary.expect_exit(0);
     backup.expect_exit(0);
-    assert!(fs::read(ours).expect("an image") == fs::read(theirs).expect("an image"), "the images differ");
+    assert!(
+        fs::read(primary_image).expect("an image") == fs::read(backup_image).expect("an image"),
+        "the images differ"
+    );
 }
 
 #[test]
-fn a_hung_disk_is_shown_and_does_not_keep_a_vm_that_runs_alone_from_being_stopped() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
-    fs::write(dir.join("fault"), "hang").expect("room");
+fn hung_disk_is_reported_and_does_not_block_stop() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
+    fs::write(dir.join("fault"), "hang").unwrap();
     let disk = blank_disk(dir, "disk.img", 8 << 20);
     let args = ["run", "--name", "vm", "--console", "none", "--disk-timeout", "300ms", "--disk", &disk];
-    let mut vm =
-        spawn(dir, "vm", &disk_faults(&dir.join("fault")), &strings(&[&args[..], &TINY_VM].concat()));
+    let mut vm = spawn(dir, "vm", &disk_faults(&dir.join("fault")), &strings(&[&args[..], &TINY_VM].concat()));
     wait_for(dir, "vm", "the disk is known to hang", |status| status.devices.disks_hung == [0]);
     vm.signal(Signal::TERM);
     vm.expect_exit(0);

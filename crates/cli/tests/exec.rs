@@ -8,8 +8,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-/// `serve PORT` answers each line with how many there have been; anything else is said again, with who says it, what is in
-/// `SAID`, and what comes in.
+/// A test program. `serve PORT` responds to each line with the number of lines so far. Otherwise it prints
+/// its arguments, its user and `$SAID`, and echoes its input.
 const TOOL: &str = r#"
 #include <netinet/in.h>
 #include <stdio.h>
@@ -45,70 +45,71 @@ int main(int count, char **words)
 }
 "#;
 
-/// A root file system with the program in it.
+/// Creates a root file system that contains the test program.
 fn root(dir: &Path) -> PathBuf {
     let (source, root) = (dir.join("tool.c"), dir.join("root"));
-    std::fs::create_dir_all(root.join("work")).expect("room");
-    std::fs::write(&source, TOOL).expect("room");
+    std::fs::create_dir_all(root.join("work")).unwrap();
+    std::fs::write(&source, TOOL).unwrap();
     let mut cc = Command::new("cc");
     let built = cc.args(["-O1", "-static", "-w", "-o"]).arg(root.join("tool")).arg(source).status();
     assert!(built.expect("cannot run cc").success(), "cannot compile the test program");
     root
 }
 
-/// Runs `pollux` to its end, with `input` for its standard input.
-fn pollux(dir: &Path, words: &[&str], input: &str) -> Output {
+/// Runs `pollux` with `input` on its standard input, and waits for its exit.
+fn pollux(dir: &Path, args: &[&str], input: &str) -> Output {
     let mut command = command(dir);
-    command.args(words).env("XDG_CACHE_HOME", dir.join("cache"));
+    command.args(args).env("XDG_CACHE_HOME", dir.join("cache"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
     let mut stdin = child.stdin.take().expect("piped");
-    // Beside what it says, for pipes hold little; and who ends need not have read it all.
+    // Write from another thread, because both pipes are small. The command may exit without reading
+    // everything.
     std::thread::scope(|scope| {
         scope.spawn(move || stdin.write_all(input.as_bytes()));
         child.wait_with_output().expect("it ends")
     })
 }
 
-/// What it said on standard output, and its status.
-fn said(output: &Output) -> (String, Option<i32>) {
+/// Returns the standard output and the exit status.
+fn stdout_and_status(output: &Output) -> (String, Option<i32>) {
     (String::from_utf8_lossy(&output.stdout).into_owned(), output.status.code())
 }
 
 #[test]
-fn a_spec_file_runs_a_program_with_published_ports_logs_and_exec() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn spec_file_runs_a_program_with_ports_logs_and_exec() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     root(dir);
     let text = "ports = ['127.0.0.1:0:7000']\nconsole = 'none'\n[machine.native]\nrootfs = 'root'\n\
         command = ['/tool', 'serve', '7000']\nworkdir = '/kept'\nuser = '7:8'\nenv = ['SAID=file']\n\
         volume = [{ source = 'kept.img', target = '/kept' }]\n";
     let connect = || Counter::connect(wait_for_role(dir, "counter", Role::Solo).ports[0]);
-    std::fs::write(dir.join("counter.toml"), text).expect("room");
+    std::fs::write(dir.join("counter.toml"), text).unwrap();
     let file = dir.join("counter.toml").display().to_string();
     let mut vm = spawn(dir, "counter", &[], &strings(&["run", &file]));
-    let mut line = connect();
-    let here = |words: &[&str], input: &str| pollux(dir, words, input);
+    let mut counter = connect();
+    let run = |args: &[&str], input: &str| pollux(dir, args, input);
     assert_eq!(
-        said(&here(&["logs", "counter"], "")),
+        stdout_and_status(&run(&["logs", "counter"], "")),
         ("serving in /kept, may write\n".into(), Some(0)),
         "{}",
         vm.log()
     );
-    let visited = here(&["exec", "-i", "counter", "--", "/tool", "a", "-b"], "one\ntwo\n");
-    assert_eq!(said(&visited), ("a -b 7:8 file\n> one\n> two\n".into(), Some(5)), "{visited:?}");
-    assert_eq!(visited.stderr, b"that was all\n");
+    let executed = run(&["exec", "-i", "counter", "--", "/tool", "a", "-b"], "one\ntwo\n");
+    assert_eq!(stdout_and_status(&executed), ("a -b 7:8 file\n> one\n> two\n".into(), Some(5)), "{executed:?}");
+    assert_eq!(executed.stderr, b"that was all\n");
     let flags = ["exec", "--env", "SAID=flag", "--user", "root", "--workdir", "/", "counter", "/tool"];
-    assert_eq!(said(&here(&flags, "never read")), ("0:0 flag\n".into(), Some(5)));
-    let unknown = here(&["exec", "counter", "nothing"], "");
+    assert_eq!(stdout_and_status(&run(&flags, "never read")), ("0:0 flag\n".into(), Some(5)));
+    let unknown = run(&["exec", "counter", "nothing"], "");
     assert_eq!(unknown.status.code(), Some(127));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("cannot start nothing"), "{unknown:?}");
-    let many = "a line that is long enough to fill a pipe before long\n".repeat(20_000);
-    let visited = here(&["exec", "-i", "counter", "/tool"], &many);
-    assert_eq!((visited.stdout.len(), visited.status.code()), (many.len() + 40_000 + 9, Some(5)));
-    assert!(said(&here(&["status", "counter", "--json"], "")).0.contains("\"unsupported\":["));
-    line.count(1, &vm);
-    assert_eq!(line.counted, 2, "the program has not noticed");
+    let long_input = "a line that is long enough to fill a pipe before long\n".repeat(20_000);
+    let executed = run(&["exec", "-i", "counter", "/tool"], &long_input);
+    assert_eq!((executed.stdout.len(), executed.status.code()), (long_input.len() + 40_000 + 9, Some(5)));
+    assert!(stdout_and_status(&run(&["status", "counter", "--json"], "")).0.contains("\"unsupported\":["));
+    counter.count(1, &vm);
+    assert_eq!(counter.counted, 2, "the sessions have not affected the service");
     vm.signal(Signal::INT);
     vm.wait(TIMEOUT).expect("it ends");
     let log = dir.join("rec").display().to_string();
@@ -120,52 +121,42 @@ fn a_spec_file_runs_a_program_with_published_ports_logs_and_exec() {
 }
 
 #[test]
-fn an_exec_runs_on_both_replicas_and_is_possible_on_the_survivor() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn exec_is_replicated_and_works_after_a_failover() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let root = root(dir);
     let root = root.display().to_string();
-    let flags = [
-        "--rootfs",
-        &root,
-        "--digest-interval",
-        "100ms",
-        "--env",
-        "SAID=first",
-        "--",
-        "/tool",
-        "serve",
-        "7000",
-    ];
+    let flags =
+        ["--rootfs", &root, "--digest-interval", "100ms", "--env", "SAID=first", "--", "/tool", "serve", "7000"];
     let (backup, listen) = Host::default().backup(dir, "backup", &flags);
     let vm = Host::default().primary(dir, &listen, &flags);
     wait_paired(dir);
     assert_eq!(fail(dir, &["exec", "backup", "/tool"]).1.code, ErrorCode::WrongState);
     assert_eq!(fail(dir, &["debug", "gdb", "vm"]).1.code, ErrorCode::WrongState);
     for round in 0..5 {
-        let visited = pollux(dir, &["exec", "-i", "vm", "/tool", "twice"], "in\n");
-        assert_eq!(said(&visited), ("twice 0:0 first\n> in\n".into(), Some(5)), "{round}: {visited:?}");
+        let executed = pollux(dir, &["exec", "-i", "vm", "/tool", "twice"], "in\n");
+        assert_eq!(stdout_and_status(&executed), ("twice 0:0 first\n> in\n".into(), Some(5)), "{round}: {executed:?}");
     }
     let agreed = || status(dir, "backup").map_or(0, |status| status.log.digests_agreed);
     let before = agreed();
-    eventually("both sides are the same", || (agreed() > before + 1).then_some(()));
+    eventually("the replicas' digests agree", || (agreed() > before + 1).then_some(()));
     vm.signal(Signal::KILL);
     eventually("the backup runs the VM", || status(dir, "backup").ok().filter(|s| s.role == Role::Solo));
-    let visited = pollux(dir, &["exec", "backup", "/tool", "after"], "");
-    assert_eq!(said(&visited), ("after 0:0 first\n".into(), Some(5)), "{visited:?}\n{}", backup.log());
+    let executed = pollux(dir, &["exec", "backup", "/tool", "after"], "");
+    assert_eq!(stdout_and_status(&executed), ("after 0:0 first\n".into(), Some(5)), "{executed:?}\n{}", backup.log());
     assert_eq!(
-        said(&pollux(dir, &["logs", "backup"], "")).0,
+        stdout_and_status(&pollux(dir, &["logs", "backup"], "")).0,
         "serving in /, may write\n",
-        "what was said before"
+        "the backup has the output from before the failover"
     );
 }
 
 #[test]
-fn a_program_that_fails_unwatched_leaves_its_last_words_in_the_log() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let root = root(keep.path());
-    let words = ["run", "--console", "none", "--rootfs", &root.display().to_string(), "--", "/tool"];
-    let output = pollux(keep.path(), &words, "");
+fn failed_program_without_console_shows_its_last_output() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let root = root(temp.path());
+    let args = ["run", "--console", "none", "--rootfs", &root.display().to_string(), "--", "/tool"];
+    let output = pollux(temp.path(), &args, "");
     assert!(output.status.code() == Some(5) && output.stdout.is_empty(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("last output:\nthat was all\n"), "{output:?}");
 }
@@ -174,7 +165,7 @@ fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An archive of files, each a name and what it holds; `->` before that makes it a link.
+/// Builds a tar archive from names and contents. Content that starts with `->` makes a symbolic link.
 fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, bytes) in files {
@@ -183,16 +174,16 @@ fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
         header.set_size(0);
         if let Some(target) = bytes.strip_prefix(b"->") {
             header.set_entry_type(tar::EntryType::Symlink);
-            builder.append_link(&mut header, name, std::str::from_utf8(target).expect("text")).expect("room");
+            builder.append_link(&mut header, name, std::str::from_utf8(target).expect("text")).unwrap();
             continue;
         }
         header.set_size(bytes.len() as u64);
-        builder.append_data(&mut header, name, *bytes).expect("room");
+        builder.append_data(&mut header, name, *bytes).unwrap();
     }
-    builder.into_inner().expect("room")
+    builder.into_inner().unwrap()
 }
 
-/// The layers and the configuration of an image that says `SAID` as user 7.
+/// Returns the layers and the configuration of an image that runs the test program as user 7.
 fn image(tool: &[u8]) -> (Vec<Vec<u8>>, Vec<u8>) {
     let lower = archive(&[("opt/tool", tool), ("opt/old/x", b"x"), ("opt/gone", b"y"), ("bin", b"->opt")]);
     let upper = archive(&[("opt/old/new", b"n"), ("opt/old/.wh..wh..opq", b""), ("opt/.wh.gone", b"")]);
@@ -205,7 +196,7 @@ fn image(tool: &[u8]) -> (Vec<Vec<u8>>, Vec<u8>) {
     (vec![lower, upper], run.into_bytes())
 }
 
-/// As `docker save` writes it.
+/// Builds the image in the format of `docker save`.
 fn docker(tool: &[u8]) -> Vec<u8> {
     let (layers, config) = image(tool);
     let manifest = br#"[{"Config":"c.json","RepoTags":["t:1"],"Layers":["a/layer.tar","b/layer.tar"]}]"#;
@@ -217,7 +208,7 @@ fn docker(tool: &[u8]) -> Vec<u8> {
     ])
 }
 
-/// As `skopeo copy … oci-archive:` does.
+/// Builds the image in the format of `skopeo copy … oci-archive:`.
 fn oci(tool: &[u8]) -> Vec<u8> {
     let (layers, config) = image(tool);
     let packed = layers.iter().map(|layer| {
@@ -232,77 +223,76 @@ fn oci(tool: &[u8]) -> Vec<u8> {
     let index = format!(r#"{{"manifests":[{}]}}"#, entry(manifest.as_bytes()));
     blobs.extend([config, manifest.into_bytes()]);
     let names: Vec<String> = blobs.iter().map(|blob| format!("blobs/sha256/{}", digest(blob))).collect();
-    let mut files: Vec<(&str, &[u8])> =
-        names.iter().zip(&blobs).map(|(name, blob)| (&name[..], &blob[..])).collect();
+    let mut files: Vec<(&str, &[u8])> = names.iter().zip(&blobs).map(|(name, blob)| (&name[..], &blob[..])).collect();
     files.push(("index.json", index.as_bytes()));
     archive(&files)
 }
 
 #[test]
-fn a_container_image_runs_as_it_says_itself_unless_flags_override_it() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn container_image_settings_apply_unless_overridden() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let root = root(dir);
     let tool = std::fs::read(root.join("tool")).expect("built");
     for (name, archive) in [("docker.tar", docker(&tool)), ("oci.tar", oci(&tool))] {
         let path = dir.join(name);
-        std::fs::write(&path, archive).expect("room");
-        let words = ["image", "build", "--native", "--json", "--from-oci", &path.display().to_string()];
-        let built = pollux(dir, &words, "");
-        let (text, status) = said(&built);
+        std::fs::write(&path, archive).unwrap();
+        let args = ["image", "build", "--native", "--json", "--from-oci", &path.display().to_string()];
+        let built = pollux(dir, &args, "");
+        let (text, status) = stdout_and_status(&built);
         assert_eq!(status, Some(0), "{name}: {built:?}");
-        let made: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        assert_eq!(made["image"]["ports"][0], "80/tcp");
-        let root = made["root"].as_str().expect("a path");
-        let run = |words: &[&str]| {
-            let all = [&["run", "--name", "image", "--rootfs", root][..], words].concat();
+        let description: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        assert_eq!(description["image"]["ports"][0], "80/tcp");
+        let root = description["root"].as_str().expect("a path");
+        let run = |args: &[&str]| {
+            let all = [&["run", "--name", "image", "--rootfs", root][..], args].concat();
             let output = pollux(dir, &all, "");
-            let (text, status) = said(&output);
+            let (text, status) = stdout_and_status(&output);
             assert_eq!(status, Some(5), "{output:?}");
-            // The console has both outputs, and the program keeps its words back until it ends.
+            // The console has both streams, and the program's standard output is flushed last.
             text.lines().last().unwrap_or_default().to_owned()
         };
         assert_eq!(run(&[]), "cmd 7:8 image");
         assert_eq!(run(&["--user", "root", "--env", "SAID=flag", "--", "x", "y"]), "x y 0:0 flag");
         let files = Command::new("tar").args(["-tf", root]).output().expect("tar");
         let files = String::from_utf8_lossy(&files.stdout).into_owned();
-        let has = |name: &str| files.lines().any(|line| line == name);
+        let has = |name: &str| files.lines().any(|counter| counter == name);
         assert!(has("opt/old/new") && has("opt/tool") && !has("opt/old/x") && !has("opt/gone"), "{files}");
     }
     let mut damaged = docker(&tool);
     let at = damaged.len() / 2;
     damaged[at] ^= 1;
-    std::fs::write(dir.join("bad.tar"), damaged).expect("room");
+    std::fs::write(dir.join("bad.tar"), damaged).unwrap();
     let path = dir.join("bad.tar").display().to_string();
-    // What has been taken in once is not read again: hence a cache of its own.
+    // An imported image is cached, so this import needs a new cache.
     let other = tempfile::tempdir().expect("a directory");
     let refused = pollux(other.path(), &["image", "build", "--native", "--from-oci", &path], "");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("is damaged"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("digest mismatch"), "{refused:?}");
 }
 
-/// Names a library that is nowhere, and asks for what no machine has.
-const NEEDY: &str = "#include <sys/socket.h>\n#include <sys/fanotify.h>\n#include <unistd.h>\n\
+/// A program that makes unsupported syscalls.
+const UNSUPPORTED_PROGRAM: &str = "#include <sys/socket.h>\n#include <sys/fanotify.h>\n#include <unistd.h>\n\
     int main() { fanotify_init(0, 0); socket(17, 3, 0); for (;;) pause(); }\n";
 
 #[test]
-fn a_program_is_checked_before_it_runs_and_its_unsupported_syscalls_are_listed() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn image_check_and_status_list_unsupported_syscalls() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let root = root(dir);
     let path = root.display().to_string();
-    let check = |words: &[&str]| {
-        let output = pollux(dir, &[&["image", "check", "--rootfs", &path][..], words].concat(), "");
-        let (text, status) = said(&output);
+    let check = |args: &[&str]| {
+        let output = pollux(dir, &[&["image", "check", "--rootfs", &path][..], args].concat(), "");
+        let (text, status) = stdout_and_status(&output);
         (text + &String::from_utf8_lossy(&output.stderr), status)
     };
     let (text, status) = check(&["--", "/tool", "serve", "7"]);
     assert!(status == Some(0) && text.contains("/tool, with 0 libraries"), "{text}");
     let (text, status) = check(&["--", "nothing"]);
     assert!(status == Some(1) && text.contains("nothing is not in the root image"), "{text}");
-    std::fs::write(root.join("script"), "#!/usr/bin/env nothing\n").expect("room");
+    std::fs::write(root.join("script"), "#!/usr/bin/env nothing\n").unwrap();
     let (text, status) = check(&["--", "/script"]);
-    assert!(status == Some(1) && text.contains("nothing is not in the root image, and /script"), "{text}");
-    std::fs::write(dir.join("needy.c"), NEEDY).expect("room");
+    assert!(status == Some(1) && text.contains("nothing is not in the root image (interpreter of /script)"), "{text}");
+    std::fs::write(dir.join("needy.c"), UNSUPPORTED_PROGRAM).unwrap();
     let build = |flag: &str, name: &str| {
         let mut cc = Command::new("cc");
         let built = cc.arg(flag).arg("-o").arg(root.join(name)).arg(dir.join("needy.c")).status();
@@ -311,7 +301,7 @@ fn a_program_is_checked_before_it_runs_and_its_unsupported_syscalls_are_listed()
     build("-static", "needy");
     let _vm = spawn(dir, "vm", &[], &strings(&["run", "--name", "vm", "--rootfs", &path, "--", "/needy"]));
     eventually("the status lists the syscall", || {
-        said(&pollux(dir, &["status", "vm"], "")).0.find("socket(family 17)")
+        stdout_and_status(&pollux(dir, &["status", "vm"], "")).0.find("socket(family 17)")
     });
     build("-pie", "needy");
     let (text, status) = check(&["--", "/needy"]);

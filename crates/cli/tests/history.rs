@@ -1,12 +1,12 @@
-//! `--history-dir`: recordings of a pair that runs, from either side, through a takeover. Each replays by itself, with every
-//! digest that the pair has compared.
+//! `--history-dir`: both replicas record a running pair, also through a takeover. Each recording replays on
+//! its own, with matching digests.
 
 use crate::common::*;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The recordings of a directory, in order.
+/// Returns the recordings in a directory, oldest first.
 fn recordings(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut all: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -14,36 +14,32 @@ fn recordings(dir: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// From where to where a recording goes, and how many digests were equal on the way.
-fn replayed(path: &Path) -> (u64, u64, u64) {
-    let output = Command::new(POLLUX)
-        .args(["debug", "replay", "--quiet", "--json"])
-        .arg(path)
-        .output()
-        .expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}: {said}", path.display());
+/// Replays a recording. Returns its first and last icount, and the number of matching digests.
+fn replay_range(path: &Path) -> (u64, u64, u64) {
+    let output =
+        Command::new(POLLUX).args(["debug", "replay", "--quiet", "--json"]).arg(path).output().expect("it runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{}: {stderr}", path.display());
     let result: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let number = |name: &str| result[name].as_u64().expect("a number");
-    let begin = path.file_stem().and_then(|name| name.to_str()?.rsplit('.').next()?.parse().ok());
-    (begin.expect("its name says where it begins"), number("icount"), number("digests_equal"))
+    let start_icount = path.file_stem().and_then(|name| name.to_str()?.rsplit('.').next()?.parse().ok());
+    (start_icount.expect("the file name has the first icount"), number("icount"), number("digests_equal"))
 }
 
 #[test]
-fn a_pairs_recordings_replay_by_themselves_and_go_on_through_a_takeover() {
+fn recordings_are_self_contained_and_span_a_takeover() {
     let dir = tempfile::tempdir().expect("a directory");
     let dirs = ["primary", "backup"].map(|side| dir.path().join(side));
-    let history =
-        |dir: &Path| strings(&["--history-dir", &dir.display().to_string(), "--history-interval", "1s"]);
+    let history = |dir: &Path| strings(&["--history-dir", &dir.display().to_string(), "--history-interval", "1s"]);
     let mut options = Options::tiny(&["--digest-interval", "100ms"]);
     options.primary_flags.extend(history(&dirs[0]));
     options.backup_flags.extend(history(&dirs[1]));
     let mut pair = Pair::start(&options);
     let mut client = pair.client();
-    let mut work_until = |wanted: [usize; 2]| {
+    let mut work_until = |expected: [usize; 2]| {
         eventually("new recordings start", || {
-            client.work(ms(50)).expect("every response is right");
-            dirs.iter().zip(wanted).all(|(dir, wanted)| recordings(dir).len() >= wanted).then_some(())
+            client.exercise(ms(50)).expect("every response is right");
+            dirs.iter().zip(expected).all(|(dir, expected)| recordings(dir).len() >= expected).then_some(())
         });
     };
     work_until([2, 2]);
@@ -51,16 +47,16 @@ fn a_pairs_recordings_replay_by_themselves_and_go_on_through_a_takeover() {
     work_until([2, recordings(&dirs[1]).len() + 2]);
     pair.backup.signal(Signal::TERM);
     pair.backup.expect_exit(0);
-    for (dir, least) in dirs.iter().zip([1, 3]) {
+    for (dir, min_count) in dirs.iter().zip([1, 3]) {
         let all = recordings(dir);
-        // The last one of a process that was killed may have no whole snapshot yet.
-        let whole = if least == 1 { &all[..all.len() - 1] } else { &all[..] };
-        assert!(whole.len() >= least, "{all:?}, {}", pair.backup.log());
-        let replayed: Vec<_> = whole.iter().map(|path| replayed(path)).collect();
-        assert!(least == 1 || replayed.iter().any(|(.., digests)| *digests > 0), "{replayed:?}");
-        // Each goes on until the next one has begun: nothing is missing.
-        for pair in replayed.windows(2) {
-            assert!(pair[0].0 < pair[1].0 && pair[1].0 <= pair[0].1, "{replayed:?}");
+        // The last recording of a killed process may have an incomplete snapshot.
+        let complete = if min_count == 1 { &all[..all.len() - 1] } else { &all[..] };
+        assert!(complete.len() >= min_count, "{all:?}, {}", pair.backup.log());
+        let replay_range: Vec<_> = complete.iter().map(|path| replay_range(path)).collect();
+        assert!(min_count == 1 || replay_range.iter().any(|(.., digests)| *digests > 0), "{replay_range:?}");
+        // Each recording overlaps the next, so there is no gap.
+        for pair in replay_range.windows(2) {
+            assert!(pair[0].0 < pair[1].0 && pair[1].0 <= pair[0].1, "{replay_range:?}");
         }
     }
 }

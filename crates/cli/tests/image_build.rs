@@ -1,6 +1,6 @@
-//! `pollux image build` that is told to end in the middle: nothing of it stays, and nothing that was there is lost.
+//! An interrupted `pollux image build` leaves no files or processes, and overwrites nothing.
 //!
-//! The host's programs are false ones here, and the guest is a kernel that does nothing for ever.
+//! Shell scripts stand in for the host's tools, and the guest's kernel is an endless loop.
 
 use crate::common::*;
 use std::fs;
@@ -24,7 +24,7 @@ const DPKG_DEB: &str = r#"case "$1 $2" in
 "-x "*busybox*) mkdir -p "$3/bin"; : > "$3/bin/busybox" ;;
 "--root-owner-group "*) : > "$4" ;;
 esac"#;
-/// What it makes is as large as asked, and empty.
+/// Creates an empty file of the requested size.
 const MKE2FS: &str = r#"for word; do before=$to; to=$size; size=$word; done; truncate -s "$size" "$to""#;
 
 /// A Linux `Image` for RISC-V that jumps to itself.
@@ -37,31 +37,29 @@ fn kernel() -> [u8; 4096] {
     image
 }
 
-/// A build whose machine runs.
+/// A build whose installer VM is running.
 struct Build {
     process: Process,
-    /// The process of its machine, in `/proc`.
+    /// The VM's directory in `/proc`.
     machine: PathBuf,
     dir: tempfile::TempDir,
 }
 
 impl Build {
     fn start() -> Self {
-        let keep = tempfile::tempdir().expect("a directory");
-        let dir = keep.path();
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path();
         for name in ["bin", "tmp"] {
-            fs::create_dir(dir.join(name)).expect("room");
+            fs::create_dir(dir.join(name)).unwrap();
         }
-        for (name, script) in
-            [("apt-get", APT_GET), ("apt-cache", ""), ("dpkg-deb", DPKG_DEB), ("mke2fs", MKE2FS)]
-        {
+        for (name, script) in [("apt-get", APT_GET), ("apt-cache", ""), ("dpkg-deb", DPKG_DEB), ("mke2fs", MKE2FS)] {
             let path = dir.join("bin").join(name);
-            fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("room");
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
+            fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         }
-        fs::write(dir.join("kernel"), kernel()).expect("room");
-        fs::write(dir.join("keys"), "").expect("room");
-        fs::write(dir.join("disk.img"), "precious").expect("room");
+        fs::write(dir.join("kernel"), kernel()).unwrap();
+        fs::write(dir.join("keys"), "").unwrap();
+        fs::write(dir.join("disk.img"), "precious").unwrap();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new(POLLUX);
         command.args(["image", "build", "--packages", "", "--no-updates", "--mirror", "file:/nowhere"]);
@@ -74,23 +72,23 @@ impl Build {
             .env("TMPDIR", dir.join("tmp"))
             .stdin(Stdio::null());
         let log = dir.join("build.log");
-        command.stderr(fs::File::create(&log).expect("room"));
+        command.stderr(fs::File::create(&log).unwrap());
         let mut process = Process { child: command.spawn().expect("it starts"), log };
         let machine = eventually("the machine runs", || {
             assert!(process.is_running(), "{}", process.log());
             socket_in(&dir.join("tmp")).and_then(|_| child_of(process.child.id()))
         });
-        Self { process, machine, dir: keep }
+        Self { process, machine, dir: temp }
     }
 
     fn expect_nothing_left(&self) {
-        eventually("the machine ends", || (!self.machine.exists()).then_some(()));
+        eventually("the VM exits", || (!self.machine.exists()).then_some(()));
         let dir = self.dir.path();
-        assert_eq!(fs::read(dir.join("disk.img")).expect("there"), b"precious");
+        assert_eq!(fs::read(dir.join("disk.img")).unwrap(), b"precious");
     }
 }
 
-/// The machine's control socket: it is there when the machine is.
+/// Returns the VM's control socket, which exists once the VM runs.
 fn socket_in(tmp: &Path) -> Option<PathBuf> {
     let dir = fs::read_dir(tmp).ok()?.flatten().next()?.path();
     let mut names = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
@@ -103,22 +101,22 @@ fn child_of(pid: u32) -> Option<PathBuf> {
 }
 
 #[test]
-fn a_build_that_is_told_to_end_takes_its_machine_and_all_that_is_half_made_with_it() {
+fn interrupted_build_stops_its_vm_and_cleans_up() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         let mut build = Build::start();
         build.process.signal(signal);
-        let ended = build.process.wait(TIMEOUT).expect("it ends");
-        assert_eq!(ended.code(), Some(1), "{}", build.process.log());
+        let status = build.process.wait(TIMEOUT).expect("it ends");
+        assert_eq!(status.code(), Some(1), "{}", build.process.log());
         assert!(build.process.log().contains("interrupted"), "{}", build.process.log());
         build.expect_nothing_left();
-        let count = |name: &str| fs::read_dir(build.dir.path().join(name)).expect("there").count();
+        let count = |name: &str| fs::read_dir(build.dir.path().join(name)).unwrap().count();
         assert_eq!(count("tmp"), 0, "temporary files");
-        assert_eq!(count("cache/images"), 0, "half-made images");
+        assert_eq!(count("cache/images"), 0, "partial images");
     }
 }
 
 #[test]
-fn the_machine_of_a_build_that_is_killed_ends_with_it() {
+fn killed_build_leaves_no_vm() {
     let mut build = Build::start();
     build.process.signal(Signal::KILL);
     let _ = build.process.wait(TIMEOUT);

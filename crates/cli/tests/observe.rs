@@ -1,15 +1,15 @@
-//! `pollux observe` against the guest itself: what it sees from outside is what `ps`, `lsmod`, `ss` and `/proc` say inside.
-//! That needs Debian, as `debian.rs` does; that no observer disturbs what it looks at does not.
+//! Compares the views of `pollux observe` with `ps`, `lsmod`, `ss` and `/proc` inside a Debian guest. One
+//! test, which needs no Debian, checks that observers cannot disturb a VM.
 
 use crate::common::guest::*;
 use crate::common::*;
 use pollux_api::Response;
-use pollux_machine::{Build, Freeze, OwnMemory, Restore};
+use pollux_machine::{Freeze, HeapMemory, Restore, RestoreBuilder};
 use pollux_observer::detect::Thresholds;
-use pollux_observer::{Frozen, Kernel, Look, Registers};
+use pollux_observer::{FrozenView, Kernel, MemoryView, Registers};
 use pollux_riscv::Computer;
 use pollux_types::Icount;
-use pollux_vmm::inspect::Window;
+use pollux_vmm::inspect::InspectClient;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -18,8 +18,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Words of a line, one blank between them.
-fn words(line: &str) -> String {
+/// Collapses runs of whitespace to one space.
+fn normalize_spaces(line: &str) -> String {
     line.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -27,15 +27,15 @@ fn observe(dir: &Path, target: &str, view: &[&str]) -> Value {
     serde_json::from_str(&succeed(dir, &[&["observe", "--json", target], view].concat())).expect("JSON")
 }
 
-/// A field of every object, as text.
+/// Returns the named fields of each object, joined with spaces.
 fn fields(objects: &Value, names: &[&str]) -> Vec<String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let line = |object: &Value| names.iter().map(|name| text(&object[*name])).collect::<Vec<_>>().join(" ");
     objects.as_array().expect("a list").iter().map(line).collect()
 }
 
-/// What the guest says of itself.
-struct Said {
+/// The output of the guest's own tools.
+struct GuestOutput {
     processes: Vec<String>,
     modules: Vec<String>,
     mounts: Vec<String>,
@@ -48,196 +48,189 @@ struct Said {
     redis: String,
 }
 
-impl Said {
-    fn by(vm: &mut Vm) -> Self {
+impl GuestOutput {
+    fn collect(vm: &mut Vm) -> Self {
         vm.wait_for_shell();
-        let redis = vm.ask("pidof redis-server").concat();
-        let links =
-            format!("for f in $(ls /proc/{redis}/fd | sort -n); do readlink /proc/{redis}/fd/$f; done");
+        let redis = vm.run_command("pidof redis-server").concat();
+        let links = format!("for f in $(ls /proc/{redis}/fd | sort -n); do readlink /proc/{redis}/fd/$f; done");
         Self {
-            modules: vm.ask("lsmod | tail -n +2"),
-            mounts: vm.ask("cat /proc/mounts"),
-            listening: vm.ask("ss -Htlnp | awk '{print $4}'"),
-            log: vm.ask("dmesg"),
-            files: vm.ask(&links),
-            maps: vm.ask(&format!("cat /proc/{redis}/maps")),
-            stack: vm.ask("cat /proc/1/stack"),
+            modules: vm.run_command("lsmod | tail -n +2"),
+            mounts: vm.run_command("cat /proc/mounts"),
+            listening: vm.run_command("ss -Htlnp | awk '{print $4}'"),
+            log: vm.run_command("dmesg"),
+            files: vm.run_command(&links),
+            maps: vm.run_command(&format!("cat /proc/{redis}/maps")),
+            stack: vm.run_command("cat /proc/1/stack"),
             proc: ["version", "cmdline", "1/comm", "1/environ", "1/status"]
-                .map(|file| (file, vm.ask(&format!(r"tr '\0' '\n' < /proc/{file}")))),
-            processes: vm.ask("ps -eo pid,ppid,uid,rss,comm --no-headers"),
+                .map(|file| (file, vm.run_command(&format!(r"tr '\0' '\n' < /proc/{file}")))),
+            processes: vm.run_command("ps -eo pid,ppid,uid,rss,comm --no-headers"),
             redis,
         }
     }
 
-    /// Compares it with what is seen from outside.
+    /// Compares it with the observer's views of `target`.
     fn check(&self, dir: &Path, target: &str) {
-        let see = |view: &[&str]| observe(dir, target, view);
-        for (file, said) in &self.proc {
-            let seen: Vec<String> = serde_json::from_value(see(&["cat-proc", file])).expect("lines");
-            assert!(!seen.is_empty() && seen.iter().all(|line| said.contains(line)), "{seen:?}\n{said:?}");
+        let observe_view = |view: &[&str]| observe(dir, target, view);
+        for (file, output) in &self.proc {
+            let observed: Vec<String> = serde_json::from_value(observe_view(&["cat-proc", file])).expect("lines");
+            assert!(
+                !observed.is_empty() && observed.iter().all(|line| output.contains(line)),
+                "{observed:?}\n{output:?}"
+            );
         }
-        // The kernel's threads come and go whenever it likes, and so does `ps`.
-        let lasting = |lines: &[String], of_kernel: bool| -> BTreeSet<String> {
-            let lines = lines.iter().map(|line| words(line)).filter(|line| {
+        // Kernel threads start and exit at any time, and so does `ps`.
+        let stable = |lines: &[String], kernel_threads: bool| -> BTreeSet<String> {
+            let lines = lines.iter().map(|line| normalize_spaces(line)).filter(|line| {
                 let parent = line.split(' ').nth(1);
-                (parent == Some("2")) == of_kernel && !line.ends_with(" ps") && !line.ends_with(" bash")
+                (parent == Some("2")) == kernel_threads && !line.ends_with(" ps") && !line.ends_with(" bash")
             });
             lines.collect()
         };
-        let processes = see(&["ps"]);
-        let seen = fields(&processes, &["pid", "ppid", "uid", "rss_kib", "comm"]);
-        assert_eq!(lasting(&seen, false), lasting(&self.processes, false));
-        let threads = [&seen, &self.processes].map(|lines| lasting(lines, true));
+        let processes = observe_view(&["ps"]);
+        let observed = fields(&processes, &["pid", "ppid", "uid", "rss_kib", "comm"]);
+        assert_eq!(stable(&observed, false), stable(&self.processes, false));
+        let threads = [&observed, &self.processes].map(|lines| stable(lines, true));
         let both = threads[0].intersection(&threads[1]).count();
         assert!(both + 5 >= threads[1].len() && both > 15, "{threads:?}");
-        assert!(seen.len() > 30, "{seen:?}");
-        let modules = see(&["modules"]);
+        assert!(observed.len() > 30, "{observed:?}");
+        let modules = observe_view(&["modules"]);
         let users = |module: &Value| fields(&module["used_by"], &[]).len();
-        let seen = fields(&modules, &["name", "size", "uses"]);
-        let inside =
-            self.modules.iter().map(|line| line.split_whitespace().take(3).collect::<Vec<_>>().join(" "));
-        assert_eq!(seen, inside.collect::<Vec<_>>());
+        let observed = fields(&modules, &["name", "size", "uses"]);
+        let inside = self.modules.iter().map(|line| line.split_whitespace().take(3).collect::<Vec<_>>().join(" "));
+        assert_eq!(observed, inside.collect::<Vec<_>>());
         assert!(modules.as_array().expect("a list").iter().any(|module| users(module) > 0), "{modules}");
-        let mounts = fields(&see(&["mounts"]), &["device", "path", "kind", "options"]);
+        let mounts = fields(&observe_view(&["mounts"]), &["device", "path", "kind", "options"]);
         assert_eq!(mounts.len(), self.mounts.len());
         mounts
             .iter()
             .zip(&self.mounts)
-            .for_each(|(seen, said)| assert!(said.starts_with(seen), "{seen}\n{said}"));
-        let sockets = see(&["sockets"]);
+            .for_each(|(observed, output)| assert!(output.starts_with(observed), "{observed}\n{output}"));
+        let sockets = observe_view(&["sockets"]);
         let listening = fields(&sockets, &["state", "local"]).into_iter();
-        let listening: Vec<String> =
-            listening.filter_map(|line| Some(line.strip_prefix("LISTEN ")?.into())).collect();
+        let listening: Vec<String> = listening.filter_map(|line| Some(line.strip_prefix("LISTEN ")?.into())).collect();
         let tcp: Vec<String> = listening.into_iter().filter(|local| local.contains(':')).collect();
         assert_eq!(tcp, self.listening);
         assert!(sockets.to_string().contains(&format!("\"pid\":{}", self.redis)), "{sockets}");
-        let log = fields(&see(&["dmesg"]), &["text"]).join("\n");
+        let log = fields(&observe_view(&["dmesg"]), &["text"]).join("\n");
         let text = |line: &String| line.split_once("] ").map_or(line.clone(), |(_, text)| text.into());
-        let said = self.log.iter().map(text).collect::<Vec<_>>().join("\n");
-        assert!(log.starts_with(&said), "{log}\n\n{said}");
-        assert_eq!(fields(&see(&["files", &self.redis]), &["name"]), self.files);
+        let output = self.log.iter().map(text).collect::<Vec<_>>().join("\n");
+        assert!(log.starts_with(&output), "{log}\n\n{output}");
+        assert_eq!(fields(&observe_view(&["files", &self.redis]), &["name"]), self.files);
         let number = |field: &Value| field.as_u64().expect("a number");
-        let maps = see(&["maps", &self.redis]);
+        let maps = observe_view(&["maps", &self.redis]);
         let maps = maps.as_array().expect("a list").iter().map(|mapping| {
             let [start, end, offset] = ["start", "end", "offset"].map(|field| number(&mapping[field]));
             let [mode, name] = ["mode", "name"].map(|field| mapping[field].as_str().expect("text"));
             format!("{start:x}-{end:x} {mode} {offset:08x} {name}").trim_end().to_owned()
         });
-        // Without the file's device and number.
-        let said = self.maps.iter().map(|line| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            [&words[..3], &words[5..]].concat().join(" ")
+        // Drop the device and inode columns.
+        let output = self.maps.iter().map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            [&fields[..3], &fields[5..]].concat().join(" ")
         });
-        assert_eq!(maps.collect::<Vec<_>>(), said.collect::<Vec<_>>());
-        let stack = see(&["stack", "1"]);
-        let said: Vec<&str> = self.stack.iter().map(|line| line.trim_start_matches("[<0>] ")).collect();
-        assert_eq!(stack[0]["stack"], serde_json::json!(said));
-        let load = &see(&["top"])["system"];
-        assert_eq!(
-            (load["hostname"].as_str(), load["cpu"]["some"].is_array()),
-            (Some("pollux"), true),
-            "{load}"
-        );
+        assert_eq!(maps.collect::<Vec<_>>(), output.collect::<Vec<_>>());
+        let stack = observe_view(&["stack", "1"]);
+        let output: Vec<&str> = self.stack.iter().map(|line| line.trim_start_matches("[<0>] ")).collect();
+        assert_eq!(stack[0]["stack"], serde_json::json!(output));
+        let load = &observe_view(&["top"])["system"];
+        assert_eq!((load["hostname"].as_str(), load["cpu"]["some"].is_array()), (Some("pollux"), true), "{load}");
     }
 }
 
 #[test]
 #[ignore = "needs a Debian image, gdb-multiarch and binutils"]
-fn what_is_seen_from_outside_is_what_the_guest_says_of_itself() {
+fn observer_views_match_the_guest_tools() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let disk = fresh_disk(image, f.join("disk.img"));
-    let (log, end) = (f.join("log").display().to_string(), f.join("end").display().to_string());
+    let dir_path = dir.path();
+    let disk = fresh_disk(image, dir_path.join("disk.img"));
+    let (log, end) = (dir_path.join("log").display().to_string(), dir_path.join("end").display().to_string());
     let args = [strings(&["--log", &log]), kernel_args(image, &disk)].concat();
-    let mut vm = Vm::start(f, &["debug", "record"], &args);
-    let said = Said::by(&mut vm);
-    let run = |args: &[&str]| succeed(f, args);
+    let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
+    let output = GuestOutput::collect(&mut vm);
+    let run = |args: &[&str]| succeed(dir_path, args);
     run(&["stop", "vm", "--force"]);
     assert!(vm.process.wait(Duration::from_secs(30)).is_some(), "{}", vm.process.log());
     run(&["debug", "replay", &log, "--quiet", "--snapshot", &end]);
-    said.check(f, &end);
-    assert_eq!(observe(f, &end, &["check"]), serde_json::json!([]), "a guest that is well");
-    intruders_are_found(Path::new(&end));
-    the_last_task_that_ended_is_named(f, &log);
-    programs_are_on_the_timeline(f, &log);
-    a_profile_says_who_has_computed(f, &log);
-    other_tools_read_the_kernel(f, &end);
-    gdb_has_a_thread_for_each_task(f, &log);
-    let early = observe(f, &log, &["--at", "200000000", "dmesg"]);
+    output.check(dir_path, &end);
+    assert_eq!(observe(dir_path, &end, &["check"]), serde_json::json!([]), "a healthy guest has no findings");
+    check_intrusion_detectors(Path::new(&end));
+    check_last_call(dir_path, &log);
+    check_timeline(dir_path, &log);
+    check_profile(dir_path, &log);
+    check_symbols_and_core(dir_path, &end);
+    check_gdb_threads(dir_path, &log);
+    let early = observe(dir_path, &log, &["--at", "200000000", "dmesg"]);
     let first = early[0]["text"].as_str().expect("a line");
     assert!(first.starts_with("Linux version"), "{first}");
 }
 
-/// Every command that the guest was asked has ended by then.
-fn the_last_task_that_ended_is_named(dir: &Path, log: &str) {
-    let (code, said) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
-    assert_eq!(code, Some(0), "{said}");
-    let event: Value = serde_json::from_str(&said).expect("JSON");
+/// The commands that the test ran in the guest have exited by the end of the recording.
+fn check_last_call(dir: &Path, log: &str) {
+    let (code, output) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
+    assert_eq!(code, Some(0), "{output}");
+    let event: Value = serde_json::from_str(&output).expect("JSON");
     let text = |name: &str| event[name].as_str().expect("text").to_owned();
-    assert!(text("place").starts_with("do_exit"), "{said}");
-    assert!(text("at_work").ends_with(", kernel") && text("at_work").contains('('), "{said}");
+    assert!(text("location").starts_with("do_exit"), "{output}");
+    assert!(text("task").ends_with(", kernel") && text("task").contains('('), "{output}");
 }
 
-/// `ps` was the last command but one.
-fn programs_are_on_the_timeline(dir: &Path, log: &str) {
-    let (code, said) = pollux(dir, &["debug", "timeline", log, "--json"]);
-    assert_eq!(code, Some(0), "{said}");
-    let events: Vec<Value> = said.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let begun = events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("it was started");
-    let is_its = |event: &&Value| event["task"]["pid"] == begun["task"]["pid"] && event["what"] == "ends";
-    let ended = events.iter().find(is_its).expect("it has ended");
-    assert_eq!((&ended["status"], &ended["task"]["comm"]), (&0.into(), &"ps".into()), "{ended}");
-    assert!(begun["icount"].as_u64() < ended["icount"].as_u64());
-    assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{said}");
-    for (question, event) in
-        [(["last-exec", "ps"], begun), (["last-exit", &ended["task"]["pid"].to_string()], ended)]
+/// Checks the start and the exit of `ps` on the timeline.
+fn check_timeline(dir: &Path, log: &str) {
+    let (code, output) = pollux(dir, &["debug", "timeline", log, "--json"]);
+    assert_eq!(code, Some(0), "{output}");
+    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let exec_event = events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("it was started");
+    let is_its_exit = |event: &&Value| event["task"]["pid"] == exec_event["task"]["pid"] && event["kind"] == "exit";
+    let exit_event = events.iter().find(is_its_exit).expect("it has ended");
+    assert_eq!((&exit_event["status"], &exit_event["task"]["comm"]), (&0.into(), &"ps".into()), "{exit_event}");
+    assert!(exec_event["icount"].as_u64() < exit_event["icount"].as_u64());
+    assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{output}");
+    for (query, event) in
+        [(["last-exec", "ps"], exec_event), (["last-exit", &exit_event["task"]["pid"].to_string()], exit_event)]
     {
-        let (_, said) = pollux(dir, &["debug", question[0], log, question[1], "--json"]);
-        assert_eq!(&serde_json::from_str::<Value>(&said).expect(&said), event);
+        let (_, output) = pollux(dir, &["debug", query[0], log, query[1], "--json"]);
+        assert_eq!(&serde_json::from_str::<Value>(&output).expect(&output), event);
     }
-    let sum = |of: &str, way: usize| events.iter().filter_map(|event| event[of][way].as_u64()).sum::<u64>();
-    assert!(
-        sum("disk_bytes", 0) > 1 << 20 && (1..sum("console_bytes", 1)).contains(&sum("console_bytes", 0))
-    );
+    let sum = |of: &str, direction: usize| events.iter().filter_map(|event| event[of][direction].as_u64()).sum::<u64>();
+    assert!(sum("disk_bytes", 0) > 1 << 20 && (1..sum("console_bytes", 1)).contains(&sum("console_bytes", 0)));
 }
 
 /// Each sample is attributed, and a second run gives the same result.
-fn a_profile_says_who_has_computed(dir: &Path, log: &str) {
-    let words = ["debug", "profile", log, "--every", "2000000", "--json"];
-    let (code, said) = pollux(dir, &words);
-    assert_eq!(code, Some(0), "{said}");
-    let profile: Value = serde_json::from_str(&said).expect("JSON");
+fn check_profile(dir: &Path, log: &str) {
+    let normalize_spaces = ["debug", "profile", log, "--every", "2000000", "--json"];
+    let (code, output) = pollux(dir, &normalize_spaces);
+    assert_eq!(code, Some(0), "{output}");
+    let profile: Value = serde_json::from_str(&output).expect("JSON");
     let sum = |table: &str, of: &dyn Fn(&Value) -> u64| {
         profile[table].as_object().expect("a table").values().map(of).sum::<u64>()
     };
     let number = |value: &Value| value.as_u64().expect("a number");
     let [user, kernel] = ["user", "kernel"].map(|part| sum("programs", &|share| number(&share[part])));
-    assert_eq!(user + kernel, number(&profile["samples"]), "{said}");
-    assert_eq!(kernel, sum("functions", &number), "{said}");
-    assert!(user > 10 && kernel > 10 && !profile["programs"]["redis-server"].is_null(), "{said}");
-    assert_eq!(pollux(dir, &words), (code, said));
+    assert_eq!(user + kernel, number(&profile["samples"]), "{output}");
+    assert_eq!(kernel, sum("functions", &number), "{output}");
+    assert!(user > 10 && kernel > 10 && !profile["programs"]["redis-server"].is_null(), "{output}");
+    assert_eq!(pollux(dir, &normalize_spaces), (code, output));
 }
 
-/// binutils know the symbols and the core file, and both agree with the machine's memory.
-fn other_tools_read_the_kernel(dir: &Path, snapshot: &str) {
+/// Checks that binutils read the symbol file and the core file, and that both match the guest's memory.
+fn check_symbols_and_core(dir: &Path, snapshot: &str) {
     let files = ["symbols", "core"].map(|view| (view, dir.join(view).display().to_string()));
     for (view, file) in &files {
-        let (code, said) = pollux(dir, &["observe", snapshot, view, file]);
-        assert_eq!(code, Some(0), "{said}");
-        let (code, said) = pollux(dir, &["observe", snapshot, view, file]);
-        assert!(code == Some(1) && said.contains("exists"), "written over nothing: {said}");
+        let (code, output) = pollux(dir, &["observe", snapshot, view, file]);
+        assert_eq!(code, Some(0), "{output}");
+        let (code, output) = pollux(dir, &["observe", snapshot, view, file]);
+        assert!(code == Some(1) && output.contains("exists"), "an existing file is not overwritten: {output}");
     }
-    let run = |tool: &str, words: &[&str]| {
-        let output = Command::new(tool).args(words).output().expect("binutils are there");
+    let run = |tool: &str, normalize_spaces: &[&str]| {
+        let output = Command::new(tool).args(normalize_spaces).output().expect("binutils are there");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let symbols = run("riscv64-linux-gnu-nm", &[&files[0].1]);
     let address = |name: &str| {
-        let line =
-            symbols.lines().find(|line| line.split_whitespace().nth(2) == Some(name)).expect("a symbol");
+        let line = symbols.lines().find(|line| line.split_whitespace().nth(2) == Some(name)).expect("a symbol");
         u64::from_str_radix(&line[..16], 16).expect("an address")
     };
     assert!(address("_stext") < address("do_exit") && address("do_exit") < address("_etext"));
@@ -249,68 +242,67 @@ fn other_tools_read_the_kernel(dir: &Path, snapshot: &str) {
     assert!(notes.contains("VMCOREINFO") && notes.contains("NT_PRSTATUS"), "{notes}");
 }
 
-/// Where it stands, with the way that led there: by the symbols that were written before.
-fn gdb_has_a_thread_for_each_task(dir: &Path, log: &str) {
-    let (code, said) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
-    assert_eq!(code, Some(0), "{said}");
-    let event: Value = serde_json::from_str(&said).expect("JSON");
+/// Checks that gdb shows each task as a thread with a backtrace. It uses the symbol file from the previous
+/// check.
+fn check_gdb_threads(dir: &Path, log: &str) {
+    let (code, output) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
+    assert_eq!(code, Some(0), "{output}");
+    let event: Value = serde_json::from_str(&output).expect("JSON");
     let (go, symbols) = (format!("monitor go {}", event["icount"]), dir.join("symbols"));
     let symbols = format!("symbol-file {}", symbols.display());
     let refresh = "maintenance flush register-cache";
-    let said = gdb(
-        log,
-        &[&go, refresh, &symbols, "info threads", "thread 3", "backtrace", "thread 1", "reverse-stepi"],
-    );
-    let said = said.join("\n");
-    for words in ["redis-server (", "kthreadd (2)", "in kthreadd ()", "in ret_from_fork"] {
-        assert!(said.contains(words), "{words}: {said}");
+    let output =
+        gdb(log, &[&go, refresh, &symbols, "info threads", "thread 3", "backtrace", "thread 1", "reverse-stepi"]);
+    let output = output.join("\n");
+    for text in ["redis-server (", "kthreadd (2)", "in kthreadd ()", "in ret_from_fork"] {
+        assert!(output.contains(text), "{text}: {output}");
     }
-    assert!(!said.contains("without sending a thread-id"), "{said}");
+    assert!(!output.contains("without sending a thread-id"), "{output}");
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn both_sides_of_a_pair_show_what_the_guest_says_while_it_runs() {
+fn both_replicas_can_be_observed_while_running() {
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let (mut vm, _backup) = debian_pair(f, &[], &[]);
-    let said = Said::by(&mut vm);
-    // What was said has reached the backup before it was said.
-    said.check(f, "backup");
-    said.check(f, "vm");
-    assert_eq!(status(f, "vm").expect("it answers").role, Role::Primary, "{}", vm.process.log());
+    let dir_path = dir.path();
+    let (mut vm, _backup) = debian_pair(dir_path, &[], &[]);
+    let output = GuestOutput::collect(&mut vm);
+    // By the output rule, the backup has the log for all output that the test has seen.
+    output.check(dir_path, "backup");
+    output.check(dir_path, "vm");
+    assert_eq!(status(dir_path, "vm").expect("it answers").role, Role::Primary, "{}", vm.process.log());
 }
 
-/// All of a machine's memory.
-fn read_all(window: &mut Window) -> Vec<u8> {
-    let (start, end) = window.moment.memory;
+/// Reads the whole guest memory.
+fn read_all(session: &mut InspectClient) -> Vec<u8> {
+    let (start, end) = session.state.memory;
     let mut all = vec![0; (end - start) as usize];
     for (addr, part) in (start..).step_by(128 << 10).zip(all.chunks_mut(128 << 10)) {
-        assert!(window.read(addr, part).expect("an answer"), "{addr:#x}");
+        assert!(session.read(addr, part).expect("an answer"), "{addr:#x}");
     }
     all
 }
 
 #[test]
-fn observers_see_one_instant_and_hang_die_and_talk_nonsense_without_harm() {
+fn sessions_are_consistent_and_cannot_harm_the_vm() {
     let pair = Pair::start(&Options::default());
     let mut client = pair.client();
     let count = |client: &mut Client| client.call("INC", "", TIMEOUT).expect("the guest answers");
     for instance in ["vm", "backup"] {
         let replica = replica(&pair.dir, instance);
-        let mut window = Window::open(&replica).expect("a session");
-        let before = read_all(&mut window);
+        let mut session = InspectClient::open(&replica).expect("a session");
+        let before = read_all(&mut session);
         for _ in 0..20 {
             count(&mut client);
             // A silent session would be ended.
-            assert!(!window.read(0, &mut [0; 8]).expect("a response"), "no memory is there");
+            assert!(!session.read(0, &mut [0; 8]).expect("a response"), "address 0 is not RAM");
         }
-        assert!(before == read_all(&mut window), "{instance}: the guest runs on, and the instant stays");
+        assert!(before == read_all(&mut session), "{instance}: the session's memory stays fixed while the guest runs");
         assert!(before.iter().any(|byte| *byte != 0));
-        assert_eq!(window.find(0, "no page begins so").expect("an answer"), None);
-        drop(window);
-        let later = read_all(&mut Window::open(&replica).expect("a session"));
-        assert!(before != later, "{instance}: another instant");
+        assert_eq!(session.find(0, "no page begins so").expect("an answer"), None);
+        drop(session);
+        let later = read_all(&mut InspectClient::open(&replica).expect("a session"));
+        assert!(before != later, "{instance}: a new session sees newer memory");
         // One client stays silent, one disconnects and one sends garbage; the next one is served all the same.
         let open = || {
             let (response, connection) = replica.open(ReplicaRequest::Inspect).expect("a session");
@@ -323,59 +315,60 @@ fn observers_see_one_instant_and_hang_die_and_talk_nonsense_without_harm() {
         garbage.stream().write_all(b"{\"read\":[1]}\n").expect("sent");
         garbage.receive().expect_err("the session ends");
         count(&mut client);
-        read_all(&mut Window::open(&replica).expect("a session"));
+        read_all(&mut InspectClient::open(&replica).expect("a session"));
     }
     let (_, error) = fail(&pair.dir, &["observe", "vm", "ps"]);
-    assert!(error.message.contains("no hart uses page tables"), "{error}");
+    assert!(error.message.contains("no CPU has paging enabled"), "{error}");
     assert_eq!(fail(&pair.dir, &["observe", "vm", "ps", "--at", "1"]).1.code, ErrorCode::Unsupported);
     let (primary, backup) = (pair.primary_status().expect("it runs"), pair.backup_status().expect("it runs"));
     assert_eq!((primary.role, backup.role), (Role::Primary, Role::Backup));
 }
 
-/// A machine in whose memory some words are others: what a kernel module would do that hides something.
-struct Changed<'a> {
-    look: &'a dyn Look,
-    words: BTreeMap<u64, u64>,
+/// A view of a guest's memory with some words replaced, as a rootkit would replace them.
+struct PatchedMemory<'a> {
+    view: &'a dyn MemoryView,
+    patches: BTreeMap<u64, u64>,
 }
 
-impl Look for Changed<'_> {
+impl MemoryView for PatchedMemory<'_> {
     fn icount(&self) -> Icount {
-        self.look.icount()
+        self.view.icount()
     }
     fn memory(&self) -> Range<u64> {
-        self.look.memory()
+        self.view.memory()
     }
     fn harts(&self) -> Vec<Registers> {
-        self.look.harts()
+        self.view.harts()
     }
     fn read(&self, addr: u64, to: &mut [u8]) -> bool {
-        let is_there = self.look.read(addr, to);
-        for (at, word) in &self.words {
+        let is_mapped = self.view.read(addr, to);
+        for (at, word) in &self.patches {
             for (at, byte) in (*at..).zip(word.to_le_bytes()) {
-                if let Some(place) = at.checked_sub(addr).and_then(|offset| to.get_mut(offset as usize)) {
-                    *place = byte;
+                if let Some(target) = at.checked_sub(addr).and_then(|offset| to.get_mut(offset as usize)) {
+                    *target = byte;
                 }
             }
         }
-        is_there
+        is_mapped
     }
 }
 
-/// Takes a process and a module off their lists and turns a system call, in the memory of a Debian that is well.
-fn intruders_are_found(snapshot: &Path) {
-    let mut builder = Computer::builder(Box::new(OwnMemory));
+/// Hides a process and a module and hooks a syscall in a healthy guest's memory, and checks that each is
+/// detected.
+fn check_intrusion_detectors(snapshot: &Path) {
+    let mut builder = Computer::builder(Box::new(HeapMemory));
     builder.push(&std::fs::read(snapshot).expect("the snapshot")).expect("a snapshot");
     let mut machine = builder.finish().expect("a machine");
     machine.freeze();
-    let look = Frozen::new(&machine);
-    let kernel = Kernel::open(&look).expect("a kernel");
+    let view = FrozenView::new(&machine);
+    let kernel = Kernel::open(&view).expect("a kernel");
     let found = |at: u64, word: u64| {
-        let words = BTreeMap::from([(kernel.physical(at).expect("memory"), word)]);
-        let changed = Changed { look: &look, words };
+        let patches = BTreeMap::from([(kernel.physical(at).expect("memory"), word)]);
+        let changed = PatchedMemory { view: &view, patches };
         let found = Kernel::open(&changed).expect("a kernel").check(&Thresholds::default());
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].detector, "intrusion");
-        found[0].what.clone()
+        found[0].message.clone()
     };
     let leaders = kernel.leaders();
     let redis = leaders.iter().position(|task| task.text("comm").is_some_and(|comm| comm == "redis-server"));
@@ -387,88 +380,78 @@ fn intruders_are_found(snapshot: &Path) {
     let second = kernel.word(modules).and_then(|first| kernel.word(first)).expect("two modules");
     let hidden = found(modules, second);
     assert!(hidden.contains(&format!("module {} is hidden", kernel.modules()[0].name)), "{hidden}");
-    let calls = kernel.symbol("sys_call_table").expect("a table");
-    let turned = found(calls + 61 * 8, kernel.modules()[0].base + 16);
-    assert_eq!(turned, "system call 61 leads out of the kernel");
+    let syscall_table = kernel.symbol("sys_call_table").expect("a table");
+    let hooked = found(syscall_table + 61 * 8, kernel.modules()[0].base + 16);
+    assert_eq!(hooked, "syscall 61 is redirected outside the kernel");
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_hang_and_a_panic_of_a_real_guest_are_found_and_named() {
+fn detectors_find_intrusions_hangs_and_panics() {
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let disk = fresh_disk(image, f.join("disk.img"));
-    let mut vm = Vm::start(f, &["run"], &kernel_args(image, &disk));
+    let dir_path = dir.path();
+    let disk = fresh_disk(image, dir_path.join("disk.img"));
+    let mut vm = Vm::start(dir_path, &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     let find = |what: &str| {
         eventually(what, || {
-            let found = observe(f, "vm", &["check", "--hung", "2s"]);
+            let found = observe(dir_path, "vm", &["check", "--hung", "2s"]);
             found
                 .as_array()?
                 .iter()
-                .find(|finding| finding["what"].as_str().is_some_and(|w| w.contains(what)))
+                .find(|finding| finding["message"].as_str().is_some_and(|w| w.contains(what)))
                 .cloned()
         })
     };
-    assert_eq!(observe(f, "vm", &["check"]), serde_json::json!([]));
-    // A shell for the peer of a connection, and a program without a file.
+    assert_eq!(observe(dir_path, "vm", &["check"]), serde_json::json!([]));
+    // A reverse shell, and a program whose file is deleted.
     vm.type_line("exec 9<>/dev/tcp/127.0.0.1/6379; { sh <&9 >&9 & }; exec 9<&-");
-    assert_eq!(find("sh does what 127.0.0.1:6379 says")["detector"], "intrusion");
+    assert_eq!(find("sh is a reverse shell connected to 127.0.0.1:6379")["detector"], "intrusion");
     vm.type_line("pkill -x sh; cp /bin/sleep /tmp/x && { /tmp/x 999 & } && sleep 1; rm /tmp/x");
-    let lost = find("x runs, and its program is gone");
+    let lost = find("x runs from a deleted executable");
     assert_eq!(lost["evidence"][0], "/tmp/x (deleted)");
-    // Connections that are not accepted: one more than may wait.
-    vm.type_line(
-        "pkill -x x; pkill -STOP redis; for i in $(seq 512); do exec {c}<>/dev/tcp/127.0.0.1/6379; done",
-    );
-    let full = find("connections at 0.0.0.0:6379");
+    // Overflow the listen backlog by one connection.
+    vm.type_line("pkill -x x; pkill -STOP redis; for i in $(seq 512); do exec {c}<>/dev/tcp/127.0.0.1/6379; done");
+    let full = find("accept queue of 0.0.0.0:6379");
     assert!(full["evidence"].to_string().contains("redis-server"), "{full}");
     vm.type_line("pkill -CONT redis");
-    // One that stays tells it, too, and does what it was told to.
-    let heard = f.join("heard").display().to_string();
-    let told = [
-        "observe",
-        "vm",
-        "watch",
-        "--hung",
-        "2s",
-        "--json",
-        "--on",
-        &format!("hung-task=exec:cat > {heard}"),
-    ];
-    let watcher = spawn(f, "watcher", &[], &strings(&told));
+    // `watch` reports the finding too, and runs its action.
+    let received = dir_path.join("heard").display().to_string();
+    let reported =
+        ["observe", "vm", "watch", "--hung", "2s", "--json", "--on", &format!("hung-task=exec:cat > {received}")];
+    let watcher = spawn(dir_path, "watcher", &[], &strings(&reported));
     // A write to a frozen file system blocks uninterruptibly.
     vm.type_line("fsfreeze -f / && { touch /stuck & }");
-    let hung = find("touch has waited for");
+    let hung = find("touch has been in uninterruptible sleep");
     assert_eq!((hung["detector"].as_str(), hung["kind"].as_str()), (Some("hang"), Some("hung-task")));
     assert!(hung["evidence"].to_string().contains("percpu_rwsem_wait"), "{hung}");
-    let json = eventually("the command hears of it", || {
-        serde_json::from_str::<Value>(&std::fs::read_to_string(&heard).ok()?).ok()
+    let json = eventually("the action has run", || {
+        serde_json::from_str::<Value>(&std::fs::read_to_string(&received).ok()?).ok()
     });
     assert_eq!((json["event"].as_str(), json["workload"].as_str()), (Some("found"), Some("vm")));
     let shown = || {
-        status(f, "vm").ok().filter(|status| {
-            status.findings.clone().unwrap_or_default().concat().contains("touch has waited")
-        })
+        status(dir_path, "vm")
+            .ok()
+            .filter(|status| status.findings.clone().unwrap_or_default().concat().contains("touch has been in"))
     };
     eventually("the status has it", shown);
-    a_copy_shows_that_thawing_helps(f);
-    assert!(find("touch has waited for").is_object());
+    check_what_if(dir_path);
+    assert!(find("touch has been in uninterruptible sleep").is_object());
     drop(watcher);
-    // It stands there then, instead of starting anew.
+    // With a panic timeout of 0, the kernel halts instead of rebooting.
     vm.type_line("fsfreeze -u /; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger");
     let panic = find("the kernel has panicked");
     assert!(panic["evidence"].to_string().contains("sysrq triggered crash"), "{panic}");
 }
 
-fn a_copy_shows_that_thawing_helps(f: &Path) {
-    let (code, said) =
-        pollux(f, &["debug", "what-if", "vm", "--type", "fsfreeze -u /", "--for", "25s", "--json"]);
-    let told: Value =
-        serde_json::from_str(said.lines().find(|line| line.starts_with('{')).expect(&said)).expect("JSON");
-    let mut fates = told["findings"].as_array().expect("a list").iter();
-    let touch = fates.find(|fate| fate["what"].to_string().contains("touch"));
-    let over = &touch.expect(&said)["over_s"];
-    assert!(over[0].is_null() && over[1].is_u64() && code == Some(0), "{said}");
+fn check_what_if(dir_path: &Path) {
+    let (code, output) =
+        pollux(dir_path, &["debug", "what-if", "vm", "--type", "fsfreeze -u /", "--for", "25s", "--json"]);
+    let reported: Value =
+        serde_json::from_str(output.lines().find(|line| line.starts_with('{')).expect(&output)).expect("JSON");
+    let mut comparisons = reported["findings"].as_array().expect("a list").iter();
+    let touch = comparisons.find(|comparison| comparison["message"].to_string().contains("touch"));
+    let resolved = &touch.expect(&output)["resolved_after_s"];
+    assert!(resolved[0].is_null() && resolved[1].is_u64() && code == Some(0), "{output}");
 }

@@ -1,4 +1,4 @@
-//! Native workloads are recorded, replayed and protected as VMs are, and their connections outlive their hosts.
+//! Recording, replay, snapshots and failover of native workloads.
 
 use crate::common::*;
 use pollux_api::spec::{Strategy, StrategyKind};
@@ -16,75 +16,73 @@ fn command_line(log: Option<&Path>, more: &[String], program: &Path, args: &[&st
     [&command, more, &strings(&["--", &program.display().to_string()]), &strings(args)].concat()
 }
 
-/// `--name` and a console that is a file of that name.
-fn named(dir: &Path, name: &str) -> Vec<String> {
+/// Returns `--name`, and a `--console` flag for a file with that name.
+fn name_flags(dir: &Path, name: &str) -> Vec<String> {
     let console = format!("file={}", dir.join(format!("{name}.console")).display());
     strings(&["--name", name, "--console", &console])
 }
 
-/// The last line of a console: what the random calls came to.
-fn sum(dir: &Path, name: &str) -> Option<String> {
-    let said = std::fs::read_to_string(dir.join(format!("{name}.console"))).ok()?;
-    said.lines().rfind(|line| line.starts_with("all ")).map(str::to_owned)
+/// Returns the line of the console output that has the checksum of all syscall results.
+fn checksum_line(dir: &Path, name: &str) -> Option<String> {
+    let output = std::fs::read_to_string(dir.join(format!("{name}.console"))).ok()?;
+    output.lines().rfind(|line| line.starts_with("all ")).map(str::to_owned)
 }
 
 #[test]
-fn a_native_program_is_replayed_from_its_recording() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn native_program_is_replayed() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let program = guest_program(dir, "calls");
     let log = dir.join("rec");
-    let words = command_line(Some(&log), &named(dir, "recorded"), &program, &["3", "2000", "2000"]);
-    let mut recorded = spawn(dir, "recorded", &[], &words);
+    let args = command_line(Some(&log), &name_flags(dir, "recorded"), &program, &["3", "2000", "2000"]);
+    let mut recorded = spawn(dir, "recorded", &[], &args);
     let status = recorded.wait(TIMEOUT).expect("it ends");
     assert!(status.success(), "{}", recorded.log());
-    let said = sum(dir, "recorded").expect("it says what all came to");
-    let mut replayed =
-        spawn(dir, "replayed", &[], &strings(&["debug", "replay", &log.display().to_string()]));
-    assert!(replayed.wait(TIMEOUT).expect("it ends").success(), "{}", replayed.log());
-    assert!(replayed.log().contains(&said), "{}", replayed.log());
+    let output = checksum_line(dir, "recorded").expect("the program prints its checksum");
+    let mut replayer = spawn(dir, "replayed", &[], &strings(&["debug", "replay", &log.display().to_string()]));
+    assert!(replayer.wait(TIMEOUT).expect("it ends").success(), "{}", replayer.log());
+    assert!(replayer.log().contains(&output), "{}", replayer.log());
     let (_, error) = fail(dir, &["debug", "replay", &log.display().to_string(), "--engine", "interpreter"]);
     assert_eq!(error.code, ErrorCode::Unsupported, "{error}");
 }
 
-/// What a replay comes to, and at which step: all of a recording, or from a snapshot on.
-fn replayed(dir: &Path, more: &[&str]) -> (String, u64) {
+/// Replays the recording with the flags `more`. Returns the final state digest and step count.
+fn replayer(dir: &Path, more: &[&str]) -> (String, u64) {
     let log = dir.join("rec").display().to_string();
-    let output =
-        Command::new(POLLUX).args(["debug", "replay", &log, "--quiet", "--json"]).args(more).output();
+    let output = Command::new(POLLUX).args(["debug", "replay", &log, "--quiet", "--json"]).args(more).output();
     let output = output.expect("it starts");
     assert!(output.status.success(), "{more:?}: {output:?}");
-    let said: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    (said["state"].to_string(), said["icount"].as_u64().expect("a number"))
+    let output: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    (output["state"].to_string(), output["icount"].as_u64().expect("a number"))
 }
 
-/// A recording is the judge: whatever a snapshot forgets makes the machine that is made of it another one, which its digests and
-/// its end show.
-fn moves_amid_its_work(dir: &Path) {
-    let whole = replayed(dir, &[]);
+/// Takes snapshots at several points of the recording, and replays from each. Any state that a snapshot omits
+/// shows as a different digest.
+fn check_snapshots(dir: &Path) {
+    let expected = replayer(dir, &[]);
     for part in [1, 2, 3] {
-        let (until, snapshot) = (whole.1 * part / 4, dir.join("snapshot").display().to_string());
-        let (_, at) = replayed(dir, &["--until", &until.to_string(), "--snapshot", &snapshot]);
-        assert_eq!(at, until, "it stops where it was told to, whether something came in there or not");
-        assert_eq!(replayed(dir, &["--from", &snapshot]), whole, "from step {at}");
-        // Of a machine that comes from a snapshot itself.
-        let later = (whole.1 * (part + 1) / 5).max(at + 1).to_string();
+        let (until, snapshot) = (expected.1 * part / 4, dir.join("snapshot").display().to_string());
+        let (_, at) = replayer(dir, &["--until", &until.to_string(), "--snapshot", &snapshot]);
+        assert_eq!(at, until, "the replay stops exactly at --until");
+        assert_eq!(replayer(dir, &["--from", &snapshot]), expected, "from step {at}");
+        // Take a snapshot of a machine that was itself restored from one.
+        let later = (expected.1 * (part + 1) / 5).max(at + 1).to_string();
         let second = dir.join("second").display().to_string();
-        replayed(dir, &["--from", &snapshot, "--until", &later, "--snapshot", &second]);
-        assert_eq!(replayed(dir, &["--from", &second]), whole, "from step {later}, by way of {at}");
+        replayer(dir, &["--from", &snapshot, "--until", &later, "--snapshot", &second]);
+        assert_eq!(replayer(dir, &["--from", &second]), expected, "from step {later}, after a restore at {at}");
         std::fs::remove_file(snapshot).and_then(|()| std::fs::remove_file(second)).expect("they are there");
     }
 }
 
 #[test]
-fn a_native_machine_goes_on_from_a_snapshot_of_any_instant() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn native_replay_continues_from_any_snapshot() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let program = guest_program(dir, "calls");
-    let words = command_line(Some(&dir.join("rec")), &named(dir, "vm"), &program, &["7", "3000", "3000"]);
-    let mut recorded = spawn(dir, "vm", &[], &words);
+    let args = command_line(Some(&dir.join("rec")), &name_flags(dir, "vm"), &program, &["7", "3000", "3000"]);
+    let mut recorded = spawn(dir, "vm", &[], &args);
     assert!(recorded.wait(TIMEOUT).expect("it ends").success(), "{}", recorded.log());
-    moves_amid_its_work(dir);
+    check_snapshots(dir);
 }
 
 /// Threads, timers, a connection, a mapped file, and a shell whose pipeline runs meanwhile.
@@ -114,14 +112,13 @@ for thread in threads: thread.join()
 print(sum(page[:1 << 14]), shell.communicate()[0])
 "#;
 
-/// An archive of this host's Python and shell, with the libraries that they want. `None`: it has not got them.
+/// Archives this host's Python and shell with their libraries. Returns `None` if the host lacks them.
 fn python_root(dir: &Path) -> Option<PathBuf> {
-    let ask = "import sys, sysconfig; print(sys.executable, sysconfig.get_path('stdlib'))";
-    let said = Command::new("/usr/bin/python3").args(["-c", ask]).output().ok()?.stdout;
-    let said = String::from_utf8(said).ok()?;
-    let (python, library) = said.trim().split_once(' ')?;
-    let programs =
-        [python, "/bin/sh", "/usr/bin/seq", "/usr/bin/sort", "/usr/bin/tr", "/usr/bin/wc", "/usr/bin/sleep"];
+    let script = "import sys, sysconfig; print(sys.executable, sysconfig.get_path('stdlib'))";
+    let output = Command::new("/usr/bin/python3").args(["-c", script]).output().ok()?.stdout;
+    let output = String::from_utf8(output).ok()?;
+    let (python, library) = output.trim().split_once(' ')?;
+    let programs = [python, "/bin/sh", "/usr/bin/seq", "/usr/bin/sort", "/usr/bin/tr", "/usr/bin/wc", "/usr/bin/sleep"];
     let linked = Command::new("ldd").args(programs).output().ok()?.stdout;
     let linked = String::from_utf8(linked).ok()?;
     let mut files: Vec<&str> =
@@ -130,39 +127,39 @@ fn python_root(dir: &Path) -> Option<PathBuf> {
     files.sort_unstable();
     files.dedup();
     let root = dir.join("root.tar");
-    let leave = ["__pycache__", "*/test", "*/tests", "*.a", "*/config-*", "*/idlelib", "*/dist-packages"];
+    let excluded = ["__pycache__", "*/test", "*/tests", "*.a", "*/config-*", "*/idlelib", "*/dist-packages"];
     let mut tar = Command::new("tar");
-    tar.args(["-C", "/", "-chf"]).arg(&root).args(leave.iter().map(|name| format!("--exclude={name}")));
+    tar.args(["-C", "/", "-chf"]).arg(&root).args(excluded.iter().map(|name| format!("--exclude={name}")));
     let packed = tar.args(files.iter().map(|file| file.trim_start_matches('/'))).status();
     packed.is_ok_and(|status| status.success()).then_some(root)
 }
 
 #[test]
 #[ignore = "needs Python"]
-fn a_snapshot_has_threads_processes_connections_timers_and_mapped_files() {
+fn snapshot_covers_threads_sockets_timers_and_mappings() {
     pollux_testing::require!("/usr/bin/python3");
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let root = python_root(dir).expect("cannot archive the host's Python");
-    let mut more = named(dir, "vm");
+    let mut more = name_flags(dir, "vm");
     more.extend(strings(&["--rootfs", &root.display().to_string()]));
-    let words = command_line(Some(&dir.join("rec")), &more, Path::new("/usr/bin/python3"), &["-c", BUSY]);
-    let mut recorded = spawn(dir, "vm", &[], &words);
+    let args = command_line(Some(&dir.join("rec")), &more, Path::new("/usr/bin/python3"), &["-c", BUSY]);
+    let mut recorded = spawn(dir, "vm", &[], &args);
     assert!(recorded.wait(TIMEOUT).expect("it ends").success(), "{}", recorded.log());
-    let said = std::fs::read_to_string(dir.join("vm.console")).expect("a console");
-    assert_eq!(said.trim(), "760 b'783\\n'", "{}", recorded.log());
-    moves_amid_its_work(dir);
+    let output = std::fs::read_to_string(dir.join("vm.console")).expect("a console");
+    assert_eq!(output.trim(), "760 b'783\\n'", "{}", recorded.log());
+    check_snapshots(dir);
 }
 
-/// A number of the environment's.
-fn asked(name: &str, default: u64) -> u64 {
+/// Returns the number in an environment variable, or `default`.
+fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |number| number.parse().expect("a number"))
 }
 
 #[test]
-fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
-    let keep = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
-    let root = keep.path().join("root");
+fn random_syscalls_match_the_host_kernel() {
+    let temp = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
+    let root = temp.path().join("root");
     std::fs::create_dir_all(root.join("above/work")).expect("a directory");
     let program = guest_program(&root, "calls");
     // Permission checks agree only if the same user runs both, and may use these directories in both.
@@ -170,64 +167,62 @@ fn a_native_program_is_answered_as_this_hosts_kernel_answers_it() {
     for path in ["above", "above/work"] {
         std::fs::set_permissions(root.join(path), PermissionsExt::from_mode(0o777)).expect("it is ours");
     }
-    let (wanted, kinds) = (asked("POLLUX_CALLS", 10_000), asked("POLLUX_CALL_KINDS", 31).to_string());
+    let (expected, kinds) = (env_number("POLLUX_CALLS", 10_000), env_number("POLLUX_CALL_KINDS", 31).to_string());
     let (mut seed, mut equal, mut different) = (0, 0, Vec::new());
-    while equal < wanted && different.len() < 20 {
+    while equal < expected && different.len() < 20 {
         seed += 1;
-        let own = tempfile::tempdir_in(keep.path()).expect("a directory");
-        // Programs go up from their directory, too.
+        let own = tempfile::tempdir_in(temp.path()).expect("a directory");
+        // The programs also use paths with `..`.
         let (dir, work) = (own.path(), own.path().join("above/work"));
         std::fs::create_dir_all(&work).expect("a directory");
         for path in ["above", "above/work"] {
             std::fs::set_permissions(dir.join(path), PermissionsExt::from_mode(0o777)).expect("it is ours");
         }
         let args = [&seed.to_string(), "5000", "0", &kinds];
-        let there = Command::new(&program).args(args).current_dir(work).output().expect("it runs");
-        let mut more = named(dir, "here");
-        more.extend(strings(&[
-            "--rootfs",
-            &root.display().to_string(),
-            "--workdir",
-            "/above/work",
-            "--user",
-            &user,
-        ]));
-        let mut here = spawn(dir, "here", &[], &command_line(None, &more, Path::new("/calls"), &args));
-        assert!(here.wait(TIMEOUT).expect("it ends").success(), "{}", here.log());
-        let (there, here) = (there.stdout, std::fs::read(dir.join("here.console")).expect("a console"));
-        let [there, here] = [there, here].map(|said| String::from_utf8(said).expect("text"));
-        let same = here.lines().zip(there.lines()).take_while(|(ours, kernels)| ours == kernels).count();
+        let on_host = Command::new(&program).args(args).current_dir(work).output().expect("it runs");
+        let mut more = name_flags(dir, "here");
+        more.extend(strings(&["--rootfs", &root.display().to_string(), "--workdir", "/above/work", "--user", &user]));
+        let mut in_pollux = spawn(dir, "here", &[], &command_line(None, &more, Path::new("/calls"), &args));
+        assert!(in_pollux.wait(TIMEOUT).expect("it ends").success(), "{}", in_pollux.log());
+        let (on_host, in_pollux) = (on_host.stdout, std::fs::read(dir.join("here.console")).expect("a console"));
+        let [on_host, in_pollux] = [on_host, in_pollux].map(|output| String::from_utf8(output).expect("text"));
+        let same = in_pollux
+            .lines()
+            .zip(on_host.lines())
+            .take_while(|(pollux_line, kernel_line)| pollux_line == kernel_line)
+            .count();
         equal += same as u64;
-        if here != there {
-            let [ours, kernels] = [&here, &there].map(|said| said.lines().nth(same).unwrap_or_default());
-            different.push(format!("seed {seed}: the machine says {ours}, the kernel {kernels}"));
+        if in_pollux != on_host {
+            let [pollux_line, kernel_line] =
+                [&in_pollux, &on_host].map(|output| output.lines().nth(same).unwrap_or_default());
+            different.push(format!("seed {seed}: Pollux: {pollux_line}; kernel: {kernel_line}"));
         }
     }
-    println!("{equal} calls of {seed} programs are answered alike");
+    println!("{equal} syscalls of {seed} programs have equal results");
     assert!(different.is_empty(), "{}", different.join("\n"));
 }
 
-/// `POLLUX_SOAK` says how many calls.
+/// `POLLUX_SOAK` sets the number of syscalls.
 #[test]
-fn a_long_run_of_threads_signals_and_pipes_is_replayed_with_equal_digests() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let (dir, calls) = (keep.path(), asked("POLLUX_SOAK", 200_000));
+fn long_run_replays_with_equal_digests() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let (dir, calls) = (temp.path(), env_number("POLLUX_SOAK", 200_000));
     let program = guest_program(dir, "soak");
-    let (log, every) = (dir.join("rec"), calls.isqrt() * 3);
-    let more = [named(dir, "vm"), strings(&["--digest-steps", &every.to_string()])].concat();
-    let words = command_line(Some(&log), &more, &program, &[&calls.to_string()]);
-    let mut recorded = spawn(dir, "vm", &[], &words);
+    let (log, digest_steps) = (dir.join("rec"), calls.isqrt() * 3);
+    let more = [name_flags(dir, "vm"), strings(&["--digest-steps", &digest_steps.to_string()])].concat();
+    let args = command_line(Some(&log), &more, &program, &[&calls.to_string()]);
+    let mut recorded = spawn(dir, "vm", &[], &args);
     let timeout = TIMEOUT + Duration::from_micros(10 * calls);
     assert!(recorded.wait(timeout).expect("it ends").success(), "{}", recorded.log());
-    let (code, said) = pollux(dir, &["debug", "replay", "--json", &log.display().to_string()]);
-    println!("{said}");
-    assert_eq!((code, said.lines().next()), (Some(0), sum(dir, "vm").as_deref()));
-    let said: serde_json::Value = serde_json::from_str(said.lines().nth(1).expect("a result")).expect("JSON");
-    assert!(said["icount"].as_u64() >= Some(calls) && said["digests_equal"].as_u64() >= Some(calls / every));
+    let (code, output) = pollux(dir, &["debug", "replay", "--json", &log.display().to_string()]);
+    println!("{output}");
+    assert_eq!((code, output.lines().next()), (Some(0), checksum_line(dir, "vm").as_deref()));
+    let output: serde_json::Value = serde_json::from_str(output.lines().nth(1).expect("a result")).expect("JSON");
+    assert!(output["icount"].as_u64() >= Some(calls) && output["digests_equal"].as_u64() >= Some(calls / digest_steps));
 }
 
-/// Its parent computes until its child, which sleeps in between, has counted to five in memory that they share.
-const SPINS: &str = r#"
+/// The parent spins until its child, which sleeps between steps, has counted to five in shared memory.
+const BUSY_LOOP: &str = r#"
 #include "linux.h"
 void begin(const u64 *stack)
 {
@@ -248,8 +243,8 @@ void begin(const u64 *stack)
 }
 "#;
 
-/// `counter`, and beside it a process that computes for ever.
-const BESIDE: &str = r#"
+/// `counter`, with a child process that spins forever.
+const COUNTER_WITH_BUSY_LOOP: &str = r#"
 #define begin serve
 #include "counter.c"
 #undef begin
@@ -263,36 +258,36 @@ void begin(const u64 *stack)
 }
 "#;
 
-fn compiled(dir: &Path, name: &str, text: &str) -> PathBuf {
+fn compile_text(dir: &Path, name: &str, text: &str) -> PathBuf {
     let source = dir.join(name).with_extension("c");
-    std::fs::write(&source, text).expect("room");
+    std::fs::write(&source, text).unwrap();
     compile(dir, name, &source)
 }
 
 #[test]
-fn a_thread_that_computes_keeps_no_other_waiting_and_is_replayed() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
-    let program = compiled(dir, "spins", SPINS);
-    let words = command_line(Some(&dir.join("rec")), &named(dir, "vm"), &program, &[]);
-    let mut machine = spawn(dir, "vm", &[], &words);
+fn busy_thread_is_preempted_and_replayed() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
+    let program = compile_text(dir, "spins", BUSY_LOOP);
+    let args = command_line(Some(&dir.join("rec")), &name_flags(dir, "vm"), &program, &[]);
+    let mut machine = spawn(dir, "vm", &[], &args);
     let status = machine.wait(TIMEOUT).expect("it ends");
     assert_eq!(status.code(), Some(5), "{}", machine.log());
-    assert_eq!(replayed(dir, &[]), replayed(dir, &[]));
+    assert_eq!(replayer(dir, &[]), replayer(dir, &[]));
 }
 
 #[test]
-fn a_thread_that_computes_ends_its_epoch() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
-    let program = compiled(dir, "spins", SPINS);
-    let more = [named(dir, "vm"), strings(&["--strategy", "epoch"])].concat();
+fn busy_thread_ends_its_epoch() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
+    let program = compile_text(dir, "spins", BUSY_LOOP);
+    let more = [name_flags(dir, "vm"), strings(&["--strategy", "epoch"])].concat();
     let mut machine = spawn(dir, "vm", &[], &command_line(None, &more, &program, &[]));
     assert_eq!(machine.wait(TIMEOUT).expect("it ends").code(), Some(5), "{}", machine.log());
 }
 
 /// Kills two primaries in turn, and checks `responses` responses on one connection before and after each kill.
-fn outlives_its_hosts(dir: &Path, program: &Path, args: &[&str], responses: u64) {
+fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64) {
     let switch = Switch::start(dir, &["7000"]);
     let flags = strings(&[&["--net", &switch.net, "--", &program.display().to_string()], args].concat());
     let (mut backup, listen) = Host::default().backup(dir, "backup", &flags);
@@ -301,7 +296,7 @@ fn outlives_its_hosts(dir: &Path, program: &Path, args: &[&str], responses: u64)
     let mut client = Counter::connect(switch.published[0]);
     assert_eq!(client.counted, 1);
     let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
-    assert_eq!(refusal(dir, "vm", ReplicaRequest::SetStrategy { strategy }), ErrorCode::InvalidSpec);
+    assert_eq!(request_error(dir, "vm", ReplicaRequest::SetStrategy { strategy }), ErrorCode::InvalidSpec);
     for _ in 0..5 {
         // The program reads the first half of a line, and waits for the rest.
         client.send(b"some ").expect("the connection is open");
@@ -319,19 +314,19 @@ fn outlives_its_hosts(dir: &Path, program: &Path, args: &[&str], responses: u64)
 }
 
 #[test]
-fn a_native_program_outlives_its_hosts_and_keeps_its_connection() {
-    let keep = tempfile::tempdir().expect("a directory");
-    outlives_its_hosts(keep.path(), &guest_program(keep.path(), "counter"), &["7000"], 200);
+fn connection_survives_two_failovers() {
+    let temp = tempfile::tempdir().expect("a directory");
+    check_two_failovers(temp.path(), &guest_program(temp.path(), "counter"), &["7000"], 200);
 }
 
 #[test]
-fn a_native_program_that_computes_between_its_answers_outlives_its_hosts() {
-    let keep = tempfile::tempdir().expect("a directory");
-    outlives_its_hosts(keep.path(), &guest_program(keep.path(), "counter"), &["7000", "5000000"], 40);
+fn cpu_bound_server_survives_two_failovers() {
+    let temp = tempfile::tempdir().expect("a directory");
+    check_two_failovers(temp.path(), &guest_program(temp.path(), "counter"), &["7000", "5000000"], 40);
 }
 
 #[test]
-fn a_native_program_beside_a_thread_that_computes_for_ever_outlives_its_hosts() {
-    let keep = tempfile::tempdir().expect("a directory");
-    outlives_its_hosts(keep.path(), &compiled(keep.path(), "beside", BESIDE), &["7000"], 30);
+fn server_beside_a_busy_loop_survives_two_failovers() {
+    let temp = tempfile::tempdir().expect("a directory");
+    check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30);
 }

@@ -4,16 +4,16 @@ use crate::common::*;
 use std::path::Path;
 
 const REBOOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/reboot/reboot.elf");
-/// Reboots of a pair that is whole.
+/// The number of reboots while the pair is protected.
 const REBOOTS: u64 = 300;
-/// Reboots after which a process has all that it needs.
-const WARM: u64 = 50;
-/// What a process may have grown by between two looks, in KiB: noise of allocator and kernel.
-const GROWTH_KIB_MAX: u64 = 4096;
-/// Descriptors of this test's own questions that may still be open.
-const DESCRIPTORS_MAX: usize = 3;
+/// The number of reboots after which memory use is stable.
+const WARMUP_REBOOTS: u64 = 50;
+/// The growth that allocator and kernel noise may cause.
+const MAX_GROWTH_KIB: u64 = 4096;
+/// The test's own status requests may still have connections open.
+const MAX_EXTRA_DESCRIPTORS: usize = 3;
 
-/// Resident memory in KiB, and open descriptors.
+/// Returns the resident memory in KiB, and the number of open descriptors.
 fn footprint(process: &Process) -> (u64, usize) {
     let dir = Path::new("/proc").join(process.child.id().to_string());
     let status = std::fs::read_to_string(dir.join("status")).expect("it runs");
@@ -22,43 +22,46 @@ fn footprint(process: &Process) -> (u64, usize) {
     (resident, std::fs::read_dir(dir.join("fd")).expect("it runs").count())
 }
 
-fn wait_restarts(pair: &Pair, instance: &str, restarts: u64) {
+fn wait_for_reboots(pair: &Pair, instance: &str, reboots: u64) {
     eventually("the guest reboots", || {
-        status(&pair.dir, instance).ok().filter(|s| s.machine.reboots >= restarts).map(drop)
+        status(&pair.dir, instance).ok().filter(|s| s.machine.reboots >= reboots).map(drop)
     });
 }
 
-/// Holds that `process` has not grown since `before`.
-fn is_flat(process: &Process, before: (u64, usize)) {
+/// Asserts that `process` has leaked neither memory nor descriptors since `before`.
+fn assert_no_growth(process: &Process, before: (u64, usize)) {
     let after = footprint(process);
-    assert!(after.0 < before.0 + GROWTH_KIB_MAX, "{before:?} then {after:?}");
-    assert!(after.1 <= before.1 + DESCRIPTORS_MAX, "{} descriptors, then {}", before.1, after.1);
+    assert!(after.0 < before.0 + MAX_GROWTH_KIB, "{before:?} then {after:?}");
+    assert!(after.1 <= before.1 + MAX_EXTRA_DESCRIPTORS, "{} descriptors, then {}", before.1, after.1);
 }
 
 #[test]
-fn a_guest_that_reboots_three_hundred_times_stays_protected_and_outlives_its_primary() {
+fn pair_stays_protected_through_300_reboots() {
     let flags = strings(&["--kernel", REBOOT, "--memory", "16M", "--digest-interval", "50ms"]);
     let mut pair = Pair::start(&Options { flags, ..Options::default() });
-    // The backup counts what it replays.
-    wait_restarts(&pair, "backup", WARM);
+    // The backup counts the reboots that it replays.
+    wait_for_reboots(&pair, "backup", WARMUP_REBOOTS);
     let before = [footprint(&pair.primary), footprint(&pair.backup)];
-    (WARM..=REBOOTS).step_by(50).for_each(|n| wait_restarts(&pair, "backup", n));
-    is_flat(&pair.primary, before[0]);
-    is_flat(&pair.backup, before[1]);
+    (WARMUP_REBOOTS..=REBOOTS).step_by(50).for_each(|n| wait_for_reboots(&pair, "backup", n));
+    assert_no_growth(&pair.primary, before[0]);
+    assert_no_growth(&pair.backup, before[1]);
     let status = [pair.primary_status(), pair.backup_status()].map(|s| s.expect("it answers"));
     assert_eq!([status[0].role, status[1].role], [Role::Primary, Role::Backup]);
-    assert!(status[0].log.digests_agreed + status[1].log.digests_agreed > 3, "compared while it rebooted");
+    assert!(
+        status[0].log.digests_agreed + status[1].log.digests_agreed > 3,
+        "digests were compared during the reboots"
+    );
     pair.primary.kill();
-    let so_far = eventually("the backup is live", || {
+    let so_far = eventually("the backup has taken over", || {
         pair.backup_status().filter(|s| s.role == Role::Solo).map(|s| s.machine.reboots)
     });
-    wait_restarts(&pair, "backup", so_far + WARM);
-    is_flat(&pair.backup, before[1]);
+    wait_for_reboots(&pair, "backup", so_far + WARMUP_REBOOTS);
+    assert_no_growth(&pair.backup, before[1]);
     assert!(!pair.backup.log().contains("differ"), "{}", pair.backup.log());
 }
 
 #[test]
-fn a_reset_ends_the_vm_and_its_pair_if_it_is_told_to() {
+fn on_reset_stop_ends_both_replicas() {
     let flags = strings(&["--kernel", REBOOT, "--memory", "16M", "--on-reset", "stop"]);
     let mut pair = Pair::joining(&Options { flags, ..Options::default() });
     pair.primary.expect_exit(73);

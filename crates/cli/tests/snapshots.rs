@@ -23,31 +23,31 @@ fn stop(pair: &mut Pair) {
 }
 
 fn read_block(client: &mut Client, block: usize) -> u64 {
-    let held = client.call("CHK", &format!(" {block}"), TIMEOUT).expect("the copy responds");
-    u64::from_str_radix(&held, 16).expect("a number")
+    let value = client.call("CHK", &format!(" {block}"), TIMEOUT).expect("the copy responds");
+    u64::from_str_radix(&value, 16).expect("a number")
 }
 
 #[test]
-fn a_vm_is_copied_while_it_runs_and_the_copy_has_all_that_was_acknowledged_before() {
+fn snapshot_of_a_running_vm_has_all_acknowledged_writes() {
     let fixed = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(fixed.path(), vec![7; 1 << 20]).expect("room");
-    let theirs = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(fixed.path(), vec![7; 1 << 20]).unwrap();
+    let backup_image = tempfile::NamedTempFile::new().expect("a file");
     let readonly = |path: &Path| strings(&["--disk", &format!("{},readonly", path.display())]);
-    fs::copy(fixed.path(), theirs.path()).expect("room");
-    let (primary_flags, backup_flags) = (readonly(fixed.path()), readonly(theirs.path()));
+    fs::copy(fixed.path(), backup_image.path()).unwrap();
+    let (primary_flags, backup_flags) = (readonly(fixed.path()), readonly(backup_image.path()));
     let mut pair = Pair::start(&Options { primary_flags, backup_flags, ..Options::default() });
     let mut client = pair.client();
-    client.work(ms(200)).expect("every response is right");
+    client.exercise(ms(200)).expect("every response is right");
     let (counted, written) = (client.counted, client.written.clone());
     let copy = path_in(&pair.dir, "copy");
     std::thread::scope(|scope| {
         let snapshot = scope.spawn(|| succeed(&pair.dir, &["snapshot", "create", "vm", &copy]));
         while !snapshot.is_finished() {
-            client.work(ms(50)).expect("every response is right");
+            client.exercise(ms(50)).expect("every response is right");
         }
     });
-    client.check().expect("nothing is lost");
-    let status = wait_for(&pair.dir, "vm", "the copy is over", |status| status.join.is_none());
+    client.verify().expect("nothing is lost");
+    let status = wait_for(&pair.dir, "vm", "the snapshot has finished", |status| status.join.is_none());
     assert_eq!((status.role, status.join_error), (Role::Primary, None));
     assert_eq!(fs::metadata(&copy).expect("a directory").permissions().mode() & 0o77, 0, "it holds secrets");
     assert!(fs::read(format!("{copy}/disk1.img")).expect("a disk") == vec![7; 1 << 20]);
@@ -59,29 +59,28 @@ fn a_vm_is_copied_while_it_runs_and_the_copy_has_all_that_was_acknowledged_befor
     let count: u64 = client.call("GET", "", TIMEOUT).expect("the copy responds").parse().expect("a number");
     assert!((counted..=client.counted).contains(&count), "{counted} <= {count} <= {}", client.counted);
     for (block, before) in written.into_iter().enumerate().filter(|(_, before)| *before > 0) {
-        let held = read_block(&mut client, block);
-        assert!((before..=client.written[block]).contains(&held), "block {block} holds {held}");
+        let value = read_block(&mut client, block);
+        assert!((before..=client.written[block]).contains(&value), "block {block} holds {value}");
     }
 }
 
 #[test]
-fn a_foreground_vm_can_be_copied_but_cannot_get_a_backup() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn foreground_vm_allows_snapshots_but_no_backup() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let args = ["run", "--name", "vm", "--console", "none", "--disk", &full_disk(dir, "disk.img", 1 << 20)];
     let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
     wait_for(dir, "vm", "it runs", |status| status.role == Role::Solo && status.machine.icount > 0);
     succeed(dir, &["snapshot", "create", "vm", &path_in(dir, "copy")]);
     assert!(dir.join("copy").join(MACHINE).exists());
-    assert_eq!(wait_for(dir, "vm", "the copy is over", |status| status.join.is_none()).role, Role::Solo);
+    assert_eq!(wait_for(dir, "vm", "the snapshot has finished", |status| status.join.is_none()).role, Role::Solo);
     let address = "127.0.0.1:1".into();
-    assert_eq!(refusal(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
+    assert_eq!(request_error(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
 }
 
 /// The primary's status at an instant well after the last response, and well before the next request.
 fn quiet_instant(pair: &Pair) -> ReplicaStatus {
-    let after =
-        |ns: u64| wait_for(&pair.dir, "vm", "its time advances", |s| s.machine.time_ns > ns + 20_000_000);
+    let after = |ns: u64| wait_for(&pair.dir, "vm", "its time advances", |s| s.machine.time_ns > ns + 20_000_000);
     // A status may be older than the last response, and the next one only just newer.
     let status = after(after(after(0).machine.time_ns).machine.time_ns);
     after(status.machine.time_ns);
@@ -89,71 +88,61 @@ fn quiet_instant(pair: &Pair) -> ReplicaStatus {
 }
 
 #[test]
-fn a_vm_is_restored_to_an_instant_between_a_snapshot_and_its_exit() {
+fn restore_reaches_an_instant_after_the_snapshot() {
     const BOOT_TIME: u64 = 1_700_000_000;
-    let keep = tempfile::tempdir().expect("a directory");
-    let history = keep.path().display().to_string();
-    let primary_flags = strings(&[
-        "--history-dir",
-        &history,
-        "--history-interval",
-        "1s",
-        "--boot-time",
-        &BOOT_TIME.to_string(),
-    ]);
+    let temp = tempfile::tempdir().expect("a directory");
+    let history = temp.path().display().to_string();
+    let primary_flags =
+        strings(&["--history-dir", &history, "--history-interval", "1s", "--boot-time", &BOOT_TIME.to_string()]);
     let mut pair = Pair::start(&Options { primary_flags, ..Options::default() });
     let mut client = pair.client();
-    let recordings = || pollux_vmm::history::recordings(keep.path(), "vm");
+    let recordings = || pollux_vmm::history::recordings(temp.path(), "vm");
     let mut work_until = |count: usize| {
         eventually("new recordings start", || {
-            client.work(ms(100)).expect("every response is right");
+            client.exercise(ms(100)).expect("every response is right");
             (recordings().len() >= count).then_some(())
         });
     };
     work_until(1);
-    let [copy, undone] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
+    let [copy, restored] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
     succeed(&pair.dir, &["snapshot", "create", "vm", &copy]);
     work_until(recordings().len() + 2);
     let (counted, written) = (client.counted, client.written.clone());
     let machine = quiet_instant(&pair).machine;
     let (at, clock) = (machine.icount.to_string(), BOOT_TIME as f64 + machine.time_ns as f64 / 1e9);
-    client.work(ms(200)).expect("every response is right");
+    client.exercise(ms(200)).expect("every response is right");
     stop(&mut pair);
 
     let restore = |at: &str, history: &str| {
-        strings(&["snapshot", "restore", &undone, "--snapshot", &copy, "--history", history, "--at", at])
+        strings(&["snapshot", "restore", &restored, "--snapshot", &copy, "--history", history, "--at", at])
     };
-    let refused = |at: &str, history: &str, cause: &str| {
+    let assert_rejected = |at: &str, history: &str, cause: &str| {
         let (_, error) = fail(&pair.dir, &restore(at, history));
         assert!(error.message.contains(cause), "{at}: {error}");
-        assert!(!Path::new(&undone).exists(), "a failure leaves nothing behind");
+        assert!(!Path::new(&restored).exists(), "a failure leaves nothing behind");
     };
-    refused("5", &history, "before the snapshot");
-    refused(&at, &copy, "no recording");
-    refused("9999999999999", &history, "ends before");
-    // As if a VM had run from the snapshot itself.
+    assert_rejected("5", &history, "before the snapshot");
+    assert_rejected(&at, &copy, "no recording");
+    assert_rejected("9999999999999", &history, "ends before");
+    // Simulate a VM that was run directly from the snapshot.
     let disk = Path::new(&copy).join("disk0.img");
     let untouched = fs::read(&disk).expect("a disk");
-    fs::write(&disk, [&[1; 512], &untouched[512..]].concat()).expect("room");
-    refused(&at, &history, "has been written to");
-    fs::write(&disk, untouched).expect("room");
+    fs::write(&disk, [&[1; 512], &untouched[512..]].concat()).unwrap();
+    assert_rejected(&at, &history, "has been written to");
+    fs::write(&disk, untouched).unwrap();
     // A later process has started a recording and died. That must not hide the earlier ones.
-    let start = &fs::read(keep.path().join(&recordings()[0])).expect("a recording")[..5000];
-    fs::write(keep.path().join("vm.9999999999.00000000000000000001.rec"), start).expect("room");
+    let start = &fs::read(temp.path().join(&recordings()[0])).expect("a recording")[..5000];
+    fs::write(temp.path().join("vm.9999999999.00000000000000000001.rec"), start).unwrap();
     for instant in [&at, &format!("@{clock:.3}")] {
         let json = succeed(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
         let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
         assert!(*instant != at || json["icount"] == machine.icount, "{json}");
-        let copy = resume(&pair, &undone);
-        assert_eq!(
-            client.call("GET", "", TIMEOUT),
-            Some(counted.to_string()),
-            "{instant}: later work is undone"
-        );
+        let copy = resume(&pair, &restored);
+        assert_eq!(client.call("GET", "", TIMEOUT), Some(counted.to_string()), "{instant}: later work is undone");
         for (block, round) in written.iter().enumerate().filter(|(_, round)| **round > 0) {
             assert_eq!(read_block(&mut client, block), *round, "{instant}: block {block}");
         }
         drop(copy);
-        fs::remove_dir_all(&undone).expect("it was created");
+        fs::remove_dir_all(&restored).expect("it was created");
     }
 }

@@ -1,23 +1,20 @@
-//! Starts on images that another start has left behind, signals, and switches.
+//! Starting on disk images from an earlier run, and the handling of signals and switches.
 
 use crate::common::*;
 use pollux_api::ProtectionState;
 use std::fs;
 use std::path::Path;
 
-/// Starts a VM on `disk`, in another run directory, and stops it again. The error is the log of a start that was refused
-/// because of a claim or a label. With `store` it is a replica, otherwise it runs in the foreground.
+/// Starts a VM on `disk` in a new runtime directory, and stops it again. With `store` it is a replica;
+/// otherwise it runs in the foreground. If a claim or a label prevents the start, the error is the log.
 fn start_on(disk: &str, name: &str, store: Option<&str>, more: &[&str]) -> Result<(), String> {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let flags = [&TINY_VM[..], &["--name", name, "--disk", disk]].concat();
     let mut vm = match store {
-        Some(store) => Host { store: Some(store.into()), ..Host::with_args(more) }.replica(
-            dir,
-            name,
-            &["primary"],
-            &flags,
-        ),
+        Some(store) => {
+            Host { store: Some(store.into()), ..Host::with_args(more) }.replica(dir, name, &["primary"], &flags)
+        }
         None => spawn(dir, name, &[], &strings(&[&["run"], &flags[..], more].concat())),
     };
     let runs = eventually("it runs or exits", || match vm.is_running() {
@@ -32,9 +29,9 @@ fn start_on(disk: &str, name: &str, store: Option<&str>, more: &[&str]) -> Resul
 }
 
 #[track_caller]
-fn refused(start: Result<(), String>, wanted: &[&str]) {
+fn assert_rejected(start: Result<(), String>, expected: &[&str]) {
     let log = start.expect_err("it must be refused");
-    assert!(wanted.iter().all(|text| log.contains(text)), "{wanted:?}: {log}");
+    assert!(expected.iter().all(|text| log.contains(text)), "{expected:?}: {log}");
 }
 
 #[track_caller]
@@ -43,11 +40,11 @@ fn wait_for_label(disk: &str, generation: u64) {
 }
 
 fn generation_of(disk: &str) -> Option<u64> {
-    pollux_storage::label::read(Path::new(disk)).expect("whole").map(|label| label.generation)
+    pollux_storage::label::read(Path::new(disk)).unwrap().map(|label| label.generation)
 }
 
 #[test]
-fn the_stale_image_of_a_dead_primary_starts_neither_without_the_arbiter_nor_with_it() {
+fn stale_image_of_a_dead_primary_is_rejected() {
     let mut pair = Pair::start(&Options::default());
     let [stale, newest] = &pair.disks.clone().map(|disk| disk.display().to_string());
     [stale, newest].iter().for_each(|disk| wait_for_label(disk, 1));
@@ -59,18 +56,14 @@ fn the_stale_image_of_a_dead_primary_starts_neither_without_the_arbiter_nor_with
     assert!(survivor.peer.is_some() && survivor.timeline.live_ns > survivor.timeline.started_ns);
     let store = store(&pair.dir);
     let store = Some(store.as_str());
-    refused(
-        start_on(stale, "vm", None, &[]),
-        &["primary.img", "vm (generation 1", "--allow-stale-disk vm@1"],
-    );
-    refused(start_on(stale, "vm", store, &[]), &["is held by"]);
+    assert_rejected(start_on(stale, "vm", None, &[]), &["primary.img", "vm (generation 1", "--allow-stale-disk vm@1"]);
+    assert_rejected(start_on(stale, "vm", store, &[]), &["is held by"]);
     pair.backup.signal(Signal::TERM);
     pair.backup.expect_exit(0);
-    refused(start_on(stale, "vm", store, &[]), &["older", "--allow-stale-disk vm@1"]);
-    refused(start_on(newest, "vm", None, &["--allow-stale-disk", "vm@1"]), &["--allow-stale-disk vm@2"]);
-    refused(start_on(newest, "other", store, &[]), &["not other's"]);
-    let record =
-        ["debug", "record", "--log", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
+    assert_rejected(start_on(stale, "vm", store, &[]), &["is stale", "--allow-stale-disk vm@1"]);
+    assert_rejected(start_on(newest, "vm", None, &["--allow-stale-disk", "vm@1"]), &["--allow-stale-disk vm@2"]);
+    assert_rejected(start_on(newest, "other", store, &[]), &["does not belong to other"]);
+    let record = ["debug", "record", "--log", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
     let (status, error) = fail(&pair.dir, &record);
     assert_eq!((status, error.code), (Some(70), ErrorCode::HeldElsewhere), "{error}");
     assert_eq!(start_on(newest, "vm", store, &[]), Ok(()));
@@ -80,60 +73,57 @@ fn the_stale_image_of_a_dead_primary_starts_neither_without_the_arbiter_nor_with
 }
 
 #[test]
-fn a_primary_that_goes_on_alone_marks_its_image_and_its_backups_is_stale() {
+fn image_of_a_lost_backup_becomes_stale() {
     let mut pair = Pair::start(&Options::default());
     assert_eq!(pair.primary_status().expect("it runs").protection, ProtectionState::Protected);
     let [newest, stale] = &pair.disks.clone().map(|disk| disk.display().to_string());
     wait_for_label(stale, 1);
     pair.backup.kill();
     wait_for_label(newest, 2);
-    let alone = wait_for_role(&pair.dir, "vm", Role::Solo);
-    assert_eq!(alone.protection, ProtectionState::BackupLost);
-    assert!(alone.timeline.won_ns > alone.timeline.started_ns);
+    let status = wait_for_role(&pair.dir, "vm", Role::Solo);
+    assert_eq!(status.protection, ProtectionState::BackupLost);
+    assert!(status.timeline.won_ns > status.timeline.started_ns);
     pair.primary.signal(Signal::INT);
     pair.primary.expect_exit(0);
     let store = store(&pair.dir);
-    refused(start_on(stale, "vm", Some(&store), &[]), &["older", "--allow-stale-disk vm@1"]);
+    assert_rejected(start_on(stale, "vm", Some(&store), &[]), &["is stale", "--allow-stale-disk vm@1"]);
     assert_eq!(start_on(newest, "vm", Some(&store), &[]), Ok(()));
 }
 
 #[test]
-fn a_shared_image_has_one_mark_that_follows_the_vm() {
+fn label_of_a_shared_image_follows_the_failover() {
     let mut pair = Pair::start(&Options { shared: true, ..Options::default() });
     let image = pair.disks[0].display().to_string();
     assert_eq!(generation_of(&image), Some(1));
     pair.primary.kill();
     wait_for_label(&image, 2);
-    refused(start_on(&format!("{image},mode=shared"), "vm", None, &[]), &["--allow-stale-disk vm@2"]);
+    assert_rejected(start_on(&format!("{image},mode=shared"), "vm", None, &[]), &["--allow-stale-disk vm@2"]);
 }
 
 #[test]
-fn a_vm_that_was_started_with_nohup_outlives_its_terminal() {
+fn vm_under_nohup_ignores_sighup() {
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let words = ["run", "--name", "vm", "--kernel", TINY, "--memory", "16M", "--console", "none"];
-    let mut vm = spawn(f, "vm", &strings(&["nohup"]), &strings(&words));
-    eventually("it runs", || status(f, "vm").ok());
+    let dir_path = dir.path();
+    let args = ["run", "--name", "vm", "--kernel", TINY, "--memory", "16M", "--console", "none"];
+    let mut vm = spawn(dir_path, "vm", &strings(&["nohup"]), &strings(&args));
+    eventually("it runs", || status(dir_path, "vm").ok());
     vm.signal(Signal::HUP);
-    assert!(vm.wait(ms(300)).is_none(), "it was told to ignore that:\n{}", vm.log());
+    assert!(vm.wait(ms(300)).is_none(), "nohup ignores SIGHUP:\n{}", vm.log());
     vm.signal(Signal::TERM);
     vm.expect_exit(0);
 }
 
 #[test]
-fn what_a_switch_has_counted_is_shown_as_long_as_it_runs() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn status_shows_a_running_switch() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let mut switch = Switch::listening(dir, &format!("unix:{}", path_in(dir, "lab-net")), &[], &["7000/udp"]);
     let args = ["run", "--name", "vm", "--console", "none", "--net", &switch.net];
     let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
     eventually("the guest sends frames", || {
         let lines = succeed(dir, &["status", "--json"]);
-        let mut all =
-            lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
-        all.find(|line| {
-            line["instance"] == "lab-net" && line["switch"]["ports"][0]["frames_in"].as_u64() > Some(0)
-        })
+        let mut all = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+        all.find(|line| line["instance"] == "lab-net" && line["switch"]["ports"][0]["frames_in"].as_u64() > Some(0))
     });
     let text = succeed(dir, &["status"]);
     assert!(text.contains("solo") && text.contains("lab-net"), "{text}");
@@ -142,33 +132,30 @@ fn what_a_switch_has_counted_is_shown_as_long_as_it_runs() {
     assert!(!succeed(dir, &["status"]).contains("lab-net"));
 }
 
-/// The processes that `pid` has started, and theirs.
+/// Returns all descendants of `pid`.
 fn descendants(pid: u32) -> Vec<u32> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
-    let children: Vec<u32> = children
-        .flat_map(|list| list.split(' ').filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
-        .collect();
+    let children: Vec<u32> =
+        children.flat_map(|list| list.split(' ').filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect();
     children.iter().flat_map(|&child| [vec![child], descendants(child)].concat()).collect()
 }
 
 #[test]
-fn a_demo_that_is_killed_leaves_no_machine_behind() {
+fn killed_demo_leaves_no_process() {
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let demo = spawn(f, "demo", &[], &strings(&["demo", "--built-in", "--interval", "60s"]));
-    let is_replica = |pid: &u32| {
-        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("\0replica\0"))
-    };
-    let (begun, replica) = eventually("a pair runs", || {
+    let dir_path = dir.path();
+    let demo = spawn(dir_path, "demo", &[], &strings(&["demo", "--built-in", "--interval", "60s"]));
+    let is_replica =
+        |pid: &u32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("\0replica\0"));
+    let (processes, replica) = eventually("a pair runs", || {
         let all = descendants(demo.child.id());
         all.iter().copied().filter(is_replica).nth(1).map(|replica| (all.clone(), replica))
     });
-    // A stopped process must go, too.
+    // A stopped process must be killed too.
     let stopped = rustix::process::Pid::from_raw(replica as i32).expect("a process");
     rustix::process::kill_process(stopped, Signal::STOP).expect("it runs");
     demo.signal(Signal::KILL);
-    let runs =
-        |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    eventually("all have ended", || (!begun.iter().any(runs)).then_some(()));
+    let runs = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    eventually("all processes have exited", || (!processes.iter().any(runs)).then_some(()));
 }

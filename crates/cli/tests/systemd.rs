@@ -12,7 +12,7 @@ fn systemd_accepts_the_unit_of_the_daemon() {
     let dir = tempfile::tempdir().expect("a directory");
     let unit = dir.path().join("pollux-host.service");
     // systemd checks that the program exists.
-    std::fs::write(&unit, text.replace("/usr/bin/pollux", POLLUX)).expect("room");
+    std::fs::write(&unit, text.replace("/usr/bin/pollux", POLLUX)).unwrap();
     let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output();
     let output = output.expect("it runs");
     let stderr = String::from_utf8_lossy(&output.stderr);

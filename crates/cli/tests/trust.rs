@@ -24,15 +24,15 @@ fn trust(dir: &Path, name: &str, args: &[&str]) -> String {
     succeed(dir, &[&["cluster", "trust", "--trust", &path_in(dir, name)], args].concat())
 }
 
-/// The last field of the line about the peer with `role` in a host's known peers, and the peer's name.
-fn known(dir: &Path, name: &str, role: &str) -> Option<(String, String)> {
+/// Returns the address and the name of the host's known peer that has `role`.
+fn known_peer(dir: &Path, name: &str, role: &str) -> Option<(String, String)> {
     let peers = fs::read_to_string(dir.join(name).join("known")).expect("known peers");
     let line = peers.lines().find(|line| !line.starts_with('#') && line.contains(&format!(" {role} ")))?;
     Some((line.split(' ').next_back()?.into(), line.split(' ').next()?.into()))
 }
 
 fn flags(dir: &Path, name: &str) -> Vec<String> {
-    let net = format!("switch=tcp:{}", known(dir, name, "switch").expect("the switch is known").0);
+    let net = format!("switch=tcp:{}", known_peer(dir, name, "switch").expect("the switch is known").0);
     strings(&[&TINY_VM[..], &["--net", &net, "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
 }
 
@@ -58,33 +58,31 @@ impl Hosts {
 }
 
 #[test]
-fn hosts_that_have_exchanged_tokens_form_a_pair_also_after_a_key_rotation() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn hosts_pair_after_token_exchange_and_key_rotation() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let mut hosts = Hosts::start(dir);
     let mut client = Client::new(hosts.switch.published[0], 1);
-    client.work(ms(200)).expect("every response is right");
+    client.exercise(ms(200)).expect("every response is right");
     assert!(trust(dir, "a", &["rotate"]).contains("new: ed25519:"));
-    client.work(ms(100)).expect("the rotation interrupts nothing");
+    client.exercise(ms(100)).expect("the rotation interrupts nothing");
     hosts.backup.kill();
     wait_for_role(dir, "vm", Role::Solo);
-    let (_again, listen) =
-        Host { listen: Some(hosts.listen), ..host(dir, "b") }.backup(dir, "again", &flags(dir, "b"));
+    let (_again, listen) = Host { listen: Some(hosts.listen), ..host(dir, "b") }.backup(dir, "again", &flags(dir, "b"));
     add_backup(dir, "vm", &listen).expect("the new key is accepted");
     wait_for_role(dir, "again", Role::Backup);
     hosts.primary.kill();
-    client.work(ms(200)).and_then(|()| client.check()).expect("nothing is lost");
+    client.exercise(ms(200)).and_then(|()| client.verify()).expect("nothing is lost");
 }
 
 #[test]
-fn a_switch_token_admits_a_foreground_workload_and_is_never_shown() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn switch_token_admits_a_workload_and_is_not_logged() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let tokens = path_in(dir, "tokens");
     let more = ["--trust", &path_in(dir, "c"), "--token-file", &tokens];
     let switch = Switch::listening(dir, "tcp:127.0.0.1:0", &more, &["7000/udp"]);
-    let token =
-        eventually("a token", || Some(fs::read_to_string(&tokens).ok()?.split_once('\n')?.0.to_owned()));
+    let token = eventually("a token", || Some(fs::read_to_string(&tokens).ok()?.split_once('\n')?.0.to_owned()));
     let args = ["run", "--name", "vm", "--trust", &path_in(dir, "a"), "--net", &format!("switch={token}")];
     let vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
     Client::new(switch.published[0], 1).wait_ready();
@@ -92,7 +90,7 @@ fn a_switch_token_admits_a_foreground_workload_and_is_never_shown() {
     assert!(token.starts_with("pollux1-") && !shown.contains("pollux1-"), "{shown}");
 }
 
-/// What `address` responds to `bytes`.
+/// Sends `bytes` to `address`, and returns the response.
 fn response(address: &str, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
@@ -104,29 +102,27 @@ fn response(address: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn an_attacker_on_the_network_gets_nothing_and_a_pair_does_not_notice() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn unknown_peer_is_rejected_without_disturbing_the_pair() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let hosts = Hosts::start(dir);
     let mut client = Client::new(hosts.switch.published[0], 1);
     client.wait_ready();
-    let heartbeat = pollux_codec::message::Wire::Heartbeat { generation: pollux_types::Generation(1) };
+    let heartbeat = pollux_codec::message::WireMessage::Heartbeat { generation: pollux_types::Generation(1) };
     let received = response(&hosts.listen, &heartbeat.encode());
     assert!(received.len() < 32, "at most a TLS alert: {received:?}");
-    let attack = |attacker: Host, wanted: &str| {
+    let attack = |attacker: Host, expected: &str| {
         let own = tempfile::tempdir().expect("a directory");
         let _primary = attacker.primary(own.path(), &hosts.listen, &TINY_VM);
         let cause = finish_join(own.path(), "vm").expect_err("it is refused");
-        assert!(cause.contains(wanted), "{cause}");
+        assert!(cause.contains(expected), "{cause}");
     };
     attack(Host::default(), "--trust");
     attack(host(dir, "unknown"), "does not know");
-    trust(dir, "b", &["forget", &known(dir, "b", "host").expect("the primary's host is known").1]);
-    assert_eq!(known(dir, "b", "host"), None);
-    attack(host(dir, "a"), "does not let this host in");
-    eventually("the log has the cause", || {
-        hosts.backup.log().contains("its key is not known here").then_some(())
-    });
-    client.work(ms(200)).and_then(|()| client.check()).expect("nothing is lost");
+    trust(dir, "b", &["forget", &known_peer(dir, "b", "host").expect("the primary's host is known").1]);
+    assert_eq!(known_peer(dir, "b", "host"), None);
+    attack(host(dir, "a"), "rejected this host");
+    eventually("the log has the cause", || hosts.backup.log().contains("unknown client key").then_some(()));
+    client.exercise(ms(200)).and_then(|()| client.verify()).expect("nothing is lost");
     assert_eq!(status(dir, "vm").expect("it runs").role, Role::Primary);
 }

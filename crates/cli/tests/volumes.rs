@@ -1,41 +1,32 @@
-//! Volumes of native workloads: what a program has synced outlives its machine, either host, and both.
+//! Volumes of native workloads: synced data survives the workload's exit, the loss of either host, and the
+//! loss of both.
 
 use crate::common::*;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A switch that leads to `guests/linux/counter.c`, which keeps its count in a volume.
+/// A switch and the program `guests/linux/counter.c`, which keeps its counter in a volume.
 struct Setup {
     switch: Switch,
     program: String,
-    keep: tempfile::TempDir,
+    temp: tempfile::TempDir,
 }
 
 impl Setup {
     fn new() -> Self {
-        let keep = tempfile::tempdir().expect("a directory");
-        let program = guest_program(keep.path(), "counter").display().to_string();
-        Self { switch: Switch::start(keep.path(), &["7000"]), program, keep }
+        let temp = tempfile::tempdir().expect("a directory");
+        let program = guest_program(temp.path(), "counter").display().to_string();
+        Self { switch: Switch::start(temp.path(), &["7000"]), program, temp }
     }
 
     fn dir(&self) -> &Path {
-        self.keep.path()
+        self.temp.path()
     }
 
     /// The flags for a replica whose volume is the file `image`.
     fn flags(&self, image: &str) -> Vec<String> {
         let volume = format!("{}:/data,size=8M", path_in(self.dir(), image));
-        strings(&[
-            "--net",
-            &self.switch.net,
-            "--volume",
-            &volume,
-            "--",
-            &self.program,
-            "7000",
-            "0",
-            "/data/count",
-        ])
+        strings(&["--net", &self.switch.net, "--volume", &volume, "--", &self.program, "7000", "0", "/data/count"])
     }
 
     /// A primary with the image `a`, and its backup with `b`.
@@ -54,12 +45,12 @@ impl Setup {
     /// Starts the workload again after all its replicas were killed.
     fn restart(&self, image: &str) -> Process {
         succeed(self.dir(), &["cluster", "store", "forget", "vm", "--store", &store(self.dir())]);
-        Host::default().solo(self.dir(), "again", &self.flags(image))
+        Host::default().unprotected_primary(self.dir(), "again", &self.flags(image))
     }
 }
 
 #[test]
-fn what_a_native_program_has_acknowledged_outlives_both_of_its_hosts() {
+fn acknowledged_writes_survive_the_loss_of_both_hosts() {
     let setup = Setup::new();
     let (mut primary, mut backup) = setup.pair();
     let mut client = setup.connect();
@@ -74,32 +65,28 @@ fn what_a_native_program_has_acknowledged_outlives_both_of_its_hosts() {
     later.count(50, &again);
     let out = path_in(setup.dir(), "out");
     succeed(setup.dir(), &["volume", "cp", &path_in(setup.dir(), "b:/count"), &out]);
-    assert_eq!(
-        std::fs::read(&out).expect("a number"),
-        later.counted.to_le_bytes(),
-        "while the workload runs"
-    );
+    assert_eq!(std::fs::read(&out).expect("a number"), later.counted.to_le_bytes(), "while the workload runs");
 }
 
-/// The machine is copied with disk requests in flight, again and again, and each time continues from the copy.
+/// Clones the workload repeatedly with disk requests in flight, and fails over to each clone.
 #[test]
-fn a_volume_is_copied_while_a_program_writes_to_it_and_has_all_that_was_acknowledged() {
+fn volume_is_cloned_under_write_load() {
     let setup = Setup::new();
     let mut name = "vm".to_owned();
-    let mut primary = Host::default().solo(setup.dir(), &name, &setup.flags(&name));
+    let mut primary = Host::default().unprotected_primary(setup.dir(), &name, &setup.flags(&name));
     let mut client = setup.connect();
     for round in 1..=4 {
-        let (next, is_over) = (format!("host{round}"), AtomicBool::new(false));
+        let (next, is_done) = (format!("host{round}"), AtomicBool::new(false));
         primary = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let started = std::time::Instant::now();
-                while !is_over.load(Ordering::Relaxed) && started.elapsed() < TIMEOUT {
+                while !is_done.load(Ordering::Relaxed) && started.elapsed() < TIMEOUT {
                     assert!(client.count_one(), "round {round}, response {}", client.counted);
                 }
             });
             let backup = protect(setup.dir(), &name, &next, &setup.flags(&next));
             primary.kill();
-            is_over.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
             backup
         });
         client.count(20, &primary);
@@ -111,7 +98,7 @@ fn a_volume_is_copied_while_a_program_writes_to_it_and_has_all_that_was_acknowle
 }
 
 #[test]
-fn the_images_of_both_hosts_are_equal_after_an_orderly_end() {
+fn images_are_equal_after_a_clean_stop() {
     let setup = Setup::new();
     let (mut primary, mut backup) = setup.pair();
     setup.connect().count(100, &primary);
@@ -122,11 +109,11 @@ fn the_images_of_both_hosts_are_equal_after_an_orderly_end() {
 }
 
 #[test]
-fn a_host_directory_is_copied_into_a_volume_at_first_use() {
+fn host_directory_is_imported_at_first_use() {
     let setup = Setup::new();
     let data = setup.dir().join("data");
-    std::fs::create_dir(&data).expect("room");
-    std::fs::write(data.join("count"), 41u64.to_le_bytes()).expect("room");
+    std::fs::create_dir(&data).unwrap();
+    std::fs::write(data.join("count"), 41u64.to_le_bytes()).unwrap();
     let mut vm = spawn(setup.dir(), "vm", &[], &[strings(&["run"]), setup.flags("data")].concat());
     assert_eq!(setup.connect().counted, 42);
     vm.signal(Signal::INT);

@@ -1,96 +1,89 @@
-//! An observer outlives what it observes, and what it has found can be gone back to.
+//! `pollux observe watch` across failures, reverse debugging of its findings, and `pollux vm pause`.
 
 use crate::common::guest::*;
 use crate::common::*;
 use pollux_api::spec::{Strategy, StrategyKind};
-use pollux_vmm::inspect::Window;
+use pollux_vmm::inspect::InspectClient;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const HUNG: &str = "touch has waited for";
+const HUNG: &str = "touch has been in uninterruptible sleep";
 const PANIC: &str = "the kernel has panicked";
 
 /// The flags of a replica: the file has the table `[watch]`, which no flag of `pollux run` sets.
 fn flags(dir: &Path) -> Vec<String> {
     let table = "[machine.riscv]\n[watch]\ninterval = '200ms'\nhung = '1s'\n";
     let text = format!("{table}on = ['panic=record:{}']\n", path_in(dir, "kept"));
-    std::fs::write(dir.join("watch.toml"), text).expect("room");
+    std::fs::write(dir.join("watch.toml"), text).unwrap();
     vec![path_in(dir, "watch.toml")]
 }
 
 fn backup_flags(dir: &Path) -> Vec<String> {
-    strings(&[
-        "--history-dir",
-        &path_in(dir, "history"),
-        "--console",
-        &format!("socket={}", path_in(dir, "survivor")),
-    ])
+    strings(&["--history-dir", &path_in(dir, "history"), "--console", &format!("socket={}", path_in(dir, "survivor"))])
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_watcher_outlives_its_backup_its_primary_and_the_guest_and_a_replay_finds_the_same() {
+fn watch_survives_failovers_and_replay_confirms_its_finding() {
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let (mut vm, first) = debian_pair(f, &flags(f), &backup_flags(f));
+    let dir_path = dir.path();
+    let (mut vm, first) = debian_pair(dir_path, &flags(dir_path), &backup_flags(dir_path));
     vm.wait_for_shell();
-    let kept = f.join("kept");
-    eventually("the history has its snapshot", || Window::open(&replica(f, "backup")).ok());
-    let watcher = spawn(f, "watcher", &[], &strings(&["observe", "backup", "watch"]));
-    let finds = |what: &str, role: Role| {
-        wait_for_role(f, "backup", role);
-        // Only a check from now on counts.
-        request(f, "backup", ReplicaRequest::Findings { findings: Vec::new() });
-        wait_for(f, "backup", what, |status| {
-            status.findings.iter().flatten().any(|text| text.contains(what))
-        });
+    let saved = dir_path.join("kept");
+    eventually("the history has its snapshot", || InspectClient::open(&replica(dir_path, "backup")).ok());
+    let watcher = spawn(dir_path, "watcher", &[], &strings(&["observe", "backup", "watch"]));
+    let expect_finding = |what: &str, role: Role| {
+        wait_for_role(dir_path, "backup", role);
+        // Clear the findings, so that only a new check can satisfy the test.
+        request(dir_path, "backup", ReplicaRequest::Findings { findings: Vec::new() });
+        wait_for(dir_path, "backup", what, |status| status.findings.iter().flatten().any(|text| text.contains(what)));
     };
-    vm.ask("cat /usr/bin/touch > /dev/null; fsfreeze -f / && { touch /stuck & }");
-    finds(HUNG, Role::Backup);
+    vm.run_command("cat /usr/bin/touch > /dev/null; fsfreeze -f / && { touch /stuck & }");
+    expect_finding(HUNG, Role::Backup);
 
-    // Its next look begins, and gets no answer.
+    // Let the watcher's next request hang.
     first.signal(Signal::STOP);
     std::thread::sleep(Duration::from_millis(500));
     drop(first);
-    wait_for_role(f, "vm", Role::Solo);
-    let _second =
-        protect(f, "vm", "backup", &[kernel_args(image, &f.join("backup.img")), backup_flags(f)].concat());
-    finds(HUNG, Role::Backup);
+    wait_for_role(dir_path, "vm", Role::Solo);
+    let _second = protect(
+        dir_path,
+        "vm",
+        "backup",
+        &[kernel_args(image, &dir_path.join("backup.img")), backup_flags(dir_path)].concat(),
+    );
+    expect_finding(HUNG, Role::Backup);
 
     vm.process.signal(Signal::KILL);
-    finds(HUNG, Role::Solo);
-    let mut console = std::os::unix::net::UnixStream::connect(f.join("survivor")).expect("a console");
-    std::io::Write::write_all(
-        &mut console,
-        b"echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger\n",
-    )
-    .expect("typed");
-    finds(PANIC, Role::Solo);
-    let kept = eventually("the history is kept", || {
-        Some(std::fs::read_dir(&kept).ok()?.next()?.ok()?.path())
-            .filter(|kept| kept.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
+    expect_finding(HUNG, Role::Solo);
+    let mut console = std::os::unix::net::UnixStream::connect(dir_path.join("survivor")).expect("a console");
+    std::io::Write::write_all(&mut console, b"echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger\n")
+        .expect("typed");
+    expect_finding(PANIC, Role::Solo);
+    let saved = eventually("the history is kept", || {
+        Some(std::fs::read_dir(&saved).ok()?.next()?.ok()?.path())
+            .filter(|saved| saved.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
     });
     assert!(watcher.log().contains(PANIC) && !watcher.log().contains("intrusion"), "{}", watcher.log());
-    a_replay_confirms(f, &kept);
+    check_replay_of_finding(dir_path, &saved);
 }
 
-fn a_replay_confirms(f: &Path, kept: &Path) {
-    let told: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(kept.join("finding.json")).expect("there")).expect("JSON");
-    assert_eq!(pollux(f, &["stop", "backup", "--force"]).0, Some(0));
-    let newest = kept.join(pollux_vmm::history::recordings(kept, "vm").pop().expect("a recording"));
-    let words =
-        ["observe", &newest.display().to_string(), "--at", &told["finding"]["icount"].to_string(), "check"];
-    eventually("a replay confirms it", || pollux(f, &words).1.contains(PANIC).then_some(()));
+fn check_replay_of_finding(dir_path: &Path, saved: &Path) {
+    let reported: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(saved.join("finding.json")).unwrap()).expect("JSON");
+    assert_eq!(pollux(dir_path, &["stop", "backup", "--force"]).0, Some(0));
+    let newest = saved.join(pollux_vmm::history::recordings(saved, "vm").pop().expect("a recording"));
+    let args = ["observe", &newest.display().to_string(), "--at", &reported["finding"]["icount"].to_string(), "check"];
+    eventually("a replay confirms it", || pollux(dir_path, &args).1.contains(PANIC).then_some(()));
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn a_watcher_takes_a_snapshot_of_a_guest_that_has_panicked_and_then_stops_it() {
-    let keep = tempfile::tempdir().expect("a directory");
-    let dir = keep.path();
+fn watch_snapshots_and_stops_a_panicked_guest() {
+    let temp = tempfile::tempdir().expect("a directory");
+    let dir = temp.path();
     let mut vm = Vm::start(dir, &["run"], &kernel_args(image(), &fresh_disk(image(), dir.join("disk.img"))));
     vm.wait_for_shell();
     let snapshot = format!("panic=snapshot:{}", path_in(dir, "kept"));
@@ -100,13 +93,12 @@ fn a_watcher_takes_a_snapshot_of_a_guest_that_has_panicked_and_then_stops_it() {
     vm.process.expect_exit(0);
     watcher.signal(Signal::INT);
     watcher.expect_exit(0);
-    let kept =
-        std::fs::read_dir(dir.join("kept")).expect("a directory").flatten().next().expect("a snapshot");
-    let found = succeed(dir, &["observe", &path_in(&kept.path(), pollux_vmm::snapshot::MACHINE), "check"]);
+    let saved = std::fs::read_dir(dir.join("kept")).expect("a directory").flatten().next().expect("a snapshot");
+    let found = succeed(dir, &["observe", &path_in(&saved.path(), pollux_vmm::snapshot::MACHINE), "check"]);
     assert!(found.contains(PANIC), "{found}");
 }
 
-/// Overruns an array, and notices much later.
+/// Overruns an array, and notices it much later.
 const VICTIM: &str = "
 #include <stdlib.h>
 #include <unistd.h>
@@ -117,51 +109,41 @@ int main(void) { account.balance++; scribble(account.slots, 5); usleep(100000); 
 
 #[test]
 #[ignore = "needs a Debian image and gdb-multiarch"]
-fn gdb_goes_back_to_who_spoilt_a_word_of_the_kernel_and_one_of_a_program() {
+fn gdb_finds_the_writers_of_kernel_and_user_memory() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
     let dir = tempfile::tempdir().expect("a directory");
-    let f = dir.path();
-    let [log, victim, symbols] = ["log", "victim", "symbols"].map(|name| f.join(name).display().to_string());
-    std::fs::write(f.join("victim.c"), VICTIM).expect("room");
-    // At addresses that no other program of the guest has.
-    let script = "riscv64-linux-gnu-gcc -g -static -Wl,-Ttext-segment=0x7770000 -o victim victim.c && truncate -s 1M victim";
-    assert!(Command::new("sh").args(["-c", script]).current_dir(f).status().expect("a shell").success());
+    let dir_path = dir.path();
+    let [log, victim, symbols] = ["log", "victim", "symbols"].map(|name| dir_path.join(name).display().to_string());
+    std::fs::write(dir_path.join("victim.c"), VICTIM).unwrap();
+    // Link at addresses that no other program in the guest uses.
+    let script =
+        "riscv64-linux-gnu-gcc -g -static -Wl,-Ttext-segment=0x7770000 -o victim victim.c && truncate -s 1M victim";
+    assert!(Command::new("sh").args(["-c", script]).current_dir(dir_path).status().expect("a shell").success());
     let args = [
-        kernel_args(image, &fresh_disk(image, f.join("disk.img"))),
+        kernel_args(image, &fresh_disk(image, dir_path.join("disk.img"))),
         strings(&["--log", &log, "--disk", &victim]),
     ];
-    let mut vm = Vm::start(f, &["debug", "record"], &args.concat());
+    let mut vm = Vm::start(dir_path, &["debug", "record"], &args.concat());
     vm.wait_for_shell();
-    assert_eq!(
-        vm.ask("echo 2989 > /proc/sys/kernel/panic; install /dev/vdb /victim; /victim; echo $?"),
-        ["1"]
-    );
-    assert_eq!(pollux(f, &["observe", "vm", "symbols", &symbols]).0, Some(0));
+    assert_eq!(vm.run_command("echo 2989 > /proc/sys/kernel/panic; install /dev/vdb /victim; /victim; echo $?"), ["1"]);
+    assert_eq!(pollux(dir_path, &["observe", "vm", "symbols", &symbols]).0, Some(0));
     let (kernel, program) = (format!("symbol-file {symbols}"), format!("symbol-file {victim}"));
-    let said = gdb_in(f, "vm", &[&kernel, "print *(int *) &panic_timeout", "info threads"]).join("\n");
-    assert!(said.contains("$1 = 2989") && said.contains("redis-server ("), "while it runs: {said}");
-    assert_eq!(pollux(f, &["stop", "vm", "--force"]).0, Some(0));
+    let output = gdb_in(dir_path, "vm", &[&kernel, "print *(int *) &panic_timeout", "info threads"]).join("\n");
+    assert!(output.contains("$1 = 2989") && output.contains("redis-server ("), "while it runs: {output}");
+    assert_eq!(pollux(dir_path, &["stop", "vm", "--force"]).0, Some(0));
     assert!(vm.process.wait(TIMEOUT).is_some());
-    let in_program = [
-        &program,
-        "break audit",
-        "continue",
-        "delete",
-        "watch -l account.balance",
-        "reverse-continue",
-        "backtrace",
-    ];
-    let in_kernel =
-        ["delete", &kernel, "watch *(int *) &panic_timeout", "reverse-continue", "info threads 1"];
-    let said = gdb_in(f, &log, &[&in_program[..], &in_kernel].concat()).join("\n");
-    for words in ["New value = 101", "scribble (", "in main ()", "proc_dointvec", "(bash ("] {
-        assert!(said.contains(words), "{words}: {said}");
+    let in_program =
+        [&program, "break audit", "continue", "delete", "watch -l account.balance", "reverse-continue", "backtrace"];
+    let in_kernel = ["delete", &kernel, "watch *(int *) &panic_timeout", "reverse-continue", "info threads 1"];
+    let output = gdb_in(dir_path, &log, &[&in_program[..], &in_kernel].concat()).join("\n");
+    for args in ["New value = 101", "scribble (", "in main ()", "proc_dointvec", "(bash ("] {
+        assert!(output.contains(args), "{args}: {output}");
     }
 }
 
 #[test]
-fn a_paused_guest_sends_no_response_keeps_its_backup_and_loses_nothing() {
+fn paused_guest_stays_protected_and_loses_nothing() {
     let mut pair = Pair::start(&Options::tiny(&["--failure-timeout", "3s", "--stall-timeout", "3s"]));
     let (dir, mut client) = (pair.dir.clone(), pair.client());
     let pause = |instance| {
@@ -172,7 +154,7 @@ fn a_paused_guest_sends_no_response_keeps_its_backup_and_loses_nothing() {
     assert_eq!(fail(&dir, &["vm", "pause", "backup"]).1.code, ErrorCode::WrongState);
     let at = pause("vm");
     std::thread::scope(|scope| {
-        let work = scope.spawn(|| client.work(ms(200)));
+        let work = scope.spawn(|| client.exercise(ms(200)));
         // Longer than both timeouts.
         std::thread::sleep(ms(3500));
         let status = pair.primary_status().map(|status| (status.machine.icount, status.role));
@@ -182,10 +164,10 @@ fn a_paused_guest_sends_no_response_keeps_its_backup_and_loses_nothing() {
     });
     pause("vm");
     pair.primary.kill();
-    client.check().expect("a failover resumes the guest");
+    client.verify().expect("a failover resumes the guest");
     pause("backup");
     let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
-    assert_eq!(refusal(&dir, "backup", ReplicaRequest::SetStrategy { strategy }), ErrorCode::WrongState);
+    assert_eq!(request_error(&dir, "backup", ReplicaRequest::SetStrategy { strategy }), ErrorCode::WrongState);
     let _third = protect(&dir, "backup", "third", &pair.first_host_flags());
     assert!(pair.backup_status().is_some_and(|status| status.paused), "a join does not resume the guest");
     succeed(&dir, &["stop", "backup", "--force"]);

@@ -1,9 +1,9 @@
-//! What a case's memory accesses meet: page tables with everything wrong that can be wrong, and PMP.
+//! Generates a case's page tables, including invalid entries, and its PMP configuration.
 //!
-//! Two regions are mapped: a window of sixteen pages onto the data pages, at a random virtual address, where
-//! entries are damaged; and the harness and the code at their own addresses, so that traps can be taken.
+//! Two regions are mapped. A window of sixteen pages at a random virtual address maps the data pages, with
+//! some corrupt entries. The harness and the code are identity-mapped so that traps can be handled.
 
-use super::{LANDING, Mode, PAGE, Writer, word_of};
+use super::{LANDING, Mode, PAGE, Writer, encode};
 use crate::record::{Case, STUB};
 use pollux_isa::Opcode;
 
@@ -28,7 +28,7 @@ const A: u64 = 64;
 const D: u64 = 128;
 
 impl Writer<'_> {
-    /// Data pages, page tables, `satp`, PMP.
+    /// Initializes the data pages, page tables, `satp` and PMP.
     pub(super) fn memory(&mut self) {
         for page in DATA..DATA + DATA_PAGES {
             let at = (page * PAGE) as usize;
@@ -36,8 +36,8 @@ impl Writer<'_> {
                 let value = self.random.next();
                 self.case.set(at + word, value);
             }
-            let back = word_of(Opcode::Jalr, 0, 31, 0);
-            self.case.set(at + LANDING as usize, back.into());
+            let return_instruction = encode(Opcode::Jalr, 0, 31, 0);
+            self.case.set(at + LANDING as usize, return_instruction.into());
         }
         let sv48 = self.random.chance(40);
         self.window = self.page(DATA);
@@ -54,35 +54,34 @@ impl Writer<'_> {
         self.case.set((table * PAGE + index * 8) as usize, value);
     }
 
-    /// The window onto the data pages, with everything that can go wrong in an entry going wrong now and then,
-    /// and the harness and the code at their own addresses.
+    /// Builds the tables for the window, with occasional corrupt entries, and for the identity mappings.
     fn tables(&mut self, sv48: bool) {
         let pointer = |case: &Case, page: u64| (case.base + page * PAGE) >> 12 << 10 | V;
         let vpn: [u64; 4] = core::array::from_fn(|_| self.random.next() & 0x1ff);
         let [leaf, middle, upper, top] = vpn;
-        // High up, where there is nothing for an access that is not translated.
+        // Use a high address, where an untranslated access hits no memory.
         let (leaf, upper) = (leaf & !15, upper | 0x40);
-        // Canonical: bits above the topmost index copy its own topmost bit.
+        // Sign-extend to a canonical address.
         let (address, bits) = if sv48 { (top << 39 | upper << 30, 48) } else { (upper << 30, 39) };
         let address = address | middle << 21 | leaf << 12;
         self.window = ((address << (64 - bits)) as i64 >> (64 - bits)) as u64;
-        let damage = |writer: &mut Self, value: u64| {
-            if writer.random.chance(4) { writer.damaged(value) } else { value }
+        let maybe_corrupt = |writer: &mut Self, value: u64| {
+            if writer.random.chance(4) { writer.corrupt_entry(value) } else { value }
         };
         let root48 = [(0, pointer(&self.case, ROOT39)), (top, pointer(&self.case, ROOT39))];
         for (index, value) in root48 {
-            let value = if index == 0 { value } else { damage(self, value) };
+            let value = if index == 0 { value } else { maybe_corrupt(self, value) };
             self.entry(ROOT48, index, value);
         }
-        let value = damage(self, pointer(&self.case, WINDOW_MIDDLE));
+        let value = maybe_corrupt(self, pointer(&self.case, WINDOW_MIDDLE));
         self.entry(ROOT39, upper, value);
-        let value = damage(self, pointer(&self.case, WINDOW_LEAVES));
+        let value = maybe_corrupt(self, pointer(&self.case, WINDOW_LEAVES));
         self.entry(WINDOW_MIDDLE, middle, value);
         for index in 0..16 {
             let entry = self.random_leaf();
             self.entry(WINDOW_LEAVES, leaf + index, entry);
         }
-        // Identity: the harness for the supervisor, the code for whoever starts there.
+        // Identity-map the harness for the supervisor and the code for the starting mode.
         self.entry(ROOT39, 2, pointer(&self.case, RAM_MIDDLE));
         let own = self.case.base;
         let (own_middle, own_leaf) = (own >> 21 & 0x1ff, own >> 12 & 0x1ff);
@@ -93,15 +92,15 @@ impl Writer<'_> {
         let user = if self.mode == Mode::User { U } else { 0 };
         let mut entry = own >> 12 << 10 | V | R | X | A | user;
         if self.random.chance(3) {
-            entry = self.damaged(entry);
+            entry = self.corrupt_entry(entry);
         }
         self.entry(leaves, own_leaf, entry);
     }
 
-    /// A leaf entry of the window.
+    /// Returns a random leaf entry for the window.
     fn random_leaf(&mut self) -> u64 {
         let frame = match self.random.below(20) {
-            0 | 1 if self.beyond => 1 << 43 | self.random.next() & 0xffff,
+            0 | 1 if self.has_unbacked_pages => 1 << 43 | self.random.next() & 0xffff,
             // The tables themselves.
             2 => self.page(WINDOW_LEAVES) >> 12,
             _ => {
@@ -116,24 +115,24 @@ impl Writer<'_> {
                 flags ^= bit;
             }
         }
-        // Who changes tables must fence, which is another test.
+        // Keep the tables read-only: changing them requires a fence, which is tested separately.
         if frame == self.page(WINDOW_LEAVES) >> 12 {
             flags &= !W;
         }
-        // QEMU writes accessed and dirty bits into tables that PMP does not let it write.
-        if self.protects {
+        // QEMU sets accessed and dirty bits even in tables that PMP write-protects.
+        if self.uses_pmp {
             flags |= A | D;
         }
         let entry = frame << 10 | flags;
         if self.random.chance(3) { entry | 1 << (54 + self.random.below(10)) } else { entry }
     }
 
-    /// An entry with something wrong with it.
-    fn damaged(&mut self, entry: u64) -> u64 {
-        // Not among them: a table outside of RAM. QEMU takes that for a page fault.
+    /// Returns `entry` with a random defect.
+    fn corrupt_entry(&mut self, entry: u64) -> u64 {
+        // Tables outside RAM are omitted, because QEMU reports a page fault for them.
         match self.random.below(5) {
             0 => entry & !V,
-            // A superpage, aligned or (rather) not.
+            // A superpage, usually misaligned.
             1 => entry | R | X | A | D | U & self.random.next(),
             2 => entry | W,
             3 => entry | 1 << (54 + self.random.below(10)),
@@ -145,7 +144,7 @@ impl Writer<'_> {
         let all = (1 << 54) - 1;
         self.case.set_csr("pmpaddr3", all);
         let mut config = 0x1f << 24;
-        if self.protects {
+        if self.uses_pmp {
             for index in 0..3 {
                 let page = DATA + self.random.next() % (OWN_LEAVES - DATA);
                 let first = self.page(page);
@@ -165,7 +164,7 @@ impl Writer<'_> {
     }
 }
 
-/// `pmpcfg` without locks, and without the reserved combination W without R, which QEMU keeps.
+/// Removes locks and the reserved W-without-R combination, which QEMU keeps, from a `pmpcfg` value.
 pub(super) fn legal_protection(config: u64) -> u64 {
     let writable = config >> 1 & 0x0101_0101_0101_0101;
     (config | writable) & 0x1f1f_1f1f_1f1f_1f1f

@@ -1,25 +1,25 @@
-//! The mutants of the map of changes (`crates/core/codec/src/changes.rs`), by which a host that was away gets only what differs.
-//! The simulator alone judges them: the model has no disks.
+//! The mutants of the dirty map, which lets a returning host receive only the changed blocks. Only the
+//! simulator checks them, because the model has no disks.
 
-use super::table::{Judge, Mutant, SIM};
+use super::table::{Checker, Mutant, SIM};
 
-pub(super) const JUDGES: [Judge; 1] = [SIM];
+pub(super) const CHECKERS: [Checker; 1] = [SIM];
 
-const CHANGES: &str = "crates/core/codec/src/changes.rs";
+const DIRTY_MAP: &str = "crates/core/codec/src/dirty_map.rs";
 
 pub(super) const MUTANTS: [Mutant; 2] = [
     Mutant {
-        name: "stamps-the-past",
-        rule: "what is written counts as written since the newest point",
-        file: CHANGES,
-        old: "stamps.fill(self.head.era);",
-        new: "stamps.fill(self.head.era.saturating_sub(1));",
+        name: "stamps-previous-era",
+        rule: "a write is stamped with the current era",
+        file: DIRTY_MAP,
+        old: "eras.fill(self.header.era);",
+        new: "eras.fill(self.header.era.saturating_sub(1));",
     },
     Mutant {
         name: "skips-an-era",
-        rule: "since a point means from the era on that it began",
-        file: CHANGES,
-        old: "|(_, stamp)| **stamp >= era)",
-        new: "|(_, stamp)| **stamp > era)",
+        rule: "the changes since a sync point include the era that it started",
+        file: DIRTY_MAP,
+        old: "|(_, era)| **era >= first_era)",
+        new: "|(_, era)| **era > first_era)",
     },
 ];

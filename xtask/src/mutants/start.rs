@@ -1,121 +1,120 @@
-//! The mutants of the start and the end of a pair, and who judges them: every order of steps and faults of a few
-//! processes that start a VM, a thousand seeds of the whole deployment, and the tests of each rule by itself.
+//! The mutants of pairing and shutdown. Their checkers are the simulator, an exhaustive model of processes
+//! that start a VM, and the unit tests of each rule.
 
-use super::table::{Judge, Mutant, SIM};
+use super::table::{Checker, Mutant, SIM};
 
-/// Who judges.
-pub(super) const JUDGES: [Judge; 3] = [
+pub(super) const CHECKERS: [Checker; 3] = [
     SIM,
-    Judge {
+    Checker {
         name: "starts",
         build: &["build", "--release", "-p", "pollux-sim", "--example", "start"],
         run: &["run", "--release", "-q", "-p", "pollux-sim", "--example", "start"],
-        found: 10,
+        violation_status: 10,
     },
-    Judge {
+    Checker {
         name: "rules",
         build: &["build", "-p", "pollux-protocol", "-p", "pollux-arbiter", "--tests"],
         run: &["test", "-q", "-p", "pollux-protocol", "-p", "pollux-arbiter", "--lib", "--test", "pairing"],
-        found: 101,
+        violation_status: 101,
     },
 ];
 
 const PRIMARY: &str = "crates/core/protocol/src/pairing/primary.rs";
 const BACKUP: &str = "crates/core/protocol/src/pairing/backup.rs";
-const ENDING: &str = "crates/core/protocol/src/ending.rs";
+const ENDING: &str = "crates/core/protocol/src/shutdown.rs";
 const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
-/// The rules of `crates/core/protocol/src/pairing/mod.rs` and of the end.
+/// The rules of `crates/core/protocol/src/pairing/mod.rs` and of shutdown.
 pub(super) const MUTANTS: [Mutant; 13] = [
     Mutant {
-        name: "greets-unclaimed",
-        rule: "a backup hears of a generation only once its primary has won it",
+        name: "handshake-before-claim",
+        rule: "a primary announces a generation only after it has won it",
         file: PRIMARY,
         old: "(State::Connecting { .. }, In::Connected) => self.claim(),",
-        new: "(State::Connecting { .. }, In::Connected) => self.enter(State::Drawing, None, PrimaryAction::Draw),",
+        new: "(State::Connecting { .. }, In::Connected) => self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce),",
     },
     Mutant {
         name: "undecided-is-won",
-        rule: "an arbiter that has not decided lets nobody start",
+        rule: "a start needs the arbiter's decision",
         file: PRIMARY,
-        old: "Verdict::Won => self.enter(State::Marking",
-        new: "Verdict::Won | Verdict::Unreachable => self.enter(State::Marking",
+        old: "ClaimResult::Won => self.enter(State::Labeling",
+        new: "ClaimResult::Won | ClaimResult::Unreachable => self.enter(State::Labeling",
     },
     Mutant {
         name: "failed-start-keeps",
-        rule: "a start that fails after it has won its generation spends it",
+        rule: "a start that fails after it has won its generation retires it",
         file: PRIMARY,
-        old: "if self.may_hold {",
-        new: "if self.may_hold && self.terms.is_none() {",
+        old: "if self.may_hold_generation {",
+        new: "if self.may_hold_generation && self.offer.is_none() {",
     },
     Mutant {
         name: "undecided-keeps",
-        rule: "a start that has asked, and not heard an answer, spends what it may have won",
+        rule: "a start that gets no response from the arbiter retires the generation that it may have won",
         file: PRIMARY,
-        old: "Verdict::Unreachable => self.fail(Refusal::Undecided),",
-        new: "Verdict::Unreachable => self.finish(PrimaryAction::GiveUp(Refusal::Undecided)),",
+        old: "ClaimResult::Unreachable => self.fail(PairingFailure::ClaimUndecided),",
+        new: "ClaimResult::Unreachable => self.finish(PrimaryAction::Abort(PairingFailure::ClaimUndecided)),",
     },
     Mutant {
         name: "any-backup",
-        rule: "a primary says nothing of its machine to a backup that has not proven itself",
+        rule: "a primary sends nothing about its machine to an unauthenticated backup",
         file: PRIMARY,
-        old: "self.fail(Refusal::Stranger(Peer::Backup, None)),",
-        new: "self.offer(now, [0; 32]),",
+        old: "self.fail(PairingFailure::Unauthenticated(PeerRole::Backup, None))",
+        new: "self.send_offer(now, [0; 32])",
     },
     Mutant {
         name: "runs-unequal",
-        rule: "a primary runs only beside a backup that holds the same machine",
+        rule: "a primary runs only with a backup that has the same machine",
         file: PRIMARY,
-        old: "(State::Comparing, In::Compared(Some(what))) => self.fail(Refusal::Unequal(what)),",
+        old: "(State::Comparing, In::Compared(Some(difference))) => self.fail(PairingFailure::DigestMismatch(difference)),",
         new: "(State::Comparing, In::Compared(Some(_))) => self.finish(PrimaryAction::Run),",
     },
     Mutant {
-        name: "offers-for-ever",
-        rule: "a primary that waits for its backup's answer has a deadline",
+        name: "offer-without-deadline",
+        rule: "a primary waits for its backup's response only until a deadline",
         file: PRIMARY,
-        old: "self.enter(State::Offered, Some(step_until(now, bytes)),",
-        new: "self.enter(State::Offered, None,",
+        old: "self.enter(\n            State::AwaitingWelcome,\n            Some(step_deadline(now, bytes)),",
+        new: "self.enter(State::AwaitingWelcome, None,",
     },
     Mutant {
-        name: "hears-for-ever",
-        rule: "a stranger has a deadline",
+        name: "handshake-without-deadline",
+        rule: "an unauthenticated peer has a deadline",
         file: BACKUP,
-        old: "let deadline = Some(now.after(STRANGER_PATIENCE_NS));",
-        new: "let deadline = Some(now.after(STRANGER_PATIENCE_NS)).filter(|_| false);",
+        old: "let deadline = Some(now.after(AUTH_TIMEOUT_NS));",
+        new: "let deadline = Some(now.after(AUTH_TIMEOUT_NS)).filter(|_| false);",
     },
     Mutant {
         name: "any-primary",
-        rule: "a backup takes no machine from a primary that has not proven itself",
+        rule: "a backup accepts no machine from an unauthenticated primary",
         file: BACKUP,
-        old: "(State::Checking(greeting), In::Checked(true)) => {",
-        new: "(State::Checking(greeting), In::Checked(_)) => {",
+        old: "(State::Verifying(identity), In::ProofVerified(true)) => {",
+        new: "(State::Verifying(identity), In::ProofVerified(_)) => {",
     },
     Mutant {
-        name: "tells-strangers",
-        rule: "who has not proven itself is not told why",
+        name: "leaks-rejection-cause",
+        rule: "an unauthenticated peer is not told why it is rejected",
         file: BACKUP,
-        old: "says.filter(|_| waits)",
-        new: "says.filter(|_| waits || true)",
+        old: "reply.filter(|_| peer_is_waiting)",
+        new: "reply.filter(|_| peer_is_waiting || true)",
     },
     Mutant {
         name: "ready-too-early",
-        rule: "whatever may fail on the backup's host comes before Ready",
+        rule: "every step that can fail on the backup's host precedes Ready",
         file: BACKUP,
-        old: "Ok(()) => self.enter(State::PluggingIn, None, BackupAction::PlugIn),",
+        old: "Ok(()) => self.enter(State::Attaching, None, BackupAction::AttachDevices),",
         new: "Ok(()) => self.enter(State::Digesting, None, BackupAction::Digest),",
     },
     Mutant {
-        name: "end-unspent",
-        rule: "a VM that has ended in good order may be started again",
+        name: "end-not-recorded",
+        rule: "a VM that has shut down cleanly can be started again",
         file: ENDING,
-        old: "(Part::Live, Ended::InGoodOrder) => Some(own),",
-        new: "(Part::Live, Ended::InGoodOrder) => Some(own).filter(|_| false),",
+        old: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation),",
+        new: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation).filter(|_| false),",
     },
     Mutant {
-        name: "end-anyones",
-        rule: "an end is its holder's, and takes the VM from nobody else",
+        name: "end-by-any-holder",
+        rule: "only the holder of a claim can release it",
         file: ARBITER,
         old: "Some(claim) if claim.holder == holder => {}",
-        new: "Some(claim) => return self.claim(&Claim::end(vm, own, &claim.holder)),",
+        new: "Some(claim) => return self.claim(&Claim::tombstone(vm, owned, &claim.holder)),",
     },
 ];

@@ -1,13 +1,14 @@
-//! The mutants of epochs, by the rules of Bressoud and Schneider, and of a warm journal. The node's own tests judge them: most
-//! leave a VM that is kept one all the same, only not in the way that was asked for, and no client could tell.
+//! The mutants of epochs (the rules P0 to P8 of Bressoud and Schneider) and of the warm journal. The tests of
+//! `pollux-replica` check them, because most of them change the strategy's behaviour without any effect that
+//! a client could see.
 
-use super::table::{Judge, Mutant};
+use super::table::{Checker, Mutant};
 
-pub(super) const JUDGES: [Judge; 1] = [Judge {
+pub(super) const CHECKERS: [Checker; 1] = [Checker {
     name: "replica",
     build: &["test", "-p", "pollux-replica", "--test", "all", "--no-run"],
     run: &["test", "-p", "pollux-replica", "--test", "all"],
-    found: 101,
+    violation_status: 101,
 }];
 
 const EPOCH: &str = "crates/core/protocol/src/strategy/epoch.rs";
@@ -16,7 +17,7 @@ const STANDBY: &str = "crates/core/replica/src/standby.rs";
 pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
         name: "epoch-delivers-at-once",
-        rule: "P0, P1: what comes in an epoch is kept for its end",
+        rule: "P0, P1: inputs are buffered until the end of the epoch",
         file: EPOCH,
         old: "icount.0.is_multiple_of(u64::from(epochs.steps.get()))",
         new: "icount.0.is_multiple_of(u64::from(epochs.steps.get())) || !epochs.wait",
@@ -25,12 +26,12 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         name: "epoch-never-waits",
         rule: "P2: at the end the primary waits for acknowledgements",
         file: EPOCH,
-        old: "epochs.wait && delivers_at(epochs, icount)",
-        new: "epochs.wait && delivers_at(epochs, icount) && false",
+        old: "epochs.wait && can_deliver_at(epochs, icount)",
+        new: "epochs.wait && can_deliver_at(epochs, icount) && false",
     },
     Mutant {
         name: "epoch-forgets-interrupts",
-        rule: "P3: a backup delivers what it was told of",
+        rule: "P3: a backup delivers the interrupts that the primary has logged",
         file: STANDBY,
         old: "self.machine.apply(input);",
         new: "let _ = input;",
@@ -39,13 +40,12 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         name: "epoch-own-interrupts",
         rule: "P4: a backup takes no interrupts of its own",
         file: STANDBY,
-        old: "Event::Network { reached } =>",
-        new: "Event::Packet { slot, frame } => self.machine.apply(&pollux_types::Input::Packet { slot, frame }), \
-              Event::Network { reached } =>",
+        old: "Event::Network { reachable } =>",
+        new: "Event::Packet { slot, frame } => self.machine.apply(&pollux_types::Input::Packet { slot, frame }), Event::Network { reachable } =>",
     },
     Mutant {
         name: "epoch-runs-ahead",
-        rule: "P5: a backup goes as far as it has heard that the primary has",
+        rule: "P5: a backup executes only as far as the primary's log reaches",
         file: STANDBY,
         old: "at.min(limit)",
         new: "limit",
@@ -54,20 +54,20 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         name: "epoch-cut-short",
         rule: "P6: a survivor completes the epoch in which its primary died",
         file: STANDBY,
-        old: "ports.announce();",
-        new: "ports.announce(); live.protocol.set_strategy(pollux_protocol::Strategy::Lockstep);",
+        old: "io.announce_addresses();",
+        new: "io.announce_addresses(); active.protocol.set_strategy(pollux_protocol::Strategy::Lockstep);",
     },
     Mutant {
         name: "epoch-no-retry",
-        rule: "P7, P8: what the devices were asked and did not answer is asked again",
+        rule: "P7, P8: device requests without a response are reissued",
         file: STANDBY,
-        old: "live.reissue(ports, &begun);",
-        new: "drop(begun);",
+        old: "active.reissue(io, &in_flight);",
+        new: "drop(in_flight);",
     },
     Mutant {
         name: "warm-writes-twice",
-        rule: "a checkpoint's requests that a warm backup has made itself are not made again",
-        file: "crates/core/replica/src/installing.rs",
+        rule: "a warm backup does not repeat the checkpoint's disk requests that it has already made",
+        file: "crates/core/replica/src/checkpoint_install.rs",
         old: ".map_or(0, |last| last + 1)",
         new: ".map_or(0, |_| 0)",
     },

@@ -1,63 +1,52 @@
-//! The mutants: one rule of the protocol each, taken out by replacing one piece of the shipped text.
+//! The mutants of the replication protocol. Each removes one rule by replacing a fragment of the source.
 //!
-//! A piece stands exactly once in its file (a test sees to it), so that the table cannot fall behind the code.
+//! A test checks that each fragment occurs exactly once in its file, so the table cannot become stale.
 
-/// One rule taken out.
+/// The removal of one rule.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mutant {
     /// Its name on the command line.
     pub(crate) name: &'static str,
-    /// The rule that is missing then.
+    /// The rule that it removes.
     pub(crate) rule: &'static str,
-    /// The file, from the workspace's folder.
+    /// The file, relative to the workspace root.
     pub(crate) file: &'static str,
-    /// What stands there, exactly once.
+    /// The text to replace, which must occur exactly once.
     pub(crate) old: &'static str,
-    /// What stands there instead.
+    /// The replacement.
     pub(crate) new: &'static str,
 }
 
-/// A program that must find every mutant, and nothing to complain of in the shipped text.
+/// A program that must detect every mutant of its group, and must pass on the unchanged code.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     /// Its name on the command line.
     pub(crate) name: &'static str,
-    /// Cargo's arguments that build it; that must succeed, also with a mutant.
+    /// The cargo arguments that build it. The build must also succeed with a mutant.
     pub(crate) build: &'static [&'static str],
-    /// Cargo's arguments that run it.
+    /// The cargo arguments that run it.
     pub(crate) run: &'static [&'static str],
-    /// The exit status with which it says that a rule is broken. Any other but 0 is a failure of its own.
-    pub(crate) found: i32,
+    /// The exit status that reports a violation. Any other non-zero status is an error of the checker.
+    pub(crate) violation_status: i32,
 }
 
-/// Who judges: every order of a few steps of the protocol alone, and a thousand seeds of the whole deployment.
-pub(crate) const JUDGES: [Judge; 2] = [
-    Judge {
+/// The model checker, which explores all interleavings of a few protocol steps, and the simulator.
+pub(crate) const CHECKERS: [Checker; 2] = [
+    Checker {
         name: "model",
         build: &["build", "--release", "-p", "pollux-sim", "--example", "model"],
         run: &["run", "--release", "-q", "-p", "pollux-sim", "--example", "model", "--", "--quick"],
-        found: 10,
+        violation_status: 10,
     },
     SIM,
 ];
 
-/// The simulator: it judges every mutant.
-pub(crate) const SIM: Judge = Judge {
+/// The simulator of a whole deployment, with 1,000 seeds.
+pub(crate) const SIM: Checker = Checker {
     name: "sim",
     build: &["build", "--release", "-p", "pollux-sim", "--no-default-features", "--example", "seeds"],
-    run: &[
-        "run",
-        "--release",
-        "-q",
-        "-p",
-        "pollux-sim",
-        "--no-default-features",
-        "--example",
-        "seeds",
-        "--",
-        "1000",
-    ],
-    found: 10,
+    run: &["run", "--release", "-q", "-p", "pollux-sim", "--no-default-features", "--example", "seeds", "--", "1000"],
+    violation_status: 10,
 };
 
 const PRIMARY: &str = "crates/core/protocol/src/primary.rs";
@@ -66,84 +55,81 @@ const PEER: &str = "crates/core/protocol/src/peer.rs";
 const STALL: &str = "crates/core/protocol/src/stall.rs";
 const NETWORK: &str = "crates/core/protocol/src/primary/network.rs";
 const CHECKPOINTS: &str = "crates/core/protocol/src/primary/checkpoints.rs";
-const HELD: &str = "crates/core/protocol/src/backup/checkpoints.rs";
+const BACKUP_CHECKPOINTS: &str = "crates/core/protocol/src/backup/checkpoints.rs";
 const JOINING: &str = "crates/core/protocol/src/primary/joining.rs";
-const JOINER: &str = "crates/core/protocol/src/backup/joining.rs";
+const BACKUP_JOINING: &str = "crates/core/protocol/src/backup/joining.rs";
 const HANDOVER: &str = "crates/core/protocol/src/primary/handover.rs";
 const GATE: &str = "crates/core/protocol/src/output_gate.rs";
 const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
-/// The rules of DESIGN 5, in its order, and what `docs/protocol.md` adds to them.
+/// The rules of `docs/internals/protocol.md`.
 pub(crate) const MUTANTS: [Mutant; 49] = [
     Mutant {
         name: "checkpoint-ends-early",
-        rule: "a checkpoint ends when every output that it covers has left",
+        rule: "a checkpoint ends only when all outputs that it covers are released",
         file: CHECKPOINTS,
-        old: "let has_left = |lsn: Lsn| self.gate.released() >= lsn;",
-        new: "let has_left = |_: Lsn| true;",
+        old: "let is_released = |lsn: Lsn| self.gate.released() >= lsn;",
+        new: "let is_released = |_: Lsn| true;",
     },
     Mutant {
         name: "part-twice",
-        rule: "a part of a checkpoint that comes twice counts once",
-        file: HELD,
-        old: "if !matches!(self.state, State::Backup) || number <= incoming.taken {",
+        rule: "a duplicate part of a checkpoint is ignored",
+        file: BACKUP_CHECKPOINTS,
+        old: "if !matches!(self.state, State::Backup) || number <= incoming.parts_received {",
         new: "if !matches!(self.state, State::Backup) {",
     },
     Mutant {
         name: "no-mark",
-        rule: "output mark: a record of its own, behind the output, covers it",
+        rule: "an output is covered by an output mark that follows it in the log",
         file: PRIMARY,
-        old: "let cover = self.admit(icount, body);\n            self.gate.seal(cover.lsn);\n            if waits {",
-        new: "self.gate.seal(self.lsn);\n            if waits {\n                let cover = self.admit(icount, body);",
+        old: "let covering = self.admit(icount, body);\n            self.gate.seal(covering.lsn);\n            if waits {",
+        new: "self.gate.seal(self.lsn);\n            if waits {\n                let covering = self.admit(icount, body);",
     },
     Mutant {
         name: "release-unacked",
-        rule: "ack before release: an output waits for the acknowledgement",
+        rule: "output rule: an output waits for the acknowledgement",
         file: GATE,
         old: "if *covering <= self.acked",
         new: "if *covering <= Lsn(u64::MAX)",
     },
     Mutant {
         name: "release-one-early",
-        rule: "ack before release: of the mark itself, not of what is before it",
+        rule: "output rule: the acknowledgement must include the output mark itself",
         file: GATE,
         old: "if *covering <= self.acked",
         new: "if covering.0 <= self.acked.0 + 1",
     },
     Mutant {
         name: "sent-is-acked",
-        rule: "ack before release: what was sent has not been received",
+        rule: "output rule: a sent record does not count as received",
         file: PRIMARY,
         old: "let acked = self.peers.iter().map(|peer| peer.acked).min();",
         new: "let acked = self.peers.iter().map(|peer| peer.sent).min();",
     },
     Mutant {
         name: "gap-accepted",
-        rule: "acknowledge on receipt: only of a log without gaps",
+        rule: "a backup acknowledges only a log without gaps",
         file: BACKUP,
         old: "if record.lsn != self.received.next() {",
         new: "if false {",
     },
     Mutant {
-        name: "live-without-arbiter",
-        rule: "arbiter before going live",
+        name: "takeover-without-arbiter",
+        rule: "a backup claims the next generation before it takes over",
         file: BACKUP,
-        old: "self.outlast_lease();\n                self.seek_live(now, self.serves);",
-        new: "let _ = now;\n                self.ack_due = false;\n                \
-              self.state = State::Draining(self.generation.next());\n                \
-              self.go_live_when_replayed();",
+        old: "self.wait_for_lease_expiry();\n                self.start_claim(now, self.has_network);",
+        new: "let _ = now;\n                self.ack_due = false;\n                self.state = State::Draining(self.generation.next());\n                self.take_over_if_replayed();",
     },
     Mutant {
-        name: "alone-without-arbiter",
-        rule: "arbiter before running on alone",
+        name: "solo-without-arbiter",
+        rule: "a primary claims the next generation before it continues without a backup",
         file: PRIMARY,
-        old: "(State::Primary, Cause::BackupGone(now)) => self.seek_solo(now),",
-        new: "(State::Primary, Cause::BackupGone(now)) => {\n                self.seek_solo(now);\n                \
-              self.commands.clear();\n                self.go_solo();\n            }",
+        old: "(State::Primary, Cause::BackupGone(now)) => self.handle_backup_lost(now),",
+        new: "(State::Primary, Cause::BackupGone(now)) => {\n                self.handle_backup_lost(now);\n                self.commands.clear();\n                self.become_solo();\n            }",
     },
     Mutant {
         name: "release-while-claiming",
-        rule: "arbiter before running on alone: nothing leaves while it is asked",
+        rule: "a primary releases no output while its claim is undecided",
         file: PRIMARY,
         old: "State::Claiming(_) | State::Halted => false,",
         new: "State::Claiming(_) => true,\n            State::Halted => false,",
@@ -153,115 +139,112 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "the loser halts (primary)",
         file: PRIMARY,
         old: "(State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),",
-        new: "(State::Claiming(_), Cause::Lost) => self.go_solo(),",
+        new: "(State::Claiming(_), Cause::Lost) => self.become_solo(),",
     },
     Mutant {
-        name: "loser-goes-live",
+        name: "loser-takes-over",
         rule: "the loser halts (backup)",
         file: BACKUP,
         old: "(State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),",
-        new: "(State::Claiming(_), Cause::Lost) => {\n                \
-              self.state = State::Draining(self.generation.next());\n                \
-              self.go_live_when_replayed();\n            }",
+        new: "(State::Claiming(_), Cause::Lost) => {\n                self.state = State::Draining(self.generation.next());\n                self.take_over_if_replayed();\n            }",
     },
     Mutant {
-        name: "unreachable-is-won-alone",
-        rule: "an arbiter that cannot be reached lets nobody run (primary)",
+        name: "unreachable-is-won-primary",
+        rule: "an unreachable arbiter grants nothing (primary)",
         file: PRIMARY,
-        old: "match claim.handle_verdict(now, generation, verdict) {",
-        new: "match claim.handle_verdict(now, generation, verdict).or(Some(Answer::Won)) {",
+        old: "match claim.handle_result(now, generation, result) {",
+        new: "match claim.handle_result(now, generation, result).or(Some(ClaimOutcome::Won)) {",
     },
     Mutant {
-        name: "unreachable-is-won-live",
-        rule: "an arbiter that cannot be reached lets nobody run (backup)",
+        name: "unreachable-is-won-backup",
+        rule: "an unreachable arbiter grants nothing (backup)",
         file: BACKUP,
-        old: "match claim.handle_verdict(now, generation, verdict) {",
-        new: "match claim.handle_verdict(now, generation, verdict).or(Some(Answer::Won)) {",
+        old: "match claim.handle_result(now, generation, result) {",
+        new: "match claim.handle_result(now, generation, result).or(Some(ClaimOutcome::Won)) {",
     },
     Mutant {
-        name: "asks-once-alone",
-        rule: "an arbiter that could not be reached is asked again (primary)",
+        name: "no-retry-primary",
+        rule: "a claim is retried while the arbiter is unreachable (primary)",
         file: PRIMARY,
-        old: "State::Claiming(_) => self.ask_when_due(now),",
+        old: "State::Claiming(_) => self.claim_if_due(now),",
         new: "State::Claiming(_) => {}",
     },
     Mutant {
-        name: "asks-once-live",
-        rule: "an arbiter that could not be reached is asked again (backup)",
+        name: "no-retry-backup",
+        rule: "a claim is retried while the arbiter is unreachable (backup)",
         file: BACKUP,
-        old: "State::Claiming(_) => self.ask_when_due(now),",
+        old: "State::Claiming(_) => self.claim_if_due(now),",
         new: "State::Claiming(_) => {}",
     },
     Mutant {
         name: "claims-its-own",
-        rule: "the generation that is claimed is the next one",
+        rule: "a backup claims the next generation, not the current one",
         file: BACKUP,
         old: "let next = self.generation.next();",
         new: "let next = self.generation;",
     },
     Mutant {
         name: "last-claim-wins",
-        rule: "test-and-set: the first claim stands",
+        rule: "test-and-set: the first claim wins",
         file: ARBITER,
-        old: "decide(self.claims.entry(place).or_insert_with(|| wanted.clone()), wanted)",
-        new: "{\n            self.claims.insert(place, wanted.clone());\n            Decision::Won\n        }",
+        old: "decide(self.claims.entry(key).or_insert_with(|| requested.clone()), requested)",
+        new: "{\n            self.claims.insert(key, requested.clone());\n            Decision::Won\n        }",
     },
     Mutant {
         name: "any-holder-wins",
-        rule: "test-and-set: a generation is one holder's",
+        rule: "test-and-set: a generation has one holder",
         file: ARBITER,
-        old: "if standing == wanted {",
-        new: "if standing.vm == wanted.vm {",
+        old: "if existing == requested {",
+        new: "if existing.vm == requested.vm {",
     },
     Mutant {
         name: "any-store-decides",
-        rule: "a place that does not hold what a claim stands on decides nothing",
+        rule: "a store that lacks the previous claim decides nothing",
         file: ARBITER,
-        old: "Some(holder) => before.is_some_and(|before| before.holder == *holder),",
-        new: "Some(holder) => before.is_none_or(|before| before.holder == *holder),",
+        old: "Some(holder) => previous.is_some_and(|previous| previous.holder == *holder),",
+        new: "Some(holder) => previous.is_none_or(|previous| previous.holder == *holder),",
     },
     Mutant {
         name: "any-holder-before",
-        rule: "a place where another holds the generation before decides nothing",
+        rule: "a store whose previous claim has another holder decides nothing",
         file: ARBITER,
-        old: "Some(holder) => before.is_some_and(|before| before.holder == *holder),",
-        new: "Some(_) => before.is_some(),",
+        old: "Some(holder) => previous.is_some_and(|previous| previous.holder == *holder),",
+        new: "Some(_) => previous.is_some(),",
     },
     Mutant {
         name: "returning-primary-starts",
-        rule: "a returning primary finds its generation spent: a VM that is held is not started",
+        rule: "a VM whose newest claim is still held cannot be started",
         file: ARBITER,
         old: "Some(claim) => Err(HeldError { generation: claim.generation, holder: claim.holder.clone() }),",
         new: "Some(claim) => Ok(claim.generation.next()),",
     },
     Mutant {
         name: "no-generation-check",
-        rule: "generation check: whoever hears a newer generation asks",
+        rule: "a primary that sees a newer generation asks the arbiter",
         file: PRIMARY,
         old: "if message.generation() > self.generation {",
         new: "if false {",
     },
     Mutant {
-        name: "live-before-the-end",
-        rule: "going live: replay the log to its end",
+        name: "takeover-before-log-end",
+        rule: "a backup replays the whole log before it takes over",
         file: BACKUP,
-        old: "            && self.settings.strategy.may_go_live(self.log.len())\n        {",
+        old: "            && self.settings.strategy.may_take_over(self.log.len())\n        {",
         new: "        {\n            self.log.clear();\n            self.log_bytes = 0;",
     },
     Mutant {
-        name: "live-before-the-mark",
-        rule: "going live: through the last mark",
+        name: "takeover-before-last-mark",
+        rule: "a backup replays up to the last output mark before it takes over",
         file: BACKUP,
-        old: "            && self.settings.strategy.may_go_live(self.log.len())\n        {",
-        new: "            && self.log.iter().all(|record| record.body == pollux_types::RecordBody::Mark)\n        {\n            \
-              self.log.clear();\n            self.log_bytes = 0;",
+        old: "            && self.settings.strategy.may_take_over(self.log.len())\n        {",
+        new: "            && self.log.iter().drain(|record| record.body == pollux_types::RecordBody::LabelDisks)\n        {\n            self.log.clear();\n            self.log_bytes = 0;",
     },
     Mutant {
-        name: "takes-in-while-claiming",
-        rule: "from its claim on a backup takes nothing in and acknowledges nothing",
+        name: "receives-while-claiming",
+        rule: "after its claim a backup neither receives nor acknowledges records",
         file: BACKUP,
-        old: "if !self.takes_log() {",
-        new: "if matches!(self.state, State::Live | State::Halted) {",
+        old: "if !self.accepts_records() {",
+        new: "if matches!(self.state, State::Active | State::Halted) {",
     },
     Mutant {
         name: "never-received-claims",
@@ -272,204 +255,196 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
     },
     Mutant {
         name: "releases-without-lease",
-        rule: "whose lease has run out may have been replaced, and releases nothing",
+        rule: "a primary whose lease has expired releases no output",
         file: PRIMARY,
         old: "State::Primary => now < self.lease(),",
         new: "State::Primary => true,",
     },
     Mutant {
         name: "sent-renews-lease",
-        rule: "a lease is counted from what has been acknowledged, and not from what was sent",
+        rule: "only an acknowledgement renews the lease",
         file: PEER,
-        old: "self.confirmed_at.after(self.silence.failure_after_ns())",
-        new: "self.queued_at.after(self.silence.failure_after_ns())",
+        old: "self.lease_start.after(self.detector.failure_timeout_ns())",
+        new: "self.queued_at.after(self.detector.failure_timeout_ns())",
     },
     Mutant {
         name: "receipt-renews-lease",
-        rule: "an acknowledgement counts from when the record was queued, and not from when it came",
+        rule: "a lease starts when the acknowledged record was queued, not when the acknowledgement arrived",
         file: PEER,
-        old: "self.confirmed_at = queued_at;",
-        new: "self.confirmed_at = now.max(queued_at);",
+        old: "self.lease_start = queued_at;",
+        new: "self.lease_start = now.max(queued_at);",
     },
     Mutant {
-        name: "outlasts-no-lease",
-        rule: "who takes a shared disk over waits until the other side's lease has run out",
+        name: "ignores-peer-lease",
+        rule: "a backup with a shared disk waits until the primary's lease has expired",
         file: BACKUP,
-        old: "&& self.silence.ticked_at() >= self.live_at",
+        old: "&& self.detector.ticked_at() >= self.takeover_not_before",
         new: "",
     },
     Mutant {
         name: "forgets-unconfirmed",
-        rule: "duplicates, not gaps: what may not have been released is repeated",
+        rule: "an output that may not have been released is sent again",
         file: BACKUP,
         old: "self.released = self.released.max(released.min(self.received));",
         new: "self.released = self.released.max(released).max(self.received);",
     },
     Mutant {
-        name: "leaves-with-the-vm",
-        rule: "who has won is the VM, and cannot leave",
+        name: "winner-leaves",
+        rule: "a backup that has won its claim refuses to leave",
         file: BACKUP,
-        old: "(State::Backup, Cause::Told) => self",
-        new: "(State::Backup | State::Draining(_), Cause::Told) => self",
+        old: "(State::Backup, Cause::LeaveRequested) => self",
+        new: "(State::Backup | State::Draining(_), Cause::LeaveRequested) => self",
     },
     Mutant {
         name: "handover-releases",
-        rule: "who has handed over releases nothing more",
+        rule: "a primary releases no output after a handover",
         file: PRIMARY,
         old: "State::HandingOver(_) => false,",
         new: "State::HandingOver(_) => {\n                self.gate.ack(self.lsn);\n                true\n            }",
     },
     Mutant {
         name: "handover-runs-on",
-        rule: "who has handed over is not alone before it has won",
+        rule: "after a handover a primary continues only if it wins a claim",
         file: PRIMARY,
-        old: "(State::HandingOver(_), Cause::HandedOver(now)) => self.seek_back(now),",
-        new: "(State::HandingOver(_), Cause::HandedOver(_)) => self.go_solo(),",
+        old: "(State::HandingOver(_), Cause::HandedOver(now)) => self.start_claim(now),",
+        new: "(State::HandingOver(_), Cause::HandedOver(_)) => self.become_solo(),",
     },
     Mutant {
         name: "handover-is-a-grant",
-        rule: "a handover is no right to run: the arbiter is asked",
+        rule: "a backup still needs a claim after a handover",
         file: BACKUP,
-        old: "Message::Handover { last, .. } if last <= self.received => {\n                    self.move_on(Cause::HandedOver(now));",
-        new: "Message::Handover { last, .. } if last <= self.received => {\n                    \
-              self.move_on(Cause::HandedOver(now));\n                    \
-              self.commands.clear();\n                    self.move_on(Cause::Won);",
+        old: "Message::Handover { last, .. } if last <= self.received => {\n                    self.transition(Cause::HandedOver(now));",
+        new: "Message::Handover { last, .. } if last <= self.received => {\n                    self.transition(Cause::HandedOver(now));\n                    self.commands.clear();\n                    self.transition(Cause::Won);",
     },
     Mutant {
-        name: "handover-waits-for-ever",
-        rule: "who has handed over asks for the VM if nobody takes it within the bound",
+        name: "handover-without-timeout",
+        rule: "a primary claims the VM again if the handover times out",
         file: PRIMARY,
         old: "State::HandingOver(_) if timers.is_expired(Timer::Handover, now) => {",
         new: "State::HandingOver(_) if false && timers.is_expired(Timer::Handover, now) => {",
     },
     Mutant {
         name: "stalled-is-alive",
-        rule: "a backup that executes nothing, or leaves no room, for the bound is a lost backup, and leaves by itself",
+        rule: "a backup that makes no progress within the stall timeout counts as lost",
         file: STALL,
-        old: "self.stuck_ns >= self.after_ns",
-        new: "self.stuck_ns >= self.after_ns && false",
+        old: "self.stalled_ns >= self.timeout_ns",
+        new: "self.stalled_ns >= self.timeout_ns && false",
     },
     Mutant {
         name: "unserved-claims-at-once",
-        rule: "a primary that does not reach the service network waits before it claims",
+        rule: "a primary without the service network delays its claim",
         file: PRIMARY,
-        old: "State::Claiming(Claim::begin(&self.settings, now, next, self.network.reaches));",
-        new: "State::Claiming(Claim::begin(&self.settings, now, next, true));",
+        old: "State::Claiming(PendingClaim::new(&self.settings, now, next, self.network.reachable));",
+        new: "State::Claiming(PendingClaim::new(&self.settings, now, next, true));",
     },
     Mutant {
         name: "unserved-takes-over-at-once",
-        rule: "a backup that does not reach the service network waits before it claims",
+        rule: "a backup without the service network delays its claim",
         file: BACKUP,
-        old: "self.seek_live(now, self.serves);",
-        new: "self.seek_live(now, true);",
+        old: "self.start_claim(now, self.has_network);",
+        new: "self.start_claim(now, true);",
     },
     Mutant {
         name: "unserved-stays",
-        rule: "a primary that has lost only the service network hands over to a backup that reaches it",
+        rule: "a primary that has lost only the service network hands over to a backup that has it",
         file: NETWORK,
-        old: "lost && self.peers.iter().any(|peer| peer.serves) && matches!",
+        old: "lost && self.peers.iter().any(|peer| peer.has_network) && matches!",
         new: "lost && self.peers.iter().any(|_| false) && matches!",
     },
     Mutant {
         name: "joiner-claims",
-        rule: "who joins claims nothing before it counts",
-        file: JOINER,
+        rule: "a joining backup makes no claim",
+        file: BACKUP_JOINING,
         old: "Cause::PrimaryGone(_) | Cause::HandedOver(_) | Cause::Ended | Cause::Released => {",
-        new: "Cause::PrimaryGone(now) => self.seek_live(now, true),\n            \
-              Cause::HandedOver(_) | Cause::Ended | Cause::Released => {",
+        new: "Cause::PrimaryGone(now) => self.start_claim(now, true),\n            Cause::HandedOver(_) | Cause::Ended | Cause::Released => {",
     },
     Mutant {
         name: "outputs-wait-for-joiner",
-        rule: "nothing waits for a joiner: outputs leave as if it were not there",
+        rule: "outputs do not wait for a joining backup",
         file: PRIMARY,
-        old: "self.open_gate();\n                self.feed_joiner(now, icount, time);",
-        new: "if self.joiner.is_none() {\n                    self.open_gate();\n                }\n                \
-              self.feed_joiner(now, icount, time);",
+        old: "self.open_gate();\n                self.feed_joining_backup(now, icount, time);",
+        new: "if self.joining.is_none() {\n                    self.open_gate();\n                }\n                self.feed_joining_backup(now, icount, time);",
     },
     Mutant {
         name: "lost-joiner-claims",
-        rule: "a joiner that is lost costs neither a claim nor a generation",
+        rule: "the loss of a joining backup causes no claim",
         file: JOINING,
-        old: "self.commands.push_back(Command::JoinEnded(why));",
-        new: "self.commands.push_back(Command::JoinEnded(why));\n        self.seek_back(HostTime(0));",
+        old: "self.commands.push_back(PrimaryCommand::JoinFailed(reason));",
+        new: "self.commands.push_back(PrimaryCommand::JoinFailed(reason));\n        self.start_claim(HostTime(0));",
     },
     Mutant {
         name: "joins-without-the-log",
-        rule: "before it counts, a joiner has the log to where the VM stands",
+        rule: "a joining backup receives the whole log before the join completes",
         file: JOINING,
         old: "if !records.is_empty() {",
         new: "if records.len() > 1 {",
     },
     Mutant {
-        name: "counts-later-than-it-says",
-        rule: "a joiner counts from one message on, on both sides",
+        name: "join-completes-late",
+        rule: "both replicas complete the join at the same message",
         file: JOINING,
-        old: "} else if matches!(self.state, State::Solo) {\n            self.join(now, icount);",
-        new: "} else if joiner.share.lowest.is_none() {\n            \
-              (joiner.share.lowest, joiner.late) = (Some((now, 0)), Lsn(self.lsn.0 + 8));\n            \
-              let (id, generation, last) = (peer.id, self.generation, self.lsn);\n            \
-              self.messages.push_back((id, Message::Joined { generation, last }));\n        \
-              } else if matches!(self.state, State::Solo) {\n            self.join(now, icount);",
+        old: "} else if matches!(self.state, State::Solo) {\n            self.complete_join(now, icount);",
+        new: "} else if joining.throttle.last_check.is_none() {\n            (joining.throttle.last_check, joining.backlog_end) = (Some((now, 0)), Lsn(self.lsn.0 + 8));\n            let (id, generation, last) = (peer.id, self.generation, self.lsn);\n            self.messages.push_back((id, Message::Joined { generation, last }));\n        } else if matches!(self.state, State::Solo) {\n            self.complete_join(now, icount);",
     },
     Mutant {
-        name: "joined-keeps-patience",
-        rule: "from when a joiner counts, the lease is that of a backup",
+        name: "joined-keeps-long-timeout",
+        rule: "after the join, the lease is that of a regular backup",
         file: JOINING,
-        old: "peer.begin_to_count(&self.settings, now);",
+        old: "peer.start_failure_detection(&self.settings, now);",
         new: "",
     },
     Mutant {
         name: "two-join",
         rule: "one replica joins at a time",
         file: JOINING,
-        old: "if !may_copy || self.joiner.is_some() {",
+        old: "if !may_copy || self.joining.is_some() {",
         new: "if !may_copy {",
     },
     Mutant {
-        name: "let-go-claims",
-        rule: "a backup that is let go claims nothing",
+        name: "released-backup-claims",
+        rule: "a backup that the primary has released makes no claim",
         file: BACKUP,
         old: "(State::Backup, Cause::Released) => self.halt(HaltReason::Released),",
-        new: "(State::Backup, Cause::Released) => self.seek_live(HostTime(0), true),",
+        new: "(State::Backup, Cause::Released) => self.start_claim(HostTime(0), true),",
     },
 ];
 
-/// What the node's loop, a link that loses nothing, or chance hides from whole deployments: for the model alone.
-pub(crate) const HIDDEN: [Mutant; 5] = [
+/// Mutants that only the model checker detects. The replication loop, a lossless link or their rarity hides
+/// them from the simulator.
+pub(crate) const MODEL_ONLY: [Mutant; 5] = [
     Mutant {
         name: "copied-while-held",
-        rule: "what the VM had said before it was copied has left before the copy counts",
+        rule: "outputs from before the clone are released before the join completes",
         file: JOINING,
-        old: "let has_left = self.gate.released() >= joiner.since;",
-        new: "let has_left = true;",
+        old: "let outputs_released = self.gate.released() >= joining.snapshot_lsn;",
+        new: "let outputs_released = true;",
     },
     Mutant {
         name: "joiner-lacks-log",
-        rule: "a replica that lacks a part of the log never counts",
-        file: JOINER,
+        rule: "a backup that lacks part of the log never completes its join",
+        file: BACKUP_JOINING,
         old: "if last == self.received {",
         new: "if last >= self.received {",
     },
     Mutant {
-        name: "lets-go-for-nothing",
-        rule: "who lets its backup go wins the next generation",
+        name: "release-without-claim",
+        rule: "a primary that releases its backup claims the next generation",
         file: JOINING,
-        old: "self.queue_for_all(now, goodbye);\n            self.move_on(Cause::BackupGone(now));",
-        new: "self.queue_for_all(now, goodbye);\n            self.unsent.clear();\n            \
-              self.peers.clear();\n            self.open_gate();\n            self.state = State::Solo;",
+        old: "self.queue_for_all(now, goodbye);\n            self.transition(Cause::BackupGone(now));",
+        new: "self.queue_for_all(now, goodbye);\n            self.unsent.clear();\n            self.peers.clear();\n            self.open_gate();\n            self.state = State::Solo;",
     },
     Mutant {
         name: "forgets-unreached",
-        rule: "who takes over goes on knowing whether clients reach it",
+        rule: "the state of the service network is kept across a takeover",
         file: HANDOVER,
-        old: "new.handle_network(now, before.reaches_network());",
-        new: "let _ = before.reaches_network();",
+        old: "new.handle_network(now, backup.reaches_network());",
+        new: "let _ = backup.reaches_network();",
     },
     Mutant {
-        name: "let-go-asks-late",
-        rule: "a backup that is let go before it has asked for the VM does not ask",
+        name: "released-backup-claims-late",
+        rule: "a backup that is released before it has sent its claim does not send it",
         file: BACKUP,
-        old: "(State::Claiming(claim), Cause::Released) if !claim.is_asked() => {",
-        new: "(State::Claiming(claim), Cause::Released) if false && !claim.is_asked() => {",
+        old: "(State::Claiming(claim), Cause::Released) if !claim.is_sent() => {",
+        new: "(State::Claiming(claim), Cause::Released) if false && !claim.is_sent() => {",
     },
 ];

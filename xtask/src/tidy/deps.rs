@@ -1,65 +1,64 @@
-//! Rule: every dependency has its line in `docs/dependencies.md`, with the crates that use it, and every line its
-//! dependency; and what a manifest names, the crate's sources name.
+//! Rule: `docs/internals/dependencies.md` has exactly one row per external dependency, with the crates that
+//! use it, and every dependency in a manifest is used by the crate's sources.
 
-use super::graph::{Metadata, short};
+use super::graph::{Metadata, short_name};
 use super::{Problems, Source};
 use anyhow::{Context, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
-const PAGE: &str = "docs/dependencies.md";
+const PAGE: &str = "docs/internals/dependencies.md";
 
-/// Dependencies without a line or with a wrong one, lines without a dependency, dependencies that nobody uses.
+/// Finds missing, wrong and stale rows, and unused dependencies.
 pub(crate) fn check(metadata: &Metadata, sources: &[Source], manifest: &str, page: &str) -> Result<Problems> {
     let manifest: toml::Table = toml::from_str(manifest).context("Cargo.toml")?;
     let workspace = manifest.get("workspace").and_then(|w| w.get("dependencies")).and_then(|d| d.as_table());
-    let foreign = |(_, value): &(&String, &toml::Value)| value.get("path").is_none();
+    let is_external = |(_, value): &(&String, &toml::Value)| value.get("path").is_none();
     let declared: BTreeSet<&str> =
-        workspace.into_iter().flatten().filter(foreign).map(|(name, _)| name.as_str()).collect();
+        workspace.into_iter().flatten().filter(is_external).map(|(name, _)| name.as_str()).collect();
     let used = users(metadata);
     let described: BTreeMap<&str, &str> = page.lines().filter_map(described).collect();
-    let mut problems = unnamed(metadata, sources);
+    let mut problems = unused_dependencies(metadata, sources);
     for name in used.keys().chain(&declared).collect::<BTreeSet<_>>() {
         if !described.contains_key(name) {
             problems.push(format!(
-                "{PAGE}: {name} has no line; say what it is for, why this one, licence, upkeep"
+                "{PAGE}: {name} has no row; give its purpose, the reason for the choice, its \
+                 licence and its maintenance status"
             ));
         }
     }
-    for (name, said) in &described {
+    for (name, documented) in &described {
         match used.get(name) {
-            None => problems.push(format!("{PAGE}: {name} is no longer a dependency; remove its line")),
-            Some(crates) if crates != said => {
-                problems.push(format!("{PAGE}: {name} is used in {crates:?}, the line says {said:?}"));
+            None => problems.push(format!("{PAGE}: {name} is no longer a dependency; remove its row")),
+            Some(crates) if crates != documented => {
+                problems.push(format!("{PAGE}: {name} is used in {crates:?}, but the row says {documented:?}"));
             }
             Some(_) => {}
         }
     }
     for name in declared.iter().filter(|name| !used.contains_key(*name)) {
-        problems.push(format!("Cargo.toml: nobody uses the workspace dependency {name}; remove it"));
+        problems.push(format!("Cargo.toml: no crate uses the workspace dependency {name}; remove it"));
     }
     Ok(problems)
 }
 
-/// The crates that use each foreign dependency, as the page writes them.
+/// Returns the crates that use each external dependency, in the page's notation: `*` marks a dev-dependency.
 fn users(metadata: &Metadata) -> BTreeMap<&str, String> {
     let mut used: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for package in &metadata.packages {
         for dependency in package.dependencies.iter().filter(|d| d.source.is_some()) {
             let crates = used.entry(&dependency.name).or_default();
-            *crates.entry(short(&package.name)).or_default() |= dependency.kind.as_deref() != Some("dev");
+            *crates.entry(short_name(&package.name)).or_default() |= dependency.kind.as_deref() != Some("dev");
         }
     }
-    let shown = |(name, beyond_tests): (&str, bool)| format!("{name}{}", if beyond_tests { "" } else { "*" });
-    used.into_iter()
-        .map(|(name, crates)| (name, crates.into_iter().map(shown).collect::<Vec<_>>().join(" ")))
-        .collect()
+    let shown = |(name, is_normal): (&str, bool)| format!("{name}{}", if is_normal { "" } else { "*" });
+    used.into_iter().map(|(name, crates)| (name, crates.into_iter().map(shown).collect::<Vec<_>>().join(" "))).collect()
 }
 
-/// What a manifest names and no source of its crate does.
-fn unnamed(metadata: &Metadata, sources: &[Source]) -> Problems {
+/// Finds dependencies that no source file of their crate mentions.
+fn unused_dependencies(metadata: &Metadata, sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for package in &metadata.packages {
-        let crate_name = short(&package.name);
+        let crate_name = short_name(&package.name);
         let inside = |source: &&Source| {
             // A crate is at `NAME`, `crates/NAME` or `crates/GROUP/NAME`.
             let parts: Vec<&str> = source.path.split('/').collect();
@@ -73,9 +72,8 @@ fn unnamed(metadata: &Metadata, sources: &[Source]) -> Problems {
         for dependency in &package.dependencies {
             let name = dependency.name.replace('-', "_");
             if !texts.iter().any(|text| has_word(text, &name)) {
-                let what = &dependency.name;
-                problems
-                    .push(format!("the manifest of {crate_name} names {what}, no source does; remove it"));
+                let description = &dependency.name;
+                problems.push(format!("{crate_name} depends on {description}, but does not use it; remove it"));
             }
         }
     }
@@ -84,12 +82,11 @@ fn unnamed(metadata: &Metadata, sources: &[Source]) -> Problems {
 
 fn has_word(text: &str, word: &str) -> bool {
     let in_name = |c: Option<char>| c.is_some_and(|c| c == '_' || c.is_alphanumeric());
-    text.match_indices(word).any(|(at, _)| {
-        !in_name(text[..at].chars().next_back()) && !in_name(text[at + word.len()..].chars().next())
-    })
+    text.match_indices(word)
+        .any(|(at, _)| !in_name(text[..at].chars().next_back()) && !in_name(text[at + word.len()..].chars().next()))
 }
 
-/// The dependency that a line of the page's table is about, and where it says that this is used.
+/// Parses a table row into the dependency's name and its users.
 fn described(line: &str) -> Option<(&str, &str)> {
     let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;
     let (users, _) = rest.trim_start().strip_prefix('|')?.split_once('|')?;
@@ -116,19 +113,18 @@ mod tests {
     }
 
     #[test]
-    fn a_dependency_without_its_line_is_found_and_so_is_a_line_without_its_dependency() {
+    fn missing_and_stale_rows_are_found() {
         let metadata = metadata(&[("crc", None), ("stray", None)]);
         let manifest = "[workspace.dependencies]\ncrc = '3'\nidle = '1'\npollux-types = { path = 'v' }";
         let page = "| `crc` | codec | checksums |\n| `gone` | codec | nothing |\n";
-        let found =
-            check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("TOML");
+        let found = check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("TOML");
         let about = |name: &str| found.iter().filter(|problem| problem.contains(name)).count();
-        // No line; no line and not used; a line and not used.
+        // `stray` has no row, `idle` has no row and no user, and `gone` has a row but no user.
         assert_eq!((about("stray"), about("idle"), about("gone"), about("crc")), (1, 2, 1, 0), "{found:?}");
     }
 
     #[test]
-    fn a_dependency_that_no_source_names_is_found_and_so_is_a_line_with_the_wrong_crates() {
+    fn unused_dependency_and_wrong_users_are_found() {
         let metadata = metadata(&[("signal-hook", None), ("proptest", Some("dev"))]);
         let found = |text: &str, users: [&str; 2]| {
             let page = format!("| `signal-hook` | {} | x |\n| `proptest` | {} | x |\n", users[0], users[1]);

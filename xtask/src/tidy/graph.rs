@@ -1,6 +1,7 @@
-//! Rule: the arrows between crates are those that `docs/layout.md` draws ("Edges"), no more and no fewer.
+//! Rule: the dependencies between the workspace's crates are exactly the edges that
+//! `docs/internals/layout.md` lists.
 //!
-//! Dependencies of tests alone are free: a test may name what it judges by.
+//! Dev-dependencies are not restricted.
 
 use super::Problems;
 use anyhow::{Context, Result, ensure};
@@ -8,15 +9,15 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The page that draws the graph.
-const PAGE: &str = "docs/layout.md";
-/// Crates that are no part of the product: they may name what they like.
-const FREE: [&str; 2] = ["tests", "xtask"];
+/// The page that lists the edges.
+const PAGE: &str = "docs/internals/layout.md";
+/// Crates that are not part of the product, and may depend on any crate.
+const EXEMPT: [&str; 2] = ["tests", "xtask"];
 
-/// `a -> b`: a names b.
+/// For each crate, the crates that it depends on.
 type Edges = BTreeMap<String, BTreeSet<String>>;
 
-/// What `cargo metadata` says, as far as it matters here.
+/// The relevant part of the output of `cargo metadata`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Metadata {
     /// The workspace's crates.
@@ -30,47 +31,46 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
 }
 
-/// What it depends on.
+/// A dependency of a crate.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
-    /// Where it comes from; `None` for a crate of the workspace.
+    /// The registry, or `None` for a crate of the workspace.
     pub(crate) source: Option<String>,
-    /// `None` for a plain dependency, else `dev` or `build`.
+    /// `None` for a normal dependency, or else `dev` or `build`.
     pub(crate) kind: Option<String>,
 }
 
-/// Asks cargo.
+/// Runs `cargo metadata`.
 pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
     let mut command = crate::ci::cargo_command(root);
     let output = command.args(["metadata", "--format-version", "1", "--no-deps"]).output()?;
     ensure!(output.status.success(), "cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).context("cargo metadata says something else than expected")
+    serde_json::from_slice(&output.stdout).context("cannot parse the output of cargo metadata")
 }
 
-/// Arrows that are not drawn, and drawn ones that are not there.
+/// Finds undocumented edges, stale edges and cycles.
 pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
-    let drawn = edges(page)?;
+    let documented = edges(page)?;
     let mut problems = Problems::new();
-    if let Some(name) = on_a_cycle(&drawn) {
-        problems.push(format!("{PAGE}: the graph has a cycle through {name}; arrows go one way"));
+    if let Some(name) = find_cycle(&documented) {
+        problems.push(format!("{PAGE}: the graph has a cycle through {name}"));
     }
-    let mut missing = drawn.clone();
-    for package in metadata.packages.iter().filter(|p| !FREE.contains(&short(&p.name))) {
-        let from = short(&package.name);
-        let Some(allowed) = drawn.get(from) else {
-            problems.push(format!("{PAGE}: the crate {from} is not in the graph; draw it"));
+    let mut missing = documented.clone();
+    for package in metadata.packages.iter().filter(|p| !EXEMPT.contains(&short_name(&p.name))) {
+        let from = short_name(&package.name);
+        let Some(allowed) = documented.get(from) else {
+            problems.push(format!("{PAGE}: the crate {from} is not in the graph; add it"));
             continue;
         };
-        let ours = |d: &&Dependency| d.source.is_none() && d.kind.as_deref() != Some("dev");
-        let there: BTreeSet<_> =
-            package.dependencies.iter().filter(ours).map(|d| short(&d.name).to_owned()).collect();
-        for to in there.difference(allowed) {
-            problems.push(format!("crates: {from} must not depend on {to}: {PAGE} draws no such arrow"));
+        let is_internal = |d: &&Dependency| d.source.is_none() && d.kind.as_deref() != Some("dev");
+        let actual: BTreeSet<_> =
+            package.dependencies.iter().filter(is_internal).map(|d| short_name(&d.name).to_owned()).collect();
+        for to in actual.difference(allowed) {
+            problems.push(format!("crates: {from} must not depend on {to}: {PAGE} has no such edge"));
         }
-        for to in allowed.difference(&there) {
-            problems
-                .push(format!("{PAGE}: {from} -> {to} is drawn, and the manifest has no such dependency"));
+        for to in allowed.difference(&actual) {
+            problems.push(format!("{PAGE}: {from} -> {to} is listed, but the manifest has no such dependency"));
         }
         missing.remove(from);
     }
@@ -89,17 +89,17 @@ fn edges(page: &str) -> Result<Edges> {
     block.lines().map(line).collect()
 }
 
-/// A crate from which the arrows lead back to it.
-fn on_a_cycle(edges: &Edges) -> Option<&str> {
+/// Returns a crate that is part of a cycle.
+fn find_cycle(edges: &Edges) -> Option<&str> {
     edges.keys().map(String::as_str).find(|name| {
-        let (mut ahead, mut seen) = (vec![*name], BTreeSet::new());
-        while let Some(at) = ahead.pop() {
+        let (mut stack, mut seen) = (vec![*name], BTreeSet::new());
+        while let Some(at) = stack.pop() {
             for next in edges.get(at).into_iter().flatten() {
                 if next == name {
                     return true;
                 }
                 if seen.insert(next.as_str()) {
-                    ahead.push(next);
+                    stack.push(next);
                 }
             }
         }
@@ -107,8 +107,8 @@ fn on_a_cycle(edges: &Edges) -> Option<&str> {
     })
 }
 
-/// A crate's name without the project's.
-pub(crate) fn short(name: &str) -> &str {
+/// Returns a crate's name without the prefix `pollux-`.
+pub(crate) fn short_name(name: &str) -> &str {
     name.strip_prefix("pollux-").unwrap_or(if name == "pollux" { "cli" } else { name })
 }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_that_is_not_drawn_is_found() {
+    fn undocumented_edge_is_found() {
         assert!(!problems("pollux-replica", "pollux-machine", None).contains("must not"));
         assert!(problems("pollux-machine", "pollux-replica", None).contains("must not depend on replica"));
         assert!(!problems("pollux-machine", "pollux-replica", Some("dev")).contains("must not"));
@@ -137,22 +137,20 @@ mod tests {
     }
 
     #[test]
-    fn an_arrow_or_a_crate_that_is_drawn_and_not_there_is_found() {
-        assert!(
-            problems("pollux-replica", "pollux-machine", Some("dev")).contains("replica -> machine is drawn")
-        );
+    fn stale_edge_or_crate_is_found() {
+        assert!(problems("pollux-replica", "pollux-machine", Some("dev")).contains("replica -> machine is listed"));
         assert!(problems("pollux-replica", "pollux-machine", None).contains("there is no crate machine"));
     }
 
     #[test]
-    fn a_cycle_is_found() {
+    fn cycle_is_found() {
         let page = "```edges\na -> b\nb -> c\nc -> b\n```";
-        assert_eq!(on_a_cycle(&edges(page).expect("a graph")), Some("b"));
-        assert_eq!(on_a_cycle(&edges(PAGE).expect("a graph")), None);
+        assert_eq!(find_cycle(&edges(page).expect("a graph")), Some("b"));
+        assert_eq!(find_cycle(&edges(PAGE).expect("a graph")), None);
     }
 
     #[test]
-    fn a_page_without_a_graph_is_an_error() {
+    fn page_without_a_graph_is_an_error() {
         assert!(edges("no graph").is_err());
         assert!(edges("```edges\nnonsense\n```").is_err());
     }

@@ -42,17 +42,11 @@ fn scan(tokens: TokenStream, tests_from: usize, report: &mut impl FnMut(usize, &
 /// `attribute` is the inside of `#[...]`, or the arguments of a `cfg_attr`.
 fn ignores_without_reason(attribute: TokenStream) -> bool {
     let tokens: Vec<TokenTree> = attribute.into_iter().collect();
-    tokens.split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ',')).any(|part| {
-        match part {
-            [TokenTree::Ident(name)] => name == "ignore",
-            [TokenTree::Ident(name), _, TokenTree::Literal(reason)] => {
-                name == "ignore" && reason.to_string() == "\"\""
-            }
-            [TokenTree::Ident(name), TokenTree::Group(args)] => {
-                name == "cfg_attr" && ignores_without_reason(args.stream())
-            }
-            _ => false,
-        }
+    tokens.split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ',')).any(|part| match part {
+        [TokenTree::Ident(name)] => name == "ignore",
+        [TokenTree::Ident(name), _, TokenTree::Literal(reason)] => name == "ignore" && reason.to_string() == "\"\"",
+        [TokenTree::Ident(name), TokenTree::Group(args)] => name == "cfg_attr" && ignores_without_reason(args.stream()),
+        _ => false,
     })
 }
 
@@ -65,18 +59,15 @@ mod tests {
     }
 
     #[test]
-    fn an_ignored_test_needs_a_reason() {
+    fn ignored_test_needs_a_reason() {
         for attribute in ["ignore", "ignore = \"\"", "cfg_attr(unix, ignore)"] {
             assert_eq!(count("a.rs", &format!("mod m {{ #[{attribute}] fn f() {{}} }}")), 1, "{attribute}");
         }
-        assert_eq!(
-            count("a.rs", "#[ignore = \"needs gdb\"] #[cfg_attr(unix, ignore = \"needs X\")] fn f() {}"),
-            0
-        );
+        assert_eq!(count("a.rs", "#[ignore = \"needs gdb\"] #[cfg_attr(unix, ignore = \"needs X\")] fn f() {}"), 0);
     }
 
     #[test]
-    fn only_test_code_is_barred_from_printing_that_it_skipped() {
+    fn only_test_code_must_not_print_skipped() {
         let text = "fn f() { eprintln!(\"SKIPPED: no gdb\"); }";
         assert_eq!(count("a/tests/b.rs", text), 1);
         assert_eq!(count("a/src/b_tests.rs", text), 1);

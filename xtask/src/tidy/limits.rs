@@ -35,8 +35,7 @@ pub(super) fn update(sources: &[Source], page: &str) -> Result<String> {
 /// Formats `value` with the largest fitting unit of the same dimension as in `old`.
 fn format_like(old: &str, value: u128) -> String {
     let old_unit = old.rsplit(' ').next();
-    let units =
-        [BYTES, NANOSECONDS].into_iter().find(|units| units.iter().any(|(unit, _)| Some(*unit) == old_unit));
+    let units = [BYTES, NANOSECONDS].into_iter().find(|units| units.iter().any(|(unit, _)| Some(*unit) == old_unit));
     let unit = units.into_iter().flatten().find(|(_, scale)| value.is_multiple_of(*scale));
     unit.map_or_else(|| value.to_string(), |(unit, scale)| format!("{} {unit}", value / scale))
 }
@@ -52,7 +51,7 @@ impl Values {
         values
     }
 
-    fn keep(&mut self, name: &syn::Ident, value: &syn::Expr) {
+    fn record(&mut self, name: &syn::Ident, value: &syn::Expr) {
         if let Some(mut value) = self.eval(value) {
             let name = name.to_string();
             // Milliseconds and seconds that the type does not say, the name does.
@@ -97,16 +96,16 @@ impl Values {
 
 impl<'a> Visit<'a> for Values {
     fn visit_item_const(&mut self, item: &'a syn::ItemConst) {
-        self.keep(&item.ident, &item.expr);
+        self.record(&item.ident, &item.expr);
     }
 
     fn visit_impl_item_const(&mut self, item: &'a syn::ImplItemConst) {
-        self.keep(&item.ident, &item.expr);
+        self.record(&item.ident, &item.expr);
     }
 
     fn visit_field_value(&mut self, field: &'a syn::FieldValue) {
         if let syn::Member::Named(name) = &field.member {
-            self.keep(name, &field.expr);
+            self.record(name, &field.expr);
         }
         visit::visit_field_value(self, field);
     }
@@ -124,8 +123,7 @@ mod tests {
         let source = Source::parse("a.rs", code).expect("Rust");
         let row = |value: &str, name: &str| format!("| it | {value} | `a.rs`: `{name}` |\n");
         let stale = [row("3 KiB", "A_MAX"), row("1 s", "B"), row("1", "D_MAX"), row("5 s", "wait_ns")];
-        let current =
-            [row("2 MiB", "A_MAX"), row("300 ms", "B"), row("1000", "D_MAX"), row("5 s", "wait_ns")];
+        let current = [row("2 MiB", "A_MAX"), row("300 ms", "B"), row("1000", "D_MAX"), row("5 s", "wait_ns")];
         let sources = [source];
         assert_eq!(update(&sources, &stale.concat()).unwrap(), current.concat());
         assert!(update(&sources, &row("1", "E_MAX")).is_err());

@@ -1,27 +1,26 @@
-//! Rule: a line of a Markdown page is at most 119 characters long, so that a change shows which sentence changed.
+//! Rule: a line of Markdown has at most 119 characters, so that a diff shows which sentence has changed.
 //!
-//! Left alone: tables, which cannot be wrapped; what is between fences or indented by four columns, which is shown as it
-//! is; and a line that is one long word, such as a link.
+//! Tables, code blocks and lines that consist of one word, such as a link, are exempt.
 
 use super::Problems;
 
-const LONGEST: usize = 119;
+const MAX_LINE_CHARS: usize = 119;
 
-/// Lines of prose that are too long.
+/// Finds lines of prose that are too long.
 pub(crate) fn check<'a>(pages: impl Iterator<Item = (&'a str, &'a str)>) -> Problems {
     let mut problems = Problems::new();
     for (path, text) in pages {
         let mut fenced = false;
         for (number, line) in text.lines().enumerate() {
-            let words = line.trim_start();
-            if words.starts_with("```") || words.starts_with("~~~") {
+            let trimmed = line.trim_start();
+            if trimmed.starts_with("```") || trimmed.starts_with("~~~") {
                 fenced = !fenced;
             }
-            let shown = fenced || line.starts_with("    ") || words.starts_with('|');
+            let is_verbatim = fenced || line.starts_with("    ") || trimmed.starts_with('|');
             let length = line.chars().count();
-            if !shown && length > LONGEST && words.trim_end().contains(' ') {
+            if !is_verbatim && length > MAX_LINE_CHARS && trimmed.trim_end().contains(' ') {
                 problems.push(format!(
-                    "{path}:{}: {length} characters, {LONGEST} are the limit: wrap it",
+                    "{path}:{}: {length} characters, {MAX_LINE_CHARS} are the limit: wrap it",
                     number + 1
                 ));
             }
@@ -35,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_line_of_prose_is_found_and_tables_and_listings_are_left_alone() {
+    fn only_long_lines_of_prose_are_found() {
         let long = "word ".repeat(30);
         let found = |page: &str| check([("p.md", page)].into_iter());
         assert_eq!(found(&long), ["p.md:1: 150 characters, 119 are the limit: wrap it"]);

@@ -1,28 +1,29 @@
-//! `cargo xtask tidy`: the rules of the house that no compiler checks (docs/style.md, docs/layout.md).
+//! `cargo xtask tidy`: the project rules that the compiler and clippy do not check. CONTRIBUTING.md lists
+//! them.
 //!
-//! Each rule is a function from the tree to problems, in a file of its own; a problem says where and what to
-//! do. All rules run, so that one look shows everything.
+//! Each rule is a module with a function from the source tree to a list of problems. All rules run, so one
+//! run shows every problem.
 
 mod deps;
+mod duplicates;
 mod graph;
-mod heads;
+mod headers;
 mod ignored;
-mod joined;
 mod limits;
 mod lines;
+mod markers;
 mod paths;
 mod purity;
 mod ratchet;
 mod size;
 mod source;
 mod tables;
+mod test_modules;
 mod tests_named;
 mod tree;
-mod twice;
 mod unsafety;
 mod vocabulary;
 mod wire;
-mod words;
 
 pub(crate) use purity::PURE;
 
@@ -31,7 +32,7 @@ use source::Source;
 use std::path::Path;
 use tree::Tree;
 
-/// What a rule found: one line each, `path:line: what to do`.
+/// A rule's findings, each of the form `path:line: what to do`.
 type Problems = Vec<String>;
 
 /// Rewrites the generated tables of the documentation.
@@ -43,20 +44,20 @@ pub(crate) fn write_tables(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs every rule; an error if any of them found something.
+/// Runs every rule. Fails if any rule has found a problem.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let tree = Tree::read(root)?;
     let metadata = graph::metadata(root)?;
     let mut problems = Problems::new();
     let sources = Source::parse_all(&tree, &mut problems);
-    problems.extend(heads::check(&sources));
+    problems.extend(headers::check(&sources));
     problems.extend(ignored::check(&sources));
-    problems.extend(joined::check(&tree));
+    problems.extend(test_modules::check(&tree));
     problems.extend(size::check(&sources, tree.text("xtask/ratchet.toml").unwrap_or_default())?);
     problems.extend(unsafety::check(&sources));
     problems.extend(purity::check(&sources));
-    problems.extend(graph::check(&metadata, tree.text("docs/layout.md").unwrap_or_default())?);
-    problems.extend(words::check(&tree));
+    problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);
+    problems.extend(markers::check(&tree));
     problems.extend(vocabulary::check(&tree)?);
     problems.extend(paths::check(&tree));
     let pages = || tree.texts().filter(|(path, _)| path.ends_with(".md"));
@@ -64,16 +65,11 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     let others = || pages().filter(|(path, _)| *path != limits::PAGE);
     problems.extend(tests_named::check(&sources, others()));
     problems.extend(lines::check(pages()));
-    problems.extend(twice::check(pages()));
+    problems.extend(duplicates::check(pages()));
     problems.extend(tables::check(&tree, &sources));
-    problems.extend(wire::check(&sources, tree.text("docs/wire.md").unwrap_or_default()));
-    let (manifest, table) = (tree.text("Cargo.toml"), tree.text("docs/dependencies.md"));
-    problems.extend(deps::check(
-        &metadata,
-        &sources,
-        manifest.unwrap_or_default(),
-        table.unwrap_or_default(),
-    )?);
+    problems.extend(wire::check(&sources, tree.text("docs/internals/wire.md").unwrap_or_default()));
+    let (manifest, table) = (tree.text("Cargo.toml"), tree.text("docs/internals/dependencies.md"));
+    problems.extend(deps::check(&metadata, &sources, manifest.unwrap_or_default(), table.unwrap_or_default())?);
     if problems.is_empty() {
         println!("tidy: {} files, {} of them Rust: all good", tree.len(), sources.len());
         return Ok(());

@@ -1,4 +1,4 @@
-//! Rule: the pure crates are `no_std` and forbid unsafe code, so that the compiler proves their purity (LAYOUT).
+//! Rule: the pure crates are `no_std` and forbid unsafe code, so the compiler enforces that they do no I/O.
 
 use super::{Problems, Source};
 
@@ -20,7 +20,7 @@ pub(crate) const PURE: &[&str] = &[
     "debug/replay",
 ];
 
-/// Pure crates whose root lacks an attribute.
+/// Finds pure crates whose root lacks one of the two attributes.
 pub(crate) fn check(sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for name in PURE {
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pure_crate_without_its_attributes_is_found() {
+    fn pure_crate_without_its_attributes_is_found() {
         let check = |name: &str, text| {
             super::check(&[Source::parse(&format!("crates/{name}/src/lib.rs"), text).expect("Rust")])
                 .iter()

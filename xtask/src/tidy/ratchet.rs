@@ -1,12 +1,13 @@
-//! The exemptions from the size rule: `xtask/ratchet.toml`. Each has a reason, and its number only falls.
+//! The exemptions from the size limits, in `xtask/ratchet.toml`. Each has a reason, and its limit may only
+//! decrease.
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-/// An entry may exceed what is there by this many lines before it must be lowered.
+/// An entry must be lowered when it exceeds the actual size by more than this.
 const SLACK_LINES: usize = 20;
 
-/// The whole file.
+/// The content of the file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ratchet {
@@ -18,22 +19,22 @@ pub(crate) struct Ratchet {
     pub(crate) file: Vec<Exemption>,
 }
 
-/// Something that may be longer than the rule says.
+/// A function or a file that may exceed the limit.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Exemption {
     /// The file.
     pub(crate) path: String,
-    /// The function; empty for a file.
+    /// The function's name, or empty for a file.
     #[serde(default)]
     pub(crate) name: String,
-    /// How long it may be.
+    /// The allowed number of lines.
     pub(crate) lines: usize,
-    /// Why it is better long.
+    /// Why it should not be split.
     pub(crate) reason: String,
 }
 
-/// One list of exemptions in use: what is never asked for is an exemption of nothing.
+/// A list of exemptions, and which of them were needed.
 pub(crate) struct Exemptions<'a> {
     entries: &'a [Exemption],
     used: Vec<bool>,
@@ -41,20 +42,20 @@ pub(crate) struct Exemptions<'a> {
 }
 
 impl Ratchet {
-    /// Reads the file's text.
+    /// Parses the file.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         toml::from_str(text).context("xtask/ratchet.toml")
     }
 }
 
 impl<'a> Exemptions<'a> {
-    /// Exemptions from a limit of so many lines.
+    /// Creates the exemptions from a limit of `limit` lines.
     pub(crate) fn new(entries: &'a [Exemption], limit: usize) -> Self {
         Self { entries, used: vec![false; entries.len()], limit }
     }
 
-    /// What is wrong with something of this length, if anything.
-    pub(crate) fn judge(&mut self, path: &str, name: &str, lines: usize) -> Option<String> {
+    /// Returns the problem with an item of `lines` lines, if any.
+    pub(crate) fn check(&mut self, path: &str, name: &str, lines: usize) -> Option<String> {
         if lines <= self.limit {
             return None;
         }
@@ -72,15 +73,15 @@ impl<'a> Exemptions<'a> {
         }
     }
 
-    /// The entries that exempt nothing, or give no reason.
+    /// Returns a problem for each entry that is unused or has no reason.
     pub(crate) fn stale(self) -> Vec<String> {
         let entry = |e: &Exemption| format!("{} {}", e.path, e.name).trim_end().to_owned();
         let unused = self.entries.iter().zip(&self.used).filter(|&(_, used)| !used);
-        let unused = unused.map(|(e, _)| {
-            format!("xtask/ratchet.toml: {} is no longer over the limit; remove its entry", entry(e))
-        });
-        let silent = self.entries.iter().filter(|e| e.reason.trim().len() < 10);
-        let silent = silent.map(|e| format!("xtask/ratchet.toml: {} is exempt without a reason", entry(e)));
-        unused.chain(silent).collect()
+        let unused = unused
+            .map(|(e, _)| format!("xtask/ratchet.toml: {} is no longer over the limit; remove its entry", entry(e)));
+        let without_reason = self.entries.iter().filter(|e| e.reason.trim().len() < 10);
+        let without_reason =
+            without_reason.map(|e| format!("xtask/ratchet.toml: {} is exempt without a reason", entry(e)));
+        unused.chain(without_reason).collect()
     }
 }

@@ -1,31 +1,29 @@
-//! Rule: no function over 70 lines, no file over 600 (STYLE 10), but for the exemptions of the ratchet.
+//! Rule: a function has at most 70 lines and a file at most 600, unless `xtask/ratchet.toml` exempts it.
 //!
-//! A function counts from its `fn` to its closing brace; its documentation is free.
+//! A function is measured from `fn` to its closing brace, without its documentation.
 
 use super::ratchet::{Exemptions, Ratchet};
 use super::{Problems, Source};
 use anyhow::Result;
 use syn::visit::{self, Visit};
 
-/// Most lines of a function.
-const FUNCTION_LINES_MAX: usize = 70;
-/// Most lines of a file.
-const FILE_LINES_MAX: usize = 600;
+const MAX_FUNCTION_LINES: usize = 70;
+const MAX_FILE_LINES: usize = 600;
 
-/// What is too long and not exempt, and exemptions that are no longer needed.
+/// Finds items that are too long, and exemptions that are no longer needed.
 pub(crate) fn check(sources: &[Source], ratchet: &str) -> Result<Problems> {
     let ratchet = Ratchet::parse(ratchet)?;
-    let mut files = Exemptions::new(&ratchet.file, FILE_LINES_MAX);
-    let mut functions = Exemptions::new(&ratchet.function, FUNCTION_LINES_MAX);
+    let mut files = Exemptions::new(&ratchet.file, MAX_FILE_LINES);
+    let mut functions = Exemptions::new(&ratchet.function, MAX_FUNCTION_LINES);
     let mut problems = Problems::new();
     for Source { path, text, file, .. } in sources {
-        let judged = files.judge(path, "", text.lines().count());
-        problems.extend(judged.map(|what| format!("{path}:1: the file {what}")));
+        let problem = files.check(path, "", text.lines().count());
+        problems.extend(problem.map(|description| format!("{path}:1: the file {description}")));
         let mut found = Functions::default();
         found.visit_file(file);
         for Function { name, line, lines } in found.0 {
-            let judged = functions.judge(path, &name, lines);
-            problems.extend(judged.map(|what| format!("{path}:{line}: function `{name}` {what}")));
+            let problem = functions.check(path, &name, lines);
+            problems.extend(problem.map(|description| format!("{path}:{line}: function `{name}` {description}")));
         }
     }
     problems.extend(files.stale());
@@ -77,13 +75,12 @@ mod tests {
     }
 
     #[test]
-    fn a_function_over_the_limit_is_found_and_can_be_exempt_for_a_reason() {
+    fn long_function_is_found_unless_exempt() {
         assert!(check(&[long(70)], "").expect("no ratchet").is_empty());
         let found = check(&[long(71)], "").expect("no ratchet");
         assert_eq!(found, ["a.rs:2: function `f` has 71 lines, more than 70; split it"]);
-        let entry = |lines| {
-            format!("[[function]]\npath = 'a.rs'\nname = 'f'\nlines = {lines}\nreason = 'a table of cases'")
-        };
+        let entry =
+            |lines| format!("[[function]]\npath = 'a.rs'\nname = 'f'\nlines = {lines}\nreason = 'a table of cases'");
         assert!(check(&[long(80)], &entry(80)).expect("ratchet").is_empty());
         assert!(check(&[long(80)], &entry(79)).expect("ratchet")[0].contains("grew"));
         assert!(check(&[long(80)], &entry(101)).expect("ratchet")[0].contains("shrank"));
@@ -92,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_over_the_limit_is_found() {
+    fn long_file_is_found() {
         let source = Source::parse("a.rs", &"//! Line of a long head.\n".repeat(601)).expect("Rust");
         assert!(check(&[source], "").expect("no ratchet")[0].contains("601 lines"));
     }

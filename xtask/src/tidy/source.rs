@@ -1,23 +1,21 @@
-//! A Rust file, parsed: what most rules look at.
+//! Parsed Rust files, which most rules work on.
 
 use super::Problems;
 use super::tree::Tree;
 use proc_macro2::{TokenStream, TokenTree};
 
-/// One file of Rust.
+/// A parsed Rust file.
 pub(crate) struct Source {
     /// Its path, relative to the root.
     pub(crate) path: String,
-    /// Its text.
     pub(crate) text: String,
-    /// Its items.
     pub(crate) file: syn::File,
     /// Its tokens; doc comments are `doc` attributes.
     pub(crate) tokens: TokenStream,
 }
 
 impl Source {
-    /// Parses all Rust files of the tree; those that do not parse are problems.
+    /// Parses all Rust files of the tree, and adds a problem for each that does not parse.
     pub(crate) fn parse_all(tree: &Tree, problems: &mut Problems) -> Vec<Self> {
         let rust = tree.texts().filter(|(path, _)| path.ends_with(".rs"));
         rust.filter_map(|(path, text)| match Self::parse(path, text) {
@@ -38,7 +36,7 @@ impl Source {
     }
 }
 
-/// Calls `visit` with every token, groups first by their delimiters, then by what is in them.
+/// Calls `visit` with every token, depth first. A group is visited before its contents.
 pub(crate) fn each_token(tokens: &TokenStream, visit: &mut impl FnMut(&TokenTree)) {
     for token in tokens.clone() {
         visit(&token);

@@ -38,8 +38,7 @@ fn native(data: &Value) -> Option<String> {
     for row in data["rows"].as_array()? {
         table += &format!("| {} | {:.1} |", row["name"].as_str()?, row["median"][0].as_f64()?);
         for column in [1, 2] {
-            table +=
-                &format!(" {:.1} ({:.2}) |", row["median"][column].as_f64()?, row["speed"][column].as_f64()?);
+            table += &format!(" {:.1} ({:.2}) |", row["median"][column].as_f64()?, row["speed"][column].as_f64()?);
         }
         table += "\n";
     }
@@ -52,22 +51,13 @@ fn vm(data: &Value) -> Option<String> {
     for row in data["rows"].as_array()? {
         table += &format!("| {} | {:.2} |", row["name"].as_str()?, row["median_s"]["qemu"].as_f64()?);
         for system in ["pollux", "protected"] {
-            table += &format!(
-                " {:.2} ({:.1}) |",
-                row["median_s"][system].as_f64()?,
-                row["speed"][system].as_f64()?
-            );
+            table += &format!(" {:.2} ({:.1}) |", row["median_s"][system].as_f64()?, row["speed"][system].as_f64()?);
         }
         table += "\n";
     }
     let mean = |system: &str| data["geometric_mean_of_speeds"][system].as_f64();
     Some(
-        table
-            + &format!(
-                "| **geometric mean** | | **({:.1})** | **({:.1})** |\n",
-                mean("pollux")?,
-                mean("protected")?
-            ),
+        table + &format!("| **geometric mean** | | **({:.1})** | **({:.1})** |\n", mean("pollux")?, mean("protected")?),
     )
 }
 
@@ -76,8 +66,7 @@ fn soak(data: &Value) -> Option<String> {
     let mut table = "| Step | Command | Outcome | Seconds |\n|---|---|---|---:|\n".to_owned();
     for step in data.as_array()? {
         let [name, command, outcome] = ["step", "command", "outcome"].map(|key| step[key].as_str());
-        table +=
-            &format!("| {} | `{}` | {} | {:.0} |\n", name?, command?, outcome?, step["duration_s"].as_f64()?);
+        table += &format!("| {} | `{}` | {} | {:.0} |\n", name?, command?, outcome?, step["duration_s"].as_f64()?);
     }
     Some(table)
 }

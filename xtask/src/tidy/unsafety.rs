@@ -1,10 +1,10 @@
-//! Rule: `unsafe` lives in a few named places and nowhere else (LAYOUT).
+//! Rule: `unsafe` appears only in the allowlisted files.
 
 use super::source::each_token;
 use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
-/// Where it may be: files, and folders that end in `/`.
+/// The allowlist: files, and directories with a trailing `/`.
 const ALLOWED: [&str; 6] = [
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
@@ -14,10 +14,9 @@ const ALLOWED: [&str; 6] = [
     "guests/orbit/orbit.rs",
 ];
 
-/// Every `unsafe` elsewhere, in macros too.
+/// Finds `unsafe` in any other file, also inside macros.
 pub(crate) fn check(sources: &[Source]) -> Problems {
-    let allowed =
-        |path: &str| ALLOWED.iter().any(|&a| path == a || (a.ends_with('/') && path.starts_with(a)));
+    let allowed = |path: &str| ALLOWED.iter().any(|&a| path == a || (a.ends_with('/') && path.starts_with(a)));
     let mut problems = Problems::new();
     for source in sources.iter().filter(|source| !allowed(&source.path)) {
         each_token(&source.tokens, &mut |token| {
@@ -25,7 +24,7 @@ pub(crate) fn check(sources: &[Source]) -> Problems {
                 && ident == "unsafe"
             {
                 let line = ident.span().start().line;
-                problems.push(format!("{}:{line}: `unsafe` outside its places ({ALLOWED:?})", source.path));
+                problems.push(format!("{}:{line}: `unsafe` outside the allowlist ({ALLOWED:?})", source.path));
             }
         });
     }
@@ -37,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unsafe_block_is_found_even_in_a_macro() {
+    fn unsafe_is_found_inside_a_macro() {
         let source = |path, text| Source::parse(path, text).expect("Rust");
         let bad = "fn f() {\n    m!(unsafe { g() });\n}";
         assert_eq!(check(&[source("crates/host/io/src/net.rs", bad)]).len(), 1);

@@ -1,31 +1,29 @@
-//! Rule: `docs/wire.md` describes the codec as it is.
+//! Rule: `docs/internals/wire.md` is reviewed whenever the codec changes.
 //!
-//! The page carries a hash of the codec's code. Whoever changes the code is reminded to read the page, and puts
-//! the new hash there. Comments, documentation and layout of the code do not count.
+//! The page contains a hash of the codec's source, without comments and layout. A change to the code fails
+//! this rule until the hash is updated.
 
 use super::source::each_token;
 use super::{Problems, Source};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use xxhash_rust::xxh3::Xxh3;
 
-/// The code that is described.
+/// The directory of the codec's source.
 const CODEC: &str = "crates/core/codec/src/";
-/// The page's line, before the hash.
-const LINE: &str = "Codec sources: `";
+/// The text before the hash on the page.
+const HASH_PREFIX: &str = "Codec sources: `";
 
-/// Complains if the page's hash is another than the code's.
+/// Reports a problem if the page has a different hash.
 pub(crate) fn check(sources: &[Source], page: &str) -> Problems {
     let hash = hash(sources);
-    let line = format!("{LINE}{hash:016x}`");
+    let line = format!("{HASH_PREFIX}{hash:016x}`");
     if page.lines().any(|found| found == line) {
         return Problems::new();
     }
-    vec![format!(
-        "docs/wire.md: the codec has changed: make the page say what it does, then its line `{line}`"
-    )]
+    vec![format!("docs/internals/wire.md: the codec has changed; update the page, and then set its line `{line}`")]
 }
 
-/// A hash over the tokens of all codec files, in the order of their paths.
+/// Hashes the tokens of all codec files, in the order of their paths.
 fn hash(sources: &[Source]) -> u64 {
     let mut hasher = Xxh3::new();
     for source in sources.iter().filter(|source| source.path.starts_with(CODEC)) {
@@ -46,7 +44,7 @@ fn hash(sources: &[Source]) -> u64 {
     hasher.digest()
 }
 
-/// The tokens without `#[doc = "…"]` and `#![doc = "…"]`, which is what doc comments are.
+/// Removes the `doc` attributes, which represent doc comments.
 fn without_docs(tokens: &TokenStream) -> TokenStream {
     let mut kept: Vec<TokenTree> = Vec::new();
     for token in tokens.clone() {
@@ -57,8 +55,7 @@ fn without_docs(tokens: &TokenStream) -> TokenStream {
         let first = group.stream().into_iter().next();
         let is_doc = matches!(first, Some(TokenTree::Ident(ident)) if ident == "doc");
         if group.delimiter() == Delimiter::Bracket && is_doc {
-            while kept.last().is_some_and(|t| matches!(t, TokenTree::Punct(p) if "#!".contains(p.as_char())))
-            {
+            while kept.last().is_some_and(|t| matches!(t, TokenTree::Punct(p) if "#!".contains(p.as_char()))) {
                 kept.pop();
             }
         } else {
@@ -73,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_layout_do_not_count_and_code_does() {
+    fn hash_ignores_comments_and_layout() {
         let of = |text| hash(&[Source::parse("crates/core/codec/src/a.rs", text).expect("Rust")]);
         let code = of("//! Head.\n/// Doc.\nconst A: u8 = 1;");
         assert_eq!(code, of("//! Other head.\n// Why.\n/// Other\n/// doc.\nconst A: u8\n    = 1;"));
@@ -82,9 +79,9 @@ mod tests {
     }
 
     #[test]
-    fn the_page_must_carry_the_hash() {
+    fn page_must_contain_the_hash() {
         let sources = [Source::parse("crates/core/codec/src/a.rs", "const A: u8 = 1;").expect("Rust")];
-        let line = format!("{LINE}{:016x}`", hash(&sources));
+        let line = format!("{HASH_PREFIX}{:016x}`", hash(&sources));
         assert!(check(&sources, &format!("# Wire\n\n{line}\n")).is_empty());
         assert_eq!(check(&sources, "# Wire\n").len(), 1);
     }

@@ -147,18 +147,14 @@ impl HostArgs {
     /// This host's configuration without name and store. Fails if the host is in a cluster.
     fn config(&self, global: &Global) -> Result<Config> {
         if let Some(Config { name, .. }) = global.find_config()? {
-            let message = format!(
-                "cannot set up this host: it is in a cluster as {name} ({})",
-                global.dir().path().display()
-            );
-            return Err(Error::new(ErrorCode::AlreadyExists, message)
-                .hint("run `pollux cluster leave` first")
-                .into());
+            let message =
+                format!("cannot set up this host: it is in a cluster as {name} ({})", global.dir().path().display());
+            return Err(Error::new(ErrorCode::AlreadyExists, message).hint("run `pollux cluster leave` first").into());
         }
         let address = match self.address {
             Some(address) => address.to_string(),
             None => {
-                let addresses = Policy::reachable(([0, 0, 0, 0], PORT).into())
+                let addresses = Policy::reachable_addresses(([0, 0, 0, 0], PORT).into())
                     .context("cannot list this host's addresses")?;
                 addresses.into_iter().next().ok_or_else(|| {
                     invalid_argument("this host has only loopback addresses", "choose one with --address")
@@ -193,14 +189,9 @@ fn token(name: Option<String>, global: &Global) -> Result<()> {
             .into());
     }
     name.as_deref().map(check_host_name).transpose()?;
-    let (addresses, valid) = (vec![config.address], Invitation::VALID);
-    let token = global.dir().trust().invite(&Invitation {
-        name,
-        joiner: Role::Host,
-        own: Role::Host,
-        addresses,
-        valid,
-    })?;
+    let (addresses, valid) = (vec![config.address], Invitation::DEFAULT_VALIDITY);
+    let token =
+        global.dir().trust().invite(&Invitation { name, joiner: Role::Host, issuer: Role::Host, addresses, valid })?;
     global.print(&serde_json::json!({ "token": token.to_string() }), token)
 }
 
@@ -243,12 +234,8 @@ fn wait_drained(host: &HostName, global: &Global) -> Result<()> {
     loop {
         let workloads = daemon.list()?;
         moved.extend(workloads.iter().filter(|info| info.is_on(host)).map(|info| info.name.clone()));
-        let is_settling =
-            |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::is_as_specified(info);
-        match workloads
-            .iter()
-            .find(|info| info.is_on(host) || moved.contains(&info.name) && is_settling(info))
-        {
+        let is_settling = |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::is_as_specified(info);
+        match workloads.iter().find(|info| info.is_on(host) || moved.contains(&info.name) && is_settling(info)) {
             Some(info) => watchdog.check(&format!("drain {host} of"), Ok(info))?,
             None => return global.done(format_args!("{host} has no replicas")),
         }

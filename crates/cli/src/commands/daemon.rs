@@ -6,7 +6,7 @@ use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{HostName, Request};
 use pollux_daemon::{Config, HostDir, check_host_name};
-use pollux_store::{AnyArbiter, ArbiterPlace};
+use pollux_store::{AnyStore, StoreUrl};
 use std::fs::File;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -17,8 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The address of the cluster that `pollux run -d` creates. No other host can reach it.
 pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
 
-pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyArbiter> {
-    Ok(config.store.parse::<ArbiterPlace>()?.open(&dir.policy())?)
+pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
+    Ok(config.store.parse::<StoreUrl>()?.open(&dir.policy())?)
 }
 
 /// Creates a cluster with this host in it. `config.store` may be a witness's token, and `config.name` may be empty.
@@ -39,7 +39,7 @@ pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
 
 /// Records the membership in the store, and then on this host.
 pub fn register(dir: &HostDir, config: &Config) -> Result<()> {
-    pollux_daemon::enlist(config, &dir.trust().key()?.to_string(), open_store(dir, config)?)?;
+    pollux_daemon::register_host(config, &dir.trust().key()?.to_string(), open_store(dir, config)?)?;
     Ok(dir.set_config(Some(config))?)
 }
 
@@ -47,13 +47,9 @@ pub fn register(dir: &HostDir, config: &Config) -> Result<()> {
 pub fn ensure_running(global: &Global) -> Result<()> {
     if global.find_config()?.is_none() {
         let dir = global.dir();
-        let store =
-            dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
+        let store = dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
         let name = HostName("local".into());
-        create_cluster(
-            &dir,
-            Config { name, address: PRIVATE_ADDRESS.into(), store, rack: None, memory_bytes: None },
-        )?;
+        create_cluster(&dir, Config { name, address: PRIVATE_ADDRESS.into(), store, rack: None, memory_bytes: None })?;
         tracing::info!("created a cluster of one host in {}", dir.path().display());
     }
     start(global)
@@ -102,10 +98,7 @@ pub fn serve(global: &Global) -> Result<()> {
     let (dir, config) = (global.dir(), global.config()?);
     let store = open_store(&dir, &config)?;
     let listener = TcpListener::bind(&config.address).with_context(|| {
-        format!(
-            "cannot listen on {}\nhint: check whether this host's daemon is already running",
-            config.address
-        )
+        format!("cannot listen on {}\nhint: check whether this host's daemon is already running", config.address)
     })?;
     pollux_daemon::run(config, dir, store, listener).context("cannot start the daemon")
 }

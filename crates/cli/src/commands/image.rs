@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use pollux_api::spec::{Disk, Machine, Port, Riscv};
 use pollux_api::{ByteSize, Spec};
-use pollux_demo::Bar;
-use pollux_image::{Access, BuildOptions, Image, Init, System};
+use pollux_demo::ProgressDisplay;
+use pollux_image::{AccessOptions, BuildOptions, Image, InitSystem, SystemdOptions};
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
@@ -43,13 +43,7 @@ pub struct BuildArgs {
     #[arg(long, value_name = "IMAGE.tar", requires = "native", conflicts_with_all = ["packages", "mirror", "keyring"])]
     from_oci: Option<PathBuf>,
     /// With --native: keep only these paths, the libraries of the programs among them, /etc and /var
-    #[arg(
-        long,
-        value_name = "PATH,...",
-        value_delimiter = ',',
-        requires = "native",
-        conflicts_with = "from_oci"
-    )]
+    #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native", conflicts_with = "from_oci")]
     only: Vec<String>,
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
     #[arg(long)]
@@ -118,22 +112,21 @@ impl SystemArgs {
     /// Whether any of these flags was given.
     fn is_used(&self) -> bool {
         let files = [&self.ssh_key, &self.root_password, &self.user_data, &self.meta_data];
-        let flags =
-            self.no_updates || self.recommends || self.autologin || self.ssh || self.hostname.is_some();
+        let flags = self.no_updates || self.recommends || self.autologin || self.ssh || self.hostname.is_some();
         flags || files.into_iter().any(Option::is_some)
     }
 
-    fn read(&self, cache: Option<&Path>) -> Result<System> {
+    fn read(&self, cache: Option<&Path>) -> Result<SystemdOptions> {
         let file = |path: &Option<PathBuf>| path.as_deref().map(read_text).transpose();
         let password = file(&self.root_password)?.map(|text| text.lines().next().unwrap_or("").to_owned());
         let mut keys = file(&self.ssh_key)?;
         if self.ssh {
             keys = Some(keys.unwrap_or_default() + &super::ssh::public_key(cache)?);
         }
-        Ok(System {
+        Ok(SystemdOptions {
             updates: !self.no_updates,
             recommends: self.recommends,
-            access: Access {
+            access: AccessOptions {
                 hostname: self.hostname.clone(),
                 ssh_keys: keys,
                 root_password: password,
@@ -174,8 +167,7 @@ pub fn run(command: ImageCommand, global: &Global) -> Result<u8> {
 
 fn check(args: SpecArgs, global: &Global) -> Result<u8> {
     let report = pollux_vmm::machine::check::check(&args.load(Spec::validate)?)?;
-    let mut lines =
-        vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
+    let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
     lines.retain(|_| !report.files.is_empty());
     for (note, files) in &report.notes {
         lines.push(format!("  note     {note} ({})", files.iter().cloned().collect::<Vec<_>>().join(", ")));
@@ -192,7 +184,7 @@ fn check(args: SpecArgs, global: &Global) -> Result<u8> {
 
 /// The first signal cancels a build, which then removes its partial output. The second exits at once.
 fn cancel_on_signals() -> Result<()> {
-    let mut signals = pollux_io::signals::endings()?;
+    let mut signals = pollux_io::signals::termination_signals()?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for _ in signals.forever() {
             if pollux_image::is_interrupted() {
@@ -208,10 +200,7 @@ fn cancel_on_signals() -> Result<()> {
 fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
     ensure!(
         !args.system.is_used(),
-        invalid_argument(
-            "--native conflicts with the options for guests with systemd",
-            "leave those options out"
-        )
+        invalid_argument("--native conflicts with the options for guests with systemd", "leave those options out")
     );
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
@@ -221,10 +210,10 @@ fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
         ..BuildOptions::default()
     };
     let Some(container) = args.from_oci else {
-        let root = pollux_image::build_root_of(&options, &args.only, &mut Bar::default())?;
+        let root = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
         return global.print(&serde_json::json!({ "root": root }), root.display());
     };
-    let (root, config) = pollux_image::import_container(&container, &options, &mut Bar::default())?;
+    let (root, config) = pollux_image::import_container(&container, &options, &mut ProgressDisplay::default())?;
     // The image is untrusted, and the user may paste the suggested command into a shell.
     let ports = config.ports.iter().filter(|port| port.parse::<Port>().is_ok());
     let ports = ports.filter_map(|port| Some((port, port.split('/').next()?)));
@@ -238,7 +227,7 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
         return build_root(args, global);
     }
     let init = match args.init {
-        InitKind::Systemd => Init::Systemd(Box::new(args.system.read(args.cache.as_deref())?)),
+        InitKind::Systemd => InitSystem::Systemd(Box::new(args.system.read(args.cache.as_deref())?)),
         InitKind::Minimal => {
             ensure!(
                 !args.system.is_used(),
@@ -247,7 +236,7 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
                     "use --init systemd"
                 )
             );
-            Init::Minimal
+            InitSystem::Minimal
         }
     };
     let default_size = if args.init == InitKind::Minimal { 1 << 30 } else { 2 << 30 };
@@ -260,13 +249,11 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
         keyring: args.keyring,
         init,
     };
-    let mut image: Image = pollux_image::build_with(&options, &mut InstallerVm, &mut Bar::default())?;
-    if let Init::Systemd(system) = &options.init
-        && system.access == Access::default()
+    let mut image: Image = pollux_image::build_with(&options, &mut InstallerVm, &mut ProgressDisplay::default())?;
+    if let InitSystem::Systemd(system) = &options.init
+        && system.access == AccessOptions::default()
     {
-        eprintln!(
-            "note: this guest has no login; see --ssh, --ssh-key, --root-password, --user-data, --autologin"
-        );
+        eprintln!("note: this guest has no login; see --ssh, --ssh-key, --root-password, --user-data, --autologin");
     }
     if let Some(copy) = args.copy {
         pollux_image::fresh_disk_copy(&image.disk, &copy)

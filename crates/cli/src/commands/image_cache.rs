@@ -4,7 +4,7 @@ use crate::global::Global;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::Interval;
-use pollux_image::cache::{self, Prune};
+use pollux_image::cache::{self, PruneOptions};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub fn list(args: ListArgs, global: &Global) -> Result<()> {
     }
     println!("{:<34} {:>9} {:>9} {:>12}  STATE", "IMAGE", "MiB", "PACKAGES", "UNUSED days");
     for entry in &entries {
-        let state = match (entry.whole, entry.in_use) {
+        let state = match (entry.complete, entry.in_use) {
             (false, _) => "incomplete",
             (true, true) => "in use",
             (true, false) => "",
@@ -64,11 +64,10 @@ pub fn list(args: ListArgs, global: &Global) -> Result<()> {
 
 pub fn prune(args: PruneArgs, global: &Global) -> Result<()> {
     let unused = if args.all { Duration::ZERO } else { args.older_than.0 };
-    let options = Prune { unused, downloads: args.all, dry_run: args.dry_run };
+    let options = PruneOptions { unused, downloads: args.all, dry_run: args.dry_run };
     let pruned = cache::prune(&directory(args.cache), options)?;
     let verb = if args.dry_run { "would be removed" } else { "removed" };
     let names: String = pruned.removed.iter().map(|name| format!("{name} {verb}\n")).collect();
-    let result =
-        serde_json::json!({ "removed": pruned.removed, "bytes": pruned.bytes, "dry_run": args.dry_run });
+    let result = serde_json::json!({ "removed": pruned.removed, "bytes": pruned.bytes, "dry_run": args.dry_run });
     global.print(&result, format_args!("{names}{:.1} MiB {verb}", pruned.bytes as f64 / MIB))
 }

@@ -4,7 +4,7 @@ use crate::global::Global;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::ByteSize;
-use pollux_demo::Bar;
+use pollux_demo::ProgressDisplay;
 use pollux_image::Image;
 use std::path::PathBuf;
 
@@ -31,7 +31,7 @@ pub struct ResizeArgs {
 pub fn import(args: ImportArgs) -> Result<Image> {
     let into = args.into.unwrap_or_else(|| args.file.with_extension(""));
     let into = std::path::absolute(&into).with_context(|| format!("cannot find {}", into.display()))?;
-    let image = pollux_image::import(&args.file, &into, &mut Bar::default())?;
+    let image = pollux_image::import(&args.file, &into, &mut ProgressDisplay::default())?;
     if let Some(ByteSize(bytes)) = args.size {
         pollux_image::resize(&image.disk, bytes)?;
     }

@@ -3,7 +3,7 @@
 use pollux_api::spec::{Disk, Machine, Riscv};
 use pollux_api::{ByteSize, Spec};
 use pollux_demo::PARENT;
-use pollux_image::{Boot, Runner};
+use pollux_image::{BootConfig, VmRunner};
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -31,7 +31,7 @@ impl Drop for KillOnDrop {
 }
 
 /// The specification of the installing VM. It is a file, because a flag cannot hold every path.
-fn installer_spec(boot: &Boot<'_>) -> Result<String, String> {
+fn installer_spec(boot: &BootConfig<'_>) -> Result<String, String> {
     let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
     let machine = Machine::Riscv(Riscv {
         kernel: Some(boot.kernel.into()),
@@ -45,10 +45,9 @@ fn installer_spec(boot: &Boot<'_>) -> Result<String, String> {
     spec.to_toml().map_err(|error| error.message)
 }
 
-impl Runner for InstallerVm {
-    fn run(&mut self, boot: &Boot<'_>, line: &mut dyn FnMut(&str)) -> Result<(), String> {
-        let directory =
-            tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
+impl VmRunner for InstallerVm {
+    fn run(&mut self, boot: &BootConfig<'_>, line: &mut dyn FnMut(&str)) -> Result<(), String> {
+        let directory = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
         let file = directory.path().join("install.toml");
         std::fs::write(&file, installer_spec(boot)?)
             .map_err(|e| format!("cannot write the installer's specification: {e}"))?;
@@ -61,11 +60,7 @@ impl Runner for InstallerVm {
 }
 
 /// Runs `command`, and passes each output line to `line`. Fails if it exits with an error or exceeds `idle_timeout`.
-fn stream_output(
-    mut command: Command,
-    idle_timeout: Duration,
-    line: &mut dyn FnMut(&str),
-) -> Result<(), String> {
+fn stream_output(mut command: Command, idle_timeout: Duration, line: &mut dyn FnMut(&str)) -> Result<(), String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = KillOnDrop(command.spawn().map_err(|e| format!("cannot start the machine: {e}"))?);
     let (sender, lines) = mpsc::sync_channel(MAX_QUEUED_LINES);

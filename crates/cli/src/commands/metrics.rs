@@ -11,30 +11,18 @@ pub type Metric = (&'static str, &'static str, fn(&ReplicaStatus) -> Option<f64>
 const UP: &str = "up";
 pub const METRICS: [Metric; 14] = [
     (UP, "1 if the replica responds", |_| Some(1.0)),
-    ("primary", "1 if the replica is the primary, with or without a backup", |s| {
-        Some(s.role.is_running().into())
-    }),
+    ("primary", "1 if the replica is the primary, with or without a backup", |s| Some(s.role.is_running().into())),
     ("protected", "1 if the workload has both a primary and a backup", |s| Some(s.role.is_paired().into())),
     ("paused", "1 if an operator has paused the guest", |s| Some(s.paused.into())),
-    ("generation", "The workload's generation, which increases with each failover", |s| {
-        Some(s.generation as f64)
-    }),
+    ("generation", "The workload's generation, which increases with each failover", |s| Some(s.generation as f64)),
     ("findings", "Faults detected in the guest; absent unless `pollux observe watch` runs", |s| {
         Some(s.findings.as_ref()?.len() as f64)
     }),
-    ("lag_seconds", "How far the backup's execution is behind the primary's", |s| {
-        Some(s.log.lag_ns as f64 / 1e9)
-    }),
+    ("lag_seconds", "How far the backup's execution is behind the primary's", |s| Some(s.log.lag_ns as f64 / 1e9)),
     ("held_outputs", "Outputs that wait for the backup's acknowledgement", |s| Some(s.outputs.held as f64)),
-    ("hung_disks", "Disks with a request older than disk-timeout", |s| {
-        Some(s.devices.disks_hung.len() as f64)
-    }),
-    ("interfaces_down", "Network interfaces that are disconnected", |s| {
-        Some(s.devices.nets_down.len() as f64)
-    }),
-    ("steps_total", "Instructions of a VM, or syscalls of a native workload", |s| {
-        Some(s.machine.icount as f64)
-    }),
+    ("hung_disks", "Disks with a request older than disk-timeout", |s| Some(s.devices.disks_hung.len() as f64)),
+    ("interfaces_down", "Network interfaces that are disconnected", |s| Some(s.devices.nets_down.len() as f64)),
+    ("steps_total", "Instructions of a VM, or syscalls of a native workload", |s| Some(s.machine.icount as f64)),
     ("sent_bytes_total", "Bytes sent to the other replica", |s| Some(s.log.sent_bytes as f64)),
     ("dropped_packets_total", "Packets dropped on this host", |s| Some(s.devices.packets_dropped as f64)),
     ("guest_reboots_total", "Reboots of the guest", |s| Some(s.machine.reboots as f64)),
@@ -68,11 +56,7 @@ mod tests {
     #[test]
     fn an_unwatched_guest_has_no_findings_metric_and_a_hung_replica_is_down() {
         let watched = ReplicaStatus { findings: Some(vec!["hung".into()]), ..ReplicaStatus::default() };
-        let text = text(&[
-            ("watched", Some(&watched)),
-            ("other", Some(&ReplicaStatus::default())),
-            ("h\"angs", None),
-        ]);
+        let text = text(&[("watched", Some(&watched)), ("other", Some(&ReplicaStatus::default())), ("h\"angs", None)]);
         let lines = |word| text.lines().filter(|line| line.contains(word)).collect::<Vec<_>>();
         assert_eq!(lines("findings{"), [r#"pollux_findings{name="watched"} 1"#]);
         assert_eq!(lines("angs"), [r#"pollux_up{name="h\"angs"} 0"#]);

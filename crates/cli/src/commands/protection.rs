@@ -55,9 +55,9 @@ pub fn protect(args: &ProtectArgs, global: &Global) -> Result<()> {
     }
     workload.endpoint.call(&Request::Protect { name: workload.name.clone(), enabled: true, strategy })?;
     args.wait.finish(global, "protect", |info| {
-        let wanted = info.spec.protection.strategy().with_defaults();
+        let expected = info.spec.protection.strategy().with_defaults();
         is_applied(info)
-            && (info.primary.is_none() || workload.status().is_ok_and(|status| status.strategy == wanted))
+            && (info.primary.is_none() || workload.status().is_ok_and(|status| status.strategy == expected))
     })
 }
 
@@ -72,12 +72,7 @@ pub fn switchover(args: &WaitArgs, global: &Global) -> Result<()> {
 }
 
 pub fn migrate(args: &MigrateArgs, global: &Global) -> Result<()> {
-    run_task(
-        &args.wait,
-        "migrate",
-        Task::Migrate { side: side(args.backup), to: HostName(args.to.clone()) },
-        global,
-    )
+    run_task(&args.wait, "migrate", Task::Migrate { side: side(args.backup), to: HostName(args.to.clone()) }, global)
 }
 
 pub fn test_failover(args: &TestFailoverArgs, global: &Global) -> Result<()> {
@@ -92,14 +87,12 @@ fn run_task(args: &WaitArgs, verb: &str, task: Task, global: &Global) -> Result<
         other => return Err(other.unexpected().into()),
     };
     let failure = |info: &WorkloadInfo| info.done.clone().filter(|done| done.task == number)?.failure;
-    let is_finished = |info: &WorkloadInfo| {
-        failure(info).is_some() || info.has_finished(number) && wait::is_as_specified(info)
-    };
+    let is_finished =
+        |info: &WorkloadInfo| failure(info).is_some() || info.has_finished(number) && wait::is_as_specified(info);
     let info = wait::until(&workload, verb, |info| args.no_wait || is_finished(info))?;
     match failure(&info) {
         Some(cause) => {
-            Err(Error::new(ErrorCode::StateNotReached, format!("cannot {verb} {}: {cause}", args.name))
-                .into())
+            Err(Error::new(ErrorCode::StateNotReached, format!("cannot {verb} {}: {cause}", args.name)).into())
         }
         None => wait::print(global, &info),
     }

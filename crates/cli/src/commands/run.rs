@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use pollux_api::spec::SpecFile;
 use pollux_api::{Error, ErrorCode, Request, Spec, paths};
 use pollux_storage::label::LabelName;
-use pollux_store::ArbiterPlace;
+use pollux_store::StoreUrl;
 use pollux_vmm::{HostSettings, Replica, StartAs};
 use std::path::PathBuf;
 
@@ -63,7 +63,7 @@ pub struct ReplicaArgs {
     role: Role,
     /// The store whose arbiter decides which replica may run
     #[arg(long, value_name = "URL")]
-    store: ArbiterPlace,
+    store: StoreUrl,
     /// Where a backup waits for its primary
     #[arg(long, value_name = "HOST:PORT", required_if_eq("role", "backup"))]
     listen: Option<String>,
@@ -115,10 +115,7 @@ pub fn run(args: RunArgs, global: &Global) -> Result<u8> {
     }
     let mut spec = args.spec.load(Spec::validate_foreground)?;
     let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
-    ensure!(
-        !is_taken,
-        name_taken(format!("cannot run {}: a workload of the cluster has this name", spec.name))
-    );
+    ensure!(!is_taken, name_taken(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Primary { await_backup: false }, host)
 }
@@ -154,9 +151,5 @@ pub fn replica(args: ReplicaArgs) -> Result<u8> {
             StartAs::Primary { await_backup: args.await_backup }
         }
     };
-    Replica::run(
-        spec,
-        role,
-        HostSettings { store: Some(args.store), id: args.id, state_dir: args.state_dir, ..host },
-    )
+    Replica::run(spec, role, HostSettings { store: Some(args.store), id: args.id, state_dir: args.state_dir, ..host })
 }

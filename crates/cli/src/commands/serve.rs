@@ -30,8 +30,9 @@ pub fn run(command: ServeCommand, global: &Global) -> Result<()> {
         ServeCommand::Daemon { detach: true, .. } => {
             daemon::start(global).and_then(|()| global.done("the daemon is running"))
         }
-        ServeCommand::Daemon { stop: true, .. } => daemon::stop(global)
-            .and_then(|()| global.done("the daemon has exited; its workloads keep running")),
+        ServeCommand::Daemon { stop: true, .. } => {
+            daemon::stop(global).and_then(|()| global.done("the daemon has exited; its workloads keep running"))
+        }
         ServeCommand::Daemon { new_session, .. } => {
             if new_session {
                 rustix::process::setsid()?;

@@ -66,9 +66,7 @@ impl Sender {
 
 fn open(name: &str, request: ReplicaRequest, global: &Global) -> Result<Connection> {
     match global.workload(name)?.open(request)? {
-        (Response::Attached, connection) => {
-            Ok(connection.stream().set_read_timeout(None).map(|()| connection)?)
-        }
+        (Response::Attached, connection) => Ok(connection.stream().set_read_timeout(None).map(|()| connection)?),
         (other, _) => Err(other.unexpected().into()),
     }
 }
@@ -99,7 +97,7 @@ fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u6
 pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
     let ExecArgs { name, interactive, env, user, workdir, command } = args;
     let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
-    let mut signals = pollux_io::signals::endings()?;
+    let mut signals = pollux_io::signals::termination_signals()?;
     let mut connection = open(&name, ReplicaRequest::Exec(request), global)?;
     let (sender, (consumed, credits)) = (Sender::new(&connection)?, channel());
     let input = sender.clone();
@@ -153,10 +151,7 @@ pub fn logs(args: &LogsArgs, global: &Global) -> Result<()> {
     let mut connection = open(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
     let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
     let message = format!("cannot read all output: {} has exited or moved to another host", args.name);
-    anyhow::ensure!(
-        is_complete || args.follow,
-        Error::new(ErrorCode::Unreachable, message).hint("try again")
-    );
+    anyhow::ensure!(is_complete || args.follow, Error::new(ErrorCode::Unreachable, message).hint("try again"));
     Ok(())
 }
 

@@ -37,7 +37,7 @@ pub enum SnapshotCommand {
         history: PathBuf,
         /// The instant: an icount, or the guest's time as @SECONDS since 1970
         #[arg(long, value_name = "INSTANT")]
-        at: restore::Instant,
+        at: restore::RestorePoint,
         /// The VM, if the history has recordings of several
         #[arg(long)]
         name: Option<String>,

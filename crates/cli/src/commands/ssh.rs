@@ -102,17 +102,14 @@ fn command(program: &str, port: &str, options: &SshOptions, name: &str) -> Resul
 }
 
 fn run(mut command: Command, program: &str) -> Result<u8> {
-    let status =
-        command.status().with_context(|| format!("cannot run {program}\nhint: install openssh-client"))?;
+    let status = command.status().with_context(|| format!("cannot run {program}\nhint: install openssh-client"))?;
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 
 /// Refuses a native workload, and `--json`. An unknown name passes, because ssh needs only the switch.
 fn check_target(name: &str, global: &Global) -> Result<()> {
-    let refuse =
-        |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot use ssh with {name}: {cause}"));
-    if global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native)
-    {
+    let refuse = |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot use ssh with {name}: {cause}"));
+    if global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native) {
         return Err(refuse("it is a native workload").hint("use `pollux exec`").into());
     }
     if global.json {
@@ -184,15 +181,11 @@ mod tests {
     #[test]
     fn copy_involves_one_vm_and_no_path_becomes_an_option() {
         let options = options(Path::new("/nowhere"));
-        let convert =
-            |paths: &[&str]| scp_paths(&paths.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>(), &options);
+        let convert = |paths: &[&str]| scp_paths(&paths.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>(), &options);
         let (name, args) = convert(&["db:/etc/hosts", "here"]).expect("a guest");
         assert_eq!((name.as_str(), args), ("db", vec!["root@h:/etc/hosts".to_owned(), "here".into()]));
         assert_eq!(convert(&["-x", "db:"]).expect("a guest").1, ["./-x", "root@h:"]);
-        assert_eq!(
-            convert(&["./a:b", "db:c"]).expect("a guest").1,
-            ["./a:b".replace("./", "././"), "root@h:c".into()]
-        );
+        assert_eq!(convert(&["./a:b", "db:c"]).expect("a guest").1, ["./a:b".replace("./", "././"), "root@h:c".into()]);
         assert!(convert(&["a", "b"]).is_err() && convert(&["a:x", "b:y"]).is_err());
     }
 }

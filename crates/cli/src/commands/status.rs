@@ -6,9 +6,7 @@ use crate::global::Global;
 use crate::output::{or_dash, sanitize, table};
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{
-    ReplicaRequest, ReplicaStatus, Response, SwitchStatus, UnsupportedSyscall, Workload, WorkloadInfo,
-};
+use pollux_api::{ReplicaRequest, ReplicaStatus, Response, SwitchStatus, UnsupportedSyscall, Workload, WorkloadInfo};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -59,11 +57,10 @@ pub fn run(args: &StatusArgs, global: &Global) -> Result<()> {
         return Ok(());
     }
     // Only a running native workload has this list.
-    let unsupported =
-        match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
-            Some(Ok(Response::Unsupported(syscalls))) => syscalls,
-            _ => Vec::new(),
-        };
+    let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
+        Some(Ok(Response::Unsupported(syscalls))) => syscalls,
+        _ => Vec::new(),
+    };
     let detail = Detail { info, replica, unsupported };
     global.print(&detail, describe(&detail).join("\n"))
 }
@@ -78,10 +75,7 @@ fn describe(Detail { info, replica, unsupported }: &Detail) -> Vec<String> {
     add("kind", info.kind.to_string());
     if let Some(status) = replica {
         let paused = if status.paused { ", paused" } else { "" };
-        add(
-            "replica",
-            format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid),
-        );
+        add("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
         add("strategy", status.strategy.to_string());
         add("backup lag", format!("{}, at most {}", ms(status.log.lag_ns), ms(status.log.lag_max_ns)));
         add(
@@ -93,16 +87,8 @@ fn describe(Detail { info, replica, unsupported }: &Detail) -> Vec<String> {
             .iter()
             .zip(&info.spec.ports)
             .for_each(|(host, port)| add("port", format!("{host} -> {}", port.guest_port)));
-        status
-            .devices
-            .nets_down
-            .iter()
-            .for_each(|slot| add("fault", format!("the interface in slot {slot} is down")));
-        status
-            .devices
-            .disks_hung
-            .iter()
-            .for_each(|slot| add("fault", format!("disk {slot} does not respond")));
+        status.devices.nets_down.iter().for_each(|slot| add("fault", format!("the interface in slot {slot} is down")));
+        status.devices.disks_hung.iter().for_each(|slot| add("fault", format!("disk {slot} does not respond")));
         status.findings.iter().flatten().for_each(|finding| add("finding", finding.clone()));
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
@@ -116,9 +102,8 @@ fn show_host(prometheus: bool, global: &Global) -> Result<()> {
     let client = global.client();
     let workloads = client.local_replicas()?;
     let replicas: Vec<LocalReplica> = std::thread::scope(|scope| {
-        let request = |workload: Workload| {
-            (workload.name.clone(), scope.spawn(|| workload.with_timeout(TIMEOUT).status().ok()))
-        };
+        let request =
+            |workload: Workload| (workload.name.clone(), scope.spawn(|| workload.with_timeout(TIMEOUT).status().ok()));
         let threads: Vec<_> = workloads.into_iter().map(request).collect();
         threads
             .into_iter()
@@ -126,8 +111,7 @@ fn show_host(prometheus: bool, global: &Global) -> Result<()> {
             .collect()
     });
     if prometheus {
-        let replicas: Vec<_> =
-            replicas.iter().map(|local| (&*local.instance, local.replica.as_ref())).collect();
+        let replicas: Vec<_> = replicas.iter().map(|local| (&*local.instance, local.replica.as_ref())).collect();
         print!("{}", metrics::text(&replicas));
         return Ok(());
     }

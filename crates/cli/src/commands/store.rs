@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::{Arbiter, Claim, Decision};
-use pollux_store::{AnyArbiter, ArbiterPlace};
+use pollux_store::{AnyStore, StoreUrl};
 use pollux_trust::Policy;
 use serde_json::json;
 
@@ -15,7 +15,7 @@ pub enum StoreCommand {
     Init {
         /// A directory, which is created if needed, or etcd:HOST:PORT,...
         #[arg(value_name = "URL")]
-        store: ArbiterPlace,
+        store: StoreUrl,
     },
     /// Show the newest generation of a workload, and its holder
     Show(ClaimArgs),
@@ -35,11 +35,11 @@ pub struct ClaimArgs {
     name: String,
     /// A directory, witness:HOST:PORT or etcd:HOST:PORT,... [default: this cluster's store]
     #[arg(long, value_name = "URL")]
-    store: Option<ArbiterPlace>,
+    store: Option<StoreUrl>,
 }
 
 impl ClaimArgs {
-    fn open(&self, global: &Global) -> Result<AnyArbiter> {
+    fn open(&self, global: &Global) -> Result<AnyStore> {
         match &self.store {
             Some(store) => Ok(store.open(&Policy::from_environment())?),
             None => super::daemon::open_store(&global.dir(), &global.config()?),
@@ -51,32 +51,27 @@ pub fn run(command: StoreCommand, global: &Global) -> Result<()> {
     match command {
         StoreCommand::Init { store } => {
             let id = store.init(&Policy::from_environment())?.to_string();
-            global.print(
-                &json!({ "store": store.to_string(), "arbiter": id }),
-                format_args!("{store}: arbiter {id}"),
-            )
+            global.print(&json!({ "store": store.to_string(), "arbiter": id }), format_args!("{store}: arbiter {id}"))
         }
         StoreCommand::Show(args) => {
             let (name, newest) = (&args.name, args.open(global)?.newest(&args.name)?);
             let text = match &newest {
-                Some(claim) if claim.is_end() => {
+                Some(claim) if claim.is_tombstone() => {
                     format!("{name}: stopped before generation {}", claim.generation)
                 }
                 Some(claim) => format!("{name}: generation {}, held by {}", claim.generation, claim.holder),
                 None => format!("{name}: never started"),
             };
             let generation = newest.as_ref().map(|claim| claim.generation.0);
-            let holder = newest.filter(|claim| !claim.is_end()).map(|claim| claim.holder);
+            let holder = newest.filter(|claim| !claim.is_tombstone()).map(|claim| claim.holder);
             global.print(&json!({ "name": name, "generation": generation, "holder": holder }), text)
         }
-        StoreCommand::Forget { claim: args, all: false } => {
-            match release(&mut args.open(global)?, &args.name)? {
-                Some(Claim { vm, generation, holder, .. }) => {
-                    global.done(format_args!("{vm}: released generation {generation} of {holder}"))
-                }
-                None => global.done(format_args!("{}: no replica holds it", args.name)),
+        StoreCommand::Forget { claim: args, all: false } => match release(&mut args.open(global)?, &args.name)? {
+            Some(Claim { vm, generation, holder, .. }) => {
+                global.done(format_args!("{vm}: released generation {generation} of {holder}"))
             }
-        }
+            None => global.done(format_args!("{}: no replica holds it", args.name)),
+        },
         StoreCommand::Forget { claim: args, all: true } => {
             let mut arbiter = args.open(global)?;
             let removed = arbiter.forget(&args.name)?;
@@ -87,14 +82,13 @@ pub fn run(command: StoreCommand, global: &Global) -> Result<()> {
 }
 
 /// Retires the newest generation on behalf of its holder. Earlier claims stay, so that disk labels remain valid.
-fn release(arbiter: &mut AnyArbiter, vm: &str) -> Result<Option<Claim>> {
-    let Some(claim) = arbiter.newest(vm)?.filter(|claim| !claim.is_end()) else { return Ok(None) };
-    let held =
-        |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
-    match arbiter.end(vm, claim.generation, &claim.holder)? {
+fn release(arbiter: &mut AnyStore, vm: &str) -> Result<Option<Claim>> {
+    let Some(claim) = arbiter.newest(vm)?.filter(|claim| !claim.is_tombstone()) else { return Ok(None) };
+    let held = |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
+    match arbiter.retire(vm, claim.generation, &claim.holder)? {
         Decision::Won => Ok(Some(claim)),
         Decision::Lost { holder } => bail!(held(format!("{holder} has just claimed {vm}"))),
-        Decision::Elsewhere => {
+        Decision::WrongStore => {
             bail!(held(format!("another replica has just claimed {vm}")))
         }
     }
@@ -109,16 +103,16 @@ mod tests {
     #[test]
     fn release_retires_the_newest_generation_once() {
         let dir = tempfile::tempdir().expect("a directory");
-        let store = ArbiterPlace::Folder(dir.path().into());
+        let store = StoreUrl::Directory(dir.path().into());
         store.init(&Policy::default()).expect("initialise the store");
-        let mut arbiter = store.open(&Policy::default()).expect("usable");
+        let mut arbiter = store.open(&Policy::default()).unwrap();
         assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None, "it never ran");
         let (vm, holder, secret) = ("vm".to_owned(), "dead".to_owned(), Secret([1; 32]));
-        let claim = Claim { vm, generation: Generation(1), holder, after: None, secret };
+        let claim = Claim { vm, generation: Generation(1), holder, predecessor: None, secret };
         assert_eq!(arbiter.claim(&claim).expect("reachable"), Decision::Won);
         assert_eq!(release(&mut arbiter, "vm").expect("reachable"), Some(claim));
         let newest = arbiter.newest("vm").expect("reachable").expect("an end");
-        assert!(newest.is_end() && newest.generation == Generation(2), "{newest:?}");
+        assert!(newest.is_tombstone() && newest.generation == Generation(2), "{newest:?}");
         assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None);
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Port;
 use pollux_api::{Error, ErrorCode, Request, Response, SwitchPort, SwitchStatus, describe, paths, server};
-use pollux_switch::{Snapshot, Stopper, Subnet, Switch, SwitchAddr};
+use pollux_switch::{Snapshot, StopHandle, Subnet, Switch, SwitchAddr};
 use pollux_trust::{Policy, Role};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -51,8 +51,8 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
     let bound = switch.bound().clone();
     bound.forwards.iter().for_each(|address| tracing::info!(%address, "published"));
     // Before the status socket exists: a client that sees it may send a signal.
-    let stopper = Stopper::new().context("cannot start the switch")?;
-    let (mut signals, on_signal) = (pollux_io::signals::endings()?, stopper.clone());
+    let stopper = StopHandle::new().context("cannot start the switch")?;
+    let (mut signals, on_signal) = (pollux_io::signals::termination_signals()?, stopper.clone());
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         signals.forever().next();
         on_signal.stop();
@@ -74,9 +74,8 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
             _ => Err(Error::new(ErrorCode::InvalidRequest, "a switch serves only its status")),
         })?)
     };
-    let _server = serve().inspect_err(|error| {
-        tracing::warn!("`pollux status` will not show this switch: {}", describe(error))
-    });
+    let _server =
+        serve().inspect_err(|error| tracing::warn!("`pollux status` will not show this switch: {}", describe(error)));
     tracing::info!(listen = %bound.listen, "the switch is running");
     Ok(switch.run(&stopper)?)
 }
@@ -90,9 +89,8 @@ fn announce(listen: &SwitchAddr, global: &Global) -> Result<Policy> {
     let (dir, config) = (global.dir(), global.config()?);
     // In the background: while the store is down, the switch still serves the hosts that know it.
     std::thread::Builder::new().name("announce".into()).spawn(move || {
-        let attempt = || -> Result<()> {
-            Ok(pollux_daemon::announce_switch(&config, &mut daemon::open_store(&dir, &config)?)?)
-        };
+        let attempt =
+            || -> Result<()> { Ok(pollux_daemon::announce_switch(&config, &mut daemon::open_store(&dir, &config)?)?) };
         while let Err(error) = attempt() {
             tracing::warn!("cannot announce the switch to the cluster, retrying: {}", describe(&error));
             std::thread::sleep(ANNOUNCE_RETRY);

@@ -82,14 +82,13 @@ pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
     let trust = match &args.trust {
         Some(directory) => Trust::at(directory.clone()),
         None if global.client().is_in_cluster() => global.dir().trust(),
-        None => Trust::at(Trust::default_folder()),
+        None => Trust::at(Trust::default_directory()),
     };
     match &args.action {
         Action::Show => show(&trust, global.json),
         Action::Token { address, of, role, name, valid } => {
-            let (own, joiner, name, addresses) =
-                ((*of).into(), (*role).into(), name.clone(), address.clone());
-            let token = trust.invite(&Invitation { name, joiner, own, addresses, valid: valid.0 })?;
+            let (own, joiner, name, addresses) = ((*of).into(), (*role).into(), name.clone(), address.clone());
+            let token = trust.invite(&Invitation { name, joiner, issuer: own, addresses, valid: valid.0 })?;
             global.print(&json!({ "token": token.to_string() }), token)
         }
         Action::Join { token } => {
@@ -122,22 +121,26 @@ pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
 
 fn show(trust: &Trust, json: bool) -> Result<()> {
     let (name, key, known) = (trust.name(), trust.key()?, trust.known()?);
-    let open = trust.issued()?.into_iter().filter(pollux_trust::Issued::is_open).count();
+    let open = trust.issued()?.into_iter().filter(pollux_trust::IssuedToken::is_redeemable).count();
     if json {
-        let peers: Vec<_> = known.peers().iter().map(|peer| {
-            let roles: Vec<_> = peer.roles.iter().map(Role::to_string).collect();
-            let key = peer.key.to_string();
-            serde_json::json!({ "name": peer.name, "roles": roles, "key": key, "addresses": peer.addresses })
-        }).collect();
+        let peers: Vec<_> = known
+            .peers()
+            .iter()
+            .map(|peer| {
+                let roles: Vec<_> = peer.roles.iter().map(Role::to_string).collect();
+                let key = peer.key.to_string();
+                serde_json::json!({ "name": peer.name, "roles": roles, "key": key, "addresses": peer.addresses })
+            })
+            .collect();
         let cluster = trust.cluster()?;
         let shown = serde_json::json!({
-            "directory": trust.folder(), "name": name, "key": key.to_string(), "cluster": cluster,
+            "directory": trust.directory(), "name": name, "key": key.to_string(), "cluster": cluster,
             "open_tokens": open, "peers": peers,
         });
         println!("{shown}");
         return Ok(());
     }
-    println!("{name} {key} ({})", trust.folder().display());
+    println!("{name} {key} ({})", trust.directory().display());
     if let Some(cluster) = trust.cluster()? {
         println!("cluster: {cluster}");
     }

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use pollux_api::{ByteSize, DiskReport, Error, ErrorCode, ReplicaRequest, Response};
 use pollux_storage::volume;
-use pollux_volume::{Node, Tree};
+use pollux_volume::{VolumeInode, VolumeTree};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -51,10 +51,7 @@ pub fn run(command: &VolumeCommand, global: &Global) -> Result<u8> {
         VolumeCommand::Verify { name } => return verify(name, global),
         VolumeCommand::Create { image, size, from } => {
             let message = format!("cannot create {}: the file exists", image.display());
-            ensure!(
-                !image.exists(),
-                Error::new(ErrorCode::AlreadyExists, message).hint("choose another path")
-            );
+            ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
             volume::create(image, size.0, from.as_deref())?;
             global.done(format_args!("created {}", image.display()))?;
         }
@@ -65,16 +62,12 @@ pub fn run(command: &VolumeCommand, global: &Global) -> Result<u8> {
         }
         VolumeCommand::Cp { source, to, damaged } => {
             let (image, path) = split(source);
-            let tree =
-                if *damaged { volume::salvage(Path::new(image))? } else { volume::read(Path::new(image))? };
+            let tree = if *damaged { volume::salvage(Path::new(image))? } else { volume::read(Path::new(image))? };
             let name = Path::new(path).file_name();
             let to = name.filter(|_| to.is_dir()).map_or_else(|| to.clone(), |name| to.join(name));
             let omitted = volume::export(&tree, find(&tree, source, path)?, &to)?;
-            let note = if omitted > 0 {
-                format!("; left out {omitted} devices, pipes or sockets")
-            } else {
-                String::new()
-            };
+            let note =
+                if omitted > 0 { format!("; left out {omitted} devices, pipes or sockets") } else { String::new() };
             global.print(
                 &serde_json::json!({ "to": to, "omitted": omitted }),
                 format_args!("copied to {}{note}", to.display()),
@@ -89,10 +82,10 @@ fn split(source: &str) -> (&str, &str) {
     source.split_once(":/").map_or((source, ""), |(image, path)| (image, path))
 }
 
-fn find(tree: &Tree, source: &str, path: &str) -> Result<u64> {
+fn find(tree: &VolumeTree, source: &str, path: &str) -> Result<u64> {
     let cause = if tree.nodes.is_empty() { "the volume has never been used" } else { "no such file" };
     let missing = || Error::new(ErrorCode::NotFound, format!("cannot find {source}: {cause}")).into();
-    tree.find(path.as_bytes()).ok_or_else(missing)
+    tree.lookup(path.as_bytes()).ok_or_else(missing)
 }
 
 /// A line of `volume ls`.
@@ -108,13 +101,12 @@ struct Entry {
     target: Option<String>,
 }
 
-fn entry(node: &Node, name: &[u8]) -> Entry {
+fn entry(node: &VolumeInode, name: &[u8]) -> Entry {
     let meta = &node.meta;
     // The `S_IFMT` values of inode(7).
     let kinds = [(4, 'd'), (8, '-'), (10, 'l'), (2, 'c'), (6, 'b'), (1, 'p')];
     let kind = kinds.iter().find(|(kind, _)| *kind == meta.mode >> 12).map_or('s', |(_, letter)| *letter);
-    let permissions =
-        (0..9).map(|i| if meta.mode >> (8 - i) & 1 == 1 { ['r', 'w', 'x'][i % 3] } else { '-' });
+    let permissions = (0..9).map(|i| if meta.mode >> (8 - i) & 1 == 1 { ['r', 'w', 'x'][i % 3] } else { '-' });
     Entry {
         name: String::from_utf8_lossy(name).into_owned(),
         mode: std::iter::once(kind).chain(permissions).collect(),
@@ -125,19 +117,16 @@ fn entry(node: &Node, name: &[u8]) -> Entry {
     }
 }
 
-fn list(tree: &Tree, id: u64, path: &str, global: &Global) -> Result<()> {
+fn list(tree: &VolumeTree, id: u64, path: &str, global: &Global) -> Result<()> {
     let node = tree.nodes.get(&id).context("the volume is corrupt")?;
-    let entries: Vec<Entry> = match node.is_folder() {
+    let entries: Vec<Entry> = match node.is_directory() {
         true => node.entries.iter().filter_map(|(name, id)| Some(entry(tree.nodes.get(id)?, name))).collect(),
         false => vec![entry(node, path.rsplit('/').next().unwrap_or_default().as_bytes())],
     };
     entries.iter().try_for_each(|entry| {
         let Entry { name, mode, uid, gid, size, target } = entry;
         let target = target.as_ref().map(|target| format!(" -> {target}")).unwrap_or_default();
-        global.print(
-            entry,
-            crate::output::sanitize(&format!("{mode} {uid:>5} {gid:>5} {size:>12} {name}{target}")),
-        )
+        global.print(entry, crate::output::sanitize(&format!("{mode} {uid:>5} {gid:>5} {size:>12} {name}{target}")))
     })
 }
 

@@ -7,8 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, Workload,
-    WorkloadInfo,
+    ByteSize, DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, Workload, WorkloadInfo,
 };
 use std::time::{Duration, Instant};
 
@@ -52,8 +51,7 @@ pub fn list(global: &Global) -> Result<()> {
     let info = |workload: Workload| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
     global.print_table(&workloads, ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "MEMORY"], |info| {
-        let (state, memory) =
-            (info.diagnosis.state.to_string(), ByteSize(info.spec.memory_bytes()).to_string());
+        let (state, memory) = (info.diagnosis.state.to_string(), ByteSize(info.spec.memory_bytes()).to_string());
         [
             info.name.clone(),
             info.kind.to_string(),
@@ -136,11 +134,8 @@ pub fn restart(args: &StopArgs, global: &Global) -> Result<()> {
 pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
     let name = &args.wait.name;
     let workload = require_managed(name, global)?;
-    if !args.volumes
-        && matches!(workload.info()?.spec.machine, Machine::Native(native) if !native.volumes.is_empty())
-    {
-        let error =
-            Error::new(ErrorCode::WrongState, format!("cannot remove {name}: its volumes would be lost"));
+    if !args.volumes && matches!(workload.info()?.spec.machine, Machine::Native(native) if !native.volumes.is_empty()) {
+        let error = Error::new(ErrorCode::WrongState, format!("cannot remove {name}: its volumes would be lost"));
         let hint = format!(
             "add --volumes; to keep the data, stop it and copy vms/{name}/volume*.img from its last host's state directory"
         );
@@ -157,8 +152,7 @@ pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
     while !workload.info().is_err_and(|error| error.code == ErrorCode::NotFound) {
         if started.elapsed() > EXIT_TIMEOUT {
             let message = format!("cannot remove {name} yet: a host that is down still has its files");
-            let hint =
-                "they are removed when that host returns, or after `pollux cluster remove HOST --force`";
+            let hint = "they are removed when that host returns, or after `pollux cluster remove HOST --force`";
             return Err(Error::new(ErrorCode::StateNotReached, message).hint(hint).into());
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -1,6 +1,7 @@
 //! Clusters of real daemons on one machine. A host that fails loses all its processes.
 //!
-//! Map: `stores` the kinds of store; `security` attacks on a daemon; `native` volumes; `postgres` hosts in network namespaces.
+//! Modules: `stores` covers the kinds of store, `security` attacks on a daemon, `native` volumes, and
+//! `postgres` hosts in network namespaces.
 
 #[cfg(target_arch = "x86_64")]
 mod native;
@@ -29,7 +30,7 @@ fn survive_host_failures(cluster: &Cluster, rounds: u64, mut before: impl FnMut(
 }
 
 #[test]
-fn a_vm_is_protected_again_after_each_failure_of_its_host() {
+fn vm_is_reprotected_after_each_host_failure() {
     survive_host_failures(&Cluster::start(3), rounds(3), || {});
 }
 
@@ -46,7 +47,7 @@ fn sigterm_hands_over_before_and_after_a_failover() {
 }
 
 #[test]
-fn a_restarted_daemon_adopts_the_replicas_of_a_killed_one() {
+fn restarted_daemon_adopts_running_replicas() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);
     let before = cluster.protected();
@@ -66,10 +67,10 @@ fn a_restarted_daemon_adopts_the_replicas_of_a_killed_one() {
 }
 
 #[test]
-fn a_switch_of_the_cluster_admits_its_hosts_without_a_token() {
+fn cluster_switch_admits_members_without_a_token() {
     let cluster = Cluster::start(2);
     let dir = tempfile::tempdir().expect("a directory");
-    let (address, host_dir) = (pollux_demo::free().expect("a port"), cluster.host_dir(0));
+    let (address, host_dir) = (pollux_demo::free_address().expect("a port"), cluster.host_dir(0));
     let (listen, host_dir) = (format!("tcp:{address}"), host_dir.display().to_string());
     let args = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen];
     let _switch = spawn(dir.path(), "switch", &[], &strings(&[&args[..], &["-p", "0:7000/udp"]].concat()));
@@ -77,8 +78,7 @@ fn a_switch_of_the_cluster_admits_its_hosts_without_a_token() {
     let endpoint = Endpoint::new(&paths::socket(dir.path(), &name, paths::SWITCH));
     let published = eventually("the switch listens", || endpoint.switch_status().ok()).published[0];
     let (net, disk) = (format!("switch={listen}"), crate::common::blank_disk(dir.path(), "d.img", 1 << 20));
-    cluster
-        .succeed(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
+    cluster.succeed(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
     let mut service = Service::connect(MachineKind::Riscv, published);
     service.check();
     cluster.succeed(0, &["switchover", "vm"]);
@@ -86,7 +86,7 @@ fn a_switch_of_the_cluster_admits_its_hosts_without_a_token() {
 }
 
 #[test]
-fn after_a_power_loss_of_all_hosts_a_vm_starts_from_its_newest_disk() {
+fn cold_start_uses_the_newest_disk() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);
     assert_eq!(cluster.protected(), [0, 1]);
@@ -100,7 +100,7 @@ fn after_a_power_loss_of_all_hosts_a_vm_starts_from_its_newest_disk() {
 }
 
 #[test]
-fn a_workload_that_needs_a_backup_does_not_run_before_it_has_one() {
+fn workload_waits_for_its_first_backup() {
     let cluster = Cluster::start(2);
     cluster.signal(1, Signal::KILL);
     let (dir, address) = cluster.prepare(MachineKind::Riscv, "workload");
@@ -113,7 +113,7 @@ fn a_workload_that_needs_a_backup_does_not_run_before_it_has_one() {
 }
 
 #[test]
-fn one_host_is_a_cluster_of_one_and_protect_fails_with_the_cause() {
+fn single_host_runs_workloads_and_rejects_protect() {
     let cluster = Cluster::start(1);
     cluster.run_workload(MachineKind::Riscv).check();
     assert_eq!(cluster.info(0).diagnosis.state, State::Unprotected);

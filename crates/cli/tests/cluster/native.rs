@@ -5,7 +5,7 @@ use crate::common::{ErrorCode, Signal, eventually, path_in, spawn, strings};
 use pollux_api::spec::MachineKind;
 
 #[test]
-fn a_volume_keeps_its_earlier_data_through_a_failover_and_a_start_on_another_host() {
+fn volume_survives_failover_and_restart_on_another_host() {
     let cluster = Cluster::start(3);
     let (dir, address) = cluster.prepare(MachineKind::Native, "workload");
     let file = path_in(&dir, "vm.toml");
@@ -30,37 +30,32 @@ fn a_volume_keeps_its_earlier_data_through_a_failover_and_a_start_on_another_hos
 }
 
 #[test]
-fn the_cause_and_the_output_of_a_failed_program_are_shown_on_every_host() {
+fn failed_program_is_diagnosed_on_every_host() {
     let cluster = Cluster::start(2);
     let root = path_in(&cluster.prepare(MachineKind::Native, "workload").0, "root");
     let missing = cluster.fail(0, &["run", "-d", "--name", "typo", "--rootfs", &root, "--", "/nope"]);
     assert!(missing.message.contains("cannot start /nope"), "{missing:?}");
     // Whether this succeeds depends on how soon the program exits.
-    let _ = cluster
-        .run(0, &["run", "-d", "--name", "vm", "--rootfs", &root, "--", "/bin/sh", "-c", "echo bad; exit 3"]);
-    eventually("the cause is known", || {
-        cluster.info(1).diagnosis.cause.ends_with("status 3: bad").then_some(())
-    });
+    let _ =
+        cluster.run(0, &["run", "-d", "--name", "vm", "--rootfs", &root, "--", "/bin/sh", "-c", "echo bad; exit 3"]);
+    eventually("the cause is known", || cluster.info(1).diagnosis.cause.ends_with("status 3: bad").then_some(()));
     assert!(cluster.succeed(1, &["logs", "vm"]).contains("\nbad\n"));
 }
 
 #[test]
-fn files_that_an_earlier_workload_has_left_are_kept_and_never_used() {
+fn files_of_an_earlier_workload_are_kept_unused() {
     let cluster = Cluster::start(2);
     let (dir, address) = cluster.prepare(MachineKind::Native, "workload");
     let directories = [0, 1].map(|host| cluster.host_dir(host).join("vms/vm"));
     let bytes = pollux_image::rootfs::pack_directory(&dir.join("root")).expect("an archive").len();
     for directory in &directories {
-        std::fs::create_dir(directory).expect("room");
-        std::fs::write(directory.join("rootfs.tar"), vec![0; bytes]).expect("room");
+        std::fs::create_dir(directory).unwrap();
+        std::fs::write(directory.join("rootfs.tar"), vec![0; bytes]).unwrap();
     }
     cluster.succeed(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
     let mut service = Service::connect(MachineKind::Native, address);
     cluster.succeed(0, &["switchover", "vm"]);
     cluster.succeed(0, &["restart", "--force", "vm"]);
     service.check_restarted();
-    assert_eq!(
-        directories.map(|directory| directory.with_file_name("").read_dir().expect("vms").count()),
-        [2, 2]
-    );
+    assert_eq!(directories.map(|directory| directory.with_file_name("").read_dir().expect("vms").count()), [2, 2]);
 }

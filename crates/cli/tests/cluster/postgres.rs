@@ -45,12 +45,11 @@ impl Network {
     }
 
     fn ip(&self, host: usize, args: &str) {
-        let status =
-            Command::new("ip").args(["-n", &format!("{}{host}", self.0)]).args(args.split(' ')).status();
+        let status = Command::new("ip").args(["-n", &format!("{}{host}", self.0)]).args(args.split(' ')).status();
         assert!(status.expect("ip runs").success(), "ip {args}");
     }
 
-    fn inside(&self, host: usize) -> Vec<String> {
+    fn exec_prefix(&self, host: usize) -> Vec<String> {
         strings(&["ip", "netns", "exec", &format!("{}{host}", self.0)])
     }
 }
@@ -70,7 +69,7 @@ impl Session {
     fn open(network: &Network, dir: &Path) -> Self {
         eventually("PostgreSQL accepts connections", || {
             let (log, mut command) = (dir.join("psql.log"), Command::new("ip"));
-            command.args(&network.inside(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
+            command.args(&network.exec_prefix(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
             command.args(["-h", "127.0.0.1", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("psql runs");
             let output = BufReader::new(child.stdout.take().expect("a pipe"));
@@ -91,7 +90,7 @@ impl Session {
 enum Failure {
     Kill,
     Terminate,
-    /// The link goes down first, so the other hosts receive no reset and must detect the silence.
+    /// The link goes down first, so the other hosts receive no TCP reset and must rely on timeouts.
     PowerOff,
 }
 
@@ -112,9 +111,7 @@ fn fail_each_host(cluster: &Cluster, network: &Network, acknowledged: &AtomicU64
             cluster.signal(host, if let Failure::Terminate = failure { Signal::TERM } else { Signal::KILL });
             assert!(!cluster.protected().contains(&host), "{failure:?}");
             let rows = acknowledged.load(Ordering::Relaxed);
-            eventually("the session continues", || {
-                (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(())
-            });
+            eventually("the session continues", || (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(()));
             network.ip(HUB, &format!("link set port{host} up"));
             // As under systemd, the daemon is started again until its network is up.
             eventually("the daemon starts", || cluster.restart_host(host).ok());
@@ -124,22 +121,20 @@ fn fail_each_host(cluster: &Cluster, network: &Network, acknowledged: &AtomicU64
 
 #[test]
 #[ignore = "needs root, iproute2, psql and Debian packages"]
-fn postgresql_keeps_one_session_and_every_row_while_each_host_fails_in_turn() {
+fn postgresql_keeps_session_and_rows_through_host_failures() {
     pollux_testing::require!(root, "ip", "psql");
     let packages = strings(&["postgresql", "tzdata"]);
     let root = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
     let root = root.expect("a root file system").display().to_string();
-    let (network, keep) = (Network::create(), tempfile::tempdir().expect("a directory"));
-    let dir = keep.path();
-    let (_witness, token) = witness(dir, &network.inside(HUB), &format!("{HUB_IP}:7879"));
-    let host =
-        |host| HostOptions { prefix: network.inside(host), address: format!("10.78.0.{}:7878", host + 1) };
+    let (network, temp) = (Network::create(), tempfile::tempdir().expect("a directory"));
+    let dir = temp.path();
+    let (_witness, token) = witness(dir, &network.exec_prefix(HUB), &format!("{HUB_IP}:7879"));
+    let host = |host| HostOptions { prefix: network.exec_prefix(host), address: format!("10.78.0.{}:7878", host + 1) };
     let cluster = LocalCluster::start_with(Path::new(POLLUX), (0..3).map(host).collect(), Some(&token));
     let cluster = Cluster(cluster.expect("a cluster"));
     let (listen, member) = (format!("tcp:{HUB_IP}:7880"), cluster.host_dir(0).display().to_string());
-    let switch =
-        ["serve", "switch", "--cluster", "--host-dir", &member, "--listen", &listen, "-p", "5432:5432"];
-    let _switch = spawn(dir, "switch", &network.inside(HUB), &strings(&switch));
+    let switch = ["serve", "switch", "--cluster", "--host-dir", &member, "--listen", &listen, "-p", "5432:5432"];
+    let _switch = spawn(dir, "switch", &network.exec_prefix(HUB), &strings(&switch));
 
     let (net, volume) = (format!("switch={listen}"), format!("{}:/data,size=256M", path_in(dir, "data.img")));
     let flags = ["--name", "vm", "--net", &net, "--rootfs", &root, "-u", "65534:65534", "-v", &volume];

@@ -1,7 +1,7 @@
 //! Attacks on the port of a daemon.
 
-#[path = "../../../../tests/between.rs"]
-mod between;
+#[path = "../../../../tests/proxy.rs"]
+mod proxy;
 
 use crate::common::cluster::Cluster;
 use crate::common::{TIMEOUT, eventually};
@@ -12,21 +12,21 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
 #[test]
-fn a_daemon_tells_an_attacker_nothing_and_the_workload_is_not_affected() {
+fn daemon_rejects_unauthenticated_peers() {
     let cluster = Cluster::start(3);
     let mut service = cluster.run_workload(MachineKind::Riscv);
     let [primary, backup] = cluster.protected();
     let dir = |host| HostDir(cluster.host_dir(host));
     let address = dir(primary).config().expect("readable").expect("a member").address;
     let is_rejected = |trust: &Trust| {
-        let connected = trust.connect(address.parse().expect("an address"), Service::Orders, TIMEOUT);
-        matches!(connected, Err(ConnectError::NotLetIn { .. }))
+        let connected = trust.connect(address.parse().expect("an address"), Service::Daemon, TIMEOUT);
+        matches!(connected, Err(ConnectError::Rejected { .. }))
     };
     // A member's request, through a proxy that records it.
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy_address = proxy.local_addr().expect("bound").to_string();
     let recorded = std::thread::scope(|scope| {
-        let recorder = scope.spawn(|| between::record(&proxy, address.clone()));
+        let recorder = scope.spawn(|| proxy::record(&proxy, address.clone()));
         pollux_daemon::membership(&dir(backup), &[proxy_address]).expect("a response to a member");
         recorder.join().expect("no panic")
     });
@@ -42,9 +42,8 @@ fn a_daemon_tells_an_attacker_nothing_and_the_workload_is_not_affected() {
     }
     // With the key of another cluster.
     let other = Cluster::start(1);
-    let (foreign, known) =
-        (HostDir(other.host_dir(0)).trust(), dir(backup).trust().known().expect("readable"));
-    foreign.change(|own| known.peers().iter().try_for_each(|peer| own.add(peer.clone()))).expect("room");
+    let (foreign, known) = (HostDir(other.host_dir(0)).trust(), dir(backup).trust().known().expect("readable"));
+    foreign.update_known(|own| known.peers().iter().try_for_each(|peer| own.add(peer.clone()))).unwrap();
     assert!(is_rejected(&foreign));
     // With the key of a removed host.
     let removed = 3 - primary - backup;

@@ -3,27 +3,23 @@
 use super::survive_host_failures;
 use crate::common::cluster::Cluster;
 use crate::common::{Process, Signal, eventually, path_in, rounds, spawn, store, strings};
-use pollux_store::ArbiterPlace;
-use pollux_store::trial::{EtcdTrial, Site};
+use pollux_store::StoreUrl;
+use pollux_store::test_cluster::{EtcdCluster, MemberHost};
 use std::path::Path;
 
 /// Starts a witness with its files in `dir`, and returns it with the token for `cluster init --store`.
 pub fn witness(dir: &Path, wrapper: &[String], listen: &str) -> (Process, String) {
     let [trust, tokens] = ["trust", "tokens"].map(|name| path_in(dir, name));
     let files = ["--dir", &store(dir), "--trust", &trust, "--token-file", &tokens];
-    let process = spawn(
-        dir,
-        "witness",
-        wrapper,
-        &strings(&[&["serve", "witness", "--listen", listen], &files[..]].concat()),
-    );
+    let process =
+        spawn(dir, "witness", wrapper, &strings(&[&["serve", "witness", "--listen", listen], &files[..]].concat()));
     let token = || Some(std::fs::read_to_string(&tokens).ok()?.lines().next()?.to_owned());
     (process, eventually("the witness has written a token", token))
 }
 
 #[test]
-fn a_witness_is_the_store_through_its_restarts_and_rejects_a_removed_host() {
-    let (dir, listen) = (tempfile::tempdir().expect("a directory"), pollux_demo::free().expect("a port"));
+fn witness_survives_restarts_and_rejects_a_removed_host() {
+    let (dir, listen) = (tempfile::tempdir().expect("a directory"), pollux_demo::free_address().expect("a port"));
     let (mut process, token) = witness(dir.path(), &[], &listen);
     let cluster = Cluster::with_store(&token);
     survive_host_failures(&cluster, rounds(2), || {
@@ -35,20 +31,20 @@ fn a_witness_is_the_store_through_its_restarts_and_rejects_a_removed_host() {
     cluster.succeed(primary, &["cluster", "remove", &format!("host{}", removed + 1)]);
     cluster.signal(removed, Signal::KILL);
     let error = cluster.restart_host(removed).expect_err("a refusal");
-    assert!(format!("{error:#}").contains("does not let this host in"), "{error:#}");
+    assert!(format!("{error:#}").contains("rejected this host"), "{error:#}");
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn etcd_is_the_store_while_its_leader_fails_with_the_host() {
+fn failover_works_while_the_etcd_leader_fails() {
     pollux_testing::require!("etcd");
     let dir = tempfile::tempdir().expect("a directory");
-    let mut etcd = EtcdTrial::start(dir.path(), vec![Site::local(); 3]).expect("an etcd");
-    let cluster = Cluster::with_store(&ArbiterPlace::Etcd(etcd.place("pollux")).to_string());
+    let mut etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("an etcd");
+    let cluster = Cluster::with_store(&StoreUrl::Etcd(etcd.url("pollux")).to_string());
     let mut killed = None;
     survive_host_failures(&cluster, rounds(2), || {
         if let Some(member) = killed.take() {
-            etcd.begin(member).and_then(|()| etcd.await_answer(member)).expect("the member returns");
+            etcd.spawn_member(member).and_then(|()| etcd.wait_until_healthy(member)).expect("the member returns");
         }
         killed = etcd.leader();
         killed.into_iter().for_each(|leader| etcd.kill(leader));

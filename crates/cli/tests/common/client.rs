@@ -14,7 +14,7 @@ pub struct Client {
     pub written: Vec<u64>,
 }
 
-/// Blocks that a client writes in turn.
+/// The number of disk blocks that a client writes round-robin.
 pub const BLOCKS: usize = 16;
 
 impl Client {
@@ -25,18 +25,18 @@ impl Client {
         Self { socket, id, seq: 0, counted: 0, written: vec![0; BLOCKS] }
     }
 
-    /// A request, repeated until it is answered.
+    /// Sends a request until it gets a response, or until the timeout.
     pub fn call(&mut self, verb: &str, rest: &str, timeout: Duration) -> Option<String> {
         self.seq += 1;
         let request = format!("{verb} {} {}{rest}\n", self.id, self.seq);
         let prefix = format!("{} {} ", self.id, self.seq);
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut buffer = [0; 256];
-        while begun.elapsed() < timeout {
+        while start.elapsed() < timeout {
             let _ = self.socket.send(request.as_bytes());
             while let Ok(n) = self.socket.recv(&mut buffer) {
-                if let Some(answer) = String::from_utf8_lossy(&buffer[..n]).strip_prefix(&prefix) {
-                    return Some(answer.trim().to_owned());
+                if let Some(response) = String::from_utf8_lossy(&buffer[..n]).strip_prefix(&prefix) {
+                    return Some(response.trim().to_owned());
                 }
             }
         }
@@ -44,29 +44,28 @@ impl Client {
     }
 
     pub fn wait_ready(&mut self) {
-        self.call("GET", "", TIMEOUT).expect("the guest answers");
+        self.call("GET", "", TIMEOUT).expect("the guest responds");
     }
 
-    /// Counts and writes for a while, checking every answer against all earlier ones.
-    pub fn work(&mut self, time: Duration) -> Result<(), String> {
-        let begun = Instant::now();
+    /// Increments the counter and writes blocks for `time`, and checks every response.
+    pub fn exercise(&mut self, time: Duration) -> Result<(), String> {
+        let start = Instant::now();
         let mut round = self.seq;
         let first = round;
-        // At least one write, however slow the host is.
-        while begun.elapsed() < time || round < first + 8 {
-            let answer = self.call("INC", "", TIMEOUT).ok_or("no answer")?;
+        // Do at least one write, however slow the host is.
+        while start.elapsed() < time || round < first + 8 {
+            let response = self.call("INC", "", TIMEOUT).ok_or("no response")?;
             self.counted += 1;
-            if answer != self.counted.to_string() {
-                return Err(format!("the counter says {answer} where {} is right", self.counted));
+            if response != self.counted.to_string() {
+                return Err(format!("the counter is {response}, expected {}", self.counted));
             }
             round += 1;
             if round.is_multiple_of(8) {
                 let block = (round / 8) as usize % BLOCKS;
-                let answer = self
-                    .call("PUT", &format!(" {block} {round:x}"), TIMEOUT)
-                    .ok_or("no answer to a write")?;
-                if answer != "ok" {
-                    return Err(format!("a write was answered with {answer}"));
+                let response =
+                    self.call("PUT", &format!(" {block} {round:x}"), TIMEOUT).ok_or("no response to a write")?;
+                if response != "ok" {
+                    return Err(format!("unexpected response to a write: {response}"));
                 }
                 self.written[block] = round;
             }
@@ -74,21 +73,21 @@ impl Client {
         Ok(())
     }
 
-    /// Reads back what was acknowledged.
-    pub fn check(&mut self) -> Result<(), String> {
+    /// Reads back all acknowledged writes and the counter.
+    pub fn verify(&mut self) -> Result<(), String> {
         for block in 0..BLOCKS {
-            let wanted = self.written[block];
-            if wanted == 0 {
+            let expected = self.written[block];
+            if expected == 0 {
                 continue;
             }
-            let answer = self.call("CHK", &format!(" {block}"), TIMEOUT).ok_or("no answer to a read")?;
-            if answer != format!("{wanted:x}") {
-                return Err(format!("block {block} holds {answer}, {wanted:x} was acknowledged"));
+            let response = self.call("CHK", &format!(" {block}"), TIMEOUT).ok_or("no response to a read")?;
+            if response != format!("{expected:x}") {
+                return Err(format!("block {block} holds {response}, {expected:x} was acknowledged"));
             }
         }
-        let answer = self.call("GET", "", TIMEOUT).ok_or("no answer")?;
-        if answer != self.counted.to_string() {
-            return Err(format!("the counter says {answer}, {} was acknowledged", self.counted));
+        let response = self.call("GET", "", TIMEOUT).ok_or("no response")?;
+        if response != self.counted.to_string() {
+            return Err(format!("the counter is {response}, but {} was acknowledged", self.counted));
         }
         Ok(())
     }
@@ -124,7 +123,7 @@ impl Counter {
         response.trim().parse().ok()
     }
 
-    /// Whether the next response is right.
+    /// Sends one request, and returns whether the response is correct.
     pub fn count_one(&mut self) -> bool {
         self.counted += 1;
         self.request(b"more\n") == Some(self.counted)

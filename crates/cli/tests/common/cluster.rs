@@ -27,7 +27,7 @@ impl Cluster {
 
     /// Three hosts that keep their records in `store`.
     pub fn with_store(store: &str) -> Self {
-        let host = |_| HostOptions { prefix: Vec::new(), address: pollux_demo::free().expect("a port") };
+        let host = |_| HostOptions { prefix: Vec::new(), address: pollux_demo::free_address().expect("a port") };
         let hosts = (0..3).map(host).collect();
         Self(LocalCluster::start_with(Path::new(POLLUX), hosts, Some(store)).expect("a cluster"))
     }
@@ -77,7 +77,7 @@ impl Cluster {
         signal_process(self.status(host).pid, signal);
     }
 
-    /// Waits until the workload is protected by another pair of processes than `before`.
+    /// Runs `before`, and waits until a different pair of processes protects the workload.
     pub fn protected_after(&self, before: impl FnOnce()) -> [usize; 2] {
         let pids = |hosts: [usize; 2]| hosts.map(|host| Some(self.replica(host, "vm").status().ok()?.pid));
         let old = pids(self.protected());
@@ -103,11 +103,11 @@ impl Cluster {
     /// a replica may stall for longer than that. A killed replica closes its link, which needs no timeout.
     pub fn prepare(&self, kind: MachineKind, name: &str) -> (PathBuf, SocketAddr) {
         let dir = self.directory().join(name);
-        std::fs::create_dir_all(dir.join("root")).expect("room");
+        std::fs::create_dir_all(dir.join("root")).unwrap();
         let (port, machine) = match kind {
             MachineKind::Riscv => {
                 blank_disk(&dir, "disk.img", 1 << 20);
-                std::fs::copy(TINY, dir.join("tiny.elf")).expect("room");
+                std::fs::copy(TINY, dir.join("tiny.elf")).unwrap();
                 ("127.0.0.1:0:7000/udp", "riscv = { kernel = 'tiny.elf', disk = [{ path = 'disk.img' }] }")
             }
             MachineKind::Native => {
@@ -122,7 +122,7 @@ impl Cluster {
         let switch = net.trim_start_matches("switch=");
         let spec = format!("memory = '32M'\nnet = [{{ switch = '{switch}' }}]\nmachine.{machine}\n");
         let spec = spec + "protection.failure-timeout = '10s'\n";
-        std::fs::write(dir.join("vm.toml"), spec).expect("room");
+        std::fs::write(dir.join("vm.toml"), spec).unwrap();
         (dir, published[0])
     }
 
@@ -167,7 +167,7 @@ impl Service {
     pub fn check(&mut self) {
         match self {
             Self::Riscv(client) => {
-                client.work(ms(20)).and_then(|()| client.check()).expect("nothing is lost");
+                client.exercise(ms(20)).and_then(|()| client.verify()).expect("nothing is lost");
             }
             Self::Native(counter, _) => {
                 assert!((0..8).all(|_| counter.count_one()), "response {} is wrong", counter.counted);
@@ -181,7 +181,7 @@ impl Service {
         match self {
             Self::Riscv(client) => {
                 client.counted = 0;
-                client.check().expect("the disk is kept, and the counter in memory is not");
+                client.verify().expect("the disk is kept, and the counter in memory is not");
             }
             Self::Native(counter, address) => {
                 let again = Counter::connect(*address);

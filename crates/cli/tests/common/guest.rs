@@ -1,4 +1,4 @@
-//! Debian in a VM, with a console to type at.
+//! Runs Debian in a VM, and drives its console.
 
 use super::{Host, Process, eventually, spawn, strings, wait_paired};
 use std::io::{Read, Write};
@@ -14,16 +14,15 @@ pub fn image() -> &'static pollux_image::Image {
     static IMAGE: OnceLock<pollux_image::Image> = OnceLock::new();
     IMAGE.get_or_init(|| {
         pollux_testing::require!("apt-get", "mke2fs");
-        pollux_image::build(&pollux_image::BuildOptions::default(), &mut ())
-            .expect("cannot build the Debian image")
+        pollux_image::build(&pollux_image::BuildOptions::default(), &mut ()).expect("cannot build the Debian image")
     })
 }
 
-/// A running VM with a console to type at.
+/// A running VM and a connection to its console.
 pub struct Vm {
     pub process: Process,
     console: UnixStream,
-    seen: String,
+    buffered: String,
 }
 
 impl Vm {
@@ -34,8 +33,7 @@ impl Vm {
 
     /// Starts the primary for the instance `backup`, which waits at `listen`.
     pub fn protected(dir: &Path, listen: &str, flags: &[String]) -> Self {
-        let vm =
-            Self::attach(dir, |console| Host::default().primary(dir, listen, &[console, flags].concat()));
+        let vm = Self::attach(dir, |console| Host::default().primary(dir, listen, &[console, flags].concat()));
         wait_paired(dir);
         vm
     }
@@ -43,56 +41,57 @@ impl Vm {
     fn attach(dir: &Path, start: impl FnOnce(&[String]) -> Process) -> Self {
         let socket = dir.join("console");
         let process = start(&strings(&["--console", &format!("socket={}", socket.display())]));
-        let console = eventually("the console is there", || UnixStream::connect(&socket).ok());
+        let console = eventually("the console socket exists", || UnixStream::connect(&socket).ok());
         console.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
-        Self { process, console, seen: String::new() }
+        Self { process, console, buffered: String::new() }
     }
 
-    /// Reads the console until `text` appears behind what was awaited before.
+    /// Consumes console output up to and including `text`.
     pub fn wait_for(&mut self, text: &str) {
         self.take_until(text);
     }
 
-    /// The same; returns what stood before it.
+    /// Like [`Self::wait_for`], and returns the output before `text`.
     pub fn take_until(&mut self, text: &str) -> String {
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut buffer = [0; 4096];
         loop {
-            if let Some(at) = self.seen.find(text) {
-                let before = self.seen[..at].to_owned();
-                self.seen.drain(..at + text.len());
+            if let Some(at) = self.buffered.find(text) {
+                let before = self.buffered[..at].to_owned();
+                self.buffered.drain(..at + text.len());
                 return before;
             }
             assert!(
-                begun.elapsed() < BOOT_TIMEOUT,
-                "{text:?} does not come:\n{}\n{}",
-                self.seen,
+                start.elapsed() < BOOT_TIMEOUT,
+                "timed out waiting for {text:?}:\n{}\n{}",
+                self.buffered,
                 self.process.log()
             );
             match self.console.read(&mut buffer) {
-                Ok(n) if n > 0 => self.seen.push_str(&String::from_utf8_lossy(&buffer[..n])),
+                Ok(n) if n > 0 => self.buffered.push_str(&String::from_utf8_lossy(&buffer[..n])),
                 _ => {
-                    assert!(self.process.is_running(), "the VM ended:\n{}\n{}", self.seen, self.process.log())
+                    assert!(self.process.is_running(), "the VM has exited:\n{}\n{}", self.buffered, self.process.log())
                 }
             }
         }
     }
 
-    /// Waits for the shell, and has it say nothing but answers, in lines as long as they are.
+    /// Waits for the shell, and disables its prompt, line wrapping and kernel messages.
     pub fn wait_for_shell(&mut self) {
         self.wait_for("root@pollux");
-        self.ask("stty cols 500; PS1=; dmesg -n 1; bind 'set enable-bracketed-paste off'");
+        self.run_command("stty cols 500; PS1=; dmesg -n 1; bind 'set enable-bracketed-paste off'");
     }
 
-    /// What the guest answers. The line that is typed comes back, too, once or twice, but has neither of the two words.
-    pub fn ask(&mut self, command: &str) -> Vec<String> {
+    /// Runs a shell command and returns its output. The quotes keep the echoed command line from matching the
+    /// two markers.
+    pub fn run_command(&mut self, command: &str) -> Vec<String> {
         self.type_line(&format!("echo TH''IS; {command}; echo TH''AT"));
         self.wait_for("THIS\r\n");
         self.take_until("THAT\r\n").lines().map(str::to_owned).collect()
     }
 
     pub fn type_line(&mut self, line: &str) {
-        writeln!(self.console, "{line}").expect("the console takes it");
+        writeln!(self.console, "{line}").expect("write to the console");
     }
 }
 

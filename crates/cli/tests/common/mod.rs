@@ -1,20 +1,17 @@
-//! Helpers that start real processes. Each test has a directory of its own, which is also its run directory.
+//! Helpers that start real processes. Each test has its own directory, which is also its runtime directory.
 
-#![cfg_attr(
-    not(target_arch = "x86_64"),
-    allow(dead_code, reason = "the tests of native workloads use the rest")
-)]
+#![cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "the tests of native workloads use the rest"))]
 
-#[path = "../../../../tests/chance.rs"]
-mod chance;
 mod client;
 pub mod cluster;
 pub mod guest;
+#[path = "../../../../tests/prng.rs"]
+mod prng;
 mod replica;
 
-pub use chance::Xorshift as Random;
 pub use client::{BLOCKS, Client, Counter};
 pub use pollux_api::{ErrorCode, ReplicaRequest, ReplicaStatus, Role};
+pub use prng::Xorshift as Random;
 pub use replica::*;
 pub use rustix::process::Signal;
 
@@ -39,7 +36,7 @@ pub fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Rounds of each kind of fault: few by default, `POLLUX_FAULT_ROUNDS` for many.
+/// Returns the number of rounds per fault: `POLLUX_FAULT_ROUNDS`, or `default`.
 pub fn rounds(default: u64) -> u64 {
     std::env::var("POLLUX_FAULT_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
@@ -98,7 +95,7 @@ fn json_error(stderr: &[u8]) -> Option<pollux_api::Error> {
     })
 }
 
-/// Records the embedded guest until its status is `is_enough`, and returns the recording.
+/// Records the embedded guest until `is_enough` accepts its status, and returns the recording's path.
 pub fn record_tiny(dir: &Path, more: &[&str], is_enough: fn(&ReplicaStatus) -> bool) -> String {
     let log = path_in(dir, "r.log");
     let args = ["debug", "record", "--name", "vm", "--log", &log, "--console", "none"];
@@ -115,12 +112,12 @@ pub fn blank_disk(dir: &Path, name: &str, bytes: u64) -> String {
     path_in(dir, name)
 }
 
-/// A disk with random content, which no copy can leave out.
+/// Creates a disk with random content, so that a clone must send all of it.
 pub fn full_disk(dir: &Path, name: &str, bytes: usize) -> String {
     let path = dir.join(name);
     let mut random = Random(9);
     let content: Vec<u8> = (0..bytes / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
-    std::fs::write(&path, content).expect("room");
+    std::fs::write(&path, content).unwrap();
     path.display().to_string()
 }
 
@@ -155,8 +152,8 @@ impl Process {
         matches!(self.child.try_wait(), Ok(None))
     }
     pub fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
-        let begun = Instant::now();
-        while begun.elapsed() < timeout {
+        let start = Instant::now();
+        while start.elapsed() < timeout {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Some(status);
             }
@@ -219,29 +216,29 @@ fn spawn_with_stderr(
 
 #[track_caller]
 pub fn eventually<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         if let Some(value) = ready() {
             return value;
         }
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// What gdb prints for these commands, a line each. It kills the debugged machine at its end, and `pollux debug gdb` ends.
+/// Runs gdb's `commands` against a recording, and returns gdb's output lines. The final `kill` also ends
+/// `pollux debug gdb`.
 pub fn gdb(log: &str, commands: &[&str]) -> Vec<String> {
     gdb_in(Path::new(log).parent().expect("a directory"), log, commands)
 }
 
-/// The same of a recording, or of a workload in this run directory.
+/// Like [`gdb`]. `log` is a recording, or the name of a workload in the runtime directory `dir`.
 pub fn gdb_in(dir: &Path, log: &str, commands: &[&str]) -> Vec<String> {
     let args = ["debug", "gdb", log, "--listen", "127.0.0.1:0"];
     let mut server = command(dir).args(args).stderr(Stdio::piped()).spawn().expect("it starts");
-    let mut said = String::new();
-    BufReader::new(server.stderr.take().expect("a pipe")).read_line(&mut said).expect("it says where");
-    let address =
-        said.split("target remote ").nth(1).and_then(|rest| rest.split('\'').next()).expect("an address");
+    let mut lines = String::new();
+    BufReader::new(server.stderr.take().expect("a pipe")).read_line(&mut lines).expect("read the server's address");
+    let address = lines.split("target remote ").nth(1).and_then(|rest| rest.split('\'').next()).expect("an address");
     let connect = format!("target remote {address}");
     let all = ["set pagination off", "set confirm off", "set architecture riscv:rv64", &connect];
     let all = all.iter().chain(commands).chain(&["kill"]);
@@ -250,9 +247,9 @@ pub fn gdb_in(dir: &Path, log: &str, commands: &[&str]) -> Vec<String> {
         .args(all.flat_map(|command| ["-ex", command]))
         .output()
         .expect("gdb runs");
-    let ended = server.wait().expect("it ends");
+    let status = server.wait().expect("it ends");
     let lines = |bytes: &[u8]| String::from_utf8_lossy(bytes).lines().map(str::to_owned).collect::<Vec<_>>();
-    let said = [lines(&output.stdout), lines(&output.stderr)].concat();
-    assert!(ended.success(), "{ended}: {}", said.join("\n"));
-    said
+    let lines = [lines(&output.stdout), lines(&output.stderr)].concat();
+    assert!(status.success(), "{status}: {}", lines.join("\n"));
+    lines
 }

@@ -14,12 +14,12 @@ const DEFAULT_FLAGS: [[&str; 2]; 4] =
 /// For a shared disk: there a takeover always waits for the failure timeout, until the old primary can no longer write.
 pub const SHARED_DISK_TIMEOUT: [&str; 2] = ["--failure-timeout", "3s"];
 
-/// Both ways to give two replicas different engines. The JIT needs an x86-64 host.
+/// Both assignments of different engines to two replicas. The JIT needs an x86-64 host.
 pub const MIXED_ENGINES: [[&str; 2]; 2] = [["jit", "interpreter"], ["interpreter", "jit"]];
 
 /// Creates the test's store, unless it exists.
 pub fn store(dir: &Path) -> String {
-    pollux_store::FileArbiter::init(&dir.join("store")).expect("a store");
+    pollux_store::DirectoryStore::init(&dir.join("store")).expect("a store");
     path_in(dir, "store")
 }
 
@@ -27,14 +27,13 @@ pub fn store(dir: &Path) -> String {
 pub fn spec_file(dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> String {
     let flags = strings(flags);
     let defaults = DEFAULT_FLAGS.iter().filter(|[name, _]| !flags.iter().any(|flag| flag == name));
-    let args =
-        [strings(&["run", "--dry-run"]), strings(&defaults.flatten().collect::<Vec<_>>()), flags.clone()];
+    let args = [strings(&["run", "--dry-run"]), strings(&defaults.flatten().collect::<Vec<_>>()), flags.clone()];
     let path = path_in(dir, &format!("{instance}.toml"));
-    std::fs::write(&path, succeed(dir, &args.concat())).expect("room");
+    std::fs::write(&path, succeed(dir, &args.concat())).unwrap();
     path
 }
 
-/// What a replica gets from its host, and not from its specification.
+/// The settings that a replica gets from its host, and not from its specification.
 #[derive(Default)]
 pub struct Host {
     /// A command that runs the replica, such as `ip netns exec NAME`.
@@ -68,7 +67,7 @@ impl Host {
     }
 
     /// Starts a primary without a backup, and waits until it has its claim.
-    pub fn solo(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
+    pub fn unprotected_primary(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
         let mut process = self.replica(dir, instance, &["primary"], flags);
         wait_until_started(dir, instance, &mut process, Role::Solo);
         process
@@ -114,7 +113,7 @@ pub fn request(dir: &Path, instance: &str, request: ReplicaRequest) {
 
 /// Sends a request that must fail.
 #[track_caller]
-pub fn refusal(dir: &Path, instance: &str, request: ReplicaRequest) -> ErrorCode {
+pub fn request_error(dir: &Path, instance: &str, request: ReplicaRequest) -> ErrorCode {
     replica(dir, instance).call(request).expect_err("the request fails").code
 }
 
@@ -122,10 +121,10 @@ pub fn refusal(dir: &Path, instance: &str, request: ReplicaRequest) -> ErrorCode
 pub fn wait_for(
     dir: &Path,
     instance: &str,
-    what: &str,
-    holds: impl Fn(&ReplicaStatus) -> bool,
+    description: &str,
+    condition: impl Fn(&ReplicaStatus) -> bool,
 ) -> ReplicaStatus {
-    eventually(&format!("{instance}: {what}"), || status(dir, instance).ok().filter(&holds))
+    eventually(&format!("{instance}: {description}"), || status(dir, instance).ok().filter(&condition))
 }
 
 #[track_caller]
@@ -141,8 +140,8 @@ pub fn start_join(dir: &Path, instance: &str, backup: &str) {
 /// Waits for the end of the join that `instance` has started, and returns the cause of a failure.
 #[track_caller]
 pub fn finish_join(dir: &Path, instance: &str) -> Result<(), String> {
-    let is_over = |s: &ReplicaStatus| s.join.is_none() && (s.join_error.is_some() || s.role == Role::Primary);
-    wait_for(dir, instance, "the join is over", is_over).join_error.map_or(Ok(()), Err)
+    let is_done = |s: &ReplicaStatus| s.join.is_none() && (s.join_error.is_some() || s.role == Role::Primary);
+    wait_for(dir, instance, "the join has ended", is_done).join_error.map_or(Ok(()), Err)
 }
 
 /// Gives `instance` the backup that waits at `backup`.
@@ -196,7 +195,7 @@ impl Switch {
     }
 }
 
-/// What a [`Pair`] is made of.
+/// The settings of a [`Pair`].
 pub struct Options {
     pub disk_bytes: u64,
     /// The default is two blank images of `disk_bytes`.
@@ -257,8 +256,8 @@ impl Pair {
 
     /// Returns when the join has started.
     pub fn joining(options: &Options) -> Self {
-        let keep = tempfile::tempdir().expect("a directory");
-        let dir = keep.path().to_owned();
+        let temp = tempfile::tempdir().expect("a directory");
+        let dir = temp.path().to_owned();
         let blank = |name| blank_disk(&dir, name, options.disk_bytes).into();
         let disks = options.disks.clone().unwrap_or_else(|| ["primary.img", "backup.img"].map(blank));
         let switch = Switch::start(&dir, &[options.port]);
@@ -268,12 +267,11 @@ impl Pair {
                 false => disks[side].display().to_string(),
             };
             let timeout: &[&str] = if options.shared { &SHARED_DISK_TIMEOUT } else { &[] };
-            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, own]
-                .concat()
+            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, own].concat()
         };
         let (backup, listen) = options.backup.backup(&dir, "backup", &flags(1, &options.backup_flags));
         let primary = options.primary.primary(&dir, &listen, &flags(0, &options.primary_flags));
-        Self { primary, backup, service: switch.published[0], switch, dir, disks, _keep: keep }
+        Self { primary, backup, service: switch.published[0], switch, dir, disks, _keep: temp }
     }
 
     /// A client of the embedded guest that has had its first response.
@@ -285,10 +283,7 @@ impl Pair {
 
     /// The flags for a new backup of the embedded guest, on the first primary's disk.
     pub fn first_host_flags(&self) -> Vec<String> {
-        strings(
-            &[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", &self.switch.net]]
-                .concat(),
-        )
+        strings(&[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", &self.switch.net]].concat())
     }
 
     pub fn primary_status(&self) -> Option<ReplicaStatus> {

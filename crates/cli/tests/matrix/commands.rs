@@ -48,7 +48,7 @@ const OTHERS: [&str; 23] = [
     "demo",
 ];
 
-const NO_KERNEL: &str = "page tables";
+const NO_KERNEL: &str = "paging enabled";
 
 /// The command, and its cells in the order of [`KINDS`]. The last row removes the workload.
 const ROWS: &[(&str, [Cell; 2])] = &[
@@ -68,10 +68,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("snapshot create", [Reads(snapshot), Refused("snapshot create vm /nonexistent")]),
     ("observe", [Linux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
     ("debug gdb", [Reads(gdb), Reads(gdb_needs_no_backup)]),
-    (
-        "debug what-if",
-        [Linux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")],
-    ),
+    ("debug what-if", [Linux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
     ("cluster hosts", [Reads(hosts); 2]),
     ("cluster events", [Reads(events); 2]),
     ("cluster store show", [Reads(claim); 2]),
@@ -79,10 +76,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("unprotect", [Changes(unprotect); 2]),
     ("switchover", [Changes(|s| moves_primary(s, "switchover vm", s.hosts[1])); 2]),
     ("test-failover", [Changes(|s| moves_primary(s, "test-failover vm", s.hosts[1])); 2]),
-    (
-        "migrate",
-        [Changes(|s| moves_primary(s, &format!("migrate vm --to {}", host(s.hosts[2])), s.hosts[2])); 2],
-    ),
+    ("migrate", [Changes(|s| moves_primary(s, &format!("migrate vm --to {}", host(s.hosts[2])), s.hosts[2])); 2]),
     ("cluster drain", [Changes(drain); 2]),
     ("stop", [Reads(stop); 2]),
     ("start", [Changes(|s| restarts(s, "start vm")); 2]),
@@ -106,8 +100,7 @@ pub fn check(cluster: &Cluster, kind: MachineKind, history: History) {
                 assert_eq!(error.code, ErrorCode::Unsupported, "{args}: {error:?}");
             }
             Linux(args, text) => {
-                let output =
-                    cluster.command(subject.hosts[2]).args(args.split(' ')).output().expect("it runs");
+                let output = cluster.command(subject.hosts[2]).args(args.split(' ')).output().expect("it runs");
                 let is_named = String::from_utf8_lossy(&output.stderr).contains(text);
                 assert!(!output.status.success() && is_named, "{args}: {output:?}");
             }
@@ -124,9 +117,7 @@ fn status(s: &mut Subject<'_>) {
     for (args, host) in [("status vm", s.hosts[0]), ("status vm --backup", s.hosts[1])] {
         assert_eq!(s.json(args)["replica"]["pid"], s.cluster.status(host).pid);
     }
-    assert!(
-        s.cluster.succeed(s.hosts[2], &["status", "vm", "--prometheus"]).contains("pollux_up{name=\"vm\"} 1")
-    );
+    assert!(s.cluster.succeed(s.hosts[2], &["status", "vm", "--prometheus"]).contains("pollux_up{name=\"vm\"} 1"));
 }
 
 fn logs(s: &mut Subject<'_>) {
@@ -172,10 +163,8 @@ fn exec(s: &mut Subject<'_>) {
     s.shell("echo kept > /data/note");
     let mut command = s.cluster.command(s.hosts[1]);
     command.args(["exec", "vm", "/bin/sh", "-c", "read text < /data/note; echo $text; exit 3"]);
-    let mut process = Process {
-        child: command.stdout(Stdio::piped()).spawn().expect("it starts"),
-        log: Default::default(),
-    };
+    let mut process =
+        Process { child: command.stdout(Stdio::piped()).spawn().expect("it starts"), log: Default::default() };
     let mut text = String::new();
     process.child.stdout.take().expect("a pipe").read_to_string(&mut text).expect("text");
     assert_eq!((text.as_str(), process.wait(TIMEOUT).and_then(|status| status.code())), ("kept\n", Some(3)));
@@ -183,8 +172,7 @@ fn exec(s: &mut Subject<'_>) {
 
 fn pause(s: &mut Subject<'_>) {
     s.json("vm pause vm");
-    let icount =
-        eventually("the status shows it", || Some(s.status()).filter(|status| status.paused)).machine.icount;
+    let icount = eventually("the status shows it", || Some(s.status()).filter(|status| status.paused)).machine.icount;
     std::thread::sleep(ms(300));
     assert_eq!((s.status().machine.icount, s.status().role), (icount, Role::Primary));
 }
@@ -203,11 +191,10 @@ fn snapshot(s: &mut Subject<'_>) {
     let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
     s.cluster.succeed(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("a path")]);
     let original = s.cluster.host_dir(s.hosts[0]).join("vms/vm/disk0.img");
-    let [copy, original] =
-        [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("a disk"));
+    let [copy, original] = [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("a disk"));
     assert!(copy == original && copy.iter().any(|byte| *byte != 0));
     let before = s.hosts;
-    assert_eq!(s.settle(), before);
+    assert_eq!(s.wait_and_check(), before);
 }
 
 fn hosts(s: &mut Subject<'_>) {
@@ -248,13 +235,13 @@ fn unprotect(s: &mut Subject<'_>) {
 
 fn moves_primary(s: &mut Subject<'_>, args: &str, to: usize) {
     assert_eq!(s.json(args)["primary"], host(to));
-    assert_eq!(s.settle()[0], to);
+    assert_eq!(s.wait_and_check()[0], to);
 }
 
 fn drain(s: &mut Subject<'_>) {
     let drained = s.hosts[0];
     s.json(&format!("cluster drain {}", host(drained)));
-    assert_eq!(s.settle()[2], drained);
+    assert_eq!(s.wait_and_check()[2], drained);
     s.json(&format!("cluster drain --undo {}", host(drained)));
 }
 
@@ -280,9 +267,7 @@ pub fn table() -> String {
         Refused(_) => "refused",
         Linux(..) => "with Linux in the guest",
     };
-    let row = |(name, [vm, native]): &(&str, [Cell; 2])| {
-        format!("| `{name}` | {} | {} |\n", text(*vm), text(*native))
-    };
+    let row = |(name, [vm, native]): &(&str, [Cell; 2])| format!("| `{name}` | {} | {} |\n", text(*vm), text(*native));
     let rows: String = ROWS.iter().map(row).collect();
     format!(
         "Each works on every host. The exception is `debug gdb` of a native workload: it needs the primary's host, and\n\
@@ -298,8 +283,9 @@ fn require_row(command: &str) {
     }
     let help = Command::new(POLLUX).args(command.split_whitespace()).arg("-h").output().expect("it runs");
     let help = String::from_utf8_lossy(&help.stdout).into_owned();
-    let groups =
-        help.split("\n\n").filter(|group| !group.contains("ptions:\n") && !group.starts_with("Arguments:"));
+    let groups = help.split("\n\n").filter(|group| {
+        !group.contains("ptions:\n") && !group.starts_with("Arguments:") && !group.starts_with("Example")
+    });
     let names = groups.flat_map(str::lines).filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names: Vec<_> = names.filter(|name| !["", "help"].contains(name)).collect();
     assert!(help.contains("<COMMAND>") && !names.is_empty(), "`pollux {command}` has no row in the matrix");

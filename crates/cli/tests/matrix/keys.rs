@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 enum Cell {
     /// The key has this JSON value, and the function checks its effect.
     Effect(&'static str, Check),
-    /// The key has this value. Both replicas must use it; the effect is a matter of other tests.
+    /// The key has this value, and both replicas must use it. Other tests check its effect.
     Kept(&'static str),
     /// The workload of [`Cluster::prepare`] has the key, and its client depends on it.
     Base,
@@ -35,11 +35,7 @@ const SEED: &str = r#""010101010101010101010101010101010101010101010101010101010
 const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("version", 0, [Refused("2", "other than 1"); 2]),
     ("name", 0, [Kept(r#""vm""#), Effect(r#""vm""#, |s| reads(s, "/proc/sys/kernel/hostname", "vm"))]),
-    (
-        "memory",
-        0,
-        [Kept(r#""48M""#), Effect(r#""48M""#, |s| reads(s, "/proc/meminfo", "MemTotal: 49152 kB"))],
-    ),
+    ("memory", 0, [Kept(r#""48M""#), Effect(r#""48M""#, |s| reads(s, "/proc/meminfo", "MemTotal: 49152 kB"))]),
     ("ports", 0, [Refused(r#"["8000:7000"]"#, "with `net` or protection"); 2]),
     ("console", 0, [Refused(r#""stdio""#, "other than `attach` or `none` under a daemon"); 2]),
     ("clock", 0, [Refused(r#""virtual""#, "`virtual` with `net` under a daemon"); 2]),
@@ -55,11 +51,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         [Absent, Effect(r#"["/bin/sh", "-c", "echo entered; exec \"$@\"", "sh"]"#, entrypoint)],
     ),
     ("machine.native.command", 0, [Absent, Base]),
-    (
-        "machine.native.env",
-        0,
-        [Absent, Effect(r#"["KEY=a b"]"#, |s| assert_eq!(s.shell("echo \"$KEY\""), "a b"))],
-    ),
+    ("machine.native.env", 0, [Absent, Effect(r#"["KEY=a b"]"#, |s| assert_eq!(s.shell("echo \"$KEY\""), "a b"))]),
     ("machine.native.user", 0, [Absent, Effect(r#""1234:99""#, user)]),
     ("machine.native.workdir", 0, [Absent, Effect(r#""/data""#, |s| assert_eq!(s.shell("pwd"), "/data"))]),
     ("machine.native.cpu", 0, [Absent, Kept(r#""x86-64-v2""#)]),
@@ -93,10 +85,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     (
         "protection.strategy",
         0,
-        [
-            Effect(r#""checkpoint""#, checkpoints),
-            Refused(r#""checkpoint""#, "`auto`, `checkpoint` and `journal`"),
-        ],
+        [Effect(r#""checkpoint""#, checkpoints), Refused(r#""checkpoint""#, "`auto`, `checkpoint` and `journal`")],
     ),
     ("protection.checkpoint-interval", 0, [Kept(r#""100ms""#), Refused(r#""100ms""#, VM_ONLY)]),
     ("protection.warm", 0, [Kept("true"), Refused("true", VM_ONLY)]),
@@ -110,15 +99,11 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         1,
         [Effect("50000", |s| assert_eq!(s.status().strategy.epoch_length, Some(50_000))); 2],
     ),
-    ("protection.failure-timeout", 0, [Effect(r#""20s""#, tolerates_silence); 2]),
+    ("protection.failure-timeout", 0, [Effect(r#""20s""#, tolerates_a_pause); 2]),
     ("protection.heartbeat-interval", 0, [Kept(r#""40ms""#); 2]),
     ("protection.stall-timeout", 0, [Kept(r#""30s""#); 2]),
     ("protection.disk-timeout", 0, [Kept(r#""9s""#); 2]),
-    (
-        "protection.digest-interval",
-        0,
-        [Effect(r#""0s""#, |s| assert_eq!(s.status().log.digests_agreed, 0)); 2],
-    ),
+    ("protection.digest-interval", 0, [Effect(r#""0s""#, |s| assert_eq!(s.status().log.digests_agreed, 0)); 2]),
     ("protection.on-net-loss", 0, [Kept(r#""stay""#); 2]),
     ("protection.clone-bandwidth", 0, [Kept(r#""900M""#); 2]),
     ("protection.prefer", 0, [Effect(r#"["host3", "host2"]"#, prefers_hosts); 2]),
@@ -128,8 +113,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
 
 /// The value of a dotted key, which is created if it is missing. An array of tables stands for its first entry.
 fn entry<'a>(spec: &'a mut Value, key: &str) -> &'a mut Value {
-    key.split('.')
-        .fold(spec, |value, part| if value.is_array() { &mut value[0][part] } else { &mut value[part] })
+    key.split('.').fold(spec, |value, part| if value.is_array() { &mut value[0][part] } else { &mut value[part] })
 }
 
 fn parse(value: &str) -> Value {
@@ -141,11 +125,8 @@ pub fn check(cluster: &Cluster, kind: MachineKind, history: History) {
         let rows = ROWS.iter().filter(|row| row.1 == group);
         let rows: Vec<_> = rows.map(|(key, _, cells)| (*key, cells[usize::from(kind == KINDS[1])])).collect();
         let (dir, address) = cluster.prepare(kind, &format!("keys{group}"));
-        let write = |name, spec: &Value| {
-            std::fs::write(dir.join(name), toml::to_string(spec).expect("TOML")).expect("room")
-        };
-        let base: Value =
-            toml::from_str(&std::fs::read_to_string(dir.join("vm.toml")).expect("a file")).expect("TOML");
+        let write = |name, spec: &Value| std::fs::write(dir.join(name), toml::to_string(spec).expect("TOML")).unwrap();
+        let base: Value = toml::from_str(&std::fs::read_to_string(dir.join("vm.toml")).expect("a file")).expect("TOML");
         let mut spec = base.clone();
         for (key, cell) in &rows {
             match cell {
@@ -154,8 +135,7 @@ pub fn check(cluster: &Cluster, kind: MachineKind, history: History) {
                     let mut refused = base.clone();
                     *entry(&mut refused, key) = parse(value);
                     write("refused.toml", &refused);
-                    let error =
-                        cluster.fail(0, &["run", "-d", &crate::common::path_in(&dir, "refused.toml")]);
+                    let error = cluster.fail(0, &["run", "-d", &crate::common::path_in(&dir, "refused.toml")]);
                     assert!(
                         error.code == ErrorCode::InvalidSpec && error.message.contains("refused.toml:"),
                         "{key}: {error:?}"
@@ -195,15 +175,11 @@ fn entrypoint(s: &mut Subject<'_>) {
 }
 
 fn boot_time(s: &mut Subject<'_>) {
-    assert_eq!(
-        s.shell("while read key value; do [ $key != btime ] || echo $value; done < /proc/stat"),
-        "1000000000"
-    );
+    assert_eq!(s.shell("while read key value; do [ $key != btime ] || echo $value; done < /proc/stat"), "1000000000");
 }
 
 fn user(s: &mut Subject<'_>) {
-    let ids =
-        s.shell("while read key id rest; do case $key in [UG]id:) echo $id;; esac; done < /proc/1/status");
+    let ids = s.shell("while read key id rest; do case $key in [UG]id:) echo $id;; esac; done < /proc/1/status");
     assert_eq!(ids, "1234\n99");
 }
 
@@ -251,8 +227,8 @@ fn checkpoints(s: &mut Subject<'_>) {
     eventually("the primary sends checkpoints", || (s.status().checkpoints.count > before).then_some(()));
 }
 
-/// Each replica stays silent for longer than the default timeout.
-fn tolerates_silence(s: &mut Subject<'_>) {
+/// Stops each replica for longer than the default failure timeout.
+fn tolerates_a_pause(s: &mut Subject<'_>) {
     let pids = |s: &Subject<'_>| [0, 1].map(|side| s.cluster.status(s.hosts[side]).pid);
     let before = pids(s);
     for pid in before {
@@ -260,14 +236,14 @@ fn tolerates_silence(s: &mut Subject<'_>) {
         std::thread::sleep(ms(600));
         signal_process(pid, Signal::CONT);
     }
-    s.settle();
+    s.wait_and_check();
     assert_eq!(pids(s), before);
 }
 
 fn prefers_hosts(s: &mut Subject<'_>) {
     s.json("unprotect vm");
     s.json("protect vm");
-    let [primary, backup, _] = s.settle();
+    let [primary, backup, _] = s.wait_and_check();
     assert_eq!(backup, if primary == 2 { 1 } else { 2 });
     s.apply_history();
 }
@@ -275,14 +251,12 @@ fn prefers_hosts(s: &mut Subject<'_>) {
 fn hands_over(s: &mut Subject<'_>) {
     let [primary, backup, _] = s.hosts;
     s.cluster.protected_after(|| s.cluster.signal_replica(primary, Signal::TERM));
-    assert_eq!(s.settle()[0], backup);
+    assert_eq!(s.wait_and_check()[0], backup);
 }
 
 fn stops_on_sigterm(s: &mut Subject<'_>) {
     s.cluster.signal_replica(s.hosts[0], Signal::TERM);
-    eventually("the workload stops", || {
-        (s.cluster.info(s.hosts[2]).diagnosis.state == State::Stopped).then_some(())
-    });
+    eventually("the workload stops", || (s.cluster.info(s.hosts[2]).diagnosis.state == State::Stopped).then_some(()));
 }
 
 pub fn table() -> String {
@@ -293,9 +267,8 @@ pub fn table() -> String {
         Elsewhere(file) => format!("yes (`{file}`)"),
         Absent => "-".to_owned(),
     };
-    let row = |(key, _, [vm, native]): &(&str, u8, [Cell; 2])| {
-        format!("| `{key}` | {} | {} |\n", text(*vm), text(*native))
-    };
+    let row =
+        |(key, _, [vm, native]): &(&str, u8, [Cell; 2])| format!("| `{key}` | {} | {} |\n", text(*vm), text(*native));
     let mut seen = BTreeSet::new();
     let rows: String = ROWS.iter().filter(|row| seen.insert(row.0)).map(row).collect();
     format!(
@@ -307,9 +280,7 @@ pub fn table() -> String {
 /// The dotted keys of `value`.
 fn keys_of(prefix: &str, value: &Value) -> Vec<String> {
     match value.get(0).unwrap_or(value).as_object() {
-        Some(table) => {
-            table.iter().flat_map(|(key, value)| keys_of(&format!("{prefix}.{key}"), value)).collect()
-        }
+        Some(table) => table.iter().flat_map(|(key, value)| keys_of(&format!("{prefix}.{key}"), value)).collect(),
         None => vec![prefix.trim_start_matches('.').into()],
     }
 }

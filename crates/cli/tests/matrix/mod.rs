@@ -1,7 +1,9 @@
-//! The matrix: each kind of machine, after each history, with each command and each key of the specification.
+//! The matrix test: each kind of machine, after each history, with each command and each key of the
+//! specification.
 //!
-//! `commands` and `keys` hold the rows. `docs/support.md` is generated from them; `POLLUX_BLESS=1` rewrites it. A command
-//! or a key without a row fails the test. Commands run on the host that has no replica, so the daemons must forward them.
+//! `commands` and `keys` hold the rows. `docs/reference/support.md` is generated from them; `POLLUX_BLESS=1`
+//! rewrites it. A command or a key without a row fails the test. Commands run on the host that has no
+//! replica, so the daemons must forward them.
 
 mod commands;
 mod keys;
@@ -14,7 +16,7 @@ use std::path::PathBuf;
 
 const KINDS: [MachineKind; 2] = [MachineKind::Riscv, MachineKind::Native];
 
-/// What has last happened to a workload before a cell is checked.
+/// The last event in a workload's life before a cell is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum History {
     Fresh,
@@ -23,7 +25,7 @@ enum History {
     Reprotection,
 }
 
-/// A workload that has its history, in a cluster of three hosts.
+/// A workload under test, in a cluster of three hosts.
 struct Subject<'a> {
     cluster: &'a Cluster,
     kind: MachineKind,
@@ -50,31 +52,27 @@ impl<'a> Subject<'a> {
         if history != History::Fresh {
             subject.apply_history();
         }
-        subject.settle();
+        subject.wait_and_check();
         subject
     }
 
     fn apply_history(&mut self) {
-        self.settle();
+        self.wait_and_check();
         let (cluster, [primary, backup, _]) = (self.cluster, self.hosts);
         match self.history {
             History::Fresh => {
                 self.json("restart --force vm");
                 self.service.check_restarted();
             }
-            History::Failover => {
-                _ = cluster.protected_after(|| cluster.signal_replica(primary, Signal::KILL))
-            }
+            History::Failover => _ = cluster.protected_after(|| cluster.signal_replica(primary, Signal::KILL)),
             History::Switchover => _ = self.json("switchover vm"),
-            History::Reprotection => {
-                _ = cluster.protected_after(|| cluster.signal_replica(backup, Signal::KILL))
-            }
+            History::Reprotection => _ = cluster.protected_after(|| cluster.signal_replica(backup, Signal::KILL)),
         }
-        self.settle();
+        self.wait_and_check();
     }
 
     /// Waits for protection, and checks that nothing was lost.
-    fn settle(&mut self) -> [usize; 3] {
+    fn wait_and_check(&mut self) -> [usize; 3] {
         let [primary, backup] = self.cluster.protected();
         self.hosts = [primary, backup, 3 - primary - backup];
         self.service.check();
@@ -124,12 +122,12 @@ fn run(kind: MachineKind) {
 }
 
 #[test]
-fn every_command_and_key_works_on_a_vm_after_every_history() {
+fn vm_passes_all_rows_after_every_history() {
     run(MachineKind::Riscv);
 }
 
 #[test]
-fn every_command_and_key_works_on_a_native_workload_after_every_history() {
+fn native_passes_all_rows_after_every_history() {
     run(MachineKind::Native);
 }
 

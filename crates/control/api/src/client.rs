@@ -232,23 +232,16 @@ impl Client {
         };
         pollux_arbiter::validate_name(name).map_err(|_| not_found())?;
         let replica = |directory: &Path| Endpoint::new(&paths::socket(directory, name, paths::REPLICA));
-        let candidates = [
-            replica(&paths::trusted_run_dir()?),
-            self.daemon(),
-            replica(&paths::host_run_dir(&self.host_dir)),
-        ];
+        let candidates =
+            [replica(&paths::trusted_run_dir()?), self.daemon(), replica(&paths::host_run_dir(&self.host_dir))];
         let endpoint = candidates.into_iter().find(Endpoint::is_listening);
-        let endpoint =
-            endpoint.or_else(|| self.is_in_cluster().then(|| self.daemon())).ok_or_else(not_found)?;
+        let endpoint = endpoint.or_else(|| self.is_in_cluster().then(|| self.daemon())).ok_or_else(not_found)?;
         Ok(Workload { name: name.into(), side: Side::Primary, endpoint })
     }
 
     /// This user's foreground workloads, sorted by name.
     pub fn foreground_workloads(&self) -> Result<Vec<Workload>, Error> {
-        Ok(listening(&paths::trusted_run_dir()?, paths::REPLICA)
-            .iter()
-            .map(|path| Workload::at(path))
-            .collect())
+        Ok(listening(&paths::trusted_run_dir()?, paths::REPLICA).iter().map(|path| Workload::at(path)).collect())
     }
 
     /// All replicas on this host: the foreground workloads, then those of the daemon.

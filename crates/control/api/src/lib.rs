@@ -16,10 +16,9 @@ pub mod wire;
 
 pub use client::{Client, Connection, Endpoint, Workload};
 pub use error::{Error, ErrorCode, describe};
-pub use pollux_cluster::{DesiredState, Diagnosis, Done, Event, EventKind, HostName, State};
+pub use pollux_cluster::{DesiredState, Diagnosis, Event, EventKind, HostName, State, TaskResult};
 pub use request::{
-    ExecRequest, FrozenState, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side,
-    StreamRequest, Task,
+    ExecRequest, FrozenState, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest, Task,
 };
 pub use spec::Spec;
 pub use status::*;

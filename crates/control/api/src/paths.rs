@@ -68,9 +68,7 @@ pub fn create_run_dir() -> Result<PathBuf, Error> {
 pub fn trusted_run_dir() -> Result<PathBuf, Error> {
     let (directory, user) = (run_dir(), rustix::process::geteuid());
     match check_private(&directory, user.as_raw()) {
-        Err(error) if !user.is_root() && error.kind() != io::ErrorKind::NotFound => {
-            Err(unusable(&directory, &error))
-        }
+        Err(error) if !user.is_root() && error.kind() != io::ErrorKind::NotFound => Err(unusable(&directory, &error)),
         _ => Ok(directory),
     }
 }

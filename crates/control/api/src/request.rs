@@ -5,9 +5,7 @@
 
 use crate::error::Error;
 use crate::spec::{Spec, Strategy};
-use crate::status::{
-    DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo,
-};
+use crate::status::{DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};

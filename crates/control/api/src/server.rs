@@ -3,7 +3,7 @@
 use crate::error::{Error, ErrorCode};
 use crate::request::{Request, Response};
 use crate::wire;
-use pollux_trust::Places;
+use pollux_trust::ConnectionLimit;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -38,10 +38,10 @@ pub fn serve(
 ) -> io::Result<Server> {
     let listener = pollux_fs::socket::bind(path)?;
     let server = Server(path.into());
-    let (handler, limit) = (Arc::new(handler), Places::new(CLIENTS_MAX));
+    let (handler, limit) = (Arc::new(handler), ConnectionLimit::new(CLIENTS_MAX));
     std::thread::Builder::new().name("api".into()).spawn(move || {
         pollux_fs::socket::serve(&listener, "API socket", |stream| {
-            let (Some(permit), handler) = (limit.take(), handler.clone()) else { return };
+            let (Some(permit), handler) = (limit.try_acquire(), handler.clone()) else { return };
             // Without a thread the client is disconnected, and may retry.
             let _ = std::thread::Builder::new().name("api-client".into()).spawn(move || {
                 let _permit = permit;
@@ -52,10 +52,7 @@ pub fn serve(
     Ok(server)
 }
 
-fn respond(
-    stream: &UnixStream,
-    handler: &dyn Fn(Request, &mut BufReader<&UnixStream>) -> Outcome,
-) -> io::Result<()> {
+fn respond(stream: &UnixStream, handler: &dyn Fn(Request, &mut BufReader<&UnixStream>) -> Outcome) -> io::Result<()> {
     stream.set_write_timeout(Some(TIMEOUT))?;
     // A client sends nothing more before the first response, so this buffer holds no bytes of the session.
     let request = wire::receive(&mut BufReader::new(Deadline(stream, Instant::now() + TIMEOUT)));

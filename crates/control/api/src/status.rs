@@ -1,7 +1,7 @@
 //! What replicas, daemons and switches report. These types are also the `--json` output of the command line.
 
 use crate::spec::{MachineKind, Spec, Strategy};
-use pollux_cluster::{DesiredState, Diagnosis, Done, Event, HostName};
+use pollux_cluster::{DesiredState, Diagnosis, Event, HostName, TaskResult};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ pub struct WorkloadInfo {
     /// The number of the task in progress.
     pub task: Option<u64>,
     /// The outcome of the last task.
-    pub done: Option<Done>,
+    pub done: Option<TaskResult>,
     /// Under a daemon, relative paths name files in the workload's directory on each host.
     pub spec: Spec,
 }

@@ -68,9 +68,7 @@ impl FromStr for Interval {
         match humantime::parse_duration(text) {
             Ok(duration) if duration <= INTERVAL_MAX => Ok(Self(duration)),
             Ok(_) => Err(format!("duration {text:?} is longer than one year")),
-            Err(_) => {
-                Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s"))
-            }
+            Err(_) => Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s")),
         }
     }
 }
@@ -109,8 +107,7 @@ mod tests {
 
     #[test]
     fn sizes_need_a_unit_and_round_trip() {
-        for (text, bytes) in [("512M", 512 << 20), ("2GiB", 2 << 30), ("64kb", 65_536), ("7B", 7), ("0G", 0)]
-        {
+        for (text, bytes) in [("512M", 512 << 20), ("2GiB", 2 << 30), ("64kb", 65_536), ("7B", 7), ("0G", 0)] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)));
             assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
         }

@@ -36,8 +36,7 @@ pub fn encode(message: &impl Serialize, payload: &[u8]) -> io::Result<Vec<u8>> {
 /// longer than 16 MiB.
 pub fn receive<T: DeserializeOwned>(from: &mut dyn BufRead) -> io::Result<(T, Vec<u8>)> {
     let (json, payload) = receive_frame(from)?;
-    let message =
-        serde_json::from_str(&json).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+    let message = serde_json::from_str(&json).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
     Ok((message, payload))
 }
 
@@ -48,8 +47,7 @@ fn receive_frame(from: &mut dyn BufRead) -> io::Result<(String, Vec<u8>)> {
     if line.pop() != Some('\n') {
         return Err(if read as u64 == BYTES_MAX { too_long() } else { ErrorKind::UnexpectedEof.into() });
     }
-    let Some((json, length)) =
-        line.rsplit_once('\t').and_then(|(json, n)| Some((json.len(), n.parse::<u64>().ok()?)))
+    let Some((json, length)) = line.rsplit_once('\t').and_then(|(json, n)| Some((json.len(), n.parse::<u64>().ok()?)))
     else {
         return Ok((line, Vec::new()));
     };

@@ -1,13 +1,12 @@
-//! The records that the cluster keeps: hosts, VMs, and what has happened. Whoever changes one writes it back only if it
-//! is still as it was read.
+//! The cluster's records: hosts, workloads and events. Every update is a compare-and-swap.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// The newest format of a VM's record that this version reads. A host writes no record of a newer one: what it does not
-/// know of would be lost.
+/// The newest format of a workload's record that this version reads. A host never writes a record of a newer
+/// format, because it would drop the fields that it does not know.
 pub const FORMAT: u32 = 2;
 
 /// A host's name in its cluster.
@@ -15,10 +14,10 @@ pub const FORMAT: u32 = 2;
 #[serde(transparent)]
 pub struct HostName(pub String);
 
-/// A VM's name: the same for the cluster, the arbiter and `pollux status`.
+/// A workload's name, as used by the cluster, the arbiter and the command line.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct VmName(pub String);
+pub struct WorkloadName(pub String);
 
 impl fmt::Display for HostName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -26,114 +25,109 @@ impl fmt::Display for HostName {
     }
 }
 
-impl fmt::Display for VmName {
+impl fmt::Display for WorkloadName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-/// A member of the cluster, as its operator wants it.
+/// The configuration of a cluster member.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Host {
-    /// Its name.
     pub name: HostName,
-    /// Where the other hosts reach its daemon.
+    /// `IP:PORT` of its daemon.
     pub address: String,
-    /// What it proves itself by.
+    /// Its public key.
     #[serde(default)]
     pub key: String,
-    /// What fails together with it: no two replicas of a VM are in one rack.
+    /// Its failure domain. The replicas of a workload never share one.
     #[serde(default)]
     pub rack: Option<String>,
-    /// Whether everything is to move off it.
+    /// Whether all replicas must move to other hosts.
     #[serde(default)]
-    pub drains: bool,
-    /// Whether it serves a switch, at which the other hosts may plug in.
+    pub draining: bool,
+    /// Whether it serves a switch to which the other hosts can connect.
     #[serde(default)]
     pub has_switch: bool,
-    /// Whether it is no member any more. The record stays, so that every host hears of it.
+    /// Whether it was removed from the cluster. The record remains, so that every host learns of the removal.
     #[serde(default)]
     pub is_removed: bool,
 }
 
-/// What an operator wants of a VM as a whole.
+/// The state that the operator has requested for a workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DesiredState {
-    /// It runs.
     Running,
-    /// It does not.
     #[default]
     Stopped,
-    /// It is no more, and neither are its disks.
+    /// The workload and its disks are to be removed.
     Deleted,
 }
 
-/// Who is to be the backup. A number names one attempt at one process, and is never given again.
+/// The host that was chosen for the backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Backup {
-    /// On which host.
+pub struct BackupAssignment {
     pub host: HostName,
-    /// Which process.
+    /// The number of this attempt to start a backup process. Numbers are never reused.
     pub number: u64,
-    /// Where that is reached, once it has protected the VM.
+    /// The backup's address, once it has protected the workload.
     #[serde(default)]
     pub address: Option<String>,
 }
 
-/// What is to be done once.
+/// A one-time operation that an operator has requested.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Task {
-    /// Its name, for whoever waits for it.
+    /// Identifies the task in [`TaskResult`].
     pub number: u64,
-    /// What.
     pub kind: TaskKind,
 }
 
-/// See [`Task`].
+/// The operation of a [`Task`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum TaskKind {
-    /// The VM goes on at its backup, and has a new backup afterwards.
+    /// The backup becomes the primary, and a new backup is placed.
     SwitchOver {
-        /// Where it runs before.
+        /// The host of the primary before the task.
         from: HostName,
     },
-    /// The live side moves.
+    /// Move the primary.
     MovePrimary {
-        /// Where to.
+        /// The destination.
         to: HostName,
     },
-    /// The backup moves.
+    /// Move the backup.
     MoveBackup {
-        /// Where to.
+        /// The destination.
         to: HostName,
     },
-    /// The live side is killed.
+    /// Kill the primary.
     TestFailover {
-        /// Where it runs before.
+        /// The host of the primary before the task.
         from: HostName,
     },
-    /// The backup is killed.
+    /// Kill the backup.
     TestBackupLoss {
-        /// Which one.
+        /// The number of the backup process.
         number: u64,
     },
 }
 
-/// How the last task went.
+/// The result of the last task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Done {
-    /// Which one.
+pub struct TaskResult {
+    /// The task's number.
     pub task: u64,
-    /// Why it could not be done, if so.
+    /// The cause, if the task failed.
     #[serde(default)]
     pub failure: Option<String>,
 }
 
 /// The parts of a workload's specification that decide its placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Needs {
+pub struct Requirements {
     /// The memory of each replica.
     pub memory_bytes: u64,
     /// Whether the workload needs a backup.
@@ -142,62 +136,62 @@ pub struct Needs {
     pub prefer: Vec<HostName>,
 }
 
-/// A VM: what is wanted of it, and what has been decided.
+/// A workload's record: the desired state, and the decisions of the reconcilers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Vm {
+pub struct WorkloadState {
     /// See [`FORMAT`].
     pub format: u32,
-    /// Its name.
-    pub name: VmName,
-    /// What the specification in the same record demands. It is derived from that, and not stored.
+    pub name: WorkloadName,
+    /// Derived from the specification in the same record, and not stored.
     #[serde(skip)]
-    pub needs: Needs,
-    /// Whether it is to run.
-    pub wanted: DesiredState,
-    /// How many milliseconds its guest may take to shut down.
+    pub requirements: Requirements,
+    /// The state that the operator has requested.
+    pub desired: DesiredState,
+    /// How long the guest may take to shut down, in milliseconds.
     #[serde(default)]
     pub stop_timeout_ms: u64,
-    /// An operator has started it, and it has not had a backup since. If it needs one, its guest does not run until then.
+    /// The workload has had no backup since an operator started it. If it requires one, the guest does not
+    /// run until it has one.
     #[serde(default)]
     pub awaits_backup: bool,
-    /// Where it was made, or ran last: there its newest disks are.
+    /// The host on which it was created or ran last, which has its newest disks.
     pub home: HostName,
-    /// Whether it has a backup, as of the last that was seen.
+    /// Whether it had a backup when the record was written.
     #[serde(default)]
     pub is_protected: bool,
-    /// The newest number of an earlier VM of this name, which was deleted: what the arbiter says of that one says nothing of
-    /// this.
+    /// The last number of a removed workload with the same name. Claims up to this number do not belong to
+    /// this workload.
     #[serde(default)]
-    pub born: u64,
-    /// The newest number that was given to a start, a backup or a task.
+    pub base_number: u64,
+    /// The last number that was assigned to a start, a backup or a task.
     #[serde(default)]
     pub last_number: u64,
-    /// The start that is to be carried out at home.
+    /// The number of the start that the host `home` must execute.
     #[serde(default)]
     pub start: Option<u64>,
-    /// Who is to back it up.
+    /// The host that was chosen for the backup.
     #[serde(default)]
-    pub backup: Option<Backup>,
-    /// What is to be done once.
+    pub backup: Option<BackupAssignment>,
+    /// The task in progress.
     #[serde(default)]
     pub task: Option<Task>,
-    /// How the last task went.
+    /// The result of the last task.
     #[serde(default)]
-    pub done: Option<Done>,
-    /// Why it stopped, if nobody asked for it.
+    pub done: Option<TaskResult>,
+    /// Why the workload has stopped.
     #[serde(default)]
     pub note: Option<String>,
 }
 
-impl Vm {
-    /// A number that nothing has had.
-    pub fn take_number(&mut self) -> u64 {
+impl WorkloadState {
+    /// Allocates an unused number.
+    pub fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 }
 
-/// Something that has happened to a workload or a host.
+/// An entry in the cluster's event log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
     pub kind: EventKind,
@@ -206,7 +200,7 @@ pub struct Event {
 }
 
 impl Event {
-    /// An event of `kind`.
+    /// Creates an event.
     #[must_use]
     pub fn new(kind: EventKind, text: String) -> Self {
         Self { kind, text }

@@ -1,32 +1,32 @@
-//! Why a VM is not protected, and what to do: an answer for every state.
+//! Explains the state of a workload to an operator: the state, its cause and the next step.
 
-use crate::desired::{DesiredState, FORMAT, HostName, Vm};
-use crate::placement::{RejectReason, place};
-use crate::reconciler::LOST_AFTER;
-use crate::report::{Progress, Replica, ReplicaState};
-use crate::view::{Live, Standing, View};
+use crate::desired::{DesiredState, FORMAT, HostName, WorkloadState};
+use crate::placement::{RejectReason, choose_host};
+use crate::reconciler::HOST_TIMEOUT;
+use crate::report::{CloneProgress, ReplicaReport, ReplicaState};
+use crate::view::{ClaimState, ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// How a VM is, in a word.
+/// A workload's state, as `pollux ls` shows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// Another host could take over.
+    /// A backup can take over.
     Protected,
-    /// It runs, and is on its way to a backup.
+    /// It runs, and a backup is being created.
     Protecting,
-    /// It runs alone.
+    /// It runs without a backup.
     Unprotected,
-    /// It must not run before it has a backup, and no host can have one.
+    /// It must not run before it has a backup, and no host is eligible for one.
     Blocked,
     /// It is about to run.
     Starting,
-    /// It is to run, and does not.
+    /// It should run, but does not.
     Down,
-    /// It does not run, as wanted.
+    /// It is stopped, as requested.
     Stopped,
 }
 
@@ -36,205 +36,206 @@ impl core::fmt::Display for State {
     }
 }
 
-/// A state, its cause and what to do about it.
+/// A state, its cause and the next step.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Diagnosis {
-    /// How it is.
     pub state: State,
-    /// Why.
+    /// One phrase that explains the state.
     pub cause: String,
     /// The next step for an operator, if there is one.
     pub hint: Option<String>,
 }
 
 /// No hint: the state is the desired one, or changes without an operator.
-const NOTHING: &str = "";
+const NO_HINT: &str = "";
 
-fn why(state: State, cause: String, todo: impl Into<String>) -> Diagnosis {
-    Diagnosis { state, cause, hint: Some(todo.into()).filter(|hint| !hint.is_empty()) }
+fn diagnosis(state: State, cause: String, hint: impl Into<String>) -> Diagnosis {
+    Diagnosis { state, cause, hint: Some(hint.into()).filter(|hint| !hint.is_empty()) }
 }
 
-impl View {
-    /// How `vm` is, as seen from this host.
+impl ClusterView {
+    /// Diagnoses `vm` from this host's view of the cluster.
     #[must_use]
-    pub fn why(&self, vm: &Vm) -> Diagnosis {
+    pub fn diagnose(&self, vm: &WorkloadState) -> Diagnosis {
         if vm.format > FORMAT {
-            let cause = format!("its record is of format {}, this host reads {FORMAT}", vm.format);
-            return why(State::Down, cause, "this host is too old: upgrade Pollux here");
+            let cause = format!("its record has format {}, but this host supports only {FORMAT}", vm.format);
+            return diagnosis(State::Down, cause, "upgrade Pollux on this host");
         }
-        match self.live(&vm.name) {
-            Some(live) => self.why_alone(vm, live),
-            None if vm.wanted != DesiredState::Running => self.why_stopped(vm),
-            None => self.why_down(vm),
+        match self.primary(&vm.name) {
+            Some(primary) => self.diagnose_running(vm, primary),
+            None if vm.desired != DesiredState::Running => self.diagnose_stopped(vm),
+            None => self.diagnose_down(vm),
         }
     }
 
-    /// It is not to run, and nobody says that it does.
-    fn why_stopped(&self, vm: &Vm) -> Diagnosis {
-        if let Some((host, _)) = self.replicas(&vm.name).find(|(_, replica)| replica.place.is_running()) {
-            let cause = format!("it is to stop, and its process on {host} has not ended yet");
-            return why(State::Unprotected, cause, "if it stays so, look at that process");
+    /// Diagnoses a workload that should not run and has no primary.
+    fn diagnose_stopped(&self, vm: &WorkloadState) -> Diagnosis {
+        if let Some((host, _)) = self.replicas(&vm.name).find(|(_, replica)| replica.state.is_running()) {
+            let cause = format!("it is stopping, and its process on {host} has not exited yet");
+            return diagnosis(State::Unprotected, cause, "if this persists, inspect that process");
         }
-        if let Some(Standing::Held { by: Some(host), is_dead: false }) = self.standings.get(&vm.name)
+        if let Some(ClaimState::Held { by: Some(host), is_dead: false }) = self.claims.get(&vm.name)
             && self.hosts.contains_key(host)
             && !self.is_alive(host)
         {
-            let cause = format!("it is to stop, and may still run on {host}, which is away");
-            let todo = format!(
-                "if only its daemon has ended, on {host}: pollux serve daemon --detach; it then shuts down"
+            let cause = format!("it is stopping, but may still run on {host}, which is down");
+            let hint = format!(
+                "if only the daemon has exited, run `pollux serve daemon --detach` on {host}; the \
+                 workload then shuts down"
             );
-            return why(State::Unprotected, cause, todo);
+            return diagnosis(State::Unprotected, cause, hint);
         }
-        if vm.wanted == DesiredState::Deleted {
-            let hint = "if it stays so, a host that has its files is down: see pollux cluster hosts";
-            return why(State::Stopped, "it is being removed".into(), hint);
+        if vm.desired == DesiredState::Deleted {
+            let hint = "if this persists, a host with its files is down: see `pollux cluster hosts`";
+            return diagnosis(State::Stopped, "it is being removed".into(), hint);
         }
-        let cause = vm.note.clone().unwrap_or_else(|| "it was told to stop, or never started".into());
-        why(State::Stopped, cause, format!("pollux logs {0}; pollux start {0}", vm.name))
+        let cause = vm.note.clone().unwrap_or_else(|| "it was stopped, or never started".into());
+        diagnosis(State::Stopped, cause, format!("pollux logs {0}; pollux start {0}", vm.name))
     }
 
-    fn why_alone(&self, vm: &Vm, live: Live<'_>) -> Diagnosis {
-        let (name, at) = (&vm.name, live.host);
-        if vm.wanted != DesiredState::Running {
-            return why(State::Unprotected, "it is shutting down".into(), NOTHING);
+    fn diagnose_running(&self, vm: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
+        let (name, primary_host) = (&vm.name, primary.host);
+        if vm.desired != DesiredState::Running {
+            return diagnosis(State::Unprotected, "it is shutting down".into(), NO_HINT);
         }
-        if live.backup.is_some() {
-            let by = vm.backup.as_ref().filter(|backup| backup.address.as_deref() == live.backup);
-            let by = by.map_or_else(String::new, |backup| format!(" and its backup on {}", backup.host));
-            return why(State::Protected, format!("it runs on {at}{by}"), NOTHING);
+        if primary.backup.is_some() {
+            let backup_host = vm.backup.as_ref().filter(|backup| backup.address.as_deref() == primary.backup);
+            let backup_host =
+                backup_host.map_or_else(String::new, |backup| format!(" and its backup on {}", backup.host));
+            return diagnosis(State::Protected, format!("it runs on {primary_host}{backup_host}"), NO_HINT);
         }
-        if let ReplicaState::Live { clone: Some(Progress { stage, sent_mib, left_s }), .. } =
-            &live.replica.place
+        if let ReplicaState::Primary { clone: Some(CloneProgress { stage, sent_mib, left_s }), .. } =
+            &primary.replica.state
         {
             let left = left_s.map_or_else(String::new, |left_s| format!(", about {left_s} s left"));
             let cause = format!("it is being cloned to its new backup: {stage}, {sent_mib} MiB sent{left}");
-            return why(State::Protecting, cause, NOTHING);
+            return diagnosis(State::Protecting, cause, NO_HINT);
         }
-        if !vm.needs.backup {
-            return why(
-                State::Unprotected,
-                "protection is disabled".into(),
-                format!("pollux protect {name}"),
-            );
+        if !vm.requirements.backup {
+            return diagnosis(State::Unprotected, "protection is disabled".into(), format!("pollux protect {name}"));
         }
         if let Some(backup) = &vm.backup {
-            let cause = format!("a backup on {} has been asked for, and is not ready yet", backup.host);
-            return why(State::Protecting, cause, NOTHING);
+            let cause = format!("the backup on {} is starting", backup.host);
+            return diagnosis(State::Protecting, cause, NO_HINT);
         }
-        match place(self, vm, at, LOST_AFTER) {
-            Ok(host) => {
-                why(State::Protecting, format!("it needs a backup; {host} will be asked for one"), NOTHING)
-            }
-            Err(obstacles) => {
-                let cause = format!("it runs on {at}, and no host can have its backup: {}", list(&obstacles));
+        match choose_host(self, vm, primary_host, HOST_TIMEOUT) {
+            Ok(host) => diagnosis(State::Protecting, format!("its backup is about to start on {host}"), NO_HINT),
+            Err(reasons) => {
+                let cause = format!(
+                    "it runs on {primary_host}, and no host is eligible for its backup: {}",
+                    format_reasons(&reasons)
+                );
                 if vm.awaits_backup {
                     let hint =
-                        format!("{}; or run it without a backup: pollux unprotect {name}", todo(&obstacles));
-                    let cause = format!(
-                        "it waits for its first backup, and no host can have one: {}",
-                        list(&obstacles)
-                    );
-                    return why(State::Blocked, cause, hint);
+                        format!("{}; or run it without a backup: pollux unprotect {name}", placement_hint(&reasons));
+                    let cause =
+                        format!("it waits for its first backup, and no host is eligible: {}", format_reasons(&reasons));
+                    return diagnosis(State::Blocked, cause, hint);
                 }
-                why(State::Unprotected, cause, todo(&obstacles))
+                diagnosis(State::Unprotected, cause, placement_hint(&reasons))
             }
         }
     }
 
-    /// Nobody runs it, and it has a process on `host`.
-    fn why_taken(&self, vm: &Vm, host: &HostName, replica: &Replica) -> Diagnosis {
-        match replica.place {
-            ReplicaState::Silent => {
-                let cause = format!("its process on {host} does not answer");
-                why(State::Down, cause, "look at that process: it may be stopped, or wait for its disk")
+    /// Diagnoses a workload that has no primary but has a process on `host`.
+    fn diagnose_without_primary(&self, vm: &WorkloadState, host: &HostName, replica: &ReplicaReport) -> Diagnosis {
+        match replica.state {
+            ReplicaState::Unresponsive => {
+                let cause = format!("its process on {host} does not respond");
+                diagnosis(
+                    State::Down,
+                    cause,
+                    "inspect that process: it may be stopped by a signal, or blocked on its disk",
+                )
             }
             ReplicaState::Backup { .. } if self.is_alive(&vm.home) => {
                 let home = &vm.home;
-                let cause = format!("its process on {home} has ended, and the backup on {host} takes over");
-                why(State::Starting, cause, NOTHING)
+                let cause = format!("its process on {home} has exited, and the backup on {host} takes over");
+                diagnosis(State::Starting, cause, NO_HINT)
             }
-            // It would take over if nobody ran the VM.
+            // The primary must be alive, or the backup would have taken over.
             ReplicaState::Backup { .. } => {
                 let home = &vm.home;
-                let cause = format!("the backup on {host} follows it, but the daemon of {home} is not heard");
-                why(State::Protected, cause, format!("on {home}: pollux serve daemon --detach"))
+                let cause =
+                    format!("the backup on {host} follows the primary, but the daemon on {home} sends no heartbeats");
+                diagnosis(State::Protected, cause, format!("run `pollux serve daemon --detach` on {home}"))
             }
-            ReplicaState::Taking { .. } => {
-                let cause = format!("its host is lost, and the backup on {host} takes over");
-                why(State::Starting, cause, "if it stays so, the arbiter cannot be reached from there")
+            ReplicaState::TakingOver { .. } => {
+                let cause = format!("its host is down, and the backup on {host} takes over");
+                diagnosis(State::Starting, cause, "if this persists, check that the backup's host can reach the store")
             }
-            _ => why(State::Starting, format!("its process on {host} is starting"), NOTHING),
+            _ => diagnosis(State::Starting, format!("its process on {host} is starting"), NO_HINT),
         }
     }
 
-    fn why_down(&self, vm: &Vm) -> Diagnosis {
-        let standing = self.standings.get(&vm.name);
-        let keeper = standing.and_then(Standing::host).unwrap_or(&vm.home);
-        let mut running = self.replicas(&vm.name).filter(|(_, replica)| replica.place.is_running());
+    fn diagnose_down(&self, vm: &WorkloadState) -> Diagnosis {
+        let claim_state = self.claims.get(&vm.name);
+        let disk_host = claim_state.and_then(ClaimState::host).unwrap_or(&vm.home);
+        let mut running = self.replicas(&vm.name).filter(|(_, replica)| replica.state.is_running());
         if let Some((host, replica)) = running.next() {
-            return self.why_taken(vm, host, replica);
+            return self.diagnose_without_primary(vm, host, replica);
         }
-        if standing.is_none() {
-            let cause = "the arbiter has not said who ran it last".into();
-            return why(State::Down, cause, "see that the cluster's store can be reached from this host");
+        if claim_state.is_none() {
+            let cause = "the store has not reported which host ran it last".into();
+            return diagnosis(State::Down, cause, "check that this host can reach the cluster's store");
         }
-        if !self.hosts.contains_key(keeper) {
-            let cause = format!("its newest disks are on {keeper}, which was taken out of the cluster");
-            let todo = format!(
-                "if there is a copy of them: pollux rm {0}, and pollux run -d from that copy. No other host has all \
-                 that it has written",
+        if !self.hosts.contains_key(disk_host) {
+            let cause = format!("its newest disks are on {disk_host}, which was removed from the cluster");
+            let hint = format!(
+                "no other host has all its writes; if you have a copy of the disks, run `pollux rm \
+                 {0}` and then `pollux run -d` with that copy",
                 vm.name
             );
-            return why(State::Down, cause, todo);
+            return diagnosis(State::Down, cause, hint);
         }
-        if !self.is_alive(keeper) {
-            let cause = format!("its newest disks are on {keeper}, which is away");
-            let todo = format!(
-                "bring {keeper} back (if only its daemon has ended: pollux serve daemon --detach); it is then found, or starts by \
-                 itself. No other host has all that it has written"
+        if !self.is_alive(disk_host) {
+            let cause = format!("its newest disks are on {disk_host}, which is down");
+            let hint = format!(
+                "bring {disk_host} back, because no other host has all its writes; if only the \
+                 daemon has exited, run `pollux serve daemon --detach` there"
             );
-            return why(State::Down, cause, todo);
+            return diagnosis(State::Down, cause, hint);
         }
-        if let Some(ReplicaState::Failed { why: failure }) =
-            self.replica(keeper, &vm.name).map(|replica| &replica.place)
+        if let Some(ReplicaState::Failed { cause: failure }) =
+            self.replica(disk_host, &vm.name).map(|replica| &replica.state)
         {
-            let cause = format!("it cannot start on {keeper}: {failure}");
-            return why(State::Down, cause, "fix that; it is tried again every few seconds");
+            let cause = format!("it cannot start on {disk_host}: {failure}");
+            return diagnosis(State::Down, cause, "fix the cause; the start is retried every few seconds");
         }
-        if matches!(standing, Some(Standing::Held { by: None, .. })) {
-            let cause = "the arbiter says that a process outside this cluster runs it".into();
-            return why(
+        if matches!(claim_state, Some(ClaimState::Held { by: None, .. })) {
+            let cause = "according to the store, a process outside this cluster runs it".into();
+            return diagnosis(
                 State::Down,
                 cause,
-                format!("end that one; if there is none: pollux cluster store forget {}", vm.name),
+                format!("stop that process; if there is none, run `pollux cluster store forget {}`", vm.name),
             );
         }
-        why(State::Starting, format!("{keeper} is about to start it"), NOTHING)
+        diagnosis(State::Starting, format!("{disk_host} is about to start it"), NO_HINT)
     }
 }
 
-fn list(obstacles: &[(HostName, RejectReason)]) -> String {
-    if obstacles.is_empty() {
-        return "there is no other".into();
+fn format_reasons(reasons: &[(HostName, RejectReason)]) -> String {
+    if reasons.is_empty() {
+        return "the cluster has no other host".into();
     }
-    let each: Vec<_> = obstacles.iter().map(|(host, obstacle)| format!("{host}: {obstacle}")).collect();
-    each.join("; ")
+    let parts: Vec<_> = reasons.iter().map(|(host, reason)| format!("{host}: {reason}")).collect();
+    parts.join("; ")
 }
 
-/// What an operator can do about it: bring a host back if one is away, else add one.
-fn todo(obstacles: &[(HostName, RejectReason)]) -> String {
-    let retried = |(_, obstacle): &(HostName, RejectReason)| matches!(obstacle, RejectReason::Failed(_));
-    if obstacles.iter().any(retried) {
-        return "see the failure; it is tried again every few seconds".into();
+/// Returns the next step: to restore a host if one is down, or else to add one.
+fn placement_hint(reasons: &[(HostName, RejectReason)]) -> String {
+    let retried = |(_, reason): &(HostName, RejectReason)| matches!(reason, RejectReason::Failed(_));
+    if reasons.iter().any(retried) {
+        return "fix the cause of the failure; the backup is retried every few seconds".into();
     }
-    let away: Vec<_> =
-        obstacles.iter().filter(|(_, o)| *o == RejectReason::Away).map(|(h, _)| &*h.0).collect();
-    if away.is_empty() {
-        return "add a host (pollux cluster token NAME) or make room on one; it is then protected by itself"
+    let down: Vec<_> = reasons.iter().filter(|(_, o)| *o == RejectReason::Down).map(|(h, _)| &*h.0).collect();
+    if down.is_empty() {
+        return "add a host (`pollux cluster token NAME`) or free resources on one; the backup then starts \
+             automatically"
             .into();
     }
     format!(
-        "bring {} back, or add a host (pollux cluster token NAME); it is then protected by itself",
-        away.join(" or ")
+        "bring {} back, or add a host (`pollux cluster token NAME`); the backup then starts automatically",
+        down.join(" or ")
     )
 }

@@ -1,14 +1,16 @@
-//! What a cluster of hosts wants of each VM, what its hosts say, and what to do next: sans-I/O.
+//! The decision logic of a cluster, without I/O: desired state, host reports, and the reconciler that
+//! compares them.
 //!
-//! Every host feeds the same records to its own [`Reconciler`] and carries out the [`Step`]s that it is given. There is no
-//! leader: the host on which a VM runs decides for it, and while it runs nowhere the one that has its newest disks. A
-//! decision is a record that is written only if nobody has changed it, so two who decide at once do no harm; and none of
-//! this is what keeps a VM from running twice. That is the arbiter's work, under every start, join and takeover.
+//! Every host feeds the same records to its own [`Reconciler`] and executes the [`Step`]s that it returns.
+//! There is no leader. The host of a workload's primary decides for it; if there is no primary, the host with
+//! the newest disks does. A decision is a compare-and-swap of the workload's record, so concurrent decisions
+//! are harmless. This crate does not prevent split brain: the arbiter (`pollux-arbiter`) does, at every
+//! start, join and takeover.
 //!
-//! Order of calls: [`Reconciler::hear`] with all that was read, then [`Reconciler::next`] for each VM; the steps may fail, or
-//! be carried out and their answers be lost, and are then simply given again.
+//! Call [`Reconciler::observe`] with all records, then [`Reconciler::next`] for each workload. A step may
+//! fail or its result may be lost; the reconciler then returns it again.
 //!
-//! Not here: processes, sockets, the store, a clock (`pollux-daemon`); who may run a VM (`pollux-arbiter`).
+//! `pollux-daemon` supplies the processes, the sockets, the store and the clock.
 
 #![no_std]
 #![forbid(unsafe_code)]
@@ -24,10 +26,13 @@ mod task;
 mod view;
 
 pub use desired::{
-    Backup, DesiredState, Done, Event, EventKind, FORMAT, Host, HostName, Needs, Task, TaskKind, Vm, VmName,
+    BackupAssignment, DesiredState, Event, EventKind, FORMAT, Host, HostName, Requirements, Task, TaskKind, TaskResult,
+    WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, State};
-pub use placement::{REPLICAS_PER_CPU_MAX, RejectReason, free_memory_bytes, may_host, place};
-pub use reconciler::{LOST_AFTER, PARTITION_PATIENCE, Reconciler, Step};
-pub use report::{FailedAttempt, Progress, Replica, ReplicaState, Report, SPEAKS, VersionRange};
-pub use view::{Standing, View};
+pub use placement::{MAX_REPLICAS_PER_CPU, RejectReason, check_eligible, choose_host, free_memory_bytes};
+pub use reconciler::{HOST_TIMEOUT, PARTITION_TIMEOUT, Reconciler, Step};
+pub use report::{
+    CloneProgress, FailedAttempt, HostReport, ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, VersionRange,
+};
+pub use view::{ClaimState, ClusterView};

@@ -1,155 +1,143 @@
-//! Where a backup may be, and where it is best.
+//! Chooses the host for a backup.
 //!
-//! Invariant: never both replicas on one host, nor in one rack; whatever speaks against a host is said by name.
+//! The two replicas never share a host or a rack. Every host that is rejected has a [`RejectReason`].
 
-use crate::desired::{Host, HostName, Vm};
-use crate::report::{Report, VersionRange};
-use crate::view::View;
+use crate::desired::{Host, HostName, WorkloadState};
+use crate::report::{HostReport, VersionRange};
+use crate::view::ClusterView;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::time::Duration;
 
-/// How many replicas a processor may have: an idle VM needs next to nothing, a busy one a whole processor.
-pub const REPLICAS_PER_CPU_MAX: u32 = 8;
+/// The limit of replicas per CPU. An idle workload uses almost no CPU time, and a busy one uses a whole CPU.
+pub const MAX_REPLICAS_PER_CPU: u32 = 8;
 
-/// What speaks against a host.
+/// Why a host is not eligible for a backup.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RejectReason {
-    /// It is the live side's.
     #[error("the primary is there")]
-    Same,
-    /// The live side's rack.
+    HostOfPrimary,
     #[error("it is in rack {0}, like the primary")]
     Rack(String),
-    /// It has not been heard.
-    #[error("it is away: its daemon has not said anything lately")]
-    Away,
-    /// It is no member, or has never reported.
+    /// Its daemon has sent no recent heartbeat.
+    #[error("it is down: its daemon sends no heartbeats")]
+    Down,
+    /// It is not a member, or has never reported.
     #[error("there is no such host in this cluster")]
     Unknown,
-    /// Its operator wants it empty.
-    #[error("it is being drained (pollux cluster drain {0} --undo ends that)")]
-    Drains(HostName),
-    /// The live side's version is too far from its own.
-    #[error("it runs {software}, which is too {age} for the primary's host: {todo}")]
+    #[error("it is being drained (see `pollux cluster drain {0} --undo`)")]
+    Draining(HostName),
+    /// Its version is incompatible with that of the primary's host.
+    #[error("it runs {software}, which is too {age} for the primary's host: {hint}")]
     Version {
-        /// What it runs.
+        /// The host's version of Pollux.
         software: String,
-        /// Old or new.
+        /// `old` or `new`.
         age: &'static str,
-        /// What to upgrade.
-        todo: &'static str,
+        /// Which host to upgrade.
+        hint: &'static str,
     },
-    /// No room.
-    #[error("it has {free_mib} MiB of memory left, and the workload needs {needed_mib}")]
-    Memory {
-        /// What is left.
-        free_mib: u64,
-        /// What is needed.
-        needed_mib: u64,
-    },
-    /// Busy.
-    #[error("it has {replicas} replicas already, on {cpus} processors")]
-    Cpus {
-        /// How many.
-        replicas: u32,
-        /// On how many.
-        cpus: u32,
-    },
-    /// It was tried a moment ago.
-    #[error("a backup there has just failed, and will be tried again: {0}")]
+    #[error("it has {free_mib} MiB of free memory, and the workload needs {needed_mib} MiB")]
+    Memory { free_mib: u64, needed_mib: u64 },
+    #[error("it already has {replicas} replicas on {cpus} CPUs")]
+    Cpus { replicas: u32, cpus: u32 },
+    /// A recent attempt to start a backup there has failed.
+    #[error("a backup there has just failed, and will be retried: {0}")]
     Failed(String),
 }
 
-/// Whether a backup of `vm`, which runs on `beside`, may be on `host`, which has to have been heard within `lately`.
-pub fn may_host(
-    view: &View,
-    vm: &Vm,
-    beside: &HostName,
+/// Checks whether `host` may run the backup of `vm`, whose primary is on `primary_host`. The host's last
+/// heartbeat must be younger than `max_age`.
+pub fn check_eligible(
+    view: &ClusterView,
+    vm: &WorkloadState,
+    primary_host: &HostName,
     host: &HostName,
-    lately: Duration,
+    max_age: Duration,
 ) -> Result<(), RejectReason> {
-    if host == beside {
-        return Err(RejectReason::Same);
+    if host == primary_host {
+        return Err(RejectReason::HostOfPrimary);
     }
     let Some(member) = view.hosts.get(host) else { return Err(RejectReason::Unknown) };
     let rack = |member: &Host| member.rack.clone();
-    if let Some(shared) =
-        rack(member).filter(|own| view.hosts.get(beside).and_then(rack).as_ref() == Some(own))
-    {
+    if let Some(shared) = rack(member).filter(|own| view.hosts.get(primary_host).and_then(rack).as_ref() == Some(own)) {
         return Err(RejectReason::Rack(shared));
     }
-    if member.drains {
-        return Err(RejectReason::Drains(host.clone()));
+    if member.draining {
+        return Err(RejectReason::Draining(host.clone()));
     }
-    let heard = view.is_alive(host) && view.silence.get(host).is_some_and(|silence| *silence < lately);
-    let Some(report) = view.reports.get(host).filter(|_| heard) else { return Err(RejectReason::Away) };
-    let speaks = view.reports.get(beside).map_or(report.speaks, |report| report.speaks);
-    if let Some(obstacle) = too_far(report, speaks) {
-        return Err(obstacle);
+    let is_recent = view.is_alive(host) && view.heartbeat_age.get(host).is_some_and(|silence| *silence < max_age);
+    let Some(report) = view.reports.get(host).filter(|_| is_recent) else { return Err(RejectReason::Down) };
+    let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
+    if let Some(reason) = check_version(report, versions) {
+        return Err(reason);
     }
     let free = free_memory_bytes(view, host, vm);
-    if free < vm.needs.memory_bytes {
-        return Err(RejectReason::Memory { free_mib: free >> 20, needed_mib: vm.needs.memory_bytes >> 20 });
+    if free < vm.requirements.memory_bytes {
+        return Err(RejectReason::Memory { free_mib: free >> 20, needed_mib: vm.requirements.memory_bytes >> 20 });
     }
-    let replicas = others(view, host, vm).count() as u32;
-    if replicas >= report.cpus.saturating_mul(REPLICAS_PER_CPU_MAX) {
+    let replicas = other_workloads(view, host, vm).count() as u32;
+    if replicas >= report.cpus.saturating_mul(MAX_REPLICAS_PER_CPU) {
         return Err(RejectReason::Cpus { replicas, cpus: report.cpus });
     }
-    let setbacks = view.replica(beside, &vm.name).map(|live| &live.setbacks);
-    match setbacks.into_iter().flatten().find(|setback| setback.host == *host) {
-        Some(setback) => Err(RejectReason::Failed(setback.why.clone())),
+    let failures = view.replica(primary_host, &vm.name).map(|primary| &primary.failures);
+    match failures.into_iter().flatten().find(|failure| failure.host == *host) {
+        Some(failure) => Err(RejectReason::Failed(failure.cause.clone())),
         None => Ok(()),
     }
 }
 
-fn too_far(report: &Report, beside: VersionRange) -> Option<RejectReason> {
-    let (age, todo) = match report.speaks {
-        own if own.meets(beside) => return None,
-        own if own.newest < beside.oldest => ("old", "upgrade it"),
-        _ => ("new", "upgrade the VM's host"),
+fn check_version(report: &HostReport, primary_versions: VersionRange) -> Option<RejectReason> {
+    let (age, hint) = match report.versions {
+        own if own.overlaps(primary_versions) => return None,
+        own if own.newest < primary_versions.oldest => ("old", "upgrade it"),
+        _ => ("new", "upgrade the primary's host"),
     };
-    Some(RejectReason::Version { software: report.software.to_string(), age, todo })
+    Some(RejectReason::Version { software: report.software.to_string(), age, hint })
 }
 
-/// The other VMs that have, or are about to have, a replica on a host.
-fn others<'a>(view: &'a View, host: &'a HostName, vm: &'a Vm) -> impl Iterator<Item = &'a Vm> {
+/// Returns the other workloads that have, or are about to have, a replica on `host`.
+fn other_workloads<'a>(
+    view: &'a ClusterView,
+    host: &'a HostName,
+    vm: &'a WorkloadState,
+) -> impl Iterator<Item = &'a WorkloadState> {
     view.vms.values().filter(move |other| {
         let is_assigned = other.backup.as_ref().is_some_and(|backup| backup.host == *host);
         let starts = other.start.is_some() && other.home == *host;
-        let is_there = || view.replica(host, &other.name).is_some_and(|replica| replica.place.is_running());
-        other.name != vm.name && (is_assigned || starts || is_there())
+        let has_process = || view.replica(host, &other.name).is_some_and(|replica| replica.state.is_running());
+        other.name != vm.name && (is_assigned || starts || has_process())
     })
 }
 
-/// The memory that a host has left for `vm`.
+/// Returns the memory on `host` that other workloads have not reserved.
 #[must_use]
-pub fn free_memory_bytes(view: &View, host: &HostName, vm: &Vm) -> u64 {
-    let taken = others(view, host, vm).map(|other| other.needs.memory_bytes).sum();
+pub fn free_memory_bytes(view: &ClusterView, host: &HostName, vm: &WorkloadState) -> u64 {
+    let taken = other_workloads(view, host, vm).map(|other| other.requirements.memory_bytes).sum();
     view.reports.get(host).map_or(0, |report| report.memory_bytes.saturating_sub(taken))
 }
 
-/// The best host for a backup of `vm`, or what speaks against each: first those that are preferred, then one that has
-/// had its disks before, then the emptiest.
-pub fn place(
-    view: &View,
-    vm: &Vm,
-    beside: &HostName,
-    lately: Duration,
+/// Returns the best host for the backup of `vm`, or the reason against each host. Preferred hosts come first,
+/// then hosts that already have the disks, then the least loaded.
+pub fn choose_host(
+    view: &ClusterView,
+    vm: &WorkloadState,
+    primary_host: &HostName,
+    max_age: Duration,
 ) -> Result<HostName, Vec<(HostName, RejectReason)>> {
-    let mut obstacles = Vec::new();
-    let mut fit = Vec::new();
+    let mut reasons = Vec::new();
+    let mut eligible = Vec::new();
     for host in view.hosts.keys() {
-        match may_host(view, vm, beside, host, lately) {
-            Ok(()) => fit.push(host),
-            Err(obstacle) => obstacles.push((host.clone(), obstacle)),
+        match check_eligible(view, vm, primary_host, host, max_age) {
+            Ok(()) => eligible.push(host),
+            Err(reason) => reasons.push((host.clone(), reason)),
         }
     }
     let rank = |host: &&&HostName| {
-        let preferred = vm.needs.prefer.iter().position(|other| other == **host).unwrap_or(usize::MAX);
-        let is_new_to_it = view.replica(host, &vm.name).is_none();
-        (preferred, is_new_to_it, others(view, host, vm).count(), Reverse(free_memory_bytes(view, host, vm)))
+        let preferred = vm.requirements.prefer.iter().position(|other| other == **host).unwrap_or(usize::MAX);
+        let lacks_disks = view.replica(host, &vm.name).is_none();
+        (preferred, lacks_disks, other_workloads(view, host, vm).count(), Reverse(free_memory_bytes(view, host, vm)))
     };
-    fit.iter().min_by_key(rank).map(|host| (*host).clone()).ok_or(obstacles)
+    eligible.iter().min_by_key(rank).map(|host| (*host).clone()).ok_or(reasons)
 }

@@ -1,482 +1,507 @@
-//! What one host does next for each VM of its cluster.
+//! Decides the next step of one host for each workload of its cluster.
 //!
-//! A VM has one host that decides for it: where it runs or, while it runs nowhere, where its newest disks are. The others
-//! do their own part: they start the backup that they were asked for, and end what nobody wants.
+//! One host decides for a workload: the host of its primary or, without a primary, the host with its newest
+//! disks. The other hosts only start the backups that are assigned to them, and stop processes that are no
+//! longer assigned.
 //!
 //! ```text
-//!   nobody runs it ── start ──► runs alone ── place ──► a backup is asked for ── waits ──► clone ──► protected
-//!        ▲                          ▲                              │ failed, away, too slow               │
-//!        │ both hosts lost          └──────────────────────────────┴──────────── backup or host lost ─────┘
+//!  no primary ── start ──► unprotected ── place ──► backup assigned ── clone ──► protected
+//!       ▲                       ▲                          │ failure, timeout        │
+//!       │ both hosts lost       └──────────────────────────┴──── backup lost ────────┘
 //! ```
 //!
-//! Every step is made from what is seen, and never from what was done before: who restarts, or finds that an answer was
-//! lost, goes on from there. What a reconciler remembers (when it heard whom, what has failed a moment ago) may be forgotten.
+//! The reconciler is level-triggered: each step follows from the observed state, not from earlier steps. Its
+//! own state (heartbeat times, recent failures) may be lost at any time.
 
-use crate::desired::{Backup, DesiredState, Event, EventKind, FORMAT, HostName, TaskKind, Vm, VmName};
-use crate::placement::{RejectReason, may_host, place};
-use crate::report::{FailedAttempt, Replica, ReplicaState};
-use crate::view::{Live, Standing, View};
+use crate::desired::{
+    BackupAssignment, DesiredState, Event, EventKind, FORMAT, HostName, TaskKind, WorkloadName, WorkloadState,
+};
+use crate::placement::{RejectReason, check_eligible, choose_host};
+use crate::report::{FailedAttempt, ReplicaReport, ReplicaState};
+use crate::view::{ClaimState, ClusterView, PrimaryInfo};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use core::time::Duration;
 
-/// A host whose report has not changed for so long is away.
-pub const LOST_AFTER: Duration = Duration::from_secs(3);
-/// How long a VM that may be taken over by a host that is away is not started anew. Then it is safe all the same: the
-/// start spends the generation that the other one would have to claim.
-pub const PARTITION_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a backup may take until a clone to it begins.
-const SEAT_PATIENCE: Duration = Duration::from_secs(20);
-/// Whoever lives says so within this time: daemons do twice a second.
-const HEARING: Duration = Duration::from_millis(800);
-/// How long after the last sight of a clone its end may take to show.
-const CLONE_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a host on which something has failed is left alone.
-const SETBACK_PAUSE: Duration = Duration::from_secs(10);
+/// A host is considered down when its report has not changed for this long.
+pub const HOST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a restart waits for a backup on an unreachable host, which may be taking over. A restart after
+/// that is still safe, because it retires the generation that the backup would have to claim.
+pub const PARTITION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an assigned backup may take until its clone starts.
+const BACKUP_START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Every running daemon sends a heartbeat within this time. The interval is 500 ms.
+const HEARTBEAT_WINDOW: Duration = Duration::from_millis(800);
+/// How long the result of a clone may take to appear in the reports.
+const CLONE_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a host is not chosen again after a failure on it.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What a host is to do.
+/// An action that the daemon of this host must execute.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Step {
-    /// Write this record, if the one that it was made from still stands; then tell what has happened.
-    Record(Box<Vm>, Option<Event>),
-    /// Take the record away, if it still stands.
-    Forget(VmName),
-    /// Start the VM from this host's disks. If its last holder, a dead process of this host, has not said that the VM
-    /// has ended, say so first.
-    Start(VmName, u64),
-    /// Start a backup that waits.
-    Back(VmName, u64),
-    /// Tell the live side here to be protected by the backup at this address.
-    Protect(VmName, String),
-    /// Tell the live side here to let its backup go, or to end its clone.
-    Unprotect(VmName),
-    /// Tell the live side here to hand over to its backup.
-    SwitchOver(VmName),
-    /// Shut the VM down that runs here.
-    Stop(VmName),
-    /// End a process here that nobody depends on.
-    Leave(VmName, u64),
-    /// Kill a process here: an operator wants to see what happens then.
-    Kill(VmName, u64),
-    /// Remove a VM's files here.
-    RemoveFiles(VmName),
+    /// Replace the workload's record if it is unchanged, and then log the event.
+    Update(Box<WorkloadState>, Option<Event>),
+    /// Delete the workload's record if it is unchanged.
+    DeleteRecord(WorkloadName),
+    /// Start the workload from this host's disks. If a dead process of this host still holds the claim,
+    /// release the claim first.
+    Start(WorkloadName, u64),
+    /// Start a backup process that waits for the primary.
+    StartBackup(WorkloadName, u64),
+    /// Tell the local primary to clone itself to the backup at this address.
+    Protect(WorkloadName, String),
+    /// Tell the local primary to drop its backup, or to abort its clone.
+    Unprotect(WorkloadName),
+    /// Tell the local primary to hand over to its backup.
+    SwitchOver(WorkloadName),
+    /// Shut down the workload, whose primary is on this host.
+    Stop(WorkloadName),
+    /// Stop a local process that is no longer assigned.
+    StopReplica(WorkloadName, u64),
+    /// Kill a local process, for `pollux test-failover`.
+    Kill(WorkloadName, u64),
+    /// Remove the workload's files on this host.
+    RemoveFiles(WorkloadName),
 }
 
-/// Writes a record.
-pub(crate) fn record(vm: Vm, event: Option<Event>) -> Step {
-    Step::Record(Box::new(vm), event)
+pub(crate) fn update(vm: WorkloadState, event: Option<Event>) -> Step {
+    Step::Update(Box::new(vm), event)
 }
 
-/// See the head of this file.
+/// The reconciler of one host. See the module's documentation.
 #[derive(Clone, Debug)]
 pub struct Reconciler {
-    me: HostName,
+    local_host: HostName,
     now: Duration,
-    began: Option<Duration>,
-    /// Of each host its newest beat, and when that was new, if it has changed at all.
-    heard: BTreeMap<HostName, (u64, Option<Duration>)>,
-    /// Since when a VM that runs here has had no backup.
-    alone: BTreeMap<VmName, Duration>,
-    /// The backup that was asked for.
-    seats: BTreeMap<VmName, Seat>,
-    setbacks: BTreeMap<(VmName, HostName), (Duration, String)>,
+    started_at: Option<Duration>,
+    /// Each host's last heartbeat value, and when this host saw it change, if it has changed.
+    heartbeats: BTreeMap<HostName, (u64, Option<Duration>)>,
+    /// Since when each local primary has had no backup.
+    unprotected_since: BTreeMap<WorkloadName, Duration>,
+    /// The assigned backups that do not protect their workloads yet.
+    pending_backups: BTreeMap<WorkloadName, PendingBackup>,
+    failures: BTreeMap<(WorkloadName, HostName), (Duration, String)>,
 }
 
-/// What is remembered of a backup that was asked for.
+/// The progress of an assigned backup.
 #[derive(Clone, Copy, Debug)]
-struct Seat {
+struct PendingBackup {
     number: u64,
     since: Duration,
-    /// When a clone to it was asked for, or last seen.
-    cloned: Option<Duration>,
+    /// When its clone was requested, or last seen in progress.
+    clone_seen_at: Option<Duration>,
 }
 
-/// Where a task or its host want a VM's replicas.
+/// Where a task or a drain requires a workload's replicas to be.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Aim {
-    /// The backup has to be here.
-    pub(crate) backup_at: Option<HostName>,
-    /// The VM goes on there.
-    pub(crate) goes: bool,
+pub(crate) struct PlacementTarget {
+    /// The host that must run the backup.
+    pub(crate) backup_host: Option<HostName>,
+    /// Whether the primary must hand over to the backup.
+    pub(crate) switch_over: bool,
 }
 
 impl Reconciler {
-    /// Of this host.
+    /// Creates the reconciler of the host `local_host`.
     #[must_use]
-    pub fn new(me: HostName) -> Self {
-        let (heard, alone, seats, setbacks) = Default::default();
-        Self { me, now: Duration::ZERO, began: None, heard, alone, seats, setbacks }
+    pub fn new(local_host: HostName) -> Self {
+        let (heartbeats, unprotected_since, pending_backups, failures) = Default::default();
+        Self {
+            local_host,
+            now: Duration::ZERO,
+            started_at: None,
+            heartbeats,
+            unprotected_since,
+            pending_backups,
+            failures,
+        }
     }
 
-    pub(crate) fn me(&self) -> &HostName {
-        &self.me
+    pub(crate) fn local_host(&self) -> &HostName {
+        &self.local_host
     }
 
-    /// Takes in what was read at `now`: notes who is alive, and adds to the own report what has failed here.
-    pub fn hear(&mut self, now: Duration, view: &mut View) {
+    /// Processes the reports that were read at `now`: fills in the heartbeat ages of `view`, and adds recent
+    /// failures to this host's report.
+    pub fn observe(&mut self, now: Duration, view: &mut ClusterView) {
         self.now = now;
-        self.began.get_or_insert(now);
+        self.started_at.get_or_insert(now);
         for (host, report) in &view.reports {
-            let heard = self.heard.entry(host.clone()).or_insert((report.beat, None));
-            if heard.0 != report.beat || *host == self.me {
-                *heard = (report.beat, Some(now));
+            let heartbeat = self.heartbeats.entry(host.clone()).or_insert((report.heartbeat, None));
+            if heartbeat.0 != report.heartbeat || *host == self.local_host {
+                *heartbeat = (report.heartbeat, Some(now));
             }
         }
-        self.heard.retain(|host, _| view.reports.contains_key(host));
-        let silence = |(host, (_, at)): (&HostName, &(u64, Option<Duration>))| {
+        self.heartbeats.retain(|host, _| view.reports.contains_key(host));
+        let heartbeat_age = |(host, (_, at)): (&HostName, &(u64, Option<Duration>))| {
             at.map(|at| (host.clone(), now.saturating_sub(at)))
         };
-        view.silence = self.heard.iter().filter_map(silence).collect();
-        self.setbacks.retain(|_, (until, _)| *until > now);
-        self.alone.retain(|vm, _| view.vms.contains_key(vm));
-        self.seats.retain(|vm, _| view.vms.contains_key(vm));
-        let own = view.reports.get_mut(&self.me);
+        view.heartbeat_age = self.heartbeats.iter().filter_map(heartbeat_age).collect();
+        self.failures.retain(|_, (until, _)| *until > now);
+        self.unprotected_since.retain(|vm, _| view.vms.contains_key(vm));
+        self.pending_backups.retain(|vm, _| view.vms.contains_key(vm));
+        let own = view.reports.get_mut(&self.local_host);
         for replica in own.into_iter().flat_map(|report| &mut report.replicas) {
-            let of_it = self.setbacks.iter().filter(|((vm, _), _)| *vm == replica.vm);
-            replica.setbacks = of_it
-                .map(|((_, host), (_, why))| FailedAttempt { host: host.clone(), why: why.clone() })
+            let failures = self.failures.iter().filter(|((vm, _), _)| *vm == replica.vm);
+            replica.failures = failures
+                .map(|((_, host), (_, cause))| FailedAttempt { host: host.clone(), cause: cause.clone() })
                 .collect();
         }
     }
 
-    /// Something that was tried for a VM on `host` has failed: it is left alone for a while.
-    pub fn set_back(&mut self, vm: &VmName, host: &HostName, why: String) {
-        self.setbacks.insert((vm.clone(), host.clone()), (self.now + SETBACK_PAUSE, why));
+    /// Records that an attempt to run `vm` on `host` has failed. The host is not chosen again for
+    /// [`RETRY_DELAY`].
+    pub fn record_failure(&mut self, vm: &WorkloadName, host: &HostName, cause: String) {
+        self.failures.insert((vm.clone(), host.clone()), (self.now + RETRY_DELAY, cause));
     }
 
-    /// What this host does next for `vm`, if anything.
-    pub fn next(&mut self, view: &View, vm: &Vm) -> Option<Step> {
+    /// Returns this host's next step for `vm`, if any.
+    pub fn next(&mut self, view: &ClusterView, vm: &WorkloadState) -> Option<Step> {
         if vm.format > FORMAT {
             return None;
         }
-        if let Some(step) = self.own_part(view, vm) {
+        if let Some(step) = self.reconcile_local_process(view, vm) {
             return Some(step);
         }
-        match view.live(&vm.name) {
-            Some(live) if *live.host == self.me => self.lead(view, vm, live),
+        match view.primary(&vm.name) {
+            Some(primary) if *primary.host == self.local_host => self.reconcile_primary(view, vm, primary),
             Some(_) => None,
-            None => self.revive(view, vm),
+            None => self.reconcile_without_primary(view, vm),
         }
     }
 
-    /// What a host does that was asked for a backup, or has a process that nobody wants.
-    fn own_part(&self, view: &View, vm: &Vm) -> Option<Step> {
-        let mine = view.replica(&self.me, &vm.name);
-        let (number, place) = mine.map_or((0, &ReplicaState::Absent), |mine| (mine.number, &mine.place));
+    /// Starts a backup that is assigned to this host, or stops a local process that is not assigned.
+    fn reconcile_local_process(&self, view: &ClusterView, vm: &WorkloadState) -> Option<Step> {
+        let local = view.replica(&self.local_host, &vm.name);
+        let (number, state) = local.map_or((0, &ReplicaState::Absent), |local| (local.number, &local.state));
         let name = || vm.name.clone();
-        if vm.wanted == DesiredState::Deleted && !place.is_running() {
-            return mine.map(|_| Step::RemoveFiles(name()));
+        if vm.desired == DesiredState::Deleted && !state.is_running() {
+            return local.map(|_| Step::RemoveFiles(name()));
         }
-        let runs = vm.wanted == DesiredState::Running;
-        let asked = vm.backup.as_ref().filter(|backup| runs && backup.host == self.me);
-        // A record that is older than the process says nothing about it.
+        let should_run = vm.desired == DesiredState::Running;
+        let assignment = vm.backup.as_ref().filter(|backup| should_run && backup.host == self.local_host);
+        // A record that is older than the process cannot say whether the process is assigned.
         let is_known = number <= vm.last_number;
         let is_wanted =
-            runs && vm.start == Some(number) || asked.is_some_and(|backup| backup.number == number);
+            should_run && vm.start == Some(number) || assignment.is_some_and(|backup| backup.number == number);
         if is_known
             && !is_wanted
-            && matches!(place, ReplicaState::Starting | ReplicaState::Waiting | ReplicaState::Joining)
+            && matches!(state, ReplicaState::Starting | ReplicaState::Waiting | ReplicaState::Joining)
         {
-            return Some(Step::Leave(name(), number));
+            return Some(Step::StopReplica(name(), number));
         }
-        let is_tested =
-            |kind: &TaskKind| matches!(kind, TaskKind::TestBackupLoss { number: n } if *n == number);
-        if vm.task.as_ref().is_some_and(|task| is_tested(&task.kind))
-            && matches!(place, ReplicaState::Backup { .. })
-        {
+        let is_tested = |kind: &TaskKind| matches!(kind, TaskKind::TestBackupLoss { number: n } if *n == number);
+        if vm.task.as_ref().is_some_and(|task| is_tested(&task.kind)) && matches!(state, ReplicaState::Backup { .. }) {
             return Some(Step::Kill(name(), number));
         }
-        let wanted = asked.filter(|backup| backup.number > number && !place.is_running());
-        wanted.map(|backup| Step::Back(name(), backup.number))
+        let pending = assignment.filter(|backup| backup.number > number && !state.is_running());
+        pending.map(|backup| Step::StartBackup(name(), backup.number))
     }
 
-    /// The VM runs here.
-    fn lead(&mut self, view: &View, vm: &Vm, live: Live<'_>) -> Option<Step> {
-        if let Some(step) = self.note(vm, live) {
+    /// Reconciles a workload whose primary is on this host.
+    fn reconcile_primary(&mut self, view: &ClusterView, vm: &WorkloadState, primary: PrimaryInfo<'_>) -> Option<Step> {
+        if let Some(step) = self.record_observed_state(vm, primary) {
             return Some(step);
         }
         let name = || vm.name.clone();
-        if vm.wanted != DesiredState::Running {
+        if vm.desired != DesiredState::Running {
             return Some(Step::Stop(name()));
         }
-        if live.backup.is_some() {
-            self.alone.remove(&vm.name);
+        if primary.backup.is_some() {
+            self.unprotected_since.remove(&vm.name);
         } else {
-            self.alone.entry(name()).or_insert(self.now);
+            self.unprotected_since.entry(name()).or_insert(self.now);
         }
-        let aim = match self.aim(view, vm, live) {
-            Ok(aim) => aim,
+        let target = match self.placement_target(view, vm, primary) {
+            Ok(target) => target,
             Err(step) => return Some(step),
         };
-        let needs = vm.needs.backup || aim.goes;
+        let needs_backup = vm.requirements.backup || target.switch_over;
         match &vm.backup {
-            Some(_) if !needs => Some(record(Vm { backup: None, ..vm.clone() }, None)),
-            None if !needs => (live.backup.is_some() || live.is_cloning).then(|| Step::Unprotect(name())),
-            None => self.adopt(view, vm, live).or_else(|| self.choose(view, vm, &aim)),
-            Some(backup) => self.tend(view, vm, live, backup, &aim),
+            Some(_) if !needs_backup => Some(update(WorkloadState { backup: None, ..vm.clone() }, None)),
+            None if !needs_backup => (primary.backup.is_some() || primary.is_cloning).then(|| Step::Unprotect(name())),
+            None => self.adopt_backup(view, vm, primary).or_else(|| self.assign_backup(view, vm, &target)),
+            Some(backup) => self.reconcile_backup(view, vm, primary, backup, &target),
         }
     }
 
-    /// Writes down what is seen: where the VM runs, and whether it is protected.
-    fn note(&self, vm: &Vm, live: Live<'_>) -> Option<Step> {
-        let mut seen = vm.clone();
-        seen.home.clone_from(&self.me);
-        seen.is_protected = live.backup.is_some();
+    /// Updates the record with the primary's host and the state of protection.
+    fn record_observed_state(&self, vm: &WorkloadState, primary: PrimaryInfo<'_>) -> Option<Step> {
+        let mut observed = vm.clone();
+        observed.home.clone_from(&self.local_host);
+        observed.is_protected = primary.backup.is_some();
         // A start that was requested during a shutdown waits for a backup of its own.
-        let is_last_start = vm.start.is_none_or(|start| start <= live.replica.number);
-        seen.awaits_backup &= !(is_last_start && (seen.is_protected || !vm.needs.backup));
-        // A start that was asked for while the VM is shutting down is for when it has.
-        seen.start = vm.start.filter(|start| *start > live.replica.number);
-        seen.note = seen.note.filter(|_| vm.wanted != DesiredState::Running);
-        seen.backup = seen.backup.filter(|backup| backup.host != self.me);
-        if seen == *vm {
+        let is_last_start = vm.start.is_none_or(|start| start <= primary.replica.number);
+        observed.awaits_backup &= !(is_last_start && (observed.is_protected || !vm.requirements.backup));
+        // A start that was requested during a shutdown is executed after the shutdown.
+        observed.start = vm.start.filter(|start| *start > primary.replica.number);
+        observed.note = observed.note.filter(|_| vm.desired != DesiredState::Running);
+        observed.backup = observed.backup.filter(|backup| backup.host != self.local_host);
+        if observed == *vm {
             return None;
         }
-        let (name, me) = (&vm.name, &self.me);
-        let event = if vm.home != *me {
-            Some(Event::new(
-                EventKind::Moved,
-                format!("{name} runs on {me} now; before that it ran on {}", vm.home),
-            ))
-        } else if vm.start != seen.start {
-            Some(Event::new(EventKind::Started, format!("{name} runs on {me}")))
-        } else if seen.is_protected && !vm.is_protected {
-            let whose =
-                seen.backup.as_ref().map_or_else(String::new, |backup| format!(" by {}", backup.host));
-            Some(Event::new(EventKind::Protected, format!("{name}, which runs on {me}, is protected{whose}")))
-        } else if vm.is_protected && !seen.is_protected {
+        let (name, local_host) = (&vm.name, &self.local_host);
+        let event = if vm.home != *local_host {
+            Some(Event::new(EventKind::Moved, format!("{name} has moved to {local_host} from {}", vm.home)))
+        } else if vm.start != observed.start {
+            Some(Event::new(EventKind::Started, format!("{name} runs on {local_host}")))
+        } else if observed.is_protected && !vm.is_protected {
+            let backup_host =
+                observed.backup.as_ref().map_or_else(String::new, |backup| format!(" by {}", backup.host));
+            Some(Event::new(EventKind::Protected, format!("{name} runs on {local_host} and is protected{backup_host}")))
+        } else if vm.is_protected && !observed.is_protected {
             Some(Event::new(
                 EventKind::Unprotected,
-                format!("{name} has no backup any more and runs on alone on {me}"),
+                format!("{name} has lost its backup and continues on {local_host}"),
             ))
         } else {
             None
         };
-        Some(record(seen, event))
+        Some(update(observed, event))
     }
 
-    /// A backup that nobody asked for, or whose record was lost, is as good as another.
-    fn adopt(&self, view: &View, vm: &Vm, live: Live<'_>) -> Option<Step> {
-        let is_it = |replica: &Replica| live.backup.is_some() && replica.address.as_deref() == live.backup;
-        let (host, replica) = view.replicas(&vm.name).find(|(_, replica)| is_it(replica))?;
-        let backup = Backup { host: host.clone(), number: replica.number, address: replica.address.clone() };
+    /// Records a working backup that the record does not list, for example after the store was restored.
+    fn adopt_backup(&self, view: &ClusterView, vm: &WorkloadState, primary: PrimaryInfo<'_>) -> Option<Step> {
+        let is_current_backup =
+            |replica: &ReplicaReport| primary.backup.is_some() && replica.address.as_deref() == primary.backup;
+        let (host, replica) = view.replicas(&vm.name).find(|(_, replica)| is_current_backup(replica))?;
+        let backup = BackupAssignment { host: host.clone(), number: replica.number, address: replica.address.clone() };
         let last_number = vm.last_number.max(replica.number);
-        Some(record(Vm { backup: Some(backup), last_number, ..vm.clone() }, None))
+        Some(update(WorkloadState { backup: Some(backup), last_number, ..vm.clone() }, None))
     }
 
-    /// Asks a host for a backup. None is asked that has said nothing since the last one was lost: it may have been lost
-    /// with it.
-    fn choose(&self, view: &View, vm: &Vm, aim: &Aim) -> Option<Step> {
-        let since = self.alone.get(&vm.name).map_or(LOST_AFTER, |since| self.now.saturating_sub(*since));
-        let host = match &aim.backup_at {
+    /// Assigns the backup to a host. A host is eligible only if it has sent a heartbeat since the last backup
+    /// was lost, because both may have failed together.
+    fn assign_backup(&self, view: &ClusterView, vm: &WorkloadState, target: &PlacementTarget) -> Option<Step> {
+        let since = self.unprotected_since.get(&vm.name).map_or(HOST_TIMEOUT, |since| self.now.saturating_sub(*since));
+        let host = match &target.backup_host {
             None => {
-                let host = place(view, vm, &self.me, since).ok()?;
-                // A better one may be about to say that it is there.
-                if since < HEARING && place(view, vm, &self.me, HEARING).as_ref() != Ok(&host) {
+                let host = choose_host(view, vm, &self.local_host, since).ok()?;
+                // The heartbeat of a better host may be about to arrive.
+                if since < HEARTBEAT_WINDOW
+                    && choose_host(view, vm, &self.local_host, HEARTBEAT_WINDOW).as_ref() != Ok(&host)
+                {
                     return None;
                 }
                 host
             }
-            Some(host) => match may_host(view, vm, &self.me, host, since) {
+            Some(host) => match check_eligible(view, vm, &self.local_host, host, since) {
                 Ok(()) => host.clone(),
-                Err(RejectReason::Away) if view.is_alive(host) => return None,
-                Err(why) => {
-                    return Some(self.failed_task(vm, format!("{host} cannot have the backup: {why}")));
+                Err(RejectReason::Down) if view.is_alive(host) => return None,
+                Err(cause) => {
+                    return Some(self.fail_task(vm, format!("{host} is not eligible for the backup: {cause}")));
                 }
             },
         };
         let mut next = vm.clone();
-        // Numbers that a host has seen are never given again, even if the store has forgotten them.
-        let seen = view.replicas(&vm.name).map(|(_, replica)| replica.number).max();
-        next.last_number = next.last_number.max(seen.unwrap_or(0));
-        let text = format!("{host} is asked for a backup of {}, which runs on {}", vm.name, self.me);
-        next.backup = Some(Backup { number: next.take_number(), host, address: None });
-        Some(record(next, Some(Event::new(EventKind::BackupRequested, text))))
+        // A number that a host has used is never reused, even if the store has lost it.
+        let observed = view.replicas(&vm.name).map(|(_, replica)| replica.number).max();
+        next.last_number = next.last_number.max(observed.unwrap_or(0));
+        let text = format!("{host} was chosen for the backup of {}, which runs on {}", vm.name, self.local_host);
+        next.backup = Some(BackupAssignment { number: next.next_number(), host, address: None });
+        Some(update(next, Some(Event::new(EventKind::BackupRequested, text))))
     }
 
-    /// Leads the backup that was asked for to where it protects the VM, and then to where it is wanted.
-    fn tend(&mut self, view: &View, vm: &Vm, live: Live<'_>, backup: &Backup, aim: &Aim) -> Option<Step> {
+    /// Advances the assigned backup until it protects the workload, or gives it up.
+    fn reconcile_backup(
+        &mut self,
+        view: &ClusterView,
+        vm: &WorkloadState,
+        primary: PrimaryInfo<'_>,
+        backup: &BackupAssignment,
+        target: &PlacementTarget,
+    ) -> Option<Step> {
         let replica = view.replica(&backup.host, &vm.name).filter(|replica| replica.number == backup.number);
         let address = replica.and_then(|replica| replica.address.as_deref());
-        if live.backup.is_some() && (backup.address.as_deref() == live.backup || address == live.backup) {
-            self.seats.remove(&vm.name);
-            return self.settle(view, vm, live, backup, aim);
+        if primary.backup.is_some() && (backup.address.as_deref() == primary.backup || address == primary.backup) {
+            self.pending_backups.remove(&vm.name);
+            return self.reconcile_protected(view, vm, primary, backup, target);
         }
-        let fresh = Seat { number: backup.number, since: self.now, cloned: None };
-        let seat = self.seats.entry(vm.name.clone()).or_insert(fresh);
-        if seat.number != backup.number {
-            *seat = fresh;
+        let fresh = PendingBackup { number: backup.number, since: self.now, clone_seen_at: None };
+        let pending = self.pending_backups.entry(vm.name.clone()).or_insert(fresh);
+        if pending.number != backup.number {
+            *pending = fresh;
         }
-        if live.is_cloning {
-            seat.cloned = Some(self.now);
+        if primary.is_cloning {
+            pending.clone_seen_at = Some(self.now);
             return None;
         }
-        let seat = *seat;
-        let why = match replica.map(|replica| &replica.place) {
-            Some(ReplicaState::Failed { why }) => why.clone(),
-            Some(ReplicaState::Absent) => "it has ended".into(),
-            _ if !view.is_alive(&backup.host) => "its host is away".into(),
-            _ if self.has_failed(vm, &backup.host) => "the VM could not be cloned to it".into(),
-            _ if seat.cloned.is_some() && live.failure.is_some() => live.failure.unwrap_or_default().into(),
-            _ if seat.cloned.is_some_and(|at| self.now.saturating_sub(at) > CLONE_PATIENCE) => {
-                "the clone to it has come to nothing".into()
+        let pending = *pending;
+        let cause = match replica.map(|replica| &replica.state) {
+            Some(ReplicaState::Failed { cause }) => cause.clone(),
+            Some(ReplicaState::Absent) => "its process has exited".into(),
+            _ if !view.is_alive(&backup.host) => "its host is down".into(),
+            _ if self.has_failed(vm, &backup.host) => "the clone has failed".into(),
+            _ if pending.clone_seen_at.is_some() && primary.failure.is_some() => {
+                primary.failure.unwrap_or_default().into()
             }
-            // The old one, if there is one, stays until this one has caught up.
-            Some(ReplicaState::Waiting) if seat.cloned.is_none() => {
+            _ if pending.clone_seen_at.is_some_and(|at| self.now.saturating_sub(at) > CLONE_RESULT_TIMEOUT) => {
+                "the clone has ended without a result".into()
+            }
+            // An existing backup remains until the new one has caught up.
+            Some(ReplicaState::Waiting) if pending.clone_seen_at.is_none() => {
                 let address = address?;
-                self.seats.insert(vm.name.clone(), Seat { cloned: Some(self.now), ..seat });
+                self.pending_backups
+                    .insert(vm.name.clone(), PendingBackup { clone_seen_at: Some(self.now), ..pending });
                 return Some(Step::Protect(vm.name.clone(), address.into()));
             }
-            _ if self.now.saturating_sub(seat.since) > SEAT_PATIENCE => {
-                format!("it was not ready within {} s", SEAT_PATIENCE.as_secs())
+            _ if self.now.saturating_sub(pending.since) > BACKUP_START_TIMEOUT => {
+                format!("it was not ready within {} s", BACKUP_START_TIMEOUT.as_secs())
             }
             _ => return None,
         };
-        self.seats.remove(&vm.name);
-        let next = Vm { backup: None, ..vm.clone() };
-        // One that has protected the VM was good, and its host has the disks.
+        self.pending_backups.remove(&vm.name);
+        let next = WorkloadState { backup: None, ..vm.clone() };
+        // A backup that has protected the workload does not count as a failed attempt, and its host has the
+        // disks.
         let event = if backup.address.is_some() {
-            Event::new(
-                EventKind::BackupLost,
-                format!("the backup of {} on {} is lost: {why}", vm.name, backup.host),
-            )
+            Event::new(EventKind::BackupLost, format!("the backup of {} on {} is lost: {cause}", vm.name, backup.host))
         } else {
             if !self.has_failed(vm, &backup.host) {
-                self.set_back(&vm.name, &backup.host, why.clone());
+                self.record_failure(&vm.name, &backup.host, cause.clone());
             }
             Event::new(
                 EventKind::BackupFailed,
-                format!("{} cannot have the backup of {}: {why}", backup.host, vm.name),
+                format!("the backup on {} of {} has failed: {cause}", backup.host, vm.name),
             )
         };
-        Some(record(next, Some(event)))
+        Some(update(next, Some(event)))
     }
 
-    fn has_failed(&self, vm: &Vm, host: &HostName) -> bool {
-        self.setbacks.contains_key(&(vm.name.clone(), host.clone()))
+    fn has_failed(&self, vm: &WorkloadState, host: &HostName) -> bool {
+        self.failures.contains_key(&(vm.name.clone(), host.clone()))
     }
 
-    /// The VM is protected: is its backup where it should be, and is it itself?
-    fn settle(&self, view: &View, vm: &Vm, live: Live<'_>, backup: &Backup, aim: &Aim) -> Option<Step> {
-        if backup.address.as_deref() != live.backup {
-            let backup = Backup { address: live.backup.map(Into::into), ..backup.clone() };
-            return Some(record(Vm { backup: Some(backup), ..vm.clone() }, None));
+    /// Moves the backup or the primary of a protected workload, if a task or a drain requires it.
+    fn reconcile_protected(
+        &self,
+        view: &ClusterView,
+        vm: &WorkloadState,
+        primary: PrimaryInfo<'_>,
+        backup: &BackupAssignment,
+        target: &PlacementTarget,
+    ) -> Option<Step> {
+        if backup.address.as_deref() != primary.backup {
+            let backup = BackupAssignment { address: primary.backup.map(Into::into), ..backup.clone() };
+            return Some(update(WorkloadState { backup: Some(backup), ..vm.clone() }, None));
         }
-        let drains = |host| view.hosts.get(host).is_some_and(|host| host.drains);
-        if aim.backup_at.as_ref().is_some_and(|host| *host != backup.host) || drains(&backup.host) {
-            return self.choose(view, vm, aim);
+        let is_draining = |host| view.hosts.get(host).is_some_and(|host| host.draining);
+        if target.backup_host.as_ref().is_some_and(|host| *host != backup.host) || is_draining(&backup.host) {
+            return self.assign_backup(view, vm, target);
         }
-        aim.goes.then(|| Step::SwitchOver(vm.name.clone()))
+        target.switch_over.then(|| Step::SwitchOver(vm.name.clone()))
     }
 
-    /// Nobody runs the VM, as far as is seen from here.
-    fn revive(&mut self, view: &View, vm: &Vm) -> Option<Step> {
-        if vm.wanted == DesiredState::Deleted {
-            // The host that ran it last may never come back.
-            return self.lay_down(view, vm);
+    /// Reconciles a workload for which no host reports a primary.
+    fn reconcile_without_primary(&mut self, view: &ClusterView, vm: &WorkloadState) -> Option<Step> {
+        if vm.desired == DesiredState::Deleted {
+            // The host that ran it last may never return.
+            return self.reconcile_stopped(view, vm);
         }
-        let standing = view.standings.get(&vm.name)?;
-        if standing.host().unwrap_or(&vm.home) != &self.me {
+        let claim_state = view.claims.get(&vm.name)?;
+        if claim_state.host().unwrap_or(&vm.home) != &self.local_host {
             return None;
         }
-        let mine = view.replica(&self.me, &vm.name);
-        let place = mine.map_or(&ReplicaState::Absent, |mine| &mine.place);
-        let number = mine.map_or(0, |mine| mine.number);
-        if vm.wanted != DesiredState::Running {
-            return self.lay_down(view, vm);
+        let local = view.replica(&self.local_host, &vm.name);
+        let state = local.map_or(&ReplicaState::Absent, |local| &local.state);
+        let number = local.map_or(0, |local| local.number);
+        if vm.desired != DesiredState::Running {
+            return self.reconcile_stopped(view, vm);
         }
-        // A backup of a VM that nobody runs waits for nobody, least of all where the VM is to start.
-        if vm.backup.as_ref().is_some_and(|backup| backup.host == self.me) {
-            return Some(record(Vm { backup: None, ..vm.clone() }, None));
+        // A backup without a primary would wait forever, and would block the start on this host.
+        if vm.backup.as_ref().is_some_and(|backup| backup.host == self.local_host) {
+            return Some(update(WorkloadState { backup: None, ..vm.clone() }, None));
         }
-        if place.is_running() || matches!(standing, Standing::Held { is_dead: false, .. }) {
+        if state.is_running() || matches!(claim_state, ClaimState::Held { is_dead: false, .. }) {
             return None;
         }
         if self.may_be_taken_over(view, vm) {
             return None;
         }
-        match (vm.start, standing, place) {
+        match (vm.start, claim_state, state) {
             (Some(start), ..) if start > number => Some(Step::Start(vm.name.clone(), start)),
-            (Some(_), _, ReplicaState::Failed { why }) => self.try_again(vm, number, why.clone()),
-            // Only who has run the VM can have ended it, and says so at the arbiter.
-            (None, Standing::Ended { .. }, _) => Some(self.has_ended(vm, place)),
-            (Some(_), Standing::Ended { number: ended, .. }, _) if *ended == number => {
-                Some(self.has_ended(vm, place))
+            (Some(_), _, ReplicaState::Failed { cause }) => self.retry_start(vm, number, cause.clone()),
+            // Only a process that ran the workload can have released the claim.
+            (None, ClaimState::Released { .. }, _) => Some(self.record_exit(vm, state)),
+            (Some(_), ClaimState::Released { number: ended, .. }, _) if *ended == number => {
+                Some(self.record_exit(vm, state))
             }
-            // The power was gone, or the process killed, before it had claimed anything.
-            (Some(_), Standing::Never | Standing::Ended { .. }, _) => {
-                self.try_again(vm, number, "its process has ended before the VM ran".into())
+            // The process died before it made its claim.
+            (Some(_), ClaimState::Unclaimed | ClaimState::Released { .. }, _) => {
+                self.retry_start(vm, number, "its process has exited before the workload ran".into())
             }
-            (_, Standing::Held { .. }, _) | (None, Standing::Never, _) => {
-                let text = format!("{} is started anew: nobody runs it any more", vm.name);
-                Some(self.start_again(vm, number, Event::new(EventKind::Restarted, text)))
+            (_, ClaimState::Held { .. }, _) | (None, ClaimState::Unclaimed, _) => {
+                let text = format!("{} is restarted because all its replicas were lost", vm.name);
+                Some(self.restart(vm, number, Event::new(EventKind::Restarted, text)))
             }
         }
     }
 
-    fn has_ended(&self, vm: &Vm, replica: &ReplicaState) -> Step {
-        let text = format!("{} has ended by itself", vm.name);
-        let note = Some(match replica {
-            ReplicaState::Failed { why } => format!("the guest has exited with {why}"),
+    fn record_exit(&self, vm: &WorkloadState, replica: &ReplicaState) -> Step {
+        let text = format!("{} has exited", vm.name);
+        let record_observed_state = Some(match replica {
+            ReplicaState::Failed { cause } => format!("the guest has exited with {cause}"),
             _ => "the guest has exited".into(),
         });
-        let next = Vm { wanted: DesiredState::Stopped, start: None, note, ..vm.clone() };
-        record(next, Some(Event::new(EventKind::Exited, text)))
+        let next =
+            WorkloadState { desired: DesiredState::Stopped, start: None, note: record_observed_state, ..vm.clone() };
+        update(next, Some(Event::new(EventKind::Exited, text)))
     }
 
-    /// A start has come to nothing: there is another one after a pause, for as long as it is wanted.
-    fn try_again(&mut self, vm: &Vm, number: u64, why: String) -> Option<Step> {
-        if self.has_failed(vm, &self.me) {
+    /// Retries a failed start after [`RETRY_DELAY`].
+    fn retry_start(&mut self, vm: &WorkloadState, number: u64, cause: String) -> Option<Step> {
+        if self.has_failed(vm, &self.local_host) {
             return None;
         }
-        let text = format!("{} cannot start on {}: {why}", vm.name, self.me);
-        let me = self.me.clone();
-        self.set_back(&vm.name, &me, why);
-        Some(self.start_again(vm, number, Event::new(EventKind::StartFailed, text)))
+        let text = format!("{} cannot start on {}: {cause}", vm.name, self.local_host);
+        let local_host = self.local_host.clone();
+        self.record_failure(&vm.name, &local_host, cause);
+        Some(self.restart(vm, number, Event::new(EventKind::StartFailed, text)))
     }
 
-    fn start_again(&self, vm: &Vm, number: u64, event: Event) -> Step {
-        let mut next = Vm { home: self.me.clone(), backup: None, is_protected: false, ..vm.clone() };
+    fn restart(&self, vm: &WorkloadState, number: u64, event: Event) -> Step {
+        let mut next = WorkloadState { home: self.local_host.clone(), backup: None, is_protected: false, ..vm.clone() };
         next.last_number = next.last_number.max(number);
-        next.start = Some(next.take_number());
-        record(next, Some(event))
+        next.start = Some(next.next_number());
+        update(next, Some(event))
     }
 
-    /// Whether another host may have a backup that is about to go live, and would be robbed by a new start.
-    fn may_be_taken_over(&self, view: &View, vm: &Vm) -> bool {
-        let others = view.hosts.keys().filter(|host| **host != self.me);
+    /// Returns whether a backup on another host may be about to take over. A restart would discard its state.
+    fn may_be_taken_over(&self, view: &ClusterView, vm: &WorkloadState) -> bool {
+        let others = view.hosts.keys().filter(|host| **host != self.local_host);
         others.into_iter().any(|host| {
-            let said = view.reports.get(host).and_then(|report| report.replica(&vm.name));
-            let may = said.is_some_and(|replica| replica.place.may_go_live());
+            let reported = view.reports.get(host).and_then(|report| report.replica(&vm.name));
+            let can_take_over = reported.is_some_and(|replica| replica.state.may_become_primary());
             if view.is_alive(host) {
-                return may;
+                return can_take_over;
             }
-            let is_asked = vm.backup.as_ref().is_some_and(|backup| backup.host == *host);
-            let never = || self.now.saturating_sub(self.began.unwrap_or(self.now));
-            let silence = view.silence.get(host).copied().unwrap_or_else(never);
-            (may || is_asked) && silence < PARTITION_PATIENCE
+            let is_assigned = vm.backup.as_ref().is_some_and(|backup| backup.host == *host);
+            let uptime = || self.now.saturating_sub(self.started_at.unwrap_or(self.now));
+            let heartbeat_age = view.heartbeat_age.get(host).copied().unwrap_or_else(uptime);
+            (can_take_over || is_assigned) && heartbeat_age < PARTITION_TIMEOUT
         })
     }
 
-    /// The VM is not to run, and does not.
-    fn lay_down(&self, view: &View, vm: &Vm) -> Option<Step> {
-        // One that is away removes them when it is back, but for one that was removed itself.
+    /// Reconciles a workload that should not run and has no primary.
+    fn reconcile_stopped(&self, view: &ClusterView, vm: &WorkloadState) -> Option<Step> {
+        // A host that is down removes its files when it returns. Removed hosts are not waited for.
         let mut members = view.hosts.keys().filter_map(|host| view.reports.get(host));
         let has_files = members.any(|report| report.replica(&vm.name).is_some());
-        if vm.wanted == DesiredState::Deleted && !has_files {
-            return Some(Step::Forget(vm.name.clone()));
+        if vm.desired == DesiredState::Deleted && !has_files {
+            return Some(Step::DeleteRecord(vm.name.clone()));
         }
         let mut next = vm.clone();
         (next.start, next.backup, next.is_protected) = (None, None, false);
         if next.task.is_some() {
-            let Step::Record(failed, _) = self.failed_task(&next, "the VM was stopped".into()) else {
+            let Step::Update(failed, _) = self.fail_task(&next, "the workload was stopped".into()) else {
                 return None;
             };
             next = *failed;
         }
         let text = format!("{} has stopped", vm.name);
-        (next != *vm).then(|| record(next, Some(Event::new(EventKind::Stopped, text))))
+        (next != *vm).then(|| update(next, Some(Event::new(EventKind::Stopped, text))))
     }
 }

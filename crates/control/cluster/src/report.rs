@@ -1,153 +1,147 @@
-//! What a host says of itself, again and again. A host that is alive changes its report; nobody's clock is compared with
-//! anybody else's.
+//! The report that each host writes periodically. A host is alive while its report changes, so clocks are
+//! never compared between hosts.
 
-use crate::desired::{HostName, VmName};
+use crate::desired::{HostName, WorkloadName};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The versions of what replicas say to each other that somebody understands.
+/// An inclusive range of versions of the replication protocol and the machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionRange {
-    /// The oldest.
     pub oldest: u32,
-    /// The newest.
     pub newest: u32,
 }
 
-/// What this version understands: machines of its own revision (`pollux_types::REVISION`), for two replicas of different ones
-/// would part.
-pub const SPEAKS: VersionRange = VersionRange { oldest: 5, newest: 5 };
+/// The versions that this build supports: only `pollux_types::MACHINE_REVISION`, because replicas of
+/// different revisions would diverge.
+pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { oldest: 5, newest: 5 };
 
 impl VersionRange {
-    /// Whether there is a version that both understand.
+    /// Returns whether the ranges have a version in common.
     #[must_use]
-    pub fn meets(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         self.oldest <= other.newest && other.oldest <= self.newest
     }
 }
 
 /// A host's report.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Report {
-    /// Whose.
+pub struct HostReport {
     pub host: HostName,
-    /// Another one each time: a report that does not change is of a host that is gone.
-    pub beat: u64,
-    /// The host's boot, which ends every process of it.
+    /// Changes with every report. The values need not increase.
+    pub heartbeat: u64,
+    /// The host's boot ID.
     pub boot: String,
-    /// What it runs.
+    /// The host's version of Pollux.
     pub software: String,
-    /// What its replicas understand.
-    pub speaks: VersionRange,
-    /// Memory for VMs.
+    /// The versions that its replicas support.
+    pub versions: VersionRange,
+    /// The memory that is available for workloads.
     pub memory_bytes: u64,
-    /// Processors.
+    /// The number of CPUs.
     pub cpus: u32,
-    /// What it knows of VMs, one entry each: a host has at most one process of a VM.
-    pub replicas: Vec<Replica>,
+    /// One entry per workload that has files on the host. A host runs at most one process per workload.
+    pub replicas: Vec<ReplicaReport>,
 }
 
-/// One VM on one host.
+/// The state of one workload on one host.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Replica {
-    /// The VM.
-    pub vm: VmName,
-    /// The newest number that was started here.
+pub struct ReplicaReport {
+    pub vm: WorkloadName,
+    /// The number of the last process that was started on this host.
     pub number: u64,
-    /// What has become of it.
-    pub place: ReplicaState,
-    /// Where it waits, or waited, for its live side.
+    /// The state of that process.
+    pub state: ReplicaState,
+    /// The address on which it listens, or listened, for the primary.
     #[serde(default)]
     pub address: Option<String>,
-    /// Attempts of this live side to get a backup that came to nothing, the newest of each host.
+    /// This primary's recent failed attempts to start a backup, at most one per host.
     #[serde(default)]
-    pub setbacks: Vec<FailedAttempt>,
+    pub failures: Vec<FailedAttempt>,
 }
 
-/// What a process of a VM is.
+/// The state of a replica's process.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum ReplicaState {
-    /// Not there: never started, or ended. Its disks may be.
+    /// Never started, or exited. The disks may exist.
     #[default]
     Absent,
-    /// Ended with a failure.
+    /// Exited with an error.
     Failed {
-        /// The last of what it said.
-        why: String,
+        /// The end of its error output.
+        cause: String,
     },
-    /// Started; it has not said anything yet.
+    /// Started, but not yet responding.
     Starting,
-    /// A backup that waits for its live side.
+    /// A backup that waits for the primary to connect.
     Waiting,
-    /// Being cloned into.
+    /// A backup that receives a clone.
     Joining,
-    /// Able to take over.
+    /// A backup that can take over.
     Backup {
-        /// The generation that it backs up.
+        /// The primary's generation.
         generation: u64,
     },
-    /// About to take over, or to go on alone: it asks the arbiter, or does what is left of the log.
-    Taking {
-        /// The generation that it comes from.
+    /// Has lost its peer, and is claiming the next generation or replaying the rest of the log.
+    TakingOver {
+        /// The generation before the claim.
         generation: u64,
     },
-    /// The VM runs here.
-    Live {
-        /// In this generation.
+    /// The primary.
+    Primary {
+        /// Its generation.
         generation: u64,
-        /// Where the backup is that could take over, if there is one.
+        /// The address of the backup that can take over, if there is one.
         backup: Option<String>,
-        /// How far a clone to a new backup is.
-        clone: Option<Progress>,
-        /// Why the last one came to nothing.
+        /// The progress of a clone to a new backup.
+        clone: Option<CloneProgress>,
+        /// Why the last clone failed.
         #[serde(default)]
         failure: Option<String>,
     },
-    /// There, and not answering.
-    Silent,
+    /// The process exists, but does not respond.
+    Unresponsive,
 }
 
-/// How far a clone is.
+/// The progress of a clone.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Progress {
-    /// The step that it is at.
+pub struct CloneProgress {
+    /// The name of the current stage.
     pub stage: String,
-    /// What has been sent of the machine and its disks.
+    /// Memory and disk data sent so far.
     pub sent_mib: u64,
-    /// Seconds until all that is known of is sent, about.
+    /// The estimated remaining time in seconds.
     #[serde(default)]
     pub left_s: Option<u64>,
 }
 
-/// An attempt to get a backup that came to nothing.
+/// A failed attempt to start a backup.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct FailedAttempt {
-    /// On which host.
     pub host: HostName,
-    /// Why.
-    pub why: String,
+    pub cause: String,
 }
 
 impl ReplicaState {
-    /// Whether there is a process.
+    /// Returns whether a process exists.
     #[must_use]
     pub fn is_running(&self) -> bool {
         !matches!(self, Self::Absent | Self::Failed { .. })
     }
 
-    /// Whether this process may be live without a word to anybody but the arbiter.
+    /// Returns whether this process can become the primary with the arbiter's consent alone.
     #[must_use]
-    pub fn may_go_live(&self) -> bool {
-        matches!(self, Self::Backup { .. } | Self::Taking { .. } | Self::Live { .. } | Self::Silent)
+    pub fn may_become_primary(&self) -> bool {
+        matches!(self, Self::Backup { .. } | Self::TakingOver { .. } | Self::Primary { .. } | Self::Unresponsive)
     }
 }
 
-impl Report {
-    /// What this host knows of a VM.
+impl HostReport {
+    /// Returns this host's entry for `vm`.
     #[must_use]
-    pub fn replica(&self, vm: &VmName) -> Option<&Replica> {
+    pub fn replica(&self, vm: &WorkloadName) -> Option<&ReplicaReport> {
         self.replicas.iter().find(|replica| replica.vm == *vm)
     }
 }

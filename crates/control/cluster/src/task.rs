@@ -1,63 +1,69 @@
-//! What is to be done once: where each task wants the replicas, and when it is done.
+//! Tasks: the placement that each one requires, and when it is complete.
 
-use crate::desired::{Done, Event, EventKind, HostName, Task, TaskKind, Vm};
-use crate::reconciler::{Aim, Reconciler, Step, record};
-use crate::view::{Live, View};
+use crate::desired::{Event, EventKind, HostName, Task, TaskKind, TaskResult, WorkloadState};
+use crate::reconciler::{PlacementTarget, Reconciler, Step, update};
+use crate::view::{ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
 
 impl Reconciler {
-    /// Where the VM that runs here is to be; or the step that a task asks for at once.
-    pub(crate) fn aim(&self, view: &View, vm: &Vm, live: Live<'_>) -> Result<Aim, Step> {
-        let leaves = view.hosts.get(self.me()).is_some_and(|host| host.drains);
-        let Some(task) = &vm.task else { return Ok(Aim { goes: leaves, ..Aim::default() }) };
-        let is_protected = live.backup.is_some();
-        // The backup that was asked for last, if it is the one that protects the VM.
-        let settled = vm.backup.as_ref().filter(|b| is_protected && b.address.as_deref() == live.backup);
-        let stay = Aim { goes: leaves, ..Aim::default() };
-        let go_to = |host: Option<&HostName>| Aim { backup_at: host.cloned(), goes: true };
+    /// Returns where the replicas of a local primary must be. `Err` is a step that the task requires
+    /// immediately.
+    pub(crate) fn placement_target(
+        &self,
+        view: &ClusterView,
+        vm: &WorkloadState,
+        primary: PrimaryInfo<'_>,
+    ) -> Result<PlacementTarget, Step> {
+        let is_draining = view.hosts.get(self.local_host()).is_some_and(|host| host.draining);
+        let Some(task) = &vm.task else {
+            return Ok(PlacementTarget { switch_over: is_draining, ..PlacementTarget::default() });
+        };
+        let is_protected = primary.backup.is_some();
+        // The assigned backup, if it is the one that protects the workload.
+        let current_backup = vm.backup.as_ref().filter(|b| is_protected && b.address.as_deref() == primary.backup);
+        let stay = PlacementTarget { switch_over: is_draining, ..PlacementTarget::default() };
+        let switch_to = |host: Option<&HostName>| PlacementTarget { backup_host: host.cloned(), switch_over: true };
         match &task.kind {
-            TaskKind::SwitchOver { from } if from == self.me() => Ok(go_to(None)),
-            TaskKind::MovePrimary { to } if to != self.me() => Ok(go_to(Some(to))),
-            TaskKind::MoveBackup { to } if to == self.me() => {
-                Err(self.failed_task(vm, format!("the VM itself runs on {to}")))
+            TaskKind::SwitchOver { from } if from == self.local_host() => Ok(switch_to(None)),
+            TaskKind::MovePrimary { to } if to != self.local_host() => Ok(switch_to(Some(to))),
+            TaskKind::MoveBackup { to } if to == self.local_host() => {
+                Err(self.fail_task(vm, format!("the primary runs on {to}")))
             }
             TaskKind::MoveBackup { to } => {
-                if settled.is_some_and(|backup| backup.host == *to) {
-                    return Err(ended_task(vm, task, None));
+                if current_backup.is_some_and(|backup| backup.host == *to) {
+                    return Err(finish_task(vm, task, None));
                 }
-                Ok(Aim { backup_at: Some(to.clone()), goes: false })
+                Ok(PlacementTarget { backup_host: Some(to.clone()), switch_over: false })
             }
-            TaskKind::TestFailover { from } if from == self.me() && is_protected => {
-                Err(Step::Kill(vm.name.clone(), live.replica.number))
+            TaskKind::TestFailover { from } if from == self.local_host() && is_protected => {
+                Err(Step::Kill(vm.name.clone(), primary.replica.number))
             }
-            TaskKind::TestFailover { from } if from == self.me() || !is_protected => Ok(stay),
-            TaskKind::TestBackupLoss { number } if settled.is_none_or(|backup| backup.number <= *number) => {
+            TaskKind::TestFailover { from } if from == self.local_host() || !is_protected => Ok(stay),
+            TaskKind::TestBackupLoss { number } if current_backup.is_none_or(|backup| backup.number <= *number) => {
                 Ok(stay)
             }
             TaskKind::SwitchOver { .. }
             | TaskKind::MovePrimary { .. }
             | TaskKind::TestFailover { .. }
-            | TaskKind::TestBackupLoss { .. } => Err(ended_task(vm, task, None)),
+            | TaskKind::TestBackupLoss { .. } => Err(finish_task(vm, task, None)),
         }
     }
 
-    /// The record of a VM whose task cannot be done.
-    pub(crate) fn failed_task(&self, vm: &Vm, why: String) -> Step {
+    /// Returns the step that records the failure of the workload's task.
+    pub(crate) fn fail_task(&self, vm: &WorkloadState, cause: String) -> Step {
         match &vm.task {
-            Some(task) => ended_task(vm, task, Some(why)),
-            None => record(vm.clone(), None),
+            Some(task) => finish_task(vm, task, Some(cause)),
+            None => update(vm.clone(), None),
         }
     }
 }
 
-fn ended_task(vm: &Vm, task: &Task, failure: Option<String>) -> Step {
-    let (what, text) = match &failure {
+fn finish_task(vm: &WorkloadState, task: &Task, failure: Option<String>) -> Step {
+    let (kind, text) = match &failure {
         None => (EventKind::TaskDone, format!("task {} of {} is done", task.number, vm.name)),
-        Some(why) => {
-            (EventKind::TaskFailed, format!("task {} of {} cannot be done: {why}", task.number, vm.name))
-        }
+        Some(cause) => (EventKind::TaskFailed, format!("task {} of {} has failed: {cause}", task.number, vm.name)),
     };
-    let done = Some(Done { task: task.number, failure });
-    record(Vm { task: None, done, ..vm.clone() }, Some(Event::new(what, text)))
+    let done = Some(TaskResult { task: task.number, failure });
+    update(WorkloadState { task: None, done, ..vm.clone() }, Some(Event::new(kind, text)))
 }

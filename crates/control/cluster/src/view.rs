@@ -1,97 +1,98 @@
-//! All that one host knows of its cluster at one moment. It may be old, and each record in it of another age.
+//! One host's view of its cluster. Any record in it may be stale.
 
-use crate::desired::{Host, HostName, Vm, VmName};
-use crate::reconciler::LOST_AFTER;
-use crate::report::{Replica, ReplicaState, Report};
+use crate::desired::{Host, HostName, WorkloadName, WorkloadState};
+use crate::reconciler::HOST_TIMEOUT;
+use crate::report::{HostReport, ReplicaReport, ReplicaState};
 use alloc::collections::BTreeMap;
 use core::time::Duration;
 
-/// What the arbiter says of a VM that nobody is seen to run.
+/// The arbiter's newest claim for a workload that has no known primary.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// It has never run.
-    Never,
-    /// It has ended in good order.
-    Ended {
+pub enum ClaimState {
+    /// The workload has never run.
+    Unclaimed,
+    /// The workload has shut down cleanly.
+    Released {
         /// The host that ran it last.
         by: Option<HostName>,
-        /// The number of the process that did.
+        /// The number of the process that ran it last.
         number: u64,
     },
-    /// Somebody has it.
+    /// A process holds the claim.
     Held {
         /// The holder's host.
         by: Option<HostName>,
-        /// That host is this one, and the holder is no more: the host has booted since, or the process has ended.
+        /// The holder was a process on this host, and it has exited or the host has rebooted.
         is_dead: bool,
     },
 }
 
-impl Standing {
-    /// The host with the newest disks, as far as the arbiter knows.
+impl ClaimState {
+    /// Returns the host with the newest disks, according to the arbiter.
     #[must_use]
     pub fn host(&self) -> Option<&HostName> {
         match self {
-            Self::Never => None,
-            Self::Ended { by, .. } | Self::Held { by, .. } => by.as_ref(),
+            Self::Unclaimed => None,
+            Self::Released { by, .. } | Self::Held { by, .. } => by.as_ref(),
         }
     }
 }
 
-/// See the head of this file.
+/// The records of a cluster, as one host has read them.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub struct ClusterView {
     /// The members.
     pub hosts: BTreeMap<HostName, Host>,
-    /// The newest report of each.
-    pub reports: BTreeMap<HostName, Report>,
-    /// The VMs.
-    pub vms: BTreeMap<VmName, Vm>,
-    /// What the arbiter says, where it was asked.
-    pub standings: BTreeMap<VmName, Standing>,
-    /// How long ago each host was heard; [`crate::Reconciler::hear`] fills it in. One that is not in it never was.
-    pub silence: BTreeMap<HostName, Duration>,
+    /// The latest report of each host.
+    pub reports: BTreeMap<HostName, HostReport>,
+    /// The workloads.
+    pub vms: BTreeMap<WorkloadName, WorkloadState>,
+    /// The arbiter's claims, for the workloads for which they were read.
+    pub claims: BTreeMap<WorkloadName, ClaimState>,
+    /// The time since each host's last heartbeat. [`crate::Reconciler::observe`] fills it in. A host without
+    /// an entry has sent none since this daemon started.
+    pub heartbeat_age: BTreeMap<HostName, Duration>,
 }
 
-/// The live side of a VM, as its host reports it.
+/// A workload's primary, as its host reports it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Live<'a> {
+pub(crate) struct PrimaryInfo<'a> {
     pub(crate) host: &'a HostName,
-    pub(crate) replica: &'a Replica,
+    pub(crate) replica: &'a ReplicaReport,
     pub(crate) generation: u64,
-    /// Where its backup is.
+    /// The address of its backup.
     pub(crate) backup: Option<&'a str>,
-    /// Whether a clone is on its way.
+    /// Whether a clone is in progress.
     pub(crate) is_cloning: bool,
-    /// Why the last one came to nothing.
+    /// Why the last clone failed.
     pub(crate) failure: Option<&'a str>,
 }
 
-impl View {
-    /// Whether this host has said something lately.
+impl ClusterView {
+    /// Returns whether `host` has sent a heartbeat within [`HOST_TIMEOUT`].
     #[must_use]
     pub fn is_alive(&self, host: &HostName) -> bool {
-        self.silence.get(host).is_some_and(|silence| *silence < LOST_AFTER)
+        self.heartbeat_age.get(host).is_some_and(|heartbeat_age| *heartbeat_age < HOST_TIMEOUT)
     }
 
-    /// What a host that is alive says of a VM.
+    /// Returns what `host` reports about `vm`, if the host is alive.
     #[must_use]
-    pub fn replica(&self, host: &HostName, vm: &VmName) -> Option<&Replica> {
+    pub fn replica(&self, host: &HostName, vm: &WorkloadName) -> Option<&ReplicaReport> {
         self.reports.get(host).filter(|_| self.is_alive(host)).and_then(|report| report.replica(vm))
     }
 
-    /// What every host that is alive says of a VM.
+    /// Returns what all hosts that are alive report about `vm`.
     pub(crate) fn replicas<'a>(
         &'a self,
-        vm: &'a VmName,
-    ) -> impl Iterator<Item = (&'a HostName, &'a Replica)> + 'a {
+        vm: &'a WorkloadName,
+    ) -> impl Iterator<Item = (&'a HostName, &'a ReplicaReport)> + 'a {
         self.reports.keys().filter_map(move |host| Some((host, self.replica(host, vm)?)))
     }
 
-    /// The live side of a VM: of two that say so, the one in the newer generation, for the other one's report is old.
-    pub(crate) fn live<'a>(&'a self, vm: &'a VmName) -> Option<Live<'a>> {
-        let live = self.replicas(vm).filter_map(|(host, replica)| match &replica.place {
-            ReplicaState::Live { generation, backup, clone, failure } => Some(Live {
+    /// Returns the primary of `vm`. If two hosts report one, the report with the older generation is stale.
+    pub(crate) fn primary<'a>(&'a self, vm: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
+        let primary = self.replicas(vm).filter_map(|(host, replica)| match &replica.state {
+            ReplicaState::Primary { generation, backup, clone, failure } => Some(PrimaryInfo {
                 host,
                 replica,
                 generation: *generation,
@@ -101,12 +102,12 @@ impl View {
             }),
             _ => None,
         });
-        live.max_by_key(|live| live.generation)
+        primary.max_by_key(|primary| primary.generation)
     }
 
-    /// Where a VM's live side runs, as far as this host knows.
+    /// Returns the host of the primary of `vm`.
     #[must_use]
-    pub fn runs_on<'a>(&'a self, vm: &'a VmName) -> Option<&'a HostName> {
-        self.live(vm).map(|live| live.host)
+    pub fn primary_host<'a>(&'a self, vm: &'a WorkloadName) -> Option<&'a HostName> {
+        self.primary(vm).map(|primary| primary.host)
     }
 }

@@ -10,7 +10,7 @@
 
 use crate::process::ReplicaProcess;
 use pollux_api::paths;
-use pollux_cluster::{HostName, VmName};
+use pollux_cluster::{HostName, WorkloadName};
 use pollux_trust::{Policy, Trust};
 use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
@@ -19,7 +19,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// The longest path of the directory. The path of a socket has at most 107 bytes, and includes a workload's name.
-const PATH_BYTES_MAX: usize = 60;
+const MAX_PATH_BYTES: usize = 60;
 
 /// The content of `host.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -49,8 +49,8 @@ impl HostDir {
 
     /// Creates the directory and its subdirectories with mode 0700.
     pub fn create(&self) -> io::Result<()> {
-        if self.0.as_os_str().len() > PATH_BYTES_MAX {
-            let cause = format!("{} is longer than {PATH_BYTES_MAX} bytes", self.0.display());
+        if self.0.as_os_str().len() > MAX_PATH_BYTES {
+            let cause = format!("{} is longer than {MAX_PATH_BYTES} bytes", self.0.display());
             return Err(io::Error::new(io::ErrorKind::InvalidFilename, cause));
         }
         let directories = [paths::host_run_dir(&self.0), self.0.join("vms")];
@@ -83,24 +83,24 @@ impl HostDir {
     /// How this host authenticates TCP connections, also on loopback.
     #[must_use]
     pub fn policy(&self) -> Policy {
-        Policy::new(Some(self.trust().folder().into()), false)
+        Policy::new(Some(self.trust().directory().into()), false)
     }
 
-    pub(crate) fn replica(&self, name: &VmName) -> ReplicaProcess {
+    pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
         let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA);
         ReplicaProcess::new(name.clone(), self.0.join("vms").join(&name.0), socket)
     }
 
     /// A temporary directory for the files of a new workload. The daemon's next start removes what is left there.
-    pub(crate) fn stage(&self) -> io::Result<tempfile::TempDir> {
+    pub(crate) fn staging_dir(&self) -> io::Result<tempfile::TempDir> {
         std::fs::create_dir_all(self.0.join("staging"))?;
         tempfile::tempdir_in(self.0.join("staging"))
     }
 
     /// The workloads that have a directory on this host.
-    pub(crate) fn workloads(&self) -> io::Result<Vec<VmName>> {
+    pub(crate) fn workloads(&self) -> io::Result<Vec<WorkloadName>> {
         let entries = std::fs::read_dir(self.0.join("vms"))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(VmName).collect())
+        Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(WorkloadName).collect())
     }
 }

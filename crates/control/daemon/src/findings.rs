@@ -1,37 +1,42 @@
-//! What observers find in the guests on this host, as events of the cluster.
+//! Turns the findings of observers on this host into cluster events.
 //!
-//! A guest decides how often that changes, and the cluster keeps a bounded number of events: a VM gets one a minute at most.
+//! A guest controls how often its findings change, and the event log is bounded, so each workload gets at
+//! most one event per minute.
 
-use pollux_cluster::{Event, EventKind, VmName};
+use pollux_cluster::{Event, EventKind, WorkloadName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const APART: Duration = Duration::from_secs(60);
+const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What was last told of each VM, and when.
+/// The last event of each workload, and its time.
 #[derive(Debug, Default)]
-pub(crate) struct FindingEvents(BTreeMap<VmName, (String, Duration)>);
+pub(crate) struct FindingEvents(BTreeMap<WorkloadName, (String, Duration)>);
 
 impl FindingEvents {
-    /// Gives `tell` the event, if one is due. One that it fails at stays due.
+    /// Calls `log_event` if an event is due. If that fails, the event remains due.
     pub(crate) fn update<E>(
         &mut self,
-        vm: &VmName,
+        vm: &WorkloadName,
         findings: &[String],
         now: Duration,
-        tell: impl FnOnce(Event) -> Result<(), E>,
+        log_event: impl FnOnce(Event) -> Result<(), E>,
     ) -> Result<(), E> {
-        let all = findings.join("; ").replace(char::is_control, " ");
-        // That a task has waited for longer by now is no news.
-        let gist = all.replace(|c: char| c.is_ascii_digit(), "");
-        if self.0.get(vm).map_or(all.is_empty(), |(told, at)| *told == gist || now < *at + APART) {
+        let text = findings.join("; ").replace(char::is_control, " ");
+        // A finding that differs only in its numbers, such as a longer wait, is not new.
+        let without_numbers = text.replace(|c: char| c.is_ascii_digit(), "");
+        if self
+            .0
+            .get(vm)
+            .map_or(text.is_empty(), |(last, at)| *last == without_numbers || now < *at + MIN_EVENT_INTERVAL)
+        {
             return Ok(());
         }
-        tell(match findings {
-            [] => Event::new(EventKind::FindingsCleared, format!("nothing is wrong in {vm} any more")),
-            _ => Event::new(EventKind::Finding, format!("in {vm}: {all}")),
+        log_event(match findings {
+            [] => Event::new(EventKind::FindingsCleared, format!("all findings in {vm} are resolved")),
+            _ => Event::new(EventKind::Finding, format!("in {vm}: {text}")),
         })?;
-        self.0.insert(vm.clone(), (gist, now));
+        self.0.insert(vm.clone(), (without_numbers, now));
         Ok(())
     }
 }
@@ -41,9 +46,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_told_once_and_no_guest_fills_the_list() {
-        let (mut told, vm, mut texts) = (FindingEvents::default(), VmName("db".into()), Vec::new());
-        assert!(told.update(&vm, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
+    fn logs_each_change_once_and_limits_the_rate() {
+        let (mut last, vm, mut texts) = (FindingEvents::default(), WorkloadName("db".into()), Vec::new());
+        assert!(last.update(&vm, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
         for (second, found) in [
             (0, None),
             (1, Some("hung for 2 s")),
@@ -53,12 +58,12 @@ mod tests {
             (200, None),
         ] {
             let findings = Vec::from_iter(found.map(String::from));
-            let keep = |event: Event| {
+            let collect = |event: Event| {
                 texts.push(event.text);
                 Ok::<_, ()>(())
             };
-            told.update(&vm, &findings, Duration::from_secs(second), keep).expect("kept");
+            last.update(&vm, &findings, Duration::from_secs(second), collect).expect("log the event");
         }
-        assert_eq!(texts, ["in db: hung for 2 s", "nothing is wrong in db any more"]);
+        assert_eq!(texts, ["in db: hung for 2 s", "all findings in db are resolved"]);
     }
 }

@@ -4,7 +4,7 @@
 use crate::config::HostDir;
 use crate::remote;
 use pollux_api::{Error, ErrorCode, ReplicaRequest, Request, Response, server, wire};
-use pollux_cluster::{Host, VmName};
+use pollux_cluster::{Host, WorkloadName};
 use pollux_trust::Stream;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -61,7 +61,7 @@ impl Duplex for Stream {
 /// Relays `client` to the replica of `name` on this host.
 pub(crate) fn to_local(
     dir: &HostDir,
-    name: &VmName,
+    name: &WorkloadName,
     request: &Request,
     client: &dyn Duplex,
 ) -> Result<(), Error> {
@@ -82,21 +82,15 @@ pub(crate) fn to_local(
         wire::send(&replica, request, &[])?;
         relay(client, &replica)
     };
-    forward().map_err(|error| {
-        Error::new(ErrorCode::Unreachable, format!("cannot reach the replica of {name}: {error}"))
-    })
+    forward()
+        .map_err(|error| Error::new(ErrorCode::Unreachable, format!("cannot reach the replica of {name}: {error}")))
 }
 
 /// Relays `client` to the daemon of `host`.
-pub(crate) fn to_host(
-    dir: &HostDir,
-    host: &Host,
-    request: &Request,
-    client: &dyn Duplex,
-) -> Result<(), Error> {
-    remote::send(dir, &host.address, request).and_then(|daemon| relay(client, &daemon)).map_err(|error| {
-        Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name))
-    })
+pub(crate) fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
+    remote::send(dir, &host.address, request)
+        .and_then(|daemon| relay(client, &daemon))
+        .map_err(|error| Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name)))
 }
 
 /// Returns when either side has closed its connection. The protocol has no half-close.

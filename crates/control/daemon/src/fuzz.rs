@@ -4,7 +4,7 @@ use crate::config::HostDir;
 use crate::info;
 use crate::records::{self, Records, Store};
 use pollux_api::Error;
-use pollux_cluster::{HostName, Reconciler, View};
+use pollux_cluster::{ClusterView, HostName, Reconciler};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,15 +14,11 @@ pub fn records(store: &mut impl Store, dir: &HostDir, me: &HostName) -> Result<V
     let hosts = hosts.into_iter().map(|host| (host.name.clone(), host)).collect();
     let vms = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
     let (mut view, mut reconciler) =
-        (View { hosts, vms, reports, ..View::default() }, Reconciler::new(me.clone()));
-    reconciler.hear(Duration::ZERO, &mut view);
+        (ClusterView { hosts, vms, reports, ..ClusterView::default() }, Reconciler::new(me.clone()));
+    reconciler.observe(Duration::ZERO, &mut view);
     let mut files = Vec::new();
     for (name, record) in &workloads {
-        let _ = (
-            reconciler.next(&view, &record.state),
-            info::workload(&view, record),
-            record.spec.validate_managed(),
-        );
+        let _ = (reconciler.next(&view, &record.state), info::workload(&view, record), record.spec.validate_managed());
         let process = dir.replica(name);
         files.push(process.directory().join("log"));
         files.extend(records::own_files(&record.spec).iter().map(|file| process.directory().join(file)));

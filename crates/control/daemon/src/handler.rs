@@ -8,11 +8,13 @@ use crate::forward::{self, Duplex};
 use crate::info;
 use crate::records::{self, Record, Store};
 use crate::replica_id::ReplicaId;
-use crate::state::{Reading, Shared};
+use crate::state::{ClusterReading, Shared};
 use pollux_api::server::Outcome;
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Request, Response, Side, Spec, Task};
-use pollux_cluster::{DesiredState, Event, EventKind, FORMAT, Host, HostName, State, TaskKind, View, Vm};
+use pollux_cluster::{
+    ClusterView, DesiredState, Event, EventKind, FORMAT, Host, HostName, State, TaskKind, WorkloadState,
+};
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -32,11 +34,11 @@ fn wrong_state(message: String) -> Error {
     Error::new(ErrorCode::WrongState, message)
 }
 
-fn find<'a>(reading: &'a Reading, name: &str) -> Result<&'a Record, Error> {
+fn find<'a>(reading: &'a ClusterReading, name: &str) -> Result<&'a Record, Error> {
     reading.records.get(&records::name(name)?).ok_or_else(|| records::not_found(name))
 }
 
-fn check_host(view: &View, host: &HostName) -> Result<(), Error> {
+fn check_host(view: &ClusterView, host: &HostName) -> Result<(), Error> {
     let unknown = || {
         Error::new(ErrorCode::NotFound, format!("cannot find host {:?}", host.0))
             .hint("`pollux cluster hosts` lists the hosts")
@@ -51,7 +53,7 @@ impl<S: Store> Handler<S> {
                 return self.forward(name, side, &request, client).map(|()| None);
             }
             Request::List => {
-                let Reading { view, records, .. } = self.shared.current()?;
+                let ClusterReading { view, records, .. } = self.shared.current()?;
                 Response::Workloads(records.values().map(|record| info::workload(&view, record)).collect())
             }
             Request::Get { name } => {
@@ -59,7 +61,7 @@ impl<S: Store> Handler<S> {
                 Response::Workload(Box::new(info::workload(&reading.view, find(&reading, &name)?)))
             }
             Request::Hosts => {
-                let Reading { view, error, .. } = self.shared.next();
+                let ClusterReading { view, error, .. } = self.shared.next();
                 let hosts = view.hosts.values().map(|host| info::host(&view, host)).collect();
                 Response::Hosts { hosts, stale: error.map(|error| error.message) }
             }
@@ -78,7 +80,7 @@ impl<S: Store> Handler<S> {
             Request::Protect { name, enabled, strategy } => self.protect(&name, enabled, strategy),
             Request::Drain { host, enabled } => {
                 check_host(&self.shared.current()?.view, &host)?;
-                records::change_host(&mut self.store, &host, |host| host.drains = enabled)
+                records::change_host(&mut self.store, &host, |host| host.draining = enabled)
             }
             Request::RemoveHost { host, force } => {
                 check_removable(&self.shared.current()?.view, &host, force)?;
@@ -92,10 +94,7 @@ impl<S: Store> Handler<S> {
                 });
                 Ok(())
             }
-            _ => Err(Error::new(
-                ErrorCode::InvalidRequest,
-                "a daemon does not serve this request on its socket",
-            )),
+            _ => Err(Error::new(ErrorCode::InvalidRequest, "a daemon does not serve this request on its socket")),
         }
     }
 
@@ -113,7 +112,7 @@ impl<S: Store> Handler<S> {
         let vm = &find(&reading, name).map_err(|error| reading.error.clone().unwrap_or(error))?.state;
         let is_logs = matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. });
         let (host, role) = match side {
-            Side::Primary => (reading.view.runs_on(&workload).or(is_logs.then_some(&vm.home)), "primary"),
+            Side::Primary => (reading.view.primary_host(&workload).or(is_logs.then_some(&vm.home)), "primary"),
             Side::Backup => (vm.backup.as_ref().map(|backup| &backup.host), "backup"),
         };
         match host.and_then(|host| reading.view.hosts.get(host)) {
@@ -122,7 +121,7 @@ impl<S: Store> Handler<S> {
             }
             Some(host) => forward::to_host(&self.dir, host, request, client),
             None => {
-                let diagnosis = reading.view.why(vm);
+                let diagnosis = reading.view.diagnose(vm);
                 let error = wrong_state(format!(
                     "cannot reach the {role} of {name}: it is {}: {}",
                     diagnosis.state, diagnosis.cause
@@ -134,14 +133,14 @@ impl<S: Store> Handler<S> {
 
     fn start(&mut self, name: &str) -> Result<(), Error> {
         records::change_workload(&mut self.store, name, |Record { state, .. }| {
-            match state.wanted {
+            match state.desired {
                 DesiredState::Deleted => {
                     return Err(wrong_state(format!("cannot start {name}: it is being removed")));
                 }
                 DesiredState::Running => {}
                 DesiredState::Stopped => {
-                    (state.wanted, state.note, state.awaits_backup) = (DesiredState::Running, None, true);
-                    state.start = Some(state.take_number());
+                    (state.desired, state.note, state.awaits_backup) = (DesiredState::Running, None, true);
+                    state.start = Some(state.next_number());
                 }
             }
             Ok(())
@@ -150,9 +149,8 @@ impl<S: Store> Handler<S> {
 
     fn stop(&mut self, name: &str, timeout: Interval) -> Result<(), Error> {
         records::change_workload(&mut self.store, name, |Record { state, .. }| {
-            if state.wanted == DesiredState::Running {
-                (state.wanted, state.note) =
-                    (DesiredState::Stopped, Some("an operator has stopped it".into()));
+            if state.desired == DesiredState::Running {
+                (state.desired, state.note) = (DesiredState::Stopped, Some("an operator has stopped it".into()));
             }
             state.stop_timeout_ms = timeout.0.as_millis() as u64;
             Ok(())
@@ -160,13 +158,13 @@ impl<S: Store> Handler<S> {
     }
 
     fn remove(&mut self, name: &str) -> Result<(), Error> {
-        let is_running = self.shared.current()?.view.runs_on(&records::name(name)?).is_some();
+        let is_running = self.shared.current()?.view.primary_host(&records::name(name)?).is_some();
         records::change_workload(&mut self.store, name, |Record { state, .. }| {
-            if is_running || state.wanted == DesiredState::Running {
+            if is_running || state.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or add --force")));
             }
-            state.wanted = DesiredState::Deleted;
+            state.desired = DesiredState::Deleted;
             Ok(())
         })
     }
@@ -180,21 +178,21 @@ impl<S: Store> Handler<S> {
     }
 
     fn create(&mut self, mut spec: Spec) -> Result<(), Error> {
-        let Reading { view, records, .. } = self.shared.current()?;
+        let ClusterReading { view, records, .. } = self.shared.current()?;
         spec.protection.enabled.get_or_insert(view.hosts.len() > 1);
         spec.console.get_or_insert(Console::Attach);
         spec.validate_managed()?;
         spec.protection.prefer.iter().try_for_each(|host| check_host(&view, &HostName(host.clone())))?;
         let name = records::name(&spec.name)?;
-        let cannot = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
+        let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
         if records.contains_key(&name) {
-            let error = cannot(ErrorCode::AlreadyExists, "a workload has this name");
+            let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
             return Err(error.hint(format!("see `pollux status {name}`, or choose another --name")));
         }
         let replica = self.dir.replica(&name);
         if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {
             let cause = format!("the path {} is too long for a socket", replica.socket().display());
-            return Err(cannot(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
+            return Err(create_error(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
         }
         self.import(&spec)?;
         let text = format!("{name} was created on {}", self.config.name);
@@ -206,20 +204,18 @@ impl<S: Store> Handler<S> {
         let failed = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
         // The numbers continue after those of a removed workload with this name, whose claims are still in the store.
         let newest = self.store.newest(name).map_err(|error| failed(error.to_string()))?;
-        let born = newest.as_ref().and_then(ReplicaId::of_claim).map_or(0, |id| id.number);
-        let state = Vm {
+        let base_number = newest.as_ref().and_then(ReplicaId::from_claim).map_or(0, |id| id.number);
+        let state = WorkloadState {
             format: FORMAT,
             name: records::name(name)?,
             home: self.config.name.clone(),
-            born,
-            last_number: born,
-            ..Vm::default()
+            base_number,
+            last_number: base_number,
+            ..WorkloadState::default()
         };
-        let (replica, io_failed) =
-            (self.dir.replica(&state.name), |error: std::io::Error| failed(error.to_string()));
-        let staged = self.dir.stage().map_err(io_failed)?;
-        let spec =
-            pollux_vmm::bundle(spec, staged.path()).map_err(|error| failed(pollux_api::describe(&error)))?;
+        let (replica, io_failed) = (self.dir.replica(&state.name), |error: std::io::Error| failed(error.to_string()));
+        let staged = self.dir.staging_dir().map_err(io_failed)?;
+        let spec = pollux_vmm::bundle(spec, staged.path()).map_err(|error| failed(pollux_api::describe(&error)))?;
         let record = Record::new(state, spec, staged.path()).map_err(io_failed)?;
         // Otherwise a second request would take the directory of the first for that of an earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());
@@ -235,23 +231,20 @@ impl<S: Store> Handler<S> {
             }
         }
         records::get(&mut self.store, name)?;
-        Err(Error::new(
-            ErrorCode::AlreadyExists,
-            format!("cannot create {name}: another command has just created it"),
-        ))
+        Err(Error::new(ErrorCode::AlreadyExists, format!("cannot create {name}: another command has just created it")))
     }
 
     fn task(&mut self, name: &str, task: &Task) -> Result<u64, Error> {
         let reading = self.shared.current()?;
         let (view, vm) = (&reading.view, &find(&reading, name)?.state);
-        let diagnosis = view.why(vm);
+        let diagnosis = view.diagnose(vm);
         let refused = || Error {
             hint: diagnosis.hint.clone(),
             ..wrong_state(format!("cannot move {name}: it is {}: {}", diagnosis.state, diagnosis.cause))
         };
-        let from = view.runs_on(&vm.name).cloned().ok_or_else(refused)?;
+        let from = view.primary_host(&vm.name).cloned().ok_or_else(refused)?;
         match task {
-            Task::Migrate { side: Side::Backup, .. } if !vm.needs.backup => return Err(refused()),
+            Task::Migrate { side: Side::Backup, .. } if !vm.requirements.backup => return Err(refused()),
             Task::Migrate { to, .. } => {
                 check_host(view, to)?;
                 // The workload has a backup for the time of the move.
@@ -274,7 +267,7 @@ impl<S: Store> Handler<S> {
                 Task::Kill { side: Side::Primary } => TaskKind::TestFailover { from },
                 Task::Kill { side: Side::Backup } => TaskKind::TestBackupLoss { number: backup },
             };
-            let number = state.take_number();
+            let number = state.next_number();
             state.task = Some(pollux_cluster::Task { number, kind });
             Ok(number)
         })
@@ -282,22 +275,21 @@ impl<S: Store> Handler<S> {
 }
 
 /// `force` declares that the host will never return.
-fn check_removable(view: &View, host: &HostName, force: bool) -> Result<(), Error> {
+fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(), Error> {
     check_host(view, host)?;
-    let refuse =
-        |cause: String, hint: String| Err(wrong_state(format!("cannot remove {host}: {cause}")).hint(hint));
+    let refuse = |cause: String, hint: String| Err(wrong_state(format!("cannot remove {host}: {cause}")).hint(hint));
     let drain = format!("`pollux cluster drain {host}` moves its replicas without loss");
     if force {
         return if view.is_alive(host) { refuse("it is up".into(), drain) } else { Ok(()) };
     }
-    let has_replica = |vm: &&Vm| {
-        vm.backup.as_ref().is_some_and(|backup| backup.host == *host) || view.runs_on(&vm.name) == Some(host)
+    let has_replica = |vm: &&WorkloadState| {
+        vm.backup.as_ref().is_some_and(|backup| backup.host == *host) || view.primary_host(&vm.name) == Some(host)
     };
     if let Some(vm) = view.vms.values().find(has_replica) {
         return refuse(format!("{} has a replica there", vm.name), drain);
     }
     match view.vms.values().find(|vm| vm.home == *host) {
-        Some(Vm { name, .. }) => refuse(
+        Some(WorkloadState { name, .. }) => refuse(
             format!("it has the newest disks of {name}"),
             format!(
                 "start {name} and drain {host}; if {host} never returns, --force removes it and these disks are lost"
@@ -310,51 +302,50 @@ fn check_removable(view: &View, host: &HostName, force: bool) -> Result<(), Erro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_cluster::{Backup, Replica, ReplicaState, Report, VmName};
+    use pollux_cluster::{BackupAssignment, HostReport, ReplicaReport, ReplicaState, WorkloadName};
 
     fn host(name: &str) -> HostName {
         HostName(name.into())
     }
 
     /// `vm` runs on `a` and is still protected by `b`, while `c` has been chosen for its next backup.
-    fn cluster() -> (View, Record) {
-        let backup = Some(Backup { host: host("c"), number: 3, address: None });
-        let vm = Vm {
-            name: VmName("vm".into()),
-            wanted: DesiredState::Running,
+    fn cluster() -> (ClusterView, Record) {
+        let backup = Some(BackupAssignment { host: host("c"), number: 3, address: None });
+        let vm = WorkloadState {
+            name: WorkloadName("vm".into()),
+            desired: DesiredState::Running,
             home: host("a"),
             backup,
-            ..Vm::default()
+            ..WorkloadState::default()
         };
-        let mut view = View::default();
-        let live =
-            ReplicaState::Live { generation: 1, backup: Some("b:1".into()), clone: None, failure: None };
-        for (name, place) in
-            [("a", live), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
+        let mut view = ClusterView::default();
+        let primary = ReplicaState::Primary { generation: 1, backup: Some("b:1".into()), clone: None, failure: None };
+        for (name, state) in
+            [("a", primary), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
         {
-            let replica = Replica { vm: vm.name.clone(), place, ..Replica::default() };
+            let replica = ReplicaReport { vm: vm.name.clone(), state, ..ReplicaReport::default() };
             view.hosts.insert(host(name), Host { name: host(name), ..Host::default() });
-            view.reports.insert(host(name), Report { replicas: vec![replica], ..Report::default() });
-            view.silence.insert(host(name), Duration::ZERO);
+            view.reports.insert(host(name), HostReport { replicas: vec![replica], ..HostReport::default() });
+            view.heartbeat_age.insert(host(name), Duration::ZERO);
         }
         view.vms.insert(vm.name.clone(), vm.clone());
         (view, Record { state: vm, ..Record::default() })
     }
 
     #[test]
-    fn a_workload_is_on_a_host_until_its_last_process_has_exited() {
+    fn workload_is_on_a_host_until_its_process_exits() {
         let (view, record) = cluster();
         let info = info::workload(&view, &record);
         assert_eq!(["a", "b", "c", "d"].map(|name| info.is_on(&host(name))), [true, true, true, false]);
     }
 
     #[test]
-    fn a_host_with_the_newest_disks_is_removed_only_by_force_and_only_while_it_is_down() {
+    fn host_with_newest_disks_needs_force_and_must_be_down() {
         let (mut view, _) = cluster();
         let is_removable =
-            |view: &View| [false, true].map(|force| check_removable(view, &host("a"), force).is_ok());
+            |view: &ClusterView| [false, true].map(|force| check_removable(view, &host("a"), force).is_ok());
         assert_eq!(is_removable(&view), [false, false]);
-        view.silence.remove(&host("a"));
+        view.heartbeat_age.remove(&host("a"));
         assert_eq!(is_removable(&view), [false, true]);
     }
 }

@@ -2,18 +2,17 @@
 
 use crate::records::Record;
 use pollux_api::{HostInfo, HostState, WorkloadInfo};
-use pollux_cluster::{Host, HostName, View};
+use pollux_cluster::{ClusterView, Host, HostName};
 
-pub(crate) fn workload(view: &View, record: &Record) -> WorkloadInfo {
+pub(crate) fn workload(view: &ClusterView, record: &Record) -> WorkloadInfo {
     let vm = &record.state;
-    let has_process =
-        |host: &&HostName| view.replica(host, &vm.name).is_some_and(|replica| replica.place.is_running());
+    let has_process = |host: &&HostName| view.replica(host, &vm.name).is_some_and(|replica| replica.state.is_running());
     WorkloadInfo {
         name: vm.name.0.clone(),
         kind: record.spec.machine.kind(),
-        desired: vm.wanted,
-        diagnosis: view.why(vm),
-        primary: view.runs_on(&vm.name).cloned(),
+        desired: vm.desired,
+        diagnosis: view.diagnose(vm),
+        primary: view.primary_host(&vm.name).cloned(),
         backup: vm.backup.as_ref().map(|backup| backup.host.clone()),
         processes: view.reports.keys().filter(has_process).cloned().collect(),
         task: vm.task.as_ref().map(|task| task.number),
@@ -22,7 +21,7 @@ pub(crate) fn workload(view: &View, record: &Record) -> WorkloadInfo {
     }
 }
 
-pub(crate) fn host(view: &View, host: &Host) -> HostInfo {
+pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
     let live_report = |name| view.reports.get(name).filter(|_| view.is_alive(name));
     let report = live_report(&host.name);
     let replicas = report.into_iter().flat_map(|report| &report.replicas);
@@ -33,16 +32,13 @@ pub(crate) fn host(view: &View, host: &Host) -> HostInfo {
         rack: host.rack.clone(),
         state: match report {
             None => HostState::Down,
-            Some(_) if host.drains => HostState::Draining,
+            Some(_) if host.draining => HostState::Draining,
             Some(_) => HostState::Up,
         },
         software: report.map(|report| report.software.clone()),
-        compatible: report.is_none_or(|own| others.all(|other| own.speaks.meets(other.speaks))),
+        compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
-        workloads: replicas
-            .filter(|replica| replica.place.is_running())
-            .map(|replica| replica.vm.0.clone())
-            .collect(),
+        workloads: replicas.filter(|replica| replica.state.is_running()).map(|replica| replica.vm.0.clone()).collect(),
     }
 }

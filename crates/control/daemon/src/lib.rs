@@ -42,9 +42,9 @@ use std::io;
 use std::net::TcpListener;
 
 /// Adds this host to the cluster's records. `key` is its public key.
-pub fn enlist(config: &Config, key: &str, mut store: impl Store) -> Result<(), Error> {
+pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Result<(), Error> {
     let Config { name, address, rack, .. } = config.clone();
-    records::enlist(&mut store, &Host { name, address, rack, key: key.into(), ..Host::default() })
+    records::register_host(&mut store, &Host { name, address, rack, key: key.into(), ..Host::default() })
 }
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
@@ -57,8 +57,7 @@ pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpLis
         let _ = std::fs::remove_dir_all(dir.path().join("staging"));
     }
     let shared = Shared::default();
-    let handler =
-        Handler { config: config.clone(), dir: dir.clone(), store: store.clone(), shared: shared.clone() };
+    let handler = Handler { config: config.clone(), dir: dir.clone(), store: store.clone(), shared: shared.clone() };
     let local = handler.clone();
     let _server = server::serve(&paths::daemon_socket(dir.path()), move |request, connection| {
         local.clone().handle(request, connection.get_ref())

@@ -5,9 +5,9 @@ use crate::records::{self, Store};
 use crate::remote;
 use pollux_api::{Error, Membership, Request, Response};
 use pollux_cluster::{Host, HostName};
-use pollux_store::ArbiterPlace;
-use pollux_store::etcd::EtcdPlace;
-use pollux_trust::{Known, Peer, PublicKey, Role, Trust, TrustError};
+use pollux_store::StoreUrl;
+use pollux_store::etcd::EtcdUrl;
+use pollux_trust::{KnownPeers, Peer, PublicKey, Role, Trust, TrustError};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufReader};
@@ -17,155 +17,156 @@ use std::time::{Duration, Instant};
 /// How often the store is checked for a new host's record.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What `peer`, which has just used a token, needs to know.
-pub(crate) fn admit(
+/// Returns the configuration for `peer`, which has just joined with a token.
+pub(crate) fn membership_for(
     config: &Config,
     dir: &HostDir,
     store: &mut impl Store,
     peer: &Peer,
 ) -> io::Result<Membership> {
-    wait_until_enlisted(store, peer)?;
+    wait_until_registered(store, peer)?;
     let known = dir.trust().known().map_err(io::Error::other)?;
     let witnesses =
-        known.peers().iter().filter(|peer| peer.is_any_of(&[Role::Witness])).map(Peer::to_string).collect();
+        known.peers().iter().filter(|peer| peer.has_any_role(&[Role::Witness])).map(Peer::to_string).collect();
     let (name, files) = (HostName(peer.name.clone()), store_files(&config.store)?);
     Ok(Membership { name, store: config.store.clone(), witnesses, files })
 }
 
-fn etcd_of(store: &str) -> Option<EtcdPlace> {
+fn etcd_location(store: &str) -> Option<EtcdUrl> {
     match store.parse() {
-        Ok(ArbiterPlace::Etcd(place)) => Some(place),
+        Ok(StoreUrl::Etcd(location)) => Some(location),
         _ => None,
     }
 }
 
-/// What a host needs that is to reach the store, and cannot know.
+/// Reads the TLS files that a host needs to connect to the store.
 fn store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
-    let place = etcd_of(store);
+    let location = etcd_location(store);
     let read = |(name, path): (&str, &Path)| {
-        let told = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        Ok((name.to_owned(), fs::read_to_string(path).map_err(told)?))
+        let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        Ok((name.to_owned(), fs::read_to_string(path).map_err(with_path)?))
     };
-    place.iter().flat_map(EtcdPlace::files).map(read).collect()
+    location.iter().flat_map(EtcdUrl::files).map(read).collect()
 }
 
-/// Keeps those files in this host's own directory, for this user alone, and says where the store is with them.
-fn keep_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>) -> io::Result<String> {
-    let Some(place) = etcd_of(store).filter(|_| !files.is_empty()) else { return Ok(store.into()) };
-    // The name means the same wherever a daemon is started.
+/// Saves the store's TLS files in the host's directory with mode 0600. Returns the store's URL with their new
+/// paths.
+fn save_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>) -> io::Result<String> {
+    let Some(location) = etcd_location(store).filter(|_| !files.is_empty()) else { return Ok(store.into()) };
+    // The URL must not depend on the daemon's working directory.
     let own_dir = std::path::absolute(dir.path())?;
     let mut own = BTreeMap::new();
-    for (name, path) in place.files() {
+    for (name, path) in location.files() {
         let Some(text) = files.get(name) else { continue };
-        let kept = own_dir.join(format!("etcd.{name}"));
-        pollux_fs::replace(&kept, 0o600, text.as_bytes())?;
-        own.insert(path.to_owned(), kept);
+        let saved = own_dir.join(format!("etcd.{name}"));
+        pollux_fs::replace(&saved, 0o600, text.as_bytes())?;
+        own.insert(path.to_owned(), saved);
     }
-    let place = place.clone().with_files(|path| own.get(path).cloned().unwrap_or_else(|| path.into()));
-    Ok(ArbiterPlace::Etcd(place).to_string())
+    let location = location.clone().map_files(|path| own.get(path).cloned().unwrap_or_else(|| path.into()));
+    Ok(StoreUrl::Etcd(location).to_string())
 }
 
-/// Says in the store that whoever has shown a token is a member. It will say more of itself; but a witness lets nobody in
-/// whom these records do not name.
-pub(crate) fn enlist(store: &mut impl Store, peer: Peer) -> io::Result<()> {
+/// Creates a preliminary record for a peer that has joined with a token. The peer completes it later, but a
+/// witness admits only hosts that have a record.
+pub(crate) fn register_peer(store: &mut impl Store, peer: Peer) -> io::Result<()> {
     let (key, address) = (peer.key.to_string(), peer.addresses.into_iter().next().unwrap_or_default());
     let host = Host { name: HostName(peer.name), address, key, ..Host::default() };
-    records::enlist(store, &host).map_err(io::Error::other)
+    records::register_host(store, &host).map_err(io::Error::other)
 }
 
-/// It may ask sooner than what it has shown a token for is written down.
-fn wait_until_enlisted(store: &mut impl Store, peer: &Peer) -> io::Result<()> {
-    let (begun, key) = (Instant::now(), peer.key.to_string());
-    while begun.elapsed() < remote::TIMEOUT / 2 {
+/// The peer's request may arrive before [`register_peer`] has written its record.
+fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> {
+    let (start, key) = (Instant::now(), peer.key.to_string());
+    while start.elapsed() < remote::TIMEOUT / 2 {
         let hosts = records::hosts(store).map_err(io::Error::other)?;
         if hosts.iter().any(|host| host.key == key && !host.is_removed) {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Err(io::Error::other("it is no member, and has not shown a token lately"))
+    Err(io::Error::other("the peer is not a member, and has not joined with a token"))
 }
 
-/// Asks a host that has just let this one in where it is now, and knows the cluster's witnesses from then on.
+/// Fetches the cluster's configuration from the host that issued the token, and adds the cluster's witnesses
+/// to the trust directory.
 pub fn membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membership> {
-    let mut last = io::Error::other("the host that was joined has no address");
+    let mut last_error = io::Error::other("the token contains no address");
     for address in addresses {
-        let asked = remote::send(dir, address, &Request::Membership).and_then(|stream| {
+        let result = remote::send(dir, address, &Request::Membership).and_then(|stream| {
             let mut membership = match remote::receive(&mut BufReader::new(stream))? {
                 Response::Membership(membership) => membership,
                 other => return Err(io::Error::other(other.unexpected())),
             };
-            membership.store = keep_store_files(dir, &membership.store, &membership.files)?;
-            know_witnesses(&dir.trust(), &membership.witnesses).map_err(io::Error::other)?;
+            membership.store = save_store_files(dir, &membership.store, &membership.files)?;
+            trust_witnesses(&dir.trust(), &membership.witnesses).map_err(io::Error::other)?;
             Ok(membership)
         });
-        match asked {
+        match result {
             Ok(membership) => return Ok(membership),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn know_witnesses(trust: &Trust, lines: &[String]) -> Result<(), TrustError> {
-    trust.change(|known| {
-        for peer in lines.join("\n").parse::<Known>()?.peers() {
-            // What the peer itself is called in this host's file does not matter, and must not hide another.
-            known.add(Peer { name: known.free_name(&peer.name, &peer.key), ..peer.clone() })?;
+fn trust_witnesses(trust: &Trust, lines: &[String]) -> Result<(), TrustError> {
+    trust.update_known(|known| {
+        for peer in lines.join("\n").parse::<KnownPeers>()?.peers() {
+            // The name is only a local label, and must not replace another peer's entry.
+            known.add(Peer { name: known.unique_name(&peer.name, &peer.key), ..peer.clone() })?;
         }
         Ok(())
     })
 }
 
-/// Knows the members whose records `store` keeps, and nobody who was removed: whoever serves it lets them in.
+/// Updates `trust` from the host records in `store`: adds the members, and removes hosts that were removed.
 pub fn trust_members(trust: &Trust, store: &mut impl Store) -> Result<(), Error> {
-    know(trust, &records::hosts(store)?).map_err(|error| Error::from_chain(&error))
+    trust_hosts(trust, &records::hosts(store)?).map_err(|error| Error::from_chain(&error))
 }
 
-/// Knows the other members by the keys that the cluster's records say, and nobody who was removed. What cannot be done for
-/// one is done for the others all the same.
-pub(crate) fn know(trust: &Trust, members: &[Host]) -> Result<(), TrustError> {
+/// Updates `trust` from `members`. A failure for one host does not prevent the update of the others.
+pub(crate) fn trust_hosts(trust: &Trust, members: &[Host]) -> Result<(), TrustError> {
     let own = trust.key()?;
     let others = members.iter().filter_map(|member| Some((member, member.key.parse::<PublicKey>().ok()?)));
-    let done: Vec<_> =
-        others.filter(|(_, key)| *key != own).map(|(member, key)| know_one(trust, member, key)).collect();
-    done.into_iter().collect()
+    let results: Vec<_> =
+        others.filter(|(_, key)| *key != own).map(|(member, key)| trust_host(trust, member, key)).collect();
+    results.into_iter().collect()
 }
 
-fn know_one(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustError> {
+fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustError> {
     let known = trust.known()?;
     let (peer, name) = (known.by_key(&key), &member.name.0);
-    // It has changed its key, or was set up anew. A switch may have the same name, and is another one.
-    let old = known.by_name(name).filter(|old| old.key != key && old.is_any_of(&[Role::Host]));
-    for gone in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
-        trust.forget(&gone.name)?;
+    // The host has rotated its key or was reinstalled. A switch with the same name is a different peer.
+    let old = known.by_name(name).filter(|old| old.key != key && old.has_any_role(&[Role::Host]));
+    for stale in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
+        trust.forget(&stale.name)?;
     }
     let roles = if member.has_switch { vec![Role::Host, Role::Switch] } else { vec![Role::Host] };
-    let is_it = |peer: &Peer| {
-        peer.addresses.contains(&member.address) && roles.iter().all(|role| peer.roles.contains(role))
-    };
-    if member.is_removed || peer.is_some_and(is_it) {
+    let is_up_to_date =
+        |peer: &Peer| peer.addresses.contains(&member.address) && roles.iter().all(|role| peer.roles.contains(role));
+    if member.is_removed || peer.is_some_and(is_up_to_date) {
         return Ok(());
     }
-    trust.change(|known| {
-        let (name, addresses) = (known.free_name(name, &key), vec![member.address.clone()]);
+    trust.update_known(|known| {
+        let (name, addresses) = (known.unique_name(name, &key), vec![member.address.clone()]);
         known.add(Peer { name, roles, key, addresses })
     })
 }
 
-/// Says in the store that this host serves a switch: whoever is a member, now or later, knows it as one.
+/// Records in the store that this host serves a switch, so that all members trust it in that role.
 pub fn announce_switch(config: &Config, store: &mut impl Store) -> Result<(), Error> {
     records::change_host(store, &config.name, |host| host.has_switch = true)
 }
 
-/// Says in the store which key this host has, if it has changed it since it said so last.
+/// Writes this host's key to its record, if the key was rotated.
 pub(crate) fn publish_key(trust: &Trust, store: &mut impl Store, own: &Host) -> Result<(), Error> {
-    let refused = |error: TrustError| Error::from_chain(&error);
-    let key = trust.key().map_err(refused)?.to_string();
-    // Another host may have been given the name of this one, which was removed.
-    let is_ours =
-        |said: &str| said.parse::<PublicKey>().is_ok_and(|said| trust.has_had(&said).unwrap_or(false));
-    if own.is_removed || own.key == key || !is_ours(&own.key) {
+    let to_error = |error: TrustError| Error::from_chain(&error);
+    let key = trust.key().map_err(to_error)?.to_string();
+    // This host may have been removed, and its name given to another.
+    let is_own_key = |recorded: &str| {
+        recorded.parse::<PublicKey>().is_ok_and(|recorded| trust.is_previous_key(&recorded).unwrap_or(false))
+    };
+    if own.is_removed || own.key == key || !is_own_key(&own.key) {
         return Ok(());
     }
     records::change_host(store, &own.name, |host| {
@@ -178,82 +179,82 @@ pub(crate) fn publish_key(trust: &Trust, store: &mut impl Store, own: &Host) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_store::FileArbiter;
+    use pollux_store::DirectoryStore;
     use std::os::unix::fs::PermissionsExt;
 
     fn member(name: &str, trust: &Trust) -> Host {
-        let (name, key) = (HostName(name.into()), trust.key().expect("made").to_string());
+        let (name, key) = (HostName(name.into()), trust.key().unwrap().to_string());
         Host { address: format!("{name}:7877"), name, key, ..Host::default() }
     }
 
     #[test]
-    fn a_member_is_known_by_the_key_that_its_record_says_and_who_was_removed_by_none() {
+    fn trust_follows_the_host_records() {
         let dir = tempfile::tempdir().expect("a directory");
-        let [here, there, anew, switch] =
+        let [here, there, reinstalled, switch] =
             ["here", "there", "anew", "switch"].map(|name| Trust::at(dir.path().join(name)));
         let known = || here.known().expect("readable").peers().to_vec();
         let keys = || known().iter().map(|peer| peer.key).collect::<Vec<_>>();
-        know(&here, &[member("here", &here), member("b", &there)]).expect("readable");
-        assert_eq!(keys(), [there.key().expect("made")]);
+        trust_hosts(&here, &[member("here", &here), member("b", &there)]).expect("readable");
+        assert_eq!(keys(), [there.key().unwrap()]);
         there.rotate().expect("a new key");
-        know(&here, &[member("b", &there)]).expect("it has another key");
-        assert_eq!(keys(), [there.key().expect("made")]);
-        know(&here, &[member("b", &anew)]).expect("it was set up anew");
-        assert_eq!((keys(), &*known()[0].name), (vec![anew.key().expect("made")], "b"));
-        know(&here, &[Host { has_switch: true, ..member("b", &anew) }]).expect("readable");
-        assert_eq!(known()[0].roles, [Role::Host, Role::Switch], "from now on it serves a switch, too");
-        know(&here, &[Host { is_removed: true, ..member("b", &anew) }]).expect("readable");
+        trust_hosts(&here, &[member("b", &there)]).expect("accept the rotated key");
+        assert_eq!(keys(), [there.key().unwrap()]);
+        trust_hosts(&here, &[member("b", &reinstalled)]).expect("accept the reinstalled host");
+        assert_eq!((keys(), &*known()[0].name), (vec![reinstalled.key().unwrap()], "b"));
+        trust_hosts(&here, &[Host { has_switch: true, ..member("b", &reinstalled) }]).expect("readable");
+        assert_eq!(known()[0].roles, [Role::Host, Role::Switch], "the host now also serves a switch");
+        trust_hosts(&here, &[Host { is_removed: true, ..member("b", &reinstalled) }]).expect("readable");
         assert_eq!(known(), []);
-        // Two who have nothing to do with each other may have one name.
-        let key = switch.key().expect("made");
+        // A host and an unrelated switch may have the same name.
+        let key = switch.key().unwrap();
         let peer = Peer { name: "b".into(), roles: vec![Role::Switch], key, addresses: Vec::new() };
-        here.change(|known| known.add(peer.clone())).expect("new");
-        know(&here, &[member("b", &there)]).expect("readable");
+        here.update_known(|known| known.add(peer.clone())).expect("new");
+        trust_hosts(&here, &[member("b", &there)]).expect("readable");
         assert_eq!((known().len(), &known()[0]), (2, &peer));
-        know(&here, &[Host { is_removed: true, ..member("b", &there) }]).expect("readable");
+        trust_hosts(&here, &[Host { is_removed: true, ..member("b", &there) }]).expect("readable");
         assert_eq!(known(), [peer]);
     }
 
     #[test]
-    fn who_joins_needs_no_file_of_the_store_by_hand() {
+    fn joining_host_receives_the_store_files() {
         let [first, second] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let file = |name: &str| first.path().join(name).display().to_string();
         for name in ["ca.pem", "own.pem", "own.key"] {
-            fs::write(file(name), name).expect("room");
+            fs::write(file(name), name).unwrap();
         }
         let [ca, cert, key] = ["ca.pem", "own.pem", "own.key"].map(file);
         let store = format!("etcd:a:2379/pollux?ca={ca}&cert={cert}&key={key}");
         let dir = HostDir(second.path().into());
-        let there = keep_store_files(&dir, &store, &store_files(&store).expect("readable")).expect("room");
-        let place = etcd_of(&there).expect("it is the same etcd");
-        assert_eq!(place.endpoints, ["a:2379"]);
-        for ((name, path), text) in place.files().iter().zip(["ca.pem", "own.pem", "own.key"]) {
+        let there = save_store_files(&dir, &store, &store_files(&store).expect("readable")).unwrap();
+        let location = etcd_location(&there).expect("parse the URL");
+        assert_eq!(location.endpoints, ["a:2379"]);
+        for ((name, path), text) in location.files().iter().zip(["ca.pem", "own.pem", "own.key"]) {
             assert!(path.starts_with(second.path()), "{name}");
-            assert_eq!(fs::read_to_string(path).expect("there"), text);
-            assert_eq!(fs::metadata(path).expect("there").permissions().mode() & 0o777, 0o600, "{name}");
+            assert_eq!(fs::read_to_string(path).unwrap(), text);
+            assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
         }
-        fs::remove_file(file("own.key")).expect("there");
-        assert!(store_files(&store).expect_err("it is gone").to_string().contains("own.key"));
+        fs::remove_file(file("own.key")).unwrap();
+        assert!(store_files(&store).expect_err("the key file is missing").to_string().contains("own.key"));
         assert_eq!(
-            keep_store_files(&dir, "/srv/pollux", &BTreeMap::new()).expect("nothing to do"),
+            save_store_files(&dir, "/srv/pollux", &BTreeMap::new()).expect("accept a directory store"),
             "/srv/pollux"
         );
     }
 
     #[test]
-    fn a_host_that_has_changed_its_key_says_so_and_one_whose_name_another_has_does_not() {
+    fn host_publishes_only_its_own_rotated_key() {
         let dir = tempfile::tempdir().expect("a directory");
         let [trust, other] = ["trust", "other"].map(|name| Trust::at(dir.path().join(name)));
-        FileArbiter::init(&dir.path().join("store")).expect("room");
-        let mut store = FileArbiter::open(&dir.path().join("store")).expect("usable");
-        records::enlist(&mut store, &member("a", &trust)).expect("reachable");
-        let own = |store: &mut FileArbiter| records::hosts(store).expect("reachable").remove(0);
+        DirectoryStore::init(&dir.path().join("store")).unwrap();
+        let mut store = DirectoryStore::open(&dir.path().join("store")).unwrap();
+        records::register_host(&mut store, &member("a", &trust)).expect("reachable");
+        let own = |store: &mut DirectoryStore| records::hosts(store).expect("reachable").remove(0);
         trust.rotate().expect("a new key");
-        let said = own(&mut store);
-        publish_key(&trust, &mut store, &said).expect("reachable");
-        let said = own(&mut store);
-        assert_eq!(said, member("a", &trust));
-        publish_key(&other, &mut store, &said).expect("reachable");
-        assert_eq!(own(&mut store), said);
+        let recorded = own(&mut store);
+        publish_key(&trust, &mut store, &recorded).expect("reachable");
+        let recorded = own(&mut store);
+        assert_eq!(recorded, member("a", &trust));
+        publish_key(&other, &mut store, &recorded).expect("reachable");
+        assert_eq!(own(&mut store), recorded);
     }
 }

@@ -7,31 +7,31 @@ use crate::records::{self, Store};
 use crate::{forward, members, remote};
 use pollux_api::server::Outcome;
 use pollux_api::{Error, ErrorCode, Request, Response, wire};
-use pollux_trust::{Accepted, Places, Role, STRANGER_PATIENCE as HANDSHAKE_TIMEOUT, Service, Stream};
+use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 /// Connections that are served at once, including sessions.
-const CONNECTIONS_MAX: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 
 /// Serves `listener` on background threads.
 pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::Result<()> {
-    let limit = Places::new(CONNECTIONS_MAX);
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     let accept = move || {
         loop {
             let Ok((socket, from)) = listener.accept() else {
-                // Out of descriptors, for example; they come back.
+                // Errors such as `EMFILE` are temporary.
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             };
-            let (Some(permit), mut handler) = (limit.take(), handler.clone()) else { continue };
+            let (Some(permit), mut handler) = (limit.try_acquire(), handler.clone()) else { continue };
             // Without a thread the peer is disconnected, and may retry.
             let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
                 let _permit = permit;
                 if let Err(error) = respond(socket, &mut handler) {
-                    tracing::info!(%from, %error, "a peer has got no response");
+                    tracing::info!(%from, %error, "cannot respond to a peer");
                 }
             });
         }
@@ -40,19 +40,15 @@ pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::
 }
 
 fn respond(socket: TcpStream, handler: &mut Handler<impl Store>) -> io::Result<()> {
-    let stream = match handler
-        .dir
-        .trust()
-        .accept(socket, Service::Orders, HANDSHAKE_TIMEOUT)
-        .map_err(io::Error::other)?
-    {
-        Accepted::Stream(stream) if stream.peer().is_any_of(&[Role::Host]) => stream,
-        Accepted::Joined(peer) if peer.is_any_of(&[Role::Host]) => {
-            tracing::info!(host = peer.name, key = %peer.key, "a host has joined with its token");
-            return members::enlist(&mut handler.store, peer);
-        }
-        Accepted::Stream(_) | Accepted::Joined(_) => return Ok(()),
-    };
+    let stream =
+        match handler.dir.trust().accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
+            Accepted::Stream(stream) if stream.peer().has_any_role(&[Role::Host]) => stream,
+            Accepted::Joined(peer) if peer.has_any_role(&[Role::Host]) => {
+                tracing::info!(host = peer.name, key = %peer.key, "a host has joined with its token");
+                return members::register_peer(&mut handler.store, peer);
+            }
+            Accepted::Stream(_) | Accepted::Joined(_) => return Ok(()),
+        };
     remote::set_timeouts(&stream, Some(remote::TIMEOUT))?;
     let (request, _) = wire::receive(&mut BufReader::new(&stream))?;
     let response = handle(&request, &stream, handler).unwrap_or_else(|error| Some(Response::Error(error)));
@@ -64,7 +60,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
     let failed = |error: io::Error| Error::from_chain(&error);
     match request {
         Request::Membership => {
-            Ok(Some(Response::Membership(members::admit(config, dir, store, stream.peer()).map_err(failed)?)))
+            Ok(Some(Response::Membership(members::membership_for(config, dir, store, stream.peer()).map_err(failed)?)))
         }
         Request::File { name, file } => {
             let record = records::get(store, name)?;
@@ -81,9 +77,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
                 .and_then(|_| (&mut &*stream).flush());
             Ok(None)
         }
-        Request::Replica { name, .. } => {
-            forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None)
-        }
+        Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is not served to other hosts")),
     }
 }

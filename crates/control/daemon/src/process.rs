@@ -7,7 +7,7 @@
 //! Invariant: a host has at most one replica process of a workload.
 
 use pollux_api::{Error, ErrorCode, ReplicaRequest, ReplicaStatus, Role, Workload};
-use pollux_cluster::{Progress, Replica, ReplicaState, VmName};
+use pollux_cluster::{CloneProgress, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -48,13 +48,13 @@ struct Exited {
 /// A workload's directory on this host, and its process.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaProcess {
-    name: VmName,
+    name: WorkloadName,
     directory: PathBuf,
     socket: PathBuf,
 }
 
 impl ReplicaProcess {
-    pub(crate) fn new(name: VmName, directory: PathBuf, socket: PathBuf) -> Self {
+    pub(crate) fn new(name: WorkloadName, directory: PathBuf, socket: PathBuf) -> Self {
         Self { name, directory, socket }
     }
 
@@ -94,8 +94,7 @@ impl ReplicaProcess {
             tracing::warn!(directory = %to.display(), "keeping the files of an earlier workload; remove them if not needed");
             fs::rename(&self.directory, to)?;
         }
-        staged
-            .map_or_else(|| fs::create_dir(&self.directory), |staged| fs::rename(staged, &self.directory))?;
+        staged.map_or_else(|| fs::create_dir(&self.directory), |staged| fs::rename(staged, &self.directory))?;
         self.write("id", &id).and_then(|()| pollux_fs::sync_parent(&self.directory))
     }
 
@@ -127,10 +126,7 @@ impl ReplicaProcess {
         let held = lock.try_clone()?;
         let mut started = Started { number, pid: 0, since_ns: clock::now().0 };
         self.write("last", &started)?;
-        command
-            .stdin(Stdio::from(lock))
-            .stdout(Stdio::null())
-            .stderr(File::create(self.directory.join("log"))?);
+        command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(File::create(self.directory.join("log"))?);
         // Signals from the daemon's terminal must not reach the replica.
         let child = command.process_group(0).spawn()?;
         started.pid = child.id();
@@ -148,9 +144,8 @@ impl ReplicaProcess {
         // A killed process has not failed: it is treated like one whose host has died.
         let failure = status.code().filter(|code| *code != 0).map(|code| {
             let tail = String::from_utf8_lossy(&self.log_tail(CAUSE_BYTES)).into_owned();
-            let is_cause = |line: &&str| {
-                !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "))
-            };
+            let is_cause =
+                |line: &&str| !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "));
             let cause = tail.lines().rfind(is_cause);
             let cause = cause.unwrap_or_default();
             let without_code = cause.strip_prefix("error[").and_then(|rest| rest.split_once("]: "));
@@ -181,23 +176,23 @@ impl ReplicaProcess {
     }
 
     /// The entry for this host's report, and the status if the process responds. `None` if there is no directory.
-    pub(crate) fn observe(&self) -> Option<(Replica, Option<ReplicaStatus>)> {
+    pub(crate) fn observe(&self) -> Option<(ReplicaReport, Option<ReplicaStatus>)> {
         if !self.directory.exists() {
             return None;
         }
         let started: Started = self.read("last");
-        let replica = |place, address| Replica {
+        let replica = |state, address| ReplicaReport {
             vm: self.name.clone(),
             number: started.number,
-            place,
+            state,
             address,
-            ..Replica::default()
+            ..ReplicaReport::default()
         };
         if self.is_dead() {
             let exited: Exited = self.read("end");
             let failure = exited.failure.filter(|_| exited.number == started.number);
             return Some((
-                replica(failure.map_or(ReplicaState::Absent, |why| ReplicaState::Failed { why }), None),
+                replica(failure.map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }), None),
                 None,
             ));
         }
@@ -206,11 +201,11 @@ impl ReplicaProcess {
             Ok(status) => (replica(state_of(&status), status.listen.clone()), Some(status)),
             // A process that listens may run the workload, however slowly it responds.
             Err(_) if is_young && !self.is_listening() => (replica(ReplicaState::Starting, None), None),
-            Err(_) => (replica(ReplicaState::Silent, None), None),
+            Err(_) => (replica(ReplicaState::Unresponsive, None), None),
         })
     }
 
-    /// Ends process `number`, unless the workload depends on it. The process itself knows that best.
+    /// Asks process `number` to exit. The process refuses if the workload depends on it.
     pub(crate) fn leave(&self, number: u64) {
         match self.call(ReplicaRequest::Leave) {
             Err(error) if error.code == ErrorCode::Unreachable && !self.is_listening() => self.kill(number),
@@ -235,15 +230,15 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
         Role::Waiting => ReplicaState::Waiting,
         Role::Joining => ReplicaState::Joining,
         Role::Backup => ReplicaState::Backup { generation },
-        Role::Claiming | Role::Draining => ReplicaState::Taking { generation },
+        Role::Claiming | Role::Draining => ReplicaState::TakingOver { generation },
         Role::Solo | Role::Primary | Role::HandingOver => {
             let backup = status.peer.clone().filter(|_| status.role == Role::Primary);
-            let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| Progress {
+            let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| CloneProgress {
                 stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,
                 left_s: join.left_s,
             });
-            ReplicaState::Live { generation, backup, clone, failure: status.join_error.clone() }
+            ReplicaState::Primary { generation, backup, clone, failure: status.join_error.clone() }
         }
     }
 }
@@ -254,7 +249,7 @@ mod tests {
     use std::time::Instant;
 
     fn process(directory: &Path) -> ReplicaProcess {
-        ReplicaProcess::new(VmName("castor".into()), directory.into(), directory.join("castor.sock"))
+        ReplicaProcess::new(WorkloadName("castor".into()), directory.into(), directory.join("castor.sock"))
     }
 
     fn shell(script: &str) -> Command {
@@ -265,20 +260,20 @@ mod tests {
 
     fn wait_for(process: &ReplicaProcess, state: &ReplicaState) {
         let started = Instant::now();
-        while process.observe().unwrap().0.place != *state {
+        while process.observe().unwrap().0.state != *state {
             assert!(started.elapsed() < Duration::from_secs(20), "not {state:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     #[test]
-    fn a_host_has_one_replica_process_and_any_daemon_finds_it() {
+    fn lock_allows_one_process_and_survives_the_daemon() {
         let directory = tempfile::tempdir().unwrap();
         let (first, second) = (process(directory.path()), process(directory.path()));
         assert!(first.start(3, shell("exec sleep 1000")).unwrap());
         assert!(!second.start(4, shell("true")).unwrap());
         let (found, _) = second.observe().unwrap();
-        assert_eq!((found.number, found.place), (3, ReplicaState::Starting));
+        assert_eq!((found.number, found.state), (3, ReplicaState::Starting));
         second.kill(4);
         assert!(!second.is_dead());
         second.kill(3);
@@ -286,12 +281,12 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_listens_and_does_not_respond_is_not_starting() {
+    fn listening_process_without_response_is_unresponsive() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
         assert!(process.start(1, shell("exec sleep 1000")).unwrap());
         let socket = std::os::unix::net::UnixListener::bind(process.socket()).unwrap();
-        assert_eq!(process.observe().unwrap().0.place, ReplicaState::Silent);
+        assert_eq!(process.observe().unwrap().0.state, ReplicaState::Unresponsive);
         drop(socket);
         wait_for(&process, &ReplicaState::Starting);
         process.leave(1);
@@ -299,12 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_process_reports_the_cause_from_its_log() {
+    fn failed_process_reports_the_cause_from_its_log() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(
-            process.start(1, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap()
-        );
-        wait_for(&process, &ReplicaState::Failed { why: "status 1: no kernel".into() });
+        assert!(process.start(1, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
+        wait_for(&process, &ReplicaState::Failed { cause: "status 1: no kernel".into() });
     }
 }

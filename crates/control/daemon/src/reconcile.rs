@@ -1,22 +1,21 @@
-//! The reconcile loop: observe the local replicas, read the store, ask the reconciler for the next steps, carry them out.
+//! The reconcile loop: observes the local replicas, reads the store, and executes the steps that the
+//! reconciler returns.
 //!
-//! Nothing that a running workload needs passes through here, so a daemon can hang or restart at any time.
+//! A running workload does not depend on this loop, so a daemon can hang or restart at any time.
 
 use crate::config::{Config, HostDir};
 use crate::findings::FindingEvents;
 use crate::process::ReplicaProcess;
 use crate::records::{self, Record, Records, Store, unavailable};
 use crate::replica_id::{self, ReplicaId};
-use crate::state::{READ_TIMEOUT, Reading, Shared};
+use crate::state::{ClusterReading, READ_TIMEOUT, Shared};
 use crate::{members, remote};
-use pollux_api::{
-    Error, ErrorCode, Interval, ProtectionState, ReplicaRequest, ReplicaStatus, Request, Response, Spec,
-};
+use pollux_api::{Error, ErrorCode, Interval, ProtectionState, ReplicaRequest, ReplicaStatus, Request, Response, Spec};
 use pollux_arbiter::Decision;
-use pollux_arbiter::registry::{Entry, Mark as Revision};
+use pollux_arbiter::kv::{Entry, StoreRevision as Revision};
 use pollux_cluster::{
-    Event, EventKind, FORMAT, Host, HostName, LOST_AFTER, Reconciler, Replica, Report, SPEAKS, Standing,
-    Step, View, VmName,
+    ClaimState, ClusterView, Event, EventKind, FORMAT, HOST_TIMEOUT, Host, HostName, HostReport, Reconciler,
+    ReplicaReport, SUPPORTED_VERSIONS, Step, WorkloadName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -45,9 +44,9 @@ pub(crate) struct Daemon<S> {
     reconciler: Reconciler,
     started: Instant,
     /// The last report, and when it was sent.
-    sent: Option<(Report, Instant)>,
+    sent: Option<(HostReport, Instant)>,
     /// The threads that fetch boot files.
-    fetches: BTreeMap<VmName, JoinHandle<()>>,
+    fetches: BTreeMap<WorkloadName, JoinHandle<()>>,
     /// The host records whose keys are in the trust directory.
     trusted: Vec<Host>,
     /// Why the trust directory could not be updated, so that it is logged once.
@@ -65,20 +64,7 @@ impl<S: Store> Daemon<S> {
     pub(crate) fn new(config: Config, dir: HostDir, store: S, shared: Shared) -> Self {
         let (reconciler, started) = (Reconciler::new(config.name.clone()), Instant::now());
         let (sent, fetches, trusted, trust_error, alive, findings) = Default::default();
-        Self {
-            config,
-            dir,
-            store,
-            shared,
-            reconciler,
-            started,
-            sent,
-            fetches,
-            trusted,
-            trust_error,
-            alive,
-            findings,
-        }
+        Self { config, dir, store, shared, reconciler, started, sent, fetches, trusted, trust_error, alive, findings }
     }
 
     pub(crate) fn run(mut self) -> ! {
@@ -96,8 +82,7 @@ impl<S: Store> Daemon<S> {
                     if last_error.replace(error.clone()).as_ref() != Some(&error) {
                         tracing::warn!("{error}; the workloads on this host keep running");
                     }
-                    self.shared
-                        .update(|reading| (reading.error, reading.started_at) = (Some(error), started_at));
+                    self.shared.update(|reading| (reading.error, reading.started_at) = (Some(error), started_at));
                 }
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -105,20 +90,18 @@ impl<S: Store> Daemon<S> {
     }
 
     fn reconcile(&mut self, started_at: Option<Instant>) -> Result<Revision, Error> {
-        let (replicas, statuses): (Vec<Replica>, Vec<Option<ReplicaStatus>>) =
-            self.observe().into_iter().unzip();
+        let (replicas, statuses): (Vec<ReplicaReport>, Vec<Option<ReplicaStatus>>) = self.observe().into_iter().unzip();
         let Records { hosts, workloads, entries, reports, revision } = records::read(&mut self.store)?;
         self.update_trust(&hosts);
-        let hosts =
-            hosts.into_iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host)).collect();
+        let hosts = hosts.into_iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host)).collect();
         let vms = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
-        let mut view = View { hosts, vms, reports, ..View::default() };
+        let mut view = ClusterView { hosts, vms, reports, ..ClusterView::default() };
         view.reports.insert(self.config.name.clone(), self.report(replicas.clone()));
-        self.reconciler.hear(self.started.elapsed(), &mut view);
+        self.reconciler.observe(self.started.elapsed(), &mut view);
         self.send_report(&view)?;
-        view.standings = self.standings(&view)?;
+        view.claims = self.claims(&view)?;
         self.shared.update(|reading| {
-            *reading = Reading { view: view.clone(), records: workloads.clone(), error: None, started_at };
+            *reading = ClusterReading { view: view.clone(), records: workloads.clone(), error: None, started_at };
         });
         // A removed host must not start a workload from disks that the cluster has given up.
         if !view.hosts.contains_key(&self.config.name) {
@@ -127,14 +110,14 @@ impl<S: Store> Daemon<S> {
         self.log_host_changes(&view)?;
         for (name, record) in &workloads {
             let Some(step) = self.reconciler.next(&view, &record.state) else { continue };
-            tracing::debug!(?step, "next");
+            tracing::debug!(?step, "executing a step");
             match self.execute(record, &entries[name], step) {
                 Err(error) if error.code == ErrorCode::StoreUnavailable => return Err(error),
                 Err(error) => tracing::warn!(workload = %name, "{}", error.message),
                 Ok(()) => {}
             }
         }
-        for (Replica { vm: name, .. }, status) in replicas.iter().zip(&statuses) {
+        for (ReplicaReport { vm: name, .. }, status) in replicas.iter().zip(&statuses) {
             let Some(record) = workloads.get(name).filter(|record| record.state.format <= FORMAT) else {
                 continue;
             };
@@ -159,7 +142,7 @@ impl<S: Store> Daemon<S> {
         if self.trusted == hosts {
             return;
         }
-        let error = members::know(&trust, hosts).err().map(|error| error.to_string());
+        let error = members::trust_hosts(&trust, hosts).err().map(|error| error.to_string());
         match &error {
             None => self.trusted = hosts.to_vec(),
             Some(cause) if self.trust_error != error => {
@@ -171,52 +154,48 @@ impl<S: Store> Daemon<S> {
     }
 
     /// Observes all local replicas in parallel, so that one that hangs delays no other.
-    fn observe(&self) -> Vec<(Replica, Option<ReplicaStatus>)> {
+    fn observe(&self) -> Vec<(ReplicaReport, Option<ReplicaStatus>)> {
         let dir = &self.dir;
         std::thread::scope(|scope| {
             let names = dir.workloads().unwrap_or_default().into_iter();
-            let threads: Vec<_> =
-                names.map(|name| scope.spawn(move || dir.replica(&name).observe())).collect();
+            let threads: Vec<_> = names.map(|name| scope.spawn(move || dir.replica(&name).observe())).collect();
             threads.into_iter().filter_map(|thread| thread.join().ok()?).collect()
         })
     }
 
-    fn report(&self, replicas: Vec<Replica>) -> Report {
+    fn report(&self, replicas: Vec<ReplicaReport>) -> HostReport {
         let info = rustix::system::sysinfo();
         let total_bytes = u64::from(info.mem_unit).saturating_mul(info.totalram as _);
-        Report {
+        HostReport {
             host: self.config.name.clone(),
-            beat: self.sent.as_ref().map_or(0, |(report, _)| report.beat),
+            heartbeat: self.sent.as_ref().map_or(0, |(report, _)| report.heartbeat),
             boot: fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into(),
             software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
-            speaks: SPEAKS,
-            memory_bytes: self
-                .config
-                .memory_bytes
-                .unwrap_or(total_bytes / 100 * (100 - MEMORY_RESERVED_PERCENT)),
+            versions: SUPPORTED_VERSIONS,
+            memory_bytes: self.config.memory_bytes.unwrap_or(total_bytes / 100 * (100 - MEMORY_RESERVED_PERCENT)),
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             replicas,
         }
     }
 
     /// Sends this host's report if it has changed, or if a heartbeat is due.
-    fn send_report(&mut self, view: &View) -> Result<(), Error> {
+    fn send_report(&mut self, view: &ClusterView) -> Result<(), Error> {
         let report = &view.reports[&self.config.name];
         if self.sent.as_ref().is_some_and(|(old, at)| old == report && at.elapsed() < HEARTBEAT_INTERVAL) {
             return Ok(());
         }
         // A restarted daemon must not repeat a value that its host has sent before.
-        let beat = self.started.elapsed().as_nanos() as u64 ^ u64::from(std::process::id()) << 48;
-        let report = Report { beat, ..report.clone() };
+        let heartbeat = self.started.elapsed().as_nanos() as u64 ^ u64::from(std::process::id()) << 48;
+        let report = HostReport { heartbeat, ..report.clone() };
         self.store
-            .beat(&self.config.name.0, &serde_json::to_vec(&report).unwrap_or_default())
+            .heartbeat(&self.config.name.0, &serde_json::to_vec(&report).unwrap_or_default())
             .map_err(unavailable)?;
         self.sent = Some((report, Instant::now()));
         Ok(())
     }
 
     /// A host that has a workload's disks may have to start it one day, so it fetches the boot files in the background.
-    fn fetch_boot_files(&mut self, view: &View, record: &Record) {
+    fn fetch_boot_files(&mut self, view: &ClusterView, record: &Record) {
         self.fetches.retain(|_, thread| !thread.is_finished());
         let (name, mut machine) = (&record.state.name, record.spec.machine.clone());
         machine.forget_snapshot();
@@ -227,14 +206,12 @@ impl<S: Store> Daemon<S> {
         if missing.is_empty()
             || !self.dir.replica(name).belongs_to(record.id)
             || self.fetches.contains_key(name)
-            || record.state.wanted == pollux_cluster::DesiredState::Deleted
+            || record.state.desired == pollux_cluster::DesiredState::Deleted
         {
             return;
         }
-        let has_workload =
-            |host: &&Host| host.name != self.config.name && view.replica(&host.name, name).is_some();
-        let sources: Vec<String> =
-            view.hosts.values().filter(has_workload).map(|host| host.address.clone()).collect();
+        let has_workload = |host: &&Host| host.name != self.config.name && view.replica(&host.name, name).is_some();
+        let sources: Vec<String> = view.hosts.values().filter(has_workload).map(|host| host.address.clone()).collect();
         let (dir, workload) = (self.dir.clone(), name.clone());
         let spawned = std::thread::Builder::new().name("fetch".into()).spawn(move || {
             for (file, bytes) in missing {
@@ -253,33 +230,31 @@ impl<S: Store> Daemon<S> {
     }
 
     /// The first live host, by name, logs hosts that go down and come up.
-    fn log_host_changes(&mut self, view: &View) -> Result<(), Error> {
+    fn log_host_changes(&mut self, view: &ClusterView) -> Result<(), Error> {
         let alive: BTreeSet<_> = view.hosts.keys().filter(|host| view.is_alive(host)).cloned().collect();
         let Some(before) = self.alive.replace(alive.clone()) else { return Ok(()) };
         // A daemon that has just started sees every host for the first time.
-        if alive.first() != Some(&self.config.name) || self.started.elapsed() < LOST_AFTER {
+        if alive.first() != Some(&self.config.name) || self.started.elapsed() < HOST_TIMEOUT {
             return Ok(());
         }
         let down = before.difference(&alive).map(|host| (host, EventKind::HostDown, "down"));
-        for (host, kind, state) in
-            down.chain(alive.difference(&before).map(|host| (host, EventKind::HostUp, "up")))
-        {
+        for (host, kind, state) in down.chain(alive.difference(&before).map(|host| (host, EventKind::HostUp, "up"))) {
             records::log_event(&mut self.store, &host.0, &Event::new(kind, format!("{host} is {state}")))?;
         }
         Ok(())
     }
 
     /// Asks the arbiter about each workload that has no visible primary.
-    fn standings(&mut self, view: &View) -> Result<BTreeMap<VmName, Standing>, Error> {
-        let mut standings = BTreeMap::new();
-        for vm in view.vms.values().filter(|vm| view.runs_on(&vm.name).is_none()) {
+    fn claims(&mut self, view: &ClusterView) -> Result<BTreeMap<WorkloadName, ClaimState>, Error> {
+        let mut claims = BTreeMap::new();
+        for vm in view.vms.values().filter(|vm| view.primary_host(&vm.name).is_none()) {
             let started = Instant::now();
             match self.store.newest(&vm.name.0) {
                 Ok(newest) => {
                     let is_dead = || self.dir.replica(&vm.name).is_dead();
-                    standings.insert(
+                    claims.insert(
                         vm.name.clone(),
-                        replica_id::standing(newest.as_ref(), vm, &self.config.name, is_dead),
+                        replica_id::claim_state(newest.as_ref(), vm, &self.config.name, is_dead),
                     );
                 }
                 // An unreadable claim affects one workload; a store that hangs affects all.
@@ -289,13 +264,13 @@ impl<S: Store> Daemon<S> {
                 Err(error) => return Err(unavailable(error)),
             }
         }
-        Ok(standings)
+        Ok(claims)
     }
 
     fn execute(&mut self, record: &Record, entry: &Entry, step: Step) -> Result<(), Error> {
         let (vm, process) = (&record.state, self.dir.replica(&record.state.name));
         match step {
-            Step::Record(state, event) => {
+            Step::Update(state, event) => {
                 if records::replace(&mut self.store, entry, &Record { state: *state, ..record.clone() })?
                     && let Some(event) = event
                 {
@@ -303,36 +278,25 @@ impl<S: Store> Daemon<S> {
                     records::log_event(&mut self.store, &vm.name.0, &event)?;
                 }
             }
-            Step::Forget(_) => drop(self.store.remove(entry).map_err(unavailable)?),
+            Step::DeleteRecord(_) => drop(self.store.remove(entry).map_err(unavailable)?),
             Step::Start(_, number) => self.start_primary(record, &process, number)?,
-            Step::Back(_, number) => {
+            Step::StartBackup(_, number) => {
                 process.adopt(record.id, None).map_err(failed)?;
                 let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
-                self.spawn(
-                    record.spec.clone(),
-                    &process,
-                    number,
-                    &["backup", "--listen", &format!("{ip}:0")],
-                )?;
+                self.spawn(record.spec.clone(), &process, number, &["backup", "--listen", &format!("{ip}:0")])?;
             }
             Step::Protect(_, address) => {
-                if let (Err(error), Some(backup)) =
-                    (process.call(ReplicaRequest::AddBackup { address }), &vm.backup)
-                {
-                    self.reconciler.set_back(&vm.name, &backup.host, error.message);
+                if let (Err(error), Some(backup)) = (process.call(ReplicaRequest::AddBackup { address }), &vm.backup) {
+                    self.reconciler.record_failure(&vm.name, &backup.host, error.message);
                 }
             }
             Step::Unprotect(_) => process.call(ReplicaRequest::Unprotect)?,
             Step::SwitchOver(_) => process.call(ReplicaRequest::Switchover)?,
             // It fails if the replica has exited meanwhile, and is repeated otherwise.
-            Step::Stop(_) => {
-                _ = process.call(ReplicaRequest::Stop { timeout: Interval::millis(vm.stop_timeout_ms) })
-            }
-            Step::Leave(_, number) => process.leave(number),
+            Step::Stop(_) => _ = process.call(ReplicaRequest::Stop { timeout: Interval::millis(vm.stop_timeout_ms) }),
+            Step::StopReplica(_, number) => process.leave(number),
             Step::Kill(_, number) => process.kill(number),
-            Step::RemoveFiles(_) if process.is_dead() => {
-                fs::remove_dir_all(process.directory()).map_err(failed)?
-            }
+            Step::RemoveFiles(_) if process.is_dead() => fs::remove_dir_all(process.directory()).map_err(failed)?,
             Step::RemoveFiles(_) => {}
         }
         Ok(())
@@ -341,42 +305,31 @@ impl<S: Store> Daemon<S> {
     fn start_primary(&mut self, record: &Record, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
         let (vm, mut spec) = (&record.state, record.spec.clone());
         let newest = self.store.newest(&vm.name.0).map_err(unavailable)?;
-        if replica_id::standing(newest.as_ref(), vm, &self.config.name, || false) != Standing::Never {
+        if replica_id::claim_state(newest.as_ref(), vm, &self.config.name, || false) != ClaimState::Unclaimed {
             spec.machine.forget_snapshot();
         }
         process.adopt(record.id, None).map_err(failed)?;
         // The replica would create an empty volume in place of a lost one.
-        if let Some(file) =
-            records::own_files(&spec).iter().find(|file| !record.has_file(process.directory(), file))
-        {
-            let cause =
-                format!("{} is missing or has the wrong size", process.directory().join(file).display());
+        if let Some(file) = records::own_files(&spec).iter().find(|file| !record.has_file(process.directory(), file)) {
+            let cause = format!("{} is missing or has the wrong size", process.directory().join(file).display());
             return process.fail(number, cause).map_err(failed);
         }
         // Ends a claim of a dead process of this host, or of a removed workload. No backup can take over after that.
-        if let Some(claim) = newest.filter(|claim| !claim.is_end()) {
-            let is_dead =
-                |id: ReplicaId| id.is_before(vm) || id.host == self.config.name && process.is_dead();
-            if !ReplicaId::of_claim(&claim).is_some_and(is_dead)
-                || self.store.end(&vm.name.0, claim.generation, &claim.holder).map_err(unavailable)?
-                    != Decision::Won
+        if let Some(claim) = newest.filter(|claim| !claim.is_tombstone()) {
+            let is_dead = |id: ReplicaId| id.predates(vm) || id.host == self.config.name && process.is_dead();
+            if !ReplicaId::from_claim(&claim).is_some_and(is_dead)
+                || self.store.retire(&vm.name.0, claim.generation, &claim.holder).map_err(unavailable)? != Decision::Won
             {
                 return Ok(());
             }
         }
         let role: &[&str] =
-            if vm.awaits_backup && vm.needs.backup { &["primary", "--await-backup"] } else { &["primary"] };
+            if vm.awaits_backup && vm.requirements.backup { &["primary", "--await-backup"] } else { &["primary"] };
         self.spawn(spec, process, number, role)
     }
 
     /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
-    fn spawn(
-        &self,
-        mut spec: Spec,
-        process: &ReplicaProcess,
-        number: u64,
-        role: &[&str],
-    ) -> Result<(), Error> {
+    fn spawn(&self, mut spec: Spec, process: &ReplicaProcess, number: u64, role: &[&str]) -> Result<(), Error> {
         // Hosts may share the directory.
         spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
         let (directory, text) = (process.directory(), spec.to_toml()?);
@@ -391,7 +344,7 @@ impl<S: Store> Daemon<S> {
             &ReplicaId { host: self.config.name.clone(), number }.to_string(),
         ]);
         command.arg("--socket").arg(process.socket()).arg("--state-dir").arg(directory);
-        command.arg("--trust").arg(self.dir.trust().folder());
+        command.arg("--trust").arg(self.dir.trust().directory());
         pollux_fs::replace(&file, 0o600, text.as_bytes())
             .and_then(|()| process.start(number, command))
             .map(drop)
@@ -415,11 +368,10 @@ fn apply_settings(process: &ReplicaProcess, spec: &Spec, status: &ReplicaStatus)
 }
 
 /// Fetches a boot file of `bytes` bytes from the daemon at `from`. A partial file is never visible.
-fn fetch(dir: &HostDir, from: &str, name: &VmName, file: &Path, bytes: u64) -> io::Result<()> {
+fn fetch(dir: &HostDir, from: &str, name: &WorkloadName, file: &Path, bytes: u64) -> io::Result<()> {
     let request = Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned() };
     let mut reader = BufReader::new(remote::send(dir, from, &request)?);
-    let wrong_size =
-        || io::Error::new(io::ErrorKind::InvalidData, format!("{from} has not sent {bytes} bytes"));
+    let wrong_size = || io::Error::new(io::ErrorKind::InvalidData, format!("{from} has not sent {bytes} bytes"));
     if remote::receive(&mut reader)? != (Response::File { bytes }) {
         return Err(wrong_size());
     }

@@ -7,8 +7,8 @@
 use pollux_api::spec::DiskMode;
 use pollux_api::{Error, ErrorCode, LoggedEvent, Spec};
 use pollux_arbiter::Arbiter;
-use pollux_arbiter::registry::{Change, Entry, Mark as Revision, Registry};
-use pollux_cluster::{Event, FORMAT, Host, HostName, Needs, Report, Vm, VmName};
+use pollux_arbiter::kv::{Entry, KvStore, StoreRevision as Revision, WriteOutcome};
+use pollux_cluster::{Event, FORMAT, Host, HostName, HostReport, Requirements, WorkloadName, WorkloadState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -21,26 +21,25 @@ use std::time::SystemTime;
 const ATTEMPTS: u32 = 20;
 /// The number of events that are kept at least.
 const EVENTS_KEPT: u64 = 1000;
-/// Old events are removed once in so many new ones.
+/// Old events are removed after every this many new ones.
 const SWEEP_INTERVAL: u64 = 50;
 
 /// A key-value store that is also an arbiter.
-pub trait Store: Registry<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
+pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
 
-impl<S: Registry<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
+impl<S: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
 
 pub(crate) fn unavailable(error: impl Display) -> Error {
     Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))
 }
 
 pub(crate) fn not_found(name: &str) -> Error {
-    Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}"))
-        .hint("`pollux ls` lists the workloads")
+    Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}")).hint("`pollux ls` lists the workloads")
 }
 
 /// Checks a name from a request. It becomes part of keys and paths.
-pub(crate) fn name(name: &str) -> Result<VmName, Error> {
-    pollux_arbiter::validate_name(name).map(|()| VmName(name.into())).map_err(|_| not_found(name))
+pub(crate) fn name(name: &str) -> Result<WorkloadName, Error> {
+    pollux_arbiter::validate_name(name).map(|()| WorkloadName(name.into())).map_err(|_| not_found(name))
 }
 
 /// The record of a workload.
@@ -49,7 +48,7 @@ pub(crate) struct Record {
     /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
     pub(crate) id: u64,
     /// The desired state and the reconciler's decisions.
-    pub(crate) state: Vm,
+    pub(crate) state: WorkloadState,
     /// Relative paths name files in the workload's directory, which are the same on every host.
     pub(crate) spec: Spec,
     /// The size in bytes of each of those files.
@@ -58,7 +57,7 @@ pub(crate) struct Record {
 
 impl Record {
     /// The record of a workload whose files are in `directory`.
-    pub(crate) fn new(state: Vm, spec: Spec, directory: &Path) -> io::Result<Self> {
+    pub(crate) fn new(state: WorkloadState, spec: Spec, directory: &Path) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = own_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
@@ -75,28 +74,26 @@ impl Record {
         #[derive(Deserialize)]
         struct Header {
             format: u32,
-            name: VmName,
+            name: WorkloadName,
         }
         #[derive(Deserialize)]
         struct AnyFormat {
             state: Header,
         }
         let parse_error = |error: serde_json::Error| error.to_string();
-        let Header { format, name } =
-            serde_json::from_slice::<AnyFormat>(&entry.value).map_err(parse_error)?.state;
+        let Header { format, name } = serde_json::from_slice::<AnyFormat>(&entry.value).map_err(parse_error)?.state;
         check_key(entry, &name.0)?;
         if format > FORMAT {
-            return Ok(Self { state: Vm { format, name, ..Vm::default() }, ..Self::default() });
+            return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
         }
         let mut record: Self = serde_json::from_slice(&entry.value).map_err(parse_error)?;
         let Self { state, spec, .. } = &mut record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
-        let is_plain =
-            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
+        let is_plain = |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
         if spec.name != name.0 || !own_files(spec).iter().all(is_plain) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
-        state.needs = Needs {
+        state.requirements = Requirements {
             memory_bytes: spec.memory_bytes(),
             backup: spec.protection.enabled == Some(true),
             prefer: spec.protection.prefer.iter().cloned().map(HostName).collect(),
@@ -134,9 +131,7 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
 
 /// One invalid record must not hide the others.
 fn or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
-    decoded
-        .inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster"))
-        .ok()
+    decoded.inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster")).ok()
 }
 
 /// All records except the events.
@@ -144,10 +139,10 @@ fn or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
 pub(crate) struct Records {
     /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
-    pub(crate) workloads: BTreeMap<VmName, Record>,
+    pub(crate) workloads: BTreeMap<WorkloadName, Record>,
     /// The entries that `workloads` were read from.
-    pub(crate) entries: BTreeMap<VmName, Entry>,
-    pub(crate) reports: BTreeMap<HostName, Report>,
+    pub(crate) entries: BTreeMap<WorkloadName, Entry>,
+    pub(crate) reports: BTreeMap<HostName, HostReport>,
     pub(crate) revision: Revision,
 }
 
@@ -159,7 +154,7 @@ pub(crate) fn read(store: &mut impl Store) -> Result<Records, Error> {
         records.entries.insert(record.state.name.clone(), entry);
         records.workloads.insert(record.state.name.clone(), record);
     }
-    for (host, report) in store.beats().map_err(unavailable)? {
+    for (host, report) in store.heartbeats().map_err(unavailable)? {
         records.reports.extend(serde_json::from_slice(&report).ok().map(|report| (HostName(host), report)));
     }
     Ok(records)
@@ -178,7 +173,7 @@ pub(crate) fn get(store: &mut impl Store, workload: &str) -> Result<Record, Erro
 }
 
 /// Adds `host`, or updates its record.
-pub(crate) fn enlist(store: &mut impl Store, host: &Host) -> Result<(), Error> {
+pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), Error> {
     let (name, key) = (&host.name, format!("hosts/{}", host.name));
     if create(store, &key, host)? {
         return Ok(());
@@ -200,12 +195,12 @@ pub(crate) fn enlist(store: &mut impl Store, host: &Host) -> Result<(), Error> {
 
 /// Replaces `before`. Returns false if the entry has changed since it was read.
 pub(crate) fn replace(store: &mut impl Store, before: &Entry, value: &impl Serialize) -> Result<bool, Error> {
-    Ok(matches!(store.replace(before, &encode(value)?).map_err(unavailable)?, Change::Made(_)))
+    Ok(matches!(store.replace(before, &encode(value)?).map_err(unavailable)?, WriteOutcome::Committed(_)))
 }
 
 /// Returns false if the key exists.
 fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
-    Ok(matches!(store.create(key, &encode(value)?).map_err(unavailable)?, Change::Made(_)))
+    Ok(matches!(store.create(key, &encode(value)?).map_err(unavailable)?, WriteOutcome::Committed(_)))
 }
 
 /// Returns false if the name is taken.
@@ -213,30 +208,26 @@ pub(crate) fn create_workload(store: &mut impl Store, record: &Record) -> Result
     create(store, &format!("vms/{}", record.state.name), record)
 }
 
-/// Applies `alter` to the current record until the compare-and-swap succeeds.
+/// Applies `modify` to the current record until the compare-and-swap succeeds.
 pub(crate) fn change_workload<O>(
     store: &mut impl Store,
     workload: &str,
-    mut alter: impl FnMut(&mut Record) -> Result<O, Error>,
+    mut modify: impl FnMut(&mut Record) -> Result<O, Error>,
 ) -> Result<O, Error> {
     let changed = change(store, &format!("vms/{}", name(workload)?), Record::decode, |record| {
         if record.state.format > FORMAT {
             let message = format!("cannot change {workload}: its record has a newer format");
             return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
         }
-        alter(record)
+        modify(record)
     });
     changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
 }
 
 /// Like [`change_workload`], for a host.
-pub(crate) fn change_host(
-    store: &mut impl Store,
-    host: &HostName,
-    alter: impl Fn(&mut Host),
-) -> Result<(), Error> {
+pub(crate) fn change_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
     change(store, &format!("hosts/{host}"), decode_host, |host| {
-        alter(host);
+        modify(host);
         Ok(())
     })
 }
@@ -245,21 +236,21 @@ fn change<T: Serialize, O>(
     store: &mut impl Store,
     key: &str,
     decode: fn(&Entry) -> Result<T, String>,
-    mut alter: impl FnMut(&mut T) -> Result<O, Error>,
+    mut modify: impl FnMut(&mut T) -> Result<O, Error>,
 ) -> Result<O, Error> {
-    let cannot = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
+    let change_error = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
     for _ in 0..ATTEMPTS {
         let entry = store
             .get(key)
             .map_err(unavailable)?
-            .ok_or_else(|| cannot(ErrorCode::NotFound, "it does not exist"))?;
-        let mut record = decode(&entry).map_err(|cause| cannot(ErrorCode::Failed, &cause))?;
-        let outcome = alter(&mut record)?;
+            .ok_or_else(|| change_error(ErrorCode::NotFound, "it does not exist"))?;
+        let mut record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
+        let outcome = modify(&mut record)?;
         if replace(store, &entry, &record)? {
             return Ok(outcome);
         }
     }
-    Err(cannot(ErrorCode::Failed, "other hosts keep changing it").hint("try again"))
+    Err(change_error(ErrorCode::Failed, "other hosts keep changing it").hint("try again"))
 }
 
 fn event_key(number: u64) -> String {
@@ -281,8 +272,7 @@ pub(crate) fn events(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEve
 /// Appends an event about the workload or host `subject`.
 pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
     let entries = store.list("events/").map_err(unavailable)?.0;
-    let newest: u64 =
-        entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
+    let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
     let at_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
     for number in (1..=ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
         if !create(
@@ -307,13 +297,13 @@ pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) ->
 mod tests {
     use super::*;
     use pollux_api::spec::{Disk, Machine, Riscv};
-    use pollux_store::FileArbiter;
+    use pollux_store::DirectoryStore;
 
     #[test]
-    fn a_record_that_leads_outside_its_directory_is_ignored() {
+    fn record_with_a_path_outside_its_directory_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
-        FileArbiter::init(directory.path()).unwrap();
-        let mut store = FileArbiter::open(directory.path()).unwrap();
+        DirectoryStore::init(directory.path()).unwrap();
+        let mut store = DirectoryStore::open(directory.path()).unwrap();
         for (key, name, kernel, disk) in [
             ("a", "a", "kernel", "disk0.img"),
             ("b", "a", "kernel", "disk0.img"),
@@ -325,22 +315,18 @@ mod tests {
             let machine = Machine::Riscv(Riscv { kernel: Some(kernel.into()), disks, ..Riscv::default() });
             let spec = Spec { name: name.into(), machine, ..Spec::default() };
             let record = Record {
-                state: Vm { name: VmName(name.into()), ..Vm::default() },
+                state: WorkloadState { name: WorkloadName(name.into()), ..WorkloadState::default() },
                 spec,
                 ..Record::default()
             };
             assert!(create(&mut store, &format!("vms/{key}"), &record).unwrap());
             assert!(
-                create(
-                    &mut store,
-                    &format!("hosts/{key}"),
-                    &Host { name: HostName(name.into()), ..Host::default() }
-                )
-                .unwrap()
+                create(&mut store, &format!("hosts/{key}"), &Host { name: HostName(name.into()), ..Host::default() })
+                    .unwrap()
             );
         }
         let records = read(&mut store).unwrap();
-        assert_eq!(records.workloads.into_keys().collect::<Vec<_>>(), [VmName("a".into())]);
+        assert_eq!(records.workloads.into_keys().collect::<Vec<_>>(), [WorkloadName("a".into())]);
         assert_eq!(records.hosts.into_iter().map(|host| host.name.0).collect::<Vec<_>>(), ["a", "d", "e"]);
     }
 }

@@ -15,7 +15,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn send(dir: &HostDir, address: &str, request: &Request) -> io::Result<Stream> {
     let mut error = io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} is not HOST:PORT"));
     for address in address.to_socket_addrs()? {
-        match dir.trust().connect(address, Service::Orders, TIMEOUT) {
+        match dir.trust().connect(address, Service::Daemon, TIMEOUT) {
             Ok(stream) => {
                 set_timeouts(&stream, Some(TIMEOUT))?;
                 wire::send(&stream, request, &[])?;

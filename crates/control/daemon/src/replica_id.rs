@@ -7,40 +7,37 @@
 //!
 //! Invariant: an id fits into a claim unchanged, whatever its host is called.
 
-use pollux_arbiter::{Claim, NAME_BYTES_MAX, NameError, validate_name};
-use pollux_cluster::{HostName, Standing, Vm};
+use pollux_arbiter::{Claim, MAX_NAME_BYTES, NameError, validate_name};
+use pollux_cluster::{ClaimState, HostName, WorkloadState};
 use std::fmt;
 
-/// The longest name of a host, in bytes: the longest numbers fit into a claim beside it.
-const HOST_NAME_BYTES_MAX: usize = 48;
-/// The longest id.
-const ID_BYTES_MAX: usize = PREFIX.len() + HOST_NAME_BYTES_MAX + 1 + 20;
-/// What an id begins with.
+/// The longest host name in bytes. It leaves room in a claim for the largest numbers.
+const MAX_HOST_NAME_BYTES: usize = 48;
+/// The longest ID in bytes.
+const MAX_ID_BYTES: usize = PREFIX.len() + MAX_HOST_NAME_BYTES + 1 + 20;
 const PREFIX: &str = "at.";
 
-// A process id has at most 7 digits, and a time since the boot 19 within three centuries.
-const _: () = assert!(ID_BYTES_MAX + 1 + 7 + 1 + 19 <= NAME_BYTES_MAX);
+// A process ID has at most 7 digits, and an uptime in nanoseconds at most 19.
+const _: () = assert!(MAX_ID_BYTES + 1 + 7 + 1 + 19 <= MAX_NAME_BYTES);
 
-/// Why a host cannot be called so.
+/// Why a host name is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HostNameError {
-    /// too long
-    #[error("{0:?} is too long for the name of a host in a cluster: {HOST_NAME_BYTES_MAX} bytes at most")]
+    #[error("cannot use {0:?} as a host name: it is longer than {MAX_HOST_NAME_BYTES} bytes")]
     Length(String),
-    /// not a name
-    #[error("{0:?} is no name for a host: {1}")]
+    #[error("cannot use {0:?} as a host name: {1}")]
     Name(String, NameError),
 }
 
-/// Checks what a host is to be called in its cluster.
+/// Checks that `name` is valid for a host in a cluster.
 pub fn check_host_name(name: &str) -> Result<(), HostNameError> {
-    if name.len() > HOST_NAME_BYTES_MAX {
+    if name.len() > MAX_HOST_NAME_BYTES {
         return Err(HostNameError::Length(name.into()));
     }
     validate_name(name).map_err(|error| HostNameError::Name(name.into(), error))
 }
 
-/// The place of one process of a VM: its host, and its number there.
+/// Identifies a replica process by its host and its number.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReplicaId {
     pub(crate) host: HostName,
@@ -54,45 +51,45 @@ impl fmt::Display for ReplicaId {
 }
 
 impl ReplicaId {
-    /// Of a holder that a daemon has started; others are nobody's to judge.
-    pub(crate) fn of_holder(holder: &str) -> Option<Self> {
-        // A process's id and its start follow.
+    /// Parses the holder of a claim. Returns `None` if no daemon has started it.
+    pub(crate) fn from_holder(holder: &str) -> Option<Self> {
+        // The ID is followed by the process ID and the start time.
         let id = holder.strip_prefix(PREFIX)?.rsplitn(3, '-').nth(2)?;
         let (host, number) = id.rsplit_once('.')?;
         Some(Self { host: HostName(host.into()), number: number.parse().ok()? })
     }
 
-    /// Of who holds a claim, or held the VM when it ended.
-    pub(crate) fn of_claim(claim: &Claim) -> Option<Self> {
-        let holder = if claim.is_end() { claim.after.as_deref()? } else { &claim.holder };
-        Self::of_holder(holder)
+    /// Returns the ID of the claim's holder, or of the last holder if the claim was released.
+    pub(crate) fn from_claim(claim: &Claim) -> Option<Self> {
+        let holder = if claim.is_tombstone() { claim.predecessor.as_deref()? } else { &claim.holder };
+        Self::from_holder(holder)
     }
 
-    /// Whether this is the place of an earlier VM of the same name, which was deleted.
-    pub(crate) fn is_before(&self, vm: &Vm) -> bool {
-        self.number <= vm.born
+    /// Returns whether the ID belongs to a removed workload with the same name as `vm`.
+    pub(crate) fn predates(&self, vm: &WorkloadState) -> bool {
+        self.number <= vm.base_number
     }
 }
 
-/// Who ran `vm` last, and whether that is known to be over, as the arbiter's newest claim says. `is_dead`: whether no process
-/// of it lives on this host, which is `me`.
-pub(crate) fn standing(
+/// Interprets the arbiter's newest claim for `vm`. `is_dead` tells whether the workload has no process on
+/// `local_host`.
+pub(crate) fn claim_state(
     newest: Option<&Claim>,
-    vm: &Vm,
-    me: &HostName,
+    vm: &WorkloadState,
+    local_host: &HostName,
     is_dead: impl FnOnce() -> bool,
-) -> Standing {
-    let Some(claim) = newest else { return Standing::Never };
-    let id = ReplicaId::of_claim(claim);
-    if id.as_ref().is_some_and(|id| id.is_before(vm)) {
-        return Standing::Never;
+) -> ClaimState {
+    let Some(claim) = newest else { return ClaimState::Unclaimed };
+    let id = ReplicaId::from_claim(claim);
+    if id.as_ref().is_some_and(|id| id.predates(vm)) {
+        return ClaimState::Unclaimed;
     }
     let (by, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
-    if claim.is_end() {
-        return Standing::Ended { by, number };
+    if claim.is_tombstone() {
+        return ClaimState::Released { by, number };
     }
-    let is_dead = by.as_ref() == Some(me) && is_dead();
-    Standing::Held { by, is_dead }
+    let is_dead = by.as_ref() == Some(local_host) && is_dead();
+    ClaimState::Held { by, is_dead }
 }
 
 #[cfg(test)]
@@ -105,48 +102,50 @@ mod tests {
     }
 
     #[test]
-    fn only_a_holder_that_a_daemon_has_started_names_a_host_of_the_cluster() {
-        let host = |holder| ReplicaId::of_holder(holder).map(|id| (id.host.0, id.number));
+    fn parses_only_holders_started_by_a_daemon() {
+        let host = |holder| ReplicaId::from_holder(holder).map(|id| (id.host.0, id.number));
         assert_eq!(host("at.rack-1.a.17-4711-99"), Some(("rack-1.a".into(), 17)));
-        assert_eq!(host("rack-1-4711-99"), None, "somebody ran it by hand");
+        assert_eq!(host("rack-1-4711-99"), None, "the process was started manually");
         assert_eq!(host("at.a-4711-99"), None);
         assert_eq!(host("at."), None);
     }
 
     #[test]
-    fn a_host_is_known_again_by_its_claims_whatever_it_is_called() {
-        for name in ["a", "rack_1.node-2", &"x".repeat(HOST_NAME_BYTES_MAX)] {
+    fn id_round_trips_through_a_claim() {
+        for name in ["a", "rack_1.node-2", &"x".repeat(MAX_HOST_NAME_BYTES)] {
             assert_eq!(check_host_name(name), Ok(()));
             let id = ReplicaId { host: HostName(name.into()), number: u64::MAX };
             let holder = holder(&id.to_string(), 4_194_304, 9_000_000_000_000_000_000);
             let (vm, generation, secret) = ("castor".into(), Default::default(), Secret::default());
-            let claim = Claim { vm, generation, holder, after: None, secret };
-            let claim = decode(&encode(&claim)).expect("a claim that stands");
-            assert_eq!(ReplicaId::of_claim(&claim), Some(id));
+            let claim = Claim { vm, generation, holder, predecessor: None, secret };
+            let claim = decode(&encode(&claim)).expect("decode the claim");
+            assert_eq!(ReplicaId::from_claim(&claim), Some(id));
         }
-        for bad in ["", ".a", "a b", &"x".repeat(HOST_NAME_BYTES_MAX + 1)] {
+        for bad in ["", ".a", "a b", &"x".repeat(MAX_HOST_NAME_BYTES + 1)] {
             assert!(check_host_name(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn what_the_arbiter_says_of_a_deleted_vm_says_nothing_of_its_successor() {
-        let me = HostName("a".into());
+    fn claims_of_a_removed_workload_are_ignored() {
+        let local_host = HostName("a".into());
         let holder = holder("at.a.7", 1, 2);
         let held = Claim {
             vm: "castor".into(),
             generation: Default::default(),
             holder: holder.clone(),
-            after: None,
+            predecessor: None,
             secret: Secret::default(),
         };
-        let ended = Claim::end("castor", held.generation, &holder);
-        let says = |born, claim| standing(Some(claim), &Vm { born, ..Vm::default() }, &me, || true);
-        let by = Some(me.clone());
-        assert_eq!(says(6, &held), Standing::Held { by: by.clone(), is_dead: true });
-        assert_eq!(says(6, &ended), Standing::Ended { by, number: 7 });
+        let ended = Claim::tombstone("castor", held.generation, &holder);
+        let state_of = |base_number, claim| {
+            claim_state(Some(claim), &WorkloadState { base_number, ..WorkloadState::default() }, &local_host, || true)
+        };
+        let by = Some(local_host.clone());
+        assert_eq!(state_of(6, &held), ClaimState::Held { by: by.clone(), is_dead: true });
+        assert_eq!(state_of(6, &ended), ClaimState::Released { by, number: 7 });
         for claim in [&held, &ended] {
-            assert_eq!(says(7, claim), Standing::Never);
+            assert_eq!(state_of(7, claim), ClaimState::Unclaimed);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::records::Record;
 use pollux_api::Error;
-use pollux_cluster::{View, VmName};
+use pollux_cluster::{ClusterView, WorkloadName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reading {
-    pub(crate) view: View,
-    pub(crate) records: BTreeMap<VmName, Record>,
+pub(crate) struct ClusterReading {
+    pub(crate) view: ClusterView,
+    pub(crate) records: BTreeMap<WorkloadName, Record>,
     /// Why the last attempt has failed. The other fields are then out of date.
     pub(crate) error: Option<Error>,
     /// When the last attempt started.
@@ -22,31 +22,31 @@ pub(crate) struct Reading {
 
 /// Clones share the reading.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shared(Arc<(Mutex<Reading>, Condvar)>);
+pub(crate) struct Shared(Arc<(Mutex<ClusterReading>, Condvar)>);
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Reading> {
+    fn lock(&self) -> MutexGuard<'_, ClusterReading> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Reading)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut ClusterReading)) {
         change(&mut self.lock());
         self.0.1.notify_all();
     }
 
     /// Waits for a reading that started after this call, so that it shows every earlier change on any host. Returns the
     /// previous one after [`READ_TIMEOUT`].
-    pub(crate) fn next(&self) -> Reading {
+    pub(crate) fn next(&self) -> ClusterReading {
         let called_at = Instant::now();
-        let is_old = |reading: &mut Reading| reading.started_at.is_none_or(|at| at < called_at);
+        let is_old = |reading: &mut ClusterReading| reading.started_at.is_none_or(|at| at < called_at);
         let waited = self.0.1.wait_timeout_while(self.lock(), READ_TIMEOUT, is_old);
         let (reading, wait) = waited.unwrap_or_else(PoisonError::into_inner);
         let timed_out = wait.timed_out().then(|| crate::records::unavailable("timed out"));
-        Reading { error: reading.error.clone().or(timed_out), ..reading.clone() }
+        ClusterReading { error: reading.error.clone().or(timed_out), ..reading.clone() }
     }
 
     /// Like [`Shared::next`], but fails instead of returning an old reading.
-    pub(crate) fn current(&self) -> Result<Reading, Error> {
+    pub(crate) fn current(&self) -> Result<ClusterReading, Error> {
         let reading = self.next();
         reading.error.clone().map_or(Ok(reading), Err)
     }

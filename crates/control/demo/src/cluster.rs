@@ -4,7 +4,7 @@
 //! process inherits an environment variable that does. A watchdog process kills them all when its pipe closes, which also
 //! happens if this process is killed.
 
-use crate::processes::{PARENT, free, prefixed, wait_until};
+use crate::processes::{PARENT, free_address, prefixed, wait_until};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::{Client, Endpoint, HostName, Role, State, Workload, WorkloadInfo, paths};
 pub use rustix::process::Signal;
@@ -59,7 +59,7 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
     pub fn start(pollux: &Path, hosts: usize) -> Result<Self> {
-        let host = |_| Ok(HostOptions { prefix: Vec::new(), address: free()? });
+        let host = |_| Ok(HostOptions { prefix: Vec::new(), address: free_address()? });
         Self::start_with(pollux, (0..hosts).map(host).collect::<Result<_>>()?, None)
     }
 
@@ -78,8 +78,7 @@ impl LocalCluster {
         for (host, HostOptions { address, .. }) in cluster.hosts.iter().enumerate() {
             let (name, own) = (Self::host_name(host).0, ["--no-start", "--address", address]);
             if host == 0 {
-                cluster
-                    .run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &own[..]].concat())?;
+                cluster.run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &own[..]].concat())?;
             } else {
                 let token = cluster.run(0, &["cluster", "token", &name])?;
                 cluster.run(host, &[&["cluster", "join", token.trim()], &own[..]].concat())?;
@@ -207,9 +206,7 @@ impl LocalCluster {
                 || signalled.iter().all(|pid| parent_if_alive(*pid).is_none());
             Ok((new.is_empty() && is_done).then_some(first_ns))
         });
-        exited.with_context(|| {
-            format!("cannot stop the processes {:?} of host{}", self.processes(host), host + 1)
-        })
+        exited.with_context(|| format!("cannot stop the processes {:?} of host{}", self.processes(host), host + 1))
     }
 
     /// The ids of a host's live processes.
@@ -223,8 +220,7 @@ impl LocalCluster {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         // A native workload's runner has an empty environment.
-        pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent)))
-            .collect()
+        pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent))).collect()
     }
 
     /// Waits up to 300 s until a daemon reports `name` as protected, and both of the replicas that it names confirm that.
@@ -293,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_reaches_the_orphans_of_one_host_and_the_watchdog_removes_the_rest() {
+    fn signal_reaches_orphans_and_watchdog_cleans_up() {
         let scripts = tempfile::tempdir().unwrap();
         let cluster = cluster_of_orphans(scripts.path());
         let (first, second) = (cluster.processes(0), cluster.processes(1));

@@ -1,6 +1,7 @@
-//! The files of a guest that `demo` and `chaos` start: Debian from the cache or of the user's own, or the embedded guest.
+//! The files of the guests that the demo and `pollux-lab` start: a Debian image from the cache or from the
+//! user, or the built-in guest.
 
-use crate::bar::Bar;
+use crate::progress::ProgressDisplay;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::{ByteSize, Interval};
@@ -9,7 +10,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Where Debian comes from, what it gets, and how long it may take.
+/// The flags that select and size the guest.
 #[derive(Args, Clone, Debug)]
 pub struct GuestSource {
     /// RAM of the guest
@@ -35,7 +36,7 @@ pub struct GuestSource {
     pub append: String,
 }
 
-/// Where the Debian of a trial that installs packages of its own comes from.
+/// The flags for an experiment that builds its own Debian image.
 #[derive(Args, Clone, Debug)]
 pub struct DebianSource {
     /// Where images are kept [default: the user's cache directory]
@@ -49,8 +50,8 @@ pub struct DebianSource {
     pub keyring: Option<PathBuf>,
 }
 
-/// A file that comes over Debian's: its path, what it holds, its mode.
-pub type OwnFile = (&'static str, &'static [u8], u32);
+/// A file that is added to a Debian image: its path, content and mode.
+pub type OverlayFile = (&'static str, &'static [u8], u32);
 
 impl DebianSource {
     fn options(&self, packages: &[&str]) -> BuildOptions {
@@ -59,43 +60,34 @@ impl DebianSource {
             cache_dir: self.cache.clone(),
             mirror: self.mirror.clone(),
             keyring: self.keyring.clone(),
-            init: pollux_image::Init::Minimal,
+            init: pollux_image::InitSystem::Minimal,
             ..BuildOptions::default()
         }
     }
 
-    /// An image with these packages and files; the files are kept in a directory of the cache that is called `overlay`.
-    pub fn build(
-        &self,
-        packages: &[&str],
-        size_bytes: u64,
-        overlay: &str,
-        files: &[OwnFile],
-    ) -> Result<Image> {
+    /// Builds a VM image with `packages` and `files`. The files are staged in the cache's subdirectory
+    /// `overlay`.
+    pub fn build(&self, packages: &[&str], size_bytes: u64, overlay: &str, files: &[OverlayFile]) -> Result<Image> {
         let cache = self.cache.clone().unwrap_or_else(pollux_image::default_cache);
         let overlay = cache.join(overlay);
-        lay_out(&overlay, files)?;
-        let options = BuildOptions {
-            size_bytes,
-            cache_dir: Some(cache),
-            overlay: Some(overlay),
-            ..self.options(packages)
-        };
-        pollux_image::build(&options, &mut Bar::default()).context("cannot build the Debian guest")
+        write_overlay(&overlay, files)?;
+        let options =
+            BuildOptions { size_bytes, cache_dir: Some(cache), overlay: Some(overlay), ..self.options(packages) };
+        pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")
     }
 
-    /// A root file system with these packages for the host's own CPU.
+    /// Builds an x86-64 root file system with `packages`.
     pub fn build_root(&self, packages: &[&str]) -> Result<PathBuf> {
-        pollux_image::build_root(&self.options(packages), &mut Bar::default())
+        pollux_image::build_root(&self.options(packages), &mut ProgressDisplay::default())
             .context("cannot fetch Debian's packages")
     }
 }
 
-/// What is as it should be is left alone: the image's name depends on times.
-fn lay_out(overlay: &Path, files: &[OwnFile]) -> Result<()> {
+/// Writes only the files that differ, because the image's cache key depends on modification times.
+fn write_overlay(overlay: &Path, files: &[OverlayFile]) -> Result<()> {
     for &(name, content, mode) in files {
         let path = overlay.join(name);
-        if fs::read(&path).is_ok_and(|there| there == content) {
+        if fs::read(&path).is_ok_and(|existing| existing == content) {
             continue;
         }
         let write = || -> std::io::Result<()> {
@@ -108,32 +100,32 @@ fn lay_out(overlay: &Path, files: &[OwnFile]) -> Result<()> {
     Ok(())
 }
 
-/// What the guest is made of.
+/// The files and settings of a guest.
 pub struct GuestFiles {
-    /// `None`: the embedded guest.
+    /// `None` for the built-in guest and for native workloads.
     pub kernel: Option<PathBuf>,
     /// Initial RAM disk.
     pub initrd: Option<PathBuf>,
-    /// Copied for each side. `None`: an empty one.
+    /// The disk image, of which each replica gets a copy. `None` means an empty disk.
     pub disk: Option<PathBuf>,
-    /// The kernel's.
+    /// The kernel command line.
     pub command_line: String,
     /// The service's port, as the value of `--publish`.
     pub port: &'static str,
-    /// A program instead of a kernel: its root file system, and its words.
+    /// For a native workload: its root file system and its command.
     pub program: Option<(PathBuf, &'static [&'static str])>,
 }
 
-/// Where a program has the files that outlive it.
-pub const VOLUME_AT: &str = "/data";
-/// Bytes that they may be.
+/// The mount point of a native workload's volume.
+pub const VOLUME_MOUNT_POINT: &str = "/data";
+/// The volume's capacity.
 pub const VOLUME_BYTES: u64 = 100 << 20;
 
-/// redis without its configuration, which is for a Debian that boots.
-const REDIS: [&str; 11] = [
+/// The command for native redis. Debian's configuration file is not used, because it expects an init system.
+const REDIS_COMMAND: [&str; 11] = [
     "/usr/bin/redis-server",
     "--dir",
-    VOLUME_AT,
+    VOLUME_MOUNT_POINT,
     "--protected-mode",
     "no",
     "--appendonly",
@@ -145,24 +137,17 @@ const REDIS: [&str; 11] = [
 ];
 
 impl GuestFiles {
-    /// Debian: the user's own files, or an image from the cache, built if it is not there.
-    pub fn debian(source: &GuestSource, say: impl Fn(&str)) -> Result<Self> {
+    /// Returns the user's files, or else the Debian image from the cache, which is built if necessary.
+    pub fn debian(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         let port = "127.0.0.1:0:6379";
         if let (Some(kernel), Some(disk)) = (&source.kernel, &source.disk) {
             let (kernel, disk, initrd) = (Some(kernel.clone()), Some(disk.clone()), source.initrd.clone());
-            return Ok(Self {
-                kernel,
-                initrd,
-                disk,
-                command_line: source.append.clone(),
-                port,
-                program: None,
-            });
+            return Ok(Self { kernel, initrd, disk, command_line: source.append.clone(), port, program: None });
         }
-        say("looking for the Debian image (the first time it is built: a few minutes)");
+        print("preparing the Debian image (the first build takes a few minutes)");
         let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
         let image: Image =
-            pollux_image::build(&options, &mut Bar::default()).context("cannot build the Debian guest")?;
+            pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")?;
         Ok(Self {
             kernel: Some(image.kernel),
             initrd: Some(image.initrd),
@@ -173,19 +158,20 @@ impl GuestFiles {
         })
     }
 
-    /// Debian's redis for the host's own CPU, without a kernel: from the cache, or built if it is not there.
-    pub fn native(source: &GuestSource, say: impl Fn(&str)) -> Result<Self> {
+    /// Returns Debian's redis as a native workload. Its root file system is built if it is not in the cache.
+    pub fn native(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
-        say("looking for Debian's amd64 packages (the first time they are fetched)");
+        print("preparing Debian's amd64 packages (they are downloaded once)");
         let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
-        let root = pollux_image::build_root_of(&options, &[REDIS[0].into()], &mut Bar::default())
-            .context("cannot fetch redis from Debian")?;
+        let root =
+            pollux_image::build_root_subset(&options, &[REDIS_COMMAND[0].into()], &mut ProgressDisplay::default())
+                .context("cannot fetch redis from Debian")?;
         let port = "127.0.0.1:0:6379";
-        let program = Some((root, &REDIS[..]));
+        let program = Some((root, &REDIS_COMMAND[..]));
         Ok(Self { kernel: None, initrd: None, disk: None, command_line: String::new(), port, program })
     }
 
-    /// The embedded guest.
+    /// Returns the built-in guest.
     pub fn tiny() -> Self {
         Self {
             kernel: None,
@@ -204,19 +190,19 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn a_file_of_the_overlay_that_is_right_is_not_written_again() {
-        let files: [OwnFile; 2] = [("etc/inittab", b"one", 0o644), ("bench/driver", b"two", 0o755)];
+    fn unchanged_overlay_file_is_not_rewritten() {
+        let files: [OverlayFile; 2] = [("etc/inittab", b"one", 0o644), ("bench/driver", b"two", 0o755)];
         let directory = tempfile::tempdir().expect("a directory");
-        lay_out(directory.path(), &files).expect("room");
+        write_overlay(directory.path(), &files).unwrap();
         let inode_and_time = |name: &str| {
-            let meta = fs::metadata(directory.path().join(name)).expect("there");
+            let meta = fs::metadata(directory.path().join(name)).unwrap();
             (meta.ino(), meta.mtime_nsec(), meta.mode() & 0o777)
         };
         let before = inode_and_time("bench/driver");
         assert_eq!(before.2, 0o755);
-        fs::write(directory.path().join("etc/inittab"), "other").expect("ours");
-        lay_out(directory.path(), &files).expect("room");
+        fs::write(directory.path().join("etc/inittab"), "other").unwrap();
+        write_overlay(directory.path(), &files).unwrap();
         assert_eq!(inode_and_time("bench/driver"), before);
-        assert_ne!(fs::read(directory.path().join("etc/inittab")).expect("there"), b"other");
+        assert_ne!(fs::read(directory.path().join("etc/inittab")).unwrap(), b"other");
     }
 }

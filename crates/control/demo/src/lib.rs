@@ -3,16 +3,16 @@
 //! The tests and `pollux-lab` share the [`cluster`], the guest images ([`guest_files`]), the process helpers
 //! ([`processes`]) and the [`redis`] client.
 
-// Inside `demo`, `pub` means "visible to the other files".
+// The private module `demo` uses `pub` between its files.
 #![allow(unreachable_pub)]
 
-mod bar;
 pub mod cluster;
 mod demo;
 pub mod guest_files;
 pub mod processes;
+mod progress;
 pub mod redis;
 
-pub use bar::Bar;
 pub use demo::{DemoArgs, run};
-pub use processes::{PARENT, free};
+pub use processes::{PARENT, free_address};
+pub use progress::ProgressDisplay;

@@ -1,4 +1,4 @@
-//! Starts `pollux` processes, each with a run directory and a log file, and waits until they are ready.
+//! Starts `pollux` processes, each with a runtime directory and a log file, and waits until they are ready.
 
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::{ReplicaStatus, Workload, paths};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// How long a helper process may take to be ready.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The variable that tells a `pollux` with whom it has to end: the process that has started it.
+/// The environment variable that makes `pollux` exit when the process with this ID, its parent, exits.
 pub const PARENT: &str = "POLLUX_PARENT";
 
 /// The `pollux` binary to start. `pollux-lab` sets it; unset, it is the running executable.
@@ -25,28 +25,28 @@ pub fn binary() -> Result<PathBuf> {
     BINARY.get().cloned().map_or_else(std::env::current_exe, Ok).context("cannot find the pollux binary")
 }
 
-/// Has a `pollux` end with this process, even if this one is killed. The kernel ends it with the *thread* that starts it:
-/// only the main one lives as long as the process, so that children of others are left as they are.
-pub fn end_with_us(command: &mut Command) {
+/// Makes the child exit with this process, even after SIGKILL. `PR_SET_PDEATHSIG` refers to the parent
+/// *thread*, so this has an effect only on the main thread.
+pub fn exit_with_parent(command: &mut Command) {
     if std::thread::current().name() == Some("main") {
         command.env(PARENT, std::process::id().to_string());
     }
 }
 
 /// A free loopback address that no recent call has returned: the kernel may offer a port again before it is in use.
-pub fn free() -> Result<String> {
+pub fn free_address() -> Result<String> {
     const REMEMBERED: usize = 512;
-    static GIVEN: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    static RECENT: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     for _ in 0..REMEMBERED {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        if !given.contains(&address) {
-            given.push_front(address);
-            given.truncate(REMEMBERED);
+        if !recent.contains(&address) {
+            recent.push_front(address);
+            recent.truncate(REMEMBERED);
             return Ok(address.to_string());
         }
     }
-    bail!("this host has no free port")
+    bail!("cannot find a free TCP port")
 }
 
 /// The replica whose socket is `INSTANCE.sock` in `directory`.
@@ -63,7 +63,7 @@ pub fn status_of(directory: &Path, instance: &str) -> Result<ReplicaStatus> {
 pub fn command(directory: &Path, name: &str, prefix: &[String]) -> Result<Command> {
     let log = File::options().create(true).append(true).open(directory.join(format!("{name}.log")))?;
     let mut command = prefixed(prefix, &binary()?);
-    end_with_us(&mut command);
+    exit_with_parent(&mut command);
     command.env("POLLUX_RUN_DIR", directory).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)
 }
@@ -106,8 +106,8 @@ pub fn wait_for<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -
 #[cfg(test)]
 mod tests {
     #[test]
-    fn no_two_hosts_are_given_one_address() {
-        let all: std::collections::BTreeSet<_> = (0..400).map(|_| super::free().expect("a port")).collect();
+    fn free_addresses_are_distinct() {
+        let all: std::collections::BTreeSet<_> = (0..400).map(|_| super::free_address().expect("a port")).collect();
         assert_eq!(all.len(), 400);
     }
 }

@@ -1,4 +1,4 @@
-//! A connection to redis, as the clients of `demo` and `chaos` have it.
+//! A minimal redis client for the demo and `pollux-lab`.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +12,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects; no answer may take longer than `timeout`.
+    /// Connects. `timeout` applies to the connection attempt and to each reply.
     pub fn open(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
@@ -40,7 +40,7 @@ impl Connection {
             Some(("+" | ":", text)) => Ok(Some(text.into())),
             Some(("$", "-1")) => Ok(None),
             Some(("$", _)) => Ok(Some(self.line()?)),
-            _ => bail!("redis answered {line:?}"),
+            _ => bail!("unexpected reply from redis: {line:?}"),
         }
     }
 

@@ -1,11 +1,9 @@
-//! What every store that is an arbiter must do, as one test that the tests of each store run.
+//! Conformance suite that every arbiter implementation runs from its tests.
 //!
-//! A store is a [`Place`]: it can be made anew, be reached by several hosts, and be out of reach. Whoever adds a store
-//! implements that and calls [`check`], and [`crate::registry::conformance::check`] for what it keeps beside the claims.
-//! They panic where a rule is broken: they are for tests.
+//! To add a store, implement [`TestStore`], then call [`check`] for claims and
+//! [`crate::kv::conformance::check`] for the key-value interface. Both panic on a violation.
 //!
-//! Not here: claims that many make at the same moment. No threads can be named in this crate; each store that has some
-//! tests that for itself.
+//! This `no_std` crate has no threads, so each store tests concurrent claims itself.
 
 use crate::{Arbiter, Claim, Decision, Secret, first_generation};
 use alloc::string::ToString;
@@ -13,31 +11,31 @@ use core::fmt::Debug;
 use pollux_types::Generation;
 
 /// A store under test.
-pub trait Place {
-    /// How a host reaches it.
-    type Host;
+pub trait TestStore {
+    /// A client connection to the store.
+    type Client;
 
-    /// Another host that reaches this store.
-    fn host(&mut self) -> Self::Host;
+    /// Creates another client, as a different host would.
+    fn connect(&mut self) -> Self::Client;
 
-    /// From here on hosts that reach the store get no answer from it, or do again.
+    /// Makes the store unreachable for all clients, or reachable again.
     fn set_reachable(&mut self, reachable: bool);
 }
 
-/// One that gives claims out.
-pub trait GivesClaims: Place<Host: Arbiter<Error: Debug>> {}
+/// A store under test whose clients implement [`Arbiter`].
+pub trait ArbiterTestStore: TestStore<Client: Arbiter<Error: Debug>> {}
 
-impl<P: Place<Host: Arbiter<Error: Debug>>> GivesClaims for P {}
+impl<P: TestStore<Client: Arbiter<Error: Debug>>> ArbiterTestStore for P {}
 
-/// The VM that is claimed.
+/// Name of the VM that the tests claim.
 const VM: &str = "castor";
 
-fn claim(generation: u64, holder: &str, after: Option<&str>) -> Claim {
+fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
     Claim {
         vm: VM.into(),
         generation: Generation(generation),
         holder: holder.into(),
-        after: after.map(ToString::to_string),
+        predecessor: predecessor.map(ToString::to_string),
         secret: Secret([generation as u8; 32]),
     }
 }
@@ -46,246 +44,250 @@ fn lost<E>(holder: &str) -> Result<Decision, E> {
     Ok(Decision::Lost { holder: holder.into() })
 }
 
-/// Whether two answers are the same, and no errors.
-fn agree<T: PartialEq + Debug, E: Debug>(what: &str, found: Result<T, E>, wanted: T) {
-    match found {
-        Ok(found) => assert_eq!(found, wanted, "{what}"),
-        Err(error) => panic!("{what}: the store is in reach, and says {error:?}"),
+/// Asserts that `result` is `Ok(expected)`.
+fn assert_ok_eq<T: PartialEq + Debug, E: Debug>(context: &str, result: Result<T, E>, expected: T) {
+    match result {
+        Ok(result) => assert_eq!(result, expected, "{context}"),
+        Err(error) => panic!("{context}: reachable store returned {error:?}"),
     }
 }
 
-/// Tries every rule on stores that `fresh` makes, each an empty one.
-pub fn check<P: GivesClaims>(mut fresh: impl FnMut() -> P) {
-    a_store_has_one_name_for_every_host_and_another_store_another(&mut fresh(), &mut fresh());
-    each_generation_is_given_to_one_and_to_that_one_again(&mut fresh());
-    a_claim_is_decided_only_where_the_one_before_it_stands(&mut fresh());
-    what_was_claimed_is_read_by_every_host_as_it_was_written(&mut fresh());
-    an_end_is_its_holders_and_leaves_the_vm_free(&mut fresh());
-    an_end_goes_behind_what_its_holder_won_without_hearing_of_it(&mut fresh());
-    a_place_out_of_reach_never_says_no(&mut fresh());
+/// Runs every check, each on an empty store that `new_store` creates.
+pub fn check<P: ArbiterTestStore>(mut new_store: impl FnMut() -> P) {
+    id_is_stable_and_unique(&mut new_store(), &mut new_store());
+    each_generation_has_one_holder(&mut new_store());
+    claim_requires_predecessor(&mut new_store());
+    claims_are_visible_to_all_clients(&mut new_store());
+    only_holder_can_retire(&mut new_store());
+    retire_skips_generations_won_unknowingly(&mut new_store());
+    unreachable_store_makes_no_decision(&mut new_store());
 }
 
-fn a_store_has_one_name_for_every_host_and_another_store_another<P: GivesClaims>(
-    place: &mut P,
-    other: &mut P,
-) {
-    assert_eq!(place.host().id(), place.host().id(), "one store, two hosts");
-    assert_ne!(place.host().id(), other.host().id(), "two stores");
+fn id_is_stable_and_unique<P: ArbiterTestStore>(store: &mut P, other: &mut P) {
+    assert_eq!(store.connect().id(), store.connect().id(), "two clients of one store");
+    assert_ne!(store.connect().id(), other.connect().id(), "two stores");
 }
 
-fn each_generation_is_given_to_one_and_to_that_one_again<P: GivesClaims>(place: &mut P) {
-    let [mut a, mut b] = [place.host(), place.host()];
-    agree("the first", a.claim(&claim(1, "a", None)), Decision::Won);
-    agree("asked again", a.claim(&claim(1, "a", None)), Decision::Won);
+fn each_generation_has_one_holder<P: ArbiterTestStore>(store: &mut P) {
+    let [mut a, mut b] = [store.connect(), store.connect()];
+    assert_ok_eq("first claim", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert_ok_eq("retry", a.claim(&claim(1, "a", None)), Decision::Won);
     let other = b.claim(&claim(1, "b", None));
-    assert!(other.is_ok_and(|decision| Ok::<_, ()>(decision) == lost("a")), "given once, and said to whom");
+    assert!(
+        other.is_ok_and(|decision| Ok::<_, ()>(decision) == lost("a")),
+        "a generation is granted once, and the loser learns the holder"
+    );
     let secret = Claim { secret: Secret::default(), ..claim(1, "a", None) };
-    assert!(b.claim(&secret).is_ok_and(|d| d != Decision::Won), "a name alone wins nothing");
-    agree("another VM", b.claim(&Claim { vm: "castor.2".into(), ..claim(1, "b", None) }), Decision::Won);
-    agree("the next one", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
-    agree("what is spent stays whose it was", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert!(b.claim(&secret).is_ok_and(|d| d != Decision::Won), "the holder ID without the secret does not win");
+    assert_ok_eq("another VM", b.claim(&Claim { vm: "castor.2".into(), ..claim(1, "b", None) }), Decision::Won);
+    assert_ok_eq("next generation", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
+    assert_ok_eq("a retired generation keeps its holder", a.claim(&claim(1, "a", None)), Decision::Won);
     assert!(
         a.claim(&claim(2, "a", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost("b")),
-        "and is not two's"
+        "the next generation has only one holder"
     );
 }
 
-fn a_claim_is_decided_only_where_the_one_before_it_stands<P: GivesClaims>(place: &mut P) {
-    let mut a = place.host();
-    agree("an empty store", a.claim(&claim(2, "b", Some("a"))), Decision::Elsewhere);
-    agree("not the first", a.claim(&claim(2, "b", None)), Decision::Elsewhere);
-    agree("the first", a.claim(&claim(1, "c", None)), Decision::Won);
-    agree("another pair's store", a.claim(&claim(2, "b", Some("a"))), Decision::Elsewhere);
-    agree("an old copy", a.claim(&claim(3, "c", Some("c"))), Decision::Elsewhere);
-    agree("nothing was claimed", a.newest(VM), Some(claim(1, "c", None)));
+fn claim_requires_predecessor<P: ArbiterTestStore>(store: &mut P) {
+    let mut a = store.connect();
+    assert_ok_eq("an empty store", a.claim(&claim(2, "b", Some("a"))), Decision::WrongStore);
+    assert_ok_eq("no predecessor, but not generation 1", a.claim(&claim(2, "b", None)), Decision::WrongStore);
+    assert_ok_eq("first claim", a.claim(&claim(1, "c", None)), Decision::Won);
+    assert_ok_eq("another pair's store", a.claim(&claim(2, "b", Some("a"))), Decision::WrongStore);
+    assert_ok_eq("an old copy", a.claim(&claim(3, "c", Some("c"))), Decision::WrongStore);
+    assert_ok_eq("no claim was recorded", a.newest(VM), Some(claim(1, "c", None)));
 }
 
-fn what_was_claimed_is_read_by_every_host_as_it_was_written<P: GivesClaims>(place: &mut P) {
-    let [mut a, mut b] = [place.host(), place.host()];
-    agree("nobody yet", b.newest(VM), None);
-    agree("nobody yet", b.standing(VM, Generation(1)), None);
+fn claims_are_visible_to_all_clients<P: ArbiterTestStore>(store: &mut P) {
+    let [mut a, mut b] = [store.connect(), store.connect()];
+    assert_ok_eq("no claim yet", b.newest(VM), None);
+    assert_ok_eq("no claim yet", b.get_claim(VM, Generation(1)), None);
     for generation in 1..=12 {
-        let after = (generation > 1).then_some("a");
-        agree("won", a.claim(&claim(generation, "a", after)), Decision::Won);
-        agree("the newest, by number and not by name", b.newest(VM), Some(claim(generation, "a", after)));
+        let predecessor = (generation > 1).then_some("a");
+        assert_ok_eq("claim", a.claim(&claim(generation, "a", predecessor)), Decision::Won);
+        assert_ok_eq("generations are ordered numerically", b.newest(VM), Some(claim(generation, "a", predecessor)));
     }
-    agree("with its secret", b.standing(VM, Generation(2)), Some(claim(2, "a", Some("a"))));
-    agree("not there", b.standing(VM, Generation(13)), None);
-    agree("of another VM", b.newest("casto"), None);
-    agree("whose name begins alike", b.newest("castor.generation-1"), None);
+    assert_ok_eq("the claim includes its secret", b.get_claim(VM, Generation(2)), Some(claim(2, "a", Some("a"))));
+    assert_ok_eq("unclaimed generation", b.get_claim(VM, Generation(13)), None);
+    assert_ok_eq("VM whose name is a prefix", b.newest("casto"), None);
+    assert_ok_eq("VM whose name has the same prefix", b.newest("castor.generation-1"), None);
 }
 
-fn an_end_is_its_holders_and_leaves_the_vm_free<P: GivesClaims>(place: &mut P) {
-    let [mut a, mut b] = [place.host(), place.host()];
-    agree("never begun", a.end(VM, Generation(1), "a"), Decision::Elsewhere);
-    agree("won", a.claim(&claim(1, "a", None)), Decision::Won);
-    agree("a stranger", b.end(VM, Generation(1), "b"), Decision::Elsewhere);
-    agree("ends nothing", b.newest(VM), Some(claim(1, "a", None)));
-    agree("a survivor", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
-    assert!(a.end(VM, Generation(1), "a").is_ok_and(|d| d != Decision::Won), "the old primary ends nothing");
-    agree("the survivor has it", a.newest(VM), Some(claim(2, "b", Some("a"))));
+fn only_holder_can_retire<P: ArbiterTestStore>(store: &mut P) {
+    let [mut a, mut b] = [store.connect(), store.connect()];
+    assert_ok_eq("retire a VM that never started", a.retire(VM, Generation(1), "a"), Decision::WrongStore);
+    assert_ok_eq("claim", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert_ok_eq("retire by a non-holder", b.retire(VM, Generation(1), "b"), Decision::WrongStore);
+    assert_ok_eq("a non-holder writes no tombstone", b.newest(VM), Some(claim(1, "a", None)));
+    assert_ok_eq("takeover", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
+    assert!(a.retire(VM, Generation(1), "a").is_ok_and(|d| d != Decision::Won), "the old primary cannot retire the VM");
+    assert_ok_eq("the new primary still holds the VM", a.newest(VM), Some(claim(2, "b", Some("a"))));
     for _ in 0..2 {
-        agree("an end, and the same again", b.end(VM, Generation(2), "b"), Decision::Won);
+        assert_ok_eq("retire is idempotent", b.retire(VM, Generation(2), "b"), Decision::Won);
     }
-    agree("for nobody", a.newest(VM), Some(Claim::end(VM, Generation(2), "b")));
-    assert!(a.claim(&claim(3, "a", Some("b"))).is_ok_and(|d| d != Decision::Won), "who slept wins nothing");
-    let newest = a.newest(VM).expect("in reach");
-    let after = newest.as_ref().map(|end| end.holder.clone());
-    assert_eq!(first_generation(newest.as_ref()), Ok(Generation(4)), "behind the end");
-    agree("started anew", a.claim(&Claim { after, ..claim(4, "a", None) }), Decision::Won);
-}
-
-fn an_end_goes_behind_what_its_holder_won_without_hearing_of_it<P: GivesClaims>(place: &mut P) {
-    let mut a = place.host();
-    for (generation, after) in [(1, None), (2, Some("a"))] {
-        agree("won", a.claim(&claim(generation, "a", after)), Decision::Won);
-    }
-    agree("ended", a.end(VM, Generation(1), "a"), Decision::Won);
-    agree("behind the newest", a.newest(VM), Some(Claim::end(VM, Generation(2), "a")));
-}
-
-fn a_place_out_of_reach_never_says_no<P: GivesClaims>(place: &mut P) {
-    let mut a = place.host();
-    agree("won", a.claim(&claim(1, "a", None)), Decision::Won);
-    place.set_reachable(false);
-    for wanted in [claim(2, "a", Some("a")), claim(1, "b", None), claim(7, "b", Some("a"))] {
-        let answer = a.claim(&wanted);
-        let decided = matches!(answer, Ok(Decision::Won | Decision::Lost { .. }));
-        assert!(!decided, "out of reach, and decided: {answer:?}");
-    }
-    place.set_reachable(true);
-    // Perhaps what was asked for was done and the answer lost: asking again wins all the same.
-    agree("asked again", a.claim(&claim(2, "a", Some("a"))), Decision::Won);
+    assert_ok_eq("the newest claim is a tombstone", a.newest(VM), Some(Claim::tombstone(VM, Generation(2), "b")));
     assert!(
-        a.claim(&claim(2, "b", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost("a")),
-        "and is nobody else's"
+        a.claim(&claim(3, "a", Some("b"))).is_ok_and(|d| d != Decision::Won),
+        "a stale replica loses to the tombstone"
+    );
+    let newest = a.newest(VM).expect("read the newest claim");
+    let predecessor = newest.as_ref().map(|end| end.holder.clone());
+    assert_eq!(first_generation(newest.as_ref()), Ok(Generation(4)), "a restart follows the tombstone");
+    assert_ok_eq("restart", a.claim(&Claim { predecessor, ..claim(4, "a", None) }), Decision::Won);
+}
+
+fn retire_skips_generations_won_unknowingly<P: ArbiterTestStore>(store: &mut P) {
+    let mut a = store.connect();
+    for (generation, predecessor) in [(1, None), (2, Some("a"))] {
+        assert_ok_eq("claim", a.claim(&claim(generation, "a", predecessor)), Decision::Won);
+    }
+    assert_ok_eq("retire", a.retire(VM, Generation(1), "a"), Decision::Won);
+    assert_ok_eq(
+        "the tombstone follows the newest claim",
+        a.newest(VM),
+        Some(Claim::tombstone(VM, Generation(2), "a")),
     );
 }
 
-/// Stores in memory, which lose questions or answers.
+fn unreachable_store_makes_no_decision<P: ArbiterTestStore>(store: &mut P) {
+    let mut a = store.connect();
+    assert_ok_eq("claim", a.claim(&claim(1, "a", None)), Decision::Won);
+    store.set_reachable(false);
+    for expected in [claim(2, "a", Some("a")), claim(1, "b", None), claim(7, "b", Some("a"))] {
+        let response = a.claim(&expected);
+        let decided = matches!(response, Ok(Decision::Won | Decision::Lost { .. }));
+        assert!(!decided, "unreachable store made a decision: {response:?}");
+    }
+    store.set_reachable(true);
+    // The claim may have been recorded and its response lost. A retry must win either way.
+    assert_ok_eq("retry", a.claim(&claim(2, "a", Some("a"))), Decision::Won);
+    assert!(a.claim(&claim(2, "b", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost("a")), "another holder loses");
+}
+
+/// In-memory stores that can drop requests or responses.
 #[cfg(test)]
-pub(crate) mod lab {
-    use super::Place;
+pub(crate) mod fake {
+    use super::TestStore;
     use alloc::rc::Rc;
     use core::cell::RefCell;
 
     #[derive(Clone, Copy, PartialEq)]
-    pub(crate) enum Cut {
-        No,
-        /// Nothing gets there.
-        Before,
-        /// It does its work, and nobody hears of it.
-        Behind,
+    pub(crate) enum Loss {
+        Nothing,
+        /// The request does not reach the store.
+        Request,
+        /// The store executes the request, but the response is lost.
+        Response,
     }
 
-    /// A store that several reach, and sometimes nobody.
-    pub(crate) struct Shared<S>(Rc<RefCell<(S, Cut)>>);
+    /// A client of a shared store that may be unreachable.
+    pub(crate) struct FakeClient<S>(Rc<RefCell<(S, Loss)>>);
 
-    impl<S> Clone for Shared<S> {
+    impl<S> Clone for FakeClient<S> {
         fn clone(&self) -> Self {
             Self(self.0.clone())
         }
     }
 
-    impl<S> Shared<S> {
-        /// Its answer; an error without a reason is none.
-        pub(crate) fn ask<T, E>(&self, ask: impl FnOnce(&mut S) -> Result<T, E>) -> Result<T, Option<E>> {
-            let (store, cut) = &mut *self.0.borrow_mut();
-            if *cut == Cut::Before {
+    impl<S> FakeClient<S> {
+        /// Sends a request. `Err(None)` means that the request or its response was lost.
+        pub(crate) fn request<T, E>(&self, request: impl FnOnce(&mut S) -> Result<T, E>) -> Result<T, Option<E>> {
+            let (store, loss) = &mut *self.0.borrow_mut();
+            if *loss == Loss::Request {
                 return Err(None);
             }
-            let answer = ask(store).map_err(Some)?;
-            if *cut == Cut::No { Ok(answer) } else { Err(None) }
+            let response = request(store).map_err(Some)?;
+            if *loss == Loss::Nothing { Ok(response) } else { Err(None) }
         }
 
-        /// What of it needs no question.
-        pub(crate) fn look<T>(&self, look: impl FnOnce(&S) -> T) -> T {
-            look(&self.0.borrow().0)
-        }
-    }
-
-    /// A store, and what is lost when it is out of reach.
-    pub(crate) struct Lab<S>(Shared<S>, Cut);
-
-    impl<S> Lab<S> {
-        pub(crate) fn new(store: S, cut: Cut) -> Self {
-            Self(Shared(Rc::new(RefCell::new((store, Cut::No)))), cut)
+        /// Reads the store directly, without simulated loss.
+        pub(crate) fn peek<T>(&self, peek: impl FnOnce(&S) -> T) -> T {
+            peek(&self.0.borrow().0)
         }
     }
 
-    impl<S> Place for Lab<S> {
-        type Host = Shared<S>;
+    /// A store, and the kind of loss to simulate while it is unreachable.
+    pub(crate) struct FakeStore<S>(FakeClient<S>, Loss);
 
-        fn host(&mut self) -> Shared<S> {
+    impl<S> FakeStore<S> {
+        pub(crate) fn new(store: S, loss: Loss) -> Self {
+            Self(FakeClient(Rc::new(RefCell::new((store, Loss::Nothing)))), loss)
+        }
+    }
+
+    impl<S> TestStore for FakeStore<S> {
+        type Client = FakeClient<S>;
+
+        fn connect(&mut self) -> FakeClient<S> {
             self.0.clone()
         }
 
         fn set_reachable(&mut self, reachable: bool) {
-            self.0.0.borrow_mut().1 = if reachable { Cut::No } else { self.1 };
+            self.0.0.borrow_mut().1 = if reachable { Loss::Nothing } else { self.1 };
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::lab::{Cut, Lab, Shared};
+    use super::fake::{FakeClient, FakeStore, Loss};
     use super::*;
-    use crate::{ArbiterId, Ledger};
+    use crate::{ArbiterId, MemoryArbiter};
     use alloc::rc::Rc;
     use core::cell::RefCell;
     use core::convert::Infallible;
 
-    /// Empty ones, each of its own.
-    fn ledgers() -> impl Iterator<Item = Ledger> {
-        (0..=u8::MAX).map(|n| Ledger::new(ArbiterId([n; 16])))
+    /// Returns empty arbiters with distinct IDs.
+    fn arbiters() -> impl Iterator<Item = MemoryArbiter> {
+        (0..=u8::MAX).map(|n| MemoryArbiter::new(ArbiterId([n; 16])))
     }
 
-    impl Arbiter for Shared<Ledger> {
+    impl Arbiter for FakeClient<MemoryArbiter> {
         type Error = Option<Infallible>;
 
         fn id(&self) -> ArbiterId {
-            self.look(Ledger::id)
+            self.peek(MemoryArbiter::id)
         }
 
-        fn claim(&mut self, wanted: &Claim) -> Result<Decision, Self::Error> {
-            self.ask(|ledger| ledger.claim(wanted))
+        fn claim(&mut self, expected: &Claim) -> Result<Decision, Self::Error> {
+            self.request(|arbiter| arbiter.claim(expected))
         }
 
         fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
-            self.ask(|ledger| Ok(Ledger::newest(ledger, vm).cloned()))
+            self.request(|arbiter| Ok(MemoryArbiter::newest(arbiter, vm).cloned()))
         }
 
-        fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
-            self.ask(|ledger| ledger.standing(vm, generation))
+        fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
+            self.request(|arbiter| arbiter.get_claim(vm, generation))
         }
     }
 
     #[test]
-    fn an_arbiter_in_memory_is_one_whether_claims_or_their_answers_are_lost() {
-        for cut in [Cut::Before, Cut::Behind] {
-            let mut ledgers = ledgers();
-            check(|| Lab::new(ledgers.next().expect("another"), cut));
+    fn memory_arbiter_conforms_under_message_loss() {
+        for loss in [Loss::Request, Loss::Response] {
+            let mut arbiters = arbiters();
+            check(|| FakeStore::new(arbiters.next().expect("create an arbiter"), loss));
         }
     }
 
-    /// A store that keeps the last claim instead of the first.
-    struct Latest(Rc<RefCell<Ledger>>);
+    /// A faulty store that keeps the last claim instead of the first.
+    struct LastWriterWins(Rc<RefCell<MemoryArbiter>>);
 
-    impl Arbiter for Latest {
+    impl Arbiter for LastWriterWins {
         type Error = ();
 
         fn id(&self) -> ArbiterId {
             self.0.borrow().id()
         }
 
-        fn claim(&mut self, wanted: &Claim) -> Result<Decision, ()> {
-            let mut fresh = Ledger::new(self.id());
-            let before = self.0.borrow().newest(&wanted.vm).cloned();
-            if let Some(before) = before.filter(|before| before.generation != wanted.generation) {
-                let _ = fresh.claim(&before);
+        fn claim(&mut self, expected: &Claim) -> Result<Decision, ()> {
+            let mut replacement = MemoryArbiter::new(self.id());
+            let previous = self.0.borrow().newest(&expected.vm).cloned();
+            if let Some(previous) = previous.filter(|previous| previous.generation != expected.generation) {
+                let _ = replacement.claim(&previous);
             }
-            let Ok(decision) = fresh.claim(wanted);
-            *self.0.borrow_mut() = fresh;
+            let Ok(decision) = replacement.claim(expected);
+            *self.0.borrow_mut() = replacement;
             Ok(decision)
         }
 
@@ -293,15 +295,15 @@ mod tests {
             Ok(self.0.borrow().newest(vm).cloned())
         }
 
-        fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, ()> {
+        fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, ()> {
             self.newest(vm).map(|newest| newest.filter(|claim| claim.generation == generation))
         }
     }
 
-    impl Place for Latest {
-        type Host = Self;
+    impl TestStore for LastWriterWins {
+        type Client = Self;
 
-        fn host(&mut self) -> Self {
+        fn connect(&mut self) -> Self {
             Self(self.0.clone())
         }
 
@@ -309,9 +311,9 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "given once")]
-    fn a_store_that_lets_the_last_one_win_is_found() {
-        let mut ledgers = ledgers();
-        check(|| Latest(Rc::new(RefCell::new(ledgers.next().expect("another")))));
+    #[should_panic(expected = "granted once")]
+    fn last_writer_wins_store_fails_conformance() {
+        let mut arbiters = arbiters();
+        check(|| LastWriterWins(Rc::new(RefCell::new(arbiters.next().expect("create an arbiter")))));
     }
 }

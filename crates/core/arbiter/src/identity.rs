@@ -1,9 +1,7 @@
-//! Who an arbiter is, and what only those who reach it know.
+//! Arbiter IDs, marker files and claim secrets.
 //!
-//! Invariant: an arbiter is the one place that carries its marker, not whatever lies at a path. The marker's id is
-//! random, made once by `pollux cluster store init`; both sides of a pair compare it, and every claim looks for it again.
-//!
-//! Not here: the claims themselves (the crate's root), random numbers, storage.
+//! Invariant: an arbiter is identified by its marker, not by its path. `pollux cluster store init` generates
+//! the random ID once. Both replicas compare the ID when they pair, and every claim checks it again.
 
 use crate::ClaimError;
 use alloc::string::{String, ToString};
@@ -11,10 +9,10 @@ use alloc::vec::Vec;
 use core::fmt;
 use crc::{CRC_32_ISCSI, Crc};
 
-/// First line of a marker at rest.
+/// First line of a stored marker.
 const HEADER: &str = "pollux-arbiter 1";
 
-/// Which arbiter: random, chosen once. Everybody may know it.
+/// Random ID of an arbiter, generated once. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ArbiterId(pub [u8; 16]);
 
@@ -24,19 +22,19 @@ impl fmt::Display for ArbiterId {
     }
 }
 
-/// What the claim of a running VM holds and nobody but readers of the arbiter knows: a peer that knows it reaches the
-/// same arbiter.
+/// A secret stored in the claim of a running VM. A peer that knows the secret has read access to the same
+/// arbiter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Secret(pub [u8; 32]);
 
 impl fmt::Debug for Secret {
-    /// Never the bytes: a secret that is printed is in a log.
+    /// Omits the bytes, to keep them out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(..)")
     }
 }
 
-/// The bytes of a marker at rest: text, the last line of which is the CRC32C of the others.
+/// Encodes a marker as text. The last line is the CRC32C of the other lines.
 #[must_use]
 pub fn encode_marker(id: ArbiterId) -> Vec<u8> {
     let text = alloc::format!("{HEADER}\nid {id}\n");
@@ -44,21 +42,21 @@ pub fn encode_marker(id: ArbiterId) -> Vec<u8> {
     alloc::format!("{text}check {check:08x}\n").into_bytes()
 }
 
-/// Reads a marker at rest. Whatever [`encode_marker`] does not write is refused.
+/// Decodes a stored marker. Accepts only the exact output of [`encode_marker`].
 pub fn decode_marker(bytes: &[u8]) -> Result<ArbiterId, ClaimError> {
-    let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::NotAClaim("it is not text"))?;
+    let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::Malformed("not valid UTF-8"))?;
     let mut lines = text.split_terminator('\n');
     match lines.next() {
         Some(HEADER) => {}
         Some(other) if other.starts_with("pollux-arbiter ") => {
             return Err(ClaimError::Version(other.to_string()));
         }
-        _ => return Err(ClaimError::NotAClaim("it does not start like an arbiter's marker")),
+        _ => return Err(ClaimError::Malformed("missing arbiter marker header")),
     }
     let id = lines.next().and_then(|line| line.strip_prefix("id ")).and_then(unhex);
-    let id = ArbiterId(id.ok_or(ClaimError::NotAClaim("the id is none"))?);
+    let id = ArbiterId(id.ok_or(ClaimError::Malformed("invalid arbiter ID"))?);
     if encode_marker(id) != bytes {
-        return Err(ClaimError::Damaged);
+        return Err(ClaimError::Corrupt);
     }
     Ok(id)
 }
@@ -72,8 +70,8 @@ pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
         return None;
     }
     let mut bytes = [0; N];
-    for (byte, at) in bytes.iter_mut().zip((0..).step_by(2)) {
-        *byte = u8::from_str_radix(text.get(at..at + 2)?, 16).ok()?;
+    for (byte, index) in bytes.iter_mut().zip((0..).step_by(2)) {
+        *byte = u8::from_str_radix(text.get(index..index + 2)?, 16).ok()?;
     }
     Some(bytes)
 }
@@ -83,21 +81,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_survives_being_written_down_and_every_damaged_byte_is_noticed() {
+    fn marker_round_trips_and_detects_corruption() {
         let id = ArbiterId(core::array::from_fn(|i| i as u8 * 17));
         let bytes = encode_marker(id);
         assert_eq!(decode_marker(&bytes), Ok(id));
-        for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 4;
-            assert!(decode_marker(&damaged).is_err(), "byte {at}");
-            assert!(decode_marker(&bytes[..at]).is_err(), "{at} bytes");
+        for index in 0..bytes.len() {
+            let mut corrupted = bytes.clone();
+            corrupted[index] ^= 4;
+            assert!(decode_marker(&corrupted).is_err(), "byte {index}");
+            assert!(decode_marker(&bytes[..index]).is_err(), "{index} bytes");
         }
         assert!(decode_marker(&[&bytes[..], b"x"].concat()).is_err());
     }
 
     #[test]
-    fn a_secret_is_never_printed() {
+    fn secret_is_redacted_in_debug_output() {
         assert_eq!(alloc::format!("{:?}", Secret([7; 32])), "Secret(..)");
     }
 }

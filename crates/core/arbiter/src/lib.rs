@@ -1,19 +1,20 @@
-//! The arbiter's rules, sans-I/O: an atomic test-and-set on (VM, generation), and what a claim looks like at rest.
+//! The arbiter's rules, without I/O: an atomic test-and-set on (VM, generation), and the stored format of a
+//! claim.
 //!
-//! Invariant: for each VM and generation at most one holder ever wins (DESIGN 5, "at most one runs"; Scales et al.
-//! 2010, 2.4). The atomicity is the implementation's (a folder in `pollux-store` uses `link(2)`); the decision is
-//! [`decide`], and it is idempotent, so that a holder whose answer was lost may ask again.
+//! Invariant: at most one holder wins each generation of a VM (Scales et al. 2010, 2.4). The implementation
+//! provides atomicity; the directory store in `pollux-store` uses `link(2)`. [`decide`] makes the decision.
+//! It is idempotent, so a holder can retry after a lost response.
 //!
-//! A generation once given is never given again, not even when the VM has ended: a replica that slept through the
-//! end would win it and run from a state that the world has left behind. A VM that ends therefore does not give its
-//! claims back; it claims one more generation for nobody ([`Claim::end`]), and the next start goes on after that
-//! ([`first_generation`]).
+//! A generation is never granted twice, even after the VM has exited. Otherwise a replica that was suspended
+//! during the exit could win it and resume from stale state. An exiting VM therefore keeps its claims and
+//! writes a tombstone in the next generation ([`Claim::tombstone`]). The next start uses the generation after
+//! the tombstone ([`first_generation`]).
 //!
-//! A claim says what it stands on: who holds the generation before ([`Claim::after`]). A place that does not hold that
-//! very claim ([`follows`]) is not the arbiter that the claimant means, however much it looks like it: an empty folder
-//! where a mount was, another folder, an old copy. It decides nothing.
+//! Each claim names the holder of the previous generation ([`Claim::predecessor`]). A store without that
+//! claim ([`has_predecessor`]) is the wrong store, for example an empty mount point, a different directory or
+//! an old copy. Such a store makes no decision.
 //!
-//! Not here: storage, and when to claim (`pollux-protocol`).
+//! `pollux-protocol` decides when to claim.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -21,7 +22,7 @@ extern crate alloc;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 mod identity;
-pub mod registry;
+pub mod kv;
 
 pub use identity::{ArbiterId, Secret, decode_marker, encode_marker};
 
@@ -31,174 +32,175 @@ use alloc::vec::Vec;
 use crc::{CRC_32_ISCSI, Crc};
 use pollux_types::Generation;
 
-/// First line of a claim at rest.
+/// First line of a stored claim.
 const HEADER: &str = "pollux-claim 2";
-/// Longest VM name and holder identity, in bytes.
-pub const NAME_BYTES_MAX: usize = 100;
-/// The highest generation that is believed. No VM changes hands this often: a higher one is damage or malice, and a
-/// VM that took it would soon have no next one.
-pub const GENERATION_MAX: Generation = Generation(u64::MAX >> 1);
-/// Who holds a generation that was claimed for nobody. No holder's identity starts like this: it begins with a dot.
-const NOBODY: &str = ".ended";
-/// What a claim at rest stands on that stands on nothing.
-const NOTHING: &str = ".nothing";
+/// Maximum length of a VM name or holder ID in bytes.
+pub const MAX_NAME_BYTES: usize = 100;
+/// Highest accepted generation. A higher value indicates corruption or an attack, and could make the counter
+/// overflow.
+pub const MAX_GENERATION: Generation = Generation(u64::MAX >> 1);
+/// Holder of a tombstone. It cannot collide with a real holder ID, because those never start with a dot.
+const TOMBSTONE_HOLDER: &str = ".ended";
+/// Stored in place of the predecessor in a VM's first claim.
+const NO_PREDECESSOR: &str = ".nothing";
 
-/// "This generation of this VM is mine."
+/// A claim on one generation of a VM.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Claim {
-    /// The VM.
+    /// Name of the VM.
     pub vm: String,
-    /// The generation.
     pub generation: Generation,
-    /// Who: unique for every start of a process on any host.
+    /// Holder ID, unique for each process start on any host.
     pub holder: String,
-    /// Who holds the generation before, as the claimant knows; `None`: nobody ever did, this is the first.
-    pub after: Option<String>,
-    /// Known to whoever reads the claim, and nobody else.
+    /// Holder of the previous generation as known to the claimant; `None` for the first generation.
+    pub predecessor: Option<String>,
+    /// Known only to hosts that can read the claim.
     pub secret: Secret,
 }
 
 impl Claim {
-    /// The claim that ends a VM whose newest generation is `newest`, and `holder`'s: the next one is nobody's.
+    /// Returns the tombstone that follows generation `newest`, which `holder` holds.
     #[must_use]
-    pub fn end(vm: &str, newest: Generation, holder: &str) -> Self {
-        let after = Some(holder.into());
+    pub fn tombstone(vm: &str, newest: Generation, holder: &str) -> Self {
+        let predecessor = Some(holder.into());
         Self {
             vm: vm.into(),
             generation: newest.next(),
-            holder: NOBODY.into(),
-            after,
+            holder: TOMBSTONE_HOLDER.into(),
+            predecessor,
             secret: Secret::default(),
         }
     }
 
-    /// Whether this claim says that the VM has ended.
+    /// Returns whether this claim records that the VM has exited.
     #[must_use]
-    pub fn is_end(&self) -> bool {
-        self.holder == NOBODY
+    pub fn is_tombstone(&self) -> bool {
+        self.holder == TOMBSTONE_HOLDER
     }
 }
 
-/// The generation in which a VM may start, given the claim of its newest generation, if there is one.
+/// Returns the generation in which a VM may start, given its newest claim. Fails if that claim is not a
+/// tombstone.
 pub fn first_generation(newest: Option<&Claim>) -> Result<Generation, HeldError> {
     match newest {
         None => Ok(Generation(1)),
-        Some(claim) if claim.is_end() => Ok(claim.generation.next()),
+        Some(claim) if claim.is_tombstone() => Ok(claim.generation.next()),
         Some(claim) => Err(HeldError { generation: claim.generation, holder: claim.holder.clone() }),
     }
 }
 
-/// What became of a claim.
+/// The result of a claim.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Decision {
-    /// It is the claimant's.
+    /// The claimant holds the generation.
     Won,
-    /// It is somebody else's.
-    Lost {
-        /// Whose.
-        holder: String,
-    },
-    /// Nothing is decided: what the claim stands on does not stand here.
-    Elsewhere,
+    /// Another holder has the generation.
+    Lost { holder: String },
+    /// No decision: this store does not contain the claim's predecessor.
+    WrongStore,
 }
 
-/// Why a claim at rest cannot be read.
+/// Why a stored claim cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// It is not text, or not a claim.
-    #[error("not a claim: {0}")]
-    NotAClaim(&'static str),
-    /// It is not what was written.
-    #[error("its checksum is wrong")]
-    Damaged,
-    /// A name in it would not have been written.
-    #[error("the name {0:?} in it is none: {1}")]
+    /// The data is not in the expected text format.
+    #[error("malformed record: {0}")]
+    Malformed(&'static str),
+    /// The checksum or the canonical encoding does not match.
+    #[error("checksum mismatch")]
+    Corrupt,
+    /// The claim contains an invalid name.
+    #[error("invalid name {0:?}: {1}")]
     Name(String, NameError),
-    /// It was written by another version.
+    /// The format version is not supported.
     #[error("written by another version of Pollux: {0:?}")]
     Version(String),
 }
 
-/// Why a name will not do.
+/// Why a name is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NameError {
     /// Empty, or too long.
-    #[error("a name has 1 to {NAME_BYTES_MAX} bytes")]
+    #[error("a name must be 1 to {MAX_NAME_BYTES} bytes long")]
     Length,
-    /// A character that names no file safely.
+    /// The name contains a character that is unsafe in a file name.
     #[error(
-        "a name consists of letters, digits, '-', '_' and '.', and does not start with '.'; {0:?} is something else"
+        "invalid character {0:?}: a name consists of letters, digits, '-', '_' and '.', and must \
+         not start with '.'"
     )]
     Character(char),
 }
 
-/// Why a VM must not start.
+/// The VM cannot start because its newest generation is still held.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("generation {generation} is held by {holder}: the VM runs somewhere, or ended without saying so")]
+#[error("generation {generation} is held by {holder}: the VM is running elsewhere or did not shut down cleanly")]
 pub struct HeldError {
     /// The newest generation.
     pub generation: Generation,
-    /// Whose it is.
     pub holder: String,
 }
 
-/// A place that decides, atomically, which claim comes first: a folder, a witness, a cluster's store.
+/// Decides atomically which claim on a generation came first. Implemented by a directory, a witness and a
+/// cluster store.
 ///
-/// Rule: an error is "nothing is known" and never "no". The claim may have been made all the same, and asking again with
-/// the same one then wins; only [`Decision::Lost`] says that somebody else has the generation. What every place must do
-/// is a test that each of them runs ([`conformance`], with the feature of that name).
+/// An error means that the outcome is unknown, not that the claim was denied. The claim may have been
+/// recorded, in which case a retry with the same claim wins. Only [`Decision::Lost`] means that another
+/// holder has the generation. Every implementation must pass the `conformance` suite, which the feature of
+/// that name enables.
 pub trait Arbiter {
-    /// Why nothing is known.
+    /// A failure that leaves the outcome unknown.
     type Error;
 
-    /// Which arbiter this is: the same for every host that reaches it, and no other's.
+    /// Returns the unique ID of this arbiter, which is the same on every host.
     fn id(&self) -> ArbiterId;
 
-    /// Test-and-set: makes the claim if its generation is free and what it stands on stands here, and says whose it is.
-    fn claim(&mut self, wanted: &Claim) -> Result<Decision, Self::Error>;
+    /// Test-and-set: records the claim if its generation is free and its predecessor is in this store.
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error>;
 
-    /// The claim of the highest generation that anybody has ever held, if any.
+    /// Returns the claim with the highest generation, if any.
     fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error>;
 
-    /// The claim on one generation, if anybody has made it.
-    fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error>;
+    /// Returns the claim on `generation`, if any.
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error>;
 
-    /// A VM that ran in generation `own` of `holder` has ended in good order: the next generation is nobody's, so that
-    /// no replica that slept wins it. `Won`: so it is. `Lost`: somebody else has the VM, and nothing was ended.
-    /// `Elsewhere`: `holder` does not hold `own` here, and nothing was ended.
-    fn end(&mut self, vm: &str, own: Generation, holder: &str) -> Result<Decision, Self::Error> {
-        let mut own = own;
+    /// Records the clean exit of a VM that `holder` ran in generation `owned`. Writes a tombstone in the next
+    /// generation, so that a suspended replica cannot win it.
+    ///
+    /// Returns `Won` on success, `Lost` if another holder has the VM, and `WrongStore` if `holder` does not
+    /// hold `owned` in this store. Nothing is written in the last two cases.
+    fn retire(&mut self, vm: &str, owned: Generation, holder: &str) -> Result<Decision, Self::Error> {
+        let mut owned = owned;
         let mut is_first = true;
         loop {
-            match self.standing(vm, own)? {
+            match self.get_claim(vm, owned)? {
                 Some(claim) if claim.holder == holder => {}
                 Some(claim) if !is_first => return Ok(Decision::Lost { holder: claim.holder }),
-                _ => return Ok(Decision::Elsewhere),
+                _ => return Ok(Decision::WrongStore),
             }
-            match self.claim(&Claim::end(vm, own, holder))? {
-                // Perhaps this holder's too: won by a claim whose answer came too late to matter.
-                Decision::Lost { .. } => (own, is_first) = (own.next(), false),
-                decided => return Ok(decided),
+            match self.claim(&Claim::tombstone(vm, owned, holder))? {
+                // This holder may have won the next generation too, without receiving the response in time.
+                Decision::Lost { .. } => (owned, is_first) = (owned.next(), false),
+                decision => return Ok(decision),
             }
         }
     }
 }
 
-/// An arbiter in memory: what a witness keeps and a simulator uses.
+/// An in-memory arbiter, used by the witness and the simulator.
 #[derive(Clone, Hash, Debug, Default)]
-pub struct Ledger {
+pub struct MemoryArbiter {
     id: ArbiterId,
     claims: BTreeMap<(String, Generation), Claim>,
 }
 
-impl Ledger {
-    /// An empty one.
+impl MemoryArbiter {
+    /// Creates an arbiter without claims.
     #[must_use]
     pub fn new(id: ArbiterId) -> Self {
         Self { id, claims: BTreeMap::new() }
     }
 
-    /// The claim of the VM's newest generation.
+    /// Returns the claim on the VM's newest generation.
     #[must_use]
     pub fn newest(&self, vm: &str) -> Option<&Claim> {
         let (first, last) = ((vm.to_string(), Generation(0)), (vm.to_string(), Generation(u64::MAX)));
@@ -206,50 +208,51 @@ impl Ledger {
     }
 }
 
-impl Arbiter for Ledger {
+impl Arbiter for MemoryArbiter {
     type Error = core::convert::Infallible;
 
     fn id(&self) -> ArbiterId {
         self.id
     }
 
-    fn claim(&mut self, wanted: &Claim) -> Result<Decision, Self::Error> {
-        let before = wanted.generation.0.checked_sub(1).map(Generation);
-        let before = before.and_then(|before| self.claims.get(&(wanted.vm.clone(), before)));
-        if !follows(before, wanted) {
-            return Ok(Decision::Elsewhere);
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error> {
+        let previous = requested.generation.0.checked_sub(1).map(Generation);
+        let previous = previous.and_then(|previous| self.claims.get(&(requested.vm.clone(), previous)));
+        if !has_predecessor(previous, requested) {
+            return Ok(Decision::WrongStore);
         }
-        let place = (wanted.vm.clone(), wanted.generation);
-        Ok(decide(self.claims.entry(place).or_insert_with(|| wanted.clone()), wanted))
+        let key = (requested.vm.clone(), requested.generation);
+        Ok(decide(self.claims.entry(key).or_insert_with(|| requested.clone()), requested))
     }
 
     fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
         Ok(Self::newest(self, vm).cloned())
     }
 
-    fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
         Ok(self.claims.get(&(vm.to_string(), generation)).cloned())
     }
 }
 
-/// Whether a place in which `before` stands for the generation before is the one that `wanted` means.
+/// Returns whether `previous`, the stored claim on the previous generation, is the predecessor that
+/// `requested` names.
 #[must_use]
-pub fn follows(before: Option<&Claim>, wanted: &Claim) -> bool {
-    match &wanted.after {
-        Some(holder) => before.is_some_and(|before| before.holder == *holder),
-        None => before.is_none() && wanted.generation == Generation(1),
+pub fn has_predecessor(previous: Option<&Claim>, requested: &Claim) -> bool {
+    match &requested.predecessor {
+        Some(holder) => previous.is_some_and(|previous| previous.holder == *holder),
+        None => previous.is_none() && requested.generation == Generation(1),
     }
 }
 
-/// Decides between the claim that holds the place and the one that wants it.
+/// Decides between the existing claim on a generation and a requested one.
 #[must_use]
-pub fn decide(standing: &Claim, wanted: &Claim) -> Decision {
-    if standing == wanted { Decision::Won } else { Decision::Lost { holder: standing.holder.clone() } }
+pub fn decide(existing: &Claim, requested: &Claim) -> Decision {
+    if existing == requested { Decision::Won } else { Decision::Lost { holder: existing.holder.clone() } }
 }
 
-/// Checks a VM's name: it becomes part of file names.
+/// Checks that a VM name is safe to use in file names.
 pub fn validate_name(name: &str) -> Result<(), NameError> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+    if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Err(NameError::Length);
     }
     if name.starts_with('.') {
@@ -261,51 +264,51 @@ pub fn validate_name(name: &str) -> Result<(), NameError> {
     }
 }
 
-/// The bytes of a claim at rest: text, one fact a line, the last of which is the CRC32C of the others.
+/// Encodes a claim as text with one field per line. The last line is the CRC32C of the other lines.
 #[must_use]
 pub fn encode(claim: &Claim) -> Vec<u8> {
-    let Claim { vm, generation, holder, after, secret } = claim;
-    let after = after.as_deref().unwrap_or(NOTHING);
+    let Claim { vm, generation, holder, predecessor, secret } = claim;
+    let predecessor = predecessor.as_deref().unwrap_or(NO_PREDECESSOR);
     let secret = identity::hex(&secret.0);
     let text = alloc::format!(
-        "{HEADER}\nvm {vm}\ngeneration {generation}\nholder {holder}\nafter {after}\nsecret {secret}\n"
+        "{HEADER}\nvm {vm}\ngeneration {generation}\nholder {holder}\nafter {predecessor}\nsecret {secret}\n"
     );
     let check = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
     alloc::format!("{text}check {check:08x}\n").into_bytes()
 }
 
-/// Reads a claim at rest. Whatever [`encode`] does not write is refused.
+/// Decodes a stored claim. Accepts only the exact output of [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<Claim, ClaimError> {
-    let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::NotAClaim("it is not text"))?;
+    let text = core::str::from_utf8(bytes).map_err(|_| ClaimError::Malformed("not valid UTF-8"))?;
     let mut lines = text.split_terminator('\n');
     match lines.next() {
         Some(HEADER) => {}
         Some(other) if other.starts_with("pollux-claim ") => {
             return Err(ClaimError::Version(other.to_string()));
         }
-        _ => return Err(ClaimError::NotAClaim("it does not start like one")),
+        _ => return Err(ClaimError::Malformed("missing claim header")),
     }
     let mut field = |name: &'static str| {
         lines
             .next()
             .and_then(|line| line.strip_prefix(name))
             .and_then(|rest| rest.strip_prefix(' '))
-            .ok_or(ClaimError::NotAClaim("a line is missing"))
+            .ok_or(ClaimError::Malformed("missing line"))
     };
     let vm = field("vm")?.to_string();
     let number = field("generation")?;
     let holder = field("holder")?.to_string();
-    let after = Some(field("after")?).filter(|after| *after != NOTHING).map(ToString::to_string);
-    let secret = identity::unhex(field("secret")?).ok_or(ClaimError::NotAClaim("the secret is none"))?;
-    let generation =
-        Generation(number.parse().map_err(|_| ClaimError::NotAClaim("the generation is no number"))?);
-    let claim = Claim { vm, generation, holder, after, secret: Secret(secret) };
-    // Whole, unharmed, nothing behind it, and spelt in the one way there is.
+    let predecessor =
+        Some(field("after")?).filter(|predecessor| *predecessor != NO_PREDECESSOR).map(ToString::to_string);
+    let secret = identity::unhex(field("secret")?).ok_or(ClaimError::Malformed("invalid secret"))?;
+    let generation = Generation(number.parse().map_err(|_| ClaimError::Malformed("invalid generation"))?);
+    let claim = Claim { vm, generation, holder, predecessor, secret: Secret(secret) };
+    // Re-encoding detects truncation, corruption, trailing bytes and non-canonical forms.
     if encode(&claim) != bytes {
-        return Err(ClaimError::Damaged);
+        return Err(ClaimError::Corrupt);
     }
-    let others = [Some(&claim.holder), claim.after.as_ref()].into_iter().flatten();
-    for name in others.filter(|name| *name != NOBODY).chain([&claim.vm]) {
+    let others = [Some(&claim.holder), claim.predecessor.as_ref()].into_iter().flatten();
+    for name in others.filter(|name| *name != TOMBSTONE_HOLDER).chain([&claim.vm]) {
         validate_name(name).map_err(|error| ClaimError::Name(name.clone(), error))?;
     }
     Ok(claim)
@@ -320,33 +323,27 @@ mod tests {
     }
 
     fn claim_of(generation: u64, holder: &str) -> Claim {
-        let after = (generation > 1).then(|| "before".into());
+        let predecessor = (generation > 1).then(|| "before".into());
         let secret = Secret([0xa5; 32]);
-        Claim {
-            vm: "castor".into(),
-            generation: Generation(generation),
-            holder: holder.into(),
-            after,
-            secret,
-        }
+        Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
     }
 
-    /// A ledger of a VM whose second generation is held by "before".
-    fn ledger() -> Ledger {
-        let mut ledger = Ledger::default();
+    /// Returns an arbiter in which holder "before" has generations 1 and 2.
+    fn arbiter() -> MemoryArbiter {
+        let mut arbiter = MemoryArbiter::default();
         for generation in [1, 2] {
-            assert_eq!(ledger.claim(&claim_of(generation, "before")), Ok(Decision::Won));
+            assert_eq!(arbiter.claim(&claim_of(generation, "before")), Ok(Decision::Won));
         }
-        ledger
+        arbiter
     }
 
     #[test]
-    fn a_claim_survives_being_written_down() {
+    fn claim_round_trips() {
         assert_eq!(decode(&encode(&claim("a-1"))), Ok(claim("a-1")));
     }
 
     #[test]
-    fn every_truncation_of_a_claim_is_refused() {
+    fn truncated_claim_is_rejected() {
         let bytes = encode(&claim("a-1"));
         for length in 0..bytes.len() {
             assert!(decode(&bytes[..length]).is_err(), "{length} bytes");
@@ -354,87 +351,99 @@ mod tests {
     }
 
     #[test]
-    fn every_damaged_byte_of_a_claim_is_noticed() {
+    fn corrupted_claim_is_rejected() {
         let bytes = encode(&claim("a-1"));
-        for at in 0..bytes.len() {
+        for index in 0..bytes.len() {
             for bit in 0..8 {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= 1 << bit;
-                assert!(decode(&damaged).is_err(), "byte {at}, bit {bit}");
+                let mut corrupted = bytes.clone();
+                corrupted[index] ^= 1 << bit;
+                assert!(decode(&corrupted).is_err(), "byte {index}, bit {bit}");
             }
         }
         let longer = [&bytes[..], b"more"].concat();
-        assert_eq!(decode(&longer), Err(ClaimError::Damaged), "nothing follows a claim");
+        assert_eq!(decode(&longer), Err(ClaimError::Corrupt), "trailing bytes are rejected");
     }
 
     #[test]
-    fn a_claim_with_a_name_that_is_none_is_refused() {
+    fn claim_with_invalid_name_is_rejected() {
         let bad = Claim { vm: "a/b".into(), ..claim("a") };
         assert!(matches!(decode(&encode(&bad)), Err(ClaimError::Name(name, _)) if name == "a/b"));
         let forged = claim("a\ncheck 0");
-        assert!(decode(&encode(&forged)).is_err(), "a holder cannot write further lines");
+        assert!(decode(&encode(&forged)).is_err(), "a holder ID cannot inject lines");
     }
 
     #[test]
-    fn each_generation_is_given_out_once() {
-        let mut ledger = ledger();
+    fn each_generation_is_granted_once() {
+        let mut arbiter = arbiter();
         let won = Ok(Decision::Won);
-        assert_eq!(ledger.claim(&claim("a")), won);
-        assert_eq!(ledger.claim(&claim("b")), Ok(Decision::Lost { holder: "a".into() }));
-        assert_eq!(ledger.claim(&claim("a")), won, "an answer that was lost is given again");
-        assert_eq!(ledger.claim(&Claim { vm: "other".into(), ..claim_of(1, "b") }), won);
-        assert_eq!(ledger.claim(&Claim { after: Some("a".into()), ..claim_of(4, "b") }), won);
-        assert_eq!(ledger.newest("castor").map(|c| c.generation), Some(Generation(4)));
+        assert_eq!(arbiter.claim(&claim("a")), won);
+        assert_eq!(arbiter.claim(&claim("b")), Ok(Decision::Lost { holder: "a".into() }));
+        assert_eq!(arbiter.claim(&claim("a")), won, "a retry after a lost response wins again");
+        assert_eq!(arbiter.claim(&Claim { vm: "other".into(), ..claim_of(1, "b") }), won);
+        assert_eq!(arbiter.claim(&Claim { predecessor: Some("a".into()), ..claim_of(4, "b") }), won);
+        assert_eq!(arbiter.newest("castor").map(|c| c.generation), Some(Generation(4)));
     }
 
     #[test]
-    fn a_replica_that_slept_through_the_end_of_its_vm_wins_nothing() {
-        let mut ledger = ledger();
+    fn stale_replica_loses_to_tombstone() {
+        let mut arbiter = arbiter();
         let [primary, backup] = ["p", "b"].map(claim);
-        assert_eq!(ledger.claim(&primary), Ok(Decision::Won));
-        let end = Claim::end("castor", primary.generation, "p");
-        assert_eq!(ledger.claim(&end), Ok(Decision::Won));
-        let after = Some("p".into());
-        let late = Claim { generation: backup.generation.next(), after, ..backup };
-        assert!(matches!(ledger.claim(&late), Ok(Decision::Lost { .. })));
+        assert_eq!(arbiter.claim(&primary), Ok(Decision::Won));
+        let end = Claim::tombstone("castor", primary.generation, "p");
+        assert_eq!(arbiter.claim(&end), Ok(Decision::Won));
+        let predecessor = Some("p".into());
+        let late = Claim { generation: backup.generation.next(), predecessor, ..backup };
+        assert!(matches!(arbiter.claim(&late), Ok(Decision::Lost { .. })));
         assert_eq!(decode(&encode(&end)), Ok(end));
     }
 
     #[test]
-    fn a_place_that_does_not_hold_what_a_claim_stands_on_decides_nothing() {
-        let elsewhere = Ok(Decision::Elsewhere);
-        let mut ledger = ledger();
-        assert_eq!(Ledger::default().claim(&claim("b")), elsewhere, "an emptied one");
-        assert_eq!(ledger.claim(&Claim { after: Some("c".into()), ..claim("b") }), elsewhere, "another one");
-        assert_eq!(ledger.claim(&claim_of(4, "b")), elsewhere, "an old copy");
-        assert_eq!(ledger.claim(&Claim { after: None, ..claim_of(2, "b") }), elsewhere, "not the first");
-        assert_eq!(Ledger::default().claim(&Claim { after: None, ..claim("b") }), elsewhere, "nor here");
-        assert_eq!(ledger.newest("castor").map(|c| c.generation), Some(Generation(2)), "nothing was claimed");
-        assert_eq!(ledger.claim(&claim("b")), Ok(Decision::Won));
+    fn missing_predecessor_yields_wrong_store() {
+        let wrong_store = Ok(Decision::WrongStore);
+        let mut arbiter = arbiter();
+        assert_eq!(MemoryArbiter::default().claim(&claim("b")), wrong_store, "empty store");
+        assert_eq!(
+            arbiter.claim(&Claim { predecessor: Some("c".into()), ..claim("b") }),
+            wrong_store,
+            "different store"
+        );
+        assert_eq!(arbiter.claim(&claim_of(4, "b")), wrong_store, "old copy of the store");
+        assert_eq!(
+            arbiter.claim(&Claim { predecessor: None, ..claim_of(2, "b") }),
+            wrong_store,
+            "no predecessor, but not generation 1"
+        );
+        assert_eq!(
+            MemoryArbiter::default().claim(&Claim { predecessor: None, ..claim("b") }),
+            wrong_store,
+            "no predecessor, in an empty store"
+        );
+        assert_eq!(arbiter.newest("castor").map(|c| c.generation), Some(Generation(2)), "no claim was recorded");
+        assert_eq!(arbiter.claim(&claim("b")), Ok(Decision::Won));
     }
 
     #[test]
-    fn a_vm_starts_anew_behind_its_end_and_not_while_somebody_holds_it() {
+    fn vm_restarts_only_after_tombstone() {
         assert_eq!(first_generation(None), Ok(Generation(1)));
-        let end = Claim::end("castor", Generation(3), "a");
+        let end = Claim::tombstone("castor", Generation(3), "a");
         assert_eq!(first_generation(Some(&end)), Ok(Generation(5)));
-        let held = first_generation(Some(&claim("a"))).expect_err("held");
+        let held = first_generation(Some(&claim("a"))).expect_err("the generation is held");
         assert_eq!((held.generation, held.holder.as_str()), (Generation(3), "a"));
     }
 
     #[test]
-    fn another_version_is_named() {
+    fn unsupported_version_is_reported() {
         assert_eq!(decode(b"pollux-claim 1\n"), Err(ClaimError::Version("pollux-claim 1".into())));
     }
 
     #[test]
-    fn only_who_holds_the_place_has_won_and_wins_again_when_asking_again() {
+    fn only_existing_holder_wins() {
         assert_eq!(decide(&claim("a"), &claim("a")), Decision::Won);
         assert_eq!(decide(&claim("a"), &claim("b")), Decision::Lost { holder: "a".into() });
     }
 
     #[test]
-    fn names_that_leave_their_folder_are_refused() {
+    fn unsafe_file_names_are_rejected() {
         for bad in ["", ".", "..", ".x", "a/b", "a b", "ä", &"x".repeat(101)] {
             assert!(validate_name(bad).is_err(), "{bad:?}");
         }

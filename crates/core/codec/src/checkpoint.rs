@@ -1,10 +1,10 @@
-//! Parts of checkpoints as bytes: the payload of a Checkpoint frame, behind its LSN.
+//! Encoding of checkpoint parts: the payload of a Checkpoint frame, after its LSN.
 //!
-//! Layout: `docs/wire.md`, "Checkpoints". Not here: what the machine's bytes mean (their owner, as with snapshots).
+//! See `docs/internals/wire.md` for the layout. The machine state is opaque to this module.
 
 use crate::varint::{self, Cursor};
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, DiskOp, DiskRange, DiskRequest, DiskStep};
+use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRange, DiskRequest};
 
 mod part {
     pub(super) const DISKS: u8 = 0;
@@ -22,15 +22,15 @@ mod step {
     pub(super) const SUM: u8 = 6;
 }
 
-/// Fewest bytes that a step takes.
-const STEP_BYTES_MIN: usize = 3;
+/// Minimum encoded size of a disk action in bytes.
+const MIN_ACTION_BYTES: usize = 3;
 
-pub(crate) fn put(out: &mut Vec<u8>, what: &CheckpointPart) {
-    match what {
+pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
+    match value {
         CheckpointPart::Disks(steps) => {
             out.push(part::DISKS);
             varint::put(out, steps.len() as u64);
-            steps.iter().for_each(|step| put_step(out, step));
+            steps.iter().for_each(|step| put_action(out, step));
         }
         CheckpointPart::Machine(bytes) => {
             out.push(part::MACHINE);
@@ -40,9 +40,9 @@ pub(crate) fn put(out: &mut Vec<u8>, what: &CheckpointPart) {
     }
 }
 
-fn put_step(out: &mut Vec<u8>, step: &DiskStep) {
+fn put_action(out: &mut Vec<u8>, step: &DiskAction) {
     match step {
-        DiskStep::Request(DiskRequest { slot, request, op }) => {
+        DiskAction::Request(DiskRequest { slot, request, op }) => {
             let tag = match op {
                 DiskOp::Read { .. } => step::READ,
                 DiskOp::Write { .. } => step::WRITE,
@@ -68,12 +68,12 @@ fn put_step(out: &mut Vec<u8>, step: &DiskStep) {
                 }
             }
         }
-        DiskStep::Unknown { slot, offset, len } => {
+        DiskAction::FailedWrite { slot, offset, len } => {
             out.extend([step::UNKNOWN, *slot]);
             varint::put(out, *offset);
             varint::put(out, *len);
         }
-        DiskStep::Sum(DiskRange { id, slot, offset, len }) => {
+        DiskAction::Checksum(DiskRange { id, slot, offset, len }) => {
             out.extend([step::SUM, *slot]);
             out.extend(id.to_le_bytes());
             varint::put(out, *offset);
@@ -82,11 +82,11 @@ fn put_step(out: &mut Vec<u8>, step: &DiskStep) {
     }
 }
 
-/// The inverse of [`put`]; `None` if it is no part.
+/// Decodes the output of [`put`]. Returns `None` if it is malformed.
 pub(crate) fn part(cursor: &mut Cursor<'_>) -> Option<CheckpointPart> {
     Some(match cursor.u8()? {
         part::DISKS => {
-            let count = cursor.count(STEP_BYTES_MIN)?;
+            let count = cursor.count(MIN_ACTION_BYTES)?;
             CheckpointPart::Disks((0..count).map(|_| step(cursor)).collect::<Option<_>>()?)
         }
         part::MACHINE => CheckpointPart::Machine(cursor.rest().to_vec()),
@@ -95,20 +95,15 @@ pub(crate) fn part(cursor: &mut Cursor<'_>) -> Option<CheckpointPart> {
     })
 }
 
-fn step(cursor: &mut Cursor<'_>) -> Option<DiskStep> {
+fn step(cursor: &mut Cursor<'_>) -> Option<DiskAction> {
     let (tag, slot) = (cursor.u8()?, cursor.u8()?);
     let request = match tag {
         step::UNKNOWN => {
-            return Some(DiskStep::Unknown { slot, offset: cursor.varint()?, len: cursor.varint()? });
+            return Some(DiskAction::FailedWrite { slot, offset: cursor.varint()?, len: cursor.varint()? });
         }
         step::SUM => {
             let id = cursor.u64()?;
-            return Some(DiskStep::Sum(DiskRange {
-                id,
-                slot,
-                offset: cursor.varint()?,
-                len: cursor.varint()?,
-            }));
+            return Some(DiskAction::Checksum(DiskRange { id, slot, offset: cursor.varint()?, len: cursor.varint()? }));
         }
         _ => cursor.varint()?,
     };
@@ -121,5 +116,5 @@ fn step(cursor: &mut Cursor<'_>) -> Option<DiskStep> {
         }
         _ => return None,
     };
-    Some(DiskStep::Request(DiskRequest { slot, request, op }))
+    Some(DiskAction::Request(DiskRequest { slot, request, op }))
 }

@@ -1,36 +1,35 @@
-//! Every byte that outlives a process: snapshots, recordings, and what two replicas say to each other.
+//! Persistent and wire formats: snapshots, recordings and messages between replicas.
 //!
-//! Why one crate: whoever wants to know what is on the wire or on disk reads this crate and `docs/wire.md`,
-//! which `cargo xtask tidy` keeps in step with each other.
+//! `docs/internals/wire.md` specifies the formats, and `cargo xtask tidy` checks it against this crate.
 //!
 //! Invariants:
-//! - Nothing that was written once is ever read as something else: magic, version and checksum come before
-//!   any content, in fixed raw bytes, so that a version mismatch is always told as such.
-//! - Input is hostile. No decoder panics, and none allocates more than a fixed multiple of what it was given
-//!   (255 where LZ4 is involved, and then at most [`frame::PAYLOAD_BYTES_MAX`]).
-//! - What version 1 wrote decodes for ever: golden files under `tests/golden/`.
+//! - Magic, version and checksum precede all content at fixed offsets, so a version mismatch is always
+//!   reported as such and data is never misinterpreted.
+//! - Input is untrusted. No decoder panics or allocates more than a fixed multiple of its input. For LZ4 the
+//!   multiple is 255, capped at [`frame::MAX_PAYLOAD_BYTES`].
+//! - Data written by version 1 stays decodable. The golden files in `tests/golden/` enforce this.
 //!
-//! Map: [`crc`] and [`varint`] are the atoms; [`frame`] puts a payload into a checked envelope; [`record`] is the
-//! payload of log frames; [`message`] is what replicas say, [`piece`] how they say what is long; [`logfile`] a
-//! recording; [`snapshot`] the container of a machine's state.
+//! [`crc`] and [`varint`] are the primitives. [`frame`] wraps a payload in a checksummed envelope, and
+//! [`chunk`] splits long frames. [`record`] encodes log records, [`message`] the messages between replicas,
+//! [`logfile`] recordings and [`snapshot`] the container for machine state.
 //!
-//! Not here: files, sockets (sans-I/O: bytes in, values out), and what any of it means.
+//! The crate performs no I/O.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-pub mod changes;
 mod checkpoint;
+pub mod chunk;
 pub mod crc;
+pub mod dirty_map;
 pub mod frame;
 pub mod logfile;
 pub mod message;
-pub mod mirror;
 pub mod orbit;
-pub mod piece;
 pub mod record;
+pub mod resync;
 pub mod snapshot;
 pub mod varint;
 

@@ -1,19 +1,18 @@
-//! A recording: a header that says what it is of, the snapshot that it starts from, and frames of records.
+//! The recording format: a header, the initial snapshot, and frames of records.
 //!
-//! Sans-I/O: [`LogHeader::encode`], [`encode_records`] and [`encode_end`] give the bytes to write, [`LogReader`]
-//! takes bytes as they are read. Append-safe: a frame is whole or it is not there, so a writer may die at any
-//! byte.
+//! [`LogHeader::encode`], [`encode_records`] and [`encode_end`] return the bytes to write, and [`LogReader`]
+//! consumes bytes as they are read. Incomplete frames are ignored, so a writer may crash at any byte.
 //!
-//! Invariant: three ends are told apart. A recording that was written to its end is *closed* by an End frame
-//! that counts its records. One that was *cut* (the process was killed, the disk was full, the host lost power
-//! and the filesystem left zeros) is good up to its last whole frame, and that position is reported. Everything
-//! else is *corruption*, an error that names the byte.
+//! Invariant: the reader distinguishes three endings. A *closed* recording ends with an End frame that
+//! contains the record count. A *truncated* recording (killed process, full disk, or zeros left by a power
+//! loss) is valid up to its last complete frame, whose end is reported. Anything else is *corrupt* and
+//! produces an error with the byte offset.
 //!
-//! Layout: `docs/wire.md`, "Log file". Not here: files; how records are replayed.
+//! See `docs/internals/wire.md` for the layout.
 
 use crate::crc::crc32c;
 use crate::frame::{FrameDecoder, FrameError};
-use crate::message::{Wire, put_records};
+use crate::message::{WireMessage, put_records};
 use crate::varint::Cursor;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -23,37 +22,37 @@ use pollux_types::{Generation, Icount, Lsn, Record};
 pub const MAGIC: [u8; 8] = *b"POLLUXLG";
 /// The version of the file that this build writes, and the only one it reads.
 pub const FORMAT: u16 = 1;
-/// Longest VM name, in bytes.
-pub const VM_NAME_BYTES_MAX: usize = 255;
-/// Largest configuration, in bytes.
-pub const CONFIG_BYTES_MAX: usize = 1 << 20;
-/// Bytes of the header's fixed part.
-const FIXED_BYTES: usize = 40;
+/// Maximum length of the VM name in bytes.
+pub const MAX_VM_NAME_BYTES: usize = 255;
+/// Maximum size of the configuration in bytes.
+pub const MAX_CONFIG_BYTES: usize = 1 << 20;
+/// Size of the fixed part of the header in bytes.
+const FIXED_HEADER_BYTES: usize = 40;
 
-/// What a recording is of.
+/// The header of a recording.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LogHeader {
-    /// The generation that started it; 0 if nobody said.
+    /// The generation in which the recording started; 0 if unspecified.
     pub generation: Generation,
-    /// The VM's name; empty if nobody said.
+    /// The VM's name; empty if unspecified.
     pub vm: String,
-    /// What its writer wants to remember of the VM, in the writer's encoding; may be empty.
+    /// Opaque VM configuration in the writer's encoding; may be empty.
     pub config: Vec<u8>,
-    /// Bytes of the snapshot that follows the header. A snapshot carries its own checksums.
+    /// Size in bytes of the snapshot that follows the header. The snapshot has its own checksums.
     pub snapshot_bytes: u64,
 }
 
 impl LogHeader {
-    /// The first bytes of a recording; the snapshot follows. Names and configurations longer than
-    /// [`VM_NAME_BYTES_MAX`] and [`CONFIG_BYTES_MAX`] make a file that readers refuse.
+    /// Encodes the header. Readers reject the file if the name exceeds [`MAX_VM_NAME_BYTES`] or the
+    /// configuration exceeds [`MAX_CONFIG_BYTES`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let whole = FIXED_BYTES + self.vm.len() + self.config.len() + 4;
-        let mut out = Vec::with_capacity(whole);
+        let total_len = FIXED_HEADER_BYTES + self.vm.len() + self.config.len() + 4;
+        let mut out = Vec::with_capacity(total_len);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&FORMAT.to_le_bytes());
         out.extend_from_slice(&[0; 2]);
-        out.extend_from_slice(&(whole as u32).to_le_bytes());
+        out.extend_from_slice(&(total_len as u32).to_le_bytes());
         out.extend_from_slice(&self.generation.0.to_le_bytes());
         out.extend_from_slice(&self.snapshot_bytes.to_le_bytes());
         out.extend_from_slice(&(self.vm.len() as u32).to_le_bytes());
@@ -66,13 +65,13 @@ impl LogHeader {
     }
 }
 
-/// The first bytes of a recording of a VM that nobody has named.
+/// Encodes a header without a VM name, generation or configuration.
 #[must_use]
 pub fn encode_header(snapshot_bytes: u64) -> Vec<u8> {
     LogHeader { snapshot_bytes, ..LogHeader::default() }.encode()
 }
 
-/// Frames of records for a recording; none for no records.
+/// Encodes records as frames. Returns no bytes if `records` is empty.
 #[must_use]
 pub fn encode_records(records: impl AsRef<[Record]>) -> Vec<u8> {
     let mut out = Vec::new();
@@ -82,90 +81,83 @@ pub fn encode_records(records: impl AsRef<[Record]>) -> Vec<u8> {
     out
 }
 
-/// The frame that closes a recording of `records` records.
+/// Encodes the frame that closes a recording with `records` records.
 #[must_use]
 pub fn encode_end(records: u64) -> Vec<u8> {
-    Wire::End { records }.encode()
+    WireMessage::End { records }.encode()
 }
 
-/// Why a log file cannot be read (on). Offsets count bytes from the file's start.
+/// Why a log file cannot be read further. Offsets are in bytes from the start of the file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LogError {
-    /// not a Pollux log
-    #[error("not a Pollux log: it starts with {found:02x?}; check which file was given")]
+    /// The magic does not match.
+    #[error("not a Pollux log (starts with {found:02x?})\nhint: check the file path")]
     NotALog {
         /// The first bytes.
         found: [u8; 8],
     },
-    /// a log of another version
+    /// The format version is not supported.
     #[error(
-        "the log's format version is {found}, this build reads {FORMAT}; use the version of Pollux that wrote it"
+        "unsupported log format version {found} (this build reads version {FORMAT})\n\
+         hint: use the version of Pollux that wrote the log"
     )]
-    UnknownFormat {
-        /// The version found.
-        found: u16,
-    },
-    /// the header is damaged
-    #[error("the log's header is damaged: {what}; restore the file from a copy")]
-    HeaderDamaged {
-        /// What is wrong with it.
-        what: &'static str,
-    },
-    /// the log ends before its first record could be
-    #[error("the log is cut off in its {part}, at byte {at}: nothing in it can be replayed")]
-    NoStart {
-        /// Header or snapshot.
+    UnknownFormat { found: u16 },
+    /// The header is corrupt.
+    #[error("corrupt log header: {reason}\nhint: restore the file from a copy")]
+    HeaderCorrupt { reason: &'static str },
+    /// The file ends inside the header or the snapshot.
+    #[error("log is truncated in its {part} at byte {at} and cannot be replayed")]
+    TruncatedStart {
+        /// "header" or "snapshot".
         part: &'static str,
-        /// The end.
+        /// Length of the file.
         at: u64,
     },
-    /// the frames are damaged
-    #[error("the log is corrupt: {0}; what comes before that byte can be replayed")]
+    /// A frame is corrupt.
+    #[error("log is corrupt and can be replayed only up to {0}")]
     Corrupt(FrameError),
-    /// a frame that does not belong into a log
-    #[error("the log is corrupt: a {name} message at byte {at}, where only records belong")]
-    Foreign {
-        /// Where.
+    /// The log contains a message that is not allowed at its position.
+    #[error("log is corrupt: unexpected {name} message at byte {at}")]
+    UnexpectedMessage {
         at: u64,
-        /// What.
+        /// Name of the message.
         name: &'static str,
     },
-    /// records are missing
-    #[error("the log is corrupt: it has {found} records and says at its end that it has {said}")]
-    Missing {
-        /// How many there are.
+    /// The number of records differs from the count in the End frame.
+    #[error("log is corrupt: it has {found} records, but its End frame counts {expected}")]
+    CountMismatch {
+        /// Number of records read.
         found: u64,
-        /// How many there should be.
-        said: u64,
+        /// Count in the End frame.
+        expected: u64,
     },
-    /// records that do not follow the ones before
+    /// A batch of records is out of order.
     #[error(
-        "the log is corrupt: the records at byte {at} (LSN {lsn}, icount {icount}) do not follow LSN {last_lsn} at icount {last_icount}"
+        "log is corrupt: the records at byte {at} (LSN {lsn}, icount {icount}) do not follow LSN \
+         {last_lsn} at icount {last_icount}"
     )]
-    Disorder {
-        /// Where.
+    OutOfOrder {
         at: u64,
-        /// The first record's LSN.
+        /// LSN of the batch's first record.
         lsn: Lsn,
-        /// Its icount.
+        /// Icount of the batch's first record.
         icount: Icount,
-        /// The record's before.
+        /// LSN of the preceding record.
         last_lsn: Lsn,
-        /// The record's before.
+        /// Icount of the preceding record.
         last_icount: Icount,
     },
 }
 
-/// What comes out of a log file, in this order.
+/// An item of a log file. The variants are in file order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogItem {
-    /// First, once.
+    /// Always the first item.
     Header(LogHeader),
-    /// A piece of the snapshot.
+    /// A chunk of the snapshot.
     Snapshot {
-        /// Its place in the snapshot, in bytes.
+        /// Position in the snapshot in bytes.
         offset: u64,
-        /// The piece.
         bytes: Vec<u8>,
     },
     /// Consecutive records.
@@ -175,14 +167,13 @@ pub enum LogItem {
 /// How a log file ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogEnd {
-    /// In good order: nothing is missing.
+    /// The writer closed the file, and no record is missing.
     Closed,
-    /// It was cut. Everything before `good_bytes` is good and can be replayed; to go on writing, truncate the
-    /// file there and append.
-    Cut {
-        /// Where the last whole frame ends, in bytes from the file's start.
-        good_bytes: u64,
-        /// How many bytes of an incomplete frame, or zeros, follow.
+    /// The file is valid up to `valid_bytes`. To resume writing, truncate it there and append.
+    Truncated {
+        /// File offset of the end of the last complete frame.
+        valid_bytes: u64,
+        /// Number of trailing bytes: an incomplete frame, or zeros.
         torn_bytes: u64,
     },
 }
@@ -195,31 +186,30 @@ enum Stage {
         done: u64,
     },
     Frames,
-    /// Behind the End frame: nothing may follow.
+    /// The End frame has been read; no frame may follow.
     Closed,
-    /// Zeros where a frame should start: nothing but zeros may follow.
+    /// Zeros were found in place of a frame; only zeros may follow.
     Zeros {
         closed: bool,
     },
     Failed(LogError),
 }
 
-/// Takes a log file apart. Push bytes as they are read, poll until `None`; at the end of the file, `finish`.
+/// Incremental log file reader. Push bytes and poll until `None`, then call `finish` at the end of the file.
 #[derive(Clone, Debug)]
 pub struct LogReader {
     stage: Stage,
-    /// Header and snapshot; frames go to `frames`.
+    /// Buffers the header and the snapshot. Frames go to `frames`.
     buffer: Vec<u8>,
     frames: FrameDecoder,
-    /// Bytes pushed in all.
+    /// Total number of bytes pushed.
     pushed: u64,
-    /// Records polled so far, and the last one's place.
+    /// Number of records polled so far.
     records: u64,
     last: Option<(Lsn, Icount)>,
 }
 
 impl LogReader {
-    /// At the start of a file.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -232,7 +222,7 @@ impl LogReader {
         }
     }
 
-    /// Takes the next bytes of the file.
+    /// Appends the next bytes of the file.
     pub fn push(&mut self, bytes: &[u8]) {
         self.pushed = self.pushed.saturating_add(bytes.len() as u64);
         match self.stage {
@@ -243,7 +233,7 @@ impl LogReader {
         }
     }
 
-    /// The next item; `None` until more is pushed. An error is final.
+    /// Returns the next item, or `None` if more input is needed. Errors are permanent.
     pub fn poll(&mut self) -> Result<Option<LogItem>, LogError> {
         let item = match &self.stage {
             Stage::Header => self.poll_header(),
@@ -258,18 +248,18 @@ impl LogReader {
         })
     }
 
-    /// How the file ends. Call it when all has been pushed and polled.
+    /// Returns how the file ends. Call this after pushing and polling all input.
     pub fn finish(&self) -> Result<LogEnd, LogError> {
         let at = self.pushed;
         match &self.stage {
-            Stage::Header => Err(LogError::NoStart { part: "header", at }),
-            Stage::Snapshot { .. } => Err(LogError::NoStart { part: "snapshot", at }),
+            Stage::Header => Err(LogError::TruncatedStart { part: "header", at }),
+            Stage::Snapshot { .. } => Err(LogError::TruncatedStart { part: "snapshot", at }),
             Stage::Failed(error) => Err(error.clone()),
             Stage::Zeros { closed: true } => Ok(LogEnd::Closed),
-            Stage::Closed => self.check_nothing_follows(),
+            Stage::Closed => self.check_no_trailing_data(),
             Stage::Frames | Stage::Zeros { closed: false } => {
-                let good_bytes = self.frames.offset();
-                Ok(LogEnd::Cut { good_bytes, torn_bytes: at.saturating_sub(good_bytes) })
+                let valid_bytes = self.frames.offset();
+                Ok(LogEnd::Truncated { valid_bytes, torn_bytes: at.saturating_sub(valid_bytes) })
             }
         }
     }
@@ -278,7 +268,7 @@ impl LogReader {
         let Some((header, len)) = parse_header(&self.buffer)? else { return Ok(None) };
         self.buffer.drain(..len);
         let bytes = header.snapshot_bytes;
-        self.frames = FrameDecoder::of_file((len as u64).saturating_add(bytes));
+        self.frames = FrameDecoder::for_file((len as u64).saturating_add(bytes));
         self.stage = Stage::Snapshot { bytes, done: 0 };
         Ok(Some(LogItem::Header(header)))
     }
@@ -292,9 +282,9 @@ impl LogReader {
         }
         let len = usize::try_from(left).unwrap_or(usize::MAX).min(self.buffer.len());
         let rest = self.buffer.split_off(len);
-        let piece = core::mem::replace(&mut self.buffer, rest);
+        let chunk = core::mem::replace(&mut self.buffer, rest);
         self.stage = Stage::Snapshot { bytes, done: done + len as u64 };
-        Ok((len > 0).then_some(LogItem::Snapshot { offset: done, bytes: piece }))
+        Ok((len > 0).then_some(LogItem::Snapshot { offset: done, bytes: chunk }))
     }
 
     fn poll_frames(&mut self) -> Result<Option<LogItem>, LogError> {
@@ -308,41 +298,41 @@ impl LogReader {
         let at = self.frames.offset();
         let Some(wire) = self.frames.poll().map_err(LogError::Corrupt)? else { return Ok(None) };
         match wire {
-            Wire::Records { records, .. } if matches!(self.stage, Stage::Frames) => {
+            WireMessage::Records { records, .. } if matches!(self.stage, Stage::Frames) => {
                 self.check_order(at, &records)?;
                 self.records += records.len() as u64;
                 Ok(Some(LogItem::Records(records)))
             }
-            Wire::End { records } if matches!(self.stage, Stage::Frames) => {
+            WireMessage::End { records } if matches!(self.stage, Stage::Frames) => {
                 if records != self.records {
-                    return Err(LogError::Missing { found: self.records, said: records });
+                    return Err(LogError::CountMismatch { found: self.records, expected: records });
                 }
                 self.stage = Stage::Closed;
-                // A frame behind the end is found at once.
+                // Detect a frame after the End frame immediately.
                 self.poll_frames()
             }
-            other => Err(LogError::Foreign { at, name: other.name() }),
+            other => Err(LogError::UnexpectedMessage { at, name: other.name() }),
         }
     }
 
-    /// LSNs rise and icounts never fall.
+    /// Checks that LSNs increase and icounts do not decrease.
     fn check_order(&mut self, at: u64, records: &[Record]) -> Result<(), LogError> {
         if let (Some(first), Some((last_lsn, last_icount))) = (records.first(), self.last)
             && (first.lsn <= last_lsn || first.icount < last_icount)
         {
             let (lsn, icount) = (first.lsn, first.icount);
-            return Err(LogError::Disorder { at, lsn, icount, last_lsn, last_icount });
+            return Err(LogError::OutOfOrder { at, lsn, icount, last_lsn, last_icount });
         }
         self.last = records.last().map(|last| (last.lsn, last.icount)).or(self.last);
         Ok(())
     }
 
-    /// Behind the End frame; [`LogReader::poll`] has seen to it that no whole frame follows.
-    fn check_nothing_follows(&self) -> Result<LogEnd, LogError> {
+    /// Checks that only zeros follow the End frame. [`LogReader::poll`] has already rejected complete frames.
+    fn check_no_trailing_data(&self) -> Result<LogEnd, LogError> {
         if self.frames.pending().iter().all(|&byte| byte == 0) {
             return Ok(LogEnd::Closed);
         }
-        Err(LogError::Foreign { at: self.frames.offset(), name: "cut-off" })
+        Err(LogError::UnexpectedMessage { at: self.frames.offset(), name: "truncated" })
     }
 
     fn check_zeros(&mut self, bytes: &[u8]) {
@@ -359,7 +349,7 @@ impl Default for LogReader {
     }
 }
 
-/// The header and its length; `None` if it is not all there yet.
+/// Returns the header and its encoded length, or `None` if it is incomplete.
 fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
     let mut cursor = Cursor::new(bytes);
     let Some(magic) = bytes.first_chunk::<8>() else { return Ok(None) };
@@ -378,22 +368,22 @@ fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
     let Some((reserved, len, generation, snapshot_bytes, name_len, config_len)) = fixed() else {
         return Ok(None);
     };
-    let damaged = |what| LogError::HeaderDamaged { what };
-    // The lengths are not yet checked by the CRC: bound them before waiting for that many bytes.
+    let corrupt = |reason| LogError::HeaderCorrupt { reason };
+    // The CRC has not verified the lengths yet, so bound them before waiting for that many bytes.
     let (name_len, config_len) = (name_len as usize, config_len as usize);
-    if name_len > VM_NAME_BYTES_MAX || config_len > CONFIG_BYTES_MAX {
-        return Err(damaged("a length is out of bounds"));
+    if name_len > MAX_VM_NAME_BYTES || config_len > MAX_CONFIG_BYTES {
+        return Err(corrupt("field length out of bounds"));
     }
-    let whole = FIXED_BYTES + name_len + config_len + 4;
-    if len as usize != whole || reserved != 0 {
-        return Err(damaged("its length does not add up"));
+    let total_len = FIXED_HEADER_BYTES + name_len + config_len + 4;
+    if len as usize != total_len || reserved != 0 {
+        return Err(corrupt("inconsistent header length"));
     }
     let mut rest = || Some((cursor.take(name_len)?, cursor.take(config_len)?, cursor.u32()?));
     let Some((name, config, crc)) = rest() else { return Ok(None) };
-    if crc32c(&bytes[..whole - 4]) != crc {
-        return Err(damaged("its checksum does not match"));
+    if crc32c(&bytes[..total_len - 4]) != crc {
+        return Err(corrupt("checksum mismatch"));
     }
-    let vm = core::str::from_utf8(name).map_err(|_| damaged("the VM's name is not UTF-8"))?.into();
+    let vm = core::str::from_utf8(name).map_err(|_| corrupt("VM name is not valid UTF-8"))?.into();
     let generation = Generation(generation);
-    Ok(Some((LogHeader { generation, vm, config: config.to_vec(), snapshot_bytes }, whole)))
+    Ok(Some((LogHeader { generation, vm, config: config.to_vec(), snapshot_bytes }, total_len)))
 }

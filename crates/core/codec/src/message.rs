@@ -1,57 +1,56 @@
-//! What two replicas say to each other: the handshake, the state of the machine, the log, and signs of life.
+//! Messages between replicas: handshake, machine state, log records and heartbeats.
 //!
-//! Invariant: what a frame's kind promises is all that its payload holds; a byte too few or too many is an
-//! error. The version that all of this belongs to stands in every frame's header ([`crate::frame::VERSION`]).
+//! Invariant: a payload contains exactly the fields of its message kind. Missing or extra bytes are an error.
+//! Each frame header carries the format version ([`crate::frame::VERSION`]).
 //!
-//! Layout: `docs/wire.md`, "Messages". Not here: when to say what (`pollux-protocol`), and to whom.
+//! See `docs/internals/wire.md` for the layout. `pollux-protocol` decides when each message is sent.
 
 use crate::checkpoint;
-use crate::frame::{self, Frame, FrameError, HEADER_BYTES, Packing};
-use crate::piece::{self, PIECE_BYTES_MAX};
+use crate::chunk::{self, MAX_CHUNK_BYTES};
+use crate::frame::{self, Compression, Frame, FrameError, HEADER_BYTES};
 use crate::record;
 use crate::varint::{self, Cursor};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, Digest, Generation, Icount, Lsn, REVISION, Record, SlotId, VirtTime};
+use pollux_types::{CheckpointPart, Digest, Generation, Icount, Lsn, MACHINE_REVISION, Record, SlotId, VirtTime};
 use serde::{Deserialize, Serialize};
 
-/// The primary's introduction.
+/// The primary's description of the VM to replicate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// What it runs, for people: name and version.
+    /// Human-readable name and version of the primary's software.
     pub software: String,
     /// The VM's name.
     pub vm: String,
     /// The VM's generation.
     pub generation: Generation,
-    /// Harts of the machine.
+    /// Number of harts.
     pub harts: u32,
-    /// Its RAM, in bytes.
+    /// Size of RAM in bytes.
     pub ram_bytes: u64,
-    /// Its disks.
     pub disks: Vec<DiskHello>,
-    /// How often it will send a heartbeat, in nanoseconds.
+    /// Heartbeat interval in nanoseconds.
     pub heartbeat_ns: u64,
-    /// After how much silence, in nanoseconds, it will hold the backup for dead, and may be held for dead.
+    /// Failure timeout in nanoseconds, which applies in both directions.
     pub failure_ns: u64,
-    /// Bytes of the snapshot that follows.
+    /// Size in bytes of the snapshot that follows.
     pub snapshot_bytes: u64,
-    /// Which machine it is: [`machine_name`].
+    /// Kind and revision of the machine; see [`machine_name`].
     pub machine: String,
     /// The workload's specification as JSON (`pollux_api::Spec`). On the wire it is the rest of the payload.
     #[serde(skip)]
     pub spec: Vec<u8>,
 }
 
-/// A kind of machine as this build runs it, such as `riscv-virt.2`.
+/// Returns the machine kind combined with this build's revision, such as `riscv-virt.2`.
 #[must_use]
 pub fn machine_name(kind: &str) -> String {
-    format!("{kind}.{REVISION}")
+    format!("{kind}.{MACHINE_REVISION}")
 }
 
-/// What a Hello that names no kind of machine speaks of: there was no other.
-pub const MACHINE_UNNAMED: &str = "riscv-virt";
+/// The machine kind implied by a Hello of version 2 or earlier, when only one kind existed.
+pub const LEGACY_MACHINE_NAME: &str = "riscv-virt";
 
 /// [`Hello`] in version 2 and before.
 #[derive(Deserialize)]
@@ -79,259 +78,249 @@ impl From<HelloV2> for Hello {
             heartbeat_ns: hello.heartbeat_ns,
             failure_ns: hello.failure_ns,
             snapshot_bytes: hello.snapshot_bytes,
-            machine: MACHINE_UNNAMED.into(),
+            machine: LEGACY_MACHINE_NAME.into(),
             spec: Vec::new(),
         }
     }
 }
 
-/// Who asks a backup for its services, before anything about the machine is sent.
+/// Identifies the primary to a backup, before any information about the machine is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Greet {
     /// The VM's name.
     pub vm: String,
     /// The VM's generation.
     pub generation: Generation,
-    /// The id of the arbiter that gave it.
+    /// ID of the arbiter that granted the generation.
     pub arbiter: [u8; 16],
-    /// To whom.
+    /// Holder of the generation.
     pub holder: String,
-    /// Random, of this connection alone.
+    /// Random value, unique to this connection.
     pub nonce: [u8; 32],
 }
 
 /// A disk of the primary's machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiskHello {
-    /// Its slot.
     pub slot: SlotId,
-    /// Both hosts reach one image; else each host has its own.
+    /// Whether both hosts access the same image. Otherwise each host has its own copy.
     pub shared: bool,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub bytes: u64,
-    /// A hash of its content, if the primary has taken one.
+    /// Hash of the content, if the primary computed one.
     pub content_hash: Option<u64>,
 }
 
-/// How far a backup has come.
+/// A backup's acknowledgement and progress report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AckV1 {
-    /// The generation that it backs up.
+    /// The generation that the backup replicates.
     pub generation: Generation,
     /// Newest record received.
     pub received: Lsn,
     /// Newest record executed.
     pub executed: Lsn,
-    /// How far the machine has come.
+    /// Current icount of the backup's machine.
     pub icount: Icount,
-    /// Its virtual time there.
+    /// Virtual time at `icount`.
     pub time: VirtTime,
     /// Log received and not yet executed, in bytes.
     pub buffered_bytes: u64,
 }
 
-/// One message.
+/// A message on the replication channel or in a log file.
 ///
-/// Kinds 13 to 15 come before Hello: each side shows that it knows the secret of the claim.
+/// Greet, Challenge and Proof (kinds 13 to 15) precede Hello. With them, each side proves that it knows the
+/// claim's secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Wire {
-    /// Primary, first: who I am and what I run.
+pub enum WireMessage {
+    /// From the primary: describes the VM.
     Hello(Hello),
-    /// Backup: I take it; send the state.
+    /// From the backup: accepts the VM and requests its state.
     Welcome,
-    /// Either: this pair cannot be, because.
+    /// From either side: refuses to pair.
     Refuse {
-        /// What is wrong and what to do, for people.
+        /// Human-readable cause and remedy.
         reason: String,
     },
-    /// Primary: a piece of the machine's snapshot.
+    /// From the primary: a chunk of the snapshot.
     State {
-        /// Its place in the snapshot, in bytes.
+        /// Position in the snapshot in bytes.
         offset: u64,
-        /// The piece.
         bytes: Vec<u8>,
     },
-    /// Primary: that was all of it.
+    /// From the primary: the snapshot is complete.
     StateEnd {
         /// The snapshot's length in bytes.
         total: u64,
     },
-    /// Backup: I hold the machine.
+    /// From the backup: the machine is restored.
     Ready {
-        /// Its digest.
+        /// Digest of the restored machine.
         digest: Digest,
     },
-    /// Primary: the next records of the log.
+    /// From the primary: the next records of the log.
     Records {
         /// The primary's generation.
         generation: Generation,
-        /// Every output up to and including this record's has been released.
+        /// All outputs covered by records up to this LSN have been released.
         released: Lsn,
         /// Consecutive records.
         records: Vec<Record>,
     },
-    /// Backup: how far it has come.
+    /// From the backup: acknowledges records and reports progress.
     Ack(AckV1),
-    /// Either: I live.
+    /// From either side: a heartbeat.
     Heartbeat {
         /// The sender's generation.
         generation: Generation,
     },
-    /// Either: I end in good order.
+    /// From either side: announces a clean shutdown.
     Goodbye {
         /// The sender's generation.
         generation: Generation,
-        /// 0 the VM has ended, 1 this side leaves, 2 this side has diverged.
+        /// 0: the VM has exited. 1: the sender leaves the pair. 2: the sender has diverged.
         reason: u8,
     },
-    /// Primary, first of all: who asks.
+    /// From the primary: the first message of a connection.
     Greet(Greet),
-    /// Backup: what the primary is to prove, and this side's own proof.
+    /// From the backup: a challenge for the primary, with the backup's own proof.
     Challenge {
-        /// Random, of this connection alone.
+        /// Random value, unique to this connection.
         nonce: [u8; 32],
-        /// That this side knows the secret.
+        /// Proves that the backup knows the secret.
         proof: [u8; 32],
     },
-    /// Primary: that it knows the secret.
-    Proof {
-        /// The proof.
-        proof: [u8; 32],
-    },
-    /// Primary, before its Hello: what it offers runs already. Its machine and its disks are copied while it does, and
-    /// the backup joins it.
+    /// From the primary: proves that it knows the secret.
+    Proof { proof: [u8; 32] },
+    /// From the primary, before Hello: the VM is already running. Its state and disks are copied while it
+    /// runs, and the backup then joins.
     Running,
-    /// Primary, before the machine's snapshot: the newest record that it has seen.
-    Instant {
-        /// That record.
-        lsn: Lsn,
-    },
-    /// Either, while a running VM is copied: a frame about its disks (`mirror`).
-    Disks {
-        /// The frame.
-        frame: Vec<u8>,
-    },
-    /// Primary: the backup that joins is one from here on.
+    /// From the primary, before the snapshot: the LSN of the last record that the snapshot includes.
+    SnapshotLsn { lsn: Lsn },
+    /// From either side, while a running VM is copied: a disk resync message ([`crate::resync`]).
+    Disks { frame: Vec<u8> },
+    /// From the primary: the joining backup is now a full backup.
     Joined {
         /// The sender's generation.
         generation: Generation,
-        /// The log so far ends with this record.
+        /// LSN of the last record so far.
         last: Lsn,
     },
-    /// Primary: it executes and releases nothing more; the backup is to take over.
+    /// From the primary: it has stopped executing and releasing outputs, and the backup should take over.
     Handover {
         /// The sender's generation.
         generation: Generation,
-        /// The log ends with this record.
+        /// LSN of the final record.
         last: Lsn,
     },
-    /// Backup: whether it reaches the service network.
+    /// From the backup: reports whether it can reach the service network.
     Network {
-        /// The generation that it backs up.
+        /// The generation that the backup replicates.
         generation: Generation,
-        /// It does.
-        reached: bool,
+        reachable: bool,
     },
-    /// Either: sums of a part of its replicated disk.
-    DiskSums {
+    /// From either side: checksums of a range of a replicated disk.
+    DiskChecksums {
         /// The sender's generation.
         generation: Generation,
-        /// Which request this answers.
+        /// ID of the request.
         id: u64,
-        /// One of each piece, in order; none if the disk cannot be read.
-        sums: Vec<u64>,
+        /// One checksum per chunk, in order. Empty if the disk cannot be read.
+        checksums: Vec<u64>,
     },
-    /// Primary: a part of the checkpoint that has seen the log up to here.
+    /// From the primary: a part of a checkpoint.
     Checkpoint {
         /// The sender's generation.
         generation: Generation,
-        /// The newest record that it has seen.
+        /// LSN of the last record that the checkpoint includes.
         lsn: Lsn,
-        /// Parts that this backup was sent, with this one.
+        /// Number of parts sent to this backup so far, including this one.
         number: u64,
-        /// The part.
         part: CheckpointPart,
     },
-    /// Backup: so many parts of checkpoints have come.
-    Taken {
-        /// The generation that it backs up.
+    /// From the backup: acknowledges checkpoint parts.
+    CheckpointAck {
+        /// The generation that the backup replicates.
         generation: Generation,
-        /// How many.
+        /// Total number of parts received.
         parts: u64,
     },
-    /// Backup: what its host answers the guest of the tasks that it runs ([`crate::orbit`]).
+    /// From the backup: responses for the guest about the Orbit tasks that the backup's host runs
+    /// ([`crate::orbit`]).
     Orbit {
-        /// Whole lines.
+        /// Complete lines.
         lines: Vec<u8>,
     },
-    /// Log file only: it ends here in good order.
+    /// In log files only: marks a clean end.
     End {
-        /// Number of records before it.
+        /// Number of records in the file.
         records: u64,
     },
 }
 
 /// Frame kinds, one per message.
 pub mod kind {
-    /// [`super::Wire::Hello`]
+    /// [`super::WireMessage::Hello`]
     pub const HELLO: u8 = 1;
-    /// [`super::Wire::Welcome`]
+    /// [`super::WireMessage::Welcome`]
     pub const WELCOME: u8 = 2;
-    /// [`super::Wire::Refuse`]
+    /// [`super::WireMessage::Refuse`]
     pub const REFUSE: u8 = 3;
-    /// [`super::Wire::State`]
+    /// [`super::WireMessage::State`]
     pub const STATE: u8 = 4;
-    /// [`super::Wire::StateEnd`]
+    /// [`super::WireMessage::StateEnd`]
     pub const STATE_END: u8 = 5;
-    /// [`super::Wire::Ready`]
+    /// [`super::WireMessage::Ready`]
     pub const READY: u8 = 6;
-    /// [`super::Wire::Records`]; also the frames of a log file.
+    /// [`super::WireMessage::Records`]; also used in log files.
     pub const RECORDS: u8 = 7;
-    /// [`super::Wire::Ack`]
+    /// [`super::WireMessage::Ack`]
     pub const ACK: u8 = 8;
-    /// [`super::Wire::Heartbeat`]
+    /// [`super::WireMessage::Heartbeat`]
     pub const HEARTBEAT: u8 = 9;
-    /// [`super::Wire::Goodbye`]
+    /// [`super::WireMessage::Goodbye`]
     pub const GOODBYE: u8 = 10;
-    /// [`super::Wire::End`]
+    /// [`super::WireMessage::End`]
     pub const END: u8 = 11;
-    /// [`super::Wire::Greet`]
+    /// [`super::WireMessage::Greet`]
     pub const GREET: u8 = 13;
-    /// [`super::Wire::Challenge`]
+    /// [`super::WireMessage::Challenge`]
     pub const CHALLENGE: u8 = 14;
-    /// [`super::Wire::Proof`]
+    /// [`super::WireMessage::Proof`]
     pub const PROOF: u8 = 15;
-    /// [`super::Wire::Handover`]
+    /// [`super::WireMessage::Handover`]
     pub const HANDOVER: u8 = 12;
-    /// [`super::Wire::Network`]
+    /// [`super::WireMessage::Network`]
     pub const NETWORK: u8 = 16;
-    /// [`super::Wire::Running`]
+    /// [`super::WireMessage::Running`]
     pub const RUNNING: u8 = 18;
-    /// [`super::Wire::Instant`]
-    pub const INSTANT: u8 = 19;
-    /// [`super::Wire::Disks`]
+    /// [`super::WireMessage::SnapshotLsn`]
+    pub const SNAPSHOT_LSN: u8 = 19;
+    /// [`super::WireMessage::Disks`]
     pub const DISKS: u8 = 20;
-    /// [`super::Wire::Joined`]
+    /// [`super::WireMessage::Joined`]
     pub const JOINED: u8 = 21;
-    /// A piece of a long frame ([`crate::piece`]): no message of its own.
-    pub const PIECE: u8 = 17;
-    /// [`super::Wire::DiskSums`]
-    pub const DISK_SUMS: u8 = 24;
-    /// [`super::Wire::Checkpoint`]
+    /// A chunk of a long frame ([`crate::chunk`]), not a message.
+    pub const CHUNK: u8 = 17;
+    /// [`super::WireMessage::DiskChecksums`]
+    pub const DISK_CHECKSUMS: u8 = 24;
+    /// [`super::WireMessage::Checkpoint`]
     pub const CHECKPOINT: u8 = 25;
-    /// [`super::Wire::Taken`]
-    pub const TAKEN: u8 = 26;
-    /// [`super::Wire::Orbit`]
+    /// [`super::WireMessage::CheckpointAck`]
+    pub const CHECKPOINT_ACK: u8 = 26;
+    /// [`super::WireMessage::Orbit`]
     pub const ORBIT: u8 = 27;
 }
 
-/// From this version on a Hello names its kind of machine.
-const HELLO_NAMES_MACHINE: u8 = 3;
-/// Longest piece of a snapshot in one frame, in bytes; longer [`Wire::State`] messages are split.
-const STATE_BYTES_MAX: usize = 4 << 20;
+/// First frame version in which Hello contains the machine name.
+const MACHINE_NAME_MIN_VERSION: u8 = 3;
+/// Maximum snapshot bytes per frame. Longer [`WireMessage::State`] messages are split.
+const MAX_STATE_BYTES: usize = 4 << 20;
 
-impl Wire {
-    /// The message as frames. Long [`Wire::Records`] and [`Wire::State`] become several, each a message.
+impl WireMessage {
+    /// Encodes the message as frames. Long [`WireMessage::Records`] and [`WireMessage::State`] messages are
+    /// split into several messages.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -339,33 +328,34 @@ impl Wire {
         out
     }
 
-    /// The message as the channel has it: long frames in pieces, between which a heartbeat may be sent.
+    /// Encodes the message for the channel. Long frames are split into chunks, so that heartbeats can be sent
+    /// between them.
     #[must_use]
-    pub fn encode_in_pieces(&self) -> Vec<u8> {
+    pub fn encode_chunked(&self) -> Vec<u8> {
         let frames = self.encode();
-        if frames.len() <= HEADER_BYTES + PIECE_BYTES_MAX {
+        if frames.len() <= HEADER_BYTES + MAX_CHUNK_BYTES {
             return frames;
         }
-        let mut out = Vec::with_capacity(frames.len() + frames.len() / PIECE_BYTES_MAX * HEADER_BYTES);
-        piece::cut(&mut out, &frames);
+        let mut out = Vec::with_capacity(frames.len() + frames.len() / MAX_CHUNK_BYTES * HEADER_BYTES);
+        chunk::split(&mut out, &frames);
         out
     }
 
-    /// Appends the message's frames.
+    /// Appends the message's frames to `out`.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
-        let none = Generation(0);
+        let no_generation = Generation(0);
         match self {
             Self::Hello(hello) => {
-                put(out, kind::HELLO, hello.generation, &[&postcard_of(hello), &hello.spec[..]].concat())
+                put(out, kind::HELLO, hello.generation, &[&to_postcard(hello), &hello.spec[..]].concat())
             }
-            Self::Welcome => put(out, kind::WELCOME, none, &[]),
-            Self::Refuse { reason } => put(out, kind::REFUSE, none, reason.as_bytes()),
+            Self::Welcome => put(out, kind::WELCOME, no_generation, &[]),
+            Self::Refuse { reason } => put(out, kind::REFUSE, no_generation, reason.as_bytes()),
             Self::State { offset, bytes } => put_state(out, *offset, bytes),
-            Self::StateEnd { total } => put(out, kind::STATE_END, none, &total.to_le_bytes()),
+            Self::StateEnd { total } => put(out, kind::STATE_END, no_generation, &total.to_le_bytes()),
             Self::Ready { digest } => {
                 let mut payload = Vec::new();
                 record::put_digest(&mut payload, digest);
-                put(out, kind::READY, none, &payload);
+                put(out, kind::READY, no_generation, &payload);
             }
             Self::Records { generation, released, records } => {
                 put_records(out, *generation, *released, records);
@@ -379,35 +369,35 @@ impl Wire {
             }
             Self::Heartbeat { generation } => put(out, kind::HEARTBEAT, *generation, &[]),
             Self::Goodbye { generation, reason } => put(out, kind::GOODBYE, *generation, &[*reason]),
-            Self::Greet(greet) => put(out, kind::GREET, greet.generation, &postcard_of(greet)),
-            Self::Challenge { nonce, proof } => put(out, kind::CHALLENGE, none, &[*nonce, *proof].concat()),
-            Self::Proof { proof } => put(out, kind::PROOF, none, proof),
+            Self::Greet(greet) => put(out, kind::GREET, greet.generation, &to_postcard(greet)),
+            Self::Challenge { nonce, proof } => put(out, kind::CHALLENGE, no_generation, &[*nonce, *proof].concat()),
+            Self::Proof { proof } => put(out, kind::PROOF, no_generation, proof),
             Self::Handover { generation, last } => put(out, kind::HANDOVER, *generation, &number(last.0)),
-            Self::Running => put(out, kind::RUNNING, none, &[]),
-            Self::Instant { lsn } => put(out, kind::INSTANT, none, &number(lsn.0)),
-            Self::Orbit { lines } => put(out, kind::ORBIT, none, lines),
-            Self::Disks { frame } => frame::encode(out, kind::DISKS, none, frame, Packing::Lz4),
+            Self::Running => put(out, kind::RUNNING, no_generation, &[]),
+            Self::SnapshotLsn { lsn } => put(out, kind::SNAPSHOT_LSN, no_generation, &number(lsn.0)),
+            Self::Orbit { lines } => put(out, kind::ORBIT, no_generation, lines),
+            Self::Disks { frame } => frame::encode(out, kind::DISKS, no_generation, frame, Compression::Lz4),
             Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &number(last.0)),
-            Self::Network { generation, reached } => {
-                put(out, kind::NETWORK, *generation, &[u8::from(*reached)]);
+            Self::Network { generation, reachable } => {
+                put(out, kind::NETWORK, *generation, &[u8::from(*reachable)]);
             }
-            Self::DiskSums { generation, id, sums } => {
-                let numbers = core::iter::once(id).chain(sums);
+            Self::DiskChecksums { generation, id, checksums } => {
+                let numbers = core::iter::once(id).chain(checksums);
                 let payload: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
-                put(out, kind::DISK_SUMS, *generation, &payload);
+                put(out, kind::DISK_CHECKSUMS, *generation, &payload);
             }
             Self::Checkpoint { generation, lsn, number: count, part } => {
                 let mut payload = number(lsn.0);
                 varint::put(&mut payload, *count);
                 checkpoint::put(&mut payload, part);
-                frame::encode(out, kind::CHECKPOINT, *generation, &payload, Packing::Lz4);
+                frame::encode(out, kind::CHECKPOINT, *generation, &payload, Compression::Lz4);
             }
-            Self::Taken { generation, parts } => put(out, kind::TAKEN, *generation, &number(*parts)),
-            Self::End { records } => put(out, kind::END, none, &records.to_le_bytes()),
+            Self::CheckpointAck { generation, parts } => put(out, kind::CHECKPOINT_ACK, *generation, &number(*parts)),
+            Self::End { records } => put(out, kind::END, no_generation, &records.to_le_bytes()),
         }
     }
 
-    /// The message's name, for people.
+    /// Returns the message's name for diagnostics.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -425,30 +415,29 @@ impl Wire {
             Self::Challenge { .. } => "Challenge",
             Self::Proof { .. } => "Proof",
             Self::Running => "Running",
-            Self::Instant { .. } => "Instant",
+            Self::SnapshotLsn { .. } => "SnapshotLsn",
             Self::Disks { .. } => "Disks",
             Self::Joined { .. } => "Joined",
             Self::Handover { .. } => "Handover",
             Self::Network { .. } => "Network",
-            Self::DiskSums { .. } => "DiskSums",
+            Self::DiskChecksums { .. } => "DiskChecksums",
             Self::Orbit { .. } => "Orbit",
             Self::Checkpoint { .. } => "Checkpoint",
-            Self::Taken { .. } => "Taken",
+            Self::CheckpointAck { .. } => "CheckpointAck",
             Self::End { .. } => "End",
         }
     }
 
-    /// The message that a frame carries.
+    /// Decodes the message in `frame`.
     pub(crate) fn decode(frame: Frame) -> Result<Self, FrameError> {
         let offset = frame.offset;
         let generation = frame.generation;
         let name = name_of(frame.kind).ok_or(FrameError::UnknownKind { offset, kind: frame.kind })?;
         if frame.kind == kind::RECORDS {
-            let batch =
-                record::decode(&frame.payload).map_err(|error| FrameError::Records { offset, error })?;
+            let batch = record::decode(&frame.payload).map_err(|error| FrameError::Records { offset, error })?;
             return Ok(Self::Records { generation, released: batch.0, records: batch.1 });
         }
-        plain(&frame).ok_or(FrameError::Malformed { offset, name })
+        decode_simple(&frame).ok_or(FrameError::Malformed { offset, name })
     }
 }
 
@@ -469,13 +458,13 @@ const fn name_of(kind: u8) -> Option<&'static str> {
         kind::PROOF => "Proof",
         kind::HANDOVER => "Handover",
         kind::RUNNING => "Running",
-        kind::INSTANT => "Instant",
+        kind::SNAPSHOT_LSN => "SnapshotLsn",
         kind::DISKS => "Disks",
         kind::JOINED => "Joined",
         kind::NETWORK => "Network",
-        kind::DISK_SUMS => "DiskSums",
+        kind::DISK_CHECKSUMS => "DiskChecksums",
         kind::CHECKPOINT => "Checkpoint",
-        kind::TAKEN => "Taken",
+        kind::CHECKPOINT_ACK => "CheckpointAck",
         kind::ORBIT => "Orbit",
         kind::END => "End",
         _ => return None,
@@ -489,29 +478,29 @@ fn number(number: u64) -> Vec<u8> {
 }
 
 fn put(out: &mut Vec<u8>, kind: u8, generation: Generation, payload: &[u8]) {
-    frame::encode(out, kind, generation, payload, Packing::Plain);
+    frame::encode(out, kind, generation, payload, Compression::Uncompressed);
 }
 
 fn put_state(out: &mut Vec<u8>, mut offset: u64, mut bytes: &[u8]) {
     loop {
-        let (piece, rest) = bytes.split_at(bytes.len().min(STATE_BYTES_MAX));
-        let mut payload = Vec::with_capacity(8 + piece.len());
+        let (chunk, rest) = bytes.split_at(bytes.len().min(MAX_STATE_BYTES));
+        let mut payload = Vec::with_capacity(8 + chunk.len());
         payload.extend_from_slice(&offset.to_le_bytes());
-        payload.extend_from_slice(piece);
-        frame::encode(out, kind::STATE, Generation(0), &payload, Packing::Lz4);
+        payload.extend_from_slice(chunk);
+        frame::encode(out, kind::STATE, Generation(0), &payload, Compression::Lz4);
         if rest.is_empty() {
             return;
         }
-        offset = offset.wrapping_add(piece.len() as u64);
+        offset = offset.wrapping_add(chunk.len() as u64);
         bytes = rest;
     }
 }
 
-/// Appends records as frames: the channel's [`Wire::Records`] and the body of a log file.
+/// Appends records as frames, for [`WireMessage::Records`] and for the body of a log file.
 pub(crate) fn put_records(out: &mut Vec<u8>, generation: Generation, released: Lsn, mut records: &[Record]) {
     loop {
         let (payload, rest) = record::encode(released, records);
-        frame::encode(out, kind::RECORDS, generation, &payload, Packing::Lz4);
+        frame::encode(out, kind::RECORDS, generation, &payload, Compression::Lz4);
         if rest.is_empty() {
             return;
         }
@@ -519,49 +508,49 @@ pub(crate) fn put_records(out: &mut Vec<u8>, generation: Generation, released: L
     }
 }
 
-fn postcard_of<T: Serialize>(value: &T) -> Vec<u8> {
+fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
     // Serialising a plain struct into a growing buffer cannot fail.
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
-fn hello(frame: &Frame) -> Option<Wire> {
-    let (hello, rest) = if frame.version >= HELLO_NAMES_MACHINE {
+fn hello(frame: &Frame) -> Option<WireMessage> {
+    let (hello, rest) = if frame.version >= MACHINE_NAME_MIN_VERSION {
         postcard::take_from_bytes::<Hello>(&frame.payload).ok()?
     } else {
         let (hello, rest) = postcard::take_from_bytes::<HelloV2>(&frame.payload).ok()?;
         (hello.into(), rest)
     };
-    (hello.generation == frame.generation).then(|| Wire::Hello(Hello { spec: rest.to_vec(), ..hello }))
+    (hello.generation == frame.generation).then(|| WireMessage::Hello(Hello { spec: rest.to_vec(), ..hello }))
 }
 
-fn greet(frame: &Frame) -> Option<Wire> {
+fn greet(frame: &Frame) -> Option<WireMessage> {
     match postcard::take_from_bytes::<Greet>(&frame.payload) {
-        Ok((greet, [])) if greet.generation == frame.generation => Some(Wire::Greet(greet)),
+        Ok((greet, [])) if greet.generation == frame.generation => Some(WireMessage::Greet(greet)),
         _ => None,
     }
 }
 
-/// Two halves of a payload of 64 bytes.
-fn challenge(frame: &Frame) -> Option<Wire> {
+/// Decodes a Challenge: a 32-byte nonce followed by a 32-byte proof.
+fn decode_challenge(frame: &Frame) -> Option<WireMessage> {
     let (nonce, proof) = frame.payload.split_first_chunk::<32>()?;
-    Some(Wire::Challenge { nonce: *nonce, proof: proof.try_into().ok()? })
+    Some(WireMessage::Challenge { nonce: *nonce, proof: proof.try_into().ok()? })
 }
 
-/// All messages but the log.
-fn plain(frame: &Frame) -> Option<Wire> {
+/// Decodes any message except Records.
+fn decode_simple(frame: &Frame) -> Option<WireMessage> {
     let generation = frame.generation;
     let mut cursor = Cursor::new(&frame.payload);
-    let wire = match frame.kind {
+    let message = match frame.kind {
         kind::HELLO => return hello(frame),
         kind::GREET => return greet(frame),
-        kind::CHALLENGE => return challenge(frame),
-        kind::PROOF => return Some(Wire::Proof { proof: frame.payload.as_slice().try_into().ok()? }),
-        kind::WELCOME => Wire::Welcome,
-        kind::REFUSE => Wire::Refuse { reason: core::str::from_utf8(cursor.rest()).ok()?.into() },
-        kind::STATE => Wire::State { offset: cursor.u64()?, bytes: cursor.rest().to_vec() },
-        kind::STATE_END => Wire::StateEnd { total: cursor.u64()? },
-        kind::READY => Wire::Ready { digest: record::digest(&mut cursor)? },
-        kind::ACK => Wire::Ack(AckV1 {
+        kind::CHALLENGE => return decode_challenge(frame),
+        kind::PROOF => return Some(WireMessage::Proof { proof: frame.payload.as_slice().try_into().ok()? }),
+        kind::WELCOME => WireMessage::Welcome,
+        kind::REFUSE => WireMessage::Refuse { reason: core::str::from_utf8(cursor.rest()).ok()?.into() },
+        kind::STATE => WireMessage::State { offset: cursor.u64()?, bytes: cursor.rest().to_vec() },
+        kind::STATE_END => WireMessage::StateEnd { total: cursor.u64()? },
+        kind::READY => WireMessage::Ready { digest: record::digest(&mut cursor)? },
+        kind::ACK => WireMessage::Ack(AckV1 {
             generation,
             received: Lsn(cursor.varint()?),
             executed: Lsn(cursor.varint()?),
@@ -569,32 +558,32 @@ fn plain(frame: &Frame) -> Option<Wire> {
             time: VirtTime(cursor.varint()?),
             buffered_bytes: cursor.varint()?,
         }),
-        kind::HEARTBEAT => Wire::Heartbeat { generation },
-        kind::GOODBYE => Wire::Goodbye { generation, reason: cursor.u8()? },
+        kind::HEARTBEAT => WireMessage::Heartbeat { generation },
+        kind::GOODBYE => WireMessage::Goodbye { generation, reason: cursor.u8()? },
         kind::NETWORK => match cursor.u8()? {
-            0 => Wire::Network { generation, reached: false },
-            1 => Wire::Network { generation, reached: true },
+            0 => WireMessage::Network { generation, reachable: false },
+            1 => WireMessage::Network { generation, reachable: true },
             _ => return None,
         },
-        kind::DISK_SUMS => {
+        kind::DISK_CHECKSUMS => {
             let id = cursor.u64()?;
-            let (sums, []) = cursor.rest().as_chunks::<8>() else { return None };
-            let sums = sums.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
-            Wire::DiskSums { generation, id, sums }
+            let (checksums, []) = cursor.rest().as_chunks::<8>() else { return None };
+            let checksums = checksums.iter().map(|checksum| u64::from_le_bytes(*checksum)).collect();
+            WireMessage::DiskChecksums { generation, id, checksums }
         }
-        kind::HANDOVER => Wire::Handover { generation, last: Lsn(cursor.varint()?) },
-        kind::RUNNING => Wire::Running,
-        kind::INSTANT => Wire::Instant { lsn: Lsn(cursor.varint()?) },
-        kind::ORBIT => Wire::Orbit { lines: cursor.rest().to_vec() },
-        kind::DISKS => Wire::Disks { frame: cursor.rest().to_vec() },
-        kind::JOINED => Wire::Joined { generation, last: Lsn(cursor.varint()?) },
+        kind::HANDOVER => WireMessage::Handover { generation, last: Lsn(cursor.varint()?) },
+        kind::RUNNING => WireMessage::Running,
+        kind::SNAPSHOT_LSN => WireMessage::SnapshotLsn { lsn: Lsn(cursor.varint()?) },
+        kind::ORBIT => WireMessage::Orbit { lines: cursor.rest().to_vec() },
+        kind::DISKS => WireMessage::Disks { frame: cursor.rest().to_vec() },
+        kind::JOINED => WireMessage::Joined { generation, last: Lsn(cursor.varint()?) },
         kind::CHECKPOINT => {
             let (lsn, number) = (Lsn(cursor.varint()?), cursor.varint()?);
-            Wire::Checkpoint { generation, lsn, number, part: checkpoint::part(&mut cursor)? }
+            WireMessage::Checkpoint { generation, lsn, number, part: checkpoint::part(&mut cursor)? }
         }
-        kind::TAKEN => Wire::Taken { generation, parts: cursor.varint()? },
-        kind::END => Wire::End { records: cursor.u64()? },
+        kind::CHECKPOINT_ACK => WireMessage::CheckpointAck { generation, parts: cursor.varint()? },
+        kind::END => WireMessage::End { records: cursor.u64()? },
         _ => return None,
     };
-    (cursor.remaining() == 0).then_some(wire)
+    (cursor.remaining() == 0).then_some(message)
 }

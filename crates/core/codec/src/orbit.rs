@@ -1,126 +1,126 @@
-//! What a program and its hosts say through the port for Orbit's tasks: lines of words, numbers in decimal, bytes in hex.
+//! The line protocol between a guest program and its hosts on the Orbit port. Fields are separated by spaces,
+//! numbers are decimal and data is hex.
 //!
-//! Invariant: [`COPY`] and [`LOST`] are in no line, so they are understood wherever they fall, also in the midst of one.
+//! An Orbit task is a function call that runs in a copy of the whole machine. The host schedules tasks, and
+//! `pollux-replay` runs them.
 //!
-//! Layout: `docs/orbit.md`, "The port". Not here: who runs a task (`pollux-host`), and how (`pollux-replay`).
+//! Invariant: [`COPY`] and [`LOST`] never occur in a line, so they are recognised anywhere, even in the
+//! middle of a line.
 
 use alloc::format;
 use alloc::vec::Vec;
 
-/// Tells a machine that it is the copy: the one thing in which the two differ.
+/// Tells a machine that it is the copy. This byte is the only difference between the copy and the original.
 pub const COPY: u8 = b'!';
-/// Tells the VM that the calls which it has made so far will not be answered.
+/// Tells the VM that its outstanding calls will get no response.
 pub const LOST: u8 = b'~';
-/// The longest line of a guest's; a longer one is dropped.
-const LINE_BYTES_MAX: usize = 16 << 10;
-/// Bytes that a task may send back.
-pub const RESULT_BYTES_MAX: usize = 64 << 20;
+/// Maximum length of a guest line in bytes. Longer lines are dropped.
+const MAX_LINE_BYTES: usize = 16 << 10;
+/// Maximum size of a task's result in bytes.
+pub const MAX_RESULT_BYTES: usize = 64 << 20;
 
-/// What a task may take.
+/// Resource limits of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// Instructions of the whole copy.
+pub struct TaskLimits {
+    /// Instructions executed by the entire copy.
     pub steps: u64,
-    /// Pages of 4 KiB that it writes, of memory and disks together.
+    /// 4 KiB pages written, to memory and disks combined.
     pub pages: u64,
-    /// Milliseconds of the host's, from the call on.
+    /// Host time since the call, in milliseconds.
     pub ms: u64,
 }
 
-/// A line of the guest's. The last three are a copy's.
+/// A line from the guest. Only a copy sends `Data`, `Returned` and `Crashed`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Said {
-    /// A program has opened the port: calls of the one before are for nobody.
+pub enum GuestMessage {
+    /// A program opened the port. Calls from the previous program are obsolete.
     Open,
-    /// Copy the machine here.
+    /// Copy the machine at this point to run a task.
     Call {
-        /// The guest's number for it.
+        /// Call ID, chosen by the guest.
         id: u64,
-        /// Calls of one orbit run one after the other.
+        /// Calls with the same orbit run sequentially.
         orbit: u64,
-        /// What it may take.
-        limits: Limits,
+        limits: TaskLimits,
     },
-    /// Forget this call.
+    /// Cancel the call with this ID.
     Cancel(u64),
-    /// Send the next part of its result.
+    /// Send the next part of the result of the call with this ID.
     Fetch(u64),
-    /// More of the result.
+    /// The next chunk of the result.
     Data(Vec<u8>),
-    /// The task has returned this.
+    /// The task returned this value.
     Returned(u64),
-    /// It has ended otherwise, with this status of `wait`.
+    /// The task terminated abnormally with this `wait` status.
     Crashed(u64),
 }
 
-/// How a call has ended. The numbers are those of `enum orbit_status` in the guests' library.
+/// How a task ended. The values match `enum orbit_status` in the guest library.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    /// The task has returned.
+pub enum TaskStatus {
+    /// The task returned.
     Returned = 0,
-    /// It has crashed, or its machine has ended.
+    /// The task crashed, or its machine stopped.
     Crashed = 1,
-    /// It has taken all its instructions.
+    /// The task reached its instruction limit.
     Steps = 2,
-    /// It has written, or sent, too much.
+    /// The task wrote or sent too much data.
     Pages = 3,
-    /// Its time is over.
+    /// The task reached its time limit.
     Time = 4,
-    /// The host can make no copy, or no more of them.
+    /// The host cannot create a copy, or has reached its limit of copies.
     Refused = 5,
-    /// The copy's process is gone.
+    /// The process that ran the copy has died.
     Lost = 6,
 }
 
-/// What has come of a call.
+/// The result of a task.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outcome {
-    /// How it has ended.
-    pub ending: Ending,
-    /// What the task has returned, or its status.
+pub struct TaskOutcome {
+    pub status: TaskStatus,
+    /// The return value, or the `wait` status after a crash.
     pub value: u64,
-    /// What it has sent.
+    /// The data that the task sent.
     pub data: Vec<u8>,
 }
 
-impl From<Ending> for Outcome {
-    fn from(ending: Ending) -> Self {
-        Self { ending, value: 0, data: Vec::new() }
+impl From<TaskStatus> for TaskOutcome {
+    fn from(status: TaskStatus) -> Self {
+        Self { status, value: 0, data: Vec::new() }
     }
 }
 
-impl Outcome {
-    /// Bytes before the data.
-    pub const HEAD_BYTES: usize = 17;
+impl TaskOutcome {
+    /// Size of the encoded header in bytes.
+    pub const HEADER_BYTES: usize = 17;
 
-    /// As a copy's process tells it: ending (u8), value and length (u64), data.
+    /// Encodes the outcome as the copy's process reports it: status (u8), value (u64), length (u64), data.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let len = self.data.len() as u64;
-        [&[self.ending as u8][..], &self.value.to_le_bytes(), &len.to_le_bytes(), &self.data].concat()
+        [&[self.status as u8][..], &self.value.to_le_bytes(), &len.to_le_bytes(), &self.data].concat()
     }
 
-    /// `None`: it is not whole.
+    /// Decodes an outcome. Returns `None` if it is incomplete or invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        use Ending::{Crashed, Lost, Pages, Refused, Returned, Steps, Time};
+        use TaskStatus::{Crashed, Lost, Pages, Refused, Returned, Steps, Time};
         let mut cursor = crate::varint::Cursor::new(bytes);
-        let ending =
-            *[Returned, Crashed, Steps, Pages, Time, Refused, Lost].get(usize::from(cursor.u8()?))?;
+        let status = *[Returned, Crashed, Steps, Pages, Time, Refused, Lost].get(usize::from(cursor.u8()?))?;
         let (value, len, data) = (cursor.u64()?, cursor.u64()?, cursor.rest());
-        (data.len() as u64 == len).then(|| Self { ending, value, data: data.to_vec() })
+        (data.len() as u64 == len).then(|| Self { status, value, data: data.to_vec() })
     }
 
-    /// The line that tells the guest; the data follows in [`part`]s.
+    /// Returns the line that reports the outcome to the guest. The data follows in [`part_line`]s.
     #[must_use]
-    pub fn line(&self, id: u64) -> Vec<u8> {
-        format!("done {id} {} {} {}\n", self.ending as u8, self.value, self.data.len()).into_bytes()
+    pub fn done_line(&self, id: u64) -> Vec<u8> {
+        format!("done {id} {} {} {}\n", self.status as u8, self.value, self.data.len()).into_bytes()
     }
 }
 
-/// The line with the next bytes of a result.
+/// Returns the line that carries the next chunk of a result.
 #[must_use]
-pub fn part(id: u64, data: &[u8]) -> Vec<u8> {
+pub fn part_line(id: u64, data: &[u8]) -> Vec<u8> {
     let digits = data.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     let mut line = format!("part {id} ").into_bytes();
     line.extend(digits.map(|digit| b"0123456789abcdef"[usize::from(digit)]));
@@ -128,48 +128,48 @@ pub fn part(id: u64, data: &[u8]) -> Vec<u8> {
     line
 }
 
-fn bytes_of(hex: &str) -> Option<Vec<u8>> {
+fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let (pairs, []) = hex.as_bytes().as_chunks::<2>() else { return None };
     let digit = |digit: u8| char::from(digit).to_digit(16);
     pairs.iter().map(|[high, low]| Some((digit(*high)? << 4 | digit(*low)?) as u8)).collect()
 }
 
-fn parse(line: &[u8]) -> Option<Said> {
-    let mut words = str::from_utf8(line).ok()?.split(' ');
-    let verb = words.next()?;
-    let mut number = || words.next()?.parse::<u64>().ok();
-    let said = match verb {
-        "open" => Said::Open,
-        "call" => Said::Call {
+fn parse(line: &[u8]) -> Option<GuestMessage> {
+    let mut fields = str::from_utf8(line).ok()?.split(' ');
+    let verb = fields.next()?;
+    let mut number = || fields.next()?.parse::<u64>().ok();
+    let message = match verb {
+        "open" => GuestMessage::Open,
+        "call" => GuestMessage::Call {
             id: number()?,
             orbit: number()?,
-            limits: Limits { steps: number()?, pages: number()?, ms: number()? },
+            limits: TaskLimits { steps: number()?, pages: number()?, ms: number()? },
         },
-        "cancel" => Said::Cancel(number()?),
-        "fetch" => Said::Fetch(number()?),
-        "returned" => Said::Returned(number()?),
-        "crashed" => Said::Crashed(number()?),
-        "data" => Said::Data(bytes_of(words.next()?)?),
+        "cancel" => GuestMessage::Cancel(number()?),
+        "fetch" => GuestMessage::Fetch(number()?),
+        "returned" => GuestMessage::Returned(number()?),
+        "crashed" => GuestMessage::Crashed(number()?),
+        "data" => GuestMessage::Data(decode_hex(fields.next()?)?),
         _ => return None,
     };
-    words.next().is_none().then_some(said)
+    fields.next().is_none().then_some(message)
 }
 
-/// Makes lines of bytes that come in any pieces.
+/// Splits a byte stream into guest messages.
 #[derive(Debug, Default)]
-pub struct Reader {
+pub struct LineReader {
     line: Vec<u8>,
 }
 
-impl Reader {
-    /// Takes bytes, and tells `hear` of each line that they end and that means something.
-    pub fn push(&mut self, bytes: &[u8], mut hear: impl FnMut(Said)) {
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let room = LINE_BYTES_MAX - self.line.len();
-            self.line.extend(&piece[..piece.len().min(room)]);
-            if piece.ends_with(b"\n") {
-                // One that was too long has lost its end.
-                self.line.strip_suffix(b"\n").and_then(parse).into_iter().for_each(&mut hear);
+impl LineReader {
+    /// Consumes `bytes` and calls `on_message` for each valid line that they complete.
+    pub fn push(&mut self, bytes: &[u8], mut on_message: impl FnMut(GuestMessage)) {
+        for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
+            let remaining = MAX_LINE_BYTES - self.line.len();
+            self.line.extend(&chunk[..chunk.len().min(remaining)]);
+            if chunk.ends_with(b"\n") {
+                // An overlong line was truncated and has no newline, so it is dropped.
+                self.line.strip_suffix(b"\n").and_then(parse).into_iter().for_each(&mut on_message);
                 self.line.clear();
             }
         }
@@ -182,26 +182,24 @@ mod tests {
     use alloc::vec;
 
     #[test]
-    fn lines_are_read_in_any_pieces_and_nonsense_costs_no_more_than_its_own_line() {
-        let long = "00".repeat(LINE_BYTES_MAX);
-        let text = format!(
-            "open\ncall 1 2 3 4 5\ncall 1\ndata 0\ndata {long}\nfetch 1 2\n\u{e4}\ndata 00fF\ncancel 7"
-        );
+    fn reader_handles_any_chunking_and_skips_invalid_lines() {
+        let long = "00".repeat(MAX_LINE_BYTES);
+        let text = format!("open\ncall 1 2 3 4 5\ncall 1\ndata 0\ndata {long}\nfetch 1 2\n\u{e4}\ndata 00fF\ncancel 7");
         for size in [1, 7, text.len()] {
-            let (mut reader, mut heard) = (Reader::default(), Vec::new());
-            text.as_bytes().chunks(size).for_each(|piece| reader.push(piece, |said| heard.push(said)));
-            let call = Said::Call { id: 1, orbit: 2, limits: Limits { steps: 3, pages: 4, ms: 5 } };
-            assert_eq!(heard, [Said::Open, call, Said::Data(vec![0, 255])]);
+            let (mut reader, mut messages) = (LineReader::default(), Vec::new());
+            text.as_bytes().chunks(size).for_each(|chunk| reader.push(chunk, |message| messages.push(message)));
+            let call = GuestMessage::Call { id: 1, orbit: 2, limits: TaskLimits { steps: 3, pages: 4, ms: 5 } };
+            assert_eq!(messages, [GuestMessage::Open, call, GuestMessage::Data(vec![0, 255])]);
         }
     }
 
     #[test]
-    fn an_outcome_is_taken_whole_or_not_at_all() {
-        let outcome = Outcome { ending: Ending::Crashed, value: 11, data: vec![COPY, LOST] };
+    fn outcome_round_trips_and_truncation_is_rejected() {
+        let outcome = TaskOutcome { status: TaskStatus::Crashed, value: 11, data: vec![COPY, LOST] };
         let bytes = outcome.encode();
-        assert_eq!(bytes.len(), Outcome::HEAD_BYTES + 2);
-        assert!((0..bytes.len()).all(|len| Outcome::decode(&bytes[..len]).is_none()));
-        assert_eq!([outcome.line(9), part(9, &outcome.data)].concat(), b"done 9 1 11 2\npart 9 217e\n");
-        assert_eq!(Outcome::decode(&bytes), Some(outcome));
+        assert_eq!(bytes.len(), TaskOutcome::HEADER_BYTES + 2);
+        assert!((0..bytes.len()).all(|len| TaskOutcome::decode(&bytes[..len]).is_none()));
+        assert_eq!([outcome.done_line(9), part_line(9, &outcome.data)].concat(), b"done 9 1 11 2\npart 9 217e\n");
+        assert_eq!(TaskOutcome::decode(&bytes), Some(outcome));
     }
 }

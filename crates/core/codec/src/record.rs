@@ -1,28 +1,26 @@
-//! A batch of log records as bytes: the payload of a Records frame.
+//! Encoding of a batch of log records: the payload of a Records frame.
 //!
-//! Compact, because a log is mostly small records close to each other: varints, and steps instead of LSNs,
-//! icounts and times. Each kind of record has a tag of its own, written down here and nowhere derived, so
-//! that a change to `pollux-types` cannot change the wire behind anybody's back.
+//! Most records are small and close together, so LSNs, icounts and times are stored as varint deltas. Record
+//! tags are explicit constants, so a change to `pollux-types` cannot silently change the wire format.
 //!
-//! Invariant: what decodes is in order. LSNs rise and icounts do not fall within a batch; a batch that says
-//! otherwise is refused.
+//! Invariant: in a decoded batch, LSNs increase and icounts do not decrease. Any other batch is rejected.
 //!
-//! Layout: `docs/wire.md`, "Batch of records".
+//! See `docs/internals/wire.md` for the layout.
 
 use crate::varint::{self, Cursor, unzigzag, zigzag};
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use pollux_types::{
-    Checkpoints, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, Epochs, Icount, Input, Lsn,
+    CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Icount, Input, Lsn,
     PageHash, Record, RecordBody, VirtTime,
 };
 
 /// The version of the batch that this build writes, and the only one it reads.
 pub const BATCH_VERSION: u8 = 1;
-/// Most records in a batch: bounds the memory that a frame of the smallest records can ask for.
-pub const BATCH_RECORDS_MAX: usize = 65_536;
-/// A batch that has reached this many bytes takes no further record.
-const BATCH_BYTES: usize = 1 << 20;
+/// Maximum records per batch. Bounds the memory needed to decode a frame of minimal records.
+pub const MAX_BATCH_RECORDS: usize = 65_536;
+/// A batch is closed once it reaches this size in bytes.
+const TARGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Tags, in the low seven bits of a record's first byte.
 mod tag {
@@ -40,83 +38,71 @@ mod tag {
     pub(super) const POWER_BUTTON: u8 = 11;
     pub(super) const STOP: u8 = 12;
     pub(super) const DIGEST: u8 = 13;
-    pub(super) const SUM_DISK: u8 = 14;
+    pub(super) const CHECKSUM_DISK: u8 = 14;
     pub(super) const EPOCHS: u8 = 15;
     pub(super) const CHECKPOINTS: u8 = 16;
-    pub(super) const CHOSEN: u8 = 17;
-    /// Bit: the LSN is not the predecessor's next; the step follows.
-    pub(super) const LSN_STEP: u8 = 0x80;
+    pub(super) const AUTO: u8 = 17;
+    /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
+    pub(super) const LSN_DELTA: u8 = 0x80;
 }
 
-/// Why a batch of records was refused.
+/// Why a batch of records was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
-    /// a batch of another version
+    /// The batch version is not supported.
     #[error(
-        "a batch of records of version {found}, this build reads {BATCH_VERSION}; use the version of Pollux that wrote it"
+        "unsupported record batch version {found} (this build reads version {BATCH_VERSION})\n\
+         hint: use the version of Pollux that wrote the batch"
     )]
-    Version {
-        /// The version found.
-        found: u8,
-    },
-    /// more records than a batch may have
-    #[error("a batch of {count} records, more than the {BATCH_RECORDS_MAX} allowed")]
-    TooMany {
-        /// How many.
-        count: u64,
-    },
-    /// a record that does not hold what it should
-    #[error(
-        "record {index} of a batch does not hold what it should (byte {at} of the batch); the writer is faulty"
-    )]
+    Version { found: u8 },
+    /// The batch exceeds [`MAX_BATCH_RECORDS`].
+    #[error("batch has {count} records, but the maximum is {MAX_BATCH_RECORDS}")]
+    TooMany { count: u64 },
+    /// A record cannot be decoded.
+    #[error("malformed record {index} at byte {at} of the batch")]
     Malformed {
-        /// Which record, from 0.
+        /// Zero-based index of the record.
         index: usize,
-        /// Where in the batch.
+        /// Byte offset in the batch.
         at: usize,
     },
-    /// a record out of order
-    #[error("record {index} of a batch is out of order: LSN {lsn} at icount {icount}; the writer is faulty")]
-    Disorder {
-        /// Which record, from 0.
+    /// A record is out of order.
+    #[error("record {index} of the batch is out of order: LSN {lsn} at icount {icount}")]
+    OutOfOrder {
+        /// Zero-based index of the record.
         index: usize,
-        /// Its LSN.
         lsn: Lsn,
-        /// Its icount.
         icount: Icount,
     },
-    /// bytes after the last record
-    #[error("{extra} bytes follow the last record of a batch; the writer is faulty")]
-    TrailingBytes {
-        /// How many.
-        extra: usize,
-    },
+    /// Bytes follow the last record.
+    #[error("{extra} trailing bytes after the last record of the batch")]
+    TrailingBytes { extra: usize },
 }
 
-/// What a record is written relative to: its predecessors in the batch.
+/// The previous values in the batch, from which deltas are computed.
 #[derive(Default)]
-struct Context {
+struct DeltaBase {
     lsn: u64,
     icount: u64,
     time: u64,
     rate: u64,
 }
 
-/// Encodes as many of `records` as one batch takes (at least one, if there is one); returns the batch and the
-/// records that are left. Records are in order: LSNs rise, icounts do not fall.
+/// Encodes as many records as fit in one batch, and at least one if `records` is not empty. Returns the batch
+/// and the remaining records. LSNs must increase and icounts must not decrease.
 #[must_use]
 pub fn encode(released: Lsn, records: &[Record]) -> (Vec<u8>, &[Record]) {
-    let mut context = Context::default();
+    let mut base = DeltaBase::default();
     let mut bodies = Vec::new();
     let mut count = 0;
-    for record in records.iter().take(BATCH_RECORDS_MAX) {
-        put_record(&mut bodies, &mut context, record);
+    for record in records.iter().take(MAX_BATCH_RECORDS) {
+        put_record(&mut bodies, &mut base, record);
         count += 1;
-        if bodies.len() >= BATCH_BYTES {
+        if bodies.len() >= TARGET_BATCH_BYTES {
             break;
         }
     }
-    let mut out = Vec::with_capacity(bodies.len() + 1 + 2 * varint::VARINT_BYTES_MAX);
+    let mut out = Vec::with_capacity(bodies.len() + 1 + 2 * varint::MAX_VARINT_BYTES);
     out.push(BATCH_VERSION);
     varint::put(&mut out, released.0);
     varint::put(&mut out, count as u64);
@@ -124,7 +110,7 @@ pub fn encode(released: Lsn, records: &[Record]) -> (Vec<u8>, &[Record]) {
     (out, &records[count..])
 }
 
-/// The inverse of [`encode`]: the released LSN and the records.
+/// Decodes a batch into the released LSN and the records.
 pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
     let mut cursor = Cursor::new(batch);
     let malformed = |index, at| RecordError::Malformed { index, at };
@@ -135,18 +121,17 @@ pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
     }
     let mut head = || Some((cursor.varint()?, cursor.varint()?));
     let (released, count) = head().ok_or(malformed(0, 1))?;
-    if count > BATCH_RECORDS_MAX as u64 {
+    if count > MAX_BATCH_RECORDS as u64 {
         return Err(RecordError::TooMany { count });
     }
-    let mut context = Context::default();
+    let mut base = DeltaBase::default();
     let mut records: Vec<Record> = Vec::new();
     for index in 0..count as usize {
         let at = cursor.position();
-        let record = record(&mut cursor, &mut context).ok_or(malformed(index, at))?;
-        let in_order =
-            records.last().is_none_or(|last| last.lsn < record.lsn && last.icount <= record.icount);
+        let record = record(&mut cursor, &mut base).ok_or(malformed(index, at))?;
+        let in_order = records.last().is_none_or(|last| last.lsn < record.lsn && last.icount <= record.icount);
         if !in_order {
-            return Err(RecordError::Disorder { index, lsn: record.lsn, icount: record.icount });
+            return Err(RecordError::OutOfOrder { index, lsn: record.lsn, icount: record.icount });
         }
         records.push(record);
     }
@@ -156,19 +141,19 @@ pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
     }
 }
 
-fn put_record(out: &mut Vec<u8>, context: &mut Context, record: &Record) {
-    let step = record.lsn.0.wrapping_sub(context.lsn);
+fn put_record(out: &mut Vec<u8>, base: &mut DeltaBase, record: &Record) {
+    let delta = record.lsn.0.wrapping_sub(base.lsn);
     let tag = tag_of(&record.body);
-    if step == 1 {
+    if delta == 1 {
         out.push(tag);
     } else {
-        out.push(tag | tag::LSN_STEP);
-        varint::put(out, step);
+        out.push(tag | tag::LSN_DELTA);
+        varint::put(out, delta);
     }
-    varint::put(out, record.icount.0.wrapping_sub(context.icount));
-    context.lsn = record.lsn.0;
-    context.icount = record.icount.0;
-    put_body(out, context, &record.body);
+    varint::put(out, record.icount.0.wrapping_sub(base.icount));
+    base.lsn = record.lsn.0;
+    base.icount = record.icount.0;
+    put_body(out, base, &record.body);
 }
 
 const fn tag_of(body: &RecordBody) -> u8 {
@@ -186,59 +171,61 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Input(Input::Clock { .. }) => tag::CLOCK,
         RecordBody::Input(Input::PowerButton) => tag::POWER_BUTTON,
         RecordBody::Control(Control::Stop) => tag::STOP,
-        RecordBody::Control(Control::SumDisk(_)) => tag::SUM_DISK,
+        RecordBody::Control(Control::ChecksumDisk(_)) => tag::CHECKSUM_DISK,
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
         RecordBody::Control(Control::Checkpoints(_)) => tag::CHECKPOINTS,
-        RecordBody::Control(Control::Chosen(_)) => tag::CHOSEN,
+        RecordBody::Control(Control::Auto(_)) => tag::AUTO,
         RecordBody::Digest(_) => tag::DIGEST,
     }
 }
 
-fn put_body(out: &mut Vec<u8>, context: &mut Context, body: &RecordBody) {
+fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
     match body {
         RecordBody::Mark | RecordBody::Progress | RecordBody::Control(Control::Stop) => {}
         RecordBody::DiskDoneLocal { slot, request, status: _ } => {
             out.push(*slot);
             varint::put(out, *request);
         }
-        RecordBody::Control(Control::SumDisk(DiskRange { id, slot, offset, len })) => {
+        RecordBody::Control(Control::ChecksumDisk(DiskRange { id, slot, offset, len })) => {
             out.extend(id.to_le_bytes());
             out.push(*slot);
             varint::put(out, *offset);
             varint::put(out, *len);
         }
-        // Twice the steps, and one more if the VM waits at each end; no epoch has no steps.
+        // Encoded as `steps << 1 | wait`. Zero means `None`, because `steps` is never zero.
         RecordBody::Control(Control::Epochs(epochs)) => {
-            let said =
-                epochs.map_or(0, |Epochs { steps, wait }| u64::from(steps.get()) << 1 | u64::from(wait));
-            varint::put(out, said);
+            let encoded = epochs.map_or(0, |EpochConfig { steps, wait }| u64::from(steps.get()) << 1 | u64::from(wait));
+            varint::put(out, encoded);
         }
-        RecordBody::Control(Control::Checkpoints(checkpoints)) => varint::put(out, said_of(*checkpoints)),
-        // No checkpoints are made every 0 ms.
-        RecordBody::Control(Control::Chosen(chosen)) => varint::put(out, chosen.map_or(0, said_of)),
+        RecordBody::Control(Control::Checkpoints(checkpoints)) => {
+            varint::put(out, encode_checkpoint_config(*checkpoints))
+        }
+        // Zero means `None`, because the checkpoint interval is never zero.
+        RecordBody::Control(Control::Auto(selection)) => {
+            varint::put(out, selection.map_or(0, encode_checkpoint_config))
+        }
         RecordBody::Digest(digest) => put_digest(out, digest),
-        RecordBody::Input(input) => put_input(out, context, input),
+        RecordBody::Input(input) => put_input(out, base, input),
     }
 }
 
-/// Twice the milliseconds, and one more if the backup's memory lies on its disk.
-fn said_of(Checkpoints { every_ms, cold }: Checkpoints) -> u64 {
+/// Encodes the configuration as `every_ms << 1 | cold`.
+fn encode_checkpoint_config(CheckpointConfig { every_ms, cold }: CheckpointConfig) -> u64 {
     u64::from(every_ms.get()) << 1 | u64::from(cold)
 }
 
-fn checkpoints(said: u64) -> Option<Checkpoints> {
-    let every_ms = NonZeroU32::new(u32::try_from(said >> 1).ok()?)?;
-    Some(Checkpoints { every_ms, cold: said & 1 == 1 })
+fn checkpoints(encoded: u64) -> Option<CheckpointConfig> {
+    let every_ms = NonZeroU32::new(u32::try_from(encoded >> 1).ok()?)?;
+    Some(CheckpointConfig { every_ms, cold: encoded & 1 == 1 })
 }
 
-fn put_input(out: &mut Vec<u8>, context: &mut Context, input: &Input) {
+fn put_input(out: &mut Vec<u8>, base: &mut DeltaBase, input: &Input) {
     match input {
         Input::Packet { slot, frame } => {
             out.push(*slot);
             varint::put_bytes(out, frame);
         }
-        Input::DiskDone { slot, request, status: _, data: bytes }
-        | Input::Entropy { slot, request, bytes } => {
+        Input::DiskDone { slot, request, status: _, data: bytes } | Input::Entropy { slot, request, bytes } => {
             out.push(*slot);
             varint::put(out, *request);
             varint::put_bytes(out, bytes);
@@ -250,25 +237,25 @@ fn put_input(out: &mut Vec<u8>, context: &mut Context, input: &Input) {
             varint::put_bytes(out, bytes);
         }
         Input::Clock { time, rate } => {
-            varint::put(out, zigzag(context.time, time.0));
-            varint::put(out, zigzag(context.rate, rate.0));
-            context.time = time.0;
-            context.rate = rate.0;
+            varint::put(out, zigzag(base.time, time.0));
+            varint::put(out, zigzag(base.rate, rate.0));
+            base.time = time.0;
+            base.rate = rate.0;
         }
         Input::PowerButton => {}
     }
 }
 
-fn record(cursor: &mut Cursor<'_>, context: &mut Context) -> Option<Record> {
+fn record(cursor: &mut Cursor<'_>, base: &mut DeltaBase) -> Option<Record> {
     let first = cursor.u8()?;
-    let step = if first & tag::LSN_STEP == 0 { 1 } else { cursor.varint()? };
-    context.lsn = context.lsn.wrapping_add(step);
-    context.icount = context.icount.wrapping_add(cursor.varint()?);
-    let (lsn, icount) = (Lsn(context.lsn), Icount(context.icount));
-    Some(Record { lsn, icount, body: body(cursor, context, first & !tag::LSN_STEP)? })
+    let delta = if first & tag::LSN_DELTA == 0 { 1 } else { cursor.varint()? };
+    base.lsn = base.lsn.wrapping_add(delta);
+    base.icount = base.icount.wrapping_add(cursor.varint()?);
+    let (lsn, icount) = (Lsn(base.lsn), Icount(base.icount));
+    Some(Record { lsn, icount, body: body(cursor, base, first & !tag::LSN_DELTA)? })
 }
 
-fn body(cursor: &mut Cursor<'_>, context: &mut Context, tag: u8) -> Option<RecordBody> {
+fn body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option<RecordBody> {
     let status = |error| if tag == error { DiskStatus::IoError } else { DiskStatus::Ok };
     Some(match tag {
         tag::MARK => RecordBody::Mark,
@@ -278,9 +265,7 @@ fn body(cursor: &mut Cursor<'_>, context: &mut Context, tag: u8) -> Option<Recor
             request: cursor.varint()?,
             status: status(tag::DISK_LOCAL_ERROR),
         },
-        tag::PACKET => {
-            RecordBody::Input(Input::Packet { slot: cursor.u8()?, frame: cursor.bytes()?.to_vec() })
-        }
+        tag::PACKET => RecordBody::Input(Input::Packet { slot: cursor.u8()?, frame: cursor.bytes()?.to_vec() }),
         tag::DISK_OK | tag::DISK_ERROR => RecordBody::Input(Input::DiskDone {
             slot: cursor.u8()?,
             request: cursor.varint()?,
@@ -301,27 +286,27 @@ fn body(cursor: &mut Cursor<'_>, context: &mut Context, tag: u8) -> Option<Recor
             bytes: cursor.bytes()?.to_vec(),
         }),
         tag::CLOCK => {
-            context.time = unzigzag(context.time, cursor.varint()?);
-            context.rate = unzigzag(context.rate, cursor.varint()?);
-            RecordBody::Input(Input::Clock { time: VirtTime(context.time), rate: ClockRate(context.rate) })
+            base.time = unzigzag(base.time, cursor.varint()?);
+            base.rate = unzigzag(base.rate, cursor.varint()?);
+            RecordBody::Input(Input::Clock { time: VirtTime(base.time), rate: ClockRate(base.rate) })
         }
         tag::POWER_BUTTON => RecordBody::Input(Input::PowerButton),
         tag::STOP => RecordBody::Control(Control::Stop),
-        tag::SUM_DISK => {
+        tag::CHECKSUM_DISK => {
             let (id, slot) = (cursor.u64()?, cursor.u8()?);
             let (offset, len) = (cursor.varint()?, cursor.varint()?);
-            RecordBody::Control(Control::SumDisk(DiskRange { id, slot, offset, len }))
+            RecordBody::Control(Control::ChecksumDisk(DiskRange { id, slot, offset, len }))
         }
         tag::EPOCHS => RecordBody::Control(Control::Epochs(match cursor.varint()? {
             0 => None,
-            said => {
-                Some(Epochs { steps: NonZeroU32::new(u32::try_from(said >> 1).ok()?)?, wait: said & 1 == 1 })
+            encoded => {
+                Some(EpochConfig { steps: NonZeroU32::new(u32::try_from(encoded >> 1).ok()?)?, wait: encoded & 1 == 1 })
             }
         })),
         tag::CHECKPOINTS => RecordBody::Control(Control::Checkpoints(checkpoints(cursor.varint()?)?)),
-        tag::CHOSEN => RecordBody::Control(Control::Chosen(match cursor.varint()? {
+        tag::AUTO => RecordBody::Control(Control::Auto(match cursor.varint()? {
             0 => None,
-            said => Some(checkpoints(said)?),
+            encoded => Some(checkpoints(encoded)?),
         })),
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),
         _ => return None,
@@ -344,7 +329,7 @@ pub(crate) fn put_digest(out: &mut Vec<u8>, digest: &Digest) {
     }
 }
 
-/// The inverse of [`put_digest`].
+/// Decodes the output of [`put_digest`].
 pub(crate) fn digest(cursor: &mut Cursor<'_>) -> Option<Digest> {
     let harts = hashes(cursor)?;
     let devices = hashes(cursor)?;

@@ -1,13 +1,12 @@
-//! The container of a machine's state: sections behind a fixed raw header (LAYOUT, "Live types never
-//! serialise themselves").
+//! The snapshot container: a fixed header followed by sections of machine state.
 //!
-//! Invariant: damage and other versions are refused before any content is believed. Magic, version and length
-//! come first, in raw bytes; every section has a CRC32C over its header and one over its content.
+//! Invariant: corruption and unsupported versions are detected before any content is used. Magic, version and
+//! length come first, at fixed offsets. Each section has one CRC32C for its header and one for its content.
 //!
-//! A snapshot can be written without being held ([`header`], [`section_header`]) and read as it comes ([`Reader`]).
+//! A snapshot can be written ([`header`], [`section_header`]) and read ([`Reader`]) as a stream.
 //!
-//! Layout: `docs/wire.md`, "Snapshot". Not here: what the sections mean. Their owner takes those that it knows,
-//! checks their versions, and treats one that is left over as an error (`pollux-riscv`'s `snapshot`).
+//! See `docs/internals/wire.md` for the layout. The machine interprets the sections: it checks their versions
+//! and treats an unknown section as an error (see `snapshot` in `pollux-riscv`).
 
 mod reader;
 
@@ -20,75 +19,68 @@ pub use reader::{Item, Reader};
 pub const MAGIC: [u8; 8] = *b"POLLUXSN";
 /// The version of the container that this build writes, and the only one it reads.
 pub const FORMAT: u16 = 1;
-/// Bytes before the first section.
+/// Size of the container header in bytes.
 pub const HEADER_BYTES: usize = 28;
-/// Bytes before a section's content.
-pub const SECTION_BYTES: usize = 20;
+/// Size of a section header in bytes.
+pub const SECTION_HEADER_BYTES: usize = 20;
 
-/// Why a snapshot was refused. Offsets count bytes from the snapshot's start.
+/// Why a snapshot was rejected. Offsets are in bytes from the start of the snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ContainerError {
-    /// not a Pollux snapshot: it starts with other bytes
-    #[error("not a Pollux snapshot: it starts with {found:02x?}; check which file or stream was given")]
+    /// The magic does not match.
+    #[error("not a Pollux snapshot (starts with {found:02x?})\nhint: check the file path")]
     NotASnapshot {
-        /// The first bytes, as many as there are of eight.
+        /// Up to eight leading bytes.
         found: Vec<u8>,
     },
-    /// the snapshot's container has a version that this build does not read
+    /// The container version is not supported.
     #[error(
-        "the snapshot's format version is {found}, this build reads {FORMAT}; use the version of Pollux that wrote it"
+        "unsupported snapshot format version {found} (this build reads version {FORMAT})\n\
+         hint: use the version of Pollux that wrote the snapshot"
     )]
-    UnknownFormat {
-        /// The version found.
-        found: u16,
-    },
-    /// the snapshot ends early
-    #[error("the snapshot is truncated: it ends at byte {at} of {expected}; copy it again")]
+    UnknownFormat { found: u16 },
+    /// The snapshot is shorter than its header specifies.
+    #[error("snapshot is truncated at byte {at} of {expected}\nhint: copy the snapshot again")]
     Truncated {
-        /// Where it ends.
+        /// Actual length.
         at: u64,
-        /// Where it should.
+        /// Expected length.
         expected: u64,
     },
-    /// there are bytes after the snapshot's end
-    #[error("{extra} bytes follow the snapshot's end at byte {at}; it was not written by Pollux like this")]
+    /// Bytes follow the end of the snapshot.
+    #[error("{extra} trailing bytes after the end of the snapshot at byte {at}")]
     TrailingBytes {
-        /// The end.
+        /// Offset of the end.
         at: u64,
-        /// How many bytes follow.
+        /// Number of trailing bytes.
         extra: u64,
     },
-    /// the header is damaged
-    #[error("the snapshot's header is damaged (checksum mismatch in bytes 0 to 27); copy it again")]
-    HeaderDamaged,
-    /// a section's header is damaged or reaches past the end
-    #[error("the snapshot's section at byte {at} is damaged: {what}; copy it again")]
-    SectionDamaged {
-        /// Where the section starts.
+    /// The container header is corrupt.
+    #[error("checksum mismatch in the snapshot header (bytes 0 to 27)\nhint: copy the snapshot again")]
+    HeaderCorrupt,
+    /// A section header is corrupt or inconsistent with the container.
+    #[error("corrupt snapshot section at byte {at}: {reason}\nhint: copy the snapshot again")]
+    SectionCorrupt {
+        /// Offset of the section.
         at: u64,
-        /// What is wrong with it.
-        what: &'static str,
+        reason: &'static str,
     },
-    /// a section's content is damaged
-    #[error("checksum mismatch in section {kind:#06x} at byte {at}: the snapshot is damaged; copy it again")]
+    /// The content of a section is corrupt.
+    #[error("checksum mismatch in section {kind:#06x} at byte {at} of the snapshot\nhint: copy the snapshot again")]
     Checksum {
-        /// Which section.
         kind: u16,
-        /// Where its content starts.
+        /// Offset of the content.
         at: u64,
     },
-    /// two sections of one kind
-    #[error("section {kind:#06x} occurs twice; the snapshot was not written by Pollux")]
-    Duplicate {
-        /// Which section.
-        kind: u16,
-    },
+    /// Two sections have the same kind.
+    #[error("duplicate snapshot section {kind:#06x}")]
+    Duplicate { kind: u16 },
 }
 
-/// A section: its kind, its version, its content.
+/// A section: (kind, version, content).
 pub type Section<'a> = (u16, u16, &'a [u8]);
 
-/// Lays sections into a container. Give each kind once: a second one makes the snapshot unreadable.
+/// Encodes sections as a container. Each kind must occur only once, or the snapshot cannot be read.
 #[must_use]
 pub fn encode<'a>(sections: impl IntoIterator<Item = Section<'a>>) -> Vec<u8> {
     let mut writer = Writer::default();
@@ -98,7 +90,7 @@ pub fn encode<'a>(sections: impl IntoIterator<Item = Section<'a>>) -> Vec<u8> {
     writer.finish()
 }
 
-/// What a container of `total` bytes with so many sections begins with.
+/// Returns the header of a container with `total` bytes and `sections` sections.
 #[must_use]
 pub fn header(total: u64, sections: u32) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
@@ -112,53 +104,54 @@ pub fn header(total: u64, sections: u32) -> [u8; HEADER_BYTES] {
     out
 }
 
-/// What stands before a section's content of `len` bytes, whose CRC32C is `crc`.
+/// Returns the header of a section whose content has `len` bytes and CRC32C `crc`.
 #[must_use]
-pub fn section_header(kind: u16, version: u16, len: u64, crc: u32) -> [u8; SECTION_BYTES] {
-    let mut out = [0; SECTION_BYTES];
+pub fn section_header(kind: u16, version: u16, len: u64, crc: u32) -> [u8; SECTION_HEADER_BYTES] {
+    let mut out = [0; SECTION_HEADER_BYTES];
     out[0..2].copy_from_slice(&kind.to_le_bytes());
     out[2..4].copy_from_slice(&version.to_le_bytes());
     out[4..12].copy_from_slice(&len.to_le_bytes());
     out[12..16].copy_from_slice(&crc.to_le_bytes());
-    let header_crc = crc32c(&out[..SECTION_BYTES - 4]);
+    let header_crc = crc32c(&out[..SECTION_HEADER_BYTES - 4]);
     out[16..20].copy_from_slice(&header_crc.to_le_bytes());
     out
 }
 
-/// A section's length and checksum, as far as it has been looked at: its header stands before its content.
+/// Accumulates the length and checksum of a section. A streaming writer needs both before it emits the
+/// content.
 #[derive(Clone, Debug, Default)]
-pub struct SectionSum {
+pub struct SectionChecksum {
     len: u64,
-    sum: Crc32c,
+    checksum: Crc32c,
 }
 
-impl SectionSum {
-    /// The next bytes of its content.
+impl SectionChecksum {
+    /// Adds the next chunk of content.
     pub fn add(&mut self, bytes: &[u8]) {
         self.len += bytes.len() as u64;
-        self.sum.update(bytes);
+        self.checksum.update(bytes);
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes added.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether there were none.
+    /// Returns whether no bytes were added.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Its header.
+    /// Returns the section header for the added content.
     #[must_use]
-    pub fn header(&self, kind: u16, version: u16) -> [u8; SECTION_BYTES] {
-        section_header(kind, version, self.len, self.sum.clone().finish())
+    pub fn header(&self, kind: u16, version: u16) -> [u8; SECTION_HEADER_BYTES] {
+        section_header(kind, version, self.len, self.checksum.clone().finish())
     }
 }
 
-/// Writes a container section by section, each where it is to be.
+/// Builds a container in one buffer, section by section.
 #[derive(Debug)]
 pub struct Writer {
     out: Vec<u8>,
@@ -172,19 +165,19 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Appends a section, of which `content` appends the bytes. Give each kind once.
+    /// Appends a section whose bytes `content` appends to the buffer. Each kind must occur only once.
     pub fn section(&mut self, kind: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
         let start = self.out.len();
-        let begin = start + SECTION_BYTES;
-        self.out.resize(begin, 0);
+        let content_start = start + SECTION_HEADER_BYTES;
+        self.out.resize(content_start, 0);
         content(&mut self.out);
-        let bytes = &self.out[begin..];
+        let bytes = &self.out[content_start..];
         let header = section_header(kind, version, bytes.len() as u64, crc32c(bytes));
-        self.out[start..begin].copy_from_slice(&header);
+        self.out[start..content_start].copy_from_slice(&header);
         self.count += 1;
     }
 
-    /// The container.
+    /// Writes the header and returns the container.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         let Self { mut out, count } = self;
@@ -194,12 +187,12 @@ impl Writer {
     }
 }
 
-/// The sections of a container in the order of the file, all checksums checked.
+/// Verifies all checksums and returns the sections in file order.
 pub fn decode(snapshot: &[u8]) -> Result<Vec<Section<'_>>, ContainerError> {
     let count = check_header(snapshot)?;
     let mut cursor = Cursor::new(snapshot);
     let mut sections: Vec<Section<'_>> = Vec::new();
-    // The header is known to be there.
+    // `check_header` has verified that the header is present.
     cursor.take(HEADER_BYTES);
     while cursor.remaining() > 0 {
         let section = next_section(&mut cursor)?;
@@ -207,19 +200,19 @@ pub fn decode(snapshot: &[u8]) -> Result<Vec<Section<'_>>, ContainerError> {
             return Err(ContainerError::Duplicate { kind: section.0 });
         }
         if sections.len() as u64 >= u64::from(count) {
-            let at = (cursor.position() - section.2.len() - SECTION_BYTES) as u64;
-            return Err(ContainerError::SectionDamaged { at, what: "it is more than the header counts" });
+            let at = (cursor.position() - section.2.len() - SECTION_HEADER_BYTES) as u64;
+            return Err(ContainerError::SectionCorrupt { at, reason: "more sections than the header specifies" });
         }
         sections.push(section);
     }
     if sections.len() as u64 != u64::from(count) {
         let at = snapshot.len() as u64;
-        return Err(ContainerError::SectionDamaged { at, what: "it is missing, says the header's count" });
+        return Err(ContainerError::SectionCorrupt { at, reason: "fewer sections than the header specifies" });
     }
     Ok(sections)
 }
 
-/// Checks the header of a snapshot that is all there. Returns how many sections it promises.
+/// Checks the header of a complete snapshot and returns its section count.
 fn check_header(snapshot: &[u8]) -> Result<u32, ContainerError> {
     let len = snapshot.len() as u64;
     let (total, count) = parse_header(snapshot)?;
@@ -232,7 +225,7 @@ fn check_header(snapshot: &[u8]) -> Result<u32, ContainerError> {
     Ok(count)
 }
 
-/// How many bytes and sections the header at the beginning of `bytes` promises.
+/// Returns the total length and the section count from the header at the start of `bytes`.
 fn parse_header(bytes: &[u8]) -> Result<(u64, u32), ContainerError> {
     let len = bytes.len() as u64;
     let magic = &bytes[..bytes.len().min(MAGIC.len())];
@@ -248,31 +241,32 @@ fn parse_header(bytes: &[u8]) -> Result<(u64, u32), ContainerError> {
     let mut fields = || Some((cursor.u16()?, cursor.u64()?, cursor.u32()?, cursor.u32()?));
     let (reserved, total, count, crc) = fields().ok_or(truncated)?;
     if crc32c(&bytes[..HEADER_BYTES - 4]) != crc || reserved != 0 || total < HEADER_BYTES as u64 {
-        return Err(ContainerError::HeaderDamaged);
+        return Err(ContainerError::HeaderCorrupt);
     }
     Ok((total, count))
 }
 
-/// A section's header: kind, version, length and checksum of the content. `at`: where the section starts.
+/// Parses the header of the section at offset `at`. Returns the kind, version, content length and content
+/// checksum.
 fn parse_section_header(header: &[u8], at: u64) -> Result<(u16, u16, u64, u32), ContainerError> {
-    let damaged = |what| ContainerError::SectionDamaged { at, what };
+    let corrupt = |reason| ContainerError::SectionCorrupt { at, reason };
     let mut fields = Cursor::new(header);
     let mut parse = || Some((fields.u16()?, fields.u16()?, fields.u64()?, fields.u32()?, fields.u32()?));
-    let (kind, version, len, crc, header_crc) = parse().ok_or(damaged("its header is cut off"))?;
-    if crc32c(&header[..SECTION_BYTES - 4]) != header_crc {
-        return Err(damaged("its header's checksum does not match"));
+    let (kind, version, len, crc, header_crc) = parse().ok_or(corrupt("truncated header"))?;
+    if crc32c(&header[..SECTION_HEADER_BYTES - 4]) != header_crc {
+        return Err(corrupt("header checksum mismatch"));
     }
     Ok((kind, version, len, crc))
 }
 
 fn next_section<'a>(cursor: &mut Cursor<'a>) -> Result<Section<'a>, ContainerError> {
     let at = cursor.position() as u64;
-    let damaged = |what| ContainerError::SectionDamaged { at, what };
-    let header = cursor.take(SECTION_BYTES).ok_or(damaged("its header is cut off"))?;
+    let corrupt = |reason| ContainerError::SectionCorrupt { at, reason };
+    let header = cursor.take(SECTION_HEADER_BYTES).ok_or(corrupt("truncated header"))?;
     let (kind, version, len, crc) = parse_section_header(header, at)?;
     let content_at = cursor.position() as u64;
-    let len = usize::try_from(len).map_err(|_| damaged("it reaches past the end"))?;
-    let bytes = cursor.take(len).ok_or(damaged("it reaches past the end"))?;
+    let len = usize::try_from(len).map_err(|_| corrupt("content extends past the end of the snapshot"))?;
+    let bytes = cursor.take(len).ok_or(corrupt("content extends past the end of the snapshot"))?;
     if crc32c(bytes) != crc {
         return Err(ContainerError::Checksum { kind, at: content_at });
     }

@@ -1,9 +1,7 @@
-//! What is written, read again.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Codec integration tests, built as one binary to avoid compiling the same code repeatedly.
 
 mod channel;
+mod chunks;
 mod common;
 mod logfile;
-mod pieces;
 mod snapshot;

@@ -1,9 +1,9 @@
-//! Recordings: three ends are told apart, closed, cut and corrupt, and what version 1 wrote is read for ever.
+//! Tests for recordings: closed, truncated and corrupt files, and compatibility with version 1.
 
 use crate::common::{every_record, record, records};
 use pollux_codec::frame::FrameError;
 use pollux_codec::logfile::{self, LogEnd, LogError, LogHeader, LogItem, LogReader};
-use pollux_codec::message::Wire;
+use pollux_codec::message::WireMessage;
 use pollux_types::*;
 use proptest::prelude::*;
 
@@ -18,7 +18,7 @@ fn header() -> LogHeader {
     }
 }
 
-/// Header, snapshot and two appends; not closed.
+/// Returns an unclosed recording with two batches, and the offset of the second batch.
 fn open_recording() -> (Vec<u8>, usize) {
     let mut bytes = header().encode();
     bytes.extend_from_slice(SNAPSHOT);
@@ -37,72 +37,72 @@ fn recording() -> Vec<u8> {
 }
 
 #[derive(Default, PartialEq, Debug)]
-struct Read {
+struct Contents {
     header: Option<LogHeader>,
     snapshot: Vec<u8>,
     records: Vec<Record>,
 }
 
-fn read(bytes: &[u8], piece: usize) -> (Read, Result<LogEnd, LogError>) {
+fn read(bytes: &[u8], chunk_size: usize) -> (Contents, Result<LogEnd, LogError>) {
     let mut reader = LogReader::new();
-    let mut all = Read::default();
-    for chunk in bytes.chunks(piece) {
+    let mut contents = Contents::default();
+    for chunk in bytes.chunks(chunk_size) {
         reader.push(chunk);
         loop {
             match reader.poll() {
-                Ok(Some(LogItem::Header(header))) => all.header = Some(header),
+                Ok(Some(LogItem::Header(header))) => contents.header = Some(header),
                 Ok(Some(LogItem::Snapshot { offset, bytes })) => {
-                    assert_eq!(offset, all.snapshot.len() as u64);
-                    all.snapshot.extend(bytes);
+                    assert_eq!(offset, contents.snapshot.len() as u64);
+                    contents.snapshot.extend(bytes);
                 }
-                Ok(Some(LogItem::Records(records))) => all.records.extend(records),
+                Ok(Some(LogItem::Records(records))) => contents.records.extend(records),
                 Ok(None) => break,
-                Err(error) => return (all, Err(error)),
+                Err(error) => return (contents, Err(error)),
             }
         }
     }
     let end = reader.finish();
-    (all, end)
+    (contents, end)
 }
 
 #[test]
-fn a_closed_recording_reads_back_in_whatever_pieces() {
+fn closed_recording_round_trips_in_any_chunking() {
     let bytes = recording();
-    for piece in [1, 7, bytes.len()] {
-        let (all, end) = read(&bytes, piece);
+    for chunk_size in [1, 7, bytes.len()] {
+        let (contents, end) = read(&bytes, chunk_size);
         assert_eq!(end, Ok(LogEnd::Closed));
-        let whole = Read { header: Some(header()), snapshot: SNAPSHOT.to_vec(), records: every_record() };
-        assert_eq!(all, whole);
+        let complete = Contents { header: Some(header()), snapshot: SNAPSHOT.to_vec(), records: every_record() };
+        assert_eq!(contents, complete);
     }
 }
 
 #[test]
-fn a_recording_cut_at_any_byte_says_how_far_it_is_good() {
+fn truncated_recording_reports_valid_length() {
     let (bytes, middle) = open_recording();
     let start = header().encode().len() + SNAPSHOT.len();
     for cut in 1..=bytes.len() {
-        let (all, end) = read(&bytes[..cut], 64);
+        let (contents, end) = read(&bytes[..cut], 64);
         if cut < start {
-            assert!(matches!(end, Err(LogError::NoStart { at, .. }) if at == cut as u64), "{cut}: {end:?}");
+            assert!(matches!(end, Err(LogError::TruncatedStart { at, .. }) if at == cut as u64), "{cut}: {end:?}");
             continue;
         }
-        let good = [bytes.len(), middle, start].into_iter().find(|&good| good <= cut).unwrap_or(0);
-        let torn_bytes = (cut - good) as u64;
-        let expected = LogEnd::Cut { good_bytes: good as u64, torn_bytes };
+        let valid = [bytes.len(), middle, start].into_iter().find(|&valid| valid <= cut).unwrap_or(0);
+        let torn_bytes = (cut - valid) as u64;
+        let expected = LogEnd::Truncated { valid_bytes: valid as u64, torn_bytes };
         assert_eq!(end, Ok(expected), "{cut}");
-        assert!(every_record().starts_with(&all.records));
+        assert!(every_record().starts_with(&contents.records));
     }
 }
 
 #[test]
-fn zeros_that_a_crash_left_are_a_cut_and_anything_behind_them_is_corruption() {
+fn trailing_zeros_are_truncation_unless_followed_by_data() {
     let (mut bytes, _) = open_recording();
     let good_bytes = bytes.len() as u64;
     bytes.extend_from_slice(&[0; 5000]);
-    for piece in [1, 100, bytes.len()] {
-        let (all, end) = read(&bytes, piece);
-        assert_eq!(end, Ok(LogEnd::Cut { good_bytes, torn_bytes: 5000 }));
-        assert_eq!(all.records, every_record());
+    for chunk_size in [1, 100, bytes.len()] {
+        let (contents, end) = read(&bytes, chunk_size);
+        assert_eq!(end, Ok(LogEnd::Truncated { valid_bytes: good_bytes, torn_bytes: 5000 }));
+        assert_eq!(contents.records, every_record());
     }
     bytes.push(1);
     let (_, end) = read(&bytes, 100);
@@ -110,101 +110,104 @@ fn zeros_that_a_crash_left_are_a_cut_and_anything_behind_them_is_corruption() {
 }
 
 #[test]
-fn a_cut_recording_can_be_truncated_and_appended_to() {
+fn truncated_recording_can_be_resumed() {
     let (mut bytes, middle) = open_recording();
     bytes.truncate(bytes.len() - 1);
-    assert!(matches!(read(&bytes, 64).1, Ok(LogEnd::Cut { good_bytes, .. }) if good_bytes == middle as u64));
+    assert!(matches!(read(&bytes, 64).1, Ok(LogEnd::Truncated { valid_bytes, .. }) if valid_bytes == middle as u64));
     bytes.truncate(middle);
     bytes.extend_from_slice(&logfile::encode_records(&every_record()[9..]));
     bytes.extend_from_slice(&logfile::encode_end(every_record().len() as u64));
-    let (all, end) = read(&bytes, 64);
-    assert_eq!((all.records, end), (every_record(), Ok(LogEnd::Closed)));
+    let (contents, end) = read(&bytes, 64);
+    assert_eq!((contents.records, end), (every_record(), Ok(LogEnd::Closed)));
 }
 
 #[test]
-fn every_flipped_bit_is_corruption_and_never_a_shorter_log() {
+fn bit_flip_is_reported_as_corruption() {
     let bytes = recording();
     let snapshot = header().encode().len()..header().encode().len() + SNAPSHOT.len();
     for bit in 0..bytes.len() * 8 {
         if snapshot.contains(&(bit / 8)) {
-            // The snapshot has checksums of its own.
+            // The snapshot has its own checksums.
             continue;
         }
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        let (all, end) = read(&damaged, bytes.len());
+        let mut corrupted = bytes.clone();
+        corrupted[bit / 8] ^= 1 << (bit % 8);
+        let (contents, end) = read(&corrupted, bytes.len());
         assert!(end.is_err(), "bit {bit}: {end:?}");
-        assert!(every_record().starts_with(&all.records));
+        assert!(every_record().starts_with(&contents.records));
     }
 }
 
 #[test]
-fn other_files_newer_formats_and_foreign_frames_are_told_as_such() {
+fn wrong_magic_version_and_message_are_distinguished() {
     assert!(matches!(read(b"PK\x03\x04 a zip file", 64).1, Err(LogError::NotALog { .. })));
     let mut newer = recording();
     newer[8] = 2;
     assert_eq!(read(&newer, 64).1, Err(LogError::UnknownFormat { found: 2 }));
     let (mut bytes, _) = open_recording();
     let at = bytes.len() as u64;
-    bytes.extend_from_slice(&Wire::Welcome.encode());
-    assert_eq!(read(&bytes, 64).1, Err(LogError::Foreign { at, name: "Welcome" }));
+    bytes.extend_from_slice(&WireMessage::Welcome.encode());
+    assert_eq!(read(&bytes, 64).1, Err(LogError::UnexpectedMessage { at, name: "Welcome" }));
 }
 
 #[test]
-fn missing_and_disordered_records_and_frames_behind_the_end_are_corruption() {
+fn missing_unordered_and_trailing_records_are_rejected() {
     let (open, _) = open_recording();
-    let with = |more: Vec<u8>| read(&[open.clone(), more].concat(), 64).1;
+    let read_with_suffix = |more: Vec<u8>| read(&[open.clone(), more].concat(), 64).1;
     let found = every_record().len() as u64;
-    assert_eq!(with(logfile::encode_end(99)), Err(LogError::Missing { found, said: 99 }));
+    assert_eq!(read_with_suffix(logfile::encode_end(99)), Err(LogError::CountMismatch { found, expected: 99 }));
     let old = logfile::encode_records([record(1, u64::MAX, RecordBody::Mark)]);
-    assert!(matches!(with(old), Err(LogError::Disorder { lsn: Lsn(1), .. })));
+    assert!(matches!(read_with_suffix(old), Err(LogError::OutOfOrder { lsn: Lsn(1), .. })));
     let early = logfile::encode_records([record(1 << 40, 1, RecordBody::Mark)]);
-    assert!(matches!(with(early), Err(LogError::Disorder { icount: Icount(1), .. })));
+    assert!(matches!(read_with_suffix(early), Err(LogError::OutOfOrder { icount: Icount(1), .. })));
     let end = logfile::encode_end(found);
-    assert!(matches!(with([end.clone(), end.clone()].concat()), Err(LogError::Foreign { .. })));
-    assert!(matches!(with([end.clone(), end[..9].to_vec()].concat()), Err(LogError::Foreign { .. })));
+    assert!(matches!(read_with_suffix([end.clone(), end.clone()].concat()), Err(LogError::UnexpectedMessage { .. })));
     assert!(matches!(
-        with([&end[..], b"junk"].concat()),
+        read_with_suffix([end.clone(), end[..9].to_vec()].concat()),
+        Err(LogError::UnexpectedMessage { .. })
+    ));
+    assert!(matches!(
+        read_with_suffix([&end[..], b"junk"].concat()),
         Err(LogError::Corrupt(FrameError::NotAFrame { .. }))
     ));
 }
 
 #[test]
-fn a_header_cannot_ask_for_more_than_its_bounds() {
+fn header_lengths_are_bounded() {
     let long = LogHeader { vm: "x".repeat(256), ..header() }.encode();
-    assert!(matches!(read(&long, 64).1, Err(LogError::HeaderDamaged { .. })));
+    assert!(matches!(read(&long, 64).1, Err(LogError::HeaderCorrupt { .. })));
     let endless = LogHeader { snapshot_bytes: u64::MAX, ..header() }.encode();
-    assert!(matches!(read(&endless, 64).1, Err(LogError::NoStart { part: "snapshot", .. })));
+    assert!(matches!(read(&endless, 64).1, Err(LogError::TruncatedStart { part: "snapshot", .. })));
 }
 
-/// What was written by version 1, with frames of version 1, must be read for ever.
+/// Version 1 files with version 1 frames must stay readable.
 #[test]
-fn the_golden_recording_of_version_1_is_still_read() {
+fn golden_recording_v1_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/log/v1/every-record");
-    let (all, end) = read(&std::fs::read(path).expect("the golden file is there"), 64);
+    let (contents, end) = read(&std::fs::read(path).expect("read the golden file"), 64);
     assert_eq!(end, Ok(LogEnd::Closed));
-    assert_eq!(all.header, Some(header()));
-    assert_eq!(all.snapshot, SNAPSHOT);
-    assert_eq!(all.records, every_record());
+    assert_eq!(contents.header, Some(header()));
+    assert_eq!(contents.snapshot, SNAPSHOT);
+    assert_eq!(contents.records, every_record());
 }
 
 proptest! {
     #[test]
-    fn any_records_survive_a_file(records in records()) {
+    fn records_round_trip_through_file(records in records()) {
         let bytes =
             [logfile::encode_header(0), logfile::encode_records(&records), logfile::encode_end(records.len() as u64)];
-        let (all, end) = read(&bytes.concat(), 4096);
+        let (contents, end) = read(&bytes.concat(), 4096);
         prop_assert_eq!(end, Ok(LogEnd::Closed));
-        prop_assert_eq!(all.records, records);
+        prop_assert_eq!(contents.records, records);
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic(
-        junk in proptest::collection::vec(any::<u8>(), 0..200), keep: prop::sample::Index, piece in 1usize..80,
+    fn arbitrary_input_does_not_panic(
+        junk in proptest::collection::vec(any::<u8>(), 0..200), keep: prop::sample::Index, chunk_size in 1usize..80,
     ) {
         let bytes = recording();
         let kept = &bytes[..keep.index(bytes.len())];
-        let _ = read(&[kept, &junk].concat(), piece);
-        let _ = read(&junk, piece);
+        let _ = read(&[kept, &junk].concat(), chunk_size);
+        let _ = read(&junk, chunk_size);
     }
 }

@@ -1,4 +1,4 @@
-//! The snapshot container: what is put in comes out, and damage, other files and other versions are told apart.
+//! Tests for the snapshot container: round trips, corruption, wrong magic and unsupported versions.
 
 use pollux_codec::snapshot::{self, ContainerError, Item, Reader, Section};
 use proptest::prelude::*;
@@ -9,18 +9,18 @@ fn sample() -> Vec<u8> {
     snapshot::encode(SECTIONS)
 }
 
-/// What a reader makes of bytes that come in pieces.
-fn read(bytes: &[u8], piece: usize) -> Result<Vec<(u16, u16, Vec<u8>)>, ContainerError> {
+/// Reads a snapshot with the streaming reader, `chunk_size` bytes at a time.
+fn read(bytes: &[u8], chunk_size: usize) -> Result<Vec<(u16, u16, Vec<u8>)>, ContainerError> {
     let (mut reader, mut sections) = (Reader::default(), Vec::new());
-    for mut rest in bytes.chunks(piece) {
+    for mut rest in bytes.chunks(chunk_size) {
         while let Some(item) = reader.next(&mut rest)? {
             match item {
                 Item::Begin { kind, version, .. } => sections.push((kind, version, Vec::new())),
-                Item::Content(bytes) => sections.last_mut().expect("begun").2.extend_from_slice(bytes),
+                Item::Content(bytes) => sections.last_mut().expect("a section has started").2.extend_from_slice(bytes),
                 Item::End => {}
             }
         }
-        assert!(rest.is_empty(), "all is taken");
+        assert!(rest.is_empty(), "all input is consumed");
     }
     reader.finish()?;
     Ok(sections)
@@ -31,39 +31,39 @@ fn owned(sections: &[Section<'_>]) -> Vec<(u16, u16, Vec<u8>)> {
 }
 
 #[test]
-fn a_snapshot_that_comes_in_pieces_is_the_same_snapshot_and_as_damaged() {
+fn streaming_reader_matches_decode() {
     let bytes = sample();
-    for piece in [1, 3, 19, 64, bytes.len()] {
-        assert_eq!(read(&bytes, piece), Ok(owned(&SECTIONS)));
-        assert_eq!(read(&snapshot::encode([]), piece), Ok(vec![]));
+    for chunk_size in [1, 3, 19, 64, bytes.len()] {
+        assert_eq!(read(&bytes, chunk_size), Ok(owned(&SECTIONS)));
+        assert_eq!(read(&snapshot::encode([]), chunk_size), Ok(vec![]));
         for len in 0..bytes.len() {
-            let whole = snapshot::decode(&bytes[..len]).expect_err("cut off");
-            assert_eq!(read(&bytes[..len], piece), Err(whole), "{len} bytes in pieces of {piece}");
+            let expected = snapshot::decode(&bytes[..len]).expect_err("the snapshot is truncated");
+            assert_eq!(read(&bytes[..len], chunk_size), Err(expected), "{len} bytes in chunks of {chunk_size}");
         }
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(read(&damaged, piece).is_err(), "bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&corrupted, chunk_size).is_err(), "bit {bit}");
         }
         let longer = [&bytes[..], &[0]].concat();
-        assert!(matches!(read(&longer, piece), Err(ContainerError::TrailingBytes { .. })));
+        assert!(matches!(read(&longer, chunk_size), Err(ContainerError::TrailingBytes { .. })));
         let twice = snapshot::encode([(5, 1, &b"a"[..]), (5, 1, b"b")]);
-        assert_eq!(read(&twice, piece), Err(ContainerError::Duplicate { kind: 5 }));
+        assert_eq!(read(&twice, chunk_size), Err(ContainerError::Duplicate { kind: 5 }));
     }
 }
 
 #[test]
-fn sections_come_back_in_order() {
+fn sections_round_trip_in_order() {
     assert_eq!(snapshot::decode(&sample()), Ok(SECTIONS.to_vec()));
     assert_eq!(snapshot::decode(&snapshot::encode([])), Ok(vec![]));
 }
 
 #[test]
-fn every_truncation_is_told_with_its_byte() {
+fn truncation_reports_offset() {
     let bytes = sample();
     assert_eq!(snapshot::decode(&[]), Err(ContainerError::NotASnapshot { found: vec![] }));
     for len in 1..bytes.len() {
-        let error = snapshot::decode(&bytes[..len]).expect_err("cut off");
+        let error = snapshot::decode(&bytes[..len]).expect_err("the snapshot is truncated");
         assert!(matches!(error, ContainerError::Truncated { at, .. } if at == len as u64), "{len}: {error}");
     }
     let longer = [&bytes[..], &[0]].concat();
@@ -72,7 +72,7 @@ fn every_truncation_is_told_with_its_byte() {
 }
 
 #[test]
-fn every_flipped_bit_is_found() {
+fn bit_flip_is_detected() {
     let good = sample();
     for bit in 0..good.len() * 8 {
         let mut bytes = good.clone();
@@ -82,8 +82,8 @@ fn every_flipped_bit_is_found() {
 }
 
 #[test]
-fn other_files_and_newer_formats_are_told_as_such() {
-    let error = snapshot::decode(b"\x7fELF\x02\x01\x01\x00rest").expect_err("an ELF file");
+fn wrong_magic_and_version_are_distinguished() {
+    let error = snapshot::decode(b"\x7fELF\x02\x01\x01\x00rest").expect_err("an ELF file is not a snapshot");
     assert!(error.to_string().starts_with("not a Pollux snapshot"), "{error}");
     let mut newer = sample();
     newer[8] = 2;
@@ -91,27 +91,27 @@ fn other_files_and_newer_formats_are_told_as_such() {
 }
 
 #[test]
-fn two_sections_of_one_kind_are_refused() {
+fn duplicate_section_is_rejected() {
     let bytes = snapshot::encode([(5, 1, &b"a"[..]), (5, 1, b"b")]);
     assert_eq!(snapshot::decode(&bytes), Err(ContainerError::Duplicate { kind: 5 }));
 }
 
-/// What was written by version 1 must be read for ever.
+/// Version 1 snapshots must stay readable.
 #[test]
-fn the_golden_snapshot_of_version_1_is_still_read() {
+fn golden_snapshot_v1_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot/v1/three-sections");
-    // Who changes the format gives it a new version, whose file stands in a folder of its own beside this one.
+    // A format change needs a new version number and a golden file in a new directory.
     if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(path).exists() {
-        std::fs::write(path, sample()).expect("the golden file can be written");
+        std::fs::write(path, sample()).expect("write the golden file");
     }
-    let bytes = std::fs::read(path).expect("the golden file is there");
+    let bytes = std::fs::read(path).expect("read the golden file");
     assert_eq!(snapshot::decode(&bytes), Ok(SECTIONS.to_vec()));
-    assert!(sample() == bytes, "what is written differs: that is a new version, with a file of its own");
+    assert!(sample() == bytes, "the encoding has changed: add a new version with its own golden file");
 }
 
 proptest! {
     #[test]
-    fn any_sections_come_back(
+    fn arbitrary_sections_round_trip(
         sections in proptest::collection::btree_map(
             any::<u16>(), (any::<u16>(), proptest::collection::vec(any::<u8>(), 0..200)), 0..10),
     ) {
@@ -121,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic(
+    fn arbitrary_input_does_not_panic(
         junk in proptest::collection::vec(any::<u8>(), 0..200), keep: prop::sample::Index,
     ) {
         let bytes = sample();

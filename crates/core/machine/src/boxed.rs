@@ -1,6 +1,6 @@
-//! A boxed machine is a machine, so that a host can hold any kind as a `Box<dyn Freeze>`.
+//! Forwards the machine traits through `Box`, so that a host can hold any machine as a `Box<dyn Freeze>`.
 
-use crate::{Freeze, Inspect, Machine, Preempt, Replayable, Stop, TrackChanges};
+use crate::{Freeze, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
@@ -12,29 +12,29 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
     fn time(&self) -> VirtTime {
         (**self).time()
     }
-    fn run(&mut self, until: Icount) -> Stop {
+    fn run(&mut self, until: Icount) -> StopReason {
         (**self).run(until)
     }
     fn apply(&mut self, input: &Input) {
         (**self).apply(input);
     }
-    fn is_amid(&self) -> bool {
-        (**self).is_amid()
+    fn is_mid_step(&self) -> bool {
+        (**self).is_mid_step()
     }
-    fn restarts(&self) -> u64 {
-        (**self).restarts()
+    fn reboot_count(&self) -> u64 {
+        (**self).reboot_count()
     }
     fn take_output(&mut self) -> Option<Output> {
         (**self).take_output()
     }
-    fn packet_room(&self, slot: SlotId) -> bool {
-        (**self).packet_room(slot)
+    fn can_receive_packet(&self, slot: SlotId) -> bool {
+        (**self).can_receive_packet(slot)
     }
-    fn console_room(&self, console: ConsoleId) -> usize {
-        (**self).console_room(console)
+    fn console_capacity(&self, console: ConsoleId) -> usize {
+        (**self).console_capacity(console)
     }
-    fn pending(&self) -> Vec<Output> {
-        (**self).pending()
+    fn pending_requests(&self) -> Vec<Output> {
+        (**self).pending_requests()
     }
     fn preemption(&self) -> Option<&dyn Preempt> {
         (**self).preemption()
@@ -45,8 +45,8 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
 }
 
 impl<M: Replayable + ?Sized> Replayable for Box<M> {
-    fn prepare_digest(&mut self, pages_max: usize) -> bool {
-        (**self).prepare_digest(pages_max)
+    fn prepare_digest(&mut self, max_pages: usize) -> bool {
+        (**self).prepare_digest(max_pages)
     }
     fn digest(&mut self) -> Digest {
         (**self).digest()
@@ -60,11 +60,11 @@ impl<M: Freeze + ?Sized> Freeze for Box<M> {
     fn freeze(&mut self) {
         (**self).freeze();
     }
-    fn measure_frozen(&mut self, pages_max: usize) -> Option<u64> {
-        (**self).measure_frozen(pages_max)
+    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
+        (**self).measure_frozen(max_pages)
     }
-    fn read_frozen(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        (**self).read_frozen(pages_max, out)
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        (**self).read_frozen(max_pages, out)
     }
     fn thaw(&mut self) {
         (**self).thaw();

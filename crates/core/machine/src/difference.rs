@@ -1,61 +1,62 @@
-//! In what two machines, or a recording and its replay, differ first (DESIGN 2).
+//! Describes the first difference between two machines, or between a recording and its replay.
 //!
-//! Not here: how the first difference is found (`replica`, `divergence`).
+//! The `divergence` module of `pollux-replica` finds the difference.
 
 use alloc::string::String;
 use core::fmt;
 use pollux_types::PAGE_BYTES;
 
-/// The first thing that differs. "Ours" is this side's, "theirs" the other's.
+/// The first difference found between the local machine and the remote one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Difference {
-    /// The machines are made of other parts.
-    Parts {
-        /// Ours and theirs.
+    /// The machines have different numbers of harts or devices.
+    Topology {
+        /// Number of harts: local, remote.
         harts: [usize; 2],
-        /// Device sections, ours and theirs.
+        /// Number of device sections: local, remote.
         devices: [usize; 2],
     },
     /// A page of memory.
     Page {
-        /// Its number: guest physical address over the page's size.
+        /// Guest physical address divided by the page size.
         page: u64,
-        /// Its hash here; `None` if it did not change here since the digest before.
-        ours: Option<u64>,
-        /// The same there.
-        theirs: Option<u64>,
+        /// Local hash; `None` if the page is unchanged locally since the previous digest.
+        local: Option<u64>,
+        /// Remote hash; `None` if the page is unchanged remotely since the previous digest.
+        remote: Option<u64>,
     },
-    /// Memory, in pages that changed before the digest before, or in too many to name.
+    /// RAM differs, but the page is unknown: it changed before the previous digest, or too many pages changed
+    /// to list them.
     Memory {
-        /// Its hash here.
-        ours: u64,
-        /// Its hash there.
-        theirs: u64,
+        /// Local hash of all RAM.
+        local: u64,
+        /// Remote hash of all RAM.
+        remote: u64,
     },
     /// The registers of a hart.
     Hart(usize),
-    /// A device section, in the order of the digest.
+    /// A device section, identified by its index in the digest.
     Device(usize),
-    /// What happened: the log says what this machine's course rules out. In words.
-    Course(String),
+    /// The log contradicts this machine's execution. The string describes how.
+    Execution(String),
 }
 
 impl From<String> for Difference {
-    fn from(what: String) -> Self {
-        Self::Course(what)
+    fn from(description: String) -> Self {
+        Self::Execution(description)
     }
 }
 
 impl From<&str> for Difference {
-    fn from(what: &str) -> Self {
-        Self::Course(what.into())
+    fn from(description: &str) -> Self {
+        Self::Execution(description.into())
     }
 }
 
-/// A page's hash, in words.
-struct Hash(Option<u64>);
+/// Formats an optional page hash.
+struct DisplayHash(Option<u64>);
 
-impl fmt::Display for Hash {
+impl fmt::Display for DisplayHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(hash) => write!(f, "{hash:#018x}"),
@@ -67,23 +68,24 @@ impl fmt::Display for Hash {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Parts { harts: [here, there], devices: [ours, theirs] } => write!(
+            Self::Topology { harts: [local_harts, remote_harts], devices: [local, remote] } => write!(
                 f,
-                "the machines differ in kind: {here} harts and {ours} devices here, {there} and {theirs} there"
+                "machine topology differs: {local_harts} harts and {local} devices locally, \
+                 {remote_harts} harts and {remote} devices remotely"
             ),
-            Self::Page { page, ours, theirs } => write!(
+            Self::Page { page, local, remote } => write!(
                 f,
-                "page {page:#x} (guest address {:#x}) differs: {} here, {} there",
+                "page {page:#x} (guest address {:#x}) differs: {} locally, {} remotely",
                 page.saturating_mul(PAGE_BYTES),
-                Hash(*ours),
-                Hash(*theirs)
+                DisplayHash(*local),
+                DisplayHash(*remote)
             ),
-            Self::Memory { ours, theirs } => {
-                write!(f, "RAM differs ({ours:#018x} here, {theirs:#018x} there) in pages changed earlier")
+            Self::Memory { local, remote } => {
+                write!(f, "RAM differs ({local:#018x} locally, {remote:#018x} remotely) in pages changed earlier")
             }
             Self::Hart(hart) => write!(f, "the registers of hart {hart} differ"),
             Self::Device(device) => write!(f, "the state of device section {device} differs"),
-            Self::Course(what) => f.write_str(what),
+            Self::Execution(description) => f.write_str(description),
         }
     }
 }

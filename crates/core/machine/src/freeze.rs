@@ -1,11 +1,12 @@
-//! A snapshot is a stream over a frozen image, not a block of bytes: the machine may run on while it is read.
+//! Copy-on-write snapshots. A snapshot is read as a stream while the machine continues to run.
 //!
-//! Invariants: the stream says what the machine was when it was frozen, whatever the machine does meanwhile; what is
-//! held besides the machine is one portion of the stream, and of memory what the guest has overwritten and nobody has
-//! read yet, each page at most once.
+//! Invariants: the stream contains the state at the time of the freeze, regardless of later execution. The
+//! extra memory is limited to one chunk of the stream, plus one copy of each page that the guest overwrote
+//! before the page was read.
 //!
-//! Order of the stream: all state but memory, then memory page by page, rising, each with its number; pages of zeros are
-//! left out. What a machine's bytes are is its own: they are a versioned, checksummed snapshot (`pollux_codec::snapshot`).
+//! The stream contains all state except memory, then the non-zero pages in ascending order, each with its
+//! page number. The content is machine-specific and is wrapped in a versioned, checksummed container
+//! (`pollux_codec::snapshot`).
 
 use crate::Replayable;
 use alloc::string::String;
@@ -13,74 +14,76 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use pollux_types::{GuestAddr, Icount};
 
-/// Pages in one of [`Pieces`]: a mebibyte, and the pages' numbers.
-const PIECE_PAGES: usize = 256;
+/// Pages per chunk of [`SnapshotChunks`]: 1 MiB, plus the page numbers.
+const CHUNK_PAGES: usize = 256;
 
-/// A machine of which an image can be frozen, one at a time.
+/// A machine that supports one copy-on-write snapshot at a time.
 pub trait Freeze: Replayable {
-    /// Freezes an image of the whole state, here and now; caches and resources are left out, and so are outputs that
-    /// nobody has taken. An earlier image is let go. Costs no time to speak of.
+    /// Takes a copy-on-write snapshot of the current state and discards any earlier one. Excludes caches,
+    /// host resources and queued outputs. Takes negligible time.
     fn freeze(&mut self);
 
-    /// Looks at up to `pages_max` more pages of the image. `Some`: all have been looked at, and this is how many bytes
-    /// its snapshot has.
-    fn measure_frozen(&mut self, pages_max: usize) -> Option<u64>;
+    /// Scans up to `max_pages` more pages of the snapshot. Returns the encoded size in bytes once all pages
+    /// have been scanned.
+    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64>;
 
-    /// Appends the next bytes of the image's snapshot: state, or up to `pages_max` pages, which are let go. False: there
-    /// are no more. The image must have been measured.
-    fn read_frozen(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool;
+    /// Appends the next chunk of the snapshot: either non-memory state or up to `max_pages` pages, which are
+    /// then freed. Returns false at the end. [`Freeze::measure_frozen`] must have completed first.
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
 
-    /// Lets the image go.
+    /// Discards the snapshot.
     fn thaw(&mut self);
 
-    /// `Some` if the image has a guest kernel and physical memory to look into.
+    /// Returns `Some` if the snapshot has a guest kernel and physical memory that can be inspected.
     fn inspector(&self) -> Option<&dyn Inspect>;
 }
 
-/// Looks into a frozen image. What [`Freeze::read_frozen`] has let go is not there any more.
+/// Read access to a copy-on-write snapshot. Pages that [`Freeze::read_frozen`] has freed are no longer
+/// available.
 pub trait Inspect: Freeze {
-    /// Whether no hart is in the midst of the kernel's work: each is in user mode, or sleeps. What is frozen now is found in
-    /// better order than at any instant.
-    fn is_quiet(&self) -> bool;
+    /// Returns whether every hart is in user mode or asleep. Kernel data structures are more likely to be
+    /// consistent in a snapshot taken at such a time.
+    fn is_quiescent(&self) -> bool;
 
-    /// The instant of the image; `None` if there is none, and then there is nothing else.
+    /// Returns the icount of the snapshot, or `None` if there is no snapshot to inspect.
     fn frozen_at(&self) -> Option<Icount>;
 
-    /// Where the memory is that an image has, in guest physical addresses.
+    /// Returns the guest physical address range of the snapshot's memory.
     fn inspect_range(&self) -> Range<u64>;
 
-    /// Copies memory at a guest physical address. False: not all of it is memory of the image.
+    /// Copies memory at a guest physical address into `buf`. Returns false if any part is outside the
+    /// snapshot.
     #[must_use]
-    fn inspect_memory(&self, addr: GuestAddr, to: &mut [u8]) -> bool;
+    fn inspect_memory(&self, addr: GuestAddr, buf: &mut [u8]) -> bool;
 
-    /// Every hart's registers by name.
+    /// Returns the registers of each hart as (name, value) pairs.
     fn inspect_harts(&self) -> Vec<Vec<(String, u64)>>;
 
-    /// The device sections, as a snapshot has them.
+    /// Returns the device sections as they are encoded in a snapshot.
     fn inspect_devices(&self) -> Vec<DeviceState>;
 }
 
-/// The state of a device, or of several of a kind.
+/// The state of one device, or of several devices of the same kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeviceState {
-    /// Its name, for people.
+    /// Human-readable name.
     pub name: &'static str,
-    /// The version of what it holds.
+    /// Format version of `bytes`.
     pub version: u16,
-    /// What it holds.
+    /// Encoded state.
     pub bytes: Vec<u8>,
 }
 
-/// The snapshot of a machine that stands still, piece by piece.
+/// Iterates over the snapshot of a paused machine in chunks.
 #[derive(Debug)]
-pub struct Pieces<'a, M: Freeze + ?Sized> {
+pub struct SnapshotChunks<'a, M: Freeze + ?Sized> {
     machine: &'a mut M,
     bytes: u64,
 }
 
-impl<'a, M: Freeze + ?Sized> Pieces<'a, M> {
-    /// Freezes the machine and measures the image.
-    pub fn of(machine: &'a mut M) -> Self {
+impl<'a, M: Freeze + ?Sized> SnapshotChunks<'a, M> {
+    /// Freezes the machine and measures the snapshot.
+    pub fn new(machine: &'a mut M) -> Self {
         machine.freeze();
         let bytes = loop {
             if let Some(bytes) = machine.measure_frozen(usize::MAX) {
@@ -90,33 +93,32 @@ impl<'a, M: Freeze + ?Sized> Pieces<'a, M> {
         Self { machine, bytes }
     }
 
-    /// Bytes of all pieces together.
+    /// Returns the total size of all chunks in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The machine that the snapshot is of.
     pub fn machine(&mut self) -> &mut M {
         self.machine
     }
 }
 
-impl<M: Freeze + ?Sized> Iterator for Pieces<'_, M> {
+impl<M: Freeze + ?Sized> Iterator for SnapshotChunks<'_, M> {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
-        let mut piece = Vec::new();
-        while self.machine.read_frozen(PIECE_PAGES, &mut piece) {
-            if !piece.is_empty() {
-                return Some(piece);
+        let mut chunk = Vec::new();
+        while self.machine.read_frozen(CHUNK_PAGES, &mut chunk) {
+            if !chunk.is_empty() {
+                return Some(chunk);
             }
         }
         None
     }
 }
 
-impl<M: Freeze + ?Sized> Drop for Pieces<'_, M> {
+impl<M: Freeze + ?Sized> Drop for SnapshotChunks<'_, M> {
     fn drop(&mut self) {
         self.machine.thaw();
     }

@@ -1,14 +1,14 @@
-//! What Pollux needs of a machine, whatever kind of machine it is (DESIGN 1).
+//! Traits that every kind of machine implements.
 //!
-//! Replication, recording and observation are written against these traits, so that none of them drags a kind of
-//! machine along.
+//! Replication, recording and observation use only these traits, so they do not depend on a particular kind
+//! of machine.
 //!
-//! Every machine can be run ([`Machine`]), replayed ([`Replayable`]), snapshotted while it runs ([`Freeze`]) and built from
-//! a snapshot ([`Restore`]). A capability that only some kinds have is a trait of its own, which a required method returns
-//! as an `Option`: [`Preempt`], [`TrackChanges`], [`Inspect`]. No trait has a default method, and all but [`Restore`] are
-//! object-safe.
+//! Every machine can be run ([`Machine`]), replayed ([`Replayable`]), snapshotted while it runs ([`Freeze`])
+//! and built from a snapshot ([`Restore`]). Each optional capability is a separate trait that a required
+//! method returns as an `Option`: [`Preempt`], [`TrackChanges`], [`Inspect`]. None of these traits has a
+//! default method, and all except [`Restore`] are object-safe.
 //!
-//! [`MemorySource`] lends a machine memory; [`Difference`] says in what two machines differ.
+//! [`MemorySource`] allocates guest memory. [`Difference`] describes how two machines differ.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -22,8 +22,8 @@ mod replay;
 mod restore;
 
 pub use difference::Difference;
-pub use freeze::{DeviceState, Freeze, Inspect, Pieces};
-pub use machine::{Machine, Preempt, Stop};
-pub use memory::{Memory, MemorySource, OwnMemory};
+pub use freeze::{DeviceState, Freeze, Inspect, SnapshotChunks};
+pub use machine::{Machine, Preempt, StopReason};
+pub use memory::{HeapMemory, Memory, MemorySource};
 pub use replay::{Replayable, TrackChanges};
-pub use restore::{Build, DiskPart, Parts, Restore};
+pub use restore::{DiskLayout, MachineLayout, Restore, RestoreBuilder};

@@ -1,68 +1,74 @@
-//! Running a machine (DESIGN 1).
+//! The interface for running a machine.
 //!
-//! Invariant: `run(a); run(b)` leaves the same state as `run(b)`; where a run stops never shows.
+//! Invariant: `run(a); run(b)` produces the same state as `run(b)`. The guest cannot observe where a run
+//! stops.
 
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Icount, Input, Output, SlotId, VirtTime};
 
-/// Why [`Machine::run`] came back.
+/// Why [`Machine::run`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stop {
-    /// The requested icount is reached; or, earlier, the guest begins again, which takes its time, or has computed for long
-    /// without a step, or has kept its devices busy for long: run on.
-    Until,
-    /// At least one output waits in [`Machine::take_output`]; the icount is the one it was made at.
+pub enum StopReason {
+    /// The machine reached the requested icount, or yielded early because of a slow operation: a reboot, a
+    /// long computation without a step, or prolonged device activity. The caller can call `run` again.
+    Limit,
+    /// [`Machine::take_output`] has at least one output, produced at the current icount.
     Output,
-    /// Every hart waits for an interrupt. Nothing but an [`Input`] can change that; `wake` is the virtual time
-    /// of the earliest timer that would (apply an [`Input::Clock`] that reaches it), if one is armed.
+    /// Every hart is waiting for an interrupt, and only an [`Input`] can wake the machine.
     Idle {
-        /// When a timer would fire.
+        /// Virtual time of the earliest armed timer, if any. Apply an [`Input::Clock`] that reaches this time
+        /// to fire it.
         wake: Option<VirtTime>,
     },
-    /// The guest has powered off, or reset a machine that ends with that; its last output says which. `run` does nothing any more.
+    /// The guest powered off, or reset a machine that exits on reset. The last output tells which. Further
+    /// calls to `run` do nothing.
     Halted,
 }
 
-/// A machine that can be run: inputs go in, outputs come out.
+/// A machine that consumes inputs and produces outputs.
 pub trait Machine {
-    /// Steps since reset.
+    /// Returns the number of steps since reset.
     fn icount(&self) -> Icount;
-    /// Virtual time at [`Machine::icount`].
+    /// Returns the virtual time at [`Machine::icount`].
     fn time(&self) -> VirtTime;
-    /// Executes until exactly `until`, or until there is a reason to stop earlier. A `until` that is not
-    /// later than the present returns [`Stop::Until`] at once (unless halted, idle or with outputs waiting).
-    fn run(&mut self, until: Icount) -> Stop;
-    /// Applies an event here and now. Events that make no sense to the guest's present state (a packet with
-    /// no receive buffer, a completion for an unknown request) are dropped, the same on every replica.
+    /// Executes up to exactly `until`, unless there is a reason to stop earlier. If `until` is not in the
+    /// future, returns [`StopReason::Limit`] immediately, unless the machine is halted, is idle or has queued
+    /// outputs.
+    fn run(&mut self, until: Icount) -> StopReason;
+    /// Applies an event at the current icount. Events that the guest cannot accept (a packet without a
+    /// receive buffer, a completion for an unknown request) are dropped, identically on every replica.
     fn apply(&mut self, input: &Input);
-    /// Whether the guest has computed since the last step that it took, or has taken half of a set of changes, so that its
-    /// memory is of no instant that a replica knows: no digest can be taken. What enters the machine belongs to that step
-    /// all the same.
-    fn is_amid(&self) -> bool;
-    /// How often the guest has rebooted in place.
-    fn restarts(&self) -> u64;
-    /// The oldest output not yet taken.
+    /// Returns whether the guest has computed since its last step, or a set of changes is partly applied.
+    /// Memory then matches no state that a replica can reproduce, so no digest can be taken. Inputs are still
+    /// attributed to the last step.
+    fn is_mid_step(&self) -> bool;
+    /// Returns how often the guest has rebooted in place.
+    fn reboot_count(&self) -> u64;
+    /// Removes and returns the oldest queued output.
     fn take_output(&mut self) -> Option<Output>;
-    /// Whether a packet applied now would find a receive buffer.
-    fn packet_room(&self, slot: SlotId) -> bool;
-    /// How many bytes of console input would be taken now.
-    fn console_room(&self, console: ConsoleId) -> usize;
-    /// Requests ([`Output::Disk`], [`Output::EntropyWanted`]) whose answers have not been applied, oldest
-    /// first: what a replica that goes live, or a restored machine, must issue again.
-    fn pending(&self) -> Vec<Output>;
-    /// `Some` if a step may take any time, so that no rate of the clock is right for long and steps must be preempted.
+    /// Returns whether the guest has a receive buffer for a packet.
+    fn can_receive_packet(&self, slot: SlotId) -> bool;
+    /// Returns how many bytes of console input the machine can accept now.
+    fn console_capacity(&self, console: ConsoleId) -> usize;
+    /// Returns the uncompleted requests ([`Output::Disk`], [`Output::EntropyWanted`]), oldest first. The
+    /// caller must reissue them after a takeover or a restore.
+    fn pending_requests(&self) -> Vec<Output>;
+    /// Returns `Some` if a step can take unbounded time. Such a machine has no stable clock rate, and its
+    /// steps must be preempted.
     fn preemption(&self) -> Option<&dyn Preempt>;
-    /// Like [`Machine::preemption`], for [`Preempt::interrupt`].
+    /// Mutable variant of [`Machine::preemption`], for [`Preempt::interrupt`].
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt>;
 }
 
-/// A machine whose steps may take any time.
+/// A machine whose steps can take unbounded time.
 pub trait Preempt {
-    /// Whether the last run returned in the middle of a long step: until a later run has ended it, nothing may enter.
-    /// [`Machine::is_amid`] is true then, too.
+    /// Returns whether the last run returned in the middle of a long step. No input may be applied until a
+    /// later run completes the step. Implies [`Machine::is_mid_step`].
     fn is_busy(&self) -> bool;
-    /// Preempts a task that has computed for long since the last step while others wait, or any task if the caller needs
-    /// the machine between two steps (`rests`). The result makes a replica that stands at this step equal to this machine:
-    /// apply it to both, here and now, and call again until it is `None`.
-    fn interrupt(&mut self, rests: bool) -> Option<Input>;
+    /// Preempts a task that has computed for a long time while other tasks wait. With `force`, preempts any
+    /// task, to bring the machine to a step boundary.
+    ///
+    /// The returned input makes a replica at this step identical to this machine. Apply it to both at the
+    /// current icount, and call again until the result is `None`.
+    fn interrupt(&mut self, force: bool) -> Option<Input>;
 }

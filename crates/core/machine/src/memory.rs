@@ -1,30 +1,30 @@
-//! Where a machine's memory comes from: its own, or what its host lends it, so that another process can map it.
+//! Allocation of guest memory, either from the heap or from a host mapping that another process can share.
 //!
-//! Invariant: whoever has the memory has it alone in this process. That other processes do not write to it is for the
-//! host to see to.
+//! Invariant: the owner of a [`Memory`] has exclusive access within this process. The host must ensure that
+//! other processes do not write to it.
 
 use alloc::boxed::Box;
 use alloc::vec;
 use core::ops::{Deref, DerefMut};
 
-/// The bytes of a machine's memory.
+/// Guest memory.
 #[derive(Debug)]
 pub enum Memory {
-    /// This process's alone.
-    Own(Box<[u8]>),
-    /// The host's.
-    Lent(&'static mut [u8]),
+    /// Heap memory, private to this process.
+    Owned(Box<[u8]>),
+    /// Memory provided by the host.
+    Borrowed(&'static mut [u8]),
 }
 
 impl Deref for Memory {
     type Target = [u8];
 
-    // Both have their bytes at the same place, so that this costs nothing.
+    // Both variants store the slice at the same offset, so the match compiles to no branch.
     #[inline(always)]
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Own(bytes) => bytes,
-            Self::Lent(bytes) => bytes,
+            Self::Owned(bytes) => bytes,
+            Self::Borrowed(bytes) => bytes,
         }
     }
 }
@@ -33,38 +33,39 @@ impl DerefMut for Memory {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut [u8] {
         match self {
-            Self::Own(bytes) => bytes,
-            Self::Lent(bytes) => bytes,
+            Self::Owned(bytes) => bytes,
+            Self::Borrowed(bytes) => bytes,
         }
     }
 }
 
-/// Gives memory to a machine: when it is built, and again whenever its guest begins again in place.
+/// Allocates guest memory when a machine is built, and again at each in-place reboot.
 pub trait MemorySource {
-    /// `bytes` bytes, all zero; `None` if the host has not got them to give.
-    fn give(&mut self, bytes: usize) -> Option<Memory>;
+    /// Allocates `bytes` zeroed bytes. Returns `None` if the host has too little memory.
+    fn allocate(&mut self, bytes: usize) -> Option<Memory>;
 
-    /// Whether what lies there rests on disk while nobody needs it: then what a machine seldom needs belongs there, too.
-    fn rests(&self) -> bool {
+    /// Returns whether unused memory from this source is paged out to disk. If so, a machine should also
+    /// store rarely used data in it.
+    fn is_disk_backed(&self) -> bool {
         false
     }
 
-    /// The machine needs this no more.
-    fn take_back(&mut self, _memory: Memory) {}
+    /// Releases memory that the machine no longer needs.
+    fn release(&mut self, _memory: Memory) {}
 }
 
-/// Memory of this process's own.
+/// Allocates from the heap of this process.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct OwnMemory;
+pub struct HeapMemory;
 
-impl MemorySource for OwnMemory {
-    fn give(&mut self, bytes: usize) -> Option<Memory> {
-        // An allocation that fails ends the process: asked first.
+impl MemorySource for HeapMemory {
+    fn allocate(&mut self, bytes: usize) -> Option<Memory> {
+        // A failed allocation aborts the process, so probe with a fallible one first.
         let mut probe = alloc::vec::Vec::<u8>::new();
-        let is_given = probe.try_reserve_exact(bytes).is_ok();
-        // An allocation that nobody looks at may be optimised away, and then succeeds.
+        let can_allocate = probe.try_reserve_exact(bytes).is_ok();
+        // The optimiser may remove an unused allocation, which would make the probe always succeed.
         core::hint::black_box(&probe);
         drop(probe);
-        is_given.then(|| Memory::Own(vec![0; bytes].into_boxed_slice()))
+        can_allocate.then(|| Memory::Owned(vec![0; bytes].into_boxed_slice()))
     }
 }

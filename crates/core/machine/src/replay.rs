@@ -1,37 +1,41 @@
-//! Keeping a copy of a machine equal to it: by replaying its inputs, or by transferring its changes.
+//! Traits for keeping a replica identical to a machine, by replaying its inputs or by transferring its
+//! changes.
 
 use crate::Machine;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::Digest;
 
-/// A deterministic machine: the same inputs at the same steps give the same state, and digests prove it.
+/// A deterministic machine: the same inputs at the same steps produce the same state, which digests verify.
 pub trait Replayable: Machine {
-    /// Does up to `pages_max` pages of the next [`Replayable::digest`]'s work ahead; true if there is none left for
-    /// now. What was done ahead never shows in the digest.
-    fn prepare_digest(&mut self, pages_max: usize) -> bool;
-    /// Digest of the whole state at this instant. Costs time in proportion to the pages changed since the
-    /// previous call, except those that [`Replayable::prepare_digest`] has seen to.
+    /// Hashes up to `max_pages` pages ahead of the next [`Replayable::digest`]. Returns true if no pages
+    /// remain. Does not affect the value of the digest.
+    fn prepare_digest(&mut self, max_pages: usize) -> bool;
+    /// Computes a digest of the complete current state. The cost is proportional to the number of pages that
+    /// changed since the previous call and that [`Replayable::prepare_digest`] has not hashed.
     fn digest(&mut self) -> Digest;
-    /// `Some` if this kind of machine supports the strategies that send checkpoints.
+    /// Returns `Some` if this kind of machine supports the checkpoint strategies.
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges>;
 }
 
-/// Transfers what has changed in a machine to a copy of it, which then need not execute.
+/// Transfers state changes to a replica, so that the replica does not need to execute.
 pub trait TrackChanges {
-    /// Notes from here on what changes, so that it can be put into a copy that stands here.
-    fn note_changes(&mut self);
-    /// Holds what has changed since the last call, or since [`TrackChanges::note_changes`], for
-    /// [`TrackChanges::read_changes`]. The machine may run on meanwhile. Call it between two steps, and once all has been read.
-    fn hold_changes(&mut self);
-    /// Appends the next portion of that, up to `pages_max` pages of memory. False: there is no more.
-    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool;
-    /// Makes this machine, which stands where the changes began or on the way to where they end, the one that they were
-    /// held of, in portions: [`TrackChanges::go_on_taking`]. After an error nothing has changed.
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String>;
-    /// Takes up to `pages_max` more pages. False: all is taken. Until then the machine is amid two steps, and nothing else may
-    /// be done with it.
-    fn go_on_taking(&mut self, pages_max: usize) -> bool;
-    /// Stops noting changes, and frees what is held.
-    fn forget_changes(&mut self);
+    /// Starts tracking changes relative to the current state.
+    fn start_tracking(&mut self);
+    /// Captures the changes since the previous call, or since [`TrackChanges::start_tracking`], for
+    /// [`TrackChanges::read_changes`]. The machine may continue to run while they are read. Call this only at
+    /// a step boundary, after the previous capture has been read completely.
+    fn capture_changes(&mut self);
+    /// Appends the next chunk of the captured changes, with up to `max_pages` pages of memory. Returns false
+    /// at the end.
+    fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
+    /// Starts applying captured changes; [`TrackChanges::continue_apply_changes`] completes the work. This
+    /// machine may be at any point of execution between the start and the end of the changes. On error, the
+    /// machine is unchanged.
+    fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String>;
+    /// Applies up to `max_pages` more pages. Returns false when all are applied. Until then the machine is
+    /// mid-step, and no other operation is allowed.
+    fn continue_apply_changes(&mut self, max_pages: usize) -> bool;
+    /// Stops tracking and frees the captured changes.
+    fn stop_tracking(&mut self);
 }

@@ -1,4 +1,5 @@
-//! A machine from a snapshot that comes in pieces, so that nobody holds it twice.
+//! Restores a machine from a streamed snapshot, so that the snapshot is never held in memory next to the
+//! machine.
 
 use crate::{MemorySource, Replayable};
 use alloc::boxed::Box;
@@ -6,51 +7,49 @@ use pollux_types::SlotId;
 
 /// A machine that can be built from a snapshot.
 pub trait Restore: Replayable + Sized {
-    /// Which kind of machine this is, by the name that two hosts agree on.
+    /// Name of this kind of machine. Two hosts compare it when they pair.
     const KIND: &'static str;
 
-    /// What takes a snapshot in.
-    type Builder: Build<Machine = Self>;
+    /// Consumes the snapshot.
+    type Builder: RestoreBuilder<Machine = Self>;
 
-    /// A builder of a machine with memory from `memory`.
+    /// Returns a builder that allocates guest memory from `memory`.
     fn builder(memory: Box<dyn MemorySource>) -> Self::Builder;
 
-    /// What the machine is made of, as far as its host must know.
-    fn parts(&self) -> Parts;
+    /// Returns the properties that the host needs to run the machine.
+    fn layout(&self) -> MachineLayout;
 }
 
-/// Takes a snapshot in.
-pub trait Build {
-    /// What comes of it.
+/// Builds a machine from a snapshot stream.
+pub trait RestoreBuilder {
+    /// The restored machine.
     type Machine;
-    /// Why it is refused.
+    /// The reason for rejecting a snapshot.
     type Error: core::error::Error + Send + Sync + 'static;
 
-    /// Takes the next bytes.
+    /// Consumes the next chunk of the snapshot.
     fn push(&mut self, bytes: &[u8]) -> Result<(), Self::Error>;
 
-    /// That was all: the machine.
+    /// Ends the stream and returns the machine.
     fn finish(self) -> Result<Self::Machine, Self::Error>;
 }
 
-/// What a host must know of a machine to run it.
+/// The properties of a machine that a host needs to run it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Parts {
-    /// Harts.
+pub struct MachineLayout {
+    /// Number of harts.
     pub harts: u32,
-    /// Memory in bytes.
+    /// Size of guest memory in bytes.
     pub memory_bytes: u64,
-    /// Its disks.
-    pub disks: alloc::vec::Vec<DiskPart>,
+    pub disks: alloc::vec::Vec<DiskLayout>,
 }
 
 /// A disk of a machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DiskPart {
-    /// Where it is plugged in.
+pub struct DiskLayout {
     pub slot: SlotId,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub bytes: u64,
-    /// Whether the guest may not write to it.
+    /// Whether the disk is read-only for the guest.
     pub read_only: bool,
 }

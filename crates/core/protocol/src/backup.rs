@@ -1,163 +1,163 @@
-//! The side that replays.
+//! The backup's state machine.
 //!
 //! ```text
-//!   Joining ── Joined ──► Backup        Joining ── silent, lost, goodbye, newer generation seen ───► Halted
+//!  Joining ── Joined ──► Backup     Joining ── timeout, link lost, goodbye, newer generation ──► Halted
 //!
-//!   Backup ── silent, lost, hands over, ──► Claiming ── Won ──► Draining ── log empty ──► Live (a new Primary)
-//!      │      newer generation seen            │ Lost, goodbye,     │ divergence
-//!      │                                       │ told to leave      │
-//!      ├── fault, ────────────────────────────►└─── Halted ◄────────┘
-//!      │   gone before it sent                        ▲
-//!      └── goodbye (also while claiming) ─► Ending ───┘ log empty
+//!  Backup ── timeout, link lost, ──► Claiming ── Won ──► Draining ── log empty ──► Active (new Primary)
+//!     │      handover,                  │ Lost, goodbye,    │ divergence
+//!     │      newer generation           │ leave requested   │
+//!     ├── protocol violation, ─────────►└─── Halted ◄───────┘
+//!     │   no message ever received             ▲
+//!     └── goodbye (also in Claiming) ► Ending ─┘ log empty
 //! ```
 //!
-//! Invariants: a record is acknowledged when it is received, and every acknowledged record is replayed before this
-//! side goes live, so no released output is ever contradicted. From the moment it claims, it takes nothing more
-//! in and acknowledges nothing more: what it holds then *is* the log.
+//! Invariants: the backup acknowledges a record on receipt and replays every acknowledged record before it
+//! takes over, so it never contradicts a released output. Once it starts to claim, it accepts and
+//! acknowledges nothing more, and the records that it holds become the final log.
 //!
-//! Not here: how a replica becomes a backup of a VM that runs (`joining`), how a record is applied (`pollux-replica`), how
-//! the arbiter is asked (`claim`), how long silence must last (`silence`).
+//! See `joining` for joining a running VM, `claim` for arbiter requests and `failure_detector` for timeouts.
+//! `pollux-replica` applies the records.
 
-mod account;
 mod checkpoints;
 mod joining;
+mod status;
 
 pub use self::checkpoints::Checkpoint;
-use self::checkpoints::Incoming;
-use crate::claim::{Answer, Claim};
+use self::checkpoints::IncomingCheckpoints;
+use crate::claim::{ClaimOutcome, PendingClaim};
+use crate::failure_detector::FailureDetector;
 use crate::peer::PeerId;
-use crate::silence::Silence;
-use crate::stall::Stall;
+use crate::stall::StallDetector;
 use crate::strategy::Strategy;
 use crate::timer::Timer;
-use crate::types::{GoodbyeReason, HaltReason, HostTime, Message, Settings, Verdict, weight};
+use crate::types::{ClaimResult, GoodbyeReason, HaltReason, HostTime, Message, ProtocolConfig, record_weight};
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::{Generation, Icount, Lsn, Record, VirtTime};
 
-/// A sign of how far this side has come is sent at least this often while it moves.
-const NEWS_EVERY_NS: u64 = 5_000_000;
-/// The log held may be this many times the send window: a primary overshoots by what one slice admits.
-const WINDOWS_MAX: u64 = 2;
-/// Commands that can ever wait: the states only go one way, and a claim that waits is not repeated.
-const COMMANDS_MAX: usize = 4;
+/// Maximum interval between acknowledgements while the backup makes progress.
+const PROGRESS_ACK_INTERVAL_NS: u64 = 5_000_000;
+/// Limit on buffered log, as a multiple of the send window. The primary can exceed the window by the inputs
+/// of one time slice.
+const MAX_BUFFERED_WINDOWS: u64 = 2;
+/// Upper bound on queued commands: no state is entered twice, and a queued claim is not duplicated.
+const MAX_COMMANDS: usize = 4;
 
-/// What the node is to do.
+/// An action for the replication loop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum BackupCommand {
-    /// Ask the arbiter for this generation.
+    /// Claim this generation from the arbiter.
     Claim(Generation),
-    /// This side is a backup from here on: what its disks hold is the VM's, in this generation.
+    /// This replica is now a full backup, and its disks belong to the VM in this generation.
     Joined(Generation),
-    /// Become the live side: the arbiter has been won and the log replayed to its end.
-    GoLive {
-        /// In this generation.
+    /// Become the primary: the claim is won and the log is fully replayed.
+    TakeOver {
+        /// The generation that was won.
         generation: Generation,
-        /// The next record gets this LSN.
+        /// LSN of the next record to write.
         next_lsn: Lsn,
     },
-    /// Run no further.
+    /// Stop running.
     Halt(HaltReason),
 }
 
 #[derive(Clone, Hash, Debug)]
 enum State {
-    /// Made of a running VM, and not its backup yet ([`joining`]).
+    /// Copied from a running VM, but not yet its backup ([`joining`]).
     Joining,
     Backup,
-    Claiming(Claim),
+    Claiming(PendingClaim),
     Draining(Generation),
-    /// The VM has ended, and this side still executes what was before that.
+    /// The VM has exited, and this replica is replaying the rest of the log.
     Ending,
-    Live,
+    Active,
     Halted,
 }
 
-/// Why the state changes.
+/// An event that can trigger a state transition.
 enum Cause {
-    /// The live side counts this one as its backup.
+    /// The primary has accepted this replica as its backup.
     Joined(HostTime),
-    /// The primary is silent, or hands the VM over, or the link is gone.
+    /// The primary timed out, the link was lost, or a newer generation was seen.
     PrimaryGone(HostTime),
     /// The primary has handed the VM over.
     HandedOver(HostTime),
-    /// The arbiter gave this side the next generation.
+    /// The arbiter granted the next generation to this replica.
     Won,
-    /// The arbiter gave it to the other side.
+    /// The arbiter granted the next generation to another replica.
     Lost,
-    /// The log may have been replayed to its end.
+    /// The log may now be fully replayed.
     Replayed,
-    /// The VM has ended in good order.
+    /// The VM exited cleanly.
     Ended,
-    /// The primary goes on without this side.
+    /// The primary continues without this backup.
     Released,
-    /// The primary breaks the protocol.
+    /// The primary violated the protocol.
     Fault(String),
-    /// This replica executes nothing of what it holds.
+    /// This replica has pending records but makes no progress.
     Stalled,
-    /// This replica is told to leave.
-    Told,
-    /// This replica is not the primary's copy any more.
+    /// The caller asked this replica to leave the pair.
+    LeaveRequested,
+    /// This replica's state differs from the primary's.
     Diverged,
 }
 
 /// The backup's state machine.
 ///
-/// Inputs are `handle_*`; what this side executes is told by [`Backup::pop_record`] and [`Backup::handle_executed`];
-/// effects come from `poll_*`: after every input, poll messages, then commands, until `None`.
+/// Report external events with `handle_*`, and execution progress with [`Backup::pop_record`] and
+/// [`Backup::handle_executed`]. After every input, poll messages and then commands until each returns `None`.
 #[derive(Clone, Hash, Debug)]
 pub struct Backup {
-    settings: Settings,
+    settings: ProtocolConfig,
     state: State,
     generation: Generation,
-    /// The side that this one backs up.
     primary: PeerId,
     log: VecDeque<Record>,
     log_bytes: u64,
-    incoming: Incoming,
+    incoming: IncomingCheckpoints,
     received: Lsn,
     received_icount: Icount,
     executed: Lsn,
     icount: Icount,
     time: VirtTime,
-    /// What the primary says of the outputs that this record and older ones cover: they have been released.
+    /// The primary has reported that all outputs covered by records up to this LSN are released.
     released: Lsn,
     ack_due: bool,
-    /// More has been received or executed than the last acknowledgement says.
-    has_news: bool,
-    /// When the newest acknowledgement was queued.
-    queued_at: HostTime,
-    /// A message of this generation has been received from the primary, so it holds it.
+    /// Whether the backup has received or executed more than its last acknowledgement reported.
+    has_unreported_progress: bool,
+    /// When the last acknowledgement was queued.
+    ack_queued_at: HostTime,
+    /// Whether the primary has sent a message in this generation, which proves that it holds the generation.
     has_received: bool,
-    silence: Silence,
-    executes: Stall<(Lsn, Icount)>,
-    /// This side does not go live before then.
-    live_at: HostTime,
-    /// This host reaches the service network, and clients it.
-    serves: bool,
+    detector: FailureDetector,
+    stall_detector: StallDetector<(Lsn, Icount)>,
+    /// Earliest time at which this replica may take over.
+    takeover_not_before: HostTime,
+    /// Whether this host can reach the service network.
+    has_network: bool,
     messages: VecDeque<Message>,
     commands: VecDeque<BackupCommand>,
 }
 
 impl Backup {
-    /// A backup of `primary` in `generation`, in the state that its log starts from (LSN 1 comes first).
+    /// Creates a backup of `primary` in `generation`. Its machine must be in the state that precedes LSN 1.
     #[must_use]
-    pub fn new(settings: Settings, generation: Generation, now: HostTime, primary: PeerId) -> Self {
-        // Before the primary finds it out: this side leaves by itself, and says so.
-        let stall_ns = settings.stall_after_ns / 4 * 3;
-        let executes = Stall::new(stall_ns, settings.heartbeat_every_ns.saturating_mul(2), now);
+    pub fn new(settings: ProtocolConfig, generation: Generation, now: HostTime, primary: PeerId) -> Self {
+        // Detect a stall earlier than the primary does, so that the backup can leave with a goodbye message.
+        let stall_ns = settings.stall_timeout_ns / 4 * 3;
+        let stall_detector = StallDetector::new(stall_ns, settings.heartbeat_interval_ns.saturating_mul(2), now);
         Self {
-            silence: Silence::new(settings.failure_after_ns, settings.stall_after_ns, now),
-            // What it is, the log says.
-            settings: Settings { strategy: Strategy::Lockstep, ..settings },
+            detector: FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now),
+            // A control record in the log sets the actual strategy.
+            settings: ProtocolConfig { strategy: Strategy::Lockstep, ..settings },
             state: State::Backup,
             generation,
             primary,
             log: VecDeque::new(),
             log_bytes: 0,
-            incoming: Incoming::default(),
+            incoming: IncomingCheckpoints::default(),
             received: Lsn(0),
             received_icount: Icount(0),
             executed: Lsn(0),
@@ -165,77 +165,76 @@ impl Backup {
             time: VirtTime(0),
             released: Lsn(0),
             ack_due: false,
-            has_news: false,
-            queued_at: now,
+            has_unreported_progress: false,
+            ack_queued_at: now,
             has_received: false,
-            executes,
-            live_at: HostTime(0),
-            serves: true,
+            stall_detector,
+            takeover_not_before: HostTime(0),
+            has_network: true,
             messages: VecDeque::new(),
             commands: VecDeque::new(),
         }
     }
 
-    // ---- what happened ----
-
-    /// A message from another replica.
+    /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
-        self.follow(from, message.generation());
+        self.follow_generation(from, message.generation());
         if message.generation() > self.generation {
-            // Rule: a newer generation is believed when the arbiter confirms it. Either way nothing more comes from the
-            // primary that this side backs up.
-            self.move_on(Cause::PrimaryGone(now));
+            // A newer generation counts only once the arbiter confirms it. In either case, expect no more
+            // messages from the current primary.
+            self.transition(Cause::PrimaryGone(now));
         } else if message.generation() == self.generation && from == self.primary {
             self.has_received = true;
-            self.silence.handle_received(now);
+            self.detector.handle_received(now);
             match message {
                 Message::Records { released, records, .. } => self.handle_records(now, released, records),
-                Message::Goodbye { reason: GoodbyeReason::Leaving, .. } => self.move_on(Cause::Released),
-                Message::Goodbye { .. } => self.move_on(Cause::Ended),
+                Message::Goodbye { reason: GoodbyeReason::Leaving, .. } => self.transition(Cause::Released),
+                Message::Goodbye { .. } => self.transition(Cause::Ended),
                 Message::Joined { last, .. } => self.handle_joined(now, last),
                 Message::Checkpoint { lsn, number, part, .. } => self.handle_part(lsn, number, part),
-                // Rule: a primary that hands over is a primary that is gone, once its log is here to the end. If a part
-                // of that is missing it may still come; when not, silence says the same a little later.
+                // Act on a handover only when the log is complete. Missing records may still arrive; if they
+                // do not, the failure timeout triggers the takeover.
                 Message::Handover { last, .. } if last <= self.received => {
-                    self.move_on(Cause::HandedOver(now));
+                    self.transition(Cause::HandedOver(now));
                 }
                 Message::Heartbeat { .. }
                 | Message::Ack { .. }
                 | Message::Network { .. }
-                | Message::Taken { .. }
+                | Message::CheckpointAck { .. }
                 | Message::Handover { .. } => {}
             }
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Bytes have arrived on the link from the primary that are no whole message yet. They do not say that it ever ran.
+    /// Handles bytes of an incomplete message from the primary. They are a sign of life, but do not prove
+    /// that the primary ever ran.
     pub fn handle_bytes(&mut self, now: HostTime, from: PeerId) {
-        if self.takes_log() && from == self.primary {
-            self.silence.handle_bytes(now);
+        if self.accepts_records() && from == self.primary {
+            self.detector.handle_bytes(now);
         }
-        self.invariants();
+        self.check_invariants();
     }
 
     fn handle_records(&mut self, now: HostTime, released: Lsn, records: Vec<Record>) {
-        // Rule: from the claim on, nothing is taken in and nothing acknowledged. What was acknowledged and not
-        // replayed would be released over there and contradicted here.
-        if !self.takes_log() {
+        // Accept and acknowledge nothing after the claim starts. The primary could release the output of a
+        // record that is acknowledged but never replayed, and this replica would then contradict it.
+        if !self.accepts_records() {
             return;
         }
-        let is_awaited = self.settings.strategy.acknowledges_at_once(&records);
+        let is_urgent = self.settings.strategy.needs_immediate_ack(&records);
         for record in records {
-            if let Err(what) = self.receive(record) {
-                self.move_on(Cause::Fault(what));
+            if let Err(reason) = self.receive(record) {
+                self.transition(Cause::Fault(reason));
                 return;
             }
         }
         self.released = self.released.max(released.min(self.received));
-        // Rule: acknowledge on receipt, not on execution.
-        if is_awaited {
+        // Acknowledge on receipt, not on execution.
+        if is_urgent {
             self.queue_ack(now);
         } else {
-            self.has_news = true;
+            self.has_unreported_progress = true;
         }
     }
 
@@ -244,131 +243,138 @@ impl Backup {
             return Ok(());
         }
         if record.lsn != self.received.next() {
-            return Err(format!("record {} follows record {}: the log has a gap", record.lsn, self.received));
+            return Err(format!("gap in the log: record {} follows record {}", record.lsn, self.received));
         }
         if record.icount < self.received_icount {
             return Err(format!(
-                "record {} goes back from icount {} to {}",
+                "record {} moves the icount back from {} to {}",
                 record.lsn, self.received_icount, record.icount
             ));
         }
         self.received = record.lsn;
         self.received_icount = record.icount;
-        self.log_bytes = self.log_bytes.saturating_add(weight(&record));
-        self.note_received(&record);
+        self.log_bytes = self.log_bytes.saturating_add(record_weight(&record));
+        self.on_record_received(&record);
         self.log.push_back(record);
-        if self.log_bytes > self.log_bytes_max() {
-            return Err(format!("it sent {} bytes of log beyond what the window allows", self.log_bytes));
+        if self.log_bytes > self.max_log_bytes() {
+            return Err(format!("{} bytes of buffered log exceed the send window", self.log_bytes));
         }
         Ok(())
     }
 
-    fn log_bytes_max(&self) -> u64 {
-        self.settings.send_window_bytes.saturating_mul(WINDOWS_MAX)
+    fn max_log_bytes(&self) -> u64 {
+        self.settings.send_window_bytes.saturating_mul(MAX_BUFFERED_WINDOWS)
     }
 
-    /// The link is gone for good. What was received before stays.
+    /// Handles the permanent loss of the link. Records already received are kept.
     pub fn handle_link_lost(&mut self, now: HostTime, from: PeerId) {
         if from == self.primary {
-            self.move_on(Cause::PrimaryGone(now));
+            self.transition(Cause::PrimaryGone(now));
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// The arbiter has answered.
-    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, verdict: Verdict) {
+    /// Handles the arbiter's response to a claim.
+    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
         let State::Claiming(claim) = &mut self.state else { return };
-        match claim.handle_verdict(now, generation, verdict) {
-            Some(Answer::Won) => self.move_on(Cause::Won),
-            Some(Answer::Lost) => self.move_on(Cause::Lost),
+        match claim.handle_result(now, generation, result) {
+            Some(ClaimOutcome::Won) => self.transition(Cause::Won),
+            Some(ClaimOutcome::Lost) => self.transition(Cause::Lost),
             None => {}
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Time passes. Call it before handing over what was received.
+    /// Advances the timers. Call this before passing in received messages.
     pub fn handle_tick(&mut self, now: HostTime) {
-        self.silence.handle_tick(now);
+        self.detector.handle_tick(now);
         let timers = self.timers();
         match &self.state {
             State::Joining | State::Backup => {
-                let owes = !self.log.is_empty() && self.executes() && !self.incoming.is_in_use;
-                let at = owes.then_some((self.executed, self.icount));
-                let stalled = self.executes.look(now, at);
+                let has_work = !self.log.is_empty() && self.should_execute() && !self.incoming.is_installing;
+                let position = has_work.then_some((self.executed, self.icount));
+                let stalled = self.stall_detector.check(now, position);
                 if stalled {
-                    self.move_on(Cause::Stalled);
-                } else if timers.is_expired(Timer::Silence, now) {
-                    self.move_on(Cause::PrimaryGone(now));
+                    self.transition(Cause::Stalled);
+                } else if timers.is_expired(Timer::Failure, now) {
+                    self.transition(Cause::PrimaryGone(now));
                 } else if timers.is_expired(Timer::Heartbeat, now) {
                     self.queue_ack(now);
                 }
             }
-            State::Claiming(_) => self.ask_when_due(now),
-            State::Draining(_) => self.move_on(Cause::Replayed),
-            State::Ending | State::Live | State::Halted => {}
+            State::Claiming(_) => self.claim_if_due(now),
+            State::Draining(_) => self.transition(Cause::Replayed),
+            State::Ending | State::Active | State::Halted => {}
         }
-        self.invariants();
+        self.check_invariants();
     }
 
     fn queue_ack(&mut self, now: HostTime) {
         self.ack_due = true;
-        self.queued_at = now;
+        self.ack_queued_at = now;
     }
 
-    /// When to send an acknowledgement if nothing calls for it: soon if there is news, else as a heartbeat.
+    /// Returns when the next unsolicited acknowledgement is due: soon after progress, otherwise at the
+    /// heartbeat interval.
     fn heartbeat_at(&self) -> HostTime {
-        let every_ns = self.settings.heartbeat_every_ns;
-        self.queued_at.after(if self.has_news { every_ns.min(NEWS_EVERY_NS) } else { every_ns })
+        let interval_ns = self.settings.heartbeat_interval_ns;
+        self.ack_queued_at.after(if self.has_unreported_progress {
+            interval_ns.min(PROGRESS_ACK_INTERVAL_NS)
+        } else {
+            interval_ns
+        })
     }
 
-    // ---- transitions ----
-
-    /// All transitions. A cause that means nothing in the present state changes nothing.
-    fn move_on(&mut self, cause: Cause) {
+    /// Performs all state transitions. Ignores a cause that does not apply to the current state.
+    fn transition(&mut self, cause: Cause) {
         match (&self.state, cause) {
-            (State::Joining, cause) => self.move_joiner(cause),
-            // Rule: a primary that never sent anything may never have won its generation; nobody takes over from it.
+            (State::Joining, cause) => self.transition_while_joining(cause),
+            // A primary that never sent a message may never have won its generation, so do not take over from
+            // it.
             (State::Backup, Cause::PrimaryGone(_)) if !self.has_received => self.halt(HaltReason::NeverReceived),
             (State::Backup, Cause::PrimaryGone(now)) => {
-                self.outlast_lease();
-                self.seek_live(now, self.serves);
+                self.wait_for_lease_expiry();
+                self.start_claim(now, self.has_network);
             }
-            // There is nobody to wait for: a primary that hands over does not claim.
-            (State::Backup, Cause::HandedOver(now)) => self.seek_live(now, true),
-            (State::Backup, Cause::Stalled) => self.leave_for(HaltReason::Stalled),
+            // Claim immediately, even without the service network: the primary does not compete after a
+            // handover.
+            (State::Backup, Cause::HandedOver(now)) => self.start_claim(now, true),
+            (State::Backup, Cause::Stalled) => self.leave_with(HaltReason::Stalled),
             (State::Claiming(_), Cause::Won) => {
                 self.state = State::Draining(self.generation.next());
-                self.go_live_when_replayed();
+                self.take_over_if_replayed();
             }
-            // Rule: the loser halts.
+            // The loser of a claim must halt.
             (State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
-            (State::Draining(_), Cause::Replayed) => self.go_live_when_replayed(),
-            (State::Ending, Cause::Replayed) => self.end_when_replayed(),
-            // Rule: an orderly end is no death, not even one that was suspected before it was told.
-            // What the VM did until then is done on this side, too: both leave equal disks.
+            (State::Draining(_), Cause::Replayed) => self.take_over_if_replayed(),
+            (State::Ending, Cause::Replayed) => self.halt_if_replayed(),
+            // A clean exit is not a failure, even if the backup already suspected one. Replay the rest of the
+            // log, so that both replicas end with identical disks.
             (State::Backup | State::Claiming(_), Cause::Ended) => {
                 self.state = State::Ending;
                 self.ack_due = false;
-                self.end_when_replayed();
+                self.halt_if_replayed();
             }
-            (State::Backup, Cause::Fault(what)) => self.leave_for(HaltReason::PeerFault(what)),
-            (State::Backup, Cause::Told) => self.leave_for(HaltReason::Left),
-            (State::Ending, Cause::Told) => self.halt(HaltReason::Left),
-            // Rule: who is told that it is not needed any more claims nothing.
+            (State::Backup, Cause::Fault(reason)) => self.leave_with(HaltReason::PeerFault(reason)),
+            (State::Backup, Cause::LeaveRequested) => self.leave_with(HaltReason::Left),
+            (State::Ending, Cause::LeaveRequested) => self.halt(HaltReason::Left),
+            // A backup that the primary has released must not claim.
             (State::Backup, Cause::Released) => self.halt(HaltReason::Released),
-            // Also who is about to, and waits because clients do not reach it. Who has asked may have been given the VM.
-            (State::Claiming(claim), Cause::Released) if !claim.is_asked() => {
+            // The same applies while the claim is delayed for lack of the service network. A claim that was
+            // already sent may have won.
+            (State::Claiming(claim), Cause::Released) if !claim.is_sent() => {
                 self.commands.clear();
                 self.halt(HaltReason::Released);
             }
-            // The claim may have been granted and its answer be on the way: nobody knows whether the VM goes on.
-            (State::Claiming(_), Cause::Told) => {
+            // The arbiter may already have granted the claim, so it is unknown whether the VM continues
+            // elsewhere.
+            (State::Claiming(_), Cause::LeaveRequested) => {
                 self.halt(HaltReason::LeftClaiming(self.generation.next()));
             }
             (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Diverged) => {
-                self.part();
+                self.halt_diverged();
             }
-            (State::Live | State::Halted, _)
+            (State::Active | State::Halted, _)
             | (State::Backup | State::Draining(_) | State::Ending, Cause::Won | Cause::Lost)
             | (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Joined(_))
             | (
@@ -378,67 +384,68 @@ impl Backup {
             | (State::Backup | State::Claiming(_), Cause::Replayed)
             | (State::Ending, Cause::Ended)
             | (State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Released)
-            // Rule: who has won is the VM. It cannot leave, only end it, once it is live.
-            | (State::Draining(_), Cause::Ended | Cause::Told) => {}
+            // The winner owns the VM and cannot leave. It can only stop the VM after the takeover.
+            | (State::Draining(_), Cause::Ended | Cause::LeaveRequested) => {}
         }
     }
 
-    /// Rule: where what leaves late does harm, who takes the VM's place waits until nothing can leave any more. A
-    /// primary that was silent for the failure timeout has no lease by then; one whose link broke may, and not know it
-    /// yet.
-    fn outlast_lease(&mut self) {
-        if self.settings.outlasts_lease {
-            self.live_at = self.silence.lease_until();
+    /// Delays the takeover until the primary's lease has expired, if late outputs would be harmful. After a
+    /// failure timeout the lease has already expired. After a lost link, the primary may be unaware and still
+    /// hold it.
+    fn wait_for_lease_expiry(&mut self) {
+        if self.settings.wait_for_lease_expiry {
+            self.takeover_not_before = self.detector.peer_lease_expiry();
         }
     }
 
-    /// Rule: before going live, win the arbiter. From here on nothing is acknowledged.
-    fn seek_live(&mut self, now: HostTime, serves: bool) {
+    /// Starts to claim the next generation, which a takeover requires. Stops all acknowledgements.
+    fn start_claim(&mut self, now: HostTime, has_network: bool) {
         let next = self.generation.next();
-        self.state = State::Claiming(Claim::begin(&self.settings, now, next, serves));
+        self.state = State::Claiming(PendingClaim::new(&self.settings, now, next, has_network));
         self.ack_due = false;
-        self.ask_when_due(now);
+        self.claim_if_due(now);
     }
 
-    /// This host has lost the service network, or has it back: the primary is told.
-    pub fn handle_network(&mut self, now: HostTime, reached: bool) {
-        if self.serves != reached {
-            self.serves = reached;
+    /// Records whether this host can reach the service network, and reports a change to the primary.
+    pub fn handle_network(&mut self, now: HostTime, reachable: bool) {
+        if self.has_network != reachable {
+            self.has_network = reachable;
             match &mut self.state {
                 State::Joining | State::Backup => {
                     let generation = self.generation;
                     self.messages.retain(|message| !matches!(message, Message::Network { .. }));
-                    self.messages.push_back(Message::Network { generation, reached });
+                    self.messages.push_back(Message::Network { generation, reachable });
                 }
-                State::Claiming(claim) if reached => claim.handle_served(now),
-                State::Claiming(_) | State::Draining(_) | State::Ending | State::Live | State::Halted => {}
+                State::Claiming(claim) if reachable => claim.handle_network_restored(now),
+                State::Claiming(_) | State::Draining(_) | State::Ending | State::Active | State::Halted => {}
             }
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    fn ask_when_due(&mut self, now: HostTime) {
+    fn claim_if_due(&mut self, now: HostTime) {
         let State::Claiming(claim) = &mut self.state else { return };
-        if let Some(claim) = claim.poll_question(now).map(BackupCommand::Claim)
+        if let Some(claim) = claim.poll_request(now).map(BackupCommand::Claim)
             && !self.commands.contains(&claim)
         {
             self.commands.push_back(claim);
         }
     }
 
-    /// Rule: who has won goes live when its log is replayed as far as the strategy demands.
-    fn go_live_when_replayed(&mut self) {
+    /// Takes over if the claim is won, the lease delay has passed and the log is replayed as far as the
+    /// strategy requires.
+    fn take_over_if_replayed(&mut self) {
         if let State::Draining(generation) = self.state
-            && self.silence.ticked_at() >= self.live_at
-            && self.settings.strategy.may_go_live(self.log.len())
+            && self.detector.ticked_at() >= self.takeover_not_before
+            && self.settings.strategy.may_take_over(self.log.len())
         {
-            self.state = State::Live;
-            self.commands.push_back(BackupCommand::GoLive { generation, next_lsn: self.received.next() });
+            self.state = State::Active;
+            self.commands.push_back(BackupCommand::TakeOver { generation, next_lsn: self.received.next() });
         }
     }
 
-    /// Rule: a VM that has ended is replayed to its end before this side leaves.
-    fn end_when_replayed(&mut self) {
+    /// Halts once the log of an exited VM is fully replayed.
+    fn halt_if_replayed(&mut self) {
         if self.log.is_empty() {
             self.halt(HaltReason::PeerEnded);
         }
@@ -450,15 +457,15 @@ impl Backup {
         self.commands.push_back(BackupCommand::Halt(reason));
     }
 
-    /// The VM goes on without this side, which says so.
-    fn leave_for(&mut self, why: HaltReason) {
+    /// Tells the primary that this backup is leaving, and halts.
+    fn leave_with(&mut self, reason: HaltReason) {
         self.queue_goodbye(GoodbyeReason::Leaving);
-        self.halt(why);
+        self.halt(reason);
     }
 
-    /// This side is not the primary's copy any more. No command: the caller has seen that itself, and knows more about
-    /// it.
-    fn part(&mut self) {
+    /// Reports a divergence to the primary and halts. Queues no command, because the caller detected the
+    /// divergence and has the details.
+    fn halt_diverged(&mut self) {
         self.queue_goodbye(GoodbyeReason::Diverged);
         self.state = State::Halted;
         self.ack_due = false;
@@ -468,59 +475,56 @@ impl Backup {
         self.messages.push_back(Message::Goodbye { generation: self.generation, reason });
     }
 
-    // ---- what this side did ----
-
-    /// The oldest record not yet executed. The machine may run to exactly its icount, and no further.
+    /// Returns the oldest unexecuted record, if the backup should execute now. The machine must not run past
+    /// its icount.
     #[must_use]
     pub fn next_record(&self) -> Option<&Record> {
-        if self.executes() { self.log.front() } else { None }
+        if self.should_execute() { self.log.front() } else { None }
     }
 
-    /// The machine has applied that record.
+    /// Removes the oldest record after the machine has applied it.
     pub fn pop_record(&mut self) -> Option<Record> {
-        if matches!(self.state, State::Live | State::Halted) {
+        if matches!(self.state, State::Active | State::Halted) {
             return None;
         }
         let record = self.log.pop_front()?;
-        self.log_bytes = self.log_bytes.saturating_sub(weight(&record));
+        self.log_bytes = self.log_bytes.saturating_sub(record_weight(&record));
         self.executed = record.lsn;
-        self.note_executed(&record);
-        self.has_news = true;
-        self.move_on(Cause::Replayed);
-        self.invariants();
+        self.on_record_executed(&record);
+        self.has_unreported_progress = true;
+        self.transition(Cause::Replayed);
+        self.check_invariants();
         Some(record)
     }
 
-    /// The machine stands here now.
+    /// Records the machine's current icount and virtual time.
     pub fn handle_executed(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        self.has_news |= icount > self.icount || time > self.time;
+        self.has_unreported_progress |= icount > self.icount || time > self.time;
         self.icount = icount;
         self.time = time;
-        if self.takes_log() && self.has_news && now >= self.heartbeat_at() {
+        if self.accepts_records() && self.has_unreported_progress && now >= self.heartbeat_at() {
             self.queue_ack(now);
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// An operator, or this host's disk, takes this replica out of the pair. One that has won the VM stays: the caller
-    /// remembers that it is to stop, and stops the VM once it is live.
+    /// Leaves the pair, at an operator's request or after a local disk fault. Has no effect once the claim is
+    /// won: the caller must then stop the VM after the takeover.
     pub fn leave(&mut self) {
-        self.move_on(Cause::Told);
-        self.invariants();
+        self.transition(Cause::LeaveRequested);
+        self.check_invariants();
     }
 
-    /// This side differs from the primary: it leaves, and says why.
+    /// Leaves the pair because this replica has diverged from the primary.
     pub fn handle_divergence(&mut self) {
-        self.move_on(Cause::Diverged);
-        self.invariants();
+        self.transition(Cause::Diverged);
+        self.check_invariants();
     }
 
-    // ---- effects ----
-
-    /// The next message, and to whom.
+    /// Returns the next message to send, with its recipient.
     pub fn poll_message(&mut self) -> Option<(PeerId, Message)> {
         let message = if core::mem::take(&mut self.ack_due) {
-            self.has_news = false;
+            self.has_unreported_progress = false;
             Message::Ack {
                 generation: self.generation,
                 received: self.received,
@@ -529,40 +533,39 @@ impl Backup {
                 time: self.time,
                 buffered_bytes: self.log_bytes,
             }
-        } else if core::mem::take(&mut self.incoming.tells) {
-            Message::Taken { generation: self.generation, parts: self.incoming.taken }
+        } else if core::mem::take(&mut self.incoming.ack_due) {
+            Message::CheckpointAck { generation: self.generation, parts: self.incoming.parts_received }
         } else {
             self.messages.pop_front()?
         };
         Some((self.primary, message))
     }
 
-    /// The next thing to do.
+    /// Returns the next command.
     pub fn poll_command(&mut self) -> Option<BackupCommand> {
         let command = self.commands.pop_front()?;
         if let (BackupCommand::Claim(_), State::Claiming(claim)) = (&command, &mut self.state) {
-            claim.handle_asked();
+            claim.handle_sent();
         }
         Some(command)
     }
 
-    // ---- questions ----
-
-    /// Every output that this record or an older one covers has been released by the primary. Later ones may or may
-    /// not have been. An LSN and no icount: at one instant several marks may be made, with events between them.
+    /// Returns the LSN up to which the primary has released all covered outputs. Later outputs may or may not
+    /// have been released. This is an LSN because one icount can have several output marks with events
+    /// between them.
     #[must_use]
     pub fn released(&self) -> Lsn {
         self.released
     }
 
-    /// The side that this one backs up.
+    /// Returns the ID of the primary.
     #[must_use]
     pub fn primary(&self) -> PeerId {
         self.primary
     }
 
-    /// Whether this host reaches the service network, as far as it has been told.
+    /// Returns the last reported reachability of the service network from this host.
     pub(crate) fn reaches_network(&self) -> bool {
-        self.serves
+        self.has_network
     }
 }

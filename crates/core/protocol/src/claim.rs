@@ -1,97 +1,98 @@
-//! A claim under way: asking the arbiter for the next generation, until it says whose that is.
+//! A claim in progress: requests the next generation from the arbiter until the arbiter decides.
 //!
 //! ```text
-//!  begun ──► asked ── won ──► the VM is this side's
-//!              │ ▲ ── lost ─► it is another's
+//!  created ──► sent ── won ──► this replica owns the VM
+//!              │ ▲  ── lost ─► another replica owns the VM
 //!              ▼ │
-//!           unreachable, or no answer: asked again, after 100 ms doubling to 1 s
+//!           unreachable or no response: retry, with backoff from 100 ms to 1 s
 //! ```
 //!
-//! Both sides of a pair claim in this one way; what they do with the answer differs (`primary`, `backup`). Asking twice
-//! does no harm: the same holder wins twice.
-//!
-//! Not here: who may claim and when, and the arbiter (`pollux-arbiter`).
+//! The primary and the backup claim in the same way and differ only in how they use the result. Retries are
+//! safe, because the same holder wins again.
 
-use crate::types::{HostTime, Settings, Verdict};
+use crate::types::{ClaimResult, HostTime, ProtocolConfig};
 use pollux_types::Generation;
 
-/// The arbiter's answer for the generation that was asked for.
+/// The arbiter's decision on the requested generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
-    /// It is this side's.
+pub(crate) enum ClaimOutcome {
+    /// This replica holds the generation.
     Won,
-    /// It is another's.
+    /// Another replica holds the generation.
     Lost,
 }
 
-/// A question to the arbiter that has not been answered.
+/// A claim that the arbiter has not decided yet.
 #[derive(Clone, Hash, Debug)]
-pub(crate) struct Claim {
-    wanted: Generation,
+pub(crate) struct PendingClaim {
+    requested: Generation,
     retry_ns: u64,
-    retry_max_ns: u64,
-    ask_at: HostTime,
-    is_asked: bool,
+    max_retry_ns: u64,
+    next_attempt_at: HostTime,
+    is_sent: bool,
 }
 
-impl Claim {
-    /// Wants generation `wanted`. `serves`: clients reach this side, as far as it knows.
+impl PendingClaim {
+    /// Starts a claim on generation `requested`.
     ///
-    /// Rule: who does not reach the service network lets a side that may reach it claim first.
-    pub(crate) fn begin(settings: &Settings, now: HostTime, wanted: Generation, serves: bool) -> Self {
-        let retry_max_ns = settings.claim_retry_max_ns.max(1);
-        let retry_ns = settings.claim_retry_ns.clamp(1, retry_max_ns);
-        let ask_at = if serves { now } else { now.after(settings.net_wait_ns) };
-        Self { wanted, retry_ns, retry_max_ns, ask_at, is_asked: false }
+    /// If `has_network` is false, the first attempt is delayed, so that a replica that clients can reach
+    /// claims first.
+    pub(crate) fn new(settings: &ProtocolConfig, now: HostTime, requested: Generation, has_network: bool) -> Self {
+        let max_retry_ns = settings.max_claim_retry_ns.max(1);
+        let retry_ns = settings.claim_retry_ns.clamp(1, max_retry_ns);
+        let next_attempt_at = if has_network { now } else { now.after(settings.isolated_claim_delay_ns) };
+        Self { requested, retry_ns, max_retry_ns, next_attempt_at, is_sent: false }
     }
 
-    /// Clients reach this side again: nothing is waited for any more.
-    pub(crate) fn handle_served(&mut self, now: HostTime) {
-        self.ask_at = now;
+    /// Cancels the delay because the service network is reachable again.
+    pub(crate) fn handle_network_restored(&mut self, now: HostTime) {
+        self.next_attempt_at = now;
     }
 
-    /// The generation to ask for, if that is due. A question that nobody answers is put again after the longest wait.
-    pub(crate) fn poll_question(&mut self, now: HostTime) -> Option<Generation> {
-        let due = now >= self.ask_at;
+    /// Returns the generation to claim if an attempt is due. Without a response, the next attempt follows
+    /// after the maximum retry interval.
+    pub(crate) fn poll_request(&mut self, now: HostTime) -> Option<Generation> {
+        let due = now >= self.next_attempt_at;
         if due {
-            self.ask_at = now.after(self.retry_max_ns);
+            self.next_attempt_at = now.after(self.max_retry_ns);
         }
-        due.then_some(self.wanted)
+        due.then_some(self.requested)
     }
 
-    /// The arbiter has answered; `None` if that answers nothing.
-    pub(crate) fn handle_verdict(
+    /// Handles a response from the arbiter. Returns `None` if it does not decide this claim.
+    pub(crate) fn handle_result(
         &mut self,
         now: HostTime,
         generation: Generation,
-        verdict: Verdict,
-    ) -> Option<Answer> {
-        match verdict {
-            _ if generation != self.wanted => None,
-            Verdict::Won => Some(Answer::Won),
-            Verdict::Lost => Some(Answer::Lost),
-            // Rule: an unreachable arbiter lets nobody run. Ask again, never guess.
-            Verdict::Unreachable => {
-                self.ask_at = now.after(self.retry_ns);
-                self.retry_ns = self.retry_ns.saturating_mul(2).min(self.retry_max_ns);
+        result: ClaimResult,
+    ) -> Option<ClaimOutcome> {
+        match result {
+            _ if generation != self.requested => None,
+            ClaimResult::Won => Some(ClaimOutcome::Won),
+            ClaimResult::Lost => Some(ClaimOutcome::Lost),
+            // Neither replica may proceed while the arbiter is unreachable. Retry with backoff.
+            ClaimResult::Unreachable => {
+                self.next_attempt_at = now.after(self.retry_ns);
+                self.retry_ns = self.retry_ns.saturating_mul(2).min(self.max_retry_ns);
                 None
             }
         }
     }
 
-    /// The question has left this side: from here on the VM may be its own, whatever else it hears.
-    pub(crate) fn handle_asked(&mut self) {
-        self.is_asked = true;
+    /// Records that the claim was sent. From now on this replica may own the VM, regardless of other
+    /// messages.
+    pub(crate) fn handle_sent(&mut self) {
+        self.is_sent = true;
     }
 
-    /// Whether it has.
-    pub(crate) fn is_asked(&self) -> bool {
-        self.is_asked
+    /// Returns whether the claim was sent.
+    pub(crate) fn is_sent(&self) -> bool {
+        self.is_sent
     }
 
-    /// When the question is due.
-    pub(crate) fn ask_at(&self) -> HostTime {
-        self.ask_at
+    /// Returns when the next attempt is due.
+    pub(crate) fn next_attempt_at(&self) -> HostTime {
+        self.next_attempt_at
     }
 }
 
@@ -99,54 +100,58 @@ impl Claim {
 mod tests {
     use super::*;
 
-    const WANTED: Generation = Generation(2);
+    const REQUESTED: Generation = Generation(2);
 
-    fn begun(serves: bool) -> Claim {
-        let settings =
-            Settings { claim_retry_ns: 10, claim_retry_max_ns: 40, net_wait_ns: 100, ..Settings::default() };
-        Claim::begin(&settings, HostTime(0), WANTED, serves)
+    fn new_claim(has_network: bool) -> PendingClaim {
+        let settings = ProtocolConfig {
+            claim_retry_ns: 10,
+            max_claim_retry_ns: 40,
+            isolated_claim_delay_ns: 100,
+            ..ProtocolConfig::default()
+        };
+        PendingClaim::new(&settings, HostTime(0), REQUESTED, has_network)
     }
 
-    fn asks(claim: &mut Claim, times: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        times.into_iter().filter(|at| claim.poll_question(HostTime(*at)) == Some(WANTED)).collect()
+    fn attempt_times(claim: &mut PendingClaim, times: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        times.into_iter().filter(|at| claim.poll_request(HostTime(*at)) == Some(REQUESTED)).collect()
     }
 
     use alloc::vec::Vec;
 
     #[test]
-    fn a_claim_asks_at_once_and_again_after_the_longest_wait_if_nobody_answers() {
-        assert_eq!(asks(&mut begun(true), 0..100), [0, 40, 80]);
+    fn unanswered_claim_is_resent_at_max_interval() {
+        assert_eq!(attempt_times(&mut new_claim(true), 0..100), [0, 40, 80]);
     }
 
     #[test]
-    fn an_arbiter_that_is_not_reached_is_asked_again_after_waits_that_double_and_decides_nothing() {
-        let mut claim = begun(true);
-        let mut asked = Vec::new();
+    fn unreachable_arbiter_is_retried_with_backoff() {
+        let mut claim = new_claim(true);
+        let mut attempts = Vec::new();
         for at in 0..130 {
-            if claim.poll_question(HostTime(at)).is_some() {
-                asked.push(at);
-                assert_eq!(claim.handle_verdict(HostTime(at), WANTED, Verdict::Unreachable), None);
+            if claim.poll_request(HostTime(at)).is_some() {
+                attempts.push(at);
+                assert_eq!(claim.handle_result(HostTime(at), REQUESTED, ClaimResult::Unreachable), None);
             }
         }
-        assert_eq!(asked, [0, 10, 30, 70, 110]);
+        assert_eq!(attempts, [0, 10, 30, 70, 110]);
     }
 
     #[test]
-    fn only_an_answer_about_the_generation_that_was_asked_for_is_one() {
-        let mut claim = begun(true);
+    fn result_for_other_generation_is_ignored() {
+        let mut claim = new_claim(true);
         for other in [Generation(1), Generation(3)] {
-            assert_eq!(claim.handle_verdict(HostTime(1), other, Verdict::Won), None);
+            assert_eq!(claim.handle_result(HostTime(1), other, ClaimResult::Won), None);
         }
-        assert_eq!(claim.handle_verdict(HostTime(1), WANTED, Verdict::Lost), Some(Answer::Lost));
-        assert_eq!(claim.handle_verdict(HostTime(1), WANTED, Verdict::Won), Some(Answer::Won));
+        assert_eq!(claim.handle_result(HostTime(1), REQUESTED, ClaimResult::Lost), Some(ClaimOutcome::Lost));
+        assert_eq!(claim.handle_result(HostTime(1), REQUESTED, ClaimResult::Won), Some(ClaimOutcome::Won));
     }
 
     #[test]
-    fn a_side_that_clients_do_not_reach_asks_later_or_as_soon_as_they_do() {
-        assert_eq!(asks(&mut begun(false), 0..120), [100]);
-        let mut claim = begun(false);
-        assert_eq!(asks(&mut claim, 0..50), []);
-        claim.handle_served(HostTime(50));
-        assert_eq!(asks(&mut claim, 50..60), [50]);
+    fn claim_is_delayed_without_service_network() {
+        assert_eq!(attempt_times(&mut new_claim(false), 0..120), [100]);
+        let mut claim = new_claim(false);
+        assert_eq!(attempt_times(&mut claim, 0..50), []);
+        claim.handle_network_restored(HostTime(50));
+        assert_eq!(attempt_times(&mut claim, 50..60), [50]);
     }
 }

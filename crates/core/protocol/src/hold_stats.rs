@@ -1,11 +1,11 @@
-//! How long outputs were held: a fixed histogram, eight buckets an octave, so that it costs the same for ever.
+//! Statistics on how long outputs are held: a fixed-size histogram with eight buckets per power of two.
 
 use core::hash::{Hash, Hasher};
 
 const SUB_BITS: u32 = 3;
 const BUCKETS: usize = 64 << SUB_BITS;
 
-/// Counts durations in nanoseconds.
+/// A histogram of durations in nanoseconds.
 #[derive(Clone, Debug)]
 pub struct HoldStats {
     buckets: [u32; BUCKETS],
@@ -13,7 +13,7 @@ pub struct HoldStats {
     max_ns: u64,
 }
 
-/// Percentiles of [`HoldStats`], nanoseconds; each at most 12.5 % too high.
+/// Percentiles of [`HoldStats`] in nanoseconds. Each overestimates by at most 12.5 %.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HoldSummary {
     /// Median.
@@ -25,8 +25,8 @@ pub struct HoldSummary {
 }
 
 impl Hash for HoldStats {
-    /// An account of the past, which steers nothing: sides that differ in it alone count as one when states are told
-    /// apart by their hash.
+    /// Hashes nothing. Statistics do not affect behaviour, so states that differ only in them must hash
+    /// equally.
     fn hash<H: Hasher>(&self, _hasher: &mut H) {}
 }
 
@@ -45,16 +45,16 @@ fn bucket_of(ns: u64) -> usize {
     (((exponent - SUB_BITS + 1) << SUB_BITS) + sub as u32) as usize
 }
 
-fn top_of(bucket: usize) -> u64 {
+fn upper_bound(bucket: usize) -> u64 {
     let (octave, sub) = ((bucket >> SUB_BITS) as u32, (bucket & ((1 << SUB_BITS) - 1)) as u64);
     if octave == 0 {
         return sub;
     }
-    ((1 << SUB_BITS) + sub + 1).checked_shl(octave - 1).map_or(u64::MAX, |top| top.wrapping_sub(1))
+    ((1 << SUB_BITS) + sub + 1).checked_shl(octave - 1).map_or(u64::MAX, |bound| bound.wrapping_sub(1))
 }
 
 impl HoldStats {
-    /// Counts one.
+    /// Adds one sample.
     pub fn count(&mut self, ns: u64) {
         let bucket = &mut self.buckets[bucket_of(ns).min(BUCKETS - 1)];
         *bucket = bucket.saturating_add(1);
@@ -62,33 +62,33 @@ impl HoldStats {
         self.max_ns = self.max_ns.max(ns);
     }
 
-    /// How many were counted.
+    /// Returns the number of samples.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.count
     }
 
-    /// Whether none was counted.
+    /// Returns whether there are no samples.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The percentiles so far.
+    /// Returns the percentiles of all samples so far.
     #[must_use]
     pub fn summary(&self) -> HoldSummary {
-        let at = |permille: u64| {
-            let wanted = (self.count * permille).div_ceil(1000);
+        let percentile = |permille: u64| {
+            let rank = (self.count * permille).div_ceil(1000);
             let mut seen = 0;
             for (bucket, count) in self.buckets.iter().enumerate() {
                 seen += u64::from(*count);
-                if seen >= wanted {
-                    return top_of(bucket).min(self.max_ns);
+                if seen >= rank {
+                    return upper_bound(bucket).min(self.max_ns);
                 }
             }
             self.max_ns
         };
-        HoldSummary { p50_ns: at(500), p99_ns: at(990), max_ns: self.max_ns }
+        HoldSummary { p50_ns: percentile(500), p99_ns: percentile(990), max_ns: self.max_ns }
     }
 }
 
@@ -97,15 +97,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_duration_falls_below_the_top_of_its_bucket_and_near_it() {
+    fn bucket_bound_is_close_above_duration() {
         for ns in (0..2000).chain([12_345_678, u64::from(u32::MAX), 1 << 40]) {
-            let top = top_of(bucket_of(ns));
-            assert!(top >= ns && top <= ns + ns / 8 + 1, "{ns} in a bucket up to {top}");
+            let bound = upper_bound(bucket_of(ns));
+            assert!(bound >= ns && bound <= ns + ns / 8 + 1, "{ns} in a bucket up to {bound}");
         }
     }
 
     #[test]
-    fn percentiles_come_in_order() {
+    fn percentiles_match_uniform_samples() {
         let mut stats = HoldStats::default();
         for ns in 1..=1000 {
             stats.count(ns * 1000);

@@ -1,26 +1,27 @@
-//! The replication protocol, sans-I/O: messages, ticks and verdicts in; messages, outputs and commands out
-//! (DESIGN 5). Knows neither the machine nor a socket; time is an argument.
+//! The replication protocol as state machines without I/O. The inputs are messages, clock ticks and arbiter
+//! responses. The outputs are messages, released guest outputs and commands. The crate depends on neither a
+//! machine nor a socket, and the caller passes in the time.
 //!
-//! How a pair comes about, and who says that a VM has ended, are [`pairing`] and [`ending`].
+//! [`Primary`] and [`Backup`] share one interface: `handle_*` methods report external events, other methods
+//! report what this replica did, and `poll_*` methods return effects until `None`.
+//! `docs/internals/protocol.md` has the state diagram.
 //!
-//! Two state machines, [`Primary`] and [`Backup`], in one shape: `handle_*` takes in what happened, commands say
-//! what this side did, `poll_*` hands out effects until it returns `None`. `docs/protocol.md` has the diagram.
-//!
-//! The output rule is one file: [`output_gate`].
+//! [`output_gate`] implements the output rule, [`pairing`] the handshake between two hosts, and [`shutdown`]
+//! the rule for retiring a generation.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 
 pub mod backup;
 mod claim;
-pub mod ending;
+mod failure_detector;
 pub mod hold_stats;
 pub mod lag;
 pub mod output_gate;
 pub mod pairing;
 mod peer;
 pub mod primary;
-mod silence;
+pub mod shutdown;
 mod stall;
 pub mod strategy;
 mod timer;
@@ -30,9 +31,9 @@ pub use backup::{Backup, BackupCommand, Checkpoint};
 pub use hold_stats::{HoldStats, HoldSummary};
 pub use output_gate::OutputGate;
 pub use peer::PeerId;
-pub use primary::{Command, Primary};
+pub use primary::{Primary, PrimaryCommand};
 pub use strategy::Strategy;
 pub use types::{
-    GoodbyeReason, HaltReason, HostTime, JoinEnd, Message, Pace, Report, Role, Settings, Verdict,
-    output_weight, part_weight, weight,
+    ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, ProtocolStatus, Role,
+    RunMode, output_weight, part_weight, record_weight,
 };

@@ -1,14 +1,15 @@
-//! **The output rule**: an output may leave only when the backup has acknowledged every log entry up to and
-//! including the entry that covers that output (Scales et al. 2010, 2.2; DESIGN 5).
+//! **The output rule**: an output may be released only after the backup has acknowledged every record up to
+//! and including the one that covers the output (Scales et al. 2010, 2.2).
 //!
-//! Four verbs: [`hold`](OutputGate::hold) an output, [`seal`](OutputGate::seal) everything held with the LSN of the
-//! record that covers it, [`ack`](OutputGate::ack) what the backup has received, [`release`](OutputGate::release)
-//! what may go. Strategies differ only in who seals; the rule is this file.
+//! The caller uses four operations: [`hold`](OutputGate::hold) an output, [`seal`](OutputGate::seal) all held
+//! outputs with the LSN of the covering record, [`ack`](OutputGate::ack) the records that the backup has
+//! received, and [`release`](OutputGate::release) eligible outputs. All strategies use this gate and differ
+//! only in how they seal.
 
 use alloc::collections::VecDeque;
 use pollux_types::Lsn;
 
-/// Holds outputs back until they may be shown to the world, in order.
+/// Holds outputs until the output rule allows their release, and preserves their order.
 #[derive(Clone, Hash, Debug)]
 pub struct OutputGate<T> {
     sealed: VecDeque<(Lsn, T)>,
@@ -23,33 +24,33 @@ impl<T> Default for OutputGate<T> {
 }
 
 impl<T> OutputGate<T> {
-    /// Takes an output in. It cannot leave before it is sealed.
+    /// Queues an output. It cannot be released until it is sealed.
     pub fn hold(&mut self, output: T) {
         self.unsealed.push_back(output);
     }
 
-    /// Names the record that covers all that is held: it must have been written after the newest of them was made.
+    /// Assigns the covering record to all unsealed outputs. That record must have been written after the
+    /// newest of them was produced.
     pub fn seal(&mut self, covering: Lsn) {
-        assert!(self.sealed.back().is_none_or(|(lsn, _)| *lsn <= covering), "seals never go back");
+        assert!(self.sealed.back().is_none_or(|(lsn, _)| *lsn <= covering), "seal LSNs never decrease");
         self.sealed.extend(self.unsealed.drain(..).map(|output| (covering, output)));
     }
 
-    /// The backup has every record up to and including `received`. Acknowledgements never go back.
+    /// Records that the backup has all records up to and including `received`. Older acknowledgements are
+    /// ignored.
     pub fn ack(&mut self, received: Lsn) {
         self.acked = self.acked.max(received);
     }
 
-    /// The oldest output, if it may leave.
+    /// Removes and returns the oldest output if it may be released.
     pub fn release(&mut self) -> Option<T> {
         match self.sealed.front() {
-            Some((covering, _)) if *covering <= self.acked => {
-                self.sealed.pop_front().map(|(_, output)| output)
-            }
+            Some((covering, _)) if *covering <= self.acked => self.sealed.pop_front().map(|(_, output)| output),
             _ => None,
         }
     }
 
-    /// The newest acknowledged record such that no output that it or an older one covers is still in here.
+    /// Returns the highest acknowledged LSN up to which all covered outputs have been released.
     #[must_use]
     pub fn released(&self) -> Lsn {
         match self.sealed.front() {
@@ -58,19 +59,19 @@ impl<T> OutputGate<T> {
         }
     }
 
-    /// Whether something is held that no record covers yet.
+    /// Returns whether any output has no covering record yet.
     #[must_use]
     pub fn has_unsealed(&self) -> bool {
         !self.unsealed.is_empty()
     }
 
-    /// Outputs held.
+    /// Returns the number of held outputs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sealed.len() + self.unsealed.len()
     }
 
-    /// Whether nothing is held.
+    /// Returns whether no outputs are held.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_output_leaves_before_its_mark_is_acknowledged() {
+    fn output_is_held_until_its_mark_is_acknowledged() {
         let mut gate = OutputGate::default();
         gate.hold('a');
         assert_eq!(gate.release(), None, "unsealed");
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_made_after_the_seal_waits_for_the_next_one() {
+    fn later_output_waits_for_next_seal() {
         let mut gate = OutputGate::default();
         gate.hold('a');
         gate.seal(Lsn(1));
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_that_arrives_late_takes_nothing_back() {
+    fn stale_ack_is_ignored() {
         let mut gate = OutputGate::default();
         gate.ack(Lsn(9));
         gate.ack(Lsn(3));
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_output_counts_as_released_only_once_it_has_left() {
+    fn released_lsn_advances_only_after_release() {
         let mut gate = OutputGate::default();
         gate.hold('a');
         gate.hold('b');
@@ -124,7 +125,7 @@ mod tests {
         gate.ack(Lsn(5));
         assert_eq!(gate.released(), Lsn(3));
         gate.release();
-        assert_eq!(gate.released(), Lsn(3), "its mark covers another one");
+        assert_eq!(gate.released(), Lsn(3), "the mark covers another held output");
         gate.release();
         assert_eq!(gate.released(), Lsn(5));
     }

@@ -1,30 +1,29 @@
-//! What a primary knows of *one* backup: what it has of the log, how far it has come, when something was last
-//! received from it, and whether clients reach it; and from that how long this side's lease runs towards it.
+//! The primary's view of one backup: its log position, execution progress, liveness and network reachability,
+//! and the resulting lease.
 //!
-//! The lease is counted from acknowledgements: a backup that has received a record waits for the failure timeout before
-//! it takes the VM's place, and it received that record no earlier than it was queued here. So whatever became of later
-//! messages, of this process or of the link, nobody has taken this side's place within a timeout of the newest queueing
-//! that has been acknowledged. (A backup whose link breaks does not wait; `backup` says when it does all the same.)
+//! The lease is derived from acknowledgements. After a backup receives a record, it waits for the failure
+//! timeout before it takes over, and it cannot have received the record before the primary queued it. No
+//! takeover can therefore happen within one failure timeout of queueing the newest acknowledged record,
+//! whatever happens to later messages, to this process or to the link. A backup whose link breaks does not
+//! wait, unless `ProtocolConfig::wait_for_lease_expiry` is set.
 //!
-//! A [`PeerId`] is local: the driver gives one to each connection, and it never crosses the wire. `docs/protocol.md`
-//! says what is written for one backup and what for any number.
-//!
-//! Not here: what follows for the VM (`primary`), how silence is measured (`silence`).
+//! A [`PeerId`] is local: the host assigns one to each connection and never sends it.
+//! `docs/internals/protocol.md` describes which parts support more than one backup.
 
-use crate::lag::Unexecuted;
-use crate::silence::Silence;
-use crate::stall::Stall;
+use crate::failure_detector::FailureDetector;
+use crate::lag::UnexecutedLog;
+use crate::stall::StallDetector;
 use crate::timer::{Timer, TimerTable};
-use crate::types::{HostTime, Settings};
+use crate::types::{HostTime, ProtocolConfig};
 use alloc::collections::VecDeque;
 use core::fmt;
 use pollux_types::{Icount, Lsn, VirtTime};
 
-/// The lease may be shorter than it could be by one in so many parts of the failure timeout: not every record's time is
-/// kept.
-const LEASE_GRAINS: u64 = 32;
+/// Queue times are sampled, so the lease may be shorter than necessary by the failure timeout divided by this
+/// value.
+const LEASE_GRANULARITY: u64 = 32;
 
-/// Another replica, as this host's driver numbers it.
+/// Identifies another replica. Assigned by the local host.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PeerId(pub u16);
 
@@ -34,47 +33,48 @@ impl fmt::Display for PeerId {
     }
 }
 
-/// A backup, as its primary knows it.
+/// The primary's state for one backup.
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct Peer {
     pub(crate) id: PeerId,
-    /// The newest record queued for it.
+    /// Newest record queued for the backup.
     pub(crate) sent: Lsn,
-    /// The newest record that it has received.
+    /// Newest record that the backup has received.
     pub(crate) acked: Lsn,
-    /// The newest that it has executed.
+    /// Newest record that the backup has executed.
     pub(crate) executed: Lsn,
     in_flight: VecDeque<(Lsn, u64)>,
     in_flight_bytes: u64,
-    /// Log that it holds and has not executed.
+    /// Bytes of log that the backup has received but not executed.
     buffered_bytes: u64,
     icount: Icount,
     time: VirtTime,
-    /// Parts of checkpoints that were queued for it, that it has taken in, and the bytes of those between.
+    /// Total number of checkpoint parts queued for the backup.
     parts_queued: u64,
-    parts_taken: u64,
-    parts: VecDeque<u64>,
-    /// Clients reach it, as far as it has told.
-    pub(crate) serves: bool,
-    silence: Silence,
-    /// When the newest message to it was queued.
+    parts_acked: u64,
+    unacked_part_sizes: VecDeque<u64>,
+    /// Whether the backup last reported that it can reach the service network.
+    pub(crate) has_network: bool,
+    detector: FailureDetector,
+    /// When the last message to the backup was queued.
     queued_at: HostTime,
-    /// When records were queued that it has not acknowledged, oldest first: not of all, but often enough for the lease.
+    /// Sampled queue times of unacknowledged records, oldest first.
     unacked: VecDeque<(Lsn, HostTime)>,
-    /// When a record was queued that it has acknowledged: it counts this side's silence from then, or later.
-    confirmed_at: HostTime,
-    unexecuted: Unexecuted,
-    /// What it has executed, as long as that is not everything. What it has received says nothing: signs of life are
-    /// records.
-    executes: Stall<(Lsn, Icount, u64)>,
-    /// The window, as long as it is full, and what it has taken in of a checkpoint that will make room.
-    room: Stall<u64>,
+    /// Queue time of an acknowledged record. The backup's failure timeout started no earlier than this.
+    lease_start: HostTime,
+    unexecuted: UnexecutedLog,
+    /// Watches execution progress while records are pending. Received records do not count as progress,
+    /// because heartbeats are records too.
+    execution_stall: StallDetector<(Lsn, Icount, u64)>,
+    /// Watches a full send window. Acknowledged checkpoint parts count as progress, because the checkpoint
+    /// frees the window.
+    window_stall: StallDetector<u64>,
 }
 
 impl Peer {
-    /// A backup that holds the state that the log behind `lsn` starts from.
-    pub(crate) fn new(id: PeerId, settings: &Settings, now: HostTime, lsn: Lsn) -> Self {
-        let (stall_ns, step_ns) = (settings.stall_after_ns, settings.heartbeat_every_ns.saturating_mul(2));
+    /// Creates the state for a backup whose machine includes all records up to `lsn`.
+    pub(crate) fn new(id: PeerId, settings: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
+        let (stall_ns, max_step_ns) = (settings.stall_timeout_ns, settings.heartbeat_interval_ns.saturating_mul(2));
         Self {
             id,
             sent: lsn,
@@ -86,41 +86,38 @@ impl Peer {
             icount: Icount(0),
             time: VirtTime(0),
             parts_queued: 0,
-            parts_taken: 0,
-            parts: VecDeque::new(),
-            serves: true,
-            silence: Silence::new(settings.failure_after_ns, settings.stall_after_ns, now),
+            parts_acked: 0,
+            unacked_part_sizes: VecDeque::new(),
+            has_network: true,
+            detector: FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now),
             queued_at: now,
             unacked: VecDeque::new(),
-            confirmed_at: now,
-            unexecuted: Unexecuted::default(),
-            executes: Stall::new(stall_ns, step_ns, now),
-            room: Stall::new(stall_ns, step_ns, now),
+            lease_start: now,
+            unexecuted: UnexecutedLog::default(),
+            execution_stall: StallDetector::new(stall_ns, max_step_ns, now),
+            window_stall: StallDetector::new(stall_ns, max_step_ns, now),
         }
     }
 
-    // ---- what is received from it ----
-
-    /// A whole message of this generation.
+    /// Handles a complete message of the current generation.
     pub(crate) fn handle_received(&mut self, now: HostTime) {
-        self.silence.handle_received(now);
+        self.detector.handle_received(now);
     }
 
-    /// Bytes that are no whole message yet.
+    /// Handles bytes of an incomplete message.
     pub(crate) fn handle_bytes(&mut self, now: HostTime) {
-        self.silence.handle_bytes(now);
+        self.detector.handle_bytes(now);
     }
 
-    /// How far its machine has come, and what it holds.
+    /// Records the backup's reported icount, virtual time and buffered log.
     pub(crate) fn handle_position(&mut self, icount: Icount, time: VirtTime, buffered_bytes: u64) {
         self.icount = self.icount.max(icount);
         self.time = self.time.max(time);
         self.buffered_bytes = buffered_bytes;
     }
 
-    /// What it has received and executed. False: it cannot have.
-    ///
-    /// Rule: a peer that acknowledges what it cannot have is not believed in anything.
+    /// Handles an acknowledgement. Returns false if it refers to records that the backup cannot have; the
+    /// caller must then stop trusting the backup.
     pub(crate) fn handle_ack(&mut self, now: HostTime, received: Lsn, executed: Lsn) -> bool {
         if received > self.sent || executed > received {
             return false;
@@ -129,7 +126,7 @@ impl Peer {
         while let Some((lsn, queued_at)) = self.unacked.front().copied()
             && lsn <= received
         {
-            self.confirmed_at = queued_at;
+            self.lease_start = queued_at;
             self.unacked.pop_front();
         }
         self.unexecuted.handle_received(now, received);
@@ -143,43 +140,41 @@ impl Peer {
         true
     }
 
-    /// Time passes.
+    /// Advances the failure detector.
     pub(crate) fn handle_tick(&mut self, now: HostTime) {
-        self.silence.handle_tick(now);
+        self.detector.handle_tick(now);
     }
 
-    // ---- what is sent to it ----
-
-    /// A record that it is to get.
+    /// Accounts for a new record that the backup must receive.
     pub(crate) fn handle_admitted(&mut self, lsn: Lsn, bytes: u64) {
         self.in_flight.push_back((lsn, bytes));
         self.in_flight_bytes += bytes;
     }
 
-    /// Records up to and including `newest` have been queued for it.
+    /// Records that all records up to and including `newest` are queued.
     pub(crate) fn handle_records_queued(&mut self, now: HostTime, newest: Lsn) {
         self.sent = newest;
-        let grain_ns = self.silence.failure_after_ns() / LEASE_GRAINS;
-        if self.unacked.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > grain_ns) {
+        let granularity_ns = self.detector.failure_timeout_ns() / LEASE_GRANULARITY;
+        if self.unacked.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > granularity_ns) {
             self.unacked.push_back((newest, now));
         }
         self.unexecuted.handle_sent(now, newest);
     }
 
-    /// A message has been queued for it.
+    /// Records that a message was queued, which postpones the next heartbeat.
     pub(crate) fn handle_queued(&mut self, now: HostTime) {
         self.queued_at = now;
     }
 
-    /// It is a backup from here on, and may count this side's silence: not from any earlier moment.
-    pub(crate) fn begin_to_count(&mut self, settings: &Settings, now: HostTime) {
-        self.silence = Silence::new(settings.failure_after_ns, settings.stall_after_ns, now);
+    /// Restarts failure detection and the lease when a joining backup becomes a full backup.
+    pub(crate) fn start_failure_detection(&mut self, settings: &ProtocolConfig, now: HostTime) {
+        self.detector = FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now);
         self.unacked.clear();
-        (self.queued_at, self.confirmed_at) = (now, now);
+        (self.queued_at, self.lease_start) = (now, now);
     }
 
-    /// It gets nothing more.
-    pub(crate) fn give_up(&mut self) {
+    /// Discards the in-flight accounting of a backup that receives nothing more.
+    pub(crate) fn clear_pending(&mut self) {
         self.in_flight.clear();
         self.in_flight_bytes = 0;
         self.buffered_bytes = 0;
@@ -187,99 +182,97 @@ impl Peer {
         self.unacked.clear();
     }
 
-    // ---- questions ----
-
-    /// Rule: a lease is counted from what has been acknowledged. Until then it cannot have taken this side's place for
-    /// want of a sign of life.
+    /// Returns the time before which this backup cannot have taken over because of a failure timeout.
     pub(crate) fn lease(&self) -> HostTime {
-        self.confirmed_at.after(self.silence.failure_after_ns())
+        self.lease_start.after(self.detector.failure_timeout_ns())
     }
 
-    /// Rule: liveness is not progress. A backup that has something to execute and executes nothing, or leaves no room in
-    /// the window, for the bound, holds the VM up and protects nothing. One that does not execute owes no more than to take in
-    /// what it is sent: how long its disk takes over a checkpoint is for that to say.
+    /// Returns whether the backup has made no execution progress, or kept the window full, for the stall
+    /// timeout. Such a backup is alive, but delays the VM without protecting it.
+    ///
+    /// A backup that does not execute only has to acknowledge checkpoint parts. It monitors its own disk
+    /// while it installs a checkpoint.
     pub(crate) fn is_stalled(&mut self, now: HostTime, window_bytes: u64, executes: bool) -> bool {
-        let owes = if executes { !self.unexecuted.is_empty() } else { !self.parts.is_empty() };
-        let at = owes.then_some((self.executed, self.icount, self.parts_taken));
-        let full = self.is_window_full(window_bytes).then_some(self.parts_taken);
-        self.executes.look(now, at) | self.room.look(now, full)
+        let has_work = if executes { !self.unexecuted.is_empty() } else { !self.unacked_part_sizes.is_empty() };
+        let position = has_work.then_some((self.executed, self.icount, self.parts_acked));
+        let full = self.is_window_full(window_bytes).then_some(self.parts_acked);
+        self.execution_stall.check(now, position) | self.window_stall.check(now, full)
     }
 
-    /// Whether it cannot take more log in.
+    /// Returns whether the backup's backlog exceeds the send window.
     pub(crate) fn is_window_full(&self, window_bytes: u64) -> bool {
-        self.held_bytes() > window_bytes
+        self.backlog_bytes() > window_bytes
     }
 
-    /// Bytes of checkpoints that are on their way to it; `None`: nothing is.
-    pub(crate) fn part_bytes_under_way(&self) -> Option<u64> {
-        (!self.parts.is_empty()).then(|| self.parts.iter().sum())
+    /// Returns the size of the unacknowledged checkpoint parts, or `None` if there are none.
+    pub(crate) fn part_bytes_in_flight(&self) -> Option<u64> {
+        (!self.unacked_part_sizes.is_empty()).then(|| self.unacked_part_sizes.iter().sum())
     }
 
-    /// The next part is queued for it; returns its number.
+    /// Records that a checkpoint part was queued, and returns its number.
     pub(crate) fn handle_part_queued(&mut self, bytes: u64) -> u64 {
         self.parts_queued += 1;
-        self.parts.push_back(bytes);
+        self.unacked_part_sizes.push_back(bytes);
         self.parts_queued
     }
 
-    /// So many parts have come. False: they cannot have.
-    pub(crate) fn handle_taken(&mut self, parts: u64) -> bool {
-        let is_possible = parts <= self.parts_queued;
-        while is_possible && self.parts_taken < parts {
-            self.parts_taken += 1;
-            self.parts.pop_front();
+    /// Handles an acknowledgement of `parts` parts in total. Returns false if fewer were sent.
+    pub(crate) fn handle_checkpoint_ack(&mut self, parts: u64) -> bool {
+        let is_valid = parts <= self.parts_queued;
+        while is_valid && self.parts_acked < parts {
+            self.parts_acked += 1;
+            self.unacked_part_sizes.pop_front();
         }
-        is_possible
+        is_valid
     }
 
-    /// Log that it has not acknowledged, or not executed.
-    pub(crate) fn held_bytes(&self) -> u64 {
+    /// Returns the bytes of log that are unacknowledged or unexecuted.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
         self.in_flight_bytes.saturating_add(self.buffered_bytes)
     }
 
-    /// Log that it has not acknowledged.
+    /// Returns the bytes of unacknowledged log.
     pub(crate) fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
     }
 
-    /// How far it lags behind a machine that stands at `time`: by virtual time, but by no more than its log is old.
+    /// Returns the backup's lag behind virtual time `time`, capped at the age of its oldest unexecuted
+    /// record.
     pub(crate) fn lag_ns(&self, now: HostTime, time: VirtTime) -> u64 {
-        self.behind_ns(time).min(self.unexecuted.age_ns(now))
+        self.virtual_lag_ns(time).min(self.unexecuted.age_ns(now))
     }
 
-    /// The same by virtual time alone, as far as it has told.
-    pub(crate) fn behind_ns(&self, time: VirtTime) -> u64 {
+    /// Returns the uncapped lag in virtual time, according to the last report.
+    pub(crate) fn virtual_lag_ns(&self, time: VirtTime) -> u64 {
         time.0.saturating_sub(self.time.0)
     }
 
-    /// The same in steps.
+    /// Returns the lag in steps, according to the last report.
     pub(crate) fn lag_steps(&self, icount: Icount) -> u64 {
         icount.since(self.icount)
     }
 
-    /// When a sign of life is due, if nothing else is sent to it.
-    pub(crate) fn heartbeat_at(&self, settings: &Settings) -> HostTime {
-        self.queued_at.after(settings.heartbeat_every_ns)
+    /// Returns when a heartbeat is due if nothing else is sent.
+    pub(crate) fn heartbeat_at(&self, settings: &ProtocolConfig) -> HostTime {
+        self.queued_at.after(settings.heartbeat_interval_ns)
     }
 
-    /// When it counts as lost, if nothing more is received from it.
-    pub(crate) fn silence_deadline(&self) -> HostTime {
-        self.silence.deadline()
+    /// Returns when the backup counts as failed if nothing more is received.
+    pub(crate) fn failure_deadline(&self) -> HostTime {
+        self.detector.deadline()
     }
 
-    /// Its deadlines, into the table.
-    pub(crate) fn timers(&self, table: TimerTable, settings: &Settings) -> TimerTable {
-        table
-            .with(Timer::Heartbeat, self.heartbeat_at(settings))
-            .with(Timer::Silence, self.silence.deadline())
+    /// Adds this backup's deadlines to `table`.
+    pub(crate) fn timers(&self, table: TimerTable, settings: &ProtocolConfig) -> TimerTable {
+        table.with(Timer::Heartbeat, self.heartbeat_at(settings)).with(Timer::Failure, self.detector.deadline())
     }
 
-    /// What must hold between any two calls.
-    pub(crate) fn invariants(&self, newest: Lsn) {
+    /// Asserts the invariants that hold between public calls.
+    pub(crate) fn check_invariants(&self, newest: Lsn) {
         assert!(self.acked <= self.sent && self.sent <= newest, "acknowledged ≤ sent ≤ written");
         assert!(
             self.in_flight.is_empty() == (self.in_flight_bytes == 0),
-            "bytes in flight belong to records in flight"
+            "the byte count matches the records in flight"
         );
     }
 }

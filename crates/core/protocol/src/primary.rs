@@ -1,73 +1,73 @@
-//! The side whose VM talks to the world.
+//! The primary's state machine.
 //!
 //! ```text
-//!   Solo ── a joiner has caught up ──► Primary
+//!  Solo ── a joining backup has caught up ──► Primary
 //!
-//!   Primary ── backup silent or stalled, link lost, goodbye, ─────────────► Claiming ── Won ──► Solo
-//!      │ │     newer generation seen, another one has caught up                │ ▲   │ Lost
-//!      │ └── told to hand over ──► HandingOver ── no answer in time, link lost, ─┘   ▼
-//!      │                                          backup is the live side          Halted
-//!      └────────── VM ended (in any other state) ────────────────────────────────►
+//!  Primary ── backup timed out or stalled, link lost, goodbye, ──────► Claiming ── Won ──► Solo
+//!     │ │     newer generation seen, backup replaced                      ▲   │ Lost
+//!     │ └── handover requested ──► HandingOver ── timeout, link lost, ────┘   ▼
+//!     │                                           backup has taken over     Halted
+//!     └────────── VM exited (also in Solo and Claiming) ────────────────────►
 //! ```
 //!
-//! Invariants: every record gets the next LSN, and nothing enters but through [`Primary::admit`]; nothing leaves but
-//! through the [`OutputGate`]; while `Claiming`, the gate is given no acknowledgement and is not asked, so nothing
-//! leaves at all until the arbiter has answered. The same from the moment it hands the VM over.
+//! Invariants: every input enters through [`Primary::admit`] and gets the next LSN. Every output leaves
+//! through the [`OutputGate`]. While claiming or handing over, the gate is neither acknowledged nor polled,
+//! so no output is released until the arbiter has decided.
 //!
-//! Not here: how a backup is taken while the VM runs (`joining`), when an output may leave (`output_gate`), what is
-//! known of a backup (`peer`), how the arbiter is asked (`claim`), how long silence must last (`silence`), how much the
-//! VM is slowed (`lag`).
+//! See `joining` for adding a backup, `peer` for per-backup state, `claim` for arbiter requests,
+//! `failure_detector` for timeouts and `lag` for throttling.
 
-mod account;
 mod checkpoints;
 mod handover;
 mod joining;
 mod network;
+mod status;
 
-use self::checkpoints::Checkpointing;
-use self::joining::Joiner;
-use self::network::Network;
-use crate::claim::{Answer, Claim};
+use self::checkpoints::CheckpointState;
+use self::joining::JoiningBackup;
+use self::network::NetworkState;
+use crate::claim::{ClaimOutcome, PendingClaim};
 use crate::hold_stats::HoldStats;
-use crate::lag::LagLoop;
+use crate::lag::LagController;
 use crate::output_gate::OutputGate;
 use crate::peer::{Peer, PeerId};
 use crate::timer::Timer;
 use crate::types::{
-    GoodbyeReason, HaltReason, HostTime, JoinEnd, Message, Settings, Verdict, output_weight, weight,
+    ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, output_weight,
+    record_weight,
 };
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use pollux_types::{Generation, Icount, Lsn, Output, Record, RecordBody, VirtTime};
 
-/// Outputs that may be held at once; beyond that the VM waits.
-pub const HELD_MAX: usize = 65_536;
-/// Bytes of outputs that may be held at once; beyond that the VM waits.
-pub const HELD_BYTES_MAX: u64 = 256 << 20;
-/// Commands that can ever wait: between two polls at most one replica joins, the states only go one way, and a claim that
-/// waits is not repeated.
-const COMMANDS_MAX: usize = 7;
+/// Maximum number of held outputs. The VM pauses above this limit.
+pub const MAX_HELD_OUTPUTS: usize = 65_536;
+/// Maximum total size of held outputs in bytes. The VM pauses above this limit.
+pub const MAX_HELD_BYTES: u64 = 256 << 20;
+/// Upper bound on queued commands: between two polls at most one backup joins, no state is entered twice, and
+/// a queued claim is not duplicated.
+const MAX_COMMANDS: usize = 7;
 
-/// What the node is to do.
+/// An action or notification for the replication loop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Command {
-    /// Ask the arbiter for this generation.
+pub enum PrimaryCommand {
+    /// Claim this generation from the arbiter.
     Claim(Generation),
-    /// For the record: the backup lives, and has executed nothing, or had no room, for too long.
+    /// The backup is alive, but has made no progress or kept the window full for too long.
     BackupStalled,
-    /// For the record: the backup is missing.
+    /// The backup is lost.
     BackupLost,
-    /// For the record: the VM has a new backup, this one.
+    /// This peer is the VM's new backup.
     Joined(PeerId),
-    /// Whoever was to become a backup does not: what is left of the copy can be let go.
-    JoinEnded(JoinEnd),
-    /// For the record: the VM runs on alone.
-    WentSolo {
-        /// In this generation.
+    /// The joining backup was dropped. The caller can free the remaining snapshot.
+    JoinFailed(JoinFailure),
+    /// The VM continues without a backup.
+    BecameSolo {
+        /// The generation that was won.
         generation: Generation,
     },
-    /// Run no further.
+    /// Stop running.
     Halt(HaltReason),
 }
 
@@ -75,98 +75,100 @@ pub enum Command {
 enum State {
     Solo,
     Primary,
-    /// Until then the backup may take over; then this side asks itself.
+    /// Waiting for the backup to take over. At this deadline the primary claims the next generation itself.
     HandingOver(HostTime),
-    Claiming(Claim),
+    Claiming(PendingClaim),
     Halted,
 }
 
-/// Why the state changes.
+/// An event that can trigger a state transition.
 enum Cause {
-    /// The backup is silent, has left, cannot be trusted, or names a newer generation.
+    /// The backup timed out, left or violated the protocol, or a newer generation was seen.
     BackupGone(HostTime),
-    /// This side is to give the VM to its backup.
+    /// The caller requested a handover.
     HandOver(HostTime),
-    /// Whether the backup has taken over is to be asked.
+    /// The wait for the backup is over, and the arbiter must tell whether it took over.
     HandedOver(HostTime),
-    /// The arbiter gave this side the next generation.
+    /// The arbiter granted the next generation to this replica.
     Won,
-    /// The arbiter gave it to the other side.
+    /// The arbiter granted the next generation to another replica.
     Lost,
-    /// The VM has ended in good order.
+    /// The VM exited cleanly.
     Ended,
 }
 
-/// An output and when it was held.
+/// An output and the time at which it entered the gate.
 #[derive(Clone, Debug)]
-struct Held {
+struct HeldOutput {
     output: Output,
     since: HostTime,
 }
 
-impl Hash for Held {
-    /// How long it was held is counted (`hold_stats`) and steers nothing.
+impl Hash for HeldOutput {
+    /// Ignores `since`, which is used only for statistics.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.output.hash(hasher);
     }
 }
 
-/// The primary's (and the solo VM's) state machine.
+/// The state machine of a primary, with or without a backup.
 ///
-/// Inputs are `handle_*`; what this side does is told by [`Primary::admit`], [`Primary::hold`], [`Primary::flush`];
-/// effects come from `poll_*`: after every input, poll releases, then messages, then commands, until `None`.
+/// Report external events with `handle_*`, and the machine's activity with [`Primary::admit`],
+/// [`Primary::hold`] and [`Primary::flush`]. After every input, poll releases, then messages, then commands,
+/// until each returns `None`.
 #[derive(Clone, Hash, Debug)]
 pub struct Primary {
-    settings: Settings,
+    settings: ProtocolConfig,
     state: State,
     generation: Generation,
-    /// The newest record.
+    /// LSN of the newest record.
     lsn: Lsn,
-    /// Where the newest record or held output belongs.
+    /// Icount of the newest record or held output.
     icount: Icount,
     /// The newest record that every backup has acknowledged.
     acked: Lsn,
-    gate: OutputGate<Held>,
+    gate: OutputGate<HeldOutput>,
     held_bytes: u64,
     unsent: Vec<Record>,
-    /// The backups; none for a VM alone.
+    /// The backups; empty for an unprotected primary.
     peers: Vec<Peer>,
-    joiner: Option<Joiner>,
-    /// Who is to be sent a heartbeat: a joiner, or somebody from the past, who should learn that it is.
-    heartbeats: BTreeSet<PeerId>,
+    joining: Option<JoiningBackup>,
+    /// Peers that need a Heartbeat message: a joining backup, or a stale replica that must learn the current
+    /// generation.
+    heartbeats_due: BTreeSet<PeerId>,
     progress_at: HostTime,
     progress_icount: Icount,
-    /// The mark that the VM last had to wait for, and where it stood.
-    awaited: (Icount, Lsn),
-    /// The VM has been given away, and not been won back.
-    handed: bool,
-    checkpoints: Checkpointing,
-    network: Network,
-    lag: LagLoop,
+    /// Icount and LSN of the last output mark for which the VM itself had to wait.
+    awaited_mark: (Icount, Lsn),
+    /// Whether the VM was handed over and has not been reclaimed.
+    handed_over: bool,
+    checkpoints: CheckpointState,
+    network: NetworkState,
+    lag: LagController,
     lag_steps: u64,
     hold_stats: HoldStats,
     messages: VecDeque<(PeerId, Message)>,
-    commands: VecDeque<Command>,
+    commands: VecDeque<PrimaryCommand>,
 }
 
 impl Primary {
-    /// A VM with no backup, whose next record gets `next_lsn`.
+    /// Creates an unprotected primary whose next record gets `next_lsn`.
     #[must_use]
-    pub fn new_solo(settings: Settings, generation: Generation, now: HostTime, next_lsn: Lsn) -> Self {
+    pub fn new_solo(settings: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn) -> Self {
         Self::new(settings, generation, now, next_lsn, State::Solo)
     }
 
-    /// A VM with a backup that holds the same state; its log starts at LSN 1.
+    /// Creates a primary whose backup has the same machine state. The log starts at LSN 1.
     #[must_use]
-    pub fn new_protected(settings: Settings, generation: Generation, now: HostTime, backup: PeerId) -> Self {
+    pub fn new_protected(settings: ProtocolConfig, generation: Generation, now: HostTime, backup: PeerId) -> Self {
         let peer = Peer::new(backup, &settings, now, Lsn(0));
         Self { peers: [peer].into(), ..Self::new(settings, generation, now, Lsn(1), State::Primary) }
     }
 
-    fn new(settings: Settings, generation: Generation, now: HostTime, next_lsn: Lsn, state: State) -> Self {
+    fn new(settings: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn, state: State) -> Self {
         let lsn = Lsn(next_lsn.0.saturating_sub(1));
         Self {
-            lag: LagLoop::new(settings.lag_target_ns),
+            lag: LagController::new(settings.lag_target_ns),
             settings,
             state,
             generation,
@@ -177,14 +179,14 @@ impl Primary {
             held_bytes: 0,
             unsent: Vec::new(),
             peers: Vec::new(),
-            joiner: None,
-            heartbeats: BTreeSet::new(),
+            joining: None,
+            heartbeats_due: BTreeSet::new(),
             progress_at: now,
             progress_icount: Icount(0),
-            awaited: (Icount(0), Lsn(0)),
-            handed: false,
-            checkpoints: Checkpointing::default(),
-            network: Network::new(now),
+            awaited_mark: (Icount(0), Lsn(0)),
+            handed_over: false,
+            checkpoints: CheckpointState::default(),
+            network: NetworkState::new(now),
             lag_steps: 0,
             hold_stats: HoldStats::default(),
             messages: VecDeque::new(),
@@ -192,39 +194,38 @@ impl Primary {
         }
     }
 
-    // ---- what happened ----
-
-    /// A message from another replica.
+    /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
         if matches!(self.state, State::HandingOver(_)) {
             self.handle_while_handing_over(now, &message);
         } else if message.generation() > self.generation {
-            // Rule: a newer generation is believed when the arbiter confirms it. Until then nothing is released. Who runs
-            // alone need not ask: only a backup could have been given the next one, and it has none.
-            self.move_on(Cause::BackupGone(now));
+            // A newer generation counts only once the arbiter confirms it, and no output is released until
+            // then. An unprotected primary ignores it, because only a backup could have won the next
+            // generation.
+            self.transition(Cause::BackupGone(now));
         } else if message.generation() < self.generation {
-            self.handle_past(from, &message);
-        } else if self.is_joiner(from) {
-            self.handle_joiner(now, &message);
-        } else if let (State::Primary, Some(peer)) = (&self.state, find(&mut self.peers, from)) {
+            self.handle_stale_message(from, &message);
+        } else if self.is_joining_peer(from) {
+            self.handle_joining_message(now, &message);
+        } else if let (State::Primary, Some(peer)) = (&self.state, find_peer(&mut self.peers, from)) {
             peer.handle_received(now);
             match message {
                 Message::Ack { received, executed, icount, time, buffered_bytes, .. } => {
                     peer.handle_position(icount, time, buffered_bytes);
                     if peer.handle_ack(now, received, executed) {
-                        self.count_acks();
+                        self.update_acked();
                         self.end_checkpoint();
                     } else {
-                        self.move_on(Cause::BackupGone(now));
+                        self.transition(Cause::BackupGone(now));
                     }
                 }
-                Message::Goodbye { .. } => self.move_on(Cause::BackupGone(now)),
-                Message::Network { reached, .. } => peer.serves = reached,
-                // Rule: a peer that acknowledges what it cannot have is not believed in anything.
-                Message::Taken { parts, .. } if !peer.handle_taken(parts) => {
-                    self.move_on(Cause::BackupGone(now));
+                Message::Goodbye { .. } => self.transition(Cause::BackupGone(now)),
+                Message::Network { reachable, .. } => peer.has_network = reachable,
+                // Stop trusting a backup that acknowledges parts that were never sent.
+                Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
+                    self.transition(Cause::BackupGone(now));
                 }
-                Message::Taken { .. } => {}
+                Message::CheckpointAck { .. } => {}
                 Message::Heartbeat { .. }
                 | Message::Checkpoint { .. }
                 | Message::Records { .. }
@@ -232,82 +233,83 @@ impl Primary {
                 | Message::Handover { .. } => {}
             }
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Bytes have arrived on the link to a backup that are no whole message yet.
+    /// Handles bytes of an incomplete message from a backup.
     pub fn handle_bytes(&mut self, now: HostTime, from: PeerId) {
-        if let (State::Primary, Some(peer)) = (&self.state, find(&mut self.peers, from)) {
+        if let (State::Primary, Some(peer)) = (&self.state, find_peer(&mut self.peers, from)) {
             peer.handle_bytes(now);
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Rule: what an older generation says changes nothing; but a primary from the past is told that it is one.
-    fn handle_past(&mut self, from: PeerId, message: &Message) {
+    /// Ignores a message from an older generation, but tells a stale primary the current generation.
+    fn handle_stale_message(&mut self, from: PeerId, message: &Message) {
         if matches!(message, Message::Records { .. }) && !matches!(self.state, State::Halted) {
-            self.heartbeats.insert(from);
+            self.heartbeats_due.insert(from);
         }
     }
 
-    /// Rule: what counts is what every backup has.
-    fn count_acks(&mut self) {
+    /// Advances the gate to the lowest LSN that all backups have acknowledged.
+    fn update_acked(&mut self) {
         let acked = self.peers.iter().map(|peer| peer.acked).min();
         self.acked = self.acked.max(acked.unwrap_or(self.acked));
         self.gate.ack(self.acked);
     }
 
-    /// The link to a backup is gone for good.
+    /// Handles the permanent loss of the link to a backup.
     pub fn handle_link_lost(&mut self, now: HostTime, from: PeerId) {
-        if self.is_joiner(from) {
-            self.give_joiner_up(JoinEnd::LinkLost);
+        if self.is_joining_peer(from) {
+            self.drop_joining_backup(JoinFailure::LinkLost);
         }
-        if find(&mut self.peers, from).is_some() {
-            self.move_on(Cause::BackupGone(now));
-            self.move_on(Cause::HandedOver(now));
+        if find_peer(&mut self.peers, from).is_some() {
+            self.transition(Cause::BackupGone(now));
+            self.transition(Cause::HandedOver(now));
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// The arbiter has answered.
-    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, verdict: Verdict) {
+    /// Handles the arbiter's response to a claim.
+    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
         let State::Claiming(claim) = &mut self.state else { return };
-        match claim.handle_verdict(now, generation, verdict) {
-            Some(Answer::Won) => self.move_on(Cause::Won),
-            Some(Answer::Lost) => self.move_on(Cause::Lost),
+        match claim.handle_result(now, generation, result) {
+            Some(ClaimOutcome::Won) => self.transition(Cause::Won),
+            Some(ClaimOutcome::Lost) => self.transition(Cause::Lost),
             None => {}
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Time passes. Call it before handing over what was received, so that a process that was away notices first.
+    /// Advances the timers. Call this before passing in received messages, so that a process that was
+    /// suspended detects the pause first.
     pub fn handle_tick(&mut self, now: HostTime) {
         self.peers.iter_mut().for_each(|peer| peer.handle_tick(now));
-        self.tick_joiner(now);
+        self.tick_joining_backup(now);
         let timers = self.timers();
         match &self.state {
             State::Primary => {
-                if timers.is_expired(Timer::Silence, now) {
-                    self.move_on(Cause::BackupGone(now));
+                if timers.is_expired(Timer::Failure, now) {
+                    self.transition(Cause::BackupGone(now));
                 } else if self.is_stalled(now) {
-                    self.commands.push_back(Command::BackupStalled);
-                    self.move_on(Cause::BackupGone(now));
+                    self.commands.push_back(PrimaryCommand::BackupStalled);
+                    self.transition(Cause::BackupGone(now));
                 } else if timers.is_expired(Timer::Heartbeat, now) {
                     self.write_heartbeat(now);
                 }
             }
-            // Rule: a primary whose backup does not take over within the bound asks for the VM itself.
+            // If the backup does not take over in time, try to reclaim the VM.
             State::HandingOver(_) if timers.is_expired(Timer::Handover, now) => {
-                self.move_on(Cause::HandedOver(now));
+                self.transition(Cause::HandedOver(now));
             }
-            State::Claiming(_) => self.ask_when_due(now),
+            State::Claiming(_) => self.claim_if_due(now),
             State::HandingOver(_) | State::Solo | State::Halted => {}
         }
-        self.invariants();
+        self.check_invariants();
     }
 
     fn is_stalled(&mut self, now: HostTime) -> bool {
-        let (window_bytes, executes) = (self.settings.send_window_bytes, self.settings.strategy.executes());
+        let (window_bytes, executes) = (self.settings.send_window_bytes, self.settings.strategy.backup_executes());
         let mut stalled = false;
         for peer in &mut self.peers {
             stalled |= peer.is_stalled(now, window_bytes, executes);
@@ -315,47 +317,42 @@ impl Primary {
         stalled
     }
 
-    /// Rule: a primary's sign of life is a record, so that its acknowledgement renews the lease.
+    /// Sends a Progress record as the heartbeat, so that its acknowledgement renews the lease.
     fn write_heartbeat(&mut self, now: HostTime) {
         self.admit(self.icount, RecordBody::Progress);
         self.send(now, self.icount);
     }
 
-    // ---- transitions ----
-
-    /// All transitions. A cause that means nothing in the present state changes nothing.
-    fn move_on(&mut self, cause: Cause) {
+    /// Performs all state transitions. Ignores a cause that does not apply to the current state.
+    fn transition(&mut self, cause: Cause) {
         match (&self.state, cause) {
-            (State::Primary, Cause::BackupGone(now)) => self.seek_solo(now),
+            (State::Primary, Cause::BackupGone(now)) => self.handle_backup_lost(now),
             (State::Primary, Cause::HandOver(now)) => {
                 let (generation, last) = (self.generation, self.lsn);
-                self.give_joiner_up(JoinEnd::Moved);
+                self.drop_joining_backup(JoinFailure::Moved);
                 self.queue_for_all(now, Message::Handover { generation, last });
-                self.handed = true;
-                self.state = State::HandingOver(now.after(self.settings.handover_after_ns));
+                self.handed_over = true;
+                self.state = State::HandingOver(now.after(self.settings.handover_timeout_ns));
             }
-            (State::HandingOver(_), Cause::HandedOver(now)) => self.seek_back(now),
-            (State::Claiming(_), Cause::Won) => self.go_solo(),
-            // Rule: the loser halts.
-            (State::Claiming(_), Cause::Lost) if self.handed => {
+            (State::HandingOver(_), Cause::HandedOver(now)) => self.start_claim(now),
+            (State::Claiming(_), Cause::Won) => self.become_solo(),
+            // The loser of a claim must halt.
+            (State::Claiming(_), Cause::Lost) if self.handed_over => {
                 self.halt(HaltReason::HandedOver(self.generation.next()));
             }
             (State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
             (State::Primary | State::Claiming(_), Cause::Ended) => {
-                self.give_joiner_up(JoinEnd::Ended);
+                self.drop_joining_backup(JoinFailure::Ended);
                 let (generation, reason) = (self.generation, GoodbyeReason::Ended);
                 let goodbye = |peer: &Peer| (peer.id, Message::Goodbye { generation, reason });
                 self.messages.extend(self.peers.iter().map(goodbye));
                 self.state = State::Halted;
             }
             (State::Solo, Cause::Ended) => {
-                self.give_joiner_up(JoinEnd::Ended);
+                self.drop_joining_backup(JoinFailure::Ended);
                 self.state = State::Halted;
             }
-            (
-                State::Solo | State::Primary | State::HandingOver(_) | State::Halted,
-                Cause::Won | Cause::Lost,
-            )
+            (State::Solo | State::Primary | State::HandingOver(_) | State::Halted, Cause::Won | Cause::Lost)
             | (
                 State::Solo | State::HandingOver(_) | State::Claiming(_) | State::Halted,
                 Cause::BackupGone(_) | Cause::HandOver(_),
@@ -365,43 +362,44 @@ impl Primary {
         }
     }
 
-    /// Rule: a primary whose backup is gone releases nothing until it has won the next generation.
-    fn seek_solo(&mut self, now: HostTime) {
-        self.commands.push_back(Command::BackupLost);
-        self.seek_back(now);
+    /// Reports the lost backup and starts a claim. No output is released until the claim is won.
+    fn handle_backup_lost(&mut self, now: HostTime) {
+        self.commands.push_back(PrimaryCommand::BackupLost);
+        self.start_claim(now);
     }
 
-    fn seek_back(&mut self, now: HostTime) {
+    fn start_claim(&mut self, now: HostTime) {
         let next = self.generation.next();
-        self.state = State::Claiming(Claim::begin(&self.settings, now, next, self.network.reaches));
+        self.state = State::Claiming(PendingClaim::new(&self.settings, now, next, self.network.reachable));
         self.unsent.clear();
-        self.peers.iter_mut().for_each(Peer::give_up);
-        self.checkpoints = Checkpointing::default();
+        self.peers.iter_mut().for_each(Peer::clear_pending);
+        self.checkpoints = CheckpointState::default();
         self.lag.reset();
         self.lag_steps = 0;
-        self.heartbeats.clear();
-        self.ask_when_due(now);
+        self.heartbeats_due.clear();
+        self.claim_if_due(now);
     }
 
-    fn ask_when_due(&mut self, now: HostTime) {
+    fn claim_if_due(&mut self, now: HostTime) {
         let State::Claiming(claim) = &mut self.state else { return };
-        if let Some(claim) = claim.poll_question(now).map(Command::Claim)
+        if let Some(claim) = claim.poll_request(now).map(PrimaryCommand::Claim)
             && !self.commands.contains(&claim)
         {
             self.commands.push_back(claim);
         }
     }
 
-    fn go_solo(&mut self) {
+    fn become_solo(&mut self) {
         self.generation = self.generation.next();
         self.state = State::Solo;
         self.peers.clear();
-        self.handed = false;
+        self.handed_over = false;
         self.open_gate();
-        self.commands.push_back(Command::WentSolo { generation: self.generation });
+        self.commands.push_back(PrimaryCommand::BecameSolo { generation: self.generation });
     }
 
-    /// A VM alone owes nobody an acknowledgement: what is held now may leave, what comes later is sealed later.
+    /// Makes all currently held outputs releasable, because there is no backup to wait for. Later outputs
+    /// need another seal.
     fn open_gate(&mut self) {
         self.gate.seal(self.lsn);
         self.gate.ack(self.lsn);
@@ -411,152 +409,152 @@ impl Primary {
         self.state = State::Halted;
         self.messages.clear();
         self.unsent.clear();
-        self.heartbeats.clear();
-        self.give_joiner_up(JoinEnd::Moved);
-        self.commands.push_back(Command::Halt(reason));
+        self.heartbeats_due.clear();
+        self.drop_joining_backup(JoinFailure::Moved);
+        self.commands.push_back(PrimaryCommand::Halt(reason));
     }
 
-    // ---- what this side did ----
-
-    /// The only way in: gives the event its place in the log. The caller applies it at `icount`, which is now.
+    /// Appends a record to the log. This is the only way for an event to enter the machine. `icount` is the
+    /// current icount, and the caller must apply the event there.
     pub fn admit(&mut self, icount: Icount, body: RecordBody) -> Record {
-        self.reach(icount);
+        self.advance_icount(icount);
         self.lsn = self.lsn.next();
         let record = Record { lsn: self.lsn, icount, body };
         if let RecordBody::Control(control) = &record.body {
             self.handle_control(control);
         }
-        if let Some(joiner) = &mut self.joiner {
-            joiner.keep(&record);
+        if let Some(joining) = &mut self.joining {
+            joining.push_record(&record);
         }
         if matches!(self.state, State::Primary) {
-            let bytes = weight(&record);
+            let bytes = record_weight(&record);
             self.peers.iter_mut().for_each(|peer| peer.handle_admitted(record.lsn, bytes));
             self.unsent.push(record.clone());
         }
         record
     }
 
-    /// The machine made an output at `icount`: into the gate. `icount` must not be later than the next flush's.
+    /// Puts an output that the machine produced at `icount` into the gate. `icount` must not exceed that of
+    /// the next flush.
     pub fn hold(&mut self, now: HostTime, icount: Icount, output: Output) {
-        self.reach(icount);
+        self.advance_icount(icount);
         self.held_bytes += output_weight(&output);
-        self.gate.hold(Held { output, since: now });
+        self.gate.hold(HeldOutput { output, since: now });
     }
 
-    /// The machine's time only goes forward; so a mark written at a flush lies behind every output that it covers.
-    fn reach(&mut self, icount: Icount) {
-        assert!(icount >= self.icount, "the log goes back from icount {} to {icount}", self.icount);
+    /// Enforces a monotonic icount, which ensures that an output mark follows every output that it covers.
+    fn advance_icount(&mut self, icount: Icount) {
+        assert!(icount >= self.icount, "icount moves back from {} to {icount}", self.icount);
         self.icount = icount;
     }
 
-    /// The machine stands at `icount`, and everything up to there has been admitted and held: seals what is held, if
-    /// the strategy does so here, and sends. A silent log still tells now and then how far the VM has come.
+    /// Seals the held outputs if the strategy allows it here, and sends pending records. All inputs and
+    /// outputs up to `icount` must have been admitted and held. If there are no other records, logs progress
+    /// periodically.
     pub fn flush(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        self.reach(icount);
+        self.advance_icount(icount);
         match self.state {
             State::Solo => {
-                if self.joiner.is_some() {
-                    self.close_log(now, icount);
+                if self.joining.is_some() {
+                    self.seal_or_log_progress(now, icount);
                 }
                 self.open_gate();
-                self.feed_joiner(now, icount, time);
+                self.feed_joining_backup(now, icount, time);
             }
             State::Primary => {
-                self.close_log(now, icount);
+                self.seal_or_log_progress(now, icount);
                 self.measure_lag(now, icount, time);
                 self.send(now, icount);
-                self.feed_joiner(now, icount, time);
+                self.feed_joining_backup(now, icount, time);
             }
             State::HandingOver(_) | State::Claiming(_) | State::Halted => {}
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Seals what is held, or says now and then how far the VM has come.
-    fn close_log(&mut self, now: HostTime, icount: Icount) {
-        let waits = icount > self.awaited.0 && self.settings.strategy.waits(icount);
+    /// Writes an output mark if one is needed, or else a Progress record if one is due.
+    fn seal_or_log_progress(&mut self, now: HostTime, icount: Icount) {
+        let waits = icount > self.awaited_mark.0 && self.settings.strategy.waits_at(icount);
         if (waits || self.gate.has_unsealed())
             && let Some(body) = self.settings.strategy.seal(icount)
         {
-            let cover = self.admit(icount, body);
-            self.gate.seal(cover.lsn);
+            let covering = self.admit(icount, body);
+            self.gate.seal(covering.lsn);
             if waits {
-                self.awaited = (icount, cover.lsn);
+                self.awaited_mark = (icount, covering.lsn);
             }
         } else if self.unsent.is_empty()
             && icount > self.progress_icount
-            && now.since(self.progress_at) >= self.settings.progress_every_ns
+            && now.since(self.progress_at) >= self.settings.progress_interval_ns
         {
             self.admit(icount, RecordBody::Progress);
         }
     }
 
-    /// The VM is as slow as its slowest backup makes it.
+    /// Feeds the lag of the slowest backup to the lag controller.
     fn measure_lag(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        let worst = |of: &dyn Fn(&Peer) -> u64| self.peers.iter().map(of).max().unwrap_or(0);
+        let worst = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
         self.lag_steps = worst(&|peer| peer.lag_steps(icount));
-        let lag_ns = match self.settings.strategy.checkpoint_every_ns() {
-            Some(every_ns) => self.checkpoint_lag_ns(every_ns),
+        let lag_ns = match self.settings.strategy.checkpoint_interval_ns() {
+            Some(interval_ns) => self.checkpoint_lag_ns(interval_ns),
             None => worst(&|peer| peer.lag_ns(now, time)),
         };
         self.lag.handle_measurement(now, lag_ns);
     }
 
     fn send(&mut self, now: HostTime, icount: Icount) {
-        if self.unsent.is_empty() || self.may_wait(now) {
+        if self.unsent.is_empty() || self.can_defer_send(now) {
             return;
         }
         let records = core::mem::take(&mut self.unsent);
         self.progress_at = now;
         self.progress_icount = icount;
         self.peers.iter_mut().for_each(|peer| peer.handle_records_queued(now, self.lsn));
-        // `released` is filled in when the message leaves.
+        // `poll_message` fills in `released`.
         self.queue_for_all(now, Message::Records { generation: self.generation, released: Lsn(0), records });
     }
 
-    /// Who is sent something needs no heartbeat.
+    /// Queues `message` for every backup, which also counts as a heartbeat.
     fn queue_for_all(&mut self, now: HostTime, message: Message) {
         let copies = core::iter::repeat_n(message, self.peers.len());
         for (peer, copy) in self.peers.iter_mut().zip(copies) {
             peer.handle_queued(now);
-            self.heartbeats.remove(&peer.id);
+            self.heartbeats_due.remove(&peer.id);
             self.messages.push_back((peer.id, copy));
         }
     }
 
-    /// The VM has ended in good order: tells the backups not to take over.
+    /// Tells the backups that the VM exited cleanly, so that they do not take over.
     pub fn queue_goodbye(&mut self) {
-        self.move_on(Cause::Ended);
-        self.invariants();
+        self.transition(Cause::Ended);
+        self.check_invariants();
     }
 
-    // ---- effects ----
-
-    /// The next output that may leave. Release it before the next message is sent: the message says that it has been.
+    /// Returns the next releasable output. Emit it before sending the next message, because that message
+    /// reports it as released.
     pub fn poll_release(&mut self, now: HostTime) -> Option<Output> {
-        let may = match self.state {
+        let may_release = match self.state {
             State::Solo => true,
-            // Rule: whose lease has run out may have been replaced. An acknowledgement renews it, or the arbiter is
-            // asked.
+            // After the lease expires, the backup may have taken over. Wait for an acknowledgement to renew
+            // the lease, or for the arbiter.
             State::Primary => now < self.lease(),
             State::HandingOver(_) => false,
             State::Claiming(_) | State::Halted => false,
         };
-        if !may {
+        if !may_release {
             return None;
         }
-        let Held { output, since } = self.gate.release()?;
+        let HeldOutput { output, since } = self.gate.release()?;
         self.held_bytes -= output_weight(&output);
         self.hold_stats.count(now.since(since));
         Some(output)
     }
 
-    /// The next message, and to whom.
+    /// Returns the next message to send, with its recipient.
     pub fn poll_message(&mut self) -> Option<(PeerId, Message)> {
         let (to, mut message) = match self.messages.pop_front() {
             Some(queued) => queued,
-            None => (self.heartbeats.pop_first()?, Message::Heartbeat { generation: self.generation }),
+            None => (self.heartbeats_due.pop_first()?, Message::Heartbeat { generation: self.generation }),
         };
         if let Message::Records { released, .. } = &mut message {
             *released = self.gate.released();
@@ -564,22 +562,19 @@ impl Primary {
         Some((to, message))
     }
 
-    /// The next thing to do.
-    pub fn poll_command(&mut self) -> Option<Command> {
+    /// Returns the next command.
+    pub fn poll_command(&mut self) -> Option<PrimaryCommand> {
         self.commands.pop_front()
     }
 
-    // ---- questions ----
-
-    /// Whether the VM stands still because of how it is kept one: its backups do not have all of the log yet.
+    /// Returns whether the strategy requires the VM to pause until the backups have acknowledged the log.
     #[must_use]
-    pub fn awaits_log(&self) -> bool {
-        matches!(self.state, State::Primary) && self.awaited.1 > self.acked && self.awaited.0 == self.icount
+    pub fn is_waiting_for_ack(&self) -> bool {
+        matches!(self.state, State::Primary) && self.awaited_mark.1 > self.acked && self.awaited_mark.0 == self.icount
     }
 
-    /// The lease: until when, by this host's clock, nobody can have taken this side's place for want of a sign of life.
-    /// What has been released and is still on its way may leave before then; after that only if the lease has been
-    /// renewed.
+    /// Returns the lease expiry: the local time before which no backup can have taken over because of a
+    /// failure timeout. Released outputs that are still queued may leave the host only before this time.
     #[must_use]
     pub fn lease(&self) -> HostTime {
         match self.state {
@@ -590,6 +585,6 @@ impl Primary {
     }
 }
 
-fn find(peers: &mut [Peer], id: PeerId) -> Option<&mut Peer> {
+fn find_peer(peers: &mut [Peer], id: PeerId) -> Option<&mut Peer> {
     peers.iter_mut().find(|peer| peer.id == id)
 }

@@ -1,4 +1,4 @@
-//! The protocol's nouns: settings, messages, verdicts, reasons, reports.
+//! Configuration, messages, results and status types of the protocol.
 
 use crate::hold_stats::HoldSummary;
 use crate::strategy::Strategy;
@@ -6,168 +6,167 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use pollux_types::{
-    CheckpointPart, DiskOp, DiskRequest, DiskStep, Generation, Icount, Input, Lsn, Output, Record,
-    RecordBody, VirtTime,
+    CheckpointPart, DiskAction, DiskOp, DiskRequest, Generation, Icount, Input, Lsn, Output, Record, RecordBody,
+    VirtTime,
 };
 
-/// Host time in nanoseconds, monotonic; only differences mean anything.
+/// Monotonic host time in nanoseconds. Only differences are meaningful.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct HostTime(pub u64);
 
 impl HostTime {
-    /// This time, `ns` later.
+    /// Returns the time `ns` nanoseconds later, saturating.
     #[must_use]
     pub const fn after(self, ns: u64) -> Self {
         Self(self.0.saturating_add(ns))
     }
-    /// Nanoseconds from `earlier` to this; zero if `earlier` is later.
+    /// Returns the nanoseconds since `earlier`, or 0 if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Timeouts and bounds. Both sides of a pair use the same.
+/// Timeouts and limits. Both replicas of a pair use the same values.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Settings {
-    /// How the two machines are kept one VM.
+pub struct ProtocolConfig {
+    /// The replication strategy.
     pub strategy: Strategy,
-    /// A side that has nothing else to say says this often that it lives.
-    pub heartbeat_every_ns: u64,
-    /// Silence after which the other side counts as dead.
-    pub failure_after_ns: u64,
-    /// Bytes of log that the backup has not acknowledged, or holds unexecuted, at which the primary stops.
+    /// Interval between heartbeats when there is no other traffic.
+    pub heartbeat_interval_ns: u64,
+    /// Time without traffic after which the peer counts as failed.
+    pub failure_timeout_ns: u64,
+    /// Maximum bytes of unacknowledged or unexecuted log. The primary pauses above this limit.
     pub send_window_bytes: u64,
-    /// Execution lag that is not to be reached: the primary is slowed from half of it on. The default is less than what
-    /// DESIGN 5 allows, 100 ms, because a lag has grown by the time it is known.
+    /// Upper target for the execution lag. The primary is throttled from half of this value. The default is
+    /// below the design limit of 100 ms, because measurements arrive late.
     pub lag_target_ns: u64,
-    /// The log says at least this often how far the primary has come, while it executes.
-    pub progress_every_ns: u64,
-    /// First wait before an arbiter that could not be reached is asked again; doubles up to `claim_retry_max_ns`.
+    /// Maximum interval between Progress records while the VM executes.
+    pub progress_interval_ns: u64,
+    /// Initial delay before retrying an unreachable arbiter. Doubles up to `max_claim_retry_ns`.
     pub claim_retry_ns: u64,
-    /// Longest such wait.
-    pub claim_retry_max_ns: u64,
-    /// How long a primary that has handed the VM over waits for its backup before it asks the arbiter itself.
-    pub handover_after_ns: u64,
-    /// A backup that executes nothing, or a window that is full, for so long is as bad as a dead backup.
-    pub stall_after_ns: u64,
-    /// A backup whose link broke goes live only once the other side's lease has run out: what still leaves over there
-    /// would do harm, as a late write to a shared disk does, and not only repeat what this side says.
-    pub outlasts_lease: bool,
-    /// A side that knows that it does not reach the service network waits so long before it claims.
-    pub net_wait_ns: u64,
-    /// Log that waits for a joiner, in bytes, beyond which the joiner is given up.
-    pub join_log_bytes: u64,
-    /// Bytes that a checkpoint may have: its machine's memory, and what was written to disks.
-    pub checkpoint_bytes_max: u64,
-    /// A primary that has not reached the service network for so long hands over to a backup that does; `None`: it stays.
-    pub net_loss_ns: Option<u64>,
+    /// Maximum delay between claim attempts.
+    pub max_claim_retry_ns: u64,
+    /// How long the primary waits after a handover before it tries to reclaim the VM.
+    pub handover_timeout_ns: u64,
+    /// Time without execution progress, or with a full window, after which a backup counts as failed.
+    pub stall_timeout_ns: u64,
+    /// Whether a backup whose link broke waits for the primary's lease to expire before it takes over. Needed
+    /// when a late output is harmful rather than a duplicate, such as a write to a shared disk.
+    pub wait_for_lease_expiry: bool,
+    /// Delay before a replica that cannot reach the service network claims.
+    pub isolated_claim_delay_ns: u64,
+    /// Maximum bytes of log buffered for a joining backup. Above this limit the join fails.
+    pub max_join_log_bytes: u64,
+    /// Maximum size of a checkpoint in bytes, including memory and disk writes.
+    pub max_checkpoint_bytes: u64,
+    /// Time without the service network after which the primary hands over to a backup that can reach it.
+    /// `None` disables this.
+    pub network_loss_timeout_ns: Option<u64>,
 }
 
-impl Default for Settings {
+impl Default for ProtocolConfig {
     fn default() -> Self {
         Self {
             strategy: Strategy::default(),
-            heartbeat_every_ns: 50_000_000,
-            failure_after_ns: 300_000_000,
+            heartbeat_interval_ns: 50_000_000,
+            failure_timeout_ns: 300_000_000,
             send_window_bytes: 64 << 20,
             lag_target_ns: 80_000_000,
-            progress_every_ns: 1_000_000,
+            progress_interval_ns: 1_000_000,
             claim_retry_ns: 100_000_000,
-            claim_retry_max_ns: 1_000_000_000,
-            handover_after_ns: 2_000_000_000,
-            stall_after_ns: 5_000_000_000,
-            outlasts_lease: false,
-            net_wait_ns: 2_000_000_000,
-            join_log_bytes: 512 << 20,
-            checkpoint_bytes_max: 8 << 30,
-            net_loss_ns: Some(1_000_000_000),
+            max_claim_retry_ns: 1_000_000_000,
+            handover_timeout_ns: 2_000_000_000,
+            stall_timeout_ns: 5_000_000_000,
+            wait_for_lease_expiry: false,
+            isolated_claim_delay_ns: 2_000_000_000,
+            max_join_log_bytes: 512 << 20,
+            max_checkpoint_bytes: 8 << 30,
+            network_loss_timeout_ns: Some(1_000_000_000),
         }
     }
 }
 
-/// What the two sides say to each other once they are a pair.
+/// A message between the replicas of an established pair.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message {
-    /// Primary: the next records of the log.
+    /// From the primary: the next records of the log.
     Records {
         /// The primary's generation.
         generation: Generation,
-        /// Every output up to and including this record's has been released.
+        /// All outputs covered by records up to this LSN have been released.
         released: Lsn,
         /// Consecutive records.
         records: Vec<Record>,
     },
-    /// Backup: how far it has come.
+    /// From the backup: acknowledges records and reports progress.
     Ack {
-        /// The generation that it backs up.
+        /// The generation that the backup replicates.
         generation: Generation,
-        /// Newest record received. This is what the output rule counts.
+        /// Newest record received. The output rule uses this value.
         received: Lsn,
         /// Newest record executed.
         executed: Lsn,
-        /// How far the machine has come.
+        /// Current icount of the backup's machine.
         icount: Icount,
-        /// Its virtual time there.
+        /// Virtual time at `icount`.
         time: VirtTime,
-        /// Log received and not yet executed.
+        /// Bytes of log received but not yet executed.
         buffered_bytes: u64,
     },
-    /// Either: I live.
+    /// From either side: a heartbeat.
     Heartbeat {
         /// The sender's generation.
         generation: Generation,
     },
-    /// Primary: from here on you are a backup, and may claim.
+    /// From the primary: the recipient is now a full backup and may claim.
     Joined {
         /// The primary's generation.
         generation: Generation,
-        /// The log so far ends with this record.
+        /// LSN of the last record so far.
         last: Lsn,
     },
-    /// Primary: I execute and release nothing more; take over.
+    /// From the primary: it has stopped executing and releasing outputs, and the backup should take over.
     Handover {
         /// The primary's generation.
         generation: Generation,
-        /// The log ends with this record.
+        /// LSN of the final record.
         last: Lsn,
     },
-    /// Backup: whether I reach the service network.
+    /// From the backup: reports whether it can reach the service network.
     Network {
-        /// The generation that it backs up.
+        /// The generation that the backup replicates.
         generation: Generation,
-        /// It does.
-        reached: bool,
+        reachable: bool,
     },
-    /// Primary: a part of the checkpoint under way.
+    /// From the primary: a part of the in-flight checkpoint.
     Checkpoint {
         /// The primary's generation.
         generation: Generation,
-        /// The newest record that it has seen.
+        /// LSN of the last record that the checkpoint includes.
         lsn: Lsn,
-        /// Parts that this backup was sent, with this one.
+        /// Number of parts sent to this backup so far, including this one.
         number: u64,
-        /// The part.
         part: CheckpointPart,
     },
-    /// Backup: so many parts of checkpoints have come.
-    Taken {
-        /// The generation that it backs up.
+    /// From the backup: acknowledges checkpoint parts.
+    CheckpointAck {
+        /// The generation that the backup replicates.
         generation: Generation,
-        /// How many.
+        /// Total number of parts received.
         parts: u64,
     },
-    /// Either: I end in good order; do not take over from me, do not wait for me.
+    /// From either side: announces a clean shutdown. The recipient must neither take over from the sender nor
+    /// wait for it.
     Goodbye {
         /// The sender's generation.
         generation: Generation,
-        /// Why.
         reason: GoodbyeReason,
     },
 }
 
 impl Message {
-    /// The generation of the sender.
+    /// Returns the sender's generation.
     #[must_use]
     pub const fn generation(&self) -> Generation {
         match self {
@@ -178,152 +177,153 @@ impl Message {
             | Self::Handover { generation, .. }
             | Self::Network { generation, .. }
             | Self::Checkpoint { generation, .. }
-            | Self::Taken { generation, .. }
+            | Self::CheckpointAck { generation, .. }
             | Self::Goodbye { generation, .. } => *generation,
         }
     }
 }
 
-/// Why a side leaves.
+/// Why a replica sends a goodbye.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum GoodbyeReason {
-    /// The VM has ended.
+    /// The VM has exited.
     Ended,
-    /// This replica was told to leave, or must: the VM goes on without it.
+    /// The pair is dissolved, and the VM continues without the backup.
     Leaving,
-    /// This replica differs from the other one.
+    /// The sender has diverged from its peer.
     Diverged,
 }
 
-/// The arbiter's answer to a claim.
+/// The result of a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Verdict {
-    /// The generation is this side's.
+pub enum ClaimResult {
+    /// This replica holds the generation.
     Won,
-    /// Somebody else has it.
+    /// Another replica holds the generation.
     Lost,
-    /// Nobody knows; ask again.
+    /// The outcome is unknown; retry the claim.
     Unreachable,
 }
 
-/// Why a replica must not run on.
+/// Why a replica must stop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 pub enum HaltReason {
-    /// The arbiter gave the generation to the other side.
-    #[error("generation {0} belongs to the other replica: it runs on, this one must not")]
+    /// The arbiter granted the generation to the other replica.
+    #[error("generation {0} belongs to the other replica, which now runs the VM")]
     LostClaim(Generation),
-    /// This side has handed the VM over.
-    #[error("the VM was handed over: it runs on at the other replica, in generation {0}")]
+    /// This replica handed the VM over.
+    #[error("the VM was handed over to the other replica in generation {0}")]
     HandedOver(Generation),
-    /// The primary was gone before it had said anything.
+    /// The primary failed before it sent any message.
     #[error(
-        "the primary was gone before it had said anything: it may never have started the VM, so this backup does not take over; start the pair again"
+        "cannot take over: the primary failed before it sent any message and may never have started \
+         the VM\n\
+         hint: start the pair again"
     )]
     NeverReceived,
-    /// The live side was gone, or wanted this one no more, before this one had become its backup.
-    #[error("this replica was being copied from the running VM, and that has ended before it was whole")]
+    /// The primary failed or cancelled the join before this replica became its backup.
+    #[error("the copy of the running VM was interrupted before this replica became its backup")]
     NotJoined,
-    /// The VM has ended on the other side.
-    #[error("the VM has ended on the other side")]
+    /// The VM has exited on the primary.
+    #[error("the VM has exited on the primary")]
     PeerEnded,
-    /// The live side goes on without this one.
-    #[error("this backup is not needed any more: the VM runs on without it")]
+    /// The primary released this backup.
+    #[error("this backup is no longer needed; the VM continues without it")]
     Released,
-    /// This side executes nothing of what it holds.
+    /// This replica made no progress on its log.
     #[error(
-        "this replica has executed nothing of its log for too long (does a disk of this host hang?): it has left the pair; the VM goes on without it"
+        "this replica left the pair because its replay stalled; the VM continues without it\n\
+         hint: check this host for a hung disk"
     )]
     Stalled,
-    /// This side was told to leave the pair.
-    #[error("this replica has left the pair; the VM goes on without it")]
+    /// This replica was asked to leave the pair.
+    #[error("this replica has left the pair; the VM continues without it")]
     Left,
-    /// This side was told to leave while it asked for a generation that it may have been given by now.
+    /// This replica was asked to leave during a claim that it may have won.
     #[error(
-        "this replica was told to leave while it claimed generation {0}: if the other one has died, the VM runs nowhere"
+        "this replica was stopped while claiming generation {0}; if the other replica has failed, \
+         the VM is not running anywhere"
     )]
     LeftClaiming(Generation),
-    /// The other side breaks the protocol's rules.
-    #[error("the peer breaks the protocol: {0}; this backup leaves the pair")]
+    /// The peer violated the protocol.
+    #[error("this backup left the pair after a protocol violation by the primary: {0}")]
     PeerFault(String),
 }
 
-/// Why a replica that was to become a backup does not.
+/// Why a joining backup did not become a full backup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum JoinEnd {
-    /// Nothing is received from it.
-    Silent,
-    /// The link to it is gone.
+pub enum JoinFailure {
+    /// The backup timed out.
+    Timeout,
+    /// The link to the backup was lost.
     LinkLost,
-    /// It has left.
+    /// The backup left.
     Left,
-    /// Its machine came out different.
+    /// The backup's machine diverged.
     Diverged,
-    /// It breaks the protocol.
-    Broken,
-    /// It executes nothing of what it holds.
+    /// The backup violated the protocol.
+    ProtocolViolation,
+    /// The backup made no progress on its log.
     Stalled,
-    /// More log waits for it than may.
+    /// The buffered log exceeded its limit.
     TooFarBehind,
-    /// Somebody has cancelled it.
+    /// The caller cancelled the join.
     Cancelled,
-    /// It comes no nearer, although the VM is slowed.
+    /// The backup did not catch up, although the VM was throttled.
     TooSlow,
-    /// The live side's host has no memory for it.
+    /// The primary's host has too little memory for the snapshot.
     NoMemory,
-    /// The VM has ended.
+    /// The VM has exited.
     Ended,
-    /// The VM runs on another host now.
+    /// The VM has moved to another host.
     Moved,
 }
 
-impl fmt::Display for JoinEnd {
+impl fmt::Display for JoinFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Silent => "nothing was received from it for too long",
-            Self::LinkLost => "the link to it was lost",
-            Self::Left => "it has left",
-            Self::Diverged => "its machine came out different",
-            Self::Broken => "it breaks the protocol",
-            Self::Stalled => "it executed nothing of what it holds for too long",
-            Self::TooFarBehind => "the log grew faster than it could take it in",
-            Self::Cancelled => "it was cancelled",
-            Self::TooSlow => "it came no nearer although the VM was slowed to two fifths",
-            Self::NoMemory => "the VM's host had too little memory left for a copy",
-            Self::Ended => "the VM has ended",
-            Self::Moved => "the VM runs on another host now",
+            Self::Timeout => "the backup timed out",
+            Self::LinkLost => "the link to the backup was lost",
+            Self::Left => "the backup left",
+            Self::Diverged => "the backup's machine diverged",
+            Self::ProtocolViolation => "the backup violated the protocol",
+            Self::Stalled => "the backup's replay stalled",
+            Self::TooFarBehind => "the log grew faster than the backup could receive it",
+            Self::Cancelled => "the join was cancelled",
+            Self::TooSlow => "the backup did not catch up, although the VM was throttled to 40%",
+            Self::NoMemory => "the primary's host has too little memory for a snapshot",
+            Self::Ended => "the VM has exited",
+            Self::Moved => "the VM has moved to another host",
         })
     }
 }
 
 /// Whether the primary may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Pace {
-    /// Yes, with this share of the time, in 1/1000: less than 1000 while the backup lags.
-    Run {
-        /// The share.
-        share_permille: u16,
-    },
-    /// Not until something has changed.
+pub enum RunMode {
+    /// Run with the given CPU share in permille. The share is below 1000 while the backup lags.
+    Run { share_permille: u16 },
+    /// Pause until the protocol state changes.
     Wait,
 }
 
-/// The part a replica plays (DESIGN 5).
+/// The current role of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Role {
-    /// Runs with no backup.
+    /// Runs the VM without a backup.
     #[default]
     Solo,
-    /// Runs with a backup.
+    /// Runs the VM with a backup.
     Primary,
-    /// Has given the VM to its backup, and executes no more.
+    /// Has handed the VM over to its backup and no longer executes.
     HandingOver,
-    /// The other side is missing; waits for the arbiter.
+    /// Has lost its peer and is waiting for the arbiter.
     Claiming,
-    /// Replays, and is no backup yet: it may claim nothing.
+    /// Replays the log, but is not yet a full backup and may not claim.
     Joining,
-    /// Replays.
+    /// Replays the log.
     Backup,
-    /// Has won and replays the rest of the log.
+    /// Replays the rest of the log after winning the claim, or after the VM has exited.
     Draining,
     /// Must not run.
     Halted,
@@ -344,37 +344,36 @@ impl fmt::Display for Role {
     }
 }
 
-/// A side's account of itself.
+/// The status of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Report {
-    /// Its part.
+pub struct ProtocolStatus {
     pub state: Role,
-    /// Its generation.
     pub generation: Generation,
     /// Newest record.
     pub lsn: Lsn,
-    /// Newest record acknowledged by the other side (primary) or received (backup).
+    /// Newest record that all backups have acknowledged (primary), or that has been executed (backup).
     pub acked: Lsn,
-    /// Outputs in the gate.
+    /// Number of outputs in the gate.
     pub held: usize,
-    /// Outputs released.
+    /// Number of outputs released so far.
     pub released: u64,
     /// How long outputs were held.
     pub hold: HoldSummary,
-    /// Execution lag of the backup in nanoseconds (see [`crate::lag`] for what that means).
+    /// Execution lag of the backup in nanoseconds, as defined in [`crate::lag`].
     pub lag_ns: u64,
-    /// Steps by which the backup is behind, by its last acknowledgement.
+    /// Lag of the backup in steps, according to its last acknowledgement.
     pub lag_steps: u64,
-    /// Share of the time that the primary runs, in 1/1000.
+    /// The primary's CPU share in permille.
     pub share_permille: u16,
     /// Log bytes not yet acknowledged (primary) or not yet executed (backup).
     pub buffered_bytes: u64,
 }
 
-/// What a record costs in buffers: its payload and a fixed part. Not its size on the wire.
+/// Estimates the buffer space of a record in bytes: its payload plus a fixed overhead. This is not its
+/// encoded size.
 #[must_use]
-pub fn weight(record: &Record) -> u64 {
-    const FIXED: u64 = 64;
+pub fn record_weight(record: &Record) -> u64 {
+    const OVERHEAD_BYTES: u64 = 64;
     let payload = match &record.body {
         RecordBody::Input(Input::Packet { frame, .. }) => frame.len(),
         RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),
@@ -382,13 +381,13 @@ pub fn weight(record: &Record) -> u64 {
         RecordBody::Digest(digest) => 16 * digest.changed.len(),
         _ => 0,
     };
-    FIXED + payload as u64
+    OVERHEAD_BYTES + payload as u64
 }
 
-/// What an output costs in the gate.
+/// Estimates the space of an output in the gate, in bytes.
 #[must_use]
 pub fn output_weight(output: &Output) -> u64 {
-    const FIXED: u64 = 64;
+    const OVERHEAD_BYTES: u64 = 64;
     let payload = match output {
         Output::Packet { frame, .. } => frame.len(),
         Output::Console { bytes, .. } => bytes.len(),
@@ -398,18 +397,18 @@ pub fn output_weight(output: &Output) -> u64 {
         },
         _ => 0,
     };
-    FIXED + payload as u64
+    OVERHEAD_BYTES + payload as u64
 }
 
-/// What a part of a checkpoint costs in buffers.
+/// Estimates the buffer space of a checkpoint part in bytes.
 #[must_use]
 pub fn part_weight(part: &CheckpointPart) -> u64 {
-    let step = |step: &DiskStep| match step {
-        DiskStep::Request(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => data.len() as u64,
+    let step = |step: &DiskAction| match step {
+        DiskAction::Request(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => data.len() as u64,
         _ => 0,
     };
     let content = match part {
-        CheckpointPart::Disks(steps) => steps.iter().map(|one| 64 + step(one)).sum(),
+        CheckpointPart::Disks(steps) => steps.iter().map(|action| 64 + step(action)).sum(),
         CheckpointPart::Machine(bytes) => bytes.len() as u64,
         CheckpointPart::End => 0,
     };

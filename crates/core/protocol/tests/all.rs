@@ -1,6 +1,4 @@
-//! The rules, from outside.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Protocol integration tests, built as one binary to avoid compiling the same code repeatedly.
 
 mod checkpoints;
 mod faults;

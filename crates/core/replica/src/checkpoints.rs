@@ -1,78 +1,79 @@
-//! Checkpoints, as the live side makes them: what has changed is held between two steps, a part of it read at once, the
-//! rest while the guest goes on; it is sent as the protocol has room.
+//! Checkpoint creation on the primary. Changes are captured at a step boundary. Some pages are read
+//! immediately and the rest while the guest runs. Parts are sent as flow control allows.
 //!
-//! Invariant: a checkpoint is of one instant, behind a flush: the machine as it was there, and what replicated disks had
-//! been asked for by then, in order.
+//! Invariant: a checkpoint describes a single icount, directly after a flush. It contains the machine state
+//! there and all earlier requests to replicated disks, in order.
 //!
-//! Mirrored by `installing`. Not here: when one is due (`pollux-protocol`), what has changed (`pollux-machine`).
+//! `checkpoint_install` is the receiving side. `pollux-protocol` decides when a checkpoint is due.
 
-use crate::DIGEST_PAGES_MAX;
-use crate::live::Live;
-use crate::ports::{Notice, Ports};
+use crate::MAX_DIGEST_PAGES_PER_STEP;
+use crate::active::Active;
+use crate::host_io::{HostIo, ReplicaEvent};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HoldStats, HoldSummary, HostTime, Strategy};
-use pollux_types::{CheckpointPart, DiskOp, DiskRequest, DiskStep, RecordBody, RequestId, SlotId};
+use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRequest, RecordBody, RequestId, SlotId};
 
-/// Pages in a part.
+/// Pages per checkpoint part.
 const PART_PAGES: usize = 16;
-/// Bytes of such a part, and room for a machine's state.
+/// Buffer size for one part: its pages plus space for the machine's other state.
 const PART_CAPACITY: usize = 72 << 10;
-/// Pages that are read before the guest goes on: copying them at once is cheaper than when it writes to each. 8 MiB.
-const PAGES_AT_ONCE: usize = 2048;
-/// Bytes of requests in a part; one may be longer.
+/// Pages read before the guest resumes (8 MiB). Copying them in bulk is cheaper than copying on write.
+const EAGER_PAGES: usize = 2048;
+/// Target size in bytes of a part with disk requests. A single request may exceed it.
 const PART_BYTES: u64 = 64 << 10;
-/// Bytes written to disks since the last checkpoint that make the next one due, and that the VM waits at.
-const STEP_BYTES: u64 = 16 << 20;
-const STEP_BYTES_MAX: u64 = 64 << 20;
+/// Bytes of disk writes since the last checkpoint that trigger the next one. Above [`MAX_DISK_BYTES`], the VM
+/// pauses.
+const DISK_TRIGGER_BYTES: u64 = 16 << 20;
+const MAX_DISK_BYTES: u64 = 64 << 20;
 
-/// What checkpoints have cost.
+/// Checkpoint statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CheckpointStats {
-    /// How many were begun.
+    /// Number of checkpoints started.
     pub count: u64,
-    /// Bytes that they had, before they were packed.
+    /// Total size in bytes before compression.
     pub bytes: u64,
-    /// How long the guest stood still for each, since the strategy was last set.
+    /// Guest pause times since the strategy was last set.
     pub pauses: HoldSummary,
 }
 
-/// The next one, and the one under way.
+/// Data for the next checkpoint and for the one being sent.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
-    /// What disks were asked for since the last one.
-    steps: Vec<DiskStep>,
-    step_bytes: u64,
-    /// Parts that are read and not sent.
+pub(crate) struct CheckpointBuilder {
+    /// Disk operations since the last checkpoint.
+    disk_actions: Vec<DiskAction>,
+    disk_bytes: u64,
+    /// Parts that have been read but not sent.
     parts: VecDeque<CheckpointPart>,
-    /// Not all of it has been read, or the end is still to be sent.
-    is_open: bool,
-    /// One is to be made soon, however little has changed.
-    is_wanted: bool,
+    /// Whether machine changes remain to be read, or End remains to be queued.
+    is_reading: bool,
+    /// Forces a checkpoint soon, even if little has changed.
+    is_requested: bool,
     count: u64,
     bytes: u64,
     pauses: HoldStats,
 }
 
-fn bytes_of(step: &DiskStep) -> u64 {
-    match step {
-        DiskStep::Request(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => 64 + data.len() as u64,
+fn action_bytes(action: &DiskAction) -> u64 {
+    match action {
+        DiskAction::Request(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => 64 + data.len() as u64,
         _ => 64,
     }
 }
 
-impl Checkpoints {
-    fn note(&mut self, step: DiskStep) {
-        self.step_bytes += bytes_of(&step);
-        self.steps.push(step);
+impl CheckpointBuilder {
+    fn push_action(&mut self, action: DiskAction) {
+        self.disk_bytes += action_bytes(&action);
+        self.disk_actions.push(action);
     }
 
-    fn take_steps(&mut self) {
+    fn flush_disk_actions(&mut self) {
         let (mut part, mut bytes) = (Vec::new(), 0);
-        for step in self.steps.drain(..) {
-            bytes += bytes_of(&step);
-            part.push(step);
+        for action in self.disk_actions.drain(..) {
+            bytes += action_bytes(&action);
+            part.push(action);
             if bytes >= PART_BYTES {
                 self.parts.push_back(CheckpointPart::Disks(core::mem::take(&mut part)));
                 bytes = 0;
@@ -81,152 +82,151 @@ impl Checkpoints {
         if !part.is_empty() {
             self.parts.push_back(CheckpointPart::Disks(part));
         }
-        self.bytes += core::mem::take(&mut self.step_bytes);
+        self.bytes += core::mem::take(&mut self.disk_bytes);
     }
 
-    /// What they have cost so far.
+    /// Returns the statistics so far.
     pub(crate) fn stats(&self) -> CheckpointStats {
         CheckpointStats { count: self.count, bytes: self.bytes, pauses: self.pauses.summary() }
     }
 }
 
-impl<M: Replayable> Live<M> {
-    /// From here on the VM is kept one in this way; the log has just said so, or is about to. False: this machine cannot be.
-    pub(crate) fn begin_strategy(&mut self, ports: &mut impl Ports, strategy: Strategy) -> bool {
-        self.end_checkpoints();
-        // Those of another interval say nothing of this one.
+impl<M: Replayable> Active<M> {
+    /// Prepares the machine for `strategy`, which the caller records in the log. Returns false if the machine
+    /// does not support it.
+    pub(crate) fn begin_strategy(&mut self, io: &mut impl HostIo, strategy: Strategy) -> bool {
+        self.stop_checkpointing();
+        // Pause times from another checkpoint interval are not comparable.
         self.checkpoints.pauses = HoldStats::default();
-        let is_able = strategy.checkpoint_every_ns().is_none()
-            || self.machine.change_tracker().map(|tracker| tracker.note_changes()).is_some();
-        if !is_able {
-            ports.notice(Notice::StrategyRefused(strategy));
+        let is_supported = strategy.checkpoint_interval_ns().is_none()
+            || self.machine.change_tracker().map(|tracker| tracker.start_tracking()).is_some();
+        if !is_supported {
+            io.report_event(ReplicaEvent::StrategyUnsupported(strategy));
         }
-        is_able
+        is_supported
     }
 
-    /// The VM has no backup any more: nobody needs what is kept for one.
-    pub(crate) fn end_checkpoints(&mut self) {
-        let Checkpoints { count, bytes, pauses, .. } = core::mem::take(&mut self.checkpoints);
-        self.checkpoints = Checkpoints { count, bytes, pauses, ..Checkpoints::default() };
+    /// Stops change tracking and discards pending checkpoint data.
+    pub(crate) fn stop_checkpointing(&mut self) {
+        let CheckpointBuilder { count, bytes, pauses, .. } = core::mem::take(&mut self.checkpoints);
+        self.checkpoints = CheckpointBuilder { count, bytes, pauses, ..CheckpointBuilder::default() };
         if let Some(tracker) = self.machine.change_tracker() {
-            tracker.forget_changes();
+            tracker.stop_tracking();
         }
     }
 
-    /// Whether the VM has to wait until what it wrote has been sent.
-    pub(crate) fn awaits_checkpoint(&self) -> bool {
-        self.protocol.makes_checkpoints() && self.checkpoints.step_bytes > STEP_BYTES_MAX
+    /// Returns whether the VM must pause until its disk writes have been sent.
+    pub(crate) fn is_waiting_for_checkpoint(&self) -> bool {
+        self.protocol.is_checkpointing() && self.checkpoints.disk_bytes > MAX_DISK_BYTES
     }
 
-    /// A replicated disk is asked for something: its backup's disk is to be, too.
-    pub(crate) fn note_step(&mut self, step: impl FnOnce() -> DiskStep) {
-        if self.protocol.makes_checkpoints() {
-            let step = step();
-            // Somebody waits for the sums of both sides.
-            self.checkpoints.is_wanted |= matches!(step, DiskStep::Sum(_));
-            self.checkpoints.note(step);
+    /// Records an operation on a replicated disk, so that the next checkpoint repeats it on the backup.
+    pub(crate) fn record_disk_action(&mut self, action: impl FnOnce() -> DiskAction) {
+        if self.protocol.is_checkpointing() {
+            let action = action();
+            // A caller is waiting for the checksums from both replicas.
+            self.checkpoints.is_requested |= matches!(action, DiskAction::Checksum(_));
+            self.checkpoints.push_action(action);
         }
     }
 
-    /// A request has failed, and is about to be answered: a write may have left anything.
-    pub(crate) fn note_failure(&mut self, slot: SlotId, request: RequestId) {
-        let pending = self.machine.pending().into_iter();
-        let asked = pending.filter_map(|output| match output {
-            pollux_types::Output::Disk(asked) if (asked.slot, asked.request) == (slot, request) => {
-                Some(asked.op)
-            }
+    /// Records that a failed write left its range undefined. Call this before applying the completion.
+    pub(crate) fn record_disk_failure(&mut self, slot: SlotId, request: RequestId) {
+        let pending = self.machine.pending_requests().into_iter();
+        let failed = pending.filter_map(|output| match output {
+            pollux_types::Output::Disk(failed) if (failed.slot, failed.request) == (slot, request) => Some(failed.op),
             _ => None,
         });
-        for op in asked {
+        for op in failed {
             match op {
                 DiskOp::Write { offset, data } => {
-                    self.note_step(|| DiskStep::Unknown { slot, offset, len: data.len() as u64 });
+                    self.record_disk_action(|| DiskAction::FailedWrite { slot, offset, len: data.len() as u64 });
                 }
                 DiskOp::Zero { offset, len, .. } => {
-                    self.note_step(|| DiskStep::Unknown { slot, offset, len });
+                    self.record_disk_action(|| DiskAction::FailedWrite { slot, offset, len });
                 }
                 DiskOp::Read { .. } | DiskOp::Flush => {}
             }
         }
     }
 
-    /// Goes on with the one under way, or begins the next if that is due or `wanted`.
-    pub(crate) fn work_on_checkpoint(&mut self, ports: &mut impl Ports, now: HostTime, wanted: bool) {
-        if !self.protocol.makes_checkpoints() {
+    /// Continues the current checkpoint, or begins the next one if it is due or `force` is set.
+    pub(crate) fn advance_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime, force: bool) {
+        if !self.protocol.is_checkpointing() {
             return;
         }
-        let is_due = wanted
-            || self.checkpoints.is_wanted
+        let is_due = force
+            || self.checkpoints.is_requested
             || self.protocol.is_checkpoint_due()
-            || self.checkpoints.step_bytes > STEP_BYTES;
+            || self.checkpoints.disk_bytes > DISK_TRIGGER_BYTES;
         if is_due && self.protocol.may_begin_checkpoint() {
-            self.begin_checkpoint(ports, now);
+            self.begin_checkpoint(io, now);
         }
-        self.send_parts(ports);
+        self.send_parts(io);
     }
 
-    fn begin_checkpoint(&mut self, ports: &mut impl Ports, now: HostTime) {
-        if self.machine.is_amid() {
-            self.wants_rest = true;
+    fn begin_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime) {
+        if self.machine.is_mid_step() {
+            self.wants_step_boundary = true;
             return;
         }
-        let began = ports.now();
+        let started_at = io.now();
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
-        // The newest record that the checkpoint has seen is its own; a digest, if one is due, so that its backup can compare.
+        // Each checkpoint ends with a record of its own. Use a digest if one is due, so that the backup can
+        // verify the result.
         if self.digests.is_due(now)
-            && (self.machine.prepare_digest(DIGEST_PAGES_MAX) || self.digests.is_late(now))
+            && (self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) || self.digests.is_overdue(now))
         {
             self.digests.handle_taken(now);
-            self.take_digest(ports);
+            self.take_digest(io);
         } else {
-            self.admit(ports, RecordBody::Progress);
+            self.admit(io, RecordBody::Progress);
         }
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
         if self.protocol.begin_checkpoint().is_none() {
             return;
         }
         if let Some(tracker) = self.machine.change_tracker() {
-            tracker.hold_changes();
+            tracker.capture_changes();
         }
-        // What is left of the one before is for nobody: its backup has executed that itself.
+        // Unsent parts of the previous checkpoint are obsolete, because the backup has executed past it.
         self.checkpoints.parts.clear();
-        self.checkpoints.take_steps();
-        (self.checkpoints.is_open, self.checkpoints.is_wanted) = (true, false);
+        self.checkpoints.flush_disk_actions();
+        (self.checkpoints.is_reading, self.checkpoints.is_requested) = (true, false);
         self.checkpoints.count += 1;
-        for _ in 0..PAGES_AT_ONCE / PART_PAGES {
+        for _ in 0..EAGER_PAGES / PART_PAGES {
             if !self.read_part() {
                 break;
             }
         }
-        self.checkpoints.pauses.count(ports.now().since(began));
+        self.checkpoints.pauses.count(io.now().since(started_at));
     }
 
-    /// Reads the next part. False: that was all.
+    /// Reads the next part. Returns false at the end.
     fn read_part(&mut self) -> bool {
         let mut part = Vec::with_capacity(PART_CAPACITY);
-        let is_more =
-            self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
+        let has_more = self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
         let checkpoints = &mut self.checkpoints;
-        if is_more {
+        if has_more {
             checkpoints.bytes += part.len() as u64;
             checkpoints.parts.push_back(CheckpointPart::Machine(part));
-        } else if core::mem::take(&mut checkpoints.is_open) {
+        } else if core::mem::take(&mut checkpoints.is_reading) {
             checkpoints.parts.push_back(CheckpointPart::End);
         }
-        is_more
+        has_more
     }
 
-    fn send_parts(&mut self, ports: &mut impl Ports) {
+    fn send_parts(&mut self, io: &mut impl HostIo) {
         loop {
-            if self.checkpoints.parts.is_empty() && self.checkpoints.is_open {
+            if self.checkpoints.parts.is_empty() && self.checkpoints.is_reading {
                 self.read_part();
             }
-            let room = |part: &&CheckpointPart| self.protocol.has_room_for(part);
-            if self.checkpoints.parts.front().filter(room).is_none() {
+            let can_send = |part: &&CheckpointPart| self.protocol.can_send_part(part);
+            if self.checkpoints.parts.front().filter(can_send).is_none() {
                 break;
             }
             self.checkpoints.parts.pop_front().into_iter().for_each(|part| self.protocol.queue_part(part));
         }
-        self.send_messages(ports);
+        self.send_messages(io);
     }
 }

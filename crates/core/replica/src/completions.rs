@@ -1,20 +1,19 @@
-//! Completions of replicated disks in the log, as the replaying side applies them: its own copy of the request has to be
-//! done, and may have ended otherwise than the primary's.
+//! Applies logged completions of replicated disks on the backup. The backup's own request must have finished,
+//! and its result may differ from the primary's.
 //!
-//! Invariants: what the guest reads here is what it read there, or this side ends; and a disk that fails for a moment
-//! ends nobody. Whether the primary still lives does not matter: the answer is the same.
+//! Invariants: the guest reads the same data on both replicas, or the backup halts. A transient disk failure
+//! does not halt a replica. Both hold whether or not the primary is alive.
 //!
-//! - *Failed here, done there*: asked again, with patience and an end to it, once the disk has done all else that it was
-//!   asked for; that is repeated behind it, in order, so that the last write to a place stays the last. While the arbiter
-//!   is asked who may run, there is no end.
-//! - *Failed there*: answered as it was there. A write that failed on either side may have left anything, and nobody
-//!   knows what: the range is remembered until it is written again. A read from it that went well there cannot be
-//!   repeated here.
+//! - *Failed on the backup only*: the request is retried until a timeout, once the disk has finished its
+//!   other requests. Those are resubmitted after it in order, so that overlapping writes keep their order.
+//!   There is no timeout during a claim.
+//! - *Failed on the primary*: the guest gets the same error. A failed write leaves its range undefined until
+//!   the range is overwritten. The backup cannot reproduce a successful read from such a range.
 //!
-//! Not here: requests without a completion in the log (`Standby::go_live`).
+//! `Standby::take_over` handles requests that have no completion in the log.
 
-use crate::ports::Ports;
-use crate::standby::{Applied, Standby};
+use crate::host_io::HostIo;
+use crate::standby::{ApplyResult, Standby};
 use crate::{HaltCause, Outcome};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -25,44 +24,44 @@ use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, Record, RequestId, SlotId};
 
-/// How soon a disk that has failed a request is asked again, in host nanoseconds.
-pub(crate) const AGAIN_AFTER_NS: u64 = 20_000_000;
-/// How long a backup asks before it leaves a pair that goes on without it.
-const PATIENCE_BACKUP_NS: u64 = 1_000_000_000;
-/// How long one asks who has won: there is nobody else.
-const PATIENCE_WON_NS: u64 = 60_000_000_000;
-/// Ranges of unknown content that are remembered; more become one.
-const UNKNOWN_MAX: usize = 1024;
+/// Delay before a failed disk request is retried, in host nanoseconds.
+pub(crate) const RETRY_INTERVAL_NS: u64 = 20_000_000;
+/// How long a backup retries before it leaves the pair.
+const BACKUP_RETRY_TIMEOUT_NS: u64 = 1_000_000_000;
+/// How long a replica retries after winning its claim. This is longer because no other replica remains.
+const TAKEOVER_RETRY_TIMEOUT_NS: u64 = 60_000_000_000;
+/// Maximum number of tracked undefined ranges. Beyond that, a disk's ranges are merged into one.
+const MAX_UNDEFINED_RANGES: usize = 1024;
 
-/// What is remembered of requests that have failed.
+/// State about failed disk requests.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
-    /// Where a failed write may have left anything.
-    unknown: Vec<(SlotId, Range<u64>)>,
-    again: Option<Again>,
+pub(crate) struct DiskFailures {
+    /// Ranges whose content is undefined after a failed write.
+    undefined: Vec<(SlotId, Range<u64>)>,
+    retry: Option<Retry>,
 }
 
-/// A request that failed here and not on the primary.
+/// Retry state of a request that failed locally but succeeded on the primary.
 #[derive(Clone, Copy, Debug)]
-struct Again {
+struct Retry {
     role: Role,
-    /// Since when it has been asked again in this role.
+    /// When the retries started in this role.
     since: HostTime,
-    /// When it is due.
-    at: HostTime,
+    /// When the next retry is due.
+    due_at: HostTime,
 }
 
-/// How long a disk that fails is asked again, by who needs it.
-pub(crate) fn patience_ns(role: Role) -> u64 {
+/// Returns how long a replica in `role` retries a failed disk request.
+pub(crate) fn retry_timeout_ns(role: Role) -> u64 {
     match role {
-        Role::Joining | Role::Backup => PATIENCE_BACKUP_NS,
+        Role::Joining | Role::Backup => BACKUP_RETRY_TIMEOUT_NS,
         Role::Claiming => u64::MAX,
-        _ => PATIENCE_WON_NS,
+        _ => TAKEOVER_RETRY_TIMEOUT_NS,
     }
 }
 
-/// The bytes that an operation is about, and whether it changes them.
-fn bytes(op: &DiskOp) -> (Range<u64>, bool) {
+/// Returns the byte range of an operation, and whether the operation modifies it.
+fn byte_range(op: &DiskOp) -> (Range<u64>, bool) {
     match op {
         DiskOp::Read { offset, len } => (*offset..offset.saturating_add(u64::from(*len)), false),
         DiskOp::Write { offset, data } => (*offset..offset.saturating_add(data.len() as u64), true),
@@ -75,138 +74,141 @@ const fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
     a.start < b.end && b.start < a.end
 }
 
-impl Failures {
-    /// When a request is due to be asked again.
-    pub(crate) fn due(&self) -> Option<HostTime> {
-        self.again.map(|again| again.at)
+impl DiskFailures {
+    /// Returns when the next retry is due.
+    pub(crate) fn retry_at(&self) -> Option<HostTime> {
+        self.retry.map(|retry| retry.due_at)
     }
 
-    /// The completion that waited for a request which fails here is passed over: who takes the checkpoint asks again.
-    pub(crate) fn pass_over(&mut self) {
-        self.again = None;
+    /// Cancels the retry because a checkpoint skips its completion. The checkpoint installation retries the
+    /// request instead.
+    pub(crate) fn cancel_retry(&mut self) {
+        self.retry = None;
     }
 
-    fn forget(&mut self, slot: SlotId, written: &Range<u64>) {
-        let mut left = Vec::new();
-        for (other, range) in self.unknown.drain(..) {
+    fn mark_defined(&mut self, slot: SlotId, written: &Range<u64>) {
+        let mut remaining = Vec::new();
+        for (other, range) in self.undefined.drain(..) {
             if other != slot || !overlap(&range, written) {
-                left.push((other, range));
+                remaining.push((other, range));
                 continue;
             }
             let parts = [range.start..written.start.max(range.start), written.end.min(range.end)..range.end];
-            left.extend(parts.into_iter().filter(|part| !part.is_empty()).map(|part| (slot, part)));
+            remaining.extend(parts.into_iter().filter(|part| !part.is_empty()).map(|part| (slot, part)));
         }
-        self.unknown = left;
+        self.undefined = remaining;
     }
 
-    /// This was written well: whatever was there before is known again.
+    /// Marks the range of a successful write as defined again.
     pub(crate) fn handle_written(&mut self, slot: SlotId, op: &DiskOp) {
-        if let (written, true) = bytes(op) {
-            self.forget(slot, &written);
+        if let (written, true) = byte_range(op) {
+            self.mark_defined(slot, &written);
         }
     }
 
-    pub(crate) fn remember(&mut self, slot: SlotId, written: Range<u64>) {
-        self.forget(slot, &written);
-        self.unknown.push((slot, written));
-        if self.unknown.len() > UNKNOWN_MAX {
-            let all = self.unknown.extract_if(.., |(other, _)| *other == slot).map(|(_, range)| range);
-            let whole = all.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
-            self.unknown.extend(whole.map(|whole| (slot, whole)));
+    pub(crate) fn mark_undefined(&mut self, slot: SlotId, written: Range<u64>) {
+        self.mark_defined(slot, &written);
+        self.undefined.push((slot, written));
+        if self.undefined.len() > MAX_UNDEFINED_RANGES {
+            let ranges = self.undefined.extract_if(.., |(other, _)| *other == slot).map(|(_, range)| range);
+            let merged = ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+            self.undefined.extend(merged.map(|merged| (slot, merged)));
         }
     }
 
-    fn is_unknown(&self, slot: SlotId, read: &Range<u64>) -> bool {
-        self.unknown.iter().any(|(other, range)| *other == slot && overlap(range, read))
+    fn is_undefined(&self, slot: SlotId, read: &Range<u64>) -> bool {
+        self.undefined.iter().any(|(other, range)| *other == slot && overlap(range, read))
     }
 }
 
 impl<M: Replayable> Standby<M> {
-    /// The log says that the primary's copy of a request has ended like this.
-    pub(crate) fn apply_done(
+    /// Applies a logged completion whose status on the primary was `remote`.
+    pub(crate) fn apply_completion(
         &mut self,
-        ports: &mut impl Ports,
+        io: &mut impl HostIo,
         record: &Record,
         (slot, request): (SlotId, RequestId),
-        there: DiskStatus,
-    ) -> Result<Applied, Box<Outcome>> {
-        let here = match self.begun.get(&(slot, request)) {
+        remote: DiskStatus,
+    ) -> Result<ApplyResult, Box<Outcome>> {
+        let local = match self.in_flight.get(&(slot, request)) {
             None => {
-                let what =
-                    format!("the log completes request {request} of disk {slot}, which this side never made");
-                return Err(self.diverged(what.into()));
+                let description =
+                    format!("the log completes request {request} of disk {slot}, which this replica never issued");
+                return Err(self.diverged(description.into()));
             }
-            Some(None) => return Ok(Applied::Waits),
-            Some(Some(done)) => done.status,
+            Some(None) => return Ok(ApplyResult::WaitingForDisk),
+            Some(Some(completion)) => completion.status,
         };
-        if here != DiskStatus::Ok && there == DiskStatus::Ok {
-            return self.ask_again(ports, (slot, request), here, there);
+        if local != DiskStatus::Ok && remote == DiskStatus::Ok {
+            return self.retry_request(io, (slot, request), local, remote);
         }
-        self.failures.again = None;
-        if there != DiskStatus::Ok || !self.failures.unknown.is_empty() {
-            match self.asked(slot, request).map(|asked| bytes(&asked.op)) {
-                Some((written, true)) if there == DiskStatus::Ok => self.failures.forget(slot, &written),
-                Some((written, true)) => self.failures.remember(slot, written),
-                Some((read, false)) if there == DiskStatus::Ok && self.failures.is_unknown(slot, &read) => {
-                    return Err(Outcome::Halted(HaltCause::DiskUnknown { slot, request }).into());
+        self.failures.retry = None;
+        if remote != DiskStatus::Ok || !self.failures.undefined.is_empty() {
+            match self.pending_request(slot, request).map(|pending_request| byte_range(&pending_request.op)) {
+                Some((written, true)) if remote == DiskStatus::Ok => self.failures.mark_defined(slot, &written),
+                Some((written, true)) => self.failures.mark_undefined(slot, written),
+                Some((read, false)) if remote == DiskStatus::Ok && self.failures.is_undefined(slot, &read) => {
+                    return Err(Outcome::Halted(HaltCause::DiskContentUnknown { slot, request }).into());
                 }
                 _ => {}
             }
         }
-        if let Some(Some(done)) = self.begun.remove(&(slot, request)) {
-            let data = if there == DiskStatus::Ok { done.data } else { Vec::new() };
-            ports.record(record, Some(&data));
-            self.machine.apply(&Input::DiskDone { slot, request, status: there, data });
+        if let Some(Some(completion)) = self.in_flight.remove(&(slot, request)) {
+            let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
+            io.record(record, Some(&data));
+            self.machine.apply(&Input::DiskDone { slot, request, status: remote, data });
         }
-        Ok(Applied::Done)
+        Ok(ApplyResult::Done)
     }
 
-    /// A request that the machine has made and that is not answered.
-    fn asked(&self, slot: SlotId, request: RequestId) -> Option<DiskRequest> {
-        self.machine.pending().into_iter().find_map(|output| match output {
-            Output::Disk(asked) if (asked.slot, asked.request) == (slot, request) => Some(asked),
+    /// Returns the machine's uncompleted request with this ID.
+    fn pending_request(&self, slot: SlotId, request: RequestId) -> Option<DiskRequest> {
+        self.machine.pending_requests().into_iter().find_map(|output| match output {
+            Output::Disk(pending_request) if (pending_request.slot, pending_request.request) == (slot, request) => {
+                Some(pending_request)
+            }
             _ => None,
         })
     }
 
-    fn ask_again(
+    fn retry_request(
         &mut self,
-        ports: &mut impl Ports,
+        io: &mut impl HostIo,
         (slot, request): (SlotId, RequestId),
-        here: DiskStatus,
-        there: DiskStatus,
-    ) -> Result<Applied, Box<Outcome>> {
-        let (now, role) = (ports.now(), self.protocol.report().state);
-        let first = Again { role, since: now, at: now.after(AGAIN_AFTER_NS) };
-        let again = *self.failures.again.get_or_insert(first);
-        if again.role != role {
-            self.failures.again = Some(first);
-        } else if now.since(again.since) >= patience_ns(role) {
-            return Err(Outcome::Halted(HaltCause::DiskDiffers { slot, request, here, there }).into());
-        } else if now >= again.at
-            && self.begun.iter().all(|((other, _), done)| *other != slot || done.is_some())
+        local: DiskStatus,
+        remote: DiskStatus,
+    ) -> Result<ApplyResult, Box<Outcome>> {
+        let (now, role) = (io.now(), self.protocol.status().state);
+        let first = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL_NS) };
+        let retry = *self.failures.retry.get_or_insert(first);
+        if retry.role != role {
+            self.failures.retry = Some(first);
+        } else if now.since(retry.since) >= retry_timeout_ns(role) {
+            return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
+        } else if now >= retry.due_at
+            && self.in_flight.iter().all(|((other, _), completion)| *other != slot || completion.is_some())
         {
-            self.failures.again = Some(Again { at: now.after(AGAIN_AFTER_NS), ..again });
-            self.repeat(ports, slot);
+            self.failures.retry = Some(Retry { due_at: now.after(RETRY_INTERVAL_NS), ..retry });
+            self.resubmit(io, slot);
         }
-        Ok(Applied::Waits)
+        Ok(ApplyResult::WaitingForDisk)
     }
 
-    /// Asks all disks again for that.
-    pub(crate) fn repeat_all(&mut self, ports: &mut impl Ports) {
-        let slots: BTreeSet<_> = self.begun.keys().map(|(slot, _)| *slot).collect();
-        slots.into_iter().for_each(|slot| self.repeat(ports, slot));
+    /// Resubmits the unapplied requests of all disks.
+    pub(crate) fn resubmit_all(&mut self, io: &mut impl HostIo) {
+        let slots: BTreeSet<_> = self.in_flight.keys().map(|(slot, _)| *slot).collect();
+        slots.into_iter().for_each(|slot| self.resubmit(io, slot));
     }
 
-    /// Asks a disk again for all whose completion has not been applied.
-    fn repeat(&mut self, ports: &mut impl Ports, slot: SlotId) {
-        for output in self.machine.pending() {
-            if let Output::Disk(asked) = output
-                && asked.slot == slot
-                && let Some(done) = self.begun.get_mut(&(slot, asked.request))
+    /// Resubmits every request to this disk whose completion has not been applied.
+    fn resubmit(&mut self, io: &mut impl HostIo, slot: SlotId) {
+        for output in self.machine.pending_requests() {
+            if let Output::Disk(pending_request) = output
+                && pending_request.slot == slot
+                && let Some(completion) = self.in_flight.get_mut(&(slot, pending_request.request))
             {
-                *done = None;
-                ports.submit_disk(asked);
+                *completion = None;
+                io.submit_disk(pending_request);
             }
         }
     }

@@ -1,95 +1,97 @@
-//! When the live side takes a digest of its whole state into the log, for the other side to compare.
+//! Schedules the state digests that the primary writes to the log for the backup to verify.
 //!
-//! Pages are hashed ahead, a portion a turn, so that no output and no acknowledgement waits for all of them.
-//!
-//! Not here: what differs if two digests do (`divergence`).
+//! Pages are hashed in advance, one batch per iteration, so that outputs and acknowledgements do not wait for
+//! the complete hash. `divergence` compares digests.
 
-use crate::DIGEST_PAGES_MAX;
-use crate::live::Live;
-use crate::ports::Ports;
+use crate::MAX_DIGEST_PAGES_PER_STEP;
+use crate::active::Active;
+use crate::host_io::HostIo;
 use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
 use pollux_types::{Icount, RecordBody};
 
-/// When the last one was taken, and how far the next one is.
+/// Timing state of periodic digests.
 #[derive(Debug)]
-pub(crate) struct Digests {
-    /// Host nanoseconds between two; 0 for none.
-    pub(crate) every_ns: u64,
+pub(crate) struct DigestSchedule {
+    /// Host nanoseconds between two digests; 0 disables them.
+    pub(crate) interval_ns: u64,
     taken_at: HostTime,
-    /// When the work on the next one began.
-    begun_at: Option<HostTime>,
-    /// Where the last one of those was taken that are counted in steps.
-    counted_at: Icount,
+    /// When hashing for the next digest started.
+    started_at: Option<HostTime>,
+    /// Icount of the last digest triggered by the step interval.
+    last_step_digest: Icount,
 }
 
-impl Digests {
-    pub(crate) fn new(every_ns: u64, now: HostTime) -> Self {
-        Self { every_ns, taken_at: now, begun_at: None, counted_at: Icount(0) }
+impl DigestSchedule {
+    pub(crate) fn new(interval_ns: u64, now: HostTime) -> Self {
+        Self { interval_ns, taken_at: now, started_at: None, last_step_digest: Icount(0) }
     }
 
-    /// When the next one is due.
-    pub(crate) fn next(&self) -> Option<HostTime> {
-        (self.every_ns > 0).then_some(self.taken_at.after(self.every_ns))
+    /// Returns when the next digest is due.
+    pub(crate) fn next_due(&self) -> Option<HostTime> {
+        (self.interval_ns > 0).then_some(self.taken_at.after(self.interval_ns))
     }
 
     pub(crate) fn is_due(&self, now: HostTime) -> bool {
-        self.next().is_some_and(|at| now >= at)
+        self.next_due().is_some_and(|at| now >= at)
     }
 
-    /// Whether it is due for as long as another interval: a guest writes faster than its pages are hashed ahead.
-    pub(crate) fn is_late(&self, now: HostTime) -> bool {
-        self.next().is_some_and(|at| now >= at.after(self.every_ns))
+    /// Returns whether the digest is a full interval late, which happens if the guest dirties pages faster
+    /// than they are hashed.
+    pub(crate) fn is_overdue(&self, now: HostTime) -> bool {
+        self.next_due().is_some_and(|at| now >= at.after(self.interval_ns))
     }
 
     pub(crate) fn handle_taken(&mut self, now: HostTime) {
-        (self.taken_at, self.begun_at) = (now, None);
+        (self.taken_at, self.started_at) = (now, None);
     }
 }
 
-impl<M: Replayable> Live<M> {
-    /// When an idle machine is to be woken for one. Who makes checkpoints takes it with the next.
-    pub(crate) fn digest_at(&self) -> Option<HostTime> {
-        self.digests.next().filter(|_| !self.protocol.makes_checkpoints())
+impl<M: Replayable> Active<M> {
+    /// Returns when to wake an idle machine for a digest. With checkpoints, the digest is taken at the next
+    /// checkpoint instead.
+    pub(crate) fn next_digest_time(&self) -> Option<HostTime> {
+        self.digests.next_due().filter(|_| !self.protocol.is_checkpointing())
     }
 
-    /// Where the next one is due, if they are counted in steps.
-    pub(crate) fn digest_icount(&self) -> Option<Icount> {
-        let every = self.settings.digest_every_steps;
-        (every > 0).then(|| self.digests.counted_at.after(every))
+    /// Returns the icount of the next digest, if a step interval is configured.
+    pub(crate) fn next_digest_icount(&self) -> Option<Icount> {
+        let interval = self.settings.digest_interval_steps;
+        (interval > 0).then(|| self.digests.last_step_digest.after(interval))
     }
 
-    /// When one is due: hashes a portion of its pages, or, if that was the last one, takes the digest. True if
-    /// there is more to do. A guest that writes to pages faster than they are hashed ahead gets one interval's grace.
-    pub(crate) fn work_on_digest(&mut self, ports: &mut impl Ports, now: HostTime) -> bool {
-        if self.digest_icount().is_some_and(|at| self.machine.icount() >= at) && !self.machine.is_amid() {
-            self.digests.counted_at = self.machine.icount();
-            self.take_digest(ports);
+    /// If a digest is due, hashes one batch of pages, and takes the digest after the last batch. Returns true
+    /// if more work remains. If the guest dirties pages too quickly, the digest is forced after one interval.
+    pub(crate) fn advance_digest(&mut self, io: &mut impl HostIo, now: HostTime) -> bool {
+        if self.next_digest_icount().is_some_and(|at| self.machine.icount() >= at) && !self.machine.is_mid_step() {
+            self.digests.last_step_digest = self.machine.icount();
+            self.take_digest(io);
         }
         if !self.digests.is_due(now) {
             return false;
         }
-        if self.machine.is_amid() {
-            self.wants_rest = true;
+        if self.machine.is_mid_step() {
+            self.wants_step_boundary = true;
             return false;
         }
-        // A backup that lives on checkpoints can compare where one was made: that takes it.
-        if self.protocol.makes_checkpoints() {
-            return !self.machine.prepare_digest(DIGEST_PAGES_MAX);
+        // A backup that receives checkpoints can compare only at a checkpoint, so `begin_checkpoint` takes
+        // the digest.
+        if self.protocol.is_checkpointing() {
+            return !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP);
         }
-        let late = now.since(*self.digests.begun_at.get_or_insert(now)) >= self.digests.every_ns;
-        if !self.machine.prepare_digest(DIGEST_PAGES_MAX) && !late {
+        let overdue = now.since(*self.digests.started_at.get_or_insert(now)) >= self.digests.interval_ns;
+        if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !overdue {
             return true;
         }
         self.digests.handle_taken(now);
-        self.take_digest(ports);
+        self.take_digest(io);
         false
     }
 
-    pub(crate) fn take_digest(&mut self, ports: &mut impl Ports) {
+    pub(crate) fn take_digest(&mut self, io: &mut impl HostIo) {
         let digest = self.machine.digest();
         let icount = self.machine.icount();
-        ports.digest(icount, &digest);
-        self.admit(ports, RecordBody::Digest(digest));
+        io.on_digest(icount, &digest);
+        self.admit(io, RecordBody::Digest(digest));
     }
 }

@@ -1,23 +1,23 @@
-//! How each disk is shared between the replicas (DESIGN 6).
+//! How each disk is shared between the replicas.
 
 use alloc::vec::Vec;
 use pollux_types::SlotId;
 
-/// Who has the image, and so what a disk request is.
+/// Whether the replicas have separate images or share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DiskMode {
-    /// Each host has its own image and performs every request on it. A write is no output.
+    /// Each host has its own image and performs every request on it. Writes are not outputs.
     #[default]
     Replicated,
-    /// One image that both hosts reach. Requests are outputs of the primary; data read travels in the log.
+    /// Both hosts access one image. Requests are outputs of the primary, and read data is sent in the log.
     Shared,
 }
 
 /// The mode of every disk.
 #[derive(Clone, Debug)]
-pub(crate) struct Disks(Vec<(SlotId, DiskMode)>);
+pub(crate) struct DiskModes(Vec<(SlotId, DiskMode)>);
 
-impl Disks {
+impl DiskModes {
     pub(crate) fn new(modes: Vec<(SlotId, DiskMode)>) -> Self {
         Self(modes)
     }

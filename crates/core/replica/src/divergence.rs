@@ -1,37 +1,37 @@
-//! Compares two digests and names what differs first (DESIGN 2: "a divergence is detected, named and stops the replica").
+//! Compares two digests and identifies the first difference.
 
 use pollux_machine::Difference;
 use pollux_types::Digest;
 
-/// What differs first between `ours` and `theirs`; `None` if they agree.
+/// Returns the first difference between `local` and `remote`, or `None` if they match.
 #[must_use]
-pub fn compare(ours: &Digest, theirs: &Digest) -> Option<Difference> {
-    if ours.harts.len() != theirs.harts.len() || ours.devices.len() != theirs.devices.len() {
-        return Some(Difference::Parts {
-            harts: [ours.harts.len(), theirs.harts.len()],
-            devices: [ours.devices.len(), theirs.devices.len()],
+pub fn compare(local: &Digest, remote: &Digest) -> Option<Difference> {
+    if local.harts.len() != remote.harts.len() || local.devices.len() != remote.devices.len() {
+        return Some(Difference::Topology {
+            harts: [local.harts.len(), remote.harts.len()],
+            devices: [local.devices.len(), remote.devices.len()],
         });
     }
-    if ours.ram != theirs.ram {
-        return Some(memory_difference(ours, theirs));
+    if local.ram != remote.ram {
+        return Some(memory_difference(local, remote));
     }
-    if let Some(hart) = (0..ours.harts.len()).find(|&i| ours.harts[i] != theirs.harts[i]) {
+    if let Some(hart) = (0..local.harts.len()).find(|&i| local.harts[i] != remote.harts[i]) {
         return Some(Difference::Hart(hart));
     }
-    (0..ours.devices.len()).find(|&i| ours.devices[i] != theirs.devices[i]).map(Difference::Device)
+    (0..local.devices.len()).find(|&i| local.devices[i] != remote.devices[i]).map(Difference::Device)
 }
 
-fn memory_difference(ours: &Digest, theirs: &Digest) -> Difference {
+fn memory_difference(local: &Digest, remote: &Digest) -> Difference {
     let mut pages = alloc::collections::BTreeMap::new();
-    for page in &ours.changed {
+    for page in &local.changed {
         pages.insert(page.page, (Some(page.hash), None));
     }
-    for page in &theirs.changed {
+    for page in &remote.changed {
         pages.entry(page.page).or_insert((None, None)).1 = Some(page.hash);
     }
-    match pages.into_iter().find(|(_, (here, there))| here != there) {
-        Some((page, (ours, theirs))) => Difference::Page { page, ours, theirs },
-        None => Difference::Memory { ours: ours.ram, theirs: theirs.ram },
+    match pages.into_iter().find(|(_, (local_hash, remote_hash))| local_hash != remote_hash) {
+        Some((page, (local, remote))) => Difference::Page { page, local, remote },
+        None => Difference::Memory { local: local.ram, remote: remote.ram },
     }
 }
 
@@ -43,45 +43,44 @@ mod tests {
     use pollux_types::PageHash;
 
     #[test]
-    fn the_first_differing_page_is_named() {
+    fn first_differing_page_is_reported() {
         let page = |page, hash| PageHash { page, hash };
-        let ours = Digest { ram: 1, changed: vec![page(0x80001, 7), page(0x80005, 8)], ..Digest::default() };
-        let theirs =
-            Digest { ram: 2, changed: vec![page(0x80001, 7), page(0x80005, 9)], ..Digest::default() };
-        let what = compare(&ours, &theirs).expect("they differ");
-        assert_eq!(what, Difference::Page { page: 0x80005, ours: Some(8), theirs: Some(9) });
-        let what = what.to_string();
-        assert!(what.contains("page 0x80005"), "{what}");
-        assert!(what.contains("0x80005000"), "{what}");
+        let local = Digest { ram: 1, changed: vec![page(0x80001, 7), page(0x80005, 8)], ..Digest::default() };
+        let remote = Digest { ram: 2, changed: vec![page(0x80001, 7), page(0x80005, 9)], ..Digest::default() };
+        let difference = compare(&local, &remote).expect("the digests differ");
+        assert_eq!(difference, Difference::Page { page: 0x80005, local: Some(8), remote: Some(9) });
+        let difference = difference.to_string();
+        assert!(difference.contains("page 0x80005"), "{difference}");
+        assert!(difference.contains("0x80005000"), "{difference}");
     }
 
     #[test]
-    fn a_page_that_changed_on_one_side_only_is_named() {
-        let ours = Digest { ram: 1, changed: vec![PageHash { page: 9, hash: 1 }], ..Digest::default() };
-        let theirs = Digest { ram: 2, ..Digest::default() };
-        let what = compare(&ours, &theirs).expect("they differ");
-        assert_eq!(what, Difference::Page { page: 9, ours: Some(1), theirs: None });
-        assert!(what.to_string().contains("unchanged there"));
+    fn page_changed_on_one_side_is_reported() {
+        let local = Digest { ram: 1, changed: vec![PageHash { page: 9, hash: 1 }], ..Digest::default() };
+        let remote = Digest { ram: 2, ..Digest::default() };
+        let difference = compare(&local, &remote).expect("the digests differ");
+        assert_eq!(difference, Difference::Page { page: 9, local: Some(1), remote: None });
+        assert!(difference.to_string().contains("unchanged remotely"));
     }
 
     #[test]
-    fn equal_digests_agree_and_a_differing_hart_is_named() {
-        let ours = Digest { harts: vec![1, 2], ..Digest::default() };
-        assert_eq!(compare(&ours, &ours), None);
-        let theirs = Digest { harts: vec![1, 3], ..Digest::default() };
-        let what = compare(&ours, &theirs).expect("they differ");
-        assert_eq!(what, Difference::Hart(1));
-        assert!(what.to_string().contains("hart 1"));
+    fn differing_hart_is_reported() {
+        let local = Digest { harts: vec![1, 2], ..Digest::default() };
+        assert_eq!(compare(&local, &local), None);
+        let remote = Digest { harts: vec![1, 3], ..Digest::default() };
+        let difference = compare(&local, &remote).expect("the digests differ");
+        assert_eq!(difference, Difference::Hart(1));
+        assert!(difference.to_string().contains("hart 1"));
     }
 
     #[test]
-    fn a_differing_device_and_a_machine_of_other_parts_are_named() {
-        let ours = Digest { harts: vec![1], devices: vec![5, 6], ..Digest::default() };
-        let theirs = Digest { devices: vec![5, 7], ..ours.clone() };
-        assert_eq!(compare(&ours, &theirs), Some(Difference::Device(1)));
-        let theirs = Digest { devices: vec![5], ..ours.clone() };
-        assert_eq!(compare(&ours, &theirs), Some(Difference::Parts { harts: [1, 1], devices: [2, 1] }));
-        let theirs = Digest { ram: 1, ..ours.clone() };
-        assert_eq!(compare(&ours, &theirs), Some(Difference::Memory { ours: 0, theirs: 1 }));
+    fn device_topology_and_memory_differences_are_reported() {
+        let local = Digest { harts: vec![1], devices: vec![5, 6], ..Digest::default() };
+        let remote = Digest { devices: vec![5, 7], ..local.clone() };
+        assert_eq!(compare(&local, &remote), Some(Difference::Device(1)));
+        let remote = Digest { devices: vec![5], ..local.clone() };
+        assert_eq!(compare(&local, &remote), Some(Difference::Topology { harts: [1, 1], devices: [2, 1] }));
+        let remote = Digest { ram: 1, ..local.clone() };
+        assert_eq!(compare(&local, &remote), Some(Difference::Memory { local: 0, remote: 1 }));
     }
 }

@@ -1,103 +1,101 @@
-//! The fence: what has been released may still be on its way when this side loses the right to run. Whoever carries it
-//! out asks the fence before each piece of work, so that at most the piece in progress is done by a side that has been
-//! replaced (DESIGN 5, "at most one runs"; DESIGN 6, shared disks).
+//! Fences stop released outputs that are still queued when this replica loses the right to run. An I/O worker
+//! checks its fence before each operation, so a replaced primary completes at most the operation in progress.
 //!
 //! ```text
-//!  Open ── this side may be replaced ──► Held ── Won ──► Open
-//!    └──────── the VM has ended, this side has lost ────────► Ended
+//!  Open ── this replica may be replaced ──► Held ── claim won ──► Open
+//!    └──────── VM exited or claim lost ─────────► Closed
 //! ```
 //!
-//! An open fence lets nothing through, either, once the lease has run out: a process that slept wakes with all its
-//! threads, and the others must not be faster than the node, which finds out that it was away.
+//! An open fence also blocks once the lease has expired. When a suspended process resumes, its I/O threads
+//! may run before the replication loop has noticed the pause.
 //!
-//! A driver keeps one fence for each thing that is shared with the other side, and tells all of them what the node says
-//! ([`crate::Ports::hold_fences`], [`crate::Ports::open_fences`], [`crate::Ports::set_lease`]).
-//!
-//! Not here: when this side may be replaced and how long its lease is (`pollux-protocol`); who waits at a fence, and how
-//! (`host`, `sim`).
+//! The host keeps one fence for each resource that it shares with the other replica, and updates all of them
+//! from [`crate::HostIo::hold_fences`], [`crate::HostIo::open_fences`] and [`crate::HostIo::set_lease`].
+//! `pollux-protocol` computes the lease.
 
 use pollux_protocol::HostTime;
 
-/// Until the end of time.
-const FOR_EVER: HostTime = HostTime(u64::MAX);
+/// A lease that never expires.
+const NO_EXPIRY: HostTime = HostTime(u64::MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum State {
     Open,
     Held,
-    Ended,
+    Closed,
 }
 
-/// Whether a piece of work may be begun.
+/// Whether an operation may start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Passage {
-    /// It may.
-    Free,
-    /// Not before the fence is opened.
+pub enum FenceStatus {
+    /// The operation may start.
+    Open,
+    /// Wait until the fence is opened.
     Held,
-    /// Not before the node has renewed the lease.
-    Lapsed,
-    /// Never again.
-    Ended,
+    /// Wait until the replication loop renews the lease.
+    LeaseExpired,
+    /// No operation may start again.
+    Closed,
 }
 
-/// Stands between a queue and the world.
+/// Guards a queue of I/O to a shared resource.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Fence {
     state: State,
-    /// Until when nobody can have taken this side's place.
+    /// Time before which no other replica can have taken over.
     lease: HostTime,
 }
 
 impl Default for Fence {
-    /// Open for ever: nobody else has a right to what stands behind it yet.
+    /// Returns an open fence with an unlimited lease, because no other replica can own the resource yet.
     fn default() -> Self {
-        Self { state: State::Open, lease: FOR_EVER }
+        Self { state: State::Open, lease: NO_EXPIRY }
     }
 }
 
 impl Fence {
-    /// Another side may be given the right to run from here on: nothing more is begun until this one has won.
+    /// Blocks new operations, because another replica may now win the right to run.
     pub fn hold(&mut self) {
-        self.change(State::Held);
+        self.set_state(State::Held);
     }
 
-    /// This side has the right to run.
+    /// Allows operations, because this replica has the right to run.
     pub fn open(&mut self) {
-        self.change(State::Open);
+        self.set_state(State::Open);
     }
 
-    /// Nothing is begun ever again.
-    pub fn end(&mut self) {
-        self.change(State::Ended);
+    /// Blocks all operations permanently.
+    pub fn close(&mut self) {
+        self.set_state(State::Closed);
     }
 
-    /// Rule: what has ended stays ended.
-    fn change(&mut self, to: State) {
-        if self.state != State::Ended {
+    /// Changes the state, unless the fence is closed.
+    fn set_state(&mut self, to: State) {
+        if self.state != State::Closed {
             self.state = to;
         }
     }
 
-    /// The node has taken a turn; what it found out has been told to this fence, and its lease runs until then.
+    /// Sets the lease expiry. The replication loop calls this after it has applied any state change to the
+    /// fence.
     pub fn set_lease(&mut self, until: HostTime) {
         self.lease = until;
     }
 
-    /// The node takes no more turns, in good order: its silence means nothing from here on.
-    pub fn set_lease_for_ever(&mut self) {
-        self.lease = FOR_EVER;
+    /// Removes the lease limit after the replication loop has exited cleanly and no longer renews it.
+    pub fn set_unlimited_lease(&mut self) {
+        self.lease = NO_EXPIRY;
     }
 
-    /// Whether a piece of work may be begun now.
+    /// Returns whether an operation may start at `now`.
     #[must_use]
-    pub fn passage(&self, now: HostTime) -> Passage {
+    pub fn status(&self, now: HostTime) -> FenceStatus {
         match self.state {
-            State::Ended => Passage::Ended,
-            State::Held => Passage::Held,
-            // Rule: what was released leaves only as long as the lease runs.
-            State::Open if now >= self.lease => Passage::Lapsed,
-            State::Open => Passage::Free,
+            State::Closed => FenceStatus::Closed,
+            State::Held => FenceStatus::Held,
+            // Released outputs may leave only while the lease is valid.
+            State::Open if now >= self.lease => FenceStatus::LeaseExpired,
+            State::Open => FenceStatus::Open,
         }
     }
 }
@@ -109,38 +107,38 @@ mod tests {
     const NOW: HostTime = HostTime(1_000);
 
     #[test]
-    fn nothing_passes_from_when_a_side_may_be_replaced_until_it_has_won() {
+    fn held_fence_blocks_until_opened() {
         let mut fence = Fence::default();
-        assert_eq!(fence.passage(NOW), Passage::Free, "at first the right is nobody else's");
+        assert_eq!(fence.status(NOW), FenceStatus::Open, "a new fence is open");
         fence.hold();
-        assert_eq!(fence.passage(NOW), Passage::Held);
-        fence.set_lease_for_ever();
-        assert_eq!(fence.passage(NOW), Passage::Held, "a lease opens nothing");
+        assert_eq!(fence.status(NOW), FenceStatus::Held);
+        fence.set_unlimited_lease();
+        assert_eq!(fence.status(NOW), FenceStatus::Held, "a lease does not open a held fence");
         fence.open();
-        assert_eq!(fence.passage(NOW), Passage::Free);
+        assert_eq!(fence.status(NOW), FenceStatus::Open);
     }
 
     #[test]
-    fn an_open_fence_lets_nothing_through_once_the_lease_has_run_out() {
+    fn open_fence_blocks_after_lease_expiry() {
         let (mut fence, late) = (Fence::default(), HostTime(u64::MAX - 1));
-        assert_eq!(fence.passage(late), Passage::Free, "at first it runs for ever");
+        assert_eq!(fence.status(late), FenceStatus::Open, "a new fence has an unlimited lease");
         fence.set_lease(NOW);
-        assert_eq!(fence.passage(HostTime(NOW.0 - 1)), Passage::Free);
-        assert_eq!(fence.passage(NOW), Passage::Lapsed);
+        assert_eq!(fence.status(HostTime(NOW.0 - 1)), FenceStatus::Open);
+        assert_eq!(fence.status(NOW), FenceStatus::LeaseExpired);
         fence.set_lease(NOW.after(1));
-        assert_eq!(fence.passage(NOW), Passage::Free, "renewed");
-        fence.set_lease_for_ever();
-        assert_eq!(fence.passage(late), Passage::Free);
+        assert_eq!(fence.status(NOW), FenceStatus::Open, "renewed");
+        fence.set_unlimited_lease();
+        assert_eq!(fence.status(late), FenceStatus::Open);
     }
 
     #[test]
-    fn what_has_ended_stays_ended_whatever_it_is_told() {
+    fn closed_fence_stays_closed() {
         let mut fence = Fence::default();
-        fence.end();
+        fence.close();
         fence.open();
-        fence.set_lease_for_ever();
-        assert_eq!(fence.passage(NOW), Passage::Ended);
+        fence.set_unlimited_lease();
+        assert_eq!(fence.status(NOW), FenceStatus::Closed);
         fence.hold();
-        assert_eq!(fence.passage(NOW), Passage::Ended);
+        assert_eq!(fence.status(NOW), FenceStatus::Closed);
     }
 }

@@ -1,137 +1,140 @@
-//! Giving the VM to the backup in good order: when the protocol may be told, and what follows if nobody takes it.
+//! Planned handover on the primary: when it may start, and what happens if the backup does not take over.
 //!
-//! Invariant guarded here: at the handover no request of this host to a *shared* disk is under way, for it could reach
-//! the image behind those of the new live side. The machine stands still until the last one is done. A request to a
-//! replicated disk reaches this host's own image alone.
+//! Invariant: no request to a *shared* disk is in flight at the handover, because it could reach the image
+//! after the new primary's requests. The machine pauses until the last one has completed. Requests to
+//! replicated disks affect only this host's image.
 //!
-//! Not here: who may run after that (`pollux-protocol`).
+//! `pollux-protocol` decides which replica runs afterwards.
 
-use crate::Next;
-use crate::live::Live;
-use crate::ports::{DiskCompletion, HandoverCause, Notice, Ports};
+use crate::NextStep;
+use crate::active::Active;
+use crate::host_io::{DiskCompletion, HandoverCause, HostIo, ReplicaEvent};
 use alloc::collections::BTreeSet;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, Role};
 use pollux_types::{RequestId, SlotId};
 
-/// Host nanoseconds that requests to shared disks may take to end before a handover is given up.
-const DRAIN_NS_MAX: u64 = 1_000_000_000;
-/// A checkpoint of what the VM has executed for so long is a small one.
-const SMALL_NS: u64 = 5_000_000;
+/// Host nanoseconds to wait for requests to shared disks before the handover is abandoned.
+const DRAIN_TIMEOUT_NS: u64 = 1_000_000_000;
+/// A checkpoint that covers at most this much execution time counts as small.
+const SMALL_CHECKPOINT_NS: u64 = 5_000_000;
 
-/// What this side has been told, and what stands in the way.
+/// A pending handover request and the conditions that block it.
 #[derive(Debug, Default)]
-pub(crate) struct Handover {
-    wish: Option<Wish>,
-    /// Requests to shared disks that this host has begun and not finished.
-    under_way: BTreeSet<(SlotId, RequestId)>,
-    /// This backup has not taken the VM: only an operator asks it again.
-    given_up: bool,
-    /// The VM stands still, until its backup has a checkpoint of that.
-    is_still: bool,
+pub(crate) struct HandoverState {
+    pending: Option<HandoverRequest>,
+    /// Requests to shared disks that are submitted but not completed.
+    shared_in_flight: BTreeSet<(SlotId, RequestId)>,
+    /// Whether a handover to the current backup has failed. If so, there is no automatic retry.
+    has_failed: bool,
+    /// Whether the VM is paused until the backup has the final checkpoint.
+    is_paused: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Wish {
+struct HandoverRequest {
     cause: HandoverCause,
-    until: HostTime,
+    deadline: HostTime,
 }
 
-impl Handover {
-    /// This host is to give the VM away. The weightiest cause stays: a process that must end, ends.
-    pub(crate) fn ask(&mut self, now: HostTime, cause: HandoverCause) {
-        let until = now.after(DRAIN_NS_MAX);
-        match &mut self.wish {
-            Some(wish) if cause == HandoverCause::Terminate => wish.cause = cause,
+impl HandoverState {
+    /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
+    /// exit in any case.
+    pub(crate) fn request(&mut self, now: HostTime, cause: HandoverCause) {
+        let deadline = now.after(DRAIN_TIMEOUT_NS);
+        match &mut self.pending {
+            Some(pending) if cause == HandoverCause::Terminate => pending.cause = cause,
             Some(_) => {}
-            None => self.wish = Some(Wish { cause, until }),
+            None => self.pending = Some(HandoverRequest { cause, deadline }),
         }
     }
 
-    /// This side runs alone. A backup that comes later has refused nothing.
-    pub(crate) fn handle_alone(&mut self) {
-        self.given_up = false;
+    /// Re-enables automatic handover, for a backup that joins later.
+    pub(crate) fn handle_became_solo(&mut self) {
+        self.has_failed = false;
     }
 
-    /// An output has left: a request to a shared disk.
-    pub(crate) fn handle_begun(&mut self, slot: SlotId, request: RequestId) {
-        self.under_way.insert((slot, request));
+    /// Records that a request to a shared disk was submitted.
+    pub(crate) fn handle_submitted(&mut self, slot: SlotId, request: RequestId) {
+        self.shared_in_flight.insert((slot, request));
     }
 
-    /// This host's disk has finished a request.
-    pub(crate) fn handle_done(&mut self, done: &DiskCompletion) {
-        self.under_way.remove(&(done.slot, done.request));
+    /// Records that a disk request has completed.
+    pub(crate) fn handle_completion(&mut self, completion: &DiskCompletion) {
+        self.shared_in_flight.remove(&(completion.slot, completion.request));
     }
 }
 
-impl<M: Replayable> Live<M> {
-    /// Rule: a disk that fails or hangs is its host's trouble, and not the guest's, while a backup is there to go on.
-    pub(crate) fn give_up_disk(&mut self, now: HostTime, slot: SlotId) {
-        if !self.handover.given_up && self.protocol.report().state == Role::Primary {
-            self.handover.ask(now, HandoverCause::Disk(slot));
+impl<M: Replayable> Active<M> {
+    /// Requests a handover after a local disk has failed or hung, so that the guest is not affected while a
+    /// backup exists.
+    pub(crate) fn handle_disk_failure(&mut self, now: HostTime, slot: SlotId) {
+        if !self.handover.has_failed && self.protocol.status().state == Role::Primary {
+            self.handover.request(now, HandoverCause::Disk(slot));
         }
     }
 
-    /// Goes on with a handover that was asked for. `Some`: the machine is not to run in this turn.
-    pub(crate) fn step_handover(&mut self, ports: &mut impl Ports, now: HostTime) -> Option<Next> {
-        if !self.handover.given_up && self.protocol.wants_handover(now) {
-            self.handover.ask(now, HandoverCause::Network);
+    /// Advances a pending handover. Returns `Some` if the machine must not run in this iteration.
+    pub(crate) fn step_handover(&mut self, io: &mut impl HostIo, now: HostTime) -> Option<NextStep> {
+        if !self.handover.has_failed && self.protocol.wants_handover(now) {
+            self.handover.request(now, HandoverCause::Network);
         }
-        let Wish { cause, until } = self.handover.wish?;
-        match self.protocol.report().state {
-            // A disk that fails is left at once.
+        let HandoverRequest { cause, deadline } = self.handover.pending?;
+        match self.protocol.status().state {
+            // After a disk failure, hand over without waiting for a checkpoint.
             Role::Primary
-                if now < until
+                if now < deadline
                     && !matches!(cause, HandoverCause::Disk(_))
-                    && !self.is_kept(ports, now, until) =>
+                    && !self.prepare_final_checkpoint(io, now, deadline) =>
             {
-                if !self.handover.is_still {
+                if !self.handover.is_paused {
                     return None;
                 }
                 self.protocol.flush(now, self.machine.icount(), self.machine.time());
-                Some(self.flushed(ports, now, Some(until)))
+                Some(self.finish_step(io, now, Some(deadline)))
             }
-            Role::Primary if self.handover.under_way.is_empty() => {
+            Role::Primary if self.handover.shared_in_flight.is_empty() => {
                 if self.protocol.hand_over(now, self.machine.icount(), self.machine.time()) {
-                    // Before the message leaves: from then on the other side may be live.
-                    ports.hold_fences();
-                    ports.notice(Notice::HandingOver(cause));
+                    // Hold the fences before the message is sent, because the backup may take over as soon as
+                    // it arrives.
+                    io.hold_fences();
+                    io.report_event(ReplicaEvent::HandingOver(cause));
                 }
-                Some(self.flushed(ports, now, None))
+                Some(self.finish_step(io, now, None))
             }
-            Role::Primary if now < until => {
+            Role::Primary if now < deadline => {
                 self.protocol.flush(now, self.machine.icount(), self.machine.time());
-                Some(self.flushed(ports, now, Some(until)))
+                Some(self.finish_step(io, now, Some(deadline)))
             }
             state @ (Role::Primary | Role::Solo) => {
-                (self.handover.wish, self.handover.given_up) = (None, state == Role::Primary);
-                self.handover.is_still = false;
+                (self.handover.pending, self.handover.has_failed) = (None, state == Role::Primary);
+                self.handover.is_paused = false;
                 if cause == HandoverCause::Terminate {
-                    self.ending.ask();
+                    self.shutdown.request_stop();
                 }
-                ports.notice(Notice::HandoverFailed(cause));
+                io.report_event(ReplicaEvent::HandoverFailed(cause));
                 None
             }
             _ => None,
         }
     }
 
-    /// A backup that lives on checkpoints is given one of the instant at which the VM stops, so that it has nothing to
-    /// execute. The VM runs on until that is a small one.
-    fn is_kept(&mut self, ports: &mut impl Ports, now: HostTime, until: HostTime) -> bool {
-        if self.protocol.is_kept_within(0) {
+    /// Sends a checkpoint of the icount at which the VM stops, so that the backup has nothing to replay. The
+    /// VM keeps running until that checkpoint is small. Returns true once the backup is up to date.
+    fn prepare_final_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime, deadline: HostTime) -> bool {
+        if self.protocol.is_checkpointed_within(0) {
             return true;
         }
-        self.handover.is_still |=
-            self.protocol.is_kept_within(SMALL_NS) || until.since(now) < DRAIN_NS_MAX / 2;
-        self.work_on_checkpoint(ports, now, true);
+        self.handover.is_paused |=
+            self.protocol.is_checkpointed_within(SMALL_CHECKPOINT_NS) || deadline.since(now) < DRAIN_TIMEOUT_NS / 2;
+        self.advance_checkpoint(io, now, true);
         false
     }
 
-    fn flushed(&mut self, ports: &mut impl Ports, now: HostTime, until: Option<HostTime>) -> Next {
-        match self.drain_protocol(ports) {
-            Some(outcome) => Next::Finished(outcome),
-            None => self.waiting(now, [until, None]),
+    fn finish_step(&mut self, io: &mut impl HostIo, now: HostTime, deadline: Option<HostTime>) -> NextStep {
+        match self.process_protocol_effects(io) {
+            Some(outcome) => NextStep::Finished(outcome),
+            None => self.wait_until(now, [deadline, None]),
         }
     }
 }

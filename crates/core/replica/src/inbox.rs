@@ -1,87 +1,87 @@
-//! What has come for the guest and waits for its turn: packets, typed bytes, completions, random bytes, the power button.
+//! Queues of pending guest input: packets, console input, disk completions, random bytes and the power
+//! button.
 //!
-//! Invariant guarded here: what waits is bounded, and is admitted only while the guest and the log have room for it,
-//! where the strategy delivers events; what is admitted is applied to the machine at the same icount.
-//!
-//! Not here: the order in which events are taken in (`live`), how many events a host keeps (`pollux-host`).
+//! Invariants: the queues are bounded. An event is admitted only if the strategy allows delivery at this
+//! icount and both the guest and the log have capacity. It is applied to the machine at the icount at which
+//! it is logged.
 
+use crate::active::Active;
 use crate::disks::DiskMode;
-use crate::live::Live;
-use crate::ports::{DiskCompletion, Ports};
+use crate::host_io::{DiskCompletion, HostIo};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
-use pollux_protocol::{HostTime, Pace, Strategy};
+use pollux_protocol::{HostTime, RunMode, Strategy};
 use pollux_types::{
-    Checkpoints, ConsoleId, Control, DiskRange, DiskStatus, DiskStep, Input, RecordBody, RequestId, SlotId,
+    CheckpointConfig, ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Input, RecordBody, RequestId, SlotId,
 };
 
-/// Packets that wait for the guest to offer receive buffers; beyond that the newest is dropped, as a NIC does.
-const PACKETS_WAITING_MAX: usize = 1024;
-/// Typed bytes that wait for the guest to read; beyond that the newest are dropped.
-const CONSOLE_WAITING_MAX: usize = 64 * 1024;
+/// Maximum packets waiting for guest receive buffers. Further packets are dropped, as on a NIC.
+const MAX_QUEUED_PACKETS: usize = 1024;
+/// Maximum bytes of console input waiting for the guest. Further bytes are dropped.
+const MAX_QUEUED_CONSOLE_BYTES: usize = 64 * 1024;
 
-/// All of it.
+/// All pending input.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     packets: VecDeque<(SlotId, Vec<u8>)>,
-    typed: Vec<(ConsoleId, VecDeque<u8>)>,
+    console_input: Vec<(ConsoleId, VecDeque<u8>)>,
     completions: VecDeque<DiskCompletion>,
     entropy: VecDeque<(SlotId, RequestId, Vec<u8>)>,
     power_button: bool,
-    /// Parts of disks that an operator wants compared.
-    sums: VecDeque<DiskRange>,
-    /// How the VM is kept one from now on.
+    /// Disk ranges that an operator wants compared.
+    checksum_requests: VecDeque<DiskRange>,
+    /// A pending strategy change.
     strategy: Option<Strategy>,
 }
 
 impl Inbox {
-    /// `adopted` are disk requests that were finished on this host but whose completion no record tells of.
+    /// Creates an inbox. `adopted` contains disk completions from this host that are not in the log yet.
     pub(crate) fn new(adopted: Vec<DiskCompletion>, strategy: Option<Strategy>) -> Self {
         Self { completions: adopted.into(), strategy, ..Self::default() }
     }
 
     pub(crate) fn push_packet(&mut self, slot: SlotId, frame: Vec<u8>) {
-        if self.packets.len() < PACKETS_WAITING_MAX {
+        if self.packets.len() < MAX_QUEUED_PACKETS {
             self.packets.push_back((slot, frame));
         }
     }
 
-    pub(crate) fn push_typed(&mut self, console: ConsoleId, bytes: Vec<u8>) {
-        let index = self.typed.iter().position(|(id, _)| *id == console).unwrap_or_else(|| {
-            self.typed.push((console, VecDeque::new()));
-            self.typed.len() - 1
+    pub(crate) fn push_console_input(&mut self, console: ConsoleId, bytes: Vec<u8>) {
+        let index = self.console_input.iter().position(|(id, _)| *id == console).unwrap_or_else(|| {
+            self.console_input.push((console, VecDeque::new()));
+            self.console_input.len() - 1
         });
-        let waiting = &mut self.typed[index].1;
-        let room = CONSOLE_WAITING_MAX.saturating_sub(waiting.len());
-        waiting.extend(bytes.into_iter().take(room));
+        let queued = &mut self.console_input[index].1;
+        let capacity = MAX_QUEUED_CONSOLE_BYTES.saturating_sub(queued.len());
+        queued.extend(bytes.into_iter().take(capacity));
     }
 
-    pub(crate) fn push_completion(&mut self, done: DiskCompletion) {
-        self.completions.push_back(done);
+    pub(crate) fn push_completion(&mut self, completion: DiskCompletion) {
+        self.completions.push_back(completion);
     }
 
     pub(crate) fn push_entropy(&mut self, slot: SlotId, request: RequestId, bytes: Vec<u8>) {
         self.entropy.push_back((slot, request, bytes));
     }
 
-    pub(crate) fn push_sum(&mut self, range: DiskRange) {
-        self.sums.push_back(range);
+    pub(crate) fn push_checksum_request(&mut self, range: DiskRange) {
+        self.checksum_requests.push_back(range);
     }
 
     pub(crate) fn push_strategy(&mut self, strategy: Strategy) {
         self.strategy = Some(strategy);
     }
 
-    /// A backup that has joined is to hear it; what an operator has ordered meanwhile comes first.
-    pub(crate) fn repeat_strategy(&mut self, strategy: Strategy) {
+    /// Logs the strategy again for a newly joined backup, unless an operator's change is already pending.
+    pub(crate) fn resend_strategy(&mut self, strategy: Strategy) {
         self.strategy.get_or_insert(strategy);
     }
 
-    /// An operator's choice stands, also one that has come a moment before.
-    pub(crate) fn push_choice(&mut self, current: Strategy, chosen: Option<Checkpoints>) {
-        if matches!(self.strategy.unwrap_or(current), Strategy::Chosen(_)) {
-            self.strategy = Some(Strategy::Chosen(chosen));
+    /// Queues an automatic selection, unless an operator has set or just requested a fixed strategy.
+    pub(crate) fn push_auto_selection(&mut self, current: Strategy, selection: Option<CheckpointConfig>) {
+        if matches!(self.strategy.unwrap_or(current), Strategy::Auto(_)) {
+            self.strategy = Some(Strategy::Auto(selection));
         }
     }
 
@@ -89,96 +89,96 @@ impl Inbox {
         self.power_button = true;
     }
 
-    /// Whether something waits that the machine can take.
-    fn has_something_for(&self, machine: &impl Replayable) -> bool {
+    /// Returns whether the machine can accept any pending input.
+    fn has_deliverable_input(&self, machine: &impl Replayable) -> bool {
         !self.completions.is_empty()
             || !self.entropy.is_empty()
             || self.power_button
-            || !self.sums.is_empty()
+            || !self.checksum_requests.is_empty()
             || self.strategy.is_some()
-            || self.packets.iter().any(|(slot, _)| machine.packet_room(*slot))
-            || self.typed.iter().any(|(id, bytes)| !bytes.is_empty() && machine.console_room(*id) > 0)
+            || self.packets.iter().any(|(slot, _)| machine.can_receive_packet(*slot))
+            || self.console_input.iter().any(|(id, bytes)| !bytes.is_empty() && machine.console_capacity(*id) > 0)
     }
 }
 
-impl<M: Replayable> Live<M> {
-    pub(crate) fn something_waits(&self) -> bool {
-        self.ending.is_asked() || self.inbox.has_something_for(&self.machine)
+impl<M: Replayable> Active<M> {
+    pub(crate) fn has_pending_input(&self) -> bool {
+        self.shutdown.is_stop_requested() || self.inbox.has_deliverable_input(&self.machine)
     }
 
-    /// The next of `queue`, if more may be admitted: a full window, or a full gate, must not be overfilled by whatever
-    /// has gathered meanwhile; it waits for its turn.
-    fn next_of<T>(&mut self, queue: impl Fn(&mut Inbox) -> &mut VecDeque<T>, now: HostTime) -> Option<T> {
-        if self.protocol.pace(now) == Pace::Wait {
+    /// Pops the next item of `queue`, unless the send window or the output gate is full.
+    fn pop_if_admissible<T>(&mut self, queue: impl Fn(&mut Inbox) -> &mut VecDeque<T>, now: HostTime) -> Option<T> {
+        if self.protocol.run_mode(now) == RunMode::Wait {
             return None;
         }
         queue(&mut self.inbox).pop_front()
     }
 
-    /// Admits everything that the guest, and the log, can take now.
-    pub(crate) fn admit_waiting(&mut self, ports: &mut impl Ports) {
-        if !self.may_deliver() || self.admit_stop(ports) {
+    /// Admits all pending input that the guest and the log can accept now.
+    pub(crate) fn admit_pending(&mut self, io: &mut impl HostIo) {
+        if !self.may_deliver() || self.admit_stop(io) {
             return;
         }
         if let Some(strategy) = self.inbox.strategy.take() {
-            let strategy = if self.begin_strategy(ports, strategy) { strategy } else { Strategy::Lockstep };
-            self.admit(ports, RecordBody::Control(strategy.control()));
+            let strategy = if self.begin_strategy(io, strategy) { strategy } else { Strategy::Lockstep };
+            self.admit(io, RecordBody::Control(strategy.control()));
             self.protocol.set_strategy(strategy);
         }
-        // Before anything that may set a held-back request free: here both sides have asked the same of their disks.
-        while let Some(range) = self.inbox.sums.pop_front() {
-            self.admit(ports, RecordBody::Control(Control::SumDisk(range)));
-            self.note_step(|| DiskStep::Sum(range));
-            ports.sum_disk(&range);
+        // Do this before any input that could unblock a disk request, so that both replicas have submitted
+        // the same requests at this record.
+        while let Some(range) = self.inbox.checksum_requests.pop_front() {
+            self.admit(io, RecordBody::Control(Control::ChecksumDisk(range)));
+            self.record_disk_action(|| DiskAction::Checksum(range));
+            io.checksum_disk(&range);
         }
         if core::mem::take(&mut self.inbox.power_button) {
-            self.admit(ports, RecordBody::Input(Input::PowerButton));
+            self.admit(io, RecordBody::Input(Input::PowerButton));
         }
-        let now = ports.now();
-        while let Some(done) = self.next_of(|inbox| &mut inbox.completions, now) {
-            self.admit_completion(ports, done);
+        let now = io.now();
+        while let Some(completion) = self.pop_if_admissible(|inbox| &mut inbox.completions, now) {
+            self.admit_completion(io, completion);
         }
-        while let Some((slot, request, bytes)) = self.next_of(|inbox| &mut inbox.entropy, now) {
-            self.admit(ports, RecordBody::Input(Input::Entropy { slot, request, bytes }));
+        while let Some((slot, request, bytes)) = self.pop_if_admissible(|inbox| &mut inbox.entropy, now) {
+            self.admit(io, RecordBody::Input(Input::Entropy { slot, request, bytes }));
         }
-        self.admit_packets(ports, now);
-        for index in 0..self.inbox.typed.len() {
-            let (console, waiting) = &self.inbox.typed[index];
-            let (console, room) = (*console, self.machine.console_room(*console).min(waiting.len()));
-            if room > 0 && self.protocol.pace(now) != Pace::Wait {
-                let bytes = self.inbox.typed[index].1.drain(..room).collect();
-                self.admit(ports, RecordBody::Input(Input::Console { console, bytes }));
+        self.admit_packets(io, now);
+        for index in 0..self.inbox.console_input.len() {
+            let (console, queued) = &self.inbox.console_input[index];
+            let (console, capacity) = (*console, self.machine.console_capacity(*console).min(queued.len()));
+            if capacity > 0 && self.protocol.run_mode(now) != RunMode::Wait {
+                let bytes = self.inbox.console_input[index].1.drain(..capacity).collect();
+                self.admit(io, RecordBody::Input(Input::Console { console, bytes }));
             }
         }
     }
 
-    fn admit_packets(&mut self, ports: &mut impl Ports, now: HostTime) {
-        let mut kept = VecDeque::new();
-        while let Some((slot, frame)) = self.next_of(|inbox| &mut inbox.packets, now) {
-            if self.machine.packet_room(slot) {
-                self.admit(ports, RecordBody::Input(Input::Packet { slot, frame }));
+    fn admit_packets(&mut self, io: &mut impl HostIo, now: HostTime) {
+        let mut undelivered = VecDeque::new();
+        while let Some((slot, frame)) = self.pop_if_admissible(|inbox| &mut inbox.packets, now) {
+            if self.machine.can_receive_packet(slot) {
+                self.admit(io, RecordBody::Input(Input::Packet { slot, frame }));
             } else {
-                kept.push_back((slot, frame));
+                undelivered.push_back((slot, frame));
             }
         }
-        kept.append(&mut self.inbox.packets);
-        self.inbox.packets = kept;
+        undelivered.append(&mut self.inbox.packets);
+        self.inbox.packets = undelivered;
     }
 
-    fn admit_completion(&mut self, ports: &mut impl Ports, done: DiskCompletion) {
-        let DiskCompletion { slot, request, status, data } = done;
+    fn admit_completion(&mut self, io: &mut impl HostIo, completion: DiskCompletion) {
+        let DiskCompletion { slot, request, status, data } = completion;
         match self.disks.mode(slot) {
             DiskMode::Replicated => {
                 if status != DiskStatus::Ok {
-                    self.note_failure(slot, request);
+                    self.record_disk_failure(slot, request);
                 }
                 let body = RecordBody::DiskDoneLocal { slot, request, status };
                 let record = self.protocol.admit(self.machine.icount(), body);
-                ports.record(&record, Some(&data));
+                io.record(&record, Some(&data));
                 self.machine.apply(&Input::DiskDone { slot, request, status, data });
             }
             DiskMode::Shared => {
-                self.admit(ports, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
+                self.admit(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
             }
         }
     }

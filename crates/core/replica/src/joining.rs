@@ -1,142 +1,145 @@
-//! Taking a backup while the VM runs: the instant at which the machine is copied.
+//! Adds a backup to a running VM: chooses the icount at which the snapshot is taken.
 //!
 //! ```text
-//!  driver: begin_join ──► Begun(copied): freezes machine and disks, here and now, and sends them while steps go on
-//!          joiner_built ─► the log since then goes to the joiner; the protocol says when it is a backup
+//!  begin_join ──► Ready: the caller freezes machine and disks, and sends them while the VM runs
+//!  handle_joining_backup_ready ──► the log since the snapshot is sent until the backup has caught up
 //! ```
 //!
-//! Invariant: the machine stands still between [`Node::begin_join`] and the freeze, behind a flush, so that every output that
-//! it has made by then is sealed, and none is missing in both the copy and the log.
+//! Invariant: [`Replicator::begin_join`] flushes, and the machine does not run until it is frozen. All
+//! outputs so far are therefore sealed, and each output is covered by either the snapshot or the log.
 //!
-//! Not here: how the copy travels (`pollux-host`), when the joiner counts (`pollux-protocol`).
+//! The host transfers the snapshot. `pollux-protocol` decides when the join is complete.
 
-use crate::live::Live;
-use crate::ports::Ports;
-use crate::{DIGEST_PAGES_MAX, Node};
+use crate::active::Active;
+use crate::host_io::HostIo;
+use crate::{MAX_DIGEST_PAGES_PER_STEP, Replicator};
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
-use pollux_protocol::{HostTime, JoinEnd, PeerId, Role};
+use pollux_protocol::{HostTime, JoinFailure, PeerId, Role};
 use pollux_types::{Digest, Generation, Lsn, RecordBody};
 
-/// Host nanoseconds that pages may be hashed ahead for an instant; a guest that writes faster waits for the rest.
-const HASH_AHEAD_NS_MAX: u64 = 500_000_000;
+/// Host nanoseconds to spend hashing pages in advance. After that, the guest pauses while the rest is hashed.
+const PREHASH_TIMEOUT_NS: u64 = 500_000_000;
 
-/// What a joiner is told of the instant that its machine is copied at.
+/// Describes the snapshot for a joining backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Copied {
-    /// In which the VM runs.
+pub struct JoinSnapshot {
+    /// The VM's current generation.
     pub generation: Generation,
-    /// The newest record that the machine has seen.
+    /// LSN of the last record that the snapshot includes.
     pub lsn: Lsn,
-    /// The machine, as it must come out.
+    /// The digest that the restored machine must have.
     pub digest: Digest,
 }
 
-/// What came of wanting an instant.
+/// The result of [`Replicator::begin_join`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Begun {
-    /// It is now: freeze the machine and its disks before the next step.
-    Now(Copied),
-    /// Not yet: take a step, and ask again.
-    Soon,
-    /// This side takes no backup: it does not run the VM, or one joins.
-    Not,
+pub enum JoinStart {
+    /// Freeze the machine and its disks before the next step.
+    Ready(JoinSnapshot),
+    /// Run a step and call again.
+    Retry,
+    /// No backup can join: this replica does not run the VM, or a join is in progress.
+    Unavailable,
 }
 
-impl<M: Replayable> Node<M> {
-    /// A replica is to be made of this one. Call between two steps, until it is no longer `Soon`; `wanted_at`: when that
-    /// began.
-    pub fn begin_join(&mut self, ports: &mut impl Ports, wanted_at: HostTime) -> Begun {
+impl<M: Replayable> Replicator<M> {
+    /// Prepares a snapshot for a joining backup. Call this between steps until the result is not `Retry`.
+    /// `requested_at` is the time of the first call.
+    pub fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
         match self {
-            Self::Live(live) => live.begin_join(ports, wanted_at),
-            Self::Standby(_) | Self::Moving => Begun::Not,
+            Self::Active(active) => active.begin_join(io, requested_at),
+            Self::Standby(_) | Self::Transitioning => JoinStart::Unavailable,
         }
     }
 
-    /// Whether the machine stands between two steps, so that an image of it is of an instant. If not, it will soon.
-    pub fn is_at_rest(&mut self) -> bool {
-        let is_amid = self.machine().is_amid();
-        if let Self::Live(live) = self {
-            live.wants_rest |= is_amid;
-            live.must_rest |= is_amid;
+    /// Returns whether the machine is at a step boundary, where a snapshot is consistent. If not, makes it
+    /// stop at one soon.
+    pub fn request_step_boundary(&mut self) -> bool {
+        let is_mid_step = self.machine().is_mid_step();
+        if let Self::Active(active) = self {
+            active.wants_step_boundary |= is_mid_step;
+            active.force_step_boundary |= is_mid_step;
         }
-        !is_amid
+        !is_mid_step
     }
 
-    /// The backups that count.
+    /// Returns the backups, excluding one that is still joining.
     #[must_use]
     pub fn backups(&self) -> Vec<PeerId> {
         match self {
-            Self::Live(live) => live.protocol.backups().collect(),
-            Self::Standby(_) | Self::Moving => Vec::new(),
+            Self::Active(active) => active.protocol.backups().collect(),
+            Self::Standby(_) | Self::Transitioning => Vec::new(),
         }
     }
 
-    /// The replica that was made is built; its link is `id`'s.
-    pub fn joiner_built(&mut self, now: HostTime, id: PeerId) {
-        if let Self::Live(live) = self {
-            live.protocol.handle_joiner_built(now, id);
+    /// Records that the joining backup, connected as `id`, has restored its machine.
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
+        if let Self::Active(active) = self {
+            active.protocol.handle_joining_backup_ready(now, id);
         }
     }
 
-    /// The replica that is being made is not wanted any more.
+    /// Cancels the join in progress.
     pub fn cancel_join(&mut self) {
-        if let Self::Live(live) = self {
-            live.protocol.cancel_join();
+        if let Self::Active(active) = self {
+            active.protocol.cancel_join();
         }
     }
 
-    /// The same, with why.
-    pub fn end_join(&mut self, why: JoinEnd) {
-        if let Self::Live(live) = self {
-            live.protocol.end_join(why);
+    /// Aborts the join in progress with the caller's `reason`.
+    pub fn abort_join(&mut self, reason: JoinFailure) {
+        if let Self::Active(active) = self {
+            active.protocol.abort_join(reason);
         }
     }
 
-    /// Whether a replica has caught up, and waits for the place of the backup that the VM has ([`crate::Event::MakeRoom`]).
+    /// Returns whether a joining backup has caught up and is waiting to replace the current backup
+    /// ([`crate::Event::ReplaceBackup`]).
     #[must_use]
-    pub fn joiner_waits(&self) -> bool {
-        matches!(self, Self::Live(live) if live.protocol.joiner_waits())
+    pub fn is_replacement_ready(&self) -> bool {
+        matches!(self, Self::Active(active) if active.protocol.is_replacement_ready())
     }
 
-    /// Bytes of log that wait for the replica that is being made; `None`: none is, or it is a backup by now.
+    /// Returns the bytes of log that the joining backup has not acknowledged, or `None` if no join is in
+    /// progress.
     #[must_use]
-    pub fn joiner_log_bytes(&self) -> Option<u64> {
+    pub fn join_backlog_bytes(&self) -> Option<u64> {
         match self {
-            Self::Live(live) => live.protocol.joiner_log_bytes(),
-            Self::Standby(_) | Self::Moving => None,
+            Self::Active(active) => active.protocol.join_backlog_bytes(),
+            Self::Standby(_) | Self::Transitioning => None,
         }
     }
 }
 
-impl<M: Replayable> Live<M> {
-    fn begin_join(&mut self, ports: &mut impl Ports, wanted_at: HostTime) -> Begun {
-        let role = self.protocol.report().state;
-        if !matches!(role, Role::Solo | Role::Primary) || self.ending.has_ended() {
-            return Begun::Not;
+impl<M: Replayable> Active<M> {
+    fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
+        let role = self.protocol.status().state;
+        if !matches!(role, Role::Solo | Role::Primary) || self.shutdown.has_exited() {
+            return JoinStart::Unavailable;
         }
-        if self.machine.is_amid() {
-            (self.wants_rest, self.must_rest) = (true, true);
-            return Begun::Soon;
+        if self.machine.is_mid_step() {
+            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
+            return JoinStart::Retry;
         }
-        // What a side that has just gone live repeats leaves with its next step.
-        if role == Role::Solo && self.protocol.report().held > 0 {
-            return Begun::Soon;
+        // Outputs repeated after a takeover are released in the next step.
+        if role == Role::Solo && self.protocol.status().held > 0 {
+            return JoinStart::Retry;
         }
-        let now = ports.now();
-        let late = now.since(wanted_at) >= HASH_AHEAD_NS_MAX;
-        if !self.machine.prepare_digest(DIGEST_PAGES_MAX) && !late {
-            return Begun::Soon;
+        let now = io.now();
+        let timed_out = now.since(requested_at) >= PREHASH_TIMEOUT_NS;
+        if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !timed_out {
+            return JoinStart::Retry;
         }
         let digest = self.machine.digest();
-        ports.digest(self.machine.icount(), &digest);
-        // A recording is replayed through it, as through any other.
-        self.admit(ports, RecordBody::Digest(digest.clone()));
+        io.on_digest(self.machine.icount(), &digest);
+        // Log the digest, so that the replay of a recording verifies it like any other.
+        self.admit(io, RecordBody::Digest(digest.clone()));
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
-        let generation = self.protocol.report().generation;
+        let generation = self.protocol.status().generation;
         match self.protocol.begin_join(now) {
-            Some(lsn) => Begun::Now(Copied { generation, lsn, digest }),
-            None => Begun::Not,
+            Some(lsn) => JoinStart::Ready(JoinSnapshot { generation, lsn, digest }),
+            None => JoinStart::Unavailable,
         }
     }
 }

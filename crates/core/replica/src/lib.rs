@@ -1,12 +1,12 @@
-//! The glue: one loop that marries a machine to the protocol, generic over [`Ports`].
+//! The replication loop, which connects a machine to the protocol and is generic over [`HostIo`].
 //!
-//! Pure, like everything it joins: time, packets, disks and the arbiter come and go through the ports, so the
-//! same loop runs under a real host and in a simulator. A replica is a [`Node`]; drive it with [`Node::step`]
-//! until it says how long to wait or that it has finished.
+//! The crate performs no I/O. Time, packets, disks and the arbiter are accessed through [`HostIo`], so the
+//! same loop runs on a real host and in the simulator. Each replica is a [`Replicator`]. Call
+//! [`Replicator::step`] repeatedly; its result says whether to continue, wait or stop.
 //!
 //! ```text
-//!            go-live (arbiter won, log replayed through its last mark)
-//!  Standby ────────────────────────────────────────────────────────────► Live
+//!            takeover (claim won, log replayed through its last output mark)
+//!  Standby ────────────────────────────────────────────────────────────► Active
 //!     │ divergence, disk fault, lost claim, goodbye                        │ lost claim, power-off, reset
 //!     └───────────────────────────────► Finished(Outcome) ◄────────────────┘
 //! ```
@@ -14,73 +14,73 @@
 #![forbid(unsafe_code)]
 extern crate alloc;
 
+pub mod active;
+mod checkpoint_install;
 mod checkpoints;
 mod completions;
 mod digests;
 pub mod disks;
 pub mod divergence;
-mod ending;
 pub mod fence;
 mod handover;
+pub mod handshake;
+pub mod host_io;
 mod inbox;
-mod installing;
 mod joining;
-pub mod live;
 pub mod pacer;
-pub mod ports;
 pub mod replay;
+mod shutdown;
 pub mod standby;
 mod unconfirmed;
 pub mod wire;
-pub mod words;
 
+pub use active::Active;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 pub use checkpoints::CheckpointStats;
 pub use disks::DiskMode;
-pub use joining::{Begun, Copied};
-pub use live::Live;
+pub use host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, HostIo, ReplicaEvent};
+pub use joining::{JoinSnapshot, JoinStart};
 pub use pacer::Pacing;
 use pollux_machine::Replayable;
-use pollux_protocol::ending::{Ended, Part};
+use pollux_protocol::shutdown::{ExitKind, ReplicaRole};
 use pollux_protocol::{HaltReason, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
-pub use ports::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, Notice, Ports};
 pub use standby::Standby;
 
-/// Most events that are taken in at one step: a flood of them must not keep a node from acknowledging and executing.
-const EVENTS_PER_STEP_MAX: usize = 1024;
-/// Pages hashed for a digest before the world is looked at again: about as long as a slice of execution takes.
-const DIGEST_PAGES_MAX: usize = 256;
+/// Maximum events handled per step, so that a flood cannot starve acknowledgements and execution.
+const MAX_EVENTS_PER_STEP: usize = 1024;
+/// Maximum pages hashed for a digest before events are polled again. This takes about one time slice.
+const MAX_DIGEST_PAGES_PER_STEP: usize = 256;
 
-/// How a node behaves; the same on both sides of a pair.
+/// Configuration of the replication loop. Both replicas of a pair use the same values.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// Timeouts and bounds of the protocol.
-    pub protocol: pollux_protocol::Settings,
-    /// How virtual time relates to the host's.
+pub struct ReplicaConfig {
+    /// Timeouts and limits of the protocol.
+    pub protocol: pollux_protocol::ProtocolConfig,
+    /// How virtual time relates to host time.
     pub pacing: Pacing,
-    /// The mode of each disk; a disk that is not named is replicated.
+    /// The mode of each disk. Unlisted disks are replicated.
     pub disk_modes: Vec<(SlotId, DiskMode)>,
-    /// Host nanoseconds between state digests in the log; 0 for none.
-    pub digest_every_ns: u64,
-    /// Steps between further ones, for which the machine waits; 0 for none.
-    pub digest_every_steps: u64,
+    /// Host nanoseconds between state digests in the log; 0 disables them.
+    pub digest_interval_ns: u64,
+    /// Steps between additional digests, which pause the machine; 0 disables them.
+    pub digest_interval_steps: u64,
 }
 
-/// What to do after a step.
+/// What the caller must do after a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Next {
-    /// Step again at once.
-    Again,
+pub enum NextStep {
+    /// Step again immediately.
+    Continue,
     /// Step again when an event arrives, or at this time at the latest.
     WaitUntil(HostTime),
-    /// This node is done.
+    /// The replica has finished.
     Finished(Outcome),
 }
 
-/// How a node ended.
+/// How a replica finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The guest powered off, or an operator stopped it.
@@ -88,153 +88,145 @@ pub enum Outcome {
         /// The guest's exit status.
         status: i32,
     },
-    /// The guest asked for a reset.
+    /// The guest requested a reset.
     Reset,
-    /// This replica must not run on.
+    /// The replica was forced to stop.
     Halted(HaltCause),
 }
 
 impl Outcome {
-    /// What that is to the rules for a VM's end.
+    /// Classifies the outcome for the decision whether to retire the generation.
     #[must_use]
-    pub const fn ended(&self) -> Ended {
+    pub const fn exit_kind(&self) -> ExitKind {
         match self {
-            Self::PoweredOff { .. } | Self::Reset => Ended::InGoodOrder,
-            Self::Halted(_) => Ended::Halted,
+            Self::PoweredOff { .. } | Self::Reset => ExitKind::Clean,
+            Self::Halted(_) => ExitKind::Halted,
         }
     }
 }
 
-/// Why a replica must not run on.
+/// Why a replica must stop.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HaltCause {
-    /// The protocol says so.
+    /// The protocol halted the replica.
     Protocol(HaltReason),
-    /// The replicas differ.
+    /// The replicas have diverged.
     Diverged(Divergence),
-    /// This host's disk went on failing a request that the primary's had done; the backup leaves the pair (DESIGN 6).
-    DiskDiffers {
-        /// The disk.
+    /// A request that succeeded on the primary kept failing on this host's disk. The backup leaves the pair.
+    DiskMismatch {
         slot: SlotId,
-        /// The request.
         request: RequestId,
-        /// How it went on this host.
-        here: DiskStatus,
-        /// How it went on the primary.
-        there: DiskStatus,
+        /// The result on this host.
+        local: DiskStatus,
+        /// The result on the primary.
+        remote: DiskStatus,
     },
-    /// The log reads what a failed write may have left on the primary's disk, and nobody knows what that was.
-    DiskUnknown {
-        /// The disk.
+    /// The guest read a range whose content is undefined because a write to it failed on the primary.
+    DiskContentUnknown {
         slot: SlotId,
-        /// The request that reads it.
+        /// The read request.
         request: RequestId,
     },
-    /// This host's disk is out of order; the backup leaves the pair.
-    DiskFault {
-        /// The disk.
-        slot: SlotId,
-        /// What is wrong with it.
-        fault: DiskFault,
-    },
+    /// This host's disk is faulty. The backup leaves the pair.
+    DiskFault { slot: SlotId, fault: DiskFault },
 }
 
-/// A replica.
+/// The replication loop of one replica.
 #[derive(Debug)]
-pub enum Node<M> {
-    /// It talks to the world.
-    Live(Box<Live<M>>),
-    /// It replays.
+pub enum Replicator<M> {
+    /// The replica runs the VM as the primary.
+    Active(Box<Active<M>>),
+    /// The replica replays the log as a backup.
     Standby(Box<Standby<M>>),
-    /// Between two states, inside [`Node::step`] only.
-    Moving,
+    /// Placeholder during a takeover, only inside [`Replicator::step`].
+    Transitioning,
 }
 
-impl<M: Replayable> Node<M> {
-    /// One turn of the loop. It ends with what this side's place is worth until the next one.
-    pub fn step(&mut self, ports: &mut impl Ports) -> Next {
-        let next = self.turn(ports);
-        ports.set_lease(self.lease());
+impl<M: Replayable> Replicator<M> {
+    /// Runs one iteration of the loop, and then passes the current lease to the host.
+    pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
+        let next = self.step_inner(io);
+        io.set_lease(self.lease());
         next
     }
 
-    /// What this replica is of the VM.
+    /// Returns whether this replica is active or on standby.
     #[must_use]
-    pub const fn part(&self) -> Part {
-        if matches!(self, Self::Standby(_)) { Part::Standby } else { Part::Live }
+    pub const fn role(&self) -> ReplicaRole {
+        if matches!(self, Self::Standby(_)) { ReplicaRole::Standby } else { ReplicaRole::Active }
     }
 
-    fn turn(&mut self, ports: &mut impl Ports) -> Next {
+    fn step_inner(&mut self, io: &mut impl HostIo) -> NextStep {
         match self {
-            Self::Live(live) => live.step(ports),
-            Self::Standby(standby) => match standby.step(ports) {
+            Self::Active(active) => active.step(io),
+            Self::Standby(standby) => match standby.step(io) {
                 Ok(next) => next,
-                Err(granted) => {
-                    if let Self::Standby(standby) = core::mem::replace(self, Self::Moving) {
-                        *self = Self::Live(Box::new(standby.go_live(ports, &granted)));
+                Err(grant) => {
+                    if let Self::Standby(standby) = core::mem::replace(self, Self::Transitioning) {
+                        *self = Self::Active(Box::new(standby.take_over(io, &grant)));
                     }
-                    Next::Again
+                    NextStep::Continue
                 }
             },
-            Self::Moving => unreachable!("a node is never left between two states"),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 
-    /// The machine.
+    /// Returns the machine.
     pub fn machine(&mut self) -> &mut M {
         match self {
-            Self::Live(live) => &mut live.machine,
+            Self::Active(active) => &mut active.machine,
             Self::Standby(standby) => &mut standby.machine,
-            Self::Moving => unreachable!("a node is never left between two states"),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 
-    /// Whether an operator has made the guest stand still.
+    /// Returns whether an operator has paused the guest.
     pub fn is_paused(&self) -> bool {
-        matches!(self, Self::Live(live) if live.is_paused)
+        matches!(self, Self::Active(active) if active.is_paused)
     }
 
-    /// The guest's measured speed, steps per second; 0 for a standby.
+    /// Returns the guest's measured speed in steps per second; 0 on standby.
     pub fn steps_per_s(&self) -> u64 {
         match self {
-            Self::Live(live) => live.steps_per_s(),
-            Self::Standby(_) | Self::Moving => 0,
+            Self::Active(active) => active.steps_per_s(),
+            Self::Standby(_) | Self::Transitioning => 0,
         }
     }
 
-    /// Until when, by this host's clock, no other side can have taken this one's place
-    /// ([`pollux_protocol::Primary::lease`]). A standby releases nothing, and needs none.
+    /// Returns the lease expiry ([`pollux_protocol::Primary::lease`]). A standby releases no outputs, so its
+    /// lease is unlimited.
     fn lease(&self) -> HostTime {
         match self {
-            Self::Live(live) => live.protocol.lease(),
+            Self::Active(active) => active.protocol.lease(),
             Self::Standby(_) => HostTime(u64::MAX),
-            Self::Moving => unreachable!("a node is never left between two states"),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 
-    /// What checkpoints have cost this side, which made them.
-    pub fn checkpoints(&self) -> CheckpointStats {
+    /// Returns statistics on the checkpoints that this replica has created.
+    pub fn checkpoint_stats(&self) -> CheckpointStats {
         match self {
-            Self::Live(live) => live.checkpoints.stats(),
-            Self::Standby(_) | Self::Moving => CheckpointStats::default(),
+            Self::Active(active) => active.checkpoints.stats(),
+            Self::Standby(_) | Self::Transitioning => CheckpointStats::default(),
         }
     }
 
-    /// How the VM is kept one, as this side knows by now.
+    /// Returns the current replication strategy.
     pub fn strategy(&self) -> Strategy {
         match self {
-            Self::Live(live) => live.protocol.strategy(),
+            Self::Active(active) => active.protocol.strategy(),
             Self::Standby(standby) => standby.protocol.strategy(),
-            Self::Moving => unreachable!("a node is never left between two states"),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 
-    /// The protocol's account of itself.
-    pub fn report(&self) -> pollux_protocol::Report {
+    /// Returns the protocol status.
+    pub fn status(&self) -> pollux_protocol::ProtocolStatus {
         match self {
-            Self::Live(live) => live.protocol.report(),
-            Self::Standby(standby) => standby.protocol.report(),
-            Self::Moving => unreachable!("a node is never left between two states"),
+            Self::Active(active) => active.protocol.status(),
+            Self::Standby(standby) => standby.protocol.status(),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 }

@@ -1,62 +1,63 @@
-//! Replays a recording: a log with every input in it, disk data included, onto a machine in its first state.
+//! Replays a recording on a machine in its initial state. The log must contain every input, including disk
+//! data.
 //!
-//! The mirror of [`crate::standby`] with no protocol, disk or peer: the same machine, the same instants, the
-//! same comparison of digests.
+//! This works like [`crate::standby`], with the same delivery points and digest checks, but without a
+//! protocol, disks or a peer.
 
 use crate::divergence::compare;
-use crate::ports::Divergence;
+use crate::host_io::Divergence;
 use alloc::format;
 use alloc::vec::Vec;
-use pollux_machine::{Difference, Replayable, Stop};
+use pollux_machine::{Difference, Replayable, StopReason};
 use pollux_types::{Control, Icount, Output, Record, RecordBody};
 
-/// Steps between two chances for the caller to do something else, if it does not say.
-pub const SLICE_STEPS: u64 = 10_000_000;
+/// Default number of steps that one call executes before it returns to the caller.
+pub const DEFAULT_SLICE_STEPS: u64 = 10_000_000;
 
-/// A replay under way.
+/// A replay in progress.
 #[derive(Debug)]
 pub struct Replay<M> {
     machine: M,
     slice_steps: u64,
-    digests_agreed: u64,
+    digests_matched: u64,
     records: u64,
     inputs: u64,
 }
 
-/// What one step of a replay came to.
+/// The result of [`Replay::step`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Replayed {
-    /// The machine has not reached the record's instant yet; offer the same record again.
+pub enum ReplayProgress {
+    /// The machine has not reached the record's icount. Pass the same record again.
     Running,
-    /// The record has been applied; offer the next.
+    /// The record has been applied. Pass the next one.
     Applied,
-    /// The recording ends the VM here.
+    /// The recording stops the VM here.
     Ended,
 }
 
 impl<M: Replayable> Replay<M> {
-    /// A replay from the state that `machine` is in.
+    /// Starts a replay from the current state of `machine`.
     pub fn new(machine: M) -> Self {
-        Self { machine, slice_steps: SLICE_STEPS, digests_agreed: 0, records: 0, inputs: 0 }
+        Self { machine, slice_steps: DEFAULT_SLICE_STEPS, digests_matched: 0, records: 0, inputs: 0 }
     }
 
-    /// The same, with this many steps between two chances for the caller to do something else.
+    /// Sets the number of steps that one call executes before it returns.
     #[must_use]
-    pub fn in_slices(self, slice_steps: u64) -> Self {
+    pub fn with_slice_steps(self, slice_steps: u64) -> Self {
         Self { slice_steps: slice_steps.max(1), ..self }
     }
 
-    /// Goes at most one slice of steps ([`SLICE_STEPS`], or what was asked for) towards `record` and applies it when it
-    /// is reached; the outputs made by either are appended to `outputs`.
-    pub fn step(&mut self, record: &Record, outputs: &mut Vec<Output>) -> Result<Replayed, Divergence> {
+    /// Runs at most one time slice towards `record`, and applies the record if the machine reaches it.
+    /// Appends all outputs to `outputs`.
+    pub fn step(&mut self, record: &Record, outputs: &mut Vec<Output>) -> Result<ReplayProgress, Divergence> {
         if self.machine.icount() > record.icount {
             return Err(self.diverged(format!(
-                "record {} belongs to icount {}, which lies in the past",
+                "record {} is at icount {}, which the replay has already passed",
                 record.lsn, record.icount
             )));
         }
-        if !self.approach(record.icount, record, outputs)? {
-            return Ok(Replayed::Running);
+        if !self.run_towards(record.icount, record, outputs)? {
+            return Ok(ReplayProgress::Running);
         }
         self.records += 1;
         let applied = self.apply(record);
@@ -66,14 +67,9 @@ impl<M: Replayable> Replay<M> {
         applied
     }
 
-    /// Goes at most one slice of steps towards `until`, which is no later than `next`, the record that comes next. Whether
-    /// it is reached.
-    pub fn approach(
-        &mut self,
-        until: Icount,
-        next: &Record,
-        outputs: &mut Vec<Output>,
-    ) -> Result<bool, Divergence> {
+    /// Runs at most one time slice towards `until`, which must not be later than the `next` record. Returns
+    /// whether the machine reached `until`.
+    pub fn run_towards(&mut self, until: Icount, next: &Record, outputs: &mut Vec<Output>) -> Result<bool, Divergence> {
         let limit = self.machine.icount().after(self.slice_steps).min(until);
         while self.machine.icount() < limit {
             self.run(limit, next, outputs)?;
@@ -81,23 +77,23 @@ impl<M: Replayable> Replay<M> {
         Ok(self.machine.icount() >= until)
     }
 
-    /// Lets the machine run once, to `limit` at most, which is no later than `next`, the record that comes next: a machine
-    /// may come back earlier to have something looked at.
+    /// Runs the machine once, up to `limit`, which must not be later than the `next` record. The machine may
+    /// stop earlier.
     pub fn run(&mut self, limit: Icount, next: &Record, outputs: &mut Vec<Output>) -> Result<(), Divergence> {
         let stop = self.machine.run(limit);
         while let Some(output) = self.machine.take_output() {
             outputs.push(output);
         }
         match stop {
-            Stop::Until | Stop::Output => Ok(()),
-            // Idle or halted right at the record's instant is where the recording was, too.
-            Stop::Idle { .. } | Stop::Halted if self.machine.icount() >= limit => Ok(()),
-            Stop::Idle { .. } => Err(self.stuck("is idle", next)),
-            Stop::Halted => Err(self.stuck("has halted", next)),
+            StopReason::Limit | StopReason::Output => Ok(()),
+            // The recorded machine also became idle or halted at this icount.
+            StopReason::Idle { .. } | StopReason::Halted if self.machine.icount() >= limit => Ok(()),
+            StopReason::Idle { .. } => Err(self.stopped_early("is idle", next)),
+            StopReason::Halted => Err(self.stopped_early("has halted", next)),
         }
     }
 
-    fn apply(&mut self, record: &Record) -> Result<Replayed, Divergence> {
+    fn apply(&mut self, record: &Record) -> Result<ReplayProgress, Divergence> {
         match &record.body {
             RecordBody::Input(input) => {
                 self.inputs += 1;
@@ -105,52 +101,51 @@ impl<M: Replayable> Replay<M> {
             }
             RecordBody::DiskDoneLocal { slot, request, .. } => {
                 return Err(self.diverged(format!(
-                    "request {request} of disk {slot} completes without its data: this log is a pair's, not a recording"
+                    "request {request} of disk {slot} completes without its data: this is a \
+                     replication log, not a recording"
                 )));
             }
-            RecordBody::Digest(theirs) => {
-                let ours = self.machine.digest();
-                if let Some(what) = compare(&ours, theirs) {
-                    return Err(self.diverged(what));
+            RecordBody::Digest(remote) => {
+                let local = self.machine.digest();
+                if let Some(difference) = compare(&local, remote) {
+                    return Err(self.diverged(difference));
                 }
-                self.digests_agreed += 1;
+                self.digests_matched += 1;
             }
-            RecordBody::Control(Control::Stop) => return Ok(Replayed::Ended),
+            RecordBody::Control(Control::Stop) => return Ok(ReplayProgress::Ended),
             RecordBody::Mark | RecordBody::Progress | RecordBody::Control(_) => {}
         }
-        Ok(Replayed::Applied)
+        Ok(ReplayProgress::Applied)
     }
 
-    fn stuck(&self, how: &str, next: &Record) -> Divergence {
+    fn stopped_early(&self, state: &str, next: &Record) -> Divergence {
         let (lsn, icount) = (next.lsn, next.icount);
-        self.diverged(format!(
-            "the replay {how}, but the recording goes on executing to record {lsn} at icount {icount}"
-        ))
+        self.diverged(format!("the replay {state}, but the recording continues to record {lsn} at icount {icount}"))
     }
 
-    fn diverged(&self, what: impl Into<Difference>) -> Divergence {
-        Divergence { icount: self.machine.icount(), what: what.into() }
+    fn diverged(&self, difference: impl Into<Difference>) -> Divergence {
+        Divergence { icount: self.machine.icount(), difference: difference.into() }
     }
 
-    /// Where the replay is.
+    /// Returns the machine's current icount.
     pub fn icount(&self) -> Icount {
         self.machine.icount()
     }
 
-    /// The machine, to look at or to snapshot.
+    /// Returns the machine, for inspection or snapshots.
     pub fn machine(&mut self) -> &mut M {
         &mut self.machine
     }
 
-    /// The same, for whoever goes on from here.
+    /// Ends the replay and returns the machine.
     #[must_use]
     pub fn into_machine(self) -> M {
         self.machine
     }
 
-    /// Records applied, inputs among them, and digests found equal.
+    /// Returns the numbers of applied records, applied inputs and matched digests.
     #[must_use]
     pub fn counts(&self) -> (u64, u64, u64) {
-        (self.records, self.inputs, self.digests_agreed)
+        (self.records, self.inputs, self.digests_matched)
     }
 }

@@ -1,210 +1,212 @@
-//! The side that replays: it executes the log, performs replicated disk requests on its own images, drops
-//! every other output, and is ready to go live.
+//! The replication loop of the backup. It executes the log, performs replicated disk requests on its own
+//! images, suppresses all other outputs and is ready to take over.
 //!
-//! Invariants guarded here: a record is applied at exactly its icount; a completion is applied only when this
-//! host's own copy of that request is done (DESIGN 6); the machine never runs past the last record it holds; a
-//! divergence is named and stops the replica, it never spreads (DESIGN 2).
+//! Invariants: each record is applied at exactly its icount. A completion is applied only after this host's
+//! own request has finished. The machine never runs past the last received record. A divergence is reported
+//! and halts only this replica.
 //!
-//! Not here: requests that ended otherwise on the primary (`completions`), when records are acknowledged and who may go
-//! live (`pollux-protocol`).
+//! `completions` handles disk results that differ from the primary's. `pollux-protocol` decides when to
+//! acknowledge and when to take over.
 
-use crate::completions::Failures;
-use crate::disks::{DiskMode, Disks};
+use crate::active::Active;
+use crate::checkpoint_install::CheckpointInstall;
+use crate::completions::DiskFailures;
+use crate::disks::{DiskMode, DiskModes};
 use crate::divergence::compare;
-use crate::ending::Ending;
-use crate::installing::Installing;
-use crate::live::Live;
-use crate::ports::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, Notice, Ports};
-use crate::unconfirmed::Unconfirmed;
-use crate::{DIGEST_PAGES_MAX, EVENTS_PER_STEP_MAX, HaltCause, Next, Outcome, Settings};
+use crate::host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, HostIo, ReplicaEvent};
+use crate::shutdown::ShutdownState;
+use crate::unconfirmed::UnconfirmedOutputs;
+use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeMap;
-use pollux_machine::{Difference, Replayable, Stop};
+use pollux_machine::{Difference, Replayable, StopReason};
 use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary};
 use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
 
-/// Host nanoseconds replayed before the world is looked at again, about: records are acknowledged soon, and looking
-/// costs little.
+/// Target host nanoseconds of replay between polls for events. Polling is cheap, and a short slice keeps
+/// acknowledgements prompt.
 const SLICE_NS: u64 = 100_000;
-/// Steps in a slice. How many take [`SLICE_NS`] depends on the guest and on the engine, and differs by a factor of a
-/// hundred; a slice that turns out slower than those before must not take long.
-const SLICE_STEPS: core::ops::RangeInclusive<u64> = 10_000..=1_000_000;
+/// Bounds on the steps per time slice. The steps that fit in [`SLICE_NS`] vary a hundredfold with guest and
+/// engine. The upper bound limits the delay when execution suddenly slows down.
+const SLICE_STEPS_RANGE: core::ops::RangeInclusive<u64> = 10_000..=1_000_000;
 
-/// The replaying side of the loop.
+/// The state of the replication loop on the backup.
 #[derive(Debug)]
 pub struct Standby<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Backup,
-    disks: Disks,
-    settings: Settings,
-    /// Requests begun on this host and not yet applied, with their completion once they have one.
-    pub(crate) begun: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
-    /// The newest request that this side's own machine has made.
-    pub(crate) asked_last: Option<(SlotId, RequestId)>,
-    /// What is remembered of those that have failed, here or on the primary.
-    pub(crate) failures: Failures,
+    disks: DiskModes,
+    settings: ReplicaConfig,
+    /// Requests submitted on this host but not yet applied, with their completions once available.
+    pub(crate) in_flight: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
+    /// The last disk request that this replica's own machine issued.
+    pub(crate) last_submitted: Option<(SlotId, RequestId)>,
+    /// State about requests that failed locally or on the primary.
+    pub(crate) failures: DiskFailures,
     /// Outputs that the primary may or may not have released.
-    unconfirmed: Unconfirmed,
-    /// The checkpoint that this side is taking.
-    pub(crate) installing: Option<Installing>,
-    /// There is more to do at once, though nothing was replayed.
+    unconfirmed: UnconfirmedOutputs,
+    /// The checkpoint that is being installed.
+    pub(crate) install: Option<CheckpointInstall>,
+    /// Whether more work is ready, although no record was replayed.
     pub(crate) has_more: bool,
-    /// The driver wants the machine as it is: no further step is taken in this turn.
-    is_wanted: bool,
-    /// Set when the VM has ended: the machine has made its last output, or an operator stopped it.
-    ended: bool,
-    /// Steps in the next slice.
+    /// Whether the host has asked to stop the machine at the current step for this iteration.
+    yield_requested: bool,
+    /// Whether the machine has produced its final output, or an operator has stopped the VM.
+    exited: bool,
+    /// Steps in the next time slice.
     slice_steps: u64,
-    /// What this host's disk has done to it: this side is of no use any more.
+    /// A local disk fault that makes this replica unusable.
     disk_fault: Option<(SlotId, DiskFault)>,
-    /// An operator stops this side. If it has won the VM by then, it ends the VM as soon as it is live.
-    stop_asked: bool,
-    /// The primary has told this side to take over.
-    asked: bool,
-    /// How often the machine had been reset when the world was last told.
-    restarts: u64,
+    /// Whether an operator has stopped this replica. If it has already won the claim, it stops the VM after
+    /// the takeover.
+    stop_requested: bool,
+    /// Whether the primary has asked this replica to take over.
+    handover_received: bool,
+    /// Number of guest reboots already reported to the host.
+    reboot_count: u64,
 }
 
-/// What one attempt to replay came to.
+/// The result of replaying one time slice.
 enum Progress {
-    /// Something was done; there may be more.
-    Moved,
-    /// Nothing can be done before the world says something.
-    Stuck,
+    /// Progress was made, and more may be possible.
+    Advanced,
+    /// No progress is possible until an event arrives.
+    Blocked,
 }
 
-/// What became of a record.
-pub(crate) enum Applied {
-    /// It is applied; the next one may be.
+/// The result of applying a record.
+pub(crate) enum ApplyResult {
+    /// The record is applied.
     Done,
-    /// It takes more than a slice: go on with it once events have been taken in.
-    More,
-    /// This host's own disk has not got that far yet.
-    Waits,
+    /// The record needs more than one time slice. Continue after handling events.
+    Incomplete,
+    /// The local disk has not completed the request yet.
+    WaitingForDisk,
 }
 
 impl<M: Replayable> Standby<M> {
-    /// A standby around a machine in the state that the pair starts from.
-    pub fn new(machine: M, protocol: Backup, settings: Settings) -> Self {
+    /// Creates the loop for a machine in the pair's initial state.
+    pub fn new(machine: M, protocol: Backup, settings: ReplicaConfig) -> Self {
         Self {
-            disks: Disks::new(settings.disk_modes.clone()),
-            restarts: machine.restarts(),
+            disks: DiskModes::new(settings.disk_modes.clone()),
+            reboot_count: machine.reboot_count(),
             machine,
             protocol,
             settings,
-            begun: BTreeMap::new(),
-            asked_last: None,
-            failures: Failures::default(),
-            unconfirmed: Unconfirmed::default(),
-            installing: None,
+            in_flight: BTreeMap::new(),
+            last_submitted: None,
+            failures: DiskFailures::default(),
+            unconfirmed: UnconfirmedOutputs::default(),
+            install: None,
             has_more: false,
-            is_wanted: false,
-            ended: false,
-            slice_steps: *SLICE_STEPS.start(),
+            yield_requested: false,
+            exited: false,
+            slice_steps: *SLICE_STEPS_RANGE.start(),
             disk_fault: None,
-            stop_asked: false,
-            asked: false,
+            stop_requested: false,
+            handover_received: false,
         }
     }
 
-    /// Whatever its machine has said has left the primary.
-    pub(crate) fn forget_unconfirmed(&mut self) {
-        self.unconfirmed = Unconfirmed::default();
+    /// Discards all unconfirmed outputs, because the primary has released them.
+    pub(crate) fn clear_unconfirmed(&mut self) {
+        self.unconfirmed = UnconfirmedOutputs::default();
     }
 
-    /// Begins the requests that were in flight in the snapshot both sides start from.
-    pub fn begin_pending(&mut self, ports: &mut impl Ports) {
-        for output in self.machine.pending() {
-            self.handle_output(ports, output);
+    /// Submits the requests that were in flight in the initial snapshot.
+    pub fn submit_pending(&mut self, io: &mut impl HostIo) {
+        for output in self.machine.pending_requests() {
+            self.handle_output(io, output);
         }
     }
 
-    /// One turn of the loop: take events in, acknowledge, replay a slice.
+    /// Runs one iteration: handles events, acknowledges records and replays one time slice.
     ///
-    /// Returns the live side in place of `Next` when this side has gone live.
-    pub fn step(&mut self, ports: &mut impl Ports) -> Result<Next, GoLive> {
-        let now = ports.now();
-        // Ticks first: a process that slept listens before it judges.
+    /// Returns `Err` when this replica may take over. The caller must then call [`Standby::take_over`].
+    pub fn step(&mut self, io: &mut impl HostIo) -> Result<NextStep, TakeoverGrant> {
+        let now = io.now();
+        // Tick first, so that a suspended process gets its grace period before the failure timeout is
+        // checked.
         self.protocol.handle_tick(now);
-        for _ in 0..EVENTS_PER_STEP_MAX {
-            let Some(event) = ports.poll_event() else { break };
-            self.handle_event(ports, now, event);
+        for _ in 0..MAX_EVENTS_PER_STEP {
+            let Some(event) = io.poll_event() else { break };
+            self.handle_event(io, now, event);
         }
-        if let Some(outcome) = self.drain_protocol(ports)? {
-            return Ok(Next::Finished(outcome));
+        if let Some(outcome) = self.process_protocol_effects(io)? {
+            return Ok(NextStep::Finished(outcome));
         }
-        if !self.protocol.strategy().executes() {
-            // A request that has failed is seen to, whether there is time or not.
-            let is_warm = ports.warms(self.protocol.steps_behind()) || self.failures.due().is_some();
+        if !self.protocol.strategy().backup_executes() {
+            // Keep executing while a failed request needs a retry, even if the host has no spare time.
+            let is_warm = io.should_execute_warm(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
             self.protocol.set_warm(is_warm);
         }
-        let (began, from) = (ports.now(), self.machine.icount());
-        match self.replay_slice(ports) {
+        let (started_at, from) = (io.now(), self.machine.icount());
+        match self.replay_slice(io) {
             Ok(progress) => {
-                let now = ports.now();
+                let now = io.now();
                 let steps = self.machine.icount().since(from);
-                self.slice_steps = fitted(self.slice_steps, steps, now.since(began));
-                if self.machine.restarts() != self.restarts {
-                    self.restarts = self.machine.restarts();
-                    ports.notice(Notice::Restarted(self.restarts));
+                self.slice_steps = next_slice_steps(self.slice_steps, steps, now.since(started_at));
+                if self.machine.reboot_count() != self.reboot_count {
+                    self.reboot_count = self.machine.reboot_count();
+                    io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
                 }
                 self.protocol.handle_executed(now, self.machine.icount(), self.machine.time());
-                if let Some(outcome) = self.drain_protocol(ports)? {
-                    return Ok(Next::Finished(outcome));
+                if let Some(outcome) = self.process_protocol_effects(io)? {
+                    return Ok(NextStep::Finished(outcome));
                 }
                 Ok(match progress {
-                    Progress::Moved => Next::Again,
-                    Progress::Stuck => {
-                        let due = self.installing.as_ref().and_then(Installing::due);
-                        let timeouts = [self.protocol.next_timeout(), self.failures.due(), due];
+                    Progress::Advanced => NextStep::Continue,
+                    Progress::Blocked => {
+                        let due = self.install.as_ref().and_then(CheckpointInstall::retry_at);
+                        let timeouts = [self.protocol.next_timeout(), self.failures.retry_at(), due];
                         let at = timeouts.into_iter().flatten().min();
-                        Next::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
+                        NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
                     }
                 })
             }
             Err(outcome) => {
                 self.protocol.handle_divergence();
                 while let Some((to, message)) = self.protocol.poll_message() {
-                    ports.send_message(to, message);
+                    io.send_message(to, message);
                 }
-                Ok(Next::Finished(*outcome))
+                Ok(NextStep::Finished(*outcome))
             }
         }
     }
 
-    fn handle_event(&mut self, ports: &mut impl Ports, now: HostTime, event: Event) {
+    fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
         match event {
             Event::Message(from, message) => {
-                self.asked |= matches!(message, Message::Handover { .. });
+                self.handover_received |= matches!(message, Message::Handover { .. });
                 self.protocol.handle_message(now, from, message);
             }
             Event::LinkBytes(from) => self.protocol.handle_bytes(now, from),
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
-            Event::Verdict(generation, verdict) => {
-                if verdict == pollux_protocol::Verdict::Won {
-                    ports.notice(Notice::ArbiterWon(generation));
+            Event::ClaimResult(generation, result) => {
+                if result == pollux_protocol::ClaimResult::Won {
+                    io.report_event(ReplicaEvent::ClaimWon(generation));
                 }
-                self.protocol.handle_arbiter(now, generation, verdict);
+                self.protocol.handle_arbiter(now, generation, result);
             }
-            Event::DiskDone(done) => {
-                if self.installing.as_mut().is_some_and(|installing| installing.handle_done(&done)) {
+            Event::DiskDone(completion) => {
+                if self.install.as_mut().is_some_and(|install| install.handle_completion(&completion)) {
                     return;
                 }
-                if let Some(entry) = self.begun.get_mut(&(done.slot, done.request)) {
-                    *entry = Some(done);
+                if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
+                    *entry = Some(completion);
                 }
             }
-            // Rule: a backup whose disk hangs could not go live: it leaves, so that nobody relies on it.
+            // A backup with a hung disk could not take over, so it leaves rather than offer false protection.
             Event::DiskFault { slot, fault } => {
                 self.disk_fault = Some((slot, fault));
                 self.protocol.leave();
             }
-            // The VM goes on without this side.
+            // The VM continues without this replica.
             Event::Stop | Event::HandOver(HandoverCause::Terminate) => {
-                self.stop_asked = true;
+                self.stop_requested = true;
                 self.protocol.leave();
             }
-            Event::Network { reached } => self.protocol.handle_network(now, reached),
-            // A standby has no ears for the world: packets flooded by the switch, keys, random bytes.
+            Event::Network { reachable } => self.protocol.handle_network(now, reachable),
+            // A backup ignores external input and requests that are meant for the primary.
             Event::Packet { .. }
             | Event::Console { .. }
             | Event::Entropy { .. }
@@ -212,32 +214,36 @@ impl<M: Replayable> Standby<M> {
             | Event::Pause(_)
             | Event::AwaitBackup(_)
             | Event::Unprotect
-            | Event::MakeRoom
-            | Event::Turn
-            | Event::SumDisk(_)
+            | Event::ReplaceBackup
+            | Event::Wakeup
+            | Event::ChecksumDisk(_)
             | Event::Strategy(_)
-            | Event::Choose(_)
+            | Event::AutoSelect(_)
             | Event::HandOver(_) => {}
         }
     }
 
-    fn drain_protocol(&mut self, ports: &mut impl Ports) -> Result<Option<Outcome>, GoLive> {
+    fn process_protocol_effects(&mut self, io: &mut impl HostIo) -> Result<Option<Outcome>, TakeoverGrant> {
         while let Some((to, message)) = self.protocol.poll_message() {
-            ports.send_message(to, message);
+            io.send_message(to, message);
         }
         while let Some(command) = self.protocol.poll_command() {
             match command {
                 BackupCommand::Claim(generation) => {
-                    ports.notice(if self.asked { Notice::TakeoverAsked } else { Notice::PrimarySuspected });
-                    ports.hold_fences();
-                    ports.claim(generation);
+                    io.report_event(if self.handover_received {
+                        ReplicaEvent::TakeoverRequested
+                    } else {
+                        ReplicaEvent::PrimarySuspected
+                    });
+                    io.hold_fences();
+                    io.claim(generation);
                 }
                 BackupCommand::Joined(generation) => {
-                    ports.own_disks(generation);
-                    ports.notice(Notice::Joined);
+                    io.adopt_disks(generation);
+                    io.report_event(ReplicaEvent::Joined);
                 }
-                BackupCommand::GoLive { generation, next_lsn } => {
-                    return Err(GoLive { generation, next_lsn });
+                BackupCommand::TakeOver { generation, next_lsn } => {
+                    return Err(TakeoverGrant { generation, next_lsn });
                 }
                 BackupCommand::Halt(reason) => {
                     let cause = match (self.disk_fault, reason) {
@@ -251,187 +257,179 @@ impl<M: Replayable> Standby<M> {
         Ok(None)
     }
 
-    fn replay_slice(&mut self, ports: &mut impl Ports) -> Result<Progress, alloc::boxed::Box<Outcome>> {
-        if !self.install(ports)? {
+    fn replay_slice(&mut self, io: &mut impl HostIo) -> Result<Progress, alloc::boxed::Box<Outcome>> {
+        if !self.advance_install(io)? {
             let has_more = core::mem::take(&mut self.has_more);
-            return Ok(if has_more { Progress::Moved } else { Progress::Stuck });
+            return Ok(if has_more { Progress::Advanced } else { Progress::Blocked });
         }
         let limit = self.machine.icount().after(self.slice_steps);
-        let mut moved = false;
-        self.is_wanted = false;
+        let mut advanced = false;
+        self.yield_requested = false;
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
-                return Err(self.diverged("the log names an instant that this side has passed".into()));
+                return Err(
+                    self.diverged("the log contains a record at an icount that this replica has already passed".into())
+                );
             }
             if self.machine.icount() < at {
-                self.run_towards(ports, at.min(limit))?;
-                moved = true;
+                self.run_towards(io, at.min(limit))?;
+                advanced = true;
             }
-            if self.machine.icount() < at || self.is_wanted {
+            if self.machine.icount() < at || self.yield_requested {
                 break;
             }
-            let record = record_clone(self.protocol.next_record());
-            match self.apply(ports, &record)? {
-                Applied::Waits => break,
-                Applied::More => return Ok(Progress::Moved),
-                Applied::Done => {}
+            let record = clone_record(self.protocol.next_record());
+            match self.apply(io, &record)? {
+                ApplyResult::WaitingForDisk => break,
+                ApplyResult::Incomplete => return Ok(Progress::Advanced),
+                ApplyResult::Done => {}
             }
-            moved = true;
+            advanced = true;
             self.protocol.pop_record();
-            self.unconfirmed.forget(self.protocol.released());
+            self.unconfirmed.discard_released(self.protocol.released());
         }
-        Ok(if moved { Progress::Moved } else { Progress::Stuck })
+        Ok(if advanced { Progress::Advanced } else { Progress::Blocked })
     }
 
-    fn run_towards(
-        &mut self,
-        ports: &mut impl Ports,
-        until: Icount,
-    ) -> Result<(), alloc::boxed::Box<Outcome>> {
+    fn run_towards(&mut self, io: &mut impl HostIo, until: Icount) -> Result<(), alloc::boxed::Box<Outcome>> {
         loop {
             let stop = self.machine.run(until);
-            self.take_outputs(ports);
+            self.take_outputs(io);
             match stop {
-                Stop::Until => return Ok(()),
-                Stop::Output if self.is_wanted => return Ok(()),
-                Stop::Output => {}
-                // Idle or halted right at the record's instant is where the primary was, too.
-                Stop::Idle { .. } | Stop::Halted if self.machine.icount() >= until => return Ok(()),
-                Stop::Idle { .. } => {
-                    return Err(self.diverged("this side is idle where the other went on executing".into()));
+                StopReason::Limit => return Ok(()),
+                StopReason::Output if self.yield_requested => return Ok(()),
+                StopReason::Output => {}
+                // The primary also became idle or halted at this icount.
+                StopReason::Idle { .. } | StopReason::Halted if self.machine.icount() >= until => return Ok(()),
+                StopReason::Idle { .. } => {
+                    return Err(self.diverged("this replica is idle where the primary continued to execute".into()));
                 }
-                Stop::Halted => {
-                    return Err(
-                        self.diverged("this side has halted where the other went on executing".into())
-                    );
+                StopReason::Halted => {
+                    return Err(self.diverged("this replica has halted where the primary continued to execute".into()));
                 }
             }
         }
     }
 
-    fn take_outputs(&mut self, ports: &mut impl Ports) {
+    fn take_outputs(&mut self, io: &mut impl HostIo) {
         while let Some(output) = self.machine.take_output() {
-            self.handle_output(ports, output);
+            self.handle_output(io, output);
         }
     }
 
-    fn handle_output(&mut self, ports: &mut impl Ports, output: Output) {
+    fn handle_output(&mut self, io: &mut impl HostIo, output: Output) {
         match output {
             Output::Disk(request) if self.disks.mode(request.slot) == DiskMode::Replicated => {
-                self.begun.insert((request.slot, request.request), None);
-                self.asked_last = Some((request.slot, request.request));
-                ports.submit_disk(request);
+                self.in_flight.insert((request.slot, request.request), None);
+                self.last_submitted = Some((request.slot, request.request));
+                io.submit_disk(request);
             }
             Output::Disk(_) | Output::EntropyWanted { .. } => {}
             other => {
-                self.is_wanted |=
-                    matches!(&other, Output::Console { console, bytes } if ports.overhear(*console, bytes));
-                self.ended |= matches!(other, Output::PowerOff { .. } | Output::Reset);
+                self.yield_requested |=
+                    matches!(&other, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
+                self.exited |= matches!(other, Output::PowerOff { .. } | Output::Reset);
                 self.unconfirmed.push(self.machine.icount(), other);
             }
         }
     }
 
-    /// Applies a record at its instant.
-    fn apply(
-        &mut self,
-        ports: &mut impl Ports,
-        record: &Record,
-    ) -> Result<Applied, alloc::boxed::Box<Outcome>> {
+    /// Applies a record. The machine must be at the record's icount.
+    fn apply(&mut self, io: &mut impl HostIo, record: &Record) -> Result<ApplyResult, alloc::boxed::Box<Outcome>> {
         match &record.body {
             RecordBody::Input(input) => {
-                ports.record(record, None);
+                io.record(record, None);
                 self.machine.apply(input);
             }
             RecordBody::DiskDoneLocal { slot, request, status } => {
-                if let Applied::Waits = self.apply_done(ports, record, (*slot, *request), *status)? {
-                    return Ok(Applied::Waits);
+                if let ApplyResult::WaitingForDisk = self.apply_completion(io, record, (*slot, *request), *status)? {
+                    return Ok(ApplyResult::WaitingForDisk);
                 }
             }
-            // A primary that receives nothing for long would think that this side has died.
-            RecordBody::Digest(_) if !self.machine.prepare_digest(DIGEST_PAGES_MAX) => {
-                return Ok(Applied::More);
+            // Hash in batches and keep acknowledging, or the primary's failure timeout could expire.
+            RecordBody::Digest(_) if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) => {
+                return Ok(ApplyResult::Incomplete);
             }
-            RecordBody::Digest(theirs) => {
-                let ours = self.machine.digest();
-                ports.digest(record.icount, &ours);
-                if let Some(what) = compare(&ours, theirs) {
-                    return Err(self.diverged(what));
+            RecordBody::Digest(remote) => {
+                let local = self.machine.digest();
+                io.on_digest(record.icount, &local);
+                if let Some(difference) = compare(&local, remote) {
+                    return Err(self.diverged(difference));
                 }
-                ports.record(record, None);
-                ports.notice(Notice::DigestAgreed(record.icount));
+                io.record(record, None);
+                io.report_event(ReplicaEvent::DigestMatched(record.icount));
             }
-            // The VM's end is then no output of the machine: the primary has made it.
+            // The machine produces no PowerOff for an operator's stop, so synthesise one as the primary does.
             RecordBody::Control(Control::Stop) => {
-                ports.record(record, None);
-                self.ended = true;
+                io.record(record, None);
+                self.exited = true;
                 self.unconfirmed.push(record.icount, Output::PowerOff { status: 0 });
             }
-            RecordBody::Control(Control::SumDisk(range)) => ports.sum_disk(range),
+            RecordBody::Control(Control::ChecksumDisk(range)) => io.checksum_disk(range),
             RecordBody::Mark => self.unconfirmed.handle_mark(record.lsn),
-            // How the VM is kept one is the protocol's to know.
+            // The protocol handles strategy changes.
             RecordBody::Progress
-            | RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Chosen(_)) => {}
+            | RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {}
         }
-        // Outputs that an event has caused (a request that a completion has set free) are taken at this record: the next
-        // one may already be about them.
-        self.take_outputs(ports);
-        Ok(Applied::Done)
+        // Collect the outputs that this event caused, such as a request unblocked by a completion. The next
+        // record may refer to them.
+        self.take_outputs(io);
+        Ok(ApplyResult::Done)
     }
 
-    pub(crate) fn diverged(&self, what: Difference) -> alloc::boxed::Box<Outcome> {
-        Outcome::Halted(HaltCause::Diverged(Divergence { icount: self.machine.icount(), what })).into()
+    pub(crate) fn diverged(&self, difference: Difference) -> alloc::boxed::Box<Outcome> {
+        Outcome::Halted(HaltCause::Diverged(Divergence { icount: self.machine.icount(), difference })).into()
     }
 
-    /// Turns this side into the live one (DESIGN 5, "Going live"). Call when [`Standby::step`] says so.
+    /// Turns this replica into the primary. Call this when [`Standby::step`] returns a grant.
     ///
-    /// Outputs that may not have been released are repeated first ("duplicates, not gaps"); then every disk
-    /// request without a completion is issued again, and the network told where the guest is.
-    pub fn go_live(mut self, ports: &mut impl Ports, granted: &GoLive) -> Live<M> {
-        self.unconfirmed.forget(self.protocol.released());
-        ports.notice(Notice::Replayed(self.machine.icount()));
-        let now = ports.now();
+    /// First queues the outputs that the old primary may not have released, because duplicates are safer than
+    /// gaps. Then announces the guest's addresses and reissues every uncompleted request.
+    pub fn take_over(mut self, io: &mut impl HostIo, grant: &TakeoverGrant) -> Active<M> {
+        self.unconfirmed.discard_released(self.protocol.released());
+        io.report_event(ReplicaEvent::Replayed(self.machine.icount()));
+        let now = io.now();
         self.settings.protocol.strategy = self.protocol.strategy();
-        let (settings, GoLive { generation, next_lsn }) = (self.settings.protocol.clone(), *granted);
-        let mut protocol = Primary::new_taken_over(&self.protocol, settings, generation, now, next_lsn);
+        let (settings, TakeoverGrant { generation, next_lsn }) = (self.settings.protocol.clone(), *grant);
+        let mut protocol = Primary::from_backup(&self.protocol, settings, generation, now, next_lsn);
         while let Some((icount, output)) = self.unconfirmed.pop() {
             protocol.hold(now, icount, output);
         }
-        let begun: BTreeMap<_, _> = self.begun.keys().map(|key| (*key, ())).collect();
-        let adopted = self.begun.into_values().flatten().collect();
-        let mut live = Live::new(self.machine, protocol, self.settings, now, adopted);
-        live.ending = Ending::taken_over(self.stop_asked, self.ended);
-        ports.announce();
-        live.reissue(ports, &begun);
-        ports.open_fences(granted.generation);
-        ports.notice(Notice::WentLive(granted.generation));
-        live
+        let in_flight: BTreeMap<_, _> = self.in_flight.keys().map(|key| (*key, ())).collect();
+        let adopted = self.in_flight.into_values().flatten().collect();
+        let mut active = Active::new(self.machine, protocol, self.settings, now, adopted);
+        active.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
+        io.announce_addresses();
+        active.reissue(io, &in_flight);
+        io.open_fences(grant.generation);
+        io.report_event(ReplicaEvent::TookOver(grant.generation));
+        active
     }
 }
 
-/// What a slice ought to have after one of `slice` steps, of which `steps` were executed before a record ended it, has
-/// taken `spent_ns`. One that executed little tells nothing: its time may have gone into hashing pages.
-fn fitted(slice: u64, steps: u64, spent_ns: u64) -> u64 {
+/// Returns the size of the next time slice, given that `steps` of `slice` steps ran in `spent_ns`. A slice
+/// that executed few steps is ignored, because its time may have been spent on hashing.
+fn next_slice_steps(slice: u64, steps: u64, spent_ns: u64) -> u64 {
     if spent_ns > SLICE_NS && steps >= slice / 4 {
-        (slice / 2).max(*SLICE_STEPS.start())
+        (slice / 2).max(*SLICE_STEPS_RANGE.start())
     } else if spent_ns < SLICE_NS / 2 && steps >= slice {
-        (slice * 2).min(*SLICE_STEPS.end())
+        (slice * 2).min(*SLICE_STEPS_RANGE.end())
     } else {
         slice
     }
 }
 
-fn record_clone(record: Option<&Record>) -> Record {
+fn clone_record(record: Option<&Record>) -> Record {
     record.cloned().unwrap_or(Record { lsn: Lsn(0), icount: Icount(0), body: RecordBody::Progress })
 }
 
-/// The right to go live, as granted by the arbiter and the protocol.
+/// Permission to take over, from the arbiter and the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct GoLive {
+pub struct TakeoverGrant {
     /// The generation that was won.
     pub generation: Generation,
-    /// Where the new log goes on.
+    /// LSN of the next record to write.
     pub next_lsn: Lsn,
 }
 
@@ -440,17 +438,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_grow_to_what_fits_and_shrink_when_execution_is_slow_but_not_for_other_work() {
-        let slow = |slice: u64| fitted(slice, slice, slice * 10);
-        let fast = |slice: u64| fitted(slice, slice, slice / 4);
+    fn slice_size_adapts_to_execution_speed_only() {
+        let slow = |slice: u64| next_slice_steps(slice, slice, slice * 10);
+        let fast = |slice: u64| next_slice_steps(slice, slice, slice / 4);
         let after = |fit: &dyn Fn(u64) -> u64, first: u64| (0..20).fold(first, |slice, _| fit(slice));
-        assert_eq!(after(&slow, 1_000_000), 10_000, "ten nanoseconds a step");
-        assert_eq!(
-            after(&fast, 10_000),
-            320_000,
-            "a quarter: not more than a slice's time, and at least half of it"
-        );
-        assert_eq!(fitted(80_000, 100, 5 * SLICE_NS), 80_000, "hashing");
-        assert_eq!(fitted(80_000, 100, 10), 80_000, "a record has ended it");
+        assert_eq!(after(&slow, 1_000_000), 10_000, "10 ns per step");
+        assert_eq!(after(&fast, 10_000), 320_000, "0.25 ns per step: between half a time slice and a full one");
+        assert_eq!(next_slice_steps(80_000, 100, 5 * SLICE_NS), 80_000, "hashing");
+        assert_eq!(next_slice_steps(80_000, 100, 10), 80_000, "a record ended the slice early");
     }
 }

@@ -1,69 +1,67 @@
-//! Unconfirmed outputs: those that a standby's machine has made, and that the primary has not reported as released. It
-//! may or may not have released them.
+//! Outputs that the backup's machine has produced and that the primary has not reported as released. They are
+//! repeated after a takeover.
 //!
-//! Invariant guarded here: duplicates, not gaps (DESIGN 5). An output is let go of only when the primary says that
-//! the mark that covers it has been released, never by its icount: at one instant several marks may be made, with
-//! events and outputs between them.
+//! Invariant: a takeover may duplicate outputs, but never loses one. An output is discarded only when the
+//! primary reports its covering output mark as released. The icount is not sufficient, because one icount can
+//! have several marks with events and outputs between them.
 
 use alloc::collections::VecDeque;
 use pollux_protocol::output_weight;
-use pollux_protocol::primary::{HELD_BYTES_MAX, HELD_MAX};
+use pollux_protocol::primary::{MAX_HELD_BYTES, MAX_HELD_OUTPUTS};
 use pollux_types::{Icount, Lsn, Output};
 
-/// A primary holds no more than its bound and what one slice makes; twice the bound is room for both. Beyond this
-/// the oldest are let go.
-const UNCONFIRMED_MAX: usize = 2 * HELD_MAX;
-/// The same in bytes.
-const UNCONFIRMED_BYTES_MAX: u64 = 2 * HELD_BYTES_MAX;
+/// A primary holds at most its limit plus the outputs of one time slice, so twice the limit suffices. Beyond
+/// this, the oldest outputs are dropped.
+const MAX_UNCONFIRMED_OUTPUTS: usize = 2 * MAX_HELD_OUTPUTS;
+/// The corresponding limit in bytes.
+const MAX_UNCONFIRMED_BYTES: u64 = 2 * MAX_HELD_BYTES;
 
-/// One of them.
 #[derive(Debug)]
-struct Made {
+struct UnconfirmedOutput {
     icount: Icount,
-    /// The mark that covers it, once that has been replayed. Marks are made behind the outputs that they cover, so
-    /// it is the first one that the log has after the output.
+    /// The first output mark that follows this output in the log, once that mark has been replayed.
     covering: Option<Lsn>,
     output: Output,
 }
 
-/// All of them, oldest first.
+/// The unconfirmed outputs, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Unconfirmed {
-    outputs: VecDeque<Made>,
+pub(crate) struct UnconfirmedOutputs {
+    outputs: VecDeque<UnconfirmedOutput>,
     bytes: u64,
 }
 
-impl Unconfirmed {
-    /// The machine has made `output`.
+impl UnconfirmedOutputs {
+    /// Adds an output that the machine produced at `icount`.
     pub(crate) fn push(&mut self, icount: Icount, output: Output) {
         self.bytes += output_weight(&output);
-        self.outputs.push_back(Made { icount, covering: None, output });
-        while self.outputs.len() > UNCONFIRMED_MAX || self.bytes > UNCONFIRMED_BYTES_MAX {
+        self.outputs.push_back(UnconfirmedOutput { icount, covering: None, output });
+        while self.outputs.len() > MAX_UNCONFIRMED_OUTPUTS || self.bytes > MAX_UNCONFIRMED_BYTES {
             self.pop();
         }
     }
 
-    /// The log has this mark now: it covers all that no older one covers.
+    /// Assigns `mark` to all outputs that have no covering mark yet.
     pub(crate) fn handle_mark(&mut self, mark: Lsn) {
-        let uncovered = self.outputs.iter_mut().rev().take_while(|made| made.covering.is_none());
-        uncovered.for_each(|made| made.covering = Some(mark));
+        let uncovered = self.outputs.iter_mut().rev().take_while(|entry| entry.covering.is_none());
+        uncovered.for_each(|entry| entry.covering = Some(mark));
     }
 
-    /// Lets go of what the primary says it has released, up to this mark. Not of the VM's end: a primary may die
-    /// between that and its goodbye, and whoever takes over then must end, too.
-    pub(crate) fn forget(&mut self, released: Lsn) {
-        let is_released = |made: &Made| {
-            made.covering.is_some_and(|mark| mark <= released)
-                && !matches!(made.output, Output::PowerOff { .. } | Output::Reset)
+    /// Discards the outputs covered by marks up to `released`. Keeps PowerOff and Reset: the primary may fail
+    /// before its goodbye, and the new primary must then exit too.
+    pub(crate) fn discard_released(&mut self, released: Lsn) {
+        let is_released = |entry: &UnconfirmedOutput| {
+            entry.covering.is_some_and(|mark| mark <= released)
+                && !matches!(entry.output, Output::PowerOff { .. } | Output::Reset)
         };
         while self.outputs.front().is_some_and(is_released) {
             self.pop();
         }
     }
 
-    /// The oldest output, with the icount that it was made at.
+    /// Removes and returns the oldest output with its icount.
     pub(crate) fn pop(&mut self) -> Option<(Icount, Output)> {
-        let Made { icount, output, .. } = self.outputs.pop_front()?;
+        let UnconfirmedOutput { icount, output, .. } = self.outputs.pop_front()?;
         self.bytes -= output_weight(&output);
         Some((icount, output))
     }
@@ -80,25 +78,25 @@ mod tests {
     }
 
     #[test]
-    fn as_many_outputs_are_kept_as_a_primary_may_hold() {
-        let mut outputs = Unconfirmed::default();
-        for n in 0..=HELD_MAX as u64 {
+    fn keeps_as_many_outputs_as_primary_can_hold() {
+        let mut outputs = UnconfirmedOutputs::default();
+        for n in 0..=MAX_HELD_OUTPUTS as u64 {
             outputs.push(Icount(n), text(1));
         }
         assert_eq!(outputs.pop().map(|(icount, _)| icount), Some(Icount(0)));
     }
 
     #[test]
-    fn unconfirmed_outputs_are_bounded_in_number_and_in_bytes() {
-        let mut outputs = Unconfirmed::default();
-        for n in 0..=UNCONFIRMED_MAX as u64 {
+    fn outputs_are_bounded_in_count_and_bytes() {
+        let mut outputs = UnconfirmedOutputs::default();
+        for n in 0..=MAX_UNCONFIRMED_OUTPUTS as u64 {
             outputs.push(Icount(n), text(1));
         }
-        assert_eq!(outputs.outputs.len(), UNCONFIRMED_MAX);
+        assert_eq!(outputs.outputs.len(), MAX_UNCONFIRMED_OUTPUTS);
         for n in 0..9 {
-            outputs.push(Icount(UNCONFIRMED_MAX as u64 + n), text(64 << 20));
+            outputs.push(Icount(MAX_UNCONFIRMED_OUTPUTS as u64 + n), text(64 << 20));
         }
-        assert!(outputs.bytes <= UNCONFIRMED_BYTES_MAX);
+        assert!(outputs.bytes <= MAX_UNCONFIRMED_BYTES);
         while outputs.pop().is_some() {}
         assert_eq!(outputs.bytes, 0);
     }

@@ -1,53 +1,53 @@
-//! Between the protocol's messages and the wire's: the same facts, in the types that either side owns. Here, and not in
-//! a port, because every port that carries bytes says the same.
+//! Converts between protocol messages and wire messages. All hosts share this conversion.
 
-use pollux_codec::message::{AckV1, Wire};
+use pollux_codec::message::{AckV1, WireMessage};
 use pollux_protocol::{GoodbyeReason, Message};
 
-/// The wire form of a message.
+/// Converts a protocol message to its wire form.
 #[must_use]
-pub fn to_wire(message: Message) -> Wire {
+pub fn to_wire(message: Message) -> WireMessage {
     match message {
-        Message::Records { generation, released, records } => Wire::Records { generation, released, records },
+        Message::Records { generation, released, records } => WireMessage::Records { generation, released, records },
         Message::Ack { generation, received, executed, icount, time, buffered_bytes } => {
-            Wire::Ack(AckV1 { generation, received, executed, icount, time, buffered_bytes })
+            WireMessage::Ack(AckV1 { generation, received, executed, icount, time, buffered_bytes })
         }
-        Message::Heartbeat { generation } => Wire::Heartbeat { generation },
-        Message::Joined { generation, last } => Wire::Joined { generation, last },
-        Message::Handover { generation, last } => Wire::Handover { generation, last },
-        Message::Network { generation, reached } => Wire::Network { generation, reached },
+        Message::Heartbeat { generation } => WireMessage::Heartbeat { generation },
+        Message::Joined { generation, last } => WireMessage::Joined { generation, last },
+        Message::Handover { generation, last } => WireMessage::Handover { generation, last },
+        Message::Network { generation, reachable } => WireMessage::Network { generation, reachable },
         Message::Checkpoint { generation, lsn, number, part } => {
-            Wire::Checkpoint { generation, lsn, number, part }
+            WireMessage::Checkpoint { generation, lsn, number, part }
         }
-        Message::Taken { generation, parts } => Wire::Taken { generation, parts },
+        Message::CheckpointAck { generation, parts } => WireMessage::CheckpointAck { generation, parts },
         Message::Goodbye { generation, reason } => {
             let reason = match reason {
                 GoodbyeReason::Ended => 0,
                 GoodbyeReason::Leaving => 1,
                 GoodbyeReason::Diverged => 2,
             };
-            Wire::Goodbye { generation, reason }
+            WireMessage::Goodbye { generation, reason }
         }
     }
 }
 
-/// The message in its wire form; `None` if it belongs to the handshake or to nothing.
+/// Converts a wire message to a protocol message. Returns `None` for handshake messages and other messages
+/// that the protocol does not handle.
 #[must_use]
-pub fn from_wire(wire: Wire) -> Option<Message> {
+pub fn from_wire(wire: WireMessage) -> Option<Message> {
     Some(match wire {
-        Wire::Records { generation, released, records } => Message::Records { generation, released, records },
-        Wire::Ack(AckV1 { generation, received, executed, icount, time, buffered_bytes }) => {
+        WireMessage::Records { generation, released, records } => Message::Records { generation, released, records },
+        WireMessage::Ack(AckV1 { generation, received, executed, icount, time, buffered_bytes }) => {
             Message::Ack { generation, received, executed, icount, time, buffered_bytes }
         }
-        Wire::Heartbeat { generation } => Message::Heartbeat { generation },
-        Wire::Joined { generation, last } => Message::Joined { generation, last },
-        Wire::Handover { generation, last } => Message::Handover { generation, last },
-        Wire::Network { generation, reached } => Message::Network { generation, reached },
-        Wire::Checkpoint { generation, lsn, number, part } => {
+        WireMessage::Heartbeat { generation } => Message::Heartbeat { generation },
+        WireMessage::Joined { generation, last } => Message::Joined { generation, last },
+        WireMessage::Handover { generation, last } => Message::Handover { generation, last },
+        WireMessage::Network { generation, reachable } => Message::Network { generation, reachable },
+        WireMessage::Checkpoint { generation, lsn, number, part } => {
             Message::Checkpoint { generation, lsn, number, part }
         }
-        Wire::Taken { generation, parts } => Message::Taken { generation, parts },
-        Wire::Goodbye { generation, reason } => {
+        WireMessage::CheckpointAck { generation, parts } => Message::CheckpointAck { generation, parts },
+        WireMessage::Goodbye { generation, reason } => {
             let reason = match reason {
                 0 => GoodbyeReason::Ended,
                 1 => GoodbyeReason::Leaving,
@@ -67,7 +67,7 @@ mod tests {
     use pollux_types::{Generation, Icount, Lsn, VirtTime};
 
     #[test]
-    fn every_message_survives_the_wire() {
+    fn every_message_round_trips() {
         let generation = Generation(2);
         let goodbye = |reason| Message::Goodbye { generation, reason };
         let messages = [
@@ -83,15 +83,10 @@ mod tests {
             Message::Heartbeat { generation },
             Message::Joined { generation, last: Lsn(6) },
             Message::Handover { generation, last: Lsn(7) },
-            Message::Checkpoint {
-                generation,
-                lsn: Lsn(8),
-                number: 7,
-                part: pollux_types::CheckpointPart::End,
-            },
-            Message::Taken { generation, parts: 9 },
-            Message::Network { generation, reached: true },
-            Message::Network { generation, reached: false },
+            Message::Checkpoint { generation, lsn: Lsn(8), number: 7, part: pollux_types::CheckpointPart::End },
+            Message::CheckpointAck { generation, parts: 9 },
+            Message::Network { generation, reachable: true },
+            Message::Network { generation, reachable: false },
             goodbye(GoodbyeReason::Ended),
             goodbye(GoodbyeReason::Leaving),
             goodbye(GoodbyeReason::Diverged),
@@ -99,7 +94,7 @@ mod tests {
         for message in messages {
             assert_eq!(from_wire(to_wire(message.clone())), Some(message));
         }
-        assert_eq!(from_wire(Wire::Goodbye { generation, reason: 9 }), None);
-        assert_eq!(from_wire(Wire::Welcome), None);
+        assert_eq!(from_wire(WireMessage::Goodbye { generation, reason: 9 }), None);
+        assert_eq!(from_wire(WireMessage::Welcome), None);
     }
 }

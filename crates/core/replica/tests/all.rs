@@ -1,11 +1,10 @@
-//! The node, from outside.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Integration tests for the replication loop, built as one binary to avoid compiling the same code
+//! repeatedly.
 
+mod active;
 mod common;
 mod completions;
 mod epochs;
 mod fences;
 mod handover;
-mod live;
 mod standby;

@@ -1,100 +1,101 @@
-//! What stands between this side and one that may have taken its place: fences and the lease. One sentence a test.
+//! Tests for fences and leases.
 
 use crate::common::*;
-use pollux_protocol::{Message, Verdict};
-use pollux_replica::{Event, HandoverCause, HostTime, Node};
+use pollux_protocol::{ClaimResult, Message};
+use pollux_replica::{Event, HandoverCause, HostTime, Replicator};
 
-/// What was done about fences and the arbiter, leases left out.
-fn acts(world: &World) -> Vec<Act> {
-    world.acts.iter().copied().filter(|act| !matches!(act, Act::Lease(_))).collect()
+/// Returns the safety-relevant host calls, except lease updates.
+fn calls(host: &FakeHost) -> Vec<HostCall> {
+    host.calls.iter().copied().filter(|call| !matches!(call, HostCall::SetLease(_))).collect()
 }
 
-/// A live machine has always something to do: so a few turns.
-fn turns(node: &mut Node<Toy>, world: &mut World) {
+/// Runs a fixed number of iterations, because an active machine never blocks.
+fn run_steps(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) {
     for _ in 0..5 {
-        node.step(world);
+        replicator.step(host);
     }
 }
 
 #[test]
-fn a_primary_whose_backup_is_gone_holds_its_fences_before_it_asks_and_opens_them_only_when_it_has_won() {
-    let (mut node, mut world) = (primary(Toy::default(), settings()), World::default());
-    node.step(&mut world);
-    world.acts.clear();
-    world.events.push_back(Event::LinkLost(PEER));
-    turns(&mut node, &mut world);
-    assert_eq!(acts(&world), [Act::Hold, Act::Hold, Act::Claim(G2)]);
-    world.events.push_back(Event::Verdict(G2, Verdict::Unreachable));
-    turns(&mut node, &mut world);
-    assert!(!world.acts.contains(&Act::Open(G2)), "nobody knows who may run");
-    world.events.push_back(Event::Verdict(G2, Verdict::Won));
-    turns(&mut node, &mut world);
-    assert_eq!(acts(&world).iter().filter(|act| **act == Act::Open(G2)).count(), 1);
+fn primary_holds_fences_until_claim_is_won() {
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    replicator.step(&mut host);
+    host.calls.clear();
+    host.events.push_back(Event::LinkLost(PEER));
+    run_steps(&mut replicator, &mut host);
+    assert_eq!(calls(&host), [HostCall::HoldFences, HostCall::HoldFences, HostCall::Claim(G2)]);
+    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Unreachable));
+    run_steps(&mut replicator, &mut host);
+    assert!(!host.calls.contains(&HostCall::OpenFences(G2)), "the outcome of the claim is unknown");
+    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
+    run_steps(&mut replicator, &mut host);
+    assert_eq!(calls(&host).iter().filter(|call| **call == HostCall::OpenFences(G2)).count(), 1);
 }
 
 #[test]
-fn a_primary_that_does_not_reach_the_service_network_holds_its_fences_although_it_does_not_ask_yet() {
-    let (mut node, mut world) = (primary(Toy::default(), settings()), World::default());
-    world.events.push_back(Event::Network { reached: false });
-    node.step(&mut world);
-    world.acts.clear();
-    world.events.push_back(Event::LinkLost(PEER));
-    turns(&mut node, &mut world);
-    assert_eq!(acts(&world), [Act::Hold]);
+fn isolated_primary_holds_fences_before_delayed_claim() {
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    host.events.push_back(Event::Network { reachable: false });
+    replicator.step(&mut host);
+    host.calls.clear();
+    host.events.push_back(Event::LinkLost(PEER));
+    run_steps(&mut replicator, &mut host);
+    assert_eq!(calls(&host), [HostCall::HoldFences]);
 }
 
 #[test]
-fn a_primary_that_hands_over_holds_its_fences_before_its_backup_hears_of_it() {
-    let (mut node, mut world) = (primary(Toy::default(), settings()), World::default());
-    node.step(&mut world);
-    world.acts.clear();
-    world.events.push_back(Event::HandOver(HandoverCause::Terminate));
-    node.step(&mut world);
-    let place = |wanted: Act| world.acts.iter().position(|act| *act == wanted).expect("done");
-    assert!(place(Act::Hold) < place(Act::Say), "{:?}", world.acts);
+fn primary_holds_fences_before_sending_handover() {
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    replicator.step(&mut host);
+    host.calls.clear();
+    host.events.push_back(Event::HandOver(HandoverCause::Terminate));
+    replicator.step(&mut host);
+    let position_of =
+        |expected: HostCall| host.calls.iter().position(|call| *call == expected).expect("the call was made");
+    assert!(position_of(HostCall::HoldFences) < position_of(HostCall::Send), "{:?}", host.calls);
 }
 
 #[test]
-fn a_backup_that_takes_over_holds_its_fences_until_it_is_live() {
-    let (mut node, mut world) = (standby(Toy::default()), World::default());
-    world.events.push_back(records(1, 0, &[]));
-    turns(&mut node, &mut world);
-    world.acts.clear();
-    take_over(&mut world);
-    turns(&mut node, &mut world);
-    let done = acts(&world);
-    assert_eq!(done[..2], [Act::Hold, Act::Claim(G2)]);
-    let open = done.iter().position(|act| *act == Act::Open(G2)).expect("it is live");
-    assert!(open > 1 && !done[..open].contains(&Act::Release), "{done:?}");
+fn backup_holds_fences_until_takeover() {
+    let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
+    host.events.push_back(records(1, 0, &[]));
+    run_steps(&mut replicator, &mut host);
+    host.calls.clear();
+    take_over(&mut host);
+    run_steps(&mut replicator, &mut host);
+    let actual = calls(&host);
+    assert_eq!(actual[..2], [HostCall::HoldFences, HostCall::Claim(G2)]);
+    let open = actual.iter().position(|call| *call == HostCall::OpenFences(G2)).expect("the fences are opened");
+    assert!(open > 1 && !actual[..open].contains(&HostCall::Release), "{actual:?}");
 }
 
 #[test]
-fn a_new_backup_hears_that_it_counts_only_when_the_fences_have_a_lease_that_ends() {
-    let (mut node, mut world) = (solo(Toy::default(), settings()), World::default());
-    take_backup(&mut node, &mut world);
-    assert!(matches!(world.sent.last(), Some(Message::Joined { .. })), "{:?}", world.sent.last());
-    let told = world.acts.iter().rposition(|act| *act == Act::Say).expect("it is told");
-    let before = world.acts[..told].iter().rev().find(|act| matches!(act, Act::Lease(_)));
-    let ends = HostTime(world.now + settings().protocol.failure_after_ns);
-    assert_eq!(before, Some(&Act::Lease(ends)), "{:?}", world.acts);
+fn lease_is_set_before_joined_is_sent() {
+    let (mut replicator, mut host) = (solo(FakeMachine::default(), settings()), FakeHost::default());
+    add_backup(&mut replicator, &mut host);
+    assert!(matches!(host.sent.last(), Some(Message::Joined { .. })), "{:?}", host.sent.last());
+    let joined_index = host.calls.iter().rposition(|call| *call == HostCall::Send).expect("Joined was sent");
+    let before = host.calls[..joined_index].iter().rev().find(|call| matches!(call, HostCall::SetLease(_)));
+    let expiry = HostTime(host.now + settings().protocol.failure_timeout_ns);
+    assert_eq!(before, Some(&HostCall::SetLease(expiry)), "{:?}", host.calls);
 }
 
 #[test]
-fn every_turn_ends_with_a_lease_that_is_no_longer_than_its_side_may_run() {
-    let (mut node, mut world) = (primary(Toy::default(), settings()), World::default());
-    let step = |node: &mut Node<Toy>, world: &mut World| {
-        world.acts.clear();
-        node.step(world);
-        let leases = world.acts.iter().filter(|act| matches!(act, Act::Lease(_))).count();
-        assert_eq!(leases, 1, "one a turn");
-        world.acts.last().copied()
+fn every_step_ends_by_setting_lease() {
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    let step = |replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost| {
+        host.calls.clear();
+        replicator.step(host);
+        let leases = host.calls.iter().filter(|call| matches!(call, HostCall::SetLease(_))).count();
+        assert_eq!(leases, 1, "one lease update per step");
+        host.calls.last().copied()
     };
-    let failure_ns = settings().protocol.failure_after_ns;
-    assert_eq!(step(&mut node, &mut world), Some(Act::Lease(HostTime(failure_ns))), "while it is believed");
-    world.events.push_back(Event::LinkLost(PEER));
-    assert_eq!(step(&mut node, &mut world), Some(Act::Lease(HostTime(0))), "it asks");
-    world.events.push_back(Event::Verdict(G2, Verdict::Won));
-    assert_eq!(step(&mut node, &mut world), Some(Act::Lease(HostTime(u64::MAX))), "there is nobody else");
-    let mut backup = standby(Toy::default());
-    assert_eq!(step(&mut backup, &mut world), Some(Act::Lease(HostTime(u64::MAX))), "it releases nothing");
+    let failure_ns = settings().protocol.failure_timeout_ns;
+    assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(failure_ns))), "protected primary");
+    host.events.push_back(Event::LinkLost(PEER));
+    assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(0))), "claiming primary");
+    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
+    assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "unprotected primary");
+    let mut backup = standby(FakeMachine::default());
+    assert_eq!(step(&mut backup, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "backup");
 }

@@ -1,44 +1,45 @@
-//! Checkpoints (Cully et al. 2008): what a backup that executes nothing is sent instead.
+//! Checkpoints (Cully et al. 2008): state updates for a backup that does not execute the log.
 
 use crate::io::{DiskRequest, SlotId};
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
-/// How a VM is kept one by checkpoints: its backup holds the newest, and the log since.
+/// Settings for checkpoint replication, in which the backup holds the latest checkpoint and the log that
+/// follows it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Checkpoints {
-    /// Milliseconds that the VM executes between two of them; idle ones do not count.
+pub struct CheckpointConfig {
+    /// Execution time between two checkpoints in milliseconds, excluding idle time.
     pub every_ms: NonZeroU32,
-    /// The backup keeps the machine's memory on its disk.
+    /// Whether the backup keeps guest memory on disk.
     pub cold: bool,
 }
 
-/// A part of a checkpoint. All parts of one, in order, make a copy that stands at the one before into one of this.
+/// One part of a checkpoint. Applying all parts in order advances a replica from the previous checkpoint to
+/// this one.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum CheckpointPart {
-    /// What replicated disks were asked for since the checkpoint before, in order.
-    Disks(Vec<DiskStep>),
-    /// The next bytes of what has changed of the machine; what they mean is the machine's to know.
+    /// Operations on replicated disks since the previous checkpoint, in order.
+    Disks(Vec<DiskAction>),
+    /// The next chunk of the machine's state changes, in a machine-specific format.
     Machine(Vec<u8>),
-    /// That was all of it.
+    /// Marks the end of the checkpoint.
     End,
 }
 
-/// Something that a replicated disk was asked for.
+/// An operation on a replicated disk, as recorded in a checkpoint.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum DiskStep {
-    /// A request, whose data is the same on all hosts.
+pub enum DiskAction {
+    /// A guest request. Its data is identical on all hosts.
     Request(DiskRequest),
-    /// A write that failed, and may have left anything there.
-    Unknown {
-        /// The disk.
+    /// A failed write, which leaves the range with undefined content.
+    FailedWrite {
         slot: SlotId,
-        /// Where it was to write, in bytes.
+        /// Start of the range in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length of the range in bytes.
         len: u64,
     },
-    /// Both sides sum this part as all requests before leave it.
-    Sum(crate::DiskRange),
+    /// Both replicas checksum this range after all earlier requests have completed.
+    Checksum(crate::DiskRange),
 }

@@ -1,19 +1,19 @@
-//! The state digest: what two replicas compare to prove that they are still the same machine (DESIGN 2).
+//! State digests, which replicas compare to verify that their machines are still identical.
 
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A digest of the whole machine at some icount. Equal digests: equal machines.
+/// Hashes of the complete machine state at one icount. Equal digests imply equal machines.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Digest {
     /// One hash per hart: registers, CSRs, privilege, reservation.
     pub harts: Vec<u64>,
-    /// One hash per device section, in board order (the names are the board's).
+    /// One hash per device section, in the order that the board defines.
     pub devices: Vec<u64>,
-    /// All of RAM: the wrapping sum of its page hashes.
+    /// Hash of all RAM: the wrapping sum of the page hashes.
     pub ram: u64,
-    /// The pages that changed since the previous digest, so that a divergence can be named; empty if there
-    /// were more than the producer's bound.
+    /// Pages that changed since the previous digest, used to locate a divergence. Empty if their number
+    /// exceeded the producer's limit.
     pub changed: Vec<PageHash>,
 }
 
@@ -22,6 +22,6 @@ pub struct Digest {
 pub struct PageHash {
     /// Guest physical page number (address / 4096).
     pub page: u64,
-    /// Its hash; 0 for a page of zeros.
+    /// Hash of the page content; 0 for an all-zero page.
     pub hash: u64,
 }

@@ -1,18 +1,18 @@
-//! What enters the machine ([`Input`]) and what leaves it ([`Output`]). There is no third way.
+//! Machine inputs ([`Input`]) and outputs ([`Output`]), the only way a machine interacts with the outside.
 //!
-//! `serde_bytes` writes the same as serde does for a list, but at once: a guest may have 64 MiB of writes under way when
-//! a digest wants them.
+//! `serde_bytes` produces the same encoding as serde's default for sequences, but copies in bulk. This
+//! matters because a digest may have to serialise 64 MiB of pending writes.
 
 use crate::units::{ClockRate, VirtTime};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Which virtio-mmio slot a device sits in: 0-based, at most 7; 8 is the power button's.
+/// Index of a virtio-mmio slot, from 0 to 7. Slot 8 is reserved for the power button.
 pub type SlotId = u8;
-/// A device's own running number for what it has asked of the world; never reused within a VM's life.
+/// Per-device sequence number of a request. Never reused during the lifetime of a VM.
 pub type RequestId = u64;
 
-/// Which console a byte belongs to.
+/// Identifies a guest console.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum ConsoleId {
     /// The 16550 UART.
@@ -21,80 +21,73 @@ pub enum ConsoleId {
     Virtio(SlotId),
 }
 
-/// An event from outside, applied to the machine at an exact icount.
+/// An external event, applied to the machine at an exact icount.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Input {
     /// An Ethernet frame (no virtio header, no FCS) arrived at the network device in `slot`.
     Packet {
-        /// The network device.
         slot: SlotId,
-        /// The frame, destination address first.
+        /// The frame, starting with the destination address.
         #[serde(with = "serde_bytes")]
         frame: Vec<u8>,
     },
     /// A disk request has finished.
     DiskDone {
-        /// The disk.
         slot: SlotId,
-        /// The number its [`DiskRequest`] carried.
+        /// The ID from the [`DiskRequest`].
         request: RequestId,
-        /// How it went.
         status: DiskStatus,
-        /// What was read: exactly the bytes asked for on a read that went well, empty otherwise.
+        /// The requested bytes for a successful read; otherwise empty.
         #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
-    /// Somebody typed.
+    /// Console input.
     Console {
-        /// Where.
         console: ConsoleId,
-        /// What.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// Random bytes that the entropy device asked for.
+    /// Random bytes that the entropy device requested.
     Entropy {
-        /// The rng device.
         slot: SlotId,
-        /// The number its [`Output::EntropyWanted`] carried.
+        /// The ID from the [`Output::EntropyWanted`].
         request: RequestId,
-        /// The bytes; may be fewer than asked for.
+        /// May be shorter than requested.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// The clock goes on from `time` (raised to the present if it lies in the past) at `rate`. Also how an
-    /// idle wait ends: time jumps, the icount does not.
+    /// Sets the clock to `time` and `rate`. A `time` in the past is raised to the current time. This input
+    /// also ends an idle wait: the time advances and the icount does not.
     Clock {
         /// New virtual time.
         time: VirtTime,
         /// New rate.
         rate: ClockRate,
     },
-    /// Somebody pressed the power button: the guest is told, or, if no driver listens, the power is cut.
+    /// A press of the power button. The guest is notified, or powered off if no driver handles the button.
     PowerButton,
 }
 
-/// What became of a disk request.
+/// Result of a disk request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum DiskStatus {
-    /// Done; for a flush: on stable storage.
+    /// The request succeeded. For a flush, the data is on stable storage.
     Ok,
-    /// The host's disk failed it; the guest sees `VIRTIO_BLK_S_IOERR`.
+    /// The host disk returned an error; the guest sees `VIRTIO_BLK_S_IOERR`.
     IoError,
 }
 
-/// One request to a disk. Data written is a copy taken when the guest kicked the queue (DESIGN 2.5).
+/// A disk request. Write data is copied when the guest notifies the queue.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DiskRequest {
-    /// The disk.
     pub slot: SlotId,
-    /// The device's number for it, rising by one.
+    /// Sequence number, incremented by one for each request of the device.
     pub request: RequestId,
-    /// What to do. In bounds of the disk: the device has already refused what is not.
+    /// Always within the bounds of the disk, because the device rejects other requests.
     pub op: DiskOp,
 }
 
-/// What a disk is asked to do. Offsets and lengths in bytes, multiples of 512.
+/// A disk operation. Offsets and lengths are in bytes and are multiples of 512.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum DiskOp {
     /// Read `len` bytes at `offset`.
@@ -108,58 +101,53 @@ pub enum DiskOp {
     Write {
         /// Byte offset.
         offset: u64,
-        /// The bytes.
         #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
-    /// Put everything that completed before this request on stable storage (`fdatasync`).
+    /// Commit all previously completed requests to stable storage (`fdatasync`).
     Flush,
-    /// Make zeros of a range: what is read there afterwards is the same on every host.
+    /// Zero a range, so that later reads return the same data on every host.
     Zero {
         /// Byte offset.
         offset: u64,
         /// Byte count.
         len: u64,
-        /// The room may be given back.
+        /// Whether the host may deallocate the range.
         unmap: bool,
     },
 }
 
-/// An effect on the world outside.
+/// An externally visible effect of the machine.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Output {
     /// An Ethernet frame leaves the network device in `slot`.
     Packet {
-        /// The network device.
         slot: SlotId,
-        /// The frame, destination address first.
+        /// The frame, starting with the destination address.
         #[serde(with = "serde_bytes")]
         frame: Vec<u8>,
     },
-    /// A disk is asked for something; answered by [`Input::DiskDone`].
+    /// A disk request, completed by [`Input::DiskDone`].
     Disk(DiskRequest),
-    /// Bytes for somebody's terminal.
+    /// Console output.
     Console {
-        /// Where.
         console: ConsoleId,
-        /// What.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
     },
-    /// The rng device wants up to `len` random bytes; answered by [`Input::Entropy`].
+    /// The entropy device requests up to `len` random bytes, delivered by [`Input::Entropy`].
     EntropyWanted {
-        /// The rng device.
         slot: SlotId,
-        /// The device's number for it.
+        /// Sequence number of the request.
         request: RequestId,
-        /// How many bytes at most.
+        /// Maximum number of bytes.
         len: u32,
     },
-    /// The guest asked for a reset. The machine has stopped.
+    /// The guest requested a reset. The machine has stopped.
     Reset,
     /// The guest powered off. The machine has stopped.
     PowerOff {
-        /// 0 for an orderly power-off, else the code the guest gave the test finisher.
+        /// 0 for a clean power-off; otherwise the code that the guest wrote to the test finisher device.
         status: i32,
     },
 }

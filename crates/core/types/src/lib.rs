@@ -1,10 +1,10 @@
-//! The nouns of Pollux: what enters a machine, what leaves it, and the units both are counted in.
+//! Shared types: machine inputs and outputs, log records, and their units.
 //!
-//! Every other crate speaks these types; this crate knows none of the others. The guest machine is a pure
-//! function of its initial state and the [`Input`]s applied to it, each at an exact [`Icount`]; all it ever
-//! says to the world is a sequence of [`Output`]s. The log ([`Record`]) is that function's argument, written down.
+//! This crate depends on no other Pollux crate. A guest machine is a pure function of its initial state and
+//! of the [`Input`]s applied to it, each at an exact [`Icount`]. Its only effect on the outside is a sequence
+//! of [`Output`]s. The log, a sequence of [`Record`]s, stores the inputs.
 //!
-//! Not here: how any of it is encoded (`pollux-codec`) or decided (`pollux-protocol`).
+//! `pollux-codec` encodes these types, and `pollux-protocol` implements the replication rules.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -15,17 +15,18 @@ mod io;
 mod record;
 mod units;
 
-pub use checkpoint::{CheckpointPart, Checkpoints, DiskStep};
+pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, PageHash};
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
-pub use record::{Control, DiskRange, Epochs, Record, RecordBody};
+pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
 
-/// What machines of this build do, as a number: it rises with every change after which one does anything else at the same
-/// input, be it a bound of a device. Two builds whose numbers differ make no pair, and say so when they meet.
-pub const REVISION: u32 = 5;
+/// Version of guest-visible machine behaviour. Increment it for every change that makes a machine react
+/// differently to the same input, including a change to a device limit. Builds with different revisions
+/// refuse to pair.
+pub const MACHINE_REVISION: u32 = 5;
 
-/// Bytes in a guest physical page. Every page-granular mechanism (flags, digest, snapshot) uses it.
+/// Size of a guest physical page in bytes. Page flags, digests and snapshots all use this size.
 pub const PAGE_BYTES: u64 = 4096;
-/// Bytes in a disk sector as virtio-blk counts them (virtio 1.2, 5.2.4), whatever the image's own block size.
+/// Size of a virtio-blk sector in bytes (virtio 1.2, 5.2.4), independent of the image's block size.
 pub const SECTOR_BYTES: u64 = 512;

@@ -1,6 +1,6 @@
-//! The log's entries (DESIGN 4): at once replication stream, recording and audit trail.
+//! Log records. The same log serves as replication stream, recording and audit trail.
 
-use crate::checkpoint::Checkpoints;
+use crate::checkpoint::CheckpointConfig;
 use crate::digest::Digest;
 use crate::io::{DiskStatus, Input, RequestId, SlotId};
 use crate::units::{Icount, Lsn};
@@ -10,74 +10,73 @@ use serde::{Deserialize, Serialize};
 /// One entry of the log. Records are totally ordered by `lsn`, and their `icount`s never decrease.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Its place in the log.
+    /// Position in the log.
     pub lsn: Lsn,
-    /// The instant it belongs to: a replayer runs to exactly here, then applies it.
+    /// Replay runs the machine to exactly this icount and then applies the record.
     pub icount: Icount,
-    /// What happens there.
     pub body: RecordBody,
 }
 
-/// What a [`Record`] says.
+/// The content of a [`Record`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordBody {
     /// An event to apply to the machine.
     Input(Input),
-    /// A disk request finished; every replica performs it on its own image and applies its own data
-    /// (replicated disks, DESIGN 6). With shared disks the data travels in an [`Input::DiskDone`] instead.
+    /// Completion of a request to a replicated disk. Each replica performs the request on its own image and
+    /// applies its own data. Shared disks use [`Input::DiskDone`], which carries the data.
     DiskDoneLocal {
-        /// The disk.
         slot: SlotId,
-        /// The request.
         request: RequestId,
-        /// How it went on the primary.
+        /// The result on the primary.
         status: DiskStatus,
     },
-    /// Output mark: outputs were made up to this icount. Whoever goes live replays through the last mark it
-    /// holds, first (Scales et al. 2010, 2.2).
+    /// Output mark: covers all outputs produced up to this icount. A backup replays through its last mark
+    /// before it takes over (Scales et al. 2010, 2.2).
     Mark,
-    /// Nothing happened up to here: the backup may run this far.
+    /// No input occurred up to this icount, so the backup may run this far.
     Progress,
-    /// Something an operator did.
+    /// An operator action.
     Control(Control),
-    /// What the state was here.
+    /// The state digest at this icount.
     Digest(Digest),
 }
 
-/// Operations on the VM that both sides do at the same instant.
+/// An operation that both replicas perform at the same icount.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Control {
-    /// End the VM here, on both sides.
+    /// Stop the VM on both replicas.
     Stop,
-    /// Sum a range of a replicated disk as it is here, on both sides: they are to be equal.
-    SumDisk(DiskRange),
-    /// From here on events come at the ends of epochs alone; `None`: at any instant.
-    Epochs(Option<Epochs>),
-    /// From here on backups execute nothing: they are sent checkpoints of what has changed since here.
-    Checkpoints(Checkpoints),
-    /// From here on Pollux chooses, and this is what it has chosen: these checkpoints, or `None`: lockstep.
-    Chosen(Option<Checkpoints>),
+    /// Checksum a range of a replicated disk on both replicas, for comparison.
+    ChecksumDisk(DiskRange),
+    /// From this record on, events are delivered only at epoch boundaries. `None` allows delivery at any
+    /// icount.
+    Epochs(Option<EpochConfig>),
+    /// From this record on, backups stop executing and receive checkpoints of the changes since this record.
+    Checkpoints(CheckpointConfig),
+    /// From this record on, Pollux selects the strategy automatically. The value is the current selection:
+    /// checkpoints, or lockstep if `None`.
+    Auto(Option<CheckpointConfig>),
 }
 
-/// Epochs: an execution in pieces of equal length, between which events come (Bressoud and Schneider 1995).
+/// Settings for epochs: fixed-length intervals of execution, with events delivered only between them
+/// (Bressoud and Schneider 1995).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Epochs {
-    /// Steps in each. One ends at every multiple of it, and where the machine is idle.
+pub struct EpochConfig {
+    /// Steps per epoch. An epoch ends at every multiple of this value, and when the machine becomes idle.
     pub steps: NonZeroU32,
-    /// The original protocol: at each end the VM waits until its backups have all of the log. Else, in the revised one,
-    /// its outputs do.
+    /// If true (original protocol), the VM waits at each boundary until its backups have the complete log. If
+    /// false (revised protocol), only its outputs wait.
     pub wait: bool,
 }
 
-/// A part of a disk that both sides sum.
+/// A disk range that both replicas checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DiskRange {
-    /// Names the request, and seeds the sums.
+    /// Identifies the request and seeds the checksums.
     pub id: u64,
-    /// The disk.
     pub slot: SlotId,
-    /// Where it begins, in bytes.
+    /// Start of the range in bytes.
     pub offset: u64,
-    /// How long it is, in bytes.
+    /// Length of the range in bytes.
     pub len: u64,
 }

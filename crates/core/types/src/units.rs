@@ -1,7 +1,7 @@
-//! Units with types: instruction counts, log positions, generations, guest addresses, virtual time.
+//! Newtypes for instruction counts, log positions, generations, guest addresses and virtual time.
 //!
-//! Invariant guarded here: the clock is a function of icount (DESIGN 2.4). [`Clock`] is that function, in
-//! integer arithmetic only, so that it gives the same answer on every host.
+//! Invariant: virtual time is a function of icount. [`Clock`] implements that function in integer arithmetic,
+//! so every host computes the same result.
 
 use core::fmt;
 use serde::{Deserialize, Serialize};
@@ -21,8 +21,8 @@ macro_rules! unit {
 }
 
 unit! {
-    /// Steps since reset, over all harts: one for every instruction attempted, retired or trapped. Taking an
-    /// interrupt costs none. The only time the machine knows (DESIGN 1).
+    /// Steps since reset, summed over all harts. Each attempted instruction is one step, whether it retires
+    /// or traps. Taking an interrupt is not a step. This is the machine's only source of time.
     Icount
 }
 unit! {
@@ -30,7 +30,7 @@ unit! {
     Lsn
 }
 unit! {
-    /// How often the right to be the live VM has changed hands. The arbiter gives each number out once.
+    /// Counts how often ownership of the VM has changed. The arbiter grants each generation once.
     Generation
 }
 unit! {
@@ -43,12 +43,12 @@ unit! {
 }
 
 impl Icount {
-    /// The count `steps` later, saturating at the end of time.
+    /// Returns the icount `steps` later, saturating at `u64::MAX`.
     #[must_use]
     pub const fn after(self, steps: u64) -> Self {
         Self(self.0.saturating_add(steps))
     }
-    /// Steps from `earlier` to `self`, zero if `earlier` is not earlier.
+    /// Returns the steps from `earlier` to `self`, or 0 if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -56,7 +56,7 @@ impl Icount {
 }
 
 impl Lsn {
-    /// The LSN of the record that follows this one.
+    /// Returns the LSN of the following record.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -64,7 +64,7 @@ impl Lsn {
 }
 
 impl Generation {
-    /// The generation whoever takes over next must win.
+    /// Returns the generation that a replica must win to take over.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -82,26 +82,26 @@ impl Default for ClockRate {
     }
 }
 
-/// Virtual time as a function of icount: `base + (icount - base_icount) * rate` (DESIGN 2.4).
+/// Virtual time as a linear function of icount: `base + (icount - base_icount) * rate`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clock {
-    /// Where the line starts, in steps.
+    /// Icount of the last adjustment.
     pub base_icount: Icount,
-    /// Where the line starts, in virtual time.
+    /// Virtual time at `base_icount`.
     pub base: VirtTime,
-    /// Its slope.
     pub rate: ClockRate,
 }
 
 impl Clock {
-    /// Virtual time at `icount`. Counts before the base give the base.
+    /// Returns the virtual time at `icount`, or `base` if `icount` precedes `base_icount`.
     #[must_use]
     pub const fn at(&self, icount: Icount) -> VirtTime {
         let ns = (icount.since(self.base_icount) as u128 * self.rate.0 as u128) >> 32;
         VirtTime(self.base.0.saturating_add(if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 }))
     }
 
-    /// The first icount at which [`Clock::at`] is `time` or later; `Icount(u64::MAX)` if there is none.
+    /// Returns the first icount at which [`Clock::at`] reaches `time`, or `Icount(u64::MAX)` if it never
+    /// does.
     #[must_use]
     pub const fn icount_reaching(&self, time: VirtTime) -> Icount {
         if time.0 <= self.base.0 {
@@ -115,8 +115,8 @@ impl Clock {
         if steps > u64::MAX as u128 { Icount(u64::MAX) } else { self.base_icount.after(steps as u64) }
     }
 
-    /// The clock that takes over at `icount` with `time` and `rate`; a `time` in the past is raised to the
-    /// present, because virtual time never runs backwards.
+    /// Returns a clock that continues from `icount` with `time` and `rate`. A `time` in the past is raised to
+    /// the current time, because virtual time is monotonic.
     #[must_use]
     pub fn adjusted(&self, icount: Icount, time: VirtTime, rate: ClockRate) -> Self {
         Self { base_icount: icount, base: time.max(self.at(icount)), rate }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_icount_that_reaches_a_time_is_exact() {
+    fn icount_reaching_is_exact() {
         for rate in [1u64, 3, 1 << 31, 10 << 32, (10 << 32) + 12345, 977 << 32] {
             let clock = Clock { base_icount: Icount(1000), base: VirtTime(77), rate: ClockRate(rate) };
             for ns in [78u64, 79, 100, 1_000, 123_456_789] {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adjustment_never_moves_time_backwards() {
+    fn adjustment_never_moves_time_backwards() {
         let clock = Clock::default();
         let now = clock.at(Icount(1_000_000));
         let adjusted = clock.adjusted(Icount(1_000_000), VirtTime(5), ClockRate(1));

@@ -1,29 +1,28 @@
-//! A guest's kernel as files that other tools read: its symbols for gdb, all of its memory as a core file.
+//! Writes a guest kernel's symbols as an ELF file for gdb, and its memory as a core file.
 //!
-//! Source: System V ABI, "Object Files"; Linux, `fs/proc/vmcore.c` and `include/linux/elfcore.h` (the notes).
+//! Source: System V ABI, "Object Files"; Linux, `fs/proc/vmcore.c` and `include/linux/elfcore.h`.
 
 use anyhow::{Context, Result, ensure};
 use object::elf;
 use object::endian::Endianness;
 use object::write::elf::{FileHeader, ProgramHeader, SectionHeader, Sym, Writer};
-use pollux_observer::{Kernel, Look, Registers};
+use pollux_observer::{Kernel, MemoryView, Registers};
 use rustix::fs::{AtFlags, CWD, unlinkat};
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 
-/// Bytes of memory that are read and written at once.
-const PART_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 const PAGE_BYTES: u64 = 4096;
-/// `struct elf_prstatus`: bytes of it all, where the process's number stands, and where the registers do.
-const STATUS: (usize, usize, usize) = (376, 32, 112);
+/// The size of `struct elf_prstatus`, and the offsets of its PID and its registers.
+const PRSTATUS_LAYOUT: (usize, usize, usize) = (376, 32, 112);
 /// `user_regs_struct`.
 const REGISTERS: [&str; 32] = [
-    "pc", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6",
-    "a7", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
+    "pc", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7", "s2",
+    "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
 ];
 
-/// A file that was not there.
+/// Creates a file, and fails if it exists.
 fn create(path: &Path) -> Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).open(path);
     file.with_context(|| format!("cannot write {}", path.display()))
@@ -40,10 +39,9 @@ fn header(e_type: elf::FileType) -> FileHeader {
     }
 }
 
-/// Writes an executable without contents that has the kernel's symbols where they are.
+/// Writes an ELF executable that contains only the kernel's symbols.
 pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
-    let symbols: Vec<(char, String, u64)> =
-        kernel.symbols().filter(|(_, name, _)| !name.is_empty()).collect();
+    let symbols: Vec<(char, String, u64)> = kernel.symbols().filter(|(_, name, _)| !name.is_empty()).collect();
     let (Some(first), Some(last)) = (symbols.first(), symbols.last()) else { return Ok(()) };
     let (start, end) = (first.2 & !(PAGE_BYTES - 1), last.2.saturating_add(PAGE_BYTES));
     let mut bytes = Vec::new();
@@ -102,7 +100,7 @@ pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     create(path)?.write_all(&bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Appends a note.
+/// Appends an ELF note.
 fn note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
     let name = [name.as_bytes(), &[0]].concat();
     for word in [name.len() as u32, content.len() as u32, kind] {
@@ -114,38 +112,37 @@ fn note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
     }
 }
 
-fn status(hart: usize, registers: &Registers) -> Vec<u8> {
-    let (len, pid, first) = STATUS;
-    let mut status = vec![0; len];
-    status[pid..pid + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
-    for (name, to) in REGISTERS.iter().zip(status[first..].chunks_exact_mut(8)) {
+fn prstatus(hart: usize, registers: &Registers) -> Vec<u8> {
+    let (len, pid, first) = PRSTATUS_LAYOUT;
+    let mut prstatus = vec![0; len];
+    prstatus[pid..pid + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
+    for (name, to) in REGISTERS.iter().zip(prstatus[first..].chunks_exact_mut(8)) {
         to.copy_from_slice(&registers.get(name).unwrap_or(0).to_le_bytes());
     }
-    status
+    prstatus
 }
 
-/// Writes all of memory as a core file, as `/proc/vmcore` is one. What is zero takes no room.
+/// Writes guest memory as a sparse core file in the format of `/proc/vmcore`.
 pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
-    let look = kernel.look();
-    let memory = look.memory();
+    let view = kernel.view();
+    let memory = view.memory();
     let mut notes = Vec::new();
-    for (hart, registers) in look.harts().iter().enumerate() {
-        note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &status(hart, registers));
+    for (hart, registers) in view.harts().iter().enumerate() {
+        note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(hart, registers));
     }
     note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
-    // Where the kernel sees a part of memory: virtual and physical address, and length.
-    let all = kernel.linear_address(memory.start).map(|addr| (addr, memory.start, memory.end - memory.start));
+    // Each segment is a virtual address, a physical address and a length.
+    let linear_map = kernel.linear_address(memory.start).map(|addr| (addr, memory.start, memory.end - memory.start));
     let bounds = kernel.find_symbol("_start").zip(kernel.find_symbol("_end"));
-    let image =
-        bounds.and_then(|(start, end)| Some((start, kernel.physical(start)?, end.checked_sub(start)?)));
-    let parts: Vec<(u64, u64, u64)> = all.into_iter().chain(image).collect();
-    ensure!(!parts.is_empty(), "this kernel does not say where it sees its memory");
-    let mut head = Vec::new();
-    let mut writer = Writer::new(Endianness::Little, true, &mut head);
+    let image = bounds.and_then(|(start, end)| Some((start, kernel.physical(start)?, end.checked_sub(start)?)));
+    let segments: Vec<(u64, u64, u64)> = linear_map.into_iter().chain(image).collect();
+    ensure!(!segments.is_empty(), "the kernel's VMCOREINFO does not describe its memory layout");
+    let mut headers = Vec::new();
+    let mut writer = Writer::new(Endianness::Little, true, &mut headers);
     writer.reserve_file_header();
-    writer.reserve_program_headers(parts.len() as u32 + 1);
-    let notes_at = writer.reserve(notes.len() as u64, 4);
-    let data_at = writer.reserved_len().next_multiple_of(PAGE_BYTES);
+    writer.reserve_program_headers(segments.len() as u32 + 1);
+    let notes_offset = writer.reserve(notes.len() as u64, 4);
+    let data_offset = writer.reserved_len().next_multiple_of(PAGE_BYTES);
     let segment = |p_type, p_offset, (p_vaddr, p_paddr, len), p_align| ProgramHeader {
         p_type,
         p_flags: elf::PF_R | elf::PF_W | elf::PF_X,
@@ -158,37 +155,34 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     };
     writer.write_file_header(&header(elf::ET_CORE))?;
     writer.write_align_program_headers();
-    writer.write_program_header(&segment(elf::PT_NOTE, notes_at, (0, 0, notes.len() as u64), 4));
-    for part in parts {
-        let offset = data_at + part.1.saturating_sub(memory.start);
+    writer.write_program_header(&segment(elf::PT_NOTE, notes_offset, (0, 0, notes.len() as u64), 4));
+    for part in segments {
+        let offset = data_offset + part.1.saturating_sub(memory.start);
         writer.write_program_header(&segment(elf::PT_LOAD, offset, part, PAGE_BYTES));
     }
     writer.write_align(4);
     writer.write(&notes);
     let mut file = create(path)?;
-    let written = write_memory(look, &mut file, &head, data_at);
+    let written = write_memory(view, &mut file, &headers, data_offset);
     if written.is_err() {
-        // What `std` would call for it has been given up.
+        // The sandbox does not allow the syscall that `std::fs::remove_file` uses.
         let _ = unlinkat(CWD, path, AtFlags::empty());
     }
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Writes what stands before memory, and all of that from `data_at` on.
-fn write_memory(look: &dyn Look, file: &mut File, head: &[u8], data_at: u64) -> Result<()> {
-    let memory = look.memory();
-    file.write_all(head)?;
-    let mut bytes = vec![0; PART_BYTES];
-    for from in memory.clone().step_by(PART_BYTES) {
-        let part = &mut bytes[..PART_BYTES.min((memory.end - from) as usize)];
-        ensure!(
-            look.read(from, part),
-            "memory at {from:#x} cannot be read any more: the machine has gone on"
-        );
+/// Writes the ELF headers, and guest memory at `data_offset`.
+fn write_memory(view: &dyn MemoryView, file: &mut File, headers: &[u8], data_offset: u64) -> Result<()> {
+    let memory = view.memory();
+    file.write_all(headers)?;
+    let mut bytes = vec![0; CHUNK_BYTES];
+    for from in memory.clone().step_by(CHUNK_BYTES) {
+        let part = &mut bytes[..CHUNK_BYTES.min((memory.end - from) as usize)];
+        ensure!(view.read(from, part), "cannot read memory at {from:#x}: the snapshot has expired");
         if part.iter().any(|byte| *byte != 0) {
-            file.seek(SeekFrom::Start(data_at + from - memory.start))?;
+            file.seek(SeekFrom::Start(data_offset + from - memory.start))?;
             file.write_all(part)?;
         }
     }
-    Ok(file.set_len(data_at + memory.end - memory.start)?)
+    Ok(file.set_len(data_offset + memory.end - memory.start)?)
 }

@@ -8,26 +8,25 @@ use std::process::Command;
 
 /// `status` is that of the workload's primary, and `args` are passed to gdb.
 pub(crate) fn attach(status: &ReplicaStatus, args: &[OsString], client: &Client) -> Result<u8> {
-    let cannot = format!("cannot attach gdb to {}", status.name);
-    let is_same = |local: ReplicaStatus| {
-        (local.pid, local.timeline.started_ns) == (status.pid, status.timeline.started_ns)
-    };
+    let describe_failure = format!("cannot attach gdb to {}", status.name);
+    let is_same =
+        |local: ReplicaStatus| (local.pid, local.timeline.started_ns) == (status.pid, status.timeline.started_ns);
     ensure!(
         client.local_replicas()?.iter().any(|replica| replica.status().is_ok_and(is_same)),
-        unsupported(format!("{cannot}: its primary is on another host"))
+        unsupported(format!("{describe_failure}: its primary is on another host"))
             .hint("run this command on the host that `pollux ls` shows")
     );
     ensure!(
         !status.role.is_paired(),
-        Error::new(ErrorCode::WrongState, format!("{cannot}: the replicas would diverge"))
+        Error::new(ErrorCode::WrongState, format!("{describe_failure}: the replicas would diverge"))
             .hint(format!("run `pollux unprotect {}` first", status.name))
     );
-    let pid = pollux_native::process_of(status.pid.into());
-    let pid = pid.with_context(|| format!("{cannot}: its guest process was not found"))?;
+    let pid = pollux_native::find_guest_process(status.pid.into());
+    let pid = pid.with_context(|| format!("{describe_failure}: its guest process was not found"))?;
     let directory = tempfile::tempdir().context("cannot create a directory for the program's symbols")?;
     let script = directory.path().join("pollux.py");
     let path = serde_json::to_string(directory.path())?;
-    let constants = format!("DIRECTORY, ROOT = {path}, {}\n", pollux_native::ROOT_PLACE);
+    let constants = format!("DIRECTORY, ROOT = {path}, {}\n", pollux_native::ROOT_IMAGE_OFFSET);
     std::fs::write(&script, constants + include_str!("gdb.py"))?;
     // Ctrl-C is for gdb.
     signal_hook::flag::register(signal_hook::consts::SIGINT, Default::default())?;

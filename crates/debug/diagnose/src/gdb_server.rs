@@ -12,12 +12,12 @@ use pollux_api::ByteSize;
 use pollux_api::describe;
 use pollux_api::spec::{Engine, MachineKind};
 use pollux_machine::Machine;
-use pollux_observer::hart::Tasks;
-use pollux_observer::{Facts, Frozen, Kernel, Look, Record, Registers};
-use pollux_replay::gdb::{Answers, Debugged};
-use pollux_replay::{Timeline, TravelError};
+use pollux_observer::hart::TaskLayout;
+use pollux_observer::{FrozenView, Kernel, KernelInfo, MemoryView, Record, Registers};
+use pollux_replay::gdb::{GdbTarget, GuestInfo};
+use pollux_replay::{SeekError, Timeline};
 use pollux_types::Icount;
-use pollux_vmm::recording::{self, Log};
+use pollux_vmm::recording::{self, RecordingReader};
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
@@ -25,8 +25,8 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// How often gdb hears that a command is still at work.
-const SAY_EVERY: Duration = Duration::from_millis(500);
+/// How often a long `monitor` command prints progress, so that gdb does not time out.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 pub struct GdbArgs {
@@ -63,36 +63,33 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
     }
     ensure!(args.gdb_args.is_empty(), refuse("arguments for gdb need a running native workload"));
     let listen = args.listen.as_deref().unwrap_or("127.0.0.1:1234");
-    let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen at {listen}"))?;
+    let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
     let address = listener.local_addr()?;
     ensure!(
         address.ip().is_loopback(),
-        unsupported(format!("cannot listen at {listen}: the gdb protocol has no authentication"))
+        unsupported(format!("cannot listen on {listen}: the gdb protocol has no authentication"))
             .hint("listen on 127.0.0.1 and forward the port with ssh")
     );
     let mut timeline = match &workload {
-        Some(workload) => recording::instant_of(workload, args.engine)?,
+        Some(workload) => recording::timeline_of_workload(workload, args.engine)?,
         None => recording::timeline(&args.target, args.memory.0, args.engine)?,
     };
     if args.at.is_some() {
         recording::go_to(&mut timeline, args.at)?;
     }
-    let mut debugged = Debugged::new(timeline, Box::new(Guide::default()));
+    let mut target = GdbTarget::new(timeline, Box::new(LinuxGuest::default()));
     loop {
-        let icount = debugged.timeline().icount();
+        let icount = target.timeline().icount();
         // The reader may have closed the pipe.
-        let _ = writeln!(
-            io::stderr(),
-            "at icount {icount}; waiting for: gdb-multiarch -ex 'target remote {address}'"
-        );
+        let _ = writeln!(io::stderr(), "at icount {icount}; waiting for: gdb-multiarch -ex 'target remote {address}'");
         let (stream, _) = listener.accept()?;
-        let ended = GdbStub::new(stream).run_blocking::<EventLoop>(&mut debugged);
-        debugged.forget();
-        match ended {
+        let result = GdbStub::new(stream).run_blocking::<EventLoop>(&mut target);
+        target.reset();
+        match result {
             Ok(DisconnectReason::Kill) => return Ok(0),
             Ok(_) => {}
             Err(error) if error.is_target_error() => return Err(anyhow::anyhow!("{error}")),
-            // The debugger died, or is none; the recording is as good as ever.
+            // A broken connection does not affect the recording, so wait for the next client.
             Err(error) => tracing::warn!("gdb has disconnected: {error}"),
         }
     }
@@ -101,24 +98,24 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
 enum EventLoop {}
 
 impl BlockingEventLoop for EventLoop {
-    type Target = Debugged<Log>;
+    type Target = GdbTarget<RecordingReader>;
     type Connection = TcpStream;
     type StopReason = MultiThreadStopReason<u64>;
 
     fn wait_for_stop_reason(
-        target: &mut Debugged<Log>,
+        target: &mut GdbTarget<RecordingReader>,
         conn: &mut TcpStream,
-    ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<TravelError<anyhow::Error>, io::Error>> {
-        let mut fault = None;
-        let mut goes_on = || match ConnectionExt::peek(conn) {
-            Ok(said) => said.is_none(),
+    ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<SeekError<anyhow::Error>, io::Error>> {
+        let mut connection_error = None;
+        let mut should_continue = || match ConnectionExt::peek(conn) {
+            Ok(byte) => byte.is_none(),
             Err(error) => {
-                fault = Some(error);
+                connection_error = Some(error);
                 false
             }
         };
-        let reason = target.run(&mut goes_on).map_err(WaitForStopReasonError::Target)?;
-        match (reason, fault) {
+        let reason = target.run(&mut should_continue).map_err(WaitForStopReasonError::Target)?;
+        match (reason, connection_error) {
             (Some(reason), _) => Ok(Event::TargetStopped(reason)),
             (None, Some(error)) => Err(WaitForStopReasonError::Connection(error)),
             (None, None) => {
@@ -127,7 +124,7 @@ impl BlockingEventLoop for EventLoop {
         }
     }
 
-    fn on_interrupt(_: &mut Debugged<Log>) -> Result<Option<Self::StopReason>, TravelError<anyhow::Error>> {
+    fn on_interrupt(_: &mut GdbTarget<RecordingReader>) -> Result<Option<Self::StopReason>, SeekError<anyhow::Error>> {
         Ok(Some(MultiThreadStopReason::Signal(Signal::SIGINT)))
     }
 }
@@ -147,39 +144,43 @@ enum Monitor {
     View(View),
 }
 
-/// Knows the guest's kernel, once it has begun.
+/// Caches the kernel's symbols and types, once the guest has booted.
 #[derive(Default)]
-struct Guide {
-    facts: Option<Rc<Facts>>,
+struct LinuxGuest {
+    facts: Option<Rc<KernelInfo>>,
 }
 
-impl Guide {
-    fn kernel<'a>(&mut self, look: &'a dyn Look) -> Option<Kernel<'a>> {
+impl LinuxGuest {
+    fn kernel<'a>(&mut self, memory_view: &'a dyn MemoryView) -> Option<Kernel<'a>> {
         if self.facts.is_none() {
-            self.facts = Kernel::open(look).ok().map(|kernel| kernel.facts());
+            self.facts = Kernel::open(memory_view).ok().map(|kernel| kernel.info());
         }
-        self.facts.as_ref().map(|facts| facts.at(look))
+        self.facts.as_ref().map(|facts| facts.at(memory_view))
     }
 
-    fn answer(timeline: &mut Timeline<Log>, command: &str, say: &mut dyn FnMut(&str)) -> Result<String> {
-        let words = std::iter::once("monitor").chain(command.split_whitespace());
-        match Monitor::try_parse_from(words) {
-            Ok(Monitor::Where) => Ok(place(timeline)),
+    fn run_monitor_command(
+        timeline: &mut Timeline<RecordingReader>,
+        command: &str,
+        print: &mut dyn FnMut(&str),
+    ) -> Result<String> {
+        let args = std::iter::once("monitor").chain(command.split_whitespace());
+        match Monitor::try_parse_from(args) {
+            Ok(Monitor::Where) => Ok(describe_instant(timeline)),
             Ok(Monitor::Go { icount }) => {
-                let (begun, mut said) = (Instant::now(), Instant::now());
-                timeline.go_to_while(Icount(icount), &mut || {
-                    if said.elapsed() > SAY_EVERY {
-                        say(".");
-                        said = Instant::now();
+                let (started, mut last_print) = (Instant::now(), Instant::now());
+                timeline.seek_while(Icount(icount), &mut || {
+                    if last_print.elapsed() > PROGRESS_INTERVAL {
+                        print(".");
+                        last_print = Instant::now();
                     }
                     true
                 })?;
-                if begun.elapsed() > SAY_EVERY {
-                    say("\n");
+                if started.elapsed() > PROGRESS_INTERVAL {
+                    print("\n");
                 }
                 Ok(format!(
                     "{}gdb still caches the old registers: run `flushregs`, or step\n",
-                    place(timeline)
+                    describe_instant(timeline)
                 ))
             }
             // Clients of the port are not authenticated.
@@ -188,8 +189,8 @@ impl Guide {
             }
             Ok(Monitor::View(view)) => {
                 let mut text = Vec::new();
-                let look = Frozen::new(timeline.machine());
-                views::write(&Kernel::open(&look)?, &view, false, &mut text)?;
+                let memory_view = FrozenView::new(timeline.machine());
+                views::write(&Kernel::open(&memory_view)?, &view, false, &mut text)?;
                 Ok(String::from_utf8_lossy(&text).into_owned())
             }
             Err(usage) => Ok(usage.to_string()),
@@ -197,59 +198,58 @@ impl Guide {
     }
 }
 
-fn place(timeline: &mut Timeline<Log>) -> String {
+fn describe_instant(timeline: &mut Timeline<RecordingReader>) -> String {
     let machine = timeline.machine();
     let seconds = machine.time().0 as f64 / 1e9;
     format!("icount {}, {seconds:.6} s on the guest's clock\n", machine.icount())
 }
 
-impl Answers<Log> for Guide {
-    fn command(&mut self, timeline: &mut Timeline<Log>, command: &str, say: &mut dyn FnMut(&str)) {
-        let answer = Self::answer(timeline, command, say);
-        say(&answer.unwrap_or_else(|error| format!("{}\n", describe(&error))));
+impl GuestInfo<RecordingReader> for LinuxGuest {
+    fn command(&mut self, timeline: &mut Timeline<RecordingReader>, command: &str, print: &mut dyn FnMut(&str)) {
+        let response = Self::run_monitor_command(timeline, command, print);
+        print(&response.unwrap_or_else(|error| format!("{}\n", describe(&error))));
     }
 
-    fn harts(&mut self, timeline: &mut Timeline<Log>) -> Vec<String> {
-        let look = Frozen::new(timeline.machine());
-        let tasks = self.kernel(&look).and_then(|kernel| kernel.tasks());
-        look.harts().iter().map(|hart| at_work(tasks, &look, hart)).collect()
+    fn harts(&mut self, timeline: &mut Timeline<RecordingReader>) -> Vec<String> {
+        let memory_view = FrozenView::new(timeline.machine());
+        let tasks = self.kernel(&memory_view).and_then(|kernel| kernel.task_layout());
+        memory_view.harts().iter().map(|hart| describe_hart(tasks, &memory_view, hart)).collect()
     }
 
-    fn tasks(&mut self, timeline: &mut Timeline<Log>) -> Vec<(usize, String)> {
-        let look = Frozen::new(timeline.machine());
-        let Some(kernel) = self.kernel(&look) else { return Vec::new() };
+    fn tasks(&mut self, timeline: &mut Timeline<RecordingReader>) -> Vec<(usize, String)> {
+        let memory_view = FrozenView::new(timeline.machine());
+        let Some(kernel) = self.kernel(&memory_view) else { return Vec::new() };
         let threads = kernel.leaders().into_iter().flat_map(|leader| kernel.threads(&leader));
-        let words = |task: Record<'_>| {
-            kernel.standing(&task)?;
-            let comm = views::plain(&task.text("comm").unwrap_or_default());
-            let at =
-                kernel.stack(&task).into_iter().next().map_or_else(String::new, |place| format!(", {place}"));
+        let describe_task = |task: Record<'_>| {
+            kernel.saved_registers(&task)?;
+            let comm = views::sanitize(&task.text("comm").unwrap_or_default());
+            let at = kernel.stack(&task).into_iter().next().map_or_else(String::new, |frame| format!(", {frame}"));
             let number = task.num("pid")? as usize;
             Some((number, format!("{comm} ({number}){at}")))
         };
-        threads.filter_map(words).collect()
+        threads.filter_map(describe_task).collect()
     }
 
-    fn task(&mut self, timeline: &mut Timeline<Log>, number: usize) -> Option<Registers> {
-        let look = Frozen::new(timeline.machine());
-        let kernel = self.kernel(&look)?;
+    fn task(&mut self, timeline: &mut Timeline<RecordingReader>, number: usize) -> Option<Registers> {
+        let memory_view = FrozenView::new(timeline.machine());
+        let kernel = self.kernel(&memory_view)?;
         let leaders = kernel.leaders();
         let mut threads = leaders.iter().flat_map(|leader| kernel.threads(leader));
         let task = threads.find(|task| task.num("pid") == Some(number as u64))?;
-        kernel.standing(&task)
+        kernel.saved_registers(&task)
     }
 }
 
-/// What a hart is at.
-pub(crate) fn at_work(tasks: Option<Tasks>, look: &dyn Look, hart: &Registers) -> String {
+/// Describes a hart's current task and privilege mode.
+pub(crate) fn describe_hart(tasks: Option<TaskLayout>, memory_view: &dyn MemoryView, hart: &Registers) -> String {
     let mode = match hart.get("mode") {
         Some(0) => "user",
         Some(1) => "kernel",
         _ => "firmware",
     };
-    match tasks.and_then(|tasks| tasks.current(look, hart)) {
+    match tasks.and_then(|tasks| tasks.current(memory_view, hart)) {
         Some(task) if task.pid == 0 => format!("idle, {mode}"),
-        Some(task) => format!("{} ({}), {mode}", views::plain(&task.comm), task.tid),
+        Some(task) => format!("{} ({}), {mode}", views::sanitize(&task.comm), task.tid),
         None => mode.into(),
     }
 }

@@ -1,20 +1,18 @@
-//! `pollux debug last-*`: finds the most recent events of a kind in a recording, newest first.
-//!
-//! Nothing was watched when the recording was made, and nothing needed to be: it is replayed, and the machine stops where
-//! what is asked for happens.
+//! `pollux debug last-*`: finds the most recent events of a kind by replaying a recording with a breakpoint
+//! or watchpoint.
 
 use crate::RecordingArgs;
-use crate::gdb_server::at_work;
-use crate::timeline::{self, What};
+use crate::gdb_server::describe_hart;
+use crate::timeline::{self, EventKind};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_machine::{Inspect, Machine};
-use pollux_observer::hart::View;
-use pollux_observer::{Frozen, Kernel, Look, Registers};
-use pollux_replay::{Halt, Met, Timeline};
+use pollux_observer::hart::HartMemory;
+use pollux_observer::{FrozenView, Kernel, MemoryView, Registers};
+use pollux_replay::{Hit, StopReason, Timeline};
 use pollux_riscv::Stopped;
 use pollux_types::GuestAddr;
-use pollux_vmm::recording::Log;
+use pollux_vmm::recording::RecordingReader;
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -69,19 +67,19 @@ pub struct ExitArgs {
     pid: u32,
 }
 
-/// One time that it happened.
+/// A breakpoint or watchpoint hit.
 #[derive(serde::Serialize)]
 struct Event {
     icount: u64,
     /// The guest's clock.
     seconds: f64,
-    /// Whose step it was; none: a device did it.
+    /// The hart that caused the hit, or `None` for a device.
     hart: Option<usize>,
-    /// What the hart was at.
-    at_work: String,
+    /// The hart's task and privilege mode.
+    task: String,
     pc: Option<u64>,
-    place: String,
-    /// What stood there before, of memory.
+    location: String,
+    /// The watched memory before the write.
     #[serde(skip_serializing_if = "Option::is_none")]
     old: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,19 +90,19 @@ pub(crate) fn write(args: &WriteArgs, json: bool) -> Result<u8> {
     let mut timeline = args.search.recording.open_at(args.search.before)?;
     let range = physical_range(&mut timeline, args)?;
     timeline.stops().watched.insert(range);
-    go_back(timeline, Some(range), args.search.count, json)
+    print_hits(timeline, Some(range), args.search.count, json)
 }
 
 pub(crate) fn call(args: &CallArgs, json: bool) -> Result<u8> {
     let mut timeline = args.search.recording.open_at(args.search.before)?;
-    let address = resolve(&Frozen::new(timeline.machine()), &args.function)?;
+    let address = resolve(&FrozenView::new(timeline.machine()), &args.function)?;
     timeline.stops().breakpoints.insert(address);
-    go_back(timeline, None, args.search.count, json)
+    print_hits(timeline, None, args.search.count, json)
 }
 
 pub(crate) fn exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> Result<u8> {
     scan(search, json, |event| {
-        let What::Begins { program: Some(path) } = &event.what else { return false };
+        let EventKind::Exec { program: Some(path) } = &event.kind else { return false };
         // The directory of a program that was started by a relative path is unknown.
         let path = Path::new(path);
         path.ends_with(program) || path.is_relative() && path.file_name() == program.file_name()
@@ -113,42 +111,41 @@ pub(crate) fn exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> Resul
 
 pub(crate) fn exit(ExitArgs { search, pid }: &ExitArgs, json: bool) -> Result<u8> {
     scan(search, json, |event| {
-        matches!(event.what, What::Ends { .. }) && event.task.as_ref().is_some_and(|task| task.tid == *pid)
+        matches!(event.kind, EventKind::Exit { .. }) && event.task.as_ref().is_some_and(|task| task.tid == *pid)
     })
 }
 
 /// Prints up to `count` hits of the timeline's breakpoint or watchpoint.
-fn go_back(
-    mut timeline: Timeline<Log>,
+fn print_hits(
+    mut timeline: Timeline<RecordingReader>,
     watched: Option<(GuestAddr, u64)>,
     count: usize,
     json: bool,
 ) -> Result<u8> {
-    let mut new = watched.map(|place| bytes_at(&mut timeline, place));
+    let mut new = watched.map(|location| bytes_at(&mut timeline, location));
     for found in 0..count {
-        let Halt::Met(met) = timeline.go_back(&mut || true)? else {
-            return Ok(verdict(found, &timeline));
+        let StopReason::Hit(hit) = timeline.run_backward(&mut || true)? else {
+            return Ok(exit_status(found, &timeline));
         };
-        let old = watched.map(|place| bytes_at(&mut timeline, place));
-        let event = describe(&mut timeline, met, old.clone().zip(new.take()));
+        let old = watched.map(|location| bytes_at(&mut timeline, location));
+        let event = describe(&mut timeline, hit, old.clone().zip(new.take()));
         new = old;
         if json {
             println!("{}", serde_json::to_string(&event)?);
         } else {
-            let Event { icount, seconds, hart, at_work, place, .. } = &event;
+            let Event { icount, seconds, hart, task: running, location, .. } = &event;
             let change = event.old.iter().zip(&event.new).map(|(old, new)| format!(": {old} became {new}"));
-            let by =
-                hart.map_or_else(|| at_work.clone(), |hart| format!("hart {hart}, {at_work}, at {place}"));
-            println!("icount {icount} ({seconds:.6} s), {by}{}", change.collect::<String>());
+            let source = hart.map_or_else(|| running.clone(), |hart| format!("hart {hart}, {running}, at {location}"));
+            println!("icount {icount} ({seconds:.6} s), {source}{}", change.collect::<String>());
         }
     }
     Ok(0)
 }
 
-/// The exit status.
-fn verdict(found: usize, timeline: &Timeline<Log>) -> u8 {
+/// Returns 1, with a message, if nothing was found.
+fn exit_status(found: usize, timeline: &Timeline<RecordingReader>) -> u8 {
     if found == 0 {
-        eprintln!("no such event since the start of the recording at icount {}", timeline.begin());
+        eprintln!("no such event since the start of the recording at icount {}", timeline.start_icount());
     }
     u8::from(found == 0)
 }
@@ -165,42 +162,40 @@ fn scan(search: &Search, json: bool, matches: impl Fn(&timeline::Event) -> bool)
         ControlFlow::Continue(())
     })?;
     newest.iter().try_for_each(|event| event.print(json))?;
-    Ok(verdict(newest.len(), &timeline))
+    Ok(exit_status(newest.len(), &timeline))
 }
 
 /// The guest physical address and the length of the range to watch.
-fn physical_range(timeline: &mut Timeline<Log>, args: &WriteArgs) -> Result<(GuestAddr, u64)> {
-    let look = Frozen::new(timeline.machine());
-    let (address, bytes) = (resolve(&look, &args.address)?, args.bytes);
-    let cannot = format!("cannot watch {address:#x}");
-    ensure!((1..=4096 - address % 4096).contains(&bytes), "{cannot}: {bytes} bytes are not within one page");
+fn physical_range(timeline: &mut Timeline<RecordingReader>, args: &WriteArgs) -> Result<(GuestAddr, u64)> {
+    let view = FrozenView::new(timeline.machine());
+    let (address, bytes) = (resolve(&view, &args.address)?, args.bytes);
+    let context = format!("cannot watch {address:#x}");
+    ensure!((1..=4096 - address % 4096).contains(&bytes), "{context}: {bytes} bytes are not within one page");
     let physical = match args.pid {
-        Some(pid) => Kernel::open(&look)?.translate(pid, address),
-        None => look.harts().iter().find_map(|hart: &Registers| View::of(&look, hart).translate(address)),
+        Some(pid) => Kernel::open(&view)?.translate(pid, address),
+        None => view.harts().iter().find_map(|hart: &Registers| HartMemory::new(&view, hart).translate(address)),
     };
-    let Some(physical) = physical else { bail!("{cannot}: it is not mapped at that instant") };
-    ensure!(timeline.machine().inspect_range().contains(&physical), "{cannot}: it belongs to a device");
+    let Some(physical) = physical else { bail!("{context}: it is not mapped at that instant") };
+    ensure!(timeline.machine().inspect_range().contains(&physical), "{context}: it belongs to a device");
     Ok((GuestAddr(physical), bytes))
 }
 
 /// A decimal or hexadecimal address, or a kernel symbol.
-fn resolve(look: &dyn Look, text: &str) -> Result<u64> {
+fn resolve(view: &dyn MemoryView, text: &str) -> Result<u64> {
     let address = match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),
         None => text.parse().ok(),
     };
     match address {
         Some(address) => Ok(address),
-        None => Kernel::open(look)?
-            .find_symbol(text)
-            .with_context(|| format!("cannot find the kernel symbol {text}")),
+        None => Kernel::open(view)?.find_symbol(text).with_context(|| format!("cannot find the kernel symbol {text}")),
     }
 }
 
-/// Memory as a number, if it is as long as one, or as bytes.
-fn bytes_at(timeline: &mut Timeline<Log>, (place, len): (GuestAddr, u64)) -> String {
+/// Formats memory as a number if it has at most 8 bytes, and otherwise as hexadecimal bytes.
+fn bytes_at(timeline: &mut Timeline<RecordingReader>, (location, len): (GuestAddr, u64)) -> String {
     let mut bytes = vec![0; len as usize];
-    if !timeline.machine().inspect_memory(place, &mut bytes) {
+    if !timeline.machine().inspect_memory(location, &mut bytes) {
         return "?".into();
     }
     if len <= 8 {
@@ -210,31 +205,31 @@ fn bytes_at(timeline: &mut Timeline<Log>, (place, len): (GuestAddr, u64)) -> Str
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What stands still here: the machine, right before it happens.
-fn describe(timeline: &mut Timeline<Log>, met: Met, change: Option<(String, String)>) -> Event {
+/// Describes a hit. The machine is at the instant directly before it.
+fn describe(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Option<(String, String)>) -> Event {
     let machine = timeline.machine();
     let (icount, seconds) = (machine.icount().0, machine.time().0 as f64 / 1e9);
-    let look = Frozen::new(machine);
-    let kernel = Kernel::open(&look).ok();
+    let view = FrozenView::new(machine);
+    let kernel = Kernel::open(&view).ok();
     let (old, new) = change.unzip();
-    let Some(hart) = met.hart else {
-        let (at_work, place) = ("a device".into(), "none".into());
-        return Event { icount, seconds, hart: None, at_work, pc: None, place, old, new };
+    let Some(hart) = hit.hart else {
+        let (running, location) = ("a device".into(), "none".into());
+        return Event { icount, seconds, hart: None, task: running, pc: None, location, old, new };
     };
-    let registers = look.harts().into_iter().nth(hart).unwrap_or_default();
-    let pc = match met.what {
+    let registers = view.harts().into_iter().nth(hart).unwrap_or_default();
+    let pc = match hit.cause {
         Stopped::Breakpoint(pc) => pc,
         Stopped::Changed(_) => registers.get("pc").unwrap_or(0),
     };
-    let name = kernel.as_ref().filter(|_| pc >> 63 != 0).map(|kernel| kernel.name_of(pc));
-    let tasks = kernel.as_ref().and_then(Kernel::tasks);
+    let name = kernel.as_ref().filter(|_| pc >> 63 != 0).map(|kernel| kernel.symbolize(pc));
+    let tasks = kernel.as_ref().and_then(Kernel::task_layout);
     Event {
         icount,
         seconds,
         hart: Some(hart),
-        at_work: at_work(tasks, &look, &registers),
+        task: describe_hart(tasks, &view, &registers),
         pc: Some(pc),
-        place: name.unwrap_or_else(|| format!("{pc:#x}")),
+        location: name.unwrap_or_else(|| format!("{pc:#x}")),
         old,
         new,
     }

@@ -26,7 +26,7 @@ use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
 use pollux_api::{ByteSize, Client, Error, ErrorCode, Interval, Side, Workload};
 use pollux_replay::Timeline;
-use pollux_vmm::recording::{self, Log};
+use pollux_vmm::recording::{self, RecordingReader};
 use pollux_vmm::snapshot::SnapshotOptions;
 use std::path::{Path, PathBuf};
 
@@ -46,7 +46,8 @@ impl Options {
         Ok(Workload { side, ..self.client.workload(name)? })
     }
 
-    /// The workload that `target` names, or `None` if it is a file. A running workload wins over a file of the same name.
+    /// Returns the workload that `target` names, or `None` if it is a file. A running workload takes
+    /// precedence.
     fn target(&self, target: &Path, backup: bool) -> Result<Option<Workload>, Error> {
         let Some(name) = target.to_str().filter(|name| !name.contains('/')) else { return Ok(None) };
         let workload = self.workload(name, backup);
@@ -96,7 +97,7 @@ pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
     }
 }
 
-/// A recording to move back and forth in.
+/// The arguments of commands that seek in a recording.
 #[derive(Args, Debug)]
 struct RecordingArgs {
     /// A recording, from `pollux debug record` or a history directory
@@ -111,7 +112,7 @@ struct RecordingArgs {
 
 impl RecordingArgs {
     /// Replays the recording up to the icount `at`, or to its end.
-    fn open_at(&self, at: Option<u64>) -> Result<Timeline<Log>> {
+    fn open_at(&self, at: Option<u64>) -> Result<Timeline<RecordingReader>> {
         let mut timeline = recording::timeline(&self.recording, self.memory.0, self.engine)?;
         recording::go_to(&mut timeline, at)?;
         Ok(timeline)

@@ -3,7 +3,7 @@
 //! The target is a running VM, a snapshot, or an instant of a recording. For the first two the process enters a sandbox
 //! before it parses guest memory; a replay needs more than the sandbox allows.
 
-use crate::remote::Live;
+use crate::remote::RemoteView;
 use crate::views::{self, View};
 use crate::watch::{self, WatchArgs};
 use crate::{Options, unsupported};
@@ -12,16 +12,16 @@ use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
 use pollux_api::{ReplicaStatus, Workload, paths};
 use pollux_machine::Freeze;
-use pollux_observer::{Facts, Frozen, Kernel, Known, Look};
-use pollux_vmm::inspect::Window;
+use pollux_observer::{CachedKernelInfo, FrozenView, Kernel, KernelInfo, MemoryView};
+use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::recording;
-use pollux_vmm::sandbox::{self, Who};
+use pollux_vmm::sandbox::{self, SandboxScope};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-const CACHE_BYTES_MAX: u64 = 1 << 20;
+const MAX_CACHE_BYTES: u64 = 1 << 20;
 
 /// The arguments of `pollux observe`.
 #[derive(Args, Debug)]
@@ -56,30 +56,27 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let workload = options.target(path, args.backup)?;
     ensure!(workload.is_some() || !args.backup, refuse("--backup needs a running VM"));
     let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
-    ensure!(
-        is_recording || args.at.is_none() && args.engine.is_none(),
-        refuse("--at and --engine need a recording")
-    );
+    ensure!(is_recording || args.at.is_none() && args.engine.is_none(), refuse("--at and --engine need a recording"));
     match (args.command, workload) {
         (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
         (Command::Watch(_), None) => Err(refuse("`watch` needs a running VM").into()),
         (Command::View(view), Some(workload)) => {
-            let (window, mut cache) = Cache::open_with_window(&workload)?;
-            let live = Live::new(window);
-            sandbox::enter(Who::Process, view.file())?;
-            let shown = show(&view, json, &live, &mut cache);
-            live.check().and(shown)
+            let (session, mut cache) = Cache::open_with_session(&workload)?;
+            let remote = RemoteView::new(session);
+            sandbox::enter(SandboxScope::Process, view.file())?;
+            let shown = show(&view, json, &remote, &mut cache);
+            remote.check().and(shown)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
             recording::go_to(&mut timeline, args.at)?;
-            show(&view, json, &Frozen::new(timeline.machine()), &mut Cache::default())
+            show(&view, json, &FrozenView::new(timeline.machine()), &mut Cache::default())
         }
         (Command::View(view), None) => {
-            let mut machine = recording::machine_of(path)?;
+            let mut machine = recording::load_snapshot(path)?;
             machine.freeze();
-            sandbox::enter(Who::Process, view.file())?;
-            show(&view, json, &Frozen::new(&machine), &mut Cache::default())
+            sandbox::enter(SandboxScope::Process, view.file())?;
+            show(&view, json, &FrozenView::new(&machine), &mut Cache::default())
         }
     }
 }
@@ -91,40 +88,39 @@ fn boot_id(status: &ReplicaStatus) -> BootId {
     (status.pid, status.timeline.started_ns, status.machine.reboots)
 }
 
-/// The kernel's symbols and types from an earlier inspection, in `NAME.kernel` in the run directory. The guest controls them,
-/// so they are used only for the boot that they were read from.
+/// The kernel's symbols and types from an earlier inspection, in `NAME.kernel` in the runtime directory. The
+/// guest controls them, so they are used only for the boot that they were read from.
 #[derive(Default)]
 struct Cache {
     file: Option<(File, BootId)>,
-    known: Option<Known>,
+    known: Option<CachedKernelInfo>,
 }
 
 impl Cache {
     /// The cache is optional: without it an inspection is slower.
-    fn open_with_window(workload: &Workload) -> Result<(Window, Self)> {
+    fn open_with_session(workload: &Workload) -> Result<(InspectClient, Self)> {
         let boot = boot_id(&workload.status()?);
-        let window = Window::open(workload)?;
+        let session = InspectClient::open(workload)?;
         // A failover or reboot in between would attribute the image to the wrong boot.
         let is_same_boot = boot_id(&workload.status()?) == boot;
         let cache = is_same_boot.then(|| Self::open(&workload.name, boot)).flatten();
-        Ok((window, cache.unwrap_or_default()))
+        Ok((session, cache.unwrap_or_default()))
     }
 
     fn open(name: &str, boot: BootId) -> Option<Self> {
         let path = paths::create_run_dir().ok()?.join(format!("{name}.kernel"));
         let mut options = File::options();
-        let mut file =
-            options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()?;
+        let mut file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path).ok()?;
         let mut text = Vec::new();
-        (&mut file).take(CACHE_BYTES_MAX).read_to_end(&mut text).ok()?;
+        (&mut file).take(MAX_CACHE_BYTES).read_to_end(&mut text).ok()?;
         // The sandbox forbids truncation, so the tail of a longer entry may follow.
-        let entry: Option<(BootId, Known)> =
+        let entry: Option<(BootId, CachedKernelInfo)> =
             serde_json::Deserializer::from_slice(&text).into_iter().next().and_then(Result::ok);
         let known = entry.filter(|(cached, _)| *cached == boot).map(|(_, known)| known);
         Some(Self { file: Some((file, boot)), known })
     }
 
-    fn store(&mut self, known: &Known) {
+    fn store(&mut self, known: &CachedKernelInfo) {
         if let Some((file, boot)) = &mut self.file
             && let Ok(text) = serde_json::to_vec(&(boot, known))
         {
@@ -133,18 +129,18 @@ impl Cache {
     }
 }
 
-fn show(view: &View, json: bool, look: &dyn Look, cache: &mut Cache) -> Result<u8> {
-    let facts = cache.known.as_ref().and_then(|known| Facts::remember(known, look));
+fn show(view: &View, json: bool, memory: &dyn MemoryView, cache: &mut Cache) -> Result<u8> {
+    let facts = cache.known.as_ref().and_then(|known| KernelInfo::from_cache(known, memory));
     let kernel = match &facts {
-        Some(facts) => facts.at(look),
-        None => Kernel::open(look)?,
+        Some(facts) => facts.at(memory),
+        None => Kernel::open(memory)?,
     };
     views::show(&kernel, view, json)?;
-    if kernel.is_whole() {
-        kernel.facts().news().iter().for_each(|known| cache.store(known));
+    if kernel.is_complete() {
+        kernel.info().take_update().iter().for_each(|known| cache.store(known));
     }
-    for doubt in kernel.doubts() {
-        tracing::warn!("{doubt}");
+    for warning in kernel.warnings() {
+        tracing::warn!("{warning}");
     }
     Ok(0)
 }

@@ -1,12 +1,11 @@
-//! `pollux debug profile`: where a recording's guest spent its instructions: samples at even distances.
-//!
-//! The samples are instants of the recording, so they cost the guest nothing, and who asks twice gets the same answer.
+//! `pollux debug profile`: a sampling profiler for recordings. The samples are evenly spaced in icount, so
+//! results are repeatable.
 
 use crate::RecordingArgs;
-use crate::views::plain;
+use crate::views::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_observer::{Frozen, Kernel, Look};
+use pollux_observer::{FrozenView, Kernel, MemoryView};
 use pollux_types::Icount;
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
@@ -29,9 +28,9 @@ pub struct ProfileArgs {
     lines: usize,
 }
 
-/// Samples in the guest's programs, and in its kernel on their behalf.
+/// The samples of one program in user mode and in kernel mode.
 #[derive(Clone, Copy, Default, serde::Serialize)]
-struct Share {
+struct Samples {
     user: u64,
     kernel: u64,
 }
@@ -39,8 +38,8 @@ struct Share {
 #[derive(Default, serde::Serialize)]
 struct Profile {
     samples: u64,
-    programs: BTreeMap<String, Share>,
-    /// Samples in programs by the file that the code is of.
+    programs: BTreeMap<String, Samples>,
+    /// The user-mode samples of each mapped file.
     files: BTreeMap<String, u64>,
     functions: BTreeMap<String, u64>,
 }
@@ -49,40 +48,37 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
     // The symbols are readable only after the kernel has booted, so they are read at the end.
     let mut timeline = args.recording.open_at(None)?;
     let end = args.until.unwrap_or(u64::MAX).min(timeline.icount().0);
-    let look = Frozen::new(timeline.machine());
-    let kernel = Kernel::open(&look)?;
-    let tasks = kernel.tasks().context("the guest's kernel does not describe its tasks")?;
+    let view = FrozenView::new(timeline.machine());
+    let kernel = Kernel::open(&view)?;
+    let tasks = kernel.task_layout().context("the guest kernel's BTF has no task_struct")?;
     let symbols: BTreeMap<u64, String> = kernel
         .symbols()
         .filter(|(kind, ..)| matches!(kind, 't' | 'T' | 'w' | 'W'))
         .map(|(_, name, addr)| (addr, name))
         .collect();
-    let (facts, begin) = (kernel.facts(), timeline.begin().0);
-    let (mut at, mut profile) = (args.from.unwrap_or(begin).max(begin), Profile::default());
+    let (facts, first) = (kernel.info(), timeline.start_icount().0);
+    let (mut at, mut profile) = (args.from.unwrap_or(first).max(first), Profile::default());
     let mut names: HashMap<u64, String> = HashMap::new();
-    ensure!(
-        at < end,
-        "cannot profile from icount {at} to {end}: the range is empty (the recording starts at {begin})"
-    );
+    ensure!(at < end, "cannot profile from icount {at} to {end}: the range is empty (the recording starts at {first})");
     while at < end {
-        timeline.go_to(Icount(at))?;
+        timeline.seek(Icount(at))?;
         let hart = timeline.current_hart();
-        let look = Frozen::new(timeline.machine());
-        let hart = look.harts().into_iter().nth(hart).unwrap_or_default();
+        let view = FrozenView::new(timeline.machine());
+        let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
         let pc = hart.get("pc").unwrap_or(0);
-        let task = tasks.current(&look, &hart);
-        let program = task.as_ref().map_or_else(|| "?".into(), |task| plain(&task.comm));
-        let share = profile.programs.entry(program).or_default();
-        // The upper half of the addresses is the kernel's.
+        let task = tasks.current(&view, &hart);
+        let program = task.as_ref().map_or_else(|| "?".into(), |task| sanitize(&task.comm));
+        let counts = profile.programs.entry(program).or_default();
+        // Kernel addresses are in the upper half.
         if pc >> 63 == 0 {
-            share.user += 1;
-            let kernel = facts.at(&look);
+            counts.user += 1;
+            let kernel = facts.at(&view);
             let task = task.and_then(|task| kernel.record("task_struct", task.addr));
             let mapping = task.and_then(|task| kernel.mapping_at(&task, pc));
-            let file = mapping.map(|mapping| plain(&mapping.name)).filter(|name| !name.is_empty());
+            let file = mapping.map(|mapping| sanitize(&mapping.name)).filter(|name| !name.is_empty());
             *profile.files.entry(file.unwrap_or_else(|| "?".into())).or_default() += 1;
         } else {
-            share.kernel += 1;
+            counts.kernel += 1;
             let name = names.entry(pc).or_insert_with(|| {
                 symbols.range(..=pc).next_back().map_or_else(|| "?".into(), |(_, name)| name.clone())
             });
@@ -107,15 +103,13 @@ fn tables(profile: &Profile, lines: usize) -> String {
     let percent = |samples: u64| samples as f64 * 100.0 / profile.samples.max(1) as f64;
     let mut text = format!("{:>7} {:>7} {:>7}  program\n", "all %", "user", "kernel");
     let mut programs: Vec<_> = profile.programs.iter().collect();
-    programs.sort_by_key(|(_, share)| std::cmp::Reverse(share.user + share.kernel));
-    for (name, Share { user, kernel }) in programs.into_iter().take(lines) {
+    programs.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.user + counts.kernel));
+    for (name, Samples { user, kernel }) in programs.into_iter().take(lines) {
         let [all, user, kernel] = [user + kernel, *user, *kernel].map(percent);
         text += &format!("{all:>7.1} {user:>7.1} {kernel:>7.1}  {name}\n");
     }
-    for (what, samples) in
-        [("file with the programs' code", &profile.files), ("function of the kernel", &profile.functions)]
-    {
-        text += &format!("\n{:>7}  {what}\n", "all %");
+    for (heading, samples) in [("executable or library", &profile.files), ("kernel function", &profile.functions)] {
+        text += &format!("\n{:>7}  {heading}\n", "all %");
         let mut samples: Vec<_> = samples.iter().collect();
         samples.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
         for (name, count) in samples.into_iter().take(lines) {

@@ -1,88 +1,90 @@
-//! A look at a machine in another process: what is read once is kept, for all of it is of one instant.
+//! A view of a machine in another process. All reads are from one snapshot, so they are cached.
 
 use anyhow::{Context, Result};
 use pollux_api::Error;
-use pollux_observer::{Look, Registers};
+use pollux_observer::{MemoryView, Registers};
 use pollux_types::Icount;
-use pollux_vmm::inspect::{READ_BYTES_MAX, SCRAP_BYTES, SCRAPS_MAX, Window};
+use pollux_vmm::inspect::{GATHER_BYTES, InspectClient, MAX_GATHER_ADDRESSES, MAX_READ_BYTES};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Bytes that are kept as one: what is near is soon needed, too.
-const PART: u64 = 32 << 10;
-/// Parts that are asked for at once by who reads on and on.
-const AHEAD: u64 = READ_BYTES_MAX as u64 / PART;
+/// The unit of reading and caching.
+const CHUNK_BYTES: u64 = 32 << 10;
+/// The number of chunks that a sequential reader fetches at once.
+const READAHEAD_CHUNKS: u64 = MAX_READ_BYTES as u64 / CHUNK_BYTES;
 
-/// Parts that are kept before all are forgotten: a guest that lies may lead anywhere.
-const PARTS_MAX: usize = 1 << 14;
-/// Scraps that are kept; more are not asked for.
-const SCRAPS_KEPT: usize = 1 << 18;
+/// The cache is cleared at this size, because a hostile guest can direct reads anywhere.
+const MAX_CHUNKS: usize = 1 << 14;
+/// The maximum number of prefetched fragments.
+const MAX_FRAGMENTS: usize = 1 << 18;
 
-/// A machine that runs on.
-pub(crate) struct Live {
-    window: RefCell<Window>,
-    parts: RefCell<BTreeMap<u64, Vec<u8>>>,
-    scraps: RefCell<BTreeMap<u64, [u8; SCRAP_BYTES]>>,
-    /// Where the last read has ended, and how many bytes were read in a row up to there.
-    row: Cell<(u64, u64)>,
-    fault: Cell<Option<Error>>,
+/// The memory of a running machine, read through an inspection session.
+pub(crate) struct RemoteView {
+    session: RefCell<InspectClient>,
+    chunks: RefCell<BTreeMap<u64, Vec<u8>>>,
+    fragments: RefCell<BTreeMap<u64, [u8; GATHER_BYTES]>>,
+    /// The end of the last read, and the length of the sequential run up to there.
+    sequential: Cell<(u64, u64)>,
+    error: Cell<Option<Error>>,
 }
 
-impl Live {
-    pub(crate) fn new(window: Window) -> Self {
+impl RemoteView {
+    pub(crate) fn new(session: InspectClient) -> Self {
         Self {
-            window: RefCell::new(window),
-            parts: RefCell::default(),
-            scraps: RefCell::default(),
-            row: Cell::default(),
-            fault: Cell::default(),
+            session: RefCell::new(session),
+            chunks: RefCell::default(),
+            fragments: RefCell::default(),
+            sequential: Cell::default(),
+            error: Cell::default(),
         }
     }
 
-    /// What has kept it from seeing all.
+    /// Returns the error that made the inspection incomplete, if any.
     pub(crate) fn check(&self) -> Result<()> {
-        self.fault.take().map_or(Ok(()), Err).context("cannot finish the inspection")
+        self.error.take().map_or(Ok(()), Err).context("cannot finish the inspection")
     }
 
-    /// Notes why there is no answer; everything behind it would be another's.
-    fn note<T>(&self, answer: Result<T, Error>) -> Option<T> {
-        answer.map_err(|fault| self.fault.set(Some(fault))).ok()
+    /// Stores an error. The session is unusable afterwards, because responses could be out of step.
+    fn record_error<T>(&self, response: Result<T, Error>) -> Option<T> {
+        response.map_err(|error| self.error.set(Some(error))).ok()
     }
 
     fn has_failed(&self) -> bool {
-        let fault = self.fault.take();
-        let has_failed = fault.is_some();
-        self.fault.set(fault);
+        let error = self.error.take();
+        let has_failed = error.is_some();
+        self.error.set(error);
         has_failed
     }
 
-    /// The part of memory that begins there.
+    /// Loads the chunk at `start` into the cache.
     fn fetch(&self, start: u64) -> Option<()> {
-        if self.parts.borrow().contains_key(&start) {
+        if self.chunks.borrow().contains_key(&start) {
             return Some(());
         }
-        let reads_on = self.row.get().1 >= PART;
-        let end = self.memory().end.min(start + if reads_on { AHEAD * PART } else { PART });
+        let is_sequential = self.sequential.get().1 >= CHUNK_BYTES;
+        let end =
+            self.memory().end.min(start + if is_sequential { READAHEAD_CHUNKS * CHUNK_BYTES } else { CHUNK_BYTES });
         let mut bytes = vec![0; end.checked_sub(start)? as usize];
-        let is_there = !self.has_failed() && self.note(self.window.borrow_mut().read(start, &mut bytes))?;
-        let parts = (start..).step_by(PART as usize).zip(bytes.chunks(PART as usize).map(<[u8]>::to_vec));
-        let mut kept = self.parts.borrow_mut();
-        if kept.len() >= PARTS_MAX {
-            kept.clear();
+        let is_ram = !self.has_failed() && self.record_error(self.session.borrow_mut().read(start, &mut bytes))?;
+        let chunks =
+            (start..).step_by(CHUNK_BYTES as usize).zip(bytes.chunks(CHUNK_BYTES as usize).map(<[u8]>::to_vec));
+        let mut cache = self.chunks.borrow_mut();
+        if cache.len() >= MAX_CHUNKS {
+            cache.clear();
         }
-        kept.extend(parts.filter(|_| is_there));
-        is_there.then_some(())
+        cache.extend(chunks.filter(|_| is_ram));
+        is_ram.then_some(())
     }
 }
 
-impl Look for Live {
+impl MemoryView for RemoteView {
     fn icount(&self) -> Icount {
-        Icount(self.window.borrow().moment.icount)
+        Icount(self.session.borrow().state.icount)
     }
 
     fn memory(&self) -> Range<u64> {
-        let (start, end) = self.window.borrow().moment.memory;
+        let (start, end) = self.session.borrow().state.memory;
         start..end
     }
 
@@ -91,10 +93,10 @@ impl Look for Live {
         if addr < memory.start || addr.checked_add(len).is_none_or(|end| end > memory.end) {
             return false;
         }
-        let (end, row) = self.row.get();
-        self.row.set((addr + len, len + if end == addr { row } else { 0 }));
-        if let Some((start, scrap)) = self.scraps.borrow().range(..=addr).next_back()
-            && let Some(bytes) = scrap.get((addr - start) as usize..(addr - start + len) as usize)
+        let (end, sequential) = self.sequential.get();
+        self.sequential.set((addr + len, len + if end == addr { sequential } else { 0 }));
+        if let Some((start, fragment)) = self.fragments.borrow().range(..=addr).next_back()
+            && let Some(bytes) = fragment.get((addr - start) as usize..(addr - start + len) as usize)
         {
             to.copy_from_slice(bytes);
             return true;
@@ -102,13 +104,12 @@ impl Look for Live {
         let mut done = 0;
         while done < to.len() {
             let at = addr + done as u64;
-            let start = at - at % PART;
+            let start = at - at % CHUNK_BYTES;
             if self.fetch(start).is_none() {
                 return false;
             }
-            let parts = self.parts.borrow();
-            let from =
-                parts.get(&start).and_then(|part| part.get((at - start) as usize..)).unwrap_or_default();
+            let chunks = self.chunks.borrow();
+            let from = chunks.get(&start).and_then(|chunk| chunk.get((at - start) as usize..)).unwrap_or_default();
             let count = from.len().min(to.len() - done);
             if count == 0 {
                 return false;
@@ -119,31 +120,31 @@ impl Look for Live {
         true
     }
 
-    fn expect(&self, addrs: &mut dyn Iterator<Item = u64>) {
-        let memory = self.memory().start..self.memory().end.saturating_sub(SCRAP_BYTES as u64);
+    fn prefetch(&self, addrs: &mut dyn Iterator<Item = u64>) {
+        let memory = self.memory().start..self.memory().end.saturating_sub(GATHER_BYTES as u64);
         let is_new =
-            |addr: &u64| memory.contains(addr) && !self.parts.borrow().contains_key(&(addr - addr % PART));
-        let room = SCRAPS_KEPT.saturating_sub(self.scraps.borrow().len());
-        for addrs in addrs.filter(is_new).take(room).collect::<Vec<_>>().chunks(SCRAPS_MAX) {
-            let mut scraps = vec![[0; SCRAP_BYTES]; addrs.len()];
+            |addr: &u64| memory.contains(addr) && !self.chunks.borrow().contains_key(&(addr - addr % CHUNK_BYTES));
+        let available = MAX_FRAGMENTS.saturating_sub(self.fragments.borrow().len());
+        for addrs in addrs.filter(is_new).take(available).collect::<Vec<_>>().chunks(MAX_GATHER_ADDRESSES) {
+            let mut fragments = vec![[0; GATHER_BYTES]; addrs.len()];
             if !self.has_failed()
-                && self.note(self.window.borrow_mut().gather(addrs, &mut scraps)) == Some(true)
+                && self.record_error(self.session.borrow_mut().gather(addrs, &mut fragments)) == Some(true)
             {
-                self.scraps.borrow_mut().extend(addrs.iter().copied().zip(scraps));
+                self.fragments.borrow_mut().extend(addrs.iter().copied().zip(fragments));
             }
         }
     }
 
     fn harts(&self) -> Vec<Registers> {
-        self.window.borrow().moment.harts.iter().cloned().map(Registers).collect()
+        self.session.borrow().state.harts.iter().cloned().map(Registers).collect()
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         !self.has_failed()
     }
 
     fn find_page(&self, from: u64, first: &[u8]) -> Option<u64> {
         let text = str::from_utf8(first).ok().filter(|_| !self.has_failed())?;
-        self.note(self.window.borrow_mut().find(from, text))?
+        self.record_error(self.session.borrow_mut().find(from, text))?
     }
 }

@@ -1,19 +1,19 @@
-//! `pollux debug replay`: a recording, again, bit for bit, in this process.
+//! `pollux debug replay`: replays a recording in this process, and verifies its digests.
 
 use crate::unsupported;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Engine;
 use pollux_codec::logfile::LogEnd;
-use pollux_io::files::read_pieces;
+use pollux_io::files::read_chunks;
 use pollux_io::outfile::{self, Content};
-use pollux_machine::{Build, Freeze, OwnMemory, Pieces, Restore};
+use pollux_machine::{Freeze, HeapMemory, Restore, RestoreBuilder, SnapshotChunks};
 use pollux_native::NativeMachine;
 use pollux_replica::Divergence;
-use pollux_replica::replay::{Replay, Replayed, SLICE_STEPS};
+use pollux_replica::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayProgress};
 use pollux_riscv::Computer;
 use pollux_types::{Digest, Icount, Input, Output, Record, RecordBody};
-use pollux_vmm::recording::{Log, SNAPSHOT_BYTES_MAX, STARTS_FROM, first_bytes};
+use pollux_vmm::recording::{MAX_SNAPSHOT_BYTES, RESTORE_CONTEXT, RecordingReader, snapshot_prefix};
 use pollux_vmm::{engine, exit};
 use std::io::Write;
 use std::path::PathBuf;
@@ -52,9 +52,9 @@ pub struct ReplayArgs {
     json: bool,
 }
 
-/// What a replay asks of a machine besides the contract.
+/// What a replay needs from a machine.
 trait ReplayTarget: Restore + Freeze {
-    /// The computer whose caches can be dropped and whose memory can be damaged, if there is one.
+    /// Returns the RISC-V machine, which supports `--engine`, `--cold` and `--flip`.
     fn computer(&mut self) -> Option<&mut Computer>;
 }
 
@@ -72,20 +72,20 @@ impl ReplayTarget for NativeMachine {
 
 pub(crate) fn run(args: ReplayArgs, json: bool) -> Result<u8> {
     let args = &ReplayArgs { json, ..args };
-    // What cannot be read is said by the replay itself.
-    let first = first_bytes(&args.log).unwrap_or_default();
-    if pollux_native::is_native(&first) { run_of::<NativeMachine>(args) } else { run_of::<Computer>(args) }
+    // The replay itself reports an unreadable file.
+    let first = snapshot_prefix(&args.log).unwrap_or_default();
+    if pollux_native::is_native(&first) { run_as::<NativeMachine>(args) } else { run_as::<Computer>(args) }
 }
 
-fn run_of<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
-    let begun = Instant::now();
-    let mut builder = M::builder(Box::new(OwnMemory));
-    let mut take = |piece: &[u8]| builder.push(piece).context(STARTS_FROM);
-    let mut log = Log::open(&args.log, |piece| if args.from.is_none() { take(piece) } else { Ok(()) })?;
+fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
+    let started = Instant::now();
+    let mut builder = M::builder(Box::new(HeapMemory));
+    let mut take = |chunk: &[u8]| builder.push(chunk).context(RESTORE_CONTEXT);
+    let mut log = RecordingReader::open(&args.log, |chunk| if args.from.is_none() { take(chunk) } else { Ok(()) })?;
     if let Some(path) = &args.from {
-        read_pieces(path, "snapshot", SNAPSHOT_BYTES_MAX, take)?;
+        read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, take)?;
     }
-    let mut machine = builder.finish().context(STARTS_FROM)?;
+    let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
     match machine.computer() {
         Some(computer) => computer.set_engine(engine::choose(args.engine)?),
         None => ensure!(
@@ -97,41 +97,41 @@ fn run_of<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
         ),
     }
     let start = machine.icount();
-    let mut replay = Replay::new(machine).in_slices(args.chain.unwrap_or(SLICE_STEPS));
-    let mut chain = Chain::default();
+    let mut replay = Replay::new(machine).with_slice_steps(args.chain.unwrap_or(DEFAULT_SLICE_STEPS));
+    let mut chain = DigestChain::default();
     match play(args, &mut log, &mut replay, start, &mut chain)? {
         Some(divergence) => {
             tracing::error!(
                 "the replay differs from the recording at icount {}: {}",
                 divergence.icount,
-                divergence.what
+                divergence.difference
             );
             if args.json {
                 println!(
                     "{}",
-                    serde_json::json!({ "diverged": divergence.icount.0, "what": divergence.what.to_string() })
+                    serde_json::json!({ "diverged": divergence.icount.0, "what": divergence.difference.to_string() })
                 );
             }
             return Ok(exit::DIVERGED);
         }
-        None => finish(args, &mut log, &mut replay, &chain, begun)?,
+        None => finish(args, &mut log, &mut replay, &chain, started)?,
     }
     Ok(0)
 }
 
 fn play<M: ReplayTarget>(
     args: &ReplayArgs,
-    log: &mut Log,
+    log: &mut RecordingReader,
     replay: &mut Replay<M>,
     start: Icount,
-    chain: &mut Chain,
+    chain: &mut DigestChain,
 ) -> Result<Option<Divergence>> {
     let mut flip = args.flip.as_deref().map(parse_flip).transpose()?;
     let mut outputs = Vec::new();
     let mut count = 0;
     let mut skipped_to_start = args.from.is_none();
     while let Some(record) = log.next_record()? {
-        // A snapshot of `--snapshot` is taken with every record of its instant applied.
+        // A snapshot from `--snapshot` already includes all records of its instant.
         if !skipped_to_start {
             if record.icount <= start {
                 continue;
@@ -139,7 +139,7 @@ fn play<M: ReplayTarget>(
             skipped_to_start = true;
         }
         if let Some(until) = args.until.map(Icount).filter(|&until| record.icount > until) {
-            return Ok(approach(args, replay, until, &record).err());
+            return Ok(run_to(args, replay, until, &record).err());
         }
         if let Some((_, addr)) = flip.take_if(|(at, _)| record.icount.0 >= *at)
             && let Some(computer) = replay.machine().computer()
@@ -147,7 +147,7 @@ fn play<M: ReplayTarget>(
             computer.flip_ram_bit(pollux_types::GuestAddr(addr), 0);
         }
         count += 1;
-        tracing::trace!(lsn = %record.lsn, icount = %record.icount, body = ?Brief(&record.body), "record");
+        tracing::trace!(lsn = %record.lsn, icount = %record.icount, body = ?WithoutPayload(&record.body), "record");
         if args.cold.is_some_and(|every| count % every.max(1) == 0)
             && let Some(computer) = replay.machine().computer()
         {
@@ -155,12 +155,12 @@ fn play<M: ReplayTarget>(
         }
         loop {
             let replayed = replay.step(&record, &mut outputs);
-            show(args, &mut outputs);
+            print_console(args, &mut outputs);
             match replayed {
-                Ok(Replayed::Running) if args.chain.is_some() => chain.add(&replay.machine().digest()),
-                Ok(Replayed::Running) => {}
-                Ok(Replayed::Applied) => break,
-                Ok(Replayed::Ended) => return Ok(None),
+                Ok(ReplayProgress::Running) if args.chain.is_some() => chain.add(&replay.machine().digest()),
+                Ok(ReplayProgress::Running) => {}
+                Ok(ReplayProgress::Applied) => break,
+                Ok(ReplayProgress::Ended) => return Ok(None),
                 Err(divergence) => return Ok(Some(divergence)),
             }
         }
@@ -168,44 +168,44 @@ fn play<M: ReplayTarget>(
     Ok(None)
 }
 
-/// Goes to an instant between two records.
-fn approach<M: ReplayTarget>(
+/// Runs to an instant between two records.
+fn run_to<M: ReplayTarget>(
     args: &ReplayArgs,
     replay: &mut Replay<M>,
     until: Icount,
     next: &Record,
 ) -> Result<(), Divergence> {
-    let (mut outputs, mut is_there) = (Vec::new(), false);
-    while !is_there {
-        is_there = replay.approach(until, next, &mut outputs)?;
-        show(args, &mut outputs);
+    let (mut outputs, mut has_arrived) = (Vec::new(), false);
+    while !has_arrived {
+        has_arrived = replay.run_towards(until, next, &mut outputs)?;
+        print_console(args, &mut outputs);
     }
     Ok(())
 }
 
-/// State digests, each hashed with all before it.
+/// A running hash over a sequence of state digests.
 #[derive(Default)]
-struct Chain {
+struct DigestChain {
     count: u64,
     hash: u64,
 }
 
-impl Chain {
+impl DigestChain {
     fn add(&mut self, digest: &Digest) {
         self.count += 1;
-        self.hash = (self.hash ^ condense(digest)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
+        self.hash = (self.hash ^ fold_digest(digest)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
     }
 }
 
-/// A digest as one number.
-fn condense(digest: &Digest) -> u64 {
+/// Reduces a digest to one number.
+fn fold_digest(digest: &Digest) -> u64 {
     digest.harts.iter().chain(&digest.devices).fold(digest.ram, |all, h| all.rotate_left(7) ^ h)
 }
 
 /// A record without its payload.
-struct Brief<'a>(&'a RecordBody);
+struct WithoutPayload<'a>(&'a RecordBody);
 
-impl std::fmt::Debug for Brief<'_> {
+impl std::fmt::Debug for WithoutPayload<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             RecordBody::Input(Input::Packet { slot, frame }) => {
@@ -220,7 +220,7 @@ impl std::fmt::Debug for Brief<'_> {
     }
 }
 
-fn show(args: &ReplayArgs, outputs: &mut Vec<Output>) {
+fn print_console(args: &ReplayArgs, outputs: &mut Vec<Output>) {
     for output in outputs.drain(..) {
         if let (Output::Console { bytes, .. }, false) = (output, args.quiet) {
             let mut out = std::io::stdout().lock();
@@ -231,33 +231,29 @@ fn show(args: &ReplayArgs, outputs: &mut Vec<Output>) {
 
 fn finish<M: ReplayTarget>(
     args: &ReplayArgs,
-    log: &mut Log,
+    log: &mut RecordingReader,
     replay: &mut Replay<M>,
-    chain: &Chain,
-    begun: Instant,
+    chain: &DigestChain,
+    started: Instant,
 ) -> Result<()> {
     if args.until.is_none() {
-        // The VM's end is a record, the file's a frame behind it.
+        // Read on to the end frame, which follows the record of the workload's exit.
         while log.next_record()?.is_some() {}
-        if let LogEnd::Cut { good_bytes, torn_bytes } = log.end()? {
-            tracing::warn!(
-                good_bytes,
-                torn_bytes,
-                "the recording was cut off; everything before that has been replayed"
-            );
+        if let LogEnd::Truncated { valid_bytes, torn_bytes } = log.end()? {
+            tracing::warn!(valid_bytes, torn_bytes, "the recording is truncated; the complete part was replayed");
         }
     }
     if let Some(path) = &args.snapshot {
         let mut file = outfile::create(path, Content::Snapshot)?;
-        for piece in Pieces::of(replay.machine()) {
-            file.write_all(&piece).with_context(|| format!("cannot write {}", path.display()))?;
+        for chunk in SnapshotChunks::new(replay.machine()) {
+            file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
         }
     }
     let (records, inputs, digests) = replay.counts();
     let digest = replay.machine().digest();
     let icount = replay.icount();
-    let seconds = begun.elapsed().as_secs_f64();
-    let state = condense(&digest);
+    let seconds = started.elapsed().as_secs_f64();
+    let state = fold_digest(&digest);
     if args.json {
         println!(
             "{}",
@@ -282,7 +278,5 @@ fn parse_flip(text: &str) -> Result<(u64, u64)> {
         None => s.parse().ok(),
     };
     let parsed = text.split_once(':').and_then(|(at, addr)| Some((number(at)?, number(addr)?)));
-    parsed.with_context(|| {
-        format!("cannot parse --flip {text:?}: expected ICOUNT:ADDRESS, such as 1000000:0x80200000")
-    })
+    parsed.with_context(|| format!("cannot parse --flip {text:?}: expected ICOUNT:ADDRESS, such as 1000000:0x80200000"))
 }

@@ -1,19 +1,19 @@
-//! `pollux debug timeline`: what happened in a recording, in order: programs that began and ended, failures of the kernel, and for each
-//! second what went in and out, and what the detectors find.
+//! `pollux debug timeline`: lists a recording's program starts, exits and kernel faults, and the I/O and
+//! findings of each second.
 
 use crate::RecordingArgs;
-use crate::views::plain;
+use crate::views::sanitize;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_machine::Machine;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_observer::hart::{Task, Tasks};
-use pollux_observer::{Frozen, Kernel, Look, Registers};
-use pollux_replay::{Halt, Met, Timeline, Traffic};
+use pollux_observer::hart::{Task, TaskLayout};
+use pollux_observer::{FrozenView, Kernel, MemoryView, Registers};
+use pollux_replay::{Hit, StopReason, Timeline, Traffic};
 use pollux_riscv::Stopped;
 use pollux_types::VirtTime;
-use pollux_vmm::recording::Log;
+use pollux_vmm::recording::RecordingReader;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -24,7 +24,7 @@ pub struct TimelineArgs {
     recording: RecordingArgs,
 }
 
-/// The functions of the kernel in which it happens.
+/// The kernel functions that get breakpoints.
 const EXEC: &str = "begin_new_exec";
 const EXIT: &str = "do_exit";
 const OOPS: &str = "die";
@@ -32,19 +32,19 @@ const PANIC: &str = "panic";
 const SECOND_NS: u64 = 1_000_000_000;
 
 #[derive(serde::Serialize)]
-#[serde(tag = "what", rename_all = "lowercase")]
-pub(super) enum What {
-    Begins {
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(super) enum EventKind {
+    Exec {
         program: Option<String>,
     },
-    /// With its status, or by a signal.
-    Ends {
+    /// Either `status` or `signal` is set.
+    Exit {
         status: Option<u64>,
         signal: Option<u64>,
     },
     Oops,
     Panic,
-    /// In and out, since the last one.
+    /// The input and output counts since the previous such event.
     Traffic {
         packets: [u64; 2],
         disk_bytes: [u64; 2],
@@ -53,7 +53,7 @@ pub(super) enum What {
     Found {
         finding: Finding,
     },
-    Over {
+    Resolved {
         finding: Finding,
     },
 }
@@ -64,7 +64,7 @@ pub(super) struct Event {
     /// The guest's clock.
     seconds: f64,
     #[serde(flatten)]
-    pub(super) what: What,
+    pub(super) kind: EventKind,
     pub(super) task: Option<Task>,
 }
 
@@ -76,100 +76,98 @@ pub(crate) fn run(args: &TimelineArgs, json: bool) -> Result<u8> {
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     match written {
-        // Whose pipe is broken has seen enough.
+        // A closed pipe, as with `head`, is not an error.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(0),
     }
 }
 
-/// Tells what has happened from the recording's beginning to where it stands: a kernel says where its functions are only once
-/// it has begun.
+/// Reports the events from the start of the recording to the current instant. The kernel must have booted by
+/// that instant, so that its symbols can be read.
 pub(super) fn walk(
-    timeline: &mut Timeline<Log>,
+    timeline: &mut Timeline<RecordingReader>,
     mut watch: Option<Watch>,
-    mut tell: impl FnMut(Event) -> ControlFlow<()>,
+    mut on_event: impl FnMut(Event) -> ControlFlow<()>,
 ) -> Result<()> {
     let end = timeline.icount();
-    let look = Frozen::new(timeline.machine());
-    let kernel = Kernel::open(&look)?;
-    let tasks = kernel.tasks().context("the guest's kernel does not describe its tasks")?;
-    let places: BTreeMap<u64, &str> = [EXEC, EXIT, OOPS, PANIC]
-        .into_iter()
-        .filter_map(|name| Some((kernel.find_symbol(name)?, name)))
-        .collect();
-    timeline.stops().breakpoints = places.keys().copied().collect();
-    timeline.go_to(timeline.begin())?;
-    let (mut traffic, mut until, mut met_at) = (Traffic::default(), VirtTime(0), None);
+    let view = FrozenView::new(timeline.machine());
+    let kernel = Kernel::open(&view)?;
+    let tasks = kernel.task_layout().context("the guest kernel's BTF has no task_struct")?;
+    let breakpoints: BTreeMap<u64, &str> =
+        [EXEC, EXIT, OOPS, PANIC].into_iter().filter_map(|name| Some((kernel.find_symbol(name)?, name))).collect();
+    timeline.stops().breakpoints = breakpoints.keys().copied().collect();
+    timeline.seek(timeline.start_icount())?;
+    let (mut traffic, mut until, mut last_hit) = (Traffic::default(), VirtTime(0), None);
     loop {
-        let halt = timeline.go_on_for(until, met_at == Some(timeline.icount()), &mut traffic)?;
+        let reason = timeline.run_until_time(until, last_hit == Some(timeline.icount()), &mut traffic)?;
         let machine = timeline.machine();
-        let (at, time, look) = (machine.icount(), machine.time(), Frozen::new(machine));
-        let (all, task) = if let Halt::Met(Met { what: Stopped::Breakpoint(pc), hart: Some(hart) }) = halt {
-            met_at = Some(at);
-            let hart = look.harts().into_iter().nth(hart).unwrap_or_default();
-            let what = places.get(&pc).map(|function| called(function, &look, &hart, &tasks));
-            (Vec::from_iter(what), tasks.current(&look, &hart))
+        let (at, time, view) = (machine.icount(), machine.time(), FrozenView::new(machine));
+        let (all, task) = if let StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), hart: Some(hart) }) = reason {
+            last_hit = Some(at);
+            let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
+            let kind = breakpoints.get(&pc).map(|function| event_for_call(function, &view, &hart, &tasks));
+            (Vec::from_iter(kind), tasks.current(&view, &hart))
         } else {
             until = VirtTime((time.0 / SECOND_NS + 1).saturating_mul(SECOND_NS));
-            (second(std::mem::take(&mut traffic), watch.as_mut(), &look), None)
+            (periodic_events(std::mem::take(&mut traffic), watch.as_mut(), &view), None)
         };
-        let event = |what| Event { icount: at.0, seconds: time.0 as f64 / 1e9, what, task: task.clone() };
-        if at > end || all.into_iter().map(event).try_for_each(&mut tell).is_break() || halt == Halt::Edge {
+        let event = |kind| Event { icount: at.0, seconds: time.0 as f64 / 1e9, kind, task: task.clone() };
+        if at > end
+            || all.into_iter().map(event).try_for_each(&mut on_event).is_break()
+            || reason == StopReason::EndOfRecording
+        {
             return Ok(());
         }
     }
 }
 
-fn called(function: &str, look: &dyn Look, hart: &Registers, tasks: &Tasks) -> What {
+fn event_for_call(function: &str, view: &dyn MemoryView, hart: &Registers, tasks: &TaskLayout) -> EventKind {
     match function {
-        EXEC => What::Begins { program: tasks.program(look, hart) },
+        EXEC => EventKind::Exec { program: tasks.program(view, hart) },
         EXIT => {
-            // As `wait` has it.
+            // The argument is a wait status, see wait(2).
             let code = hart.get("a0").unwrap_or(0);
             let signal = Some(code & 0x7f).filter(|signal| *signal != 0);
-            What::Ends { status: signal.is_none().then_some(code >> 8 & 0xff), signal }
+            EventKind::Exit { status: signal.is_none().then_some(code >> 8 & 0xff), signal }
         }
-        OOPS => What::Oops,
-        _ => What::Panic,
+        OOPS => EventKind::Oops,
+        _ => EventKind::Panic,
     }
 }
 
-/// What is told at the end of each second.
-fn second(traffic: Traffic, watch: Option<&mut Watch>, look: &dyn Look) -> Vec<What> {
+/// Returns the events at the end of a second of guest time.
+fn periodic_events(traffic: Traffic, watch: Option<&mut Watch>, view: &dyn MemoryView) -> Vec<EventKind> {
     let Traffic { packets, disk_bytes, console_bytes } = traffic;
-    let traffic =
-        (traffic != Traffic::default()).then_some(What::Traffic { packets, disk_bytes, console_bytes });
-    // A guest that boots has nothing to show yet.
-    let changes =
-        watch.and_then(|watch| watch.look(look).ok()).into_iter().flatten().map(|change| match change {
-            Change::Found(finding) => What::Found { finding },
-            Change::Over(finding) => What::Over { finding },
-        });
+    let traffic = (traffic != Traffic::default()).then_some(EventKind::Traffic { packets, disk_bytes, console_bytes });
+    // A check fails while the guest is booting.
+    let changes = watch.and_then(|watch| watch.check(view).ok()).into_iter().flatten().map(|change| match change {
+        Change::Found(finding) => EventKind::Found { finding },
+        Change::Resolved(finding) => EventKind::Resolved { finding },
+    });
     traffic.into_iter().chain(changes).collect()
 }
 
 impl Event {
     pub(super) fn print(&self, json: bool) -> io::Result<()> {
-        writeln!(io::stdout(), "{}", if json { serde_json::to_string(self)? } else { plain(&self.line()) })
+        writeln!(io::stdout(), "{}", if json { serde_json::to_string(self)? } else { sanitize(&self.line()) })
     }
 
     fn line(&self) -> String {
-        let task =
-            self.task.as_ref().map_or_else(|| "?".into(), |task| format!("{} ({})", task.comm, task.tid));
-        let both = |[came, went]: &[u64; 2]| format!("{came}/{went}");
-        let what = match &self.what {
-            What::Begins { program } => format!("{task} becomes {}", program.as_deref().unwrap_or("?")),
-            What::Ends { signal: Some(signal), .. } => format!("{task} ends by signal {signal}"),
-            What::Ends { status, .. } => format!("{task} ends with {}", status.unwrap_or(0)),
-            What::Oops => format!("{task} has made the kernel fail"),
-            What::Panic => format!("{task} has made the kernel panic"),
-            What::Traffic { packets, disk_bytes, console_bytes } => {
+        let task = self.task.as_ref().map_or_else(|| "?".into(), |task| format!("{} ({})", task.comm, task.tid));
+        let both = |[input, output]: &[u64; 2]| format!("{input}/{output}");
+        let kind = match &self.kind {
+            EventKind::Exec { program } => format!("{task} executes {}", program.as_deref().unwrap_or("?")),
+            EventKind::Exit { signal: Some(signal), .. } => format!("{task} is killed by signal {signal}"),
+            EventKind::Exit { status, .. } => format!("{task} exits with {}", status.unwrap_or(0)),
+            EventKind::Oops => format!("{task} causes a kernel oops"),
+            EventKind::Panic => format!("{task} causes a kernel panic"),
+            EventKind::Traffic { packets, disk_bytes, console_bytes } => {
                 let [packets, disks, consoles] = [packets, disk_bytes, console_bytes].map(both);
-                format!("in/out: {packets} packets, {disks} bytes of disks, {consoles} of consoles")
+                format!("in/out: {packets} packets, {disks} disk bytes, {consoles} console bytes")
             }
-            What::Found { finding } => format!("{}: {}", finding.detector, finding.what),
-            What::Over { finding } => format!("over: {}", finding.what),
+            EventKind::Found { finding } => format!("{}: {}", finding.detector, finding.message),
+            EventKind::Resolved { finding } => format!("resolved: {}", finding.message),
         };
-        format!("{:>12.6} {:>16}  {what}", self.seconds, self.icount)
+        format!("{:>12.6} {:>16}  {kind}", self.seconds, self.icount)
     }
 }

@@ -1,6 +1,6 @@
-//! What `pollux top` shows: the replica, its guest, what is wrong there, and its processes.
+//! The screen of `pollux top`: the replica, its guest, the findings and the processes.
 
-use crate::views::{clock, plain};
+use crate::views::{format_time, sanitize};
 use pollux_api::ReplicaStatus;
 use pollux_observer::detect::Finding;
 use pollux_observer::process::Process;
@@ -14,8 +14,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Findings that have a line of their own.
-const FINDINGS: usize = 4;
+/// The number of findings that are shown in full.
+const MAX_FINDING_LINES: usize = 4;
 
 /// The guest at one instant.
 pub(crate) struct Guest {
@@ -24,17 +24,17 @@ pub(crate) struct Guest {
     pub findings: Vec<Finding>,
 }
 
-/// One look.
+/// The data of one refresh.
 pub(crate) struct Sample {
     pub at: Instant,
     pub status: ReplicaStatus,
-    /// Or why it cannot be looked into: a program without a kernel, say.
+    /// The error says why the guest cannot be inspected, for example because it is a native workload.
     pub guest: Result<Guest, String>,
 }
 
-/// What the processes are sorted by.
+/// The sort order of the process list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Order {
+pub(crate) enum SortOrder {
     Cpu,
     Memory,
     Pid,
@@ -42,22 +42,22 @@ pub(crate) enum Order {
 
 pub(crate) struct Screen {
     name: String,
-    now: Sample,
-    /// What each process had run when it was looked at before, and when in the guest's time that was.
-    before: (u64, BTreeMap<(u32, u64), u64>),
-    /// Bytes of log, at that time.
+    sample: Sample,
+    /// The guest's uptime at the previous sample, and each process's CPU time then.
+    previous_cpu: (u64, BTreeMap<(u32, u64), u64>),
+    /// The time of the last sample, and the bytes of log that had been sent by then.
     log: (Instant, u64),
     log_rate: f64,
-    /// Why there is nothing newer.
-    trouble: Option<String>,
-    pub order: Order,
-    /// The first process that is shown.
-    pub first: usize,
-    /// Nothing moves, so that it can be read.
-    pub stands: bool,
+    /// The error of the last refresh, if it failed.
+    refresh_error: Option<String>,
+    pub order: SortOrder,
+    /// The index of the first visible process.
+    pub scroll: usize,
+    /// New samples are ignored.
+    pub paused: bool,
 }
 
-/// A process, however many have had its number.
+/// Identifies a process even if its PID is reused.
 const fn key(process: &Process) -> (u32, u64) {
     (process.pid, process.started_ns)
 }
@@ -66,56 +66,63 @@ impl Screen {
     pub(crate) fn new(name: &str, now: Sample) -> Self {
         let log = (now.at, now.status.log.sent_bytes);
         let before = (0, BTreeMap::new());
-        let (order, first, stands, log_rate, trouble) = (Order::Cpu, 0, false, 0.0, None);
-        Self { name: name.into(), now, before, log, log_rate, trouble, order, first, stands }
+        let (order, first, paused, log_rate, refresh_error) = (SortOrder::Cpu, 0, false, 0.0, None);
+        Self {
+            name: name.into(),
+            sample: now,
+            previous_cpu: before,
+            log,
+            log_rate,
+            refresh_error,
+            order,
+            scroll: first,
+            paused,
+        }
     }
 
-    pub(crate) fn take(&mut self, sample: Result<Sample, String>) {
+    pub(crate) fn update(&mut self, sample: Result<Sample, String>) {
         let sample = match sample {
-            _ if self.stands => return,
+            _ if self.paused => return,
             Ok(sample) => sample,
-            Err(trouble) => return self.trouble = Some(trouble),
+            Err(refresh_error) => return self.refresh_error = Some(refresh_error),
         };
-        if let Ok(Guest { system, processes, .. }) = &self.now.guest {
-            let ran = processes.iter().map(|process| (key(process), process.cpu_ns));
-            self.before = (system.up_ns, ran.collect());
+        if let Ok(Guest { system, processes, .. }) = &self.sample.guest {
+            let cpu_times = processes.iter().map(|process| (key(process), process.cpu_ns));
+            self.previous_cpu = (system.up_ns, cpu_times.collect());
         }
         let bytes = sample.status.log.sent_bytes.saturating_sub(self.log.1);
         self.log_rate = bytes as f64 / sample.at.duration_since(self.log.0).as_secs_f64().max(1e-3);
         self.log = (sample.at, sample.status.log.sent_bytes);
-        (self.now, self.trouble) = (sample, None);
+        (self.sample, self.refresh_error) = (sample, None);
     }
 
-    /// Percent of a processor since the look before; of one that is new, since it began.
+    /// Returns the CPU usage in percent since the previous sample, or since the process started if it is new.
     fn cpu(&self, process: &Process, up_ns: u64) -> f64 {
-        let (then_ns, ran) = &self.before;
-        let (since_ns, ran_ns) =
-            ran.get(&key(process)).map_or((process.started_ns, 0), |ran_ns| (*then_ns, *ran_ns));
-        let ran_ns = process.cpu_ns.saturating_sub(ran_ns);
-        100.0 * ran_ns as f64 / up_ns.saturating_sub(since_ns).max(1) as f64
+        let (previous_ns, cpu_times) = &self.previous_cpu;
+        let (since_ns, used_ns) =
+            cpu_times.get(&key(process)).map_or((process.started_ns, 0), |used_ns| (*previous_ns, *used_ns));
+        let used_ns = process.cpu_ns.saturating_sub(used_ns);
+        100.0 * used_ns as f64 / up_ns.saturating_sub(since_ns).max(1) as f64
     }
 
     pub(crate) fn draw(&self, frame: &mut Frame<'_>) {
-        let mut head = replica(&self.name, &self.now.status, self.log_rate);
-        match &self.now.guest {
-            Ok(guest) => head.extend(inside(guest)),
-            Err(why) => head.push(Line::from(plain(why)).yellow()),
+        let mut header = replica_lines(&self.name, &self.sample.status, self.log_rate);
+        match &self.sample.guest {
+            Ok(guest) => header.extend(guest_lines(guest)),
+            Err(cause) => header.push(Line::from(sanitize(cause)).yellow()),
         }
-        if let Some(trouble) = &self.trouble {
-            head.push(Line::from(format!("cannot refresh: {}", plain(trouble))).red());
+        if let Some(refresh_error) = &self.refresh_error {
+            header.push(Line::from(format!("cannot refresh: {}", sanitize(refresh_error))).red());
         }
-        let rows = Layout::vertical([
-            Constraint::Length(head.len() as u16 + 1),
-            Constraint::Min(0),
-            Constraint::Length(1),
-        ]);
+        let rows =
+            Layout::vertical([Constraint::Length(header.len() as u16 + 1), Constraint::Min(0), Constraint::Length(1)]);
         let [top, middle, bottom] = rows.areas(frame.area());
-        frame.render_widget(Paragraph::new(head), top);
-        if let Ok(guest) = &self.now.guest {
+        frame.render_widget(Paragraph::new(header), top);
+        if let Ok(guest) = &self.sample.guest {
             frame.render_widget(self.processes(guest), middle);
         }
-        let stands = if self.stands { "  PAUSED" } else { "" };
-        let keys = format!("q quit   c m p: by CPU, memory, PID   up down   space: pause{stands}");
+        let paused = if self.paused { "  PAUSED" } else { "" };
+        let keys = format!("q quit   c m p: by CPU, memory, PID   up down   space: pause{paused}");
         frame.render_widget(Paragraph::new(keys).dim(), bottom);
     }
 
@@ -124,22 +131,22 @@ impl Screen {
         let mut all: Vec<(f64, &Process)> =
             guest.processes.iter().map(|process| (self.cpu(process, up_ns), process)).collect();
         match self.order {
-            Order::Cpu => all.sort_by(|a, b| b.0.total_cmp(&a.0)),
-            Order::Memory => all.sort_by_key(|(_, process)| Reverse(process.rss_kib)),
-            Order::Pid => all.sort_by_key(|(_, process)| process.pid),
+            SortOrder::Cpu => all.sort_by(|a, b| b.0.total_cmp(&a.0)),
+            SortOrder::Memory => all.sort_by_key(|(_, process)| Reverse(process.rss_kib)),
+            SortOrder::Pid => all.sort_by_key(|(_, process)| process.pid),
         }
-        let first = self.first.min(all.len().saturating_sub(1));
+        let first = self.scroll.min(all.len().saturating_sub(1));
         let row = |(cpu, process): &(f64, &Process)| {
             let Process { pid, uid, stat, rss_kib, cpu_ns, args, .. } = process;
             let (cpu, rss) = (format!("{cpu:>5.1}"), format!("{:>8.1}", *rss_kib as f64 / 1024.0));
             Row::new([
                 format!("{pid:>7}"),
                 format!("{uid:>6}"),
-                plain(stat),
+                sanitize(stat),
                 cpu,
                 rss,
-                format!("{:>9}", clock(*cpu_ns)),
-                plain(args),
+                format!("{:>9}", format_time(*cpu_ns)),
+                sanitize(args),
             ])
         };
         let widths = [7, 6, 4, 5, 8, 9].map(Constraint::Length).into_iter().chain([Constraint::Fill(1)]);
@@ -149,8 +156,8 @@ impl Screen {
     }
 }
 
-/// What the replica is, and how far the other one is behind it.
-fn replica(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<'static>> {
+/// Describes the replica's role and the backup's lag.
+fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<'static>> {
     let ms = |ns: u64| ns as f64 / 1e6;
     let ReplicaStatus { name: workload, role, protection, generation, strategy, outputs, .. } = status;
     let peer = status.peer.as_deref().unwrap_or("none");
@@ -158,9 +165,7 @@ fn replica(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<'stati
     let speed = status.machine.steps_per_s as f64 / 1e6;
     let (held, median, p99) = (outputs.held, ms(outputs.hold.p50_ns), ms(outputs.hold.p99_ns));
     vec![
-        Line::from(plain(&format!("{name}: {role} of {workload}, {protection}, peer {peer}")))
-            .bold()
-            .fg(colour),
+        Line::from(sanitize(&format!("{name}: {role} of {workload}, {protection}, peer {peer}"))).bold().fg(colour),
         Line::from(format!("generation {generation}, {strategy}, {speed:.0} million instructions/s")),
         Line::from(format!(
             "lag {:.1} ms (max {:.1})   outputs held {held}, for {median:.2} ms (p99 {p99:.2})   log {:.1} KiB/s",
@@ -171,16 +176,16 @@ fn replica(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<'stati
     ]
 }
 
-/// The guest as a whole, and what is wrong with it.
-fn inside(guest: &Guest) -> Vec<Line<'static>> {
+/// Describes the guest's load and findings.
+fn guest_lines(guest: &Guest) -> Vec<Line<'static>> {
     let System { hostname, release, load, memory_kib, free_kib, files_kib, up_ns, .. } = &guest.system;
     let mib = |kib: &u64| kib / 1024;
     let pressure = |of: Option<pollux_observer::system::Pressure>| of.map_or(0.0, |of| of.some[0]);
     let [cpu, memory, io] = [guest.system.cpu, guest.system.memory, guest.system.io].map(pressure);
     let mut lines = vec![
-        Line::from(plain(&format!(
+        Line::from(sanitize(&format!(
             "{hostname} (Linux {release}), up {}, load {:.2} {:.2} {:.2}, {} processes",
-            clock(*up_ns),
+            format_time(*up_ns),
             load[0],
             load[1],
             load[2],
@@ -193,11 +198,11 @@ fn inside(guest: &Guest) -> Vec<Line<'static>> {
             mib(files_kib)
         )),
     ];
-    let found = guest.findings.iter().take(FINDINGS);
-    lines.extend(found.map(|found| Line::from(plain(&format!("{}: {}", found.detector, found.what))).red()));
-    let more = guest.findings.len().saturating_sub(FINDINGS);
+    let found = guest.findings.iter().take(MAX_FINDING_LINES);
+    lines.extend(found.map(|found| Line::from(sanitize(&format!("{}: {}", found.detector, found.message))).red()));
+    let more = guest.findings.len().saturating_sub(MAX_FINDING_LINES);
     if more > 0 {
-        lines.push(Line::from(format!("and {more} more; `pollux observe NAME check` has all")).red());
+        lines.push(Line::from(format!("and {more} more; `pollux observe NAME check` lists all")).red());
     }
     lines
 }
@@ -222,50 +227,53 @@ mod tests {
         };
         let findings = vec![Finding {
             detector: "hang",
-            what: "a task is hung\u{1b}[2J".into(),
+            message: "a task is hung\u{1b}[2J".into(),
             pid: Some(1),
             ..Finding::default()
         }];
         Sample { at: Instant::now(), status, guest: Ok(Guest { system, processes, findings }) }
     }
 
-    fn drawn(screen: &Screen) -> Vec<String> {
-        let mut terminal = Terminal::new(TestBackend::new(100, 16)).expect("memory");
-        let buffer = terminal.draw(|frame| screen.draw(frame)).expect("memory").buffer.clone();
+    fn render(screen: &Screen) -> Vec<String> {
+        let mut terminal = Terminal::new(TestBackend::new(100, 16)).expect("create the terminal");
+        let buffer = terminal.draw(|frame| screen.draw(frame)).expect("draw").buffer.clone();
         buffer.content.chunks(100).map(|line| line.iter().map(|cell| cell.symbol()).collect()).collect()
     }
 
-    fn at(lines: &[String], word: &str) -> usize {
+    fn line_index(lines: &[String], word: &str) -> usize {
         lines.iter().position(|line| line.contains(word)).unwrap_or_else(|| panic!("no {word} in {lines:#?}"))
     }
 
     #[test]
-    fn who_has_run_since_the_last_look_stands_first_and_a_guests_words_move_no_cursor() {
+    fn sorts_by_recent_cpu_and_escapes_control_characters() {
         let second = 1_000_000_000;
         let old = vec![process(1, 90 * second, 10, "init"), process(7, second, 900, "redis")];
         let mut screen = Screen::new("b", sample(100, old));
-        assert!(at(&drawn(&screen), "init") < at(&drawn(&screen), "redis"), "it has run longest");
+        assert!(
+            line_index(&render(&screen), "init") < line_index(&render(&screen), "redis"),
+            "init has the most CPU time"
+        );
         let new = vec![process(1, 90 * second, 10, "init"), process(7, 2 * second, 900, "redis")];
         let mut sample = sample(102, new);
         sample.at += Duration::from_secs(2);
-        screen.take(Ok(sample));
-        let lines = drawn(&screen);
-        assert!(at(&lines, "redis") < at(&lines, "init"));
-        assert!(lines[at(&lines, "redis")].contains(" 50.0"), "{lines:#?}");
-        assert!(lines[at(&lines, "log ")].contains("2.0 KiB/s"), "{lines:#?}");
-        assert!(!lines[at(&lines, "hung")].contains('\u{1b}'));
-        screen.order = Order::Pid;
-        assert!(at(&drawn(&screen), "init") < at(&drawn(&screen), "redis"));
-        screen.take(Err("it has ended".into()));
-        let lines = drawn(&screen);
-        assert!(at(&lines, "it has ended") < at(&lines, "redis"), "the last look stays");
+        screen.update(Ok(sample));
+        let lines = render(&screen);
+        assert!(line_index(&lines, "redis") < line_index(&lines, "init"));
+        assert!(lines[line_index(&lines, "redis")].contains(" 50.0"), "{lines:#?}");
+        assert!(lines[line_index(&lines, "log ")].contains("2.0 KiB/s"), "{lines:#?}");
+        assert!(!lines[line_index(&lines, "hung")].contains('\u{1b}'));
+        screen.order = SortOrder::Pid;
+        assert!(line_index(&render(&screen), "init") < line_index(&render(&screen), "redis"));
+        screen.update(Err("it has ended".into()));
+        let lines = render(&screen);
+        assert!(line_index(&lines, "it has ended") < line_index(&lines, "redis"), "the last sample remains visible");
     }
 
     #[test]
-    fn a_guest_that_cannot_be_looked_into_still_shows_its_replica() {
+    fn shows_the_replica_without_guest_data() {
         let mut sample = sample(1, Vec::new());
         sample.guest = Err("this machine has no kernel".into());
-        let lines = drawn(&Screen::new("b", sample));
-        assert!(at(&lines, "castor") < at(&lines, "no kernel"));
+        let lines = render(&Screen::new("b", sample));
+        assert!(line_index(&lines, "castor") < line_index(&lines, "no kernel"));
     }
 }

@@ -1,4 +1,4 @@
-//! The views of `pollux observe`, written as the tools write them that people know.
+//! The views of `pollux observe`, in the formats of `ps`, `top`, `dmesg`, `lsmod` and `ss`.
 
 use crate::core_file as core;
 use anyhow::{Context, Result};
@@ -71,7 +71,7 @@ pub(crate) enum View {
 }
 
 impl View {
-    /// The file that it writes.
+    /// Returns the file that this view creates, if any.
     pub(crate) fn file(&self) -> Option<&Path> {
         match self {
             Self::Symbols { file } | Self::Core { file } => Some(file),
@@ -80,12 +80,12 @@ impl View {
     }
 }
 
-/// Processes that `top` shows.
-const TOP: usize = 20;
+/// The number of processes that `top` shows.
+const TOP_PROCESSES: usize = 20;
 
-/// A thread of a process, and where it stands.
+/// A thread and its kernel stack.
 #[derive(Serialize)]
-struct Standing {
+struct ThreadStack {
     tid: u64,
     name: String,
     stack: Vec<String>,
@@ -99,11 +99,11 @@ pub(crate) fn show(kernel: &Kernel<'_>, view: &View, json: bool) -> Result<()> {
 /// Writes a view.
 pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write) -> Result<()> {
     let written = match view {
-        View::Ps => list(out, json, &kernel.processes(), PS_HEAD, ps_line),
+        View::Ps => list(out, json, &kernel.processes(), PS_HEADER, ps_line),
         View::Top => top(out, json, kernel),
         View::Dmesg => list(out, json, &kernel.log(), "", log_line),
-        View::Modules => list(out, json, &kernel.modules(), MODULES_HEAD, module_line),
-        View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEAD, socket_line),
+        View::Modules => list(out, json, &kernel.modules(), MODULES_HEADER, module_line),
+        View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEADER, socket_line),
         View::Mounts => list(out, json, &kernel.mounts(), "", mount_line),
         View::CatProc { file } => {
             let file = file.trim_start_matches("/proc/");
@@ -111,8 +111,7 @@ pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl
                 process(kernel, pid)?;
             }
             let text = kernel.proc_file(file);
-            let text =
-                text.with_context(|| format!("cannot read /proc/{file}; supported are {}", proc::FILES))?;
+            let text = text.with_context(|| format!("cannot read /proc/{file}; supported are {}", proc::FILES))?;
             list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
         }
         View::Check { hung } => {
@@ -131,60 +130,62 @@ pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl
         View::Maps { pid } => list(out, json, &kernel.mappings(&process(kernel, *pid)?), "", mapping_line),
         View::Stack { pid } => {
             let threads = kernel.threads(&process(kernel, *pid)?);
-            let standing = |task: &Record<'_>| Standing {
+            let thread_stack = |task: &Record<'_>| ThreadStack {
                 tid: task.num("pid").unwrap_or(0),
                 name: task.text("comm").unwrap_or_default(),
                 stack: kernel.stack(task),
             };
-            let threads: Vec<Standing> = threads.iter().map(standing).collect();
+            let threads: Vec<ThreadStack> = threads.iter().map(thread_stack).collect();
             list(out, json, &threads, "", stack_lines)
         }
     };
     match written.and_then(|()| out.flush()) {
-        // Who reads has seen enough: `… | head`.
+        // A closed pipe, as with `head`, is not an error.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("cannot write the output"),
     }
 }
 
 fn process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
-    kernel.leader(pid).with_context(|| format!("the guest has no process {pid}; `ps` lists them"))
+    kernel
+        .leader(pid)
+        .with_context(|| format!("cannot find process {pid} in the guest\nhint: the view `ps` lists the processes"))
 }
 
-/// A line for each, or an object for each.
+/// Writes one line per item, or a JSON array.
 fn list<T: Serialize>(
     out: &mut impl Write,
     json: bool,
     items: &[T],
-    head: &str,
+    header: &str,
     line: impl Fn(&T) -> String,
 ) -> io::Result<()> {
     if json {
         serde_json::to_writer(&mut *out, items)?;
         return writeln!(out);
     }
-    if !head.is_empty() {
-        writeln!(out, "{head}")?;
+    if !header.is_empty() {
+        writeln!(out, "{header}")?;
     }
-    items.iter().try_for_each(|item| writeln!(out, "{}", plain(&line(item))))
+    items.iter().try_for_each(|item| writeln!(out, "{}", sanitize(&line(item))))
 }
 
-/// What a guest says must not move the terminal's cursor, or do worse.
-pub(crate) fn plain(text: &str) -> String {
+/// Replaces control characters, so that text from a guest cannot inject terminal escape sequences.
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && c != '\n' && c != '\t' { '\u{fffd}' } else { c }).collect()
 }
 
-const PS_HEAD: &str = "    UID     PID    PPID    VSZ KiB    RSS KiB TTY      STAT      TIME COMMAND";
+const PS_HEADER: &str = "    UID     PID    PPID    VSZ KiB    RSS KiB TTY      STAT      TIME COMMAND";
 
 fn ps_line(process: &Process) -> String {
     let Process { uid, pid, ppid, vsz_kib, rss_kib, stat, args, .. } = process;
     let tty = process.tty.as_deref().unwrap_or("?");
-    let time = clock(process.cpu_ns);
+    let time = format_time(process.cpu_ns);
     format!("{uid:>7} {pid:>7} {ppid:>7} {vsz_kib:>10} {rss_kib:>10} {tty:<8} {stat:<4} {time:>9} {args}")
 }
 
-/// `1:02:03`, `2:03`.
-pub(crate) fn clock(ns: u64) -> String {
+/// Formats nanoseconds as `1:02:03` or `2:03`.
+pub(crate) fn format_time(ns: u64) -> String {
     let seconds = ns / 1_000_000_000;
     let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
@@ -195,28 +196,28 @@ fn top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> 
     let mut processes = kernel.processes();
     let count = processes.len();
     processes.sort_by_key(|process| std::cmp::Reverse(process.cpu_ns));
-    processes.truncate(TOP);
+    processes.truncate(TOP_PROCESSES);
     if json {
-        let whole = serde_json::json!({ "system": system, "processes": processes });
-        return writeln!(out, "{whole}");
+        let value = serde_json::json!({ "system": system, "processes": processes });
+        return writeln!(out, "{value}");
     }
     let System { hostname, release, load, memory_kib, free_kib, files_kib, .. } = &system;
-    writeln!(out, "{} (Linux {}), up {}", plain(hostname), plain(release), clock(system.up_ns))?;
+    writeln!(out, "{} (Linux {}), up {}", sanitize(hostname), sanitize(release), format_time(system.up_ns))?;
     writeln!(out, "load {:.2} {:.2} {:.2}, {count} processes", load[0], load[1], load[2])?;
     let mib = |kib: &u64| kib / 1024;
     writeln!(out, "memory {} MiB: free {}, files {}", mib(memory_kib), mib(free_kib), mib(files_kib))?;
     for (name, pressure) in [("cpu", system.cpu), ("memory", system.memory), ("io", system.io)] {
         if let Some(Pressure { some, full, .. }) = pressure {
-            let [ten, sixty, all] = some;
+            let [ten_s, one_minute, five_minutes] = some;
             writeln!(
                 out,
-                "pressure {name:<6} some {ten:>6.2} {sixty:>6.2} {all:>6.2}  full {:>6.2} {:>6.2} {:>6.2}",
+                "pressure {name:<6} some {ten_s:>6.2} {one_minute:>6.2} {five_minutes:>6.2}  full {:>6.2} {:>6.2} {:>6.2}",
                 full[0], full[1], full[2]
             )?;
         }
     }
     writeln!(out)?;
-    list(out, false, &processes, PS_HEAD, ps_line)
+    list(out, false, &processes, PS_HEADER, ps_line)
 }
 
 fn log_line(line: &Line) -> String {
@@ -225,13 +226,13 @@ fn log_line(line: &Line) -> String {
     line.text.lines().map(|text| format!("{stamp}{text}")).collect::<Vec<_>>().join("\n")
 }
 
-const MODULES_HEAD: &str = "Module                  Size  Used by";
+const MODULES_HEADER: &str = "Module                  Size  Used by";
 
 fn module_line(module: &Module) -> String {
     format!("{:<19} {:>8}  {} {}", module.name, module.size, module.uses, module.used_by.join(","))
 }
 
-const SOCKETS_HEAD: &str = "Netid State      Recv-Q Send-Q                    Local Address:Port                     Peer Address:Port Process";
+const SOCKETS_HEADER: &str = "Netid State      Recv-Q Send-Q                    Local Address:Port                     Peer Address:Port Process";
 
 fn socket_line(socket: &Socket) -> String {
     let users: Vec<String> =
@@ -256,12 +257,11 @@ fn mapping_line(mapping: &Mapping) -> String {
 pub(crate) fn finding_lines(finding: &Finding) -> String {
     let pid = finding.pid.map_or(String::new(), |pid| format!(" (process {pid})"));
     let evidence = finding.evidence.iter().map(|line| format!("\n  {line}")).collect::<String>();
-    let closer = finding.closer.iter().map(|closer| format!("\n  see also: {closer}")).collect::<String>();
-    format!("{}: {}{pid}{evidence}{closer}", finding.detector, finding.what)
+    let next_step = finding.next_step.iter().map(|next_step| format!("\n  see also: {next_step}")).collect::<String>();
+    format!("{}: {}{pid}{evidence}{next_step}", finding.detector, finding.message)
 }
 
-fn stack_lines(thread: &Standing) -> String {
-    let place =
-        if thread.stack.is_empty() { "  in user mode, or gone".into() } else { thread.stack.join("\n  ") };
-    format!("{} {}:\n  {}", thread.tid, thread.name, place.trim_start())
+fn stack_lines(thread: &ThreadStack) -> String {
+    let frames = if thread.stack.is_empty() { "  in user mode, or exited".into() } else { thread.stack.join("\n  ") };
+    format!("{} {}:\n  {}", thread.tid, thread.name, frames.trim_start())
 }

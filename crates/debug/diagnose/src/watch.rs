@@ -3,16 +3,16 @@
 //! The main thread opens one inspection session per interval, a sandboxed thread parses the guest's memory, and a third
 //! thread runs the actions. A replica that disappears is waited for. The detectors are in `pollux_observer::detect`.
 
-use crate::remote::Live;
-use crate::views::{finding_lines, plain};
+use crate::remote::RemoteView;
+use crate::views::{finding_lines, sanitize};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use pollux_api::{Interval, ReplicaRequest, Request, Side, Workload, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, NAMES, Thresholds};
-use pollux_vmm::inspect::Window;
-use pollux_vmm::sandbox::{self, Who};
+use pollux_vmm::inspect::InspectClient;
+use pollux_vmm::sandbox::{self, SandboxScope};
 use pollux_vmm::snapshot::{self, SnapshotOptions};
 use pollux_vmm::termination::Cancellation;
 use std::collections::BTreeMap;
@@ -23,21 +23,21 @@ use std::str::FromStr;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
-/// How long a command may take.
-const COMMAND_MAX: Duration = Duration::from_secs(60);
+/// How long an `exec:` command may run.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The queue length for actions, and how soon one repeats for the same kind. The guest controls the rate of findings.
-const WAITING_MAX: usize = 16;
-const AGAIN: Duration = Duration::from_secs(60);
+const MAX_QUEUED_ACTIONS: usize = 16;
+const ACTION_COOLDOWN: Duration = Duration::from_secs(60);
 /// The largest finding that fits into a pipe, so that a command which does not read cannot block the write.
-const JSON_BYTES_MAX: usize = 60_000;
-/// How often a webhook is tried, and how long it may take to answer.
-const TRIES: u32 = 4;
-const ANSWER_MAX: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const MAX_JSON_BYTES: usize = 60_000;
+/// How often a webhook is tried, and how long one attempt may take.
+const WEBHOOK_ATTEMPTS: u32 = 4;
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits for the findings in the replica's status: characters of one, and bytes of all.
-const TOLD_CHARS: usize = 200;
-const TOLD_BYTES: usize = 3000;
-/// What matches every finding.
+const MAX_STATUS_CHARS: usize = 200;
+const MAX_STATUS_BYTES: usize = 3000;
+/// The kind that matches every finding.
 const ANY: &str = "any";
 
 #[derive(Args, Debug)]
@@ -60,7 +60,7 @@ pub(crate) struct WatchArgs {
     count: Option<u64>,
 }
 
-/// What is done when something is found.
+/// An action, and the kind of finding that triggers it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Reaction {
     kind: String,
@@ -90,18 +90,14 @@ impl FromStr for Reaction {
             "exec" if !rest.is_empty() => Action::Exec(rest.into()),
             "webhook" if rest.starts_with("http://") => Action::Webhook(rest.into()),
             "webhook" => {
-                return Err(
-                    "a webhook needs an http:// URL; for https use exec:'curl --json @- https://…'".into()
-                );
+                return Err("a webhook needs an http:// URL; for https use exec:'curl --json @- https://…'".into());
             }
             "snapshot" if !rest.is_empty() => Action::Snapshot(rest.into()),
             "record" if !rest.is_empty() => Action::Record(rest.into()),
             "pause" if rest.is_empty() => Action::Pause,
             "stop" if rest.is_empty() => Action::Stop,
             _ => {
-                return Err(
-                    "expected exec:COMMAND, webhook:http://…, record:DIR, snapshot:DIR, pause or stop".into(),
-                );
+                return Err("expected exec:COMMAND, webhook:http://…, record:DIR, snapshot:DIR, pause or stop".into());
             }
         };
         Ok(Self { kind: kind.into(), action })
@@ -109,21 +105,19 @@ impl FromStr for Reaction {
 }
 
 impl Reaction {
-    fn is_for(&self, finding: &Finding) -> bool {
+    fn matches(&self, finding: &Finding) -> bool {
         [ANY, finding.kind, finding.detector].contains(&self.kind.as_str())
     }
 }
 
 /// The result of a check: the changes, and all current findings.
-type Seen = Result<(Vec<Change>, Vec<String>), String>;
+type CheckResult = Result<(Vec<Change>, Vec<String>), String>;
 
 impl WatchArgs {
     /// Fills in the flags that are not given from `table`, and returns the interval and the thresholds.
     fn merge(&mut self, table: &spec::Watch) -> Result<(Duration, Thresholds)> {
         if self.on.is_empty() {
-            let parse = |text: &String| {
-                text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"))
-            };
+            let parse = |text: &String| text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"));
             self.on = table.on.iter().map(parse).collect::<Result<_>>()?;
         }
         let default = Thresholds::default();
@@ -131,10 +125,7 @@ impl WatchArgs {
             hung_ns: self.hung.or(table.hung).map_or(default.hung_ns, Interval::nanos),
             pressure: self.pressure.or(table.pressure).unwrap_or(default.pressure),
         };
-        Ok((
-            self.interval.or(table.interval).map_or(Duration::from_secs(1), |interval| interval.0),
-            thresholds,
-        ))
+        Ok((self.interval.or(table.interval).map_or(Duration::from_secs(1), |interval| interval.0), thresholds))
     }
 }
 
@@ -147,140 +138,145 @@ pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -
             .hint("start it with --history-dir")
     );
     let cancel = &Cancellation::on_signals()?;
-    let (work, queue) = sync_channel::<(Action, &'static str, String)>(WAITING_MAX);
+    let (work, queue) = sync_channel::<(Action, &'static str, String)>(MAX_QUEUED_ACTIONS);
     // The scope lets queued actions finish, and lets an interrupted snapshot remove its directory.
     std::thread::scope(|scope| {
-        std::thread::Builder::new().name("act".into()).spawn_scoped(scope, move || {
+        std::thread::Builder::new().name("actions".into()).spawn_scoped(scope, move || {
             for (action, kind, json) in queue.iter().take_while(|_| cancel.check().is_ok()) {
-                match act(&action, workload, (kind, &json), &options.snapshot, cancel) {
+                match run_action(&action, workload, (kind, &json), &options.snapshot, cancel) {
                     Ok(()) => tracing::info!(kind, ?action, "done"),
                     Err(error) => tracing::error!(kind, ?action, "{}", describe(&error)),
                 }
             }
         })?;
-        let mut actors = Actors { work, done: BTreeMap::new() };
-        let report = |change: &Change| tell(&args, (&workload.name, options.json), &mut actors, change);
+        let mut actions = ActionQueue { sender: work, last_run: BTreeMap::new() };
+        let report = |change: &Change| report_change(&args, (&workload.name, options.json), &mut actions, change);
         check_repeatedly(workload, settings, args.count, cancel, report)
     })
 }
 
 fn check_repeatedly(
     workload: &Workload,
-    (every, thresholds): (Duration, Thresholds),
+    (interval, thresholds): (Duration, Thresholds),
     limit: Option<u64>,
     cancel: &Cancellation,
     mut report: impl FnMut(&Change) -> Result<()>,
 ) -> Result<u8> {
     // Only the first failure is fatal.
-    let first = Window::open(workload)?;
-    let (windows, given) = channel();
-    let (seen, looks) = channel();
+    let first = InspectClient::open(workload)?;
+    let (sessions, session_receiver) = channel();
+    let (result_sender, results) = channel();
     std::thread::Builder::new()
-        .name("look inside".into())
-        .spawn(move || look_on(thresholds, &given, &seen))?;
-    let (mut next, mut count, mut fault) = (Some(first), 0, None);
+        .name("inspect".into())
+        .spawn(move || check_sessions(thresholds, &session_receiver, &result_sender))?;
+    let (mut next, mut count, mut last_error) = (Some(first), 0, None);
     while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
-        let begun = Instant::now();
-        let looked = match next.take().map_or_else(|| Window::open(workload), Ok) {
+        let start = Instant::now();
+        let result = match next.take().map_or_else(|| InspectClient::open(workload), Ok) {
             Err(error) => Err(error.message),
-            Ok(window) => {
-                windows.send(window).ok().context("the observer has failed")?;
-                looks.recv().context("the observer has failed")?
+            Ok(session) => {
+                sessions.send(session).ok().context("the observer has failed")?;
+                results.recv().context("the observer has failed")?
             }
         };
-        match looked {
-            Ok((changes, standing)) => {
-                fault = None;
-                // So that `pollux status` has them.
-                let _ = workload.call(ReplicaRequest::Findings { findings: standing });
+        match result {
+            Ok((changes, active_findings)) => {
+                last_error = None;
+                // The replica shows them in `pollux status`.
+                let _ = workload.call(ReplicaRequest::Findings { findings: active_findings });
                 changes.iter().try_for_each(&mut report)?;
             }
             // Logged once, because the replica may be gone for long.
-            Err(why) => {
-                if fault.as_ref() != Some(&why) {
-                    tracing::warn!(workload = workload.name, "{why}; retrying");
+            Err(cause) => {
+                if last_error.as_ref() != Some(&cause) {
+                    tracing::warn!(workload = workload.name, "{cause}; retrying");
                 }
-                fault = Some(why);
+                last_error = Some(cause);
             }
         }
         count += 1;
-        while begun.elapsed() < every && cancel.check().is_ok() {
-            std::thread::sleep(every.saturating_sub(begun.elapsed()).min(LOOK_EVERY));
+        while start.elapsed() < interval && cancel.check().is_ok() {
+            std::thread::sleep(interval.saturating_sub(start.elapsed()).min(POLL_INTERVAL));
         }
     }
     Ok(0)
 }
 
 /// Checks each session that it receives. The thread is sandboxed, because it parses guest memory.
-fn look_on(thresholds: Thresholds, windows: &Receiver<Window>, seen: &Sender<Seen>) {
-    let bounded = sandbox::enter(Who::Thread, None);
+fn check_sessions(thresholds: Thresholds, sessions: &Receiver<InspectClient>, result_sender: &Sender<CheckResult>) {
+    let sandboxed = sandbox::enter(SandboxScope::Thread, None);
     let mut watch = Watch::new(thresholds, None);
-    while let Ok(window) = windows.recv() {
-        let looked = bounded.as_ref().map_err(|error| describe(&error)).and_then(|()| {
-            let live = Live::new(window);
-            let changes = watch.look(&live);
+    while let Ok(session) = sessions.recv() {
+        let result = sandboxed.as_ref().map_err(|error| describe(&error)).and_then(|()| {
+            let view = RemoteView::new(session);
+            let changes = watch.check(&view);
             // The session's error is the cause of the detector's.
-            live.check().map_err(|error| describe(&error))?;
-            Ok((changes.map_err(|error| error.to_string())?, standing(&watch)))
+            view.check().map_err(|error| describe(&error))?;
+            Ok((changes.map_err(|error| error.to_string())?, active_findings(&watch)))
         });
-        if seen.send(looked).is_err() {
+        if result_sender.send(result).is_err() {
             return;
         }
     }
 }
 
-/// What is wrong now, as much of it as a status takes.
-fn standing(watch: &Watch) -> Vec<String> {
-    let mut left = TOLD_BYTES;
-    let told =
-        watch.standing().map(|finding| plain(&finding.what).chars().take(TOLD_CHARS).collect::<String>());
+/// Returns the messages of the current findings, truncated to the limits of a status.
+fn active_findings(watch: &Watch) -> Vec<String> {
+    let mut left = MAX_STATUS_BYTES;
+    let messages =
+        watch.active().map(|finding| sanitize(&finding.message).chars().take(MAX_STATUS_CHARS).collect::<String>());
     let fits = |text: &String| {
         let bytes = serde_json::to_string(text).map_or(usize::MAX, |json| json.len() + 1);
         left.checked_sub(bytes).map(|rest| left = rest).is_some()
     };
-    told.take_while(fits).collect()
+    messages.take_while(fits).collect()
 }
 
-fn tell(args: &WatchArgs, (name, as_json): (&str, bool), actors: &mut Actors, change: &Change) -> Result<()> {
-    let (word, finding) = match change {
+fn report_change(
+    args: &WatchArgs,
+    (name, as_json): (&str, bool),
+    actions: &mut ActionQueue,
+    change: &Change,
+) -> Result<()> {
+    let (event, finding) = match change {
         Change::Found(finding) => ("found", finding),
-        Change::Over(finding) => ("over", finding),
+        Change::Resolved(finding) => ("resolved", finding),
     };
-    let json = |finding| serde_json::json!({ "event": word, "workload": name, "finding": finding });
+    let json = |finding| serde_json::json!({ "event": event, "workload": name, "finding": finding });
     let mut out = std::io::stdout().lock();
     match (as_json, change) {
         (true, _) => writeln!(out, "{}", json(finding))?,
-        (false, Change::Found(finding)) => writeln!(out, "{}", plain(&finding_lines(finding)))?,
-        (false, Change::Over(finding)) => writeln!(out, "over: {}", plain(&finding.what))?,
+        (false, Change::Found(finding)) => writeln!(out, "{}", sanitize(&finding_lines(finding)))?,
+        (false, Change::Resolved(finding)) => writeln!(out, "resolved: {}", sanitize(&finding.message))?,
     }
     out.flush()?;
     if matches!(change, Change::Found(_)) {
         let mut text = json(finding).to_string();
-        if text.len() > JSON_BYTES_MAX {
+        if text.len() > MAX_JSON_BYTES {
             text = json(&Finding { evidence: Vec::new(), ..finding.clone() }).to_string();
         }
-        actors.hand(args, finding, &text);
+        actions.enqueue(args, finding, &text);
     }
     Ok(())
 }
 
 /// The queue of the thread that runs the actions.
-struct Actors {
-    work: SyncSender<(Action, &'static str, String)>,
-    /// When each reaction was last begun for a kind.
-    done: BTreeMap<(usize, &'static str), Instant>,
+struct ActionQueue {
+    sender: SyncSender<(Action, &'static str, String)>,
+    /// When each reaction last ran for each kind.
+    last_run: BTreeMap<(usize, &'static str), Instant>,
 }
 
-impl Actors {
-    fn hand(&mut self, args: &WatchArgs, finding: &Finding, json: &str) {
-        for (index, reaction) in args.on.iter().enumerate().filter(|(_, reaction)| reaction.is_for(finding)) {
+impl ActionQueue {
+    fn enqueue(&mut self, args: &WatchArgs, finding: &Finding, json: &str) {
+        for (index, reaction) in args.on.iter().enumerate().filter(|(_, reaction)| reaction.matches(finding)) {
             let (key, kind) = ((index, finding.kind), finding.kind);
-            if self.done.get(&key).is_some_and(|at| at.elapsed() < AGAIN) {
+            if self.last_run.get(&key).is_some_and(|at| at.elapsed() < ACTION_COOLDOWN) {
                 tracing::info!(kind, action = ?reaction.action, "skipped: the action ran for this kind within the last minute");
                 continue;
             }
-            match self.work.try_send((reaction.action.clone(), kind, json.to_owned())) {
-                Ok(()) => drop(self.done.insert(key, Instant::now())),
+            match self.sender.try_send((reaction.action.clone(), kind, json.to_owned())) {
+                Ok(()) => drop(self.last_run.insert(key, Instant::now())),
                 Err(_) => {
                     tracing::warn!(kind, action = ?reaction.action, "skipped: too many actions are queued")
                 }
@@ -289,7 +285,7 @@ impl Actors {
     }
 }
 
-fn act(
+fn run_action(
     action: &Action,
     workload: &Workload,
     (kind, json): (&str, &str),
@@ -308,9 +304,7 @@ fn act(
         Action::Exec(command) => exec(command, name, kind, json),
         Action::Webhook(url) => post(url, json),
         Action::Record(directory) => record(workload, &path_in(directory)?, json),
-        Action::Snapshot(directory) => {
-            snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop)
-        }
+        Action::Snapshot(directory) => snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop),
         Action::Pause => Ok(primary.call(ReplicaRequest::Pause { paused: true }).map(drop)?),
         Action::Stop => {
             // A backup that is reached without a daemon would only stop itself.
@@ -339,7 +333,7 @@ fn record(workload: &Workload, to: &Path, json: &str) -> Result<()> {
     Ok(std::fs::write(to.join("finding.json"), json)?)
 }
 
-/// Runs a shell command with the finding on its standard input, for at most [`COMMAND_MAX`].
+/// Runs a shell command with the finding on its standard input, for at most [`COMMAND_TIMEOUT`].
 fn exec(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).env("POLLUX_WORKLOAD", name).env("POLLUX_KIND", kind);
@@ -348,33 +342,33 @@ fn exec(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
         // The command need not read its input.
         let _ = to.write_all(format!("{input}\n").as_bytes());
     }
-    let begun = Instant::now();
-    while begun.elapsed() < COMMAND_MAX {
+    let start = Instant::now();
+    while start.elapsed() < COMMAND_TIMEOUT {
         if let Some(status) = child.try_wait()? {
             ensure!(status.success(), "the command failed: {status}");
             return Ok(());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let _ = child.kill();
     let _ = child.wait();
-    bail!("the command was killed after {} s", COMMAND_MAX.as_secs())
+    bail!("the command was killed after {} s", COMMAND_TIMEOUT.as_secs())
 }
 
 fn post(url: &str, json: &str) -> Result<()> {
-    let agent = ureq::Agent::config_builder().timeout_global(Some(ANSWER_MAX)).proxy(None).build();
+    let agent = ureq::Agent::config_builder().timeout_global(Some(WEBHOOK_TIMEOUT)).proxy(None).build();
     let agent = ureq::Agent::from(agent);
-    let mut pause = Duration::from_secs(1);
+    let mut delay = Duration::from_secs(1);
     let mut last = None;
-    for _ in 0..TRIES {
+    for _ in 0..WEBHOOK_ATTEMPTS {
         match agent.post(url).header("content-type", "application/json").send(json) {
             Ok(_) => return Ok(()),
             Err(error) => last = Some(error),
         }
-        std::thread::sleep(pause);
-        pause *= 2;
+        std::thread::sleep(delay);
+        delay *= 2;
     }
-    Err(last.context("it was not tried")?).with_context(|| format!("{url} was tried {TRIES} times"))
+    Err(last.context("it was not tried")?).with_context(|| format!("{url} was tried {WEBHOOK_ATTEMPTS} times"))
 }
 
 #[cfg(test)]
@@ -382,16 +376,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reactions_are_for_kinds_detectors_or_all_and_what_cannot_be_done_is_refused() {
+    fn parses_and_matches_reactions() {
         let parse = |text: &str| text.parse::<Reaction>();
         let finding = Finding { detector: "hang", kind: "hung-task", ..Finding::default() };
-        for (text, is_for) in [
-            ("hung-task=stop", true),
-            ("hang=exec:true", true),
-            ("any=snapshot:/x", true),
-            ("crash=stop", false),
-        ] {
-            assert_eq!(parse(text).expect("a reaction").is_for(&finding), is_for, "{text}");
+        for (text, matches) in
+            [("hung-task=stop", true), ("hang=exec:true", true), ("any=snapshot:/x", true), ("crash=stop", false)]
+        {
+            assert_eq!(parse(text).expect("parse the reaction").matches(&finding), matches, "{text}");
         }
         for text in ["stop", "any=exec:", "any=reboot", "any=webhook:ftp://x", "any=webhook:https://x"] {
             assert!(parse(text).is_err(), "{text}");
@@ -399,33 +390,33 @@ mod tests {
     }
 
     #[test]
-    fn a_command_hears_what_was_found_and_its_failure_is_told() {
-        let directory = tempfile::tempdir().expect("a directory");
+    fn exec_passes_the_finding_and_reports_failure() {
+        let directory = tempfile::tempdir().expect("create a directory");
         let path = directory.path().join("heard");
         let command = format!("cat > {}; test $POLLUX_KIND = panic", path.display());
-        exec(&command, "vm", "panic", "{\"a\":1}").expect("it ends well");
-        assert_eq!(std::fs::read_to_string(path).expect("written"), "{\"a\":1}\n");
+        exec(&command, "vm", "panic", "{\"a\":1}").expect("run the command");
+        assert_eq!(std::fs::read_to_string(path).expect("read the output"), "{\"a\":1}\n");
         assert!(exec(&command, "vm", "oops", "").is_err());
     }
 
     #[test]
-    fn a_webhook_is_told_in_json() {
-        let server = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("http://{}/found", server.local_addr().expect("bound"));
-        let heard = std::thread::spawn(move || {
+    fn webhook_posts_json() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+        let url = format!("http://{}/found", server.local_addr().expect("get the address"));
+        let request = std::thread::spawn(move || {
             use std::io::Read;
-            let (mut stream, _) = server.accept().expect("a connection");
+            let (mut stream, _) = server.accept().expect("accept");
             let mut text = Vec::new();
             while !text.ends_with(b"{\"a\":1}") {
                 let mut byte = [0];
-                stream.read_exact(&mut byte).expect("more");
+                stream.read_exact(&mut byte).expect("read");
                 text.extend(byte);
             }
-            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").expect("sent");
-            String::from_utf8(text).expect("text")
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").expect("write");
+            String::from_utf8(text).expect("decode UTF-8")
         });
-        post(&url, "{\"a\":1}").expect("it is told");
-        let heard = heard.join().expect("no panic");
-        assert!(heard.starts_with("POST /found") && heard.contains("application/json"), "{heard}");
+        post(&url, "{\"a\":1}").expect("post");
+        let request = request.join().expect("join the thread");
+        assert!(request.starts_with("POST /found") && request.contains("application/json"), "{request}");
     }
 }

@@ -3,32 +3,32 @@
 //! The copies run on virtual time, so an idle guest's minutes cost nothing. `pollux_replay::trial` runs them.
 
 use crate::Options;
-use crate::views::plain;
+use crate::views::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::Interval;
 use pollux_api::spec::Engine;
 use pollux_machine::{Freeze, Restore};
-use pollux_observer::Frozen;
+use pollux_observer::FrozenView;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_replay::trial::{Ended, Saved, Trial};
+use pollux_replay::isolated::{IsolatedVm, RunResult, SavedVm};
 use pollux_vmm::engine;
-use pollux_vmm::recording::machine_of;
+use pollux_vmm::readonly_disks::ReadOnlyDisks;
+use pollux_vmm::recording::load_snapshot;
 use pollux_vmm::snapshot::{self, MACHINE, disk_name};
 use pollux_vmm::termination::Cancellation;
-use pollux_vmm::trial_disks::Images;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// What a second of a guest's time may take at most, in steps.
-const STEPS_PER_S: u64 = 2_000_000_000;
-/// Lines of the console's answer that are shown.
-const ANSWER_LINES: usize = 12;
-/// Looks before anything is typed: what is seen twice is true.
-const BEFORE: u64 = 2;
+/// The largest number of machine steps per second of guest time.
+const MAX_STEPS_PER_S: u64 = 2_000_000_000;
+/// The number of console lines that are shown.
+const CONSOLE_LINES: usize = 12;
+/// Seconds before the text is typed. A detector reports a finding only after two checks.
+const WARMUP_SECONDS: u64 = 2;
 
 #[derive(Args, Debug)]
 pub struct WhatIfArgs {
@@ -54,18 +54,19 @@ impl WhatIfArgs {
     }
 }
 
-/// Something that is wrong, and what becomes of it.
+/// One finding, and its outcome in both copies.
 #[derive(Serialize)]
-struct Fate {
-    what: String,
-    /// Seconds until it was over, without the remedy and with it; `None`: it was not.
-    over_s: [Option<u64>; 2],
-    /// It was there before anything was typed.
-    is_old: bool,
+struct Comparison {
+    message: String,
+    /// Seconds until the finding was resolved, without and with the command. `None`: never. `Some(0)`: it did
+    /// not occur.
+    resolved_after_s: [Option<u64>; 2],
+    /// The finding existed before the command was typed.
+    preexisting: bool,
 }
 
-/// What was wrong in one copy: when it was found, and when it was over.
-type Story = BTreeMap<(&'static str, u64), (Finding, u64, Option<u64>)>;
+/// The findings of one copy, each with the second in which it was found and in which it was resolved.
+type FindingHistory = BTreeMap<(&'static str, u64), (Finding, u64, Option<u64>)>;
 
 pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
     // An interrupted command removes its copy.
@@ -76,117 +77,121 @@ pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
         Some(workload) => {
             let parent = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
             let created = tempfile::Builder::new().prefix("pollux-what-if").tempdir_in(&parent);
-            temporary =
-                created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
+            temporary = created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
             let copy = temporary.path().join("copy");
             snapshot::create(&workload, &copy, &options.snapshot, &stop)?;
             open(&copy)?
         }
     };
-    let [without, with] = [None, Some(args.text.as_str())].map(|text| play(args, &saved, text, &stop));
-    let ((without, _), (with, answer)) = (without?, with?);
-    let fates = compare(&without, &with);
-    let helps = helps(&fates);
+    let [without, with] = [None, Some(args.text.as_str())].map(|text| run_copy(args, &saved, text, &stop));
+    let ((without, _), (with, console)) = (without?, with?);
+    let comparisons = compare(&without, &with);
+    let helps = helps(&comparisons);
     if options.json {
-        println!("{}", serde_json::json!({ "helps": helps, "findings": fates, "console": answer }));
+        println!("{}", serde_json::json!({ "helps": helps, "findings": comparisons, "console": console }));
     } else {
-        say(&fates, args.seconds());
-        println!("console output:\n  {}", plain(answer.trim()).replace('\n', "\n  "));
+        print_comparisons(&comparisons, args.seconds());
+        println!("console output:\n  {}", sanitize(console.trim()).replace('\n', "\n  "));
     }
     Ok(u8::from(!helps))
 }
 
-/// It ends something that would stay, or sooner, and brings nothing that stays.
-fn helps(fates: &[Fate]) -> bool {
-    let ends = |fate: &Fate| match fate.over_s {
+/// Returns whether the command resolves a finding (or resolves it sooner), and causes no new finding that
+/// persists.
+fn helps(comparisons: &[Comparison]) -> bool {
+    let resolves = |comparison: &Comparison| match comparison.resolved_after_s {
         [None, Some(_)] => true,
         [Some(without), Some(with)] => with < without,
         _ => false,
     };
-    fates.iter().any(ends) && fates.iter().all(|fate| fate.over_s != [Some(0), None])
+    comparisons.iter().any(resolves)
+        && comparisons.iter().all(|comparison| comparison.resolved_after_s != [Some(0), None])
 }
 
-fn open(directory: &Path) -> Result<Saved<Images>> {
-    let machine = machine_of(&directory.join(MACHINE))?;
-    let paths =
-        machine.parts().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot))));
-    Ok(Trial::new(machine, Images::open(paths)?, 1).save())
+fn open(directory: &Path) -> Result<SavedVm<ReadOnlyDisks>> {
+    let machine = load_snapshot(&directory.join(MACHINE))?;
+    let paths = machine.layout().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot))));
+    Ok(IsolatedVm::new(machine, ReadOnlyDisks::open(paths)?, 1).save())
 }
 
-/// Lets a copy go on, and writes down what is wrong in it, and what it has said.
-fn play(
+/// Runs a copy. Returns its findings and the end of its console output.
+fn run_copy(
     args: &WhatIfArgs,
-    saved: &Saved<Images>,
+    saved: &SavedVm<ReadOnlyDisks>,
     text: Option<&str>,
     stop: &Cancellation,
-) -> Result<(Story, String)> {
-    let mut trial = saved.go_on(engine::choose(args.engine)?)?;
+) -> Result<(FindingHistory, String)> {
+    let mut vm = saved.resume(engine::choose(args.engine)?)?;
     let mut watch = Watch::new(Thresholds::default(), None);
-    let mut story = Story::new();
-    for second in 0..BEFORE + args.seconds() {
+    let mut history = FindingHistory::new();
+    for second in 0..WARMUP_SECONDS + args.seconds() {
         stop.check()?;
-        if let Some(text) = text.filter(|_| second == BEFORE) {
-            trial.take_said();
-            trial.say(format!("{text}\n").as_bytes());
+        if let Some(text) = text.filter(|_| second == WARMUP_SECONDS) {
+            vm.take_console_output();
+            vm.write_console(format!("{text}\n").as_bytes());
         }
-        let ended = trial.pass(SECOND_NS, STEPS_PER_S);
-        ensure!(ended != Ended::Halted, "the guest has ended after {} s", second.saturating_sub(BEFORE));
-        let machine = trial.machine();
+        let exit = vm.run_for(SECOND_NS, MAX_STEPS_PER_S);
+        ensure!(
+            exit != RunResult::Halted,
+            "cannot complete the comparison: the guest has halted after {} s",
+            second.saturating_sub(WARMUP_SECONDS)
+        );
+        let machine = vm.machine();
         machine.freeze();
-        let changes = watch.look(&Frozen::new(&*machine)).context("cannot inspect the guest")?;
+        let changes = watch.check(&FrozenView::new(&*machine)).context("cannot inspect the guest")?;
         machine.thaw();
         for change in changes {
             match change {
                 Change::Found(finding) => {
-                    story.insert((finding.kind, finding.subject), (finding, second, None));
+                    history.insert((finding.kind, finding.subject), (finding, second, None));
                 }
-                Change::Over(finding) => {
-                    if let Some((.., over)) = story.get_mut(&(finding.kind, finding.subject)) {
-                        *over = Some(second.saturating_sub(BEFORE));
+                Change::Resolved(finding) => {
+                    if let Some((.., resolved)) = history.get_mut(&(finding.kind, finding.subject)) {
+                        *resolved = Some(second.saturating_sub(WARMUP_SECONDS));
                     }
                 }
             }
         }
     }
-    let said = String::from_utf8_lossy(&trial.take_said()).into_owned();
-    let lines: Vec<&str> = said.lines().collect();
-    Ok((story, lines[lines.len().saturating_sub(ANSWER_LINES)..].join("\n")))
+    let output = String::from_utf8_lossy(&vm.take_console_output()).into_owned();
+    let lines: Vec<&str> = output.lines().collect();
+    Ok((history, lines[lines.len().saturating_sub(CONSOLE_LINES)..].join("\n")))
 }
 
-fn compare(without: &Story, with: &Story) -> Vec<Fate> {
-    let over = |story: &Story, key| match story.get(key) {
-        Some((.., over)) => *over,
-        // It has never come.
+fn compare(without: &FindingHistory, with: &FindingHistory) -> Vec<Comparison> {
+    let resolved = |history: &FindingHistory, key| match history.get(key) {
+        Some((.., resolved)) => *resolved,
+        // The finding did not occur in this copy.
         None => Some(0),
     };
     let keys: std::collections::BTreeSet<_> = without.keys().chain(with.keys()).collect();
-    let fate = |key| {
+    let comparison = |key| {
         let (finding, found, _) = with.get(key).or_else(|| without.get(key))?;
-        Some(Fate {
-            what: finding.what.clone(),
-            over_s: [over(without, key), over(with, key)],
-            is_old: *found < BEFORE,
+        Some(Comparison {
+            message: finding.message.clone(),
+            resolved_after_s: [resolved(without, key), resolved(with, key)],
+            preexisting: *found < WARMUP_SECONDS,
         })
     };
-    keys.into_iter().filter_map(fate).collect()
+    keys.into_iter().filter_map(comparison).collect()
 }
 
-fn say(fates: &[Fate], seconds: u64) {
-    if fates.is_empty() {
+fn print_comparisons(comparisons: &[Comparison], seconds: u64) {
+    if comparisons.is_empty() {
         println!("no findings in either copy within {seconds} s");
     }
-    for Fate { what, over_s, is_old } in fates {
-        let told = |over: &Option<u64>| match over {
-            Some(0) => "not there".to_owned(),
-            Some(s) => format!("over after {s} s"),
-            None => "stays".to_owned(),
+    for Comparison { message, resolved_after_s, preexisting } in comparisons {
+        let describe = |resolved: &Option<u64>| match resolved {
+            Some(0) => "does not occur".to_owned(),
+            Some(s) => format!("resolved after {s} s"),
+            None => "persists".to_owned(),
         };
-        let mark = if *is_old { "" } else { "new: " };
+        let prefix = if *preexisting { "" } else { "new: " };
         println!(
-            "{mark}{}\n  unchanged: {}; with the command: {}",
-            plain(what),
-            told(&over_s[0]),
-            told(&over_s[1])
+            "{prefix}{}\n  unchanged: {}; with the command: {}",
+            sanitize(message),
+            describe(&resolved_after_s[0]),
+            describe(&resolved_after_s[1])
         );
     }
 }
@@ -196,21 +201,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_remedy_ends_and_what_it_brings_is_told_apart() {
-        let story = |all: &[(u64, u64, Option<u64>)]| -> Story {
+    fn distinguishes_resolved_from_new_findings() {
+        let history = |all: &[(u64, u64, Option<u64>)]| -> FindingHistory {
             all.iter()
-                .map(|(subject, found, over)| (("x", *subject), (Finding::default(), *found, *over)))
+                .map(|(subject, found, resolved)| (("x", *subject), (Finding::default(), *found, *resolved)))
                 .collect()
         };
-        let fates =
-            compare(&story(&[(1, 1, None), (2, 1, Some(9))]), &story(&[(1, 1, Some(3)), (3, 7, None)]));
-        let told: Vec<_> = fates.iter().map(|fate| (fate.over_s, fate.is_old)).collect();
+        let comparisons =
+            compare(&history(&[(1, 1, None), (2, 1, Some(9))]), &history(&[(1, 1, Some(3)), (3, 7, None)]));
+        let describe: Vec<_> =
+            comparisons.iter().map(|comparison| (comparison.resolved_after_s, comparison.preexisting)).collect();
         assert_eq!(
-            told,
+            describe,
             [([None, Some(3)], true), ([Some(9), Some(0)], true), ([Some(0), None], false)],
-            "fixed, never came, and brought by it"
+            "resolved, prevented, and caused by the command"
         );
-        assert!(!helps(&fates), "it brings something that stays");
-        assert!(helps(&fates[..2]) && !helps(&[]));
+        assert!(!helps(&comparisons), "the command causes a finding that persists");
+        assert!(helps(&comparisons[..2]) && !helps(&[]));
     }
 }

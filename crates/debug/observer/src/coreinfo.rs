@@ -1,19 +1,19 @@
-//! The page that every kernel with crash dumps keeps for those who look from outside: VMCOREINFO.
+//! Parser for the VMCOREINFO page, which the kernel provides for crash dump tools.
 //!
-//! Source: Linux, `Documentation/admin-guide/kdump/vmcoreinfo.rst`. What it says is believed only after it has been
-//! checked (`kernel`): any program in the guest can write a page that begins like it.
+//! Any guest program can forge such a page, so `kernel` verifies it before use.
+//!
+//! Source: Linux, `Documentation/admin-guide/kdump/vmcoreinfo.rst`.
 
 use alloc::string::String;
 
-/// What the page begins with.
-pub(crate) const FIRST: &[u8] = b"OSRELEASE=";
+/// The first bytes of the page.
+pub(crate) const PREFIX: &[u8] = b"OSRELEASE=";
 
-/// Its text.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoreInfo(String);
 
 impl CoreInfo {
-    pub(crate) fn of(page: &[u8]) -> Self {
+    pub(crate) fn parse(page: &[u8]) -> Self {
         let end = page.iter().position(|byte| *byte == 0).unwrap_or(page.len());
         Self(String::from_utf8_lossy(&page[..end]).into_owned())
     }
@@ -26,12 +26,12 @@ impl CoreInfo {
         })
     }
 
-    /// Where something is.
+    /// Returns the address in the line `SYMBOL(name)`.
     pub(crate) fn symbol(&self, name: &str) -> Option<u64> {
         u64::from_str_radix(self.find("SYMBOL", name)?, 16).ok()
     }
 
-    /// A number.
+    /// Returns the value in the line `NUMBER(name)`.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         let text = self.find("NUMBER", name)?;
         match text.strip_prefix("0x") {
@@ -40,12 +40,11 @@ impl CoreInfo {
         }
     }
 
-    /// All of it.
     pub(crate) fn text(&self) -> &str {
         &self.0
     }
 
-    /// The kernel's release, as `uname -r` says it.
+    /// Returns the kernel release, as printed by `uname -r`.
     pub(crate) fn release(&self) -> &str {
         let line = self.0.lines().find_map(|line| line.strip_prefix("OSRELEASE="));
         line.unwrap_or_default()
@@ -57,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symbols_are_read_and_nonsense_is_not_there() {
+    fn reads_symbols_and_ignores_malformed_lines() {
         let text = b"OSRELEASE=6.12\nSYMBOL(a)=ff10\nNUMBER(b)=-2\nSYMBOL(d)=zz\n=\n(\0SYMBOL(e)=1\n";
-        let info = CoreInfo::of(text);
+        let info = CoreInfo::parse(text);
         assert_eq!(info.release(), "6.12");
         assert_eq!([info.symbol("a"), info.symbol("d"), info.symbol("e")], [Some(0xff10), None, None]);
-        assert_eq!(info.symbol("b"), None, "a number is no address");
+        assert_eq!(info.symbol("b"), None, "a number is not a symbol");
         assert_eq!([info.number("b"), info.number("a")], [Some(2u64.wrapping_neg()), None]);
     }
 }

@@ -10,43 +10,40 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::Serialize;
 
-/// Files that are looked at of one process.
-const FILES_MAX: u64 = 1 << 16;
+/// The maximum number of descriptors that are read for one process.
+const MAX_FILES: u64 = 1 << 16;
 
-/// An open file.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct File {
-    /// Its descriptor.
     pub fd: u32,
     /// `r`, `w`, `rw`.
     pub mode: String,
-    /// Its path, or `pipe:[480]` and the like.
+    /// The path, or a name such as `pipe:[480]`.
     pub name: String,
-    /// Where the next read or write is.
+    /// The file offset.
     pub position: i64,
 }
 
 impl Kernel<'_> {
-    /// The open files of the process whose first thread this is.
+    /// Returns the open files of the process that `task` belongs to.
     #[must_use]
     pub fn files(&self, task: &Record<'_>) -> Vec<File> {
         let files = self.file_records(task);
         files.iter().map(|(fd, file)| self.file(*fd, file)).collect()
     }
 
-    /// The same as the kernel has them.
+    /// Returns each descriptor with its `struct file`.
     pub(crate) fn file_records(&self, task: &Record<'_>) -> Vec<(u32, Record<'_>)> {
         let table = task.follow("files", "files_struct").and_then(|files| files.follow("fdt", "fdtable"));
         let Some(table) = table else { return Vec::new() };
-        let places = table.num("max_fds").unwrap_or(0).min(FILES_MAX);
+        let count = table.num("max_fds").unwrap_or(0).min(MAX_FILES);
         let Some(first) = table.num("fd") else { return Vec::new() };
-        let mut pointers = alloc::vec![0; places as usize * 8];
+        let mut pointers = alloc::vec![0; count as usize * 8];
         if !self.read(first, &mut pointers) {
             return Vec::new();
         }
-        let pointers = pointers
-            .chunks_exact(8)
-            .map(|word| word.first_chunk().map_or(0, |word| u64::from_le_bytes(*word)));
+        let pointers =
+            pointers.chunks_exact(8).map(|word| word.first_chunk().map_or(0, |word| u64::from_le_bytes(*word)));
         let open = (0..).zip(pointers).filter(|(_, file)| *file != 0);
         open.filter_map(|(fd, file)| Some((fd, self.record("file", file)?))).collect()
     }
@@ -66,7 +63,7 @@ impl Kernel<'_> {
         let entry = file.num("f_path.dentry")?;
         let dentry = self.record("dentry", entry)?;
         let inode = file.num("f_inode").and_then(|inode| self.num_at("inode", inode, "i_ino")).unwrap_or(0);
-        let kind = dentry.follow("d_sb", "super_block").and_then(|block| self.kind_of(&block));
+        let kind = dentry.follow("d_sb", "super_block").and_then(|block| self.fs_type(&block));
         let own_name = || self.text(dentry.num("d_name.name")?);
         Some(match kind.as_deref() {
             Some("pipefs") => format!("pipe:[{inode}]"),
@@ -74,9 +71,9 @@ impl Kernel<'_> {
             Some("anon_inodefs") => format!("anon_inode:{}", own_name()?),
             _ => {
                 let path = self.path(file.num("f_path.mnt")?, entry)?;
-                // It is on no list of names any more.
-                let is_gone = dentry.num("d_hash.pprev") == Some(0) && dentry.num("d_parent") != Some(entry);
-                if is_gone { path + " (deleted)" } else { path }
+                // An unhashed dentry has been unlinked.
+                let is_unlinked = dentry.num("d_hash.pprev") == Some(0) && dentry.num("d_parent") != Some(entry);
+                if is_unlinked { path + " (deleted)" } else { path }
             }
         })
     }

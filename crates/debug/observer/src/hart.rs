@@ -1,39 +1,37 @@
-//! What a hart sees: memory at its virtual addresses, and the task that it runs.
+//! Reads memory through a hart's page tables, and identifies the task that the hart runs.
 //!
-//! Source: Linux, `arch/riscv/include/asm/current.h` and `kernel/entry.S` (`tp` is the task in the kernel; while a program
-//! runs, `sscratch` keeps it).
+//! Source: Linux, `arch/riscv/include/asm/current.h` and `kernel/entry.S`. In the kernel, `tp` points to the
+//! task; in user mode, `sscratch` does.
 
-use crate::btf::Place;
+use crate::btf::Field;
 use crate::kernel::Kernel;
-use crate::look::{Look, Metered, Registers};
-use crate::paging::Space;
-use crate::record::text_of;
+use crate::paging::AddressSpace;
+use crate::record::until_nul;
+use crate::view::{MemoryView, MeteredReader, Registers};
 use alloc::string::String;
 use serde::Serialize;
 
-/// M-mode's number: its addresses are physical.
+/// The number of M-mode, in which addresses are physical.
 const MACHINE: u64 = 3;
-/// The longest name of a task that is read.
-const COMM_BYTES_MAX: usize = 64;
+const MAX_COMM_BYTES: usize = 64;
 
-/// The longest path of a program.
-const PATH_BYTES_MAX: usize = 4096;
+const MAX_PATH_BYTES: usize = 4096;
 
-/// Memory as a hart sees it.
-pub struct View<'a> {
-    memory: Metered<'a>,
-    space: Option<Space>,
+/// The virtual address space of a hart.
+pub struct HartMemory<'a> {
+    memory: MeteredReader<'a>,
+    space: Option<AddressSpace>,
 }
 
-impl<'a> View<'a> {
-    /// That of a hart with these registers.
-    pub fn of(look: &'a dyn Look, hart: &Registers) -> Self {
+impl<'a> HartMemory<'a> {
+    /// Creates the address space of the hart with these registers.
+    pub fn new(view: &'a dyn MemoryView, hart: &Registers) -> Self {
         let is_translated = hart.get("mode") != Some(MACHINE);
-        let space = hart.get("satp").filter(|_| is_translated).and_then(Space::of_satp);
-        Self { memory: Metered::new(look), space }
+        let space = hart.get("satp").filter(|_| is_translated).and_then(AddressSpace::from_satp);
+        Self { memory: MeteredReader::new(view), space }
     }
 
-    /// The physical address; `None` if nothing is mapped there.
+    /// Returns the physical address, or `None` if `addr` is not mapped.
     #[must_use]
     pub fn translate(&self, addr: u64) -> Option<u64> {
         match &self.space {
@@ -42,83 +40,81 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Copies memory as far as it is there; returns how many bytes that are.
+    /// Reads up to the first unmapped byte, and returns the length read.
     pub fn read(&self, addr: u64, to: &mut [u8]) -> usize {
         match &self.space {
-            Some(space) => space.read_some(&self.memory, addr, to),
+            Some(space) => space.read_partial(&self.memory, addr, to),
             None if self.memory.read(addr, to) => to.len(),
             None => 0,
         }
     }
 
-    fn number(&self, of: u64, place: Place) -> Option<u64> {
+    fn number(&self, of: u64, field: Field) -> Option<u64> {
         let mut bytes = [0; 8];
-        let bytes = bytes.get_mut(..place.size as usize)?;
-        let is_read = self.read(of.checked_add(place.offset.into())?, bytes) == bytes.len();
-        is_read.then(|| Place { offset: 0, ..place }.number(bytes)).flatten()
+        let bytes = bytes.get_mut(..field.size as usize)?;
+        let is_read = self.read(of.checked_add(field.offset.into())?, bytes) == bytes.len();
+        is_read.then(|| Field { offset: 0, ..field }.number(bytes)).flatten()
     }
 }
 
-/// A task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Task {
-    /// Its process's number.
+    /// The process ID.
     pub pid: u32,
-    /// Its own.
+    /// The thread ID.
     pub tid: u32,
-    /// Its short name.
+    /// The command name.
     pub comm: String,
-    /// Where its `task_struct` is.
+    /// The address of the `task_struct`.
     #[serde(skip)]
     pub addr: u64,
 }
 
-/// Where a task has its name and numbers: what is needed to tell which one runs, at as many instants as one likes.
+/// The fields of `task_struct` that identify a task. They can be reused at any instant.
 #[derive(Clone, Copy, Debug)]
-pub struct Tasks {
-    pid: Place,
-    tid: Place,
-    comm: Place,
-    /// Of `struct linux_binprm`, which a program that begins is described by.
-    program: Option<Place>,
+pub struct TaskLayout {
+    pid: Field,
+    tid: Field,
+    comm: Field,
+    /// `linux_binprm.filename`.
+    program: Option<Field>,
 }
 
 impl Kernel<'_> {
-    /// See [`Tasks`].
     #[must_use]
-    pub fn tasks(&self) -> Option<Tasks> {
-        let place = |path| self.place("task_struct", path);
-        Some(Tasks {
-            pid: place("tgid")?,
-            tid: place("pid")?,
-            comm: place("comm")?,
-            program: self.place("linux_binprm", "filename"),
+    pub fn task_layout(&self) -> Option<TaskLayout> {
+        let field = |path| self.field("task_struct", path);
+        Some(TaskLayout {
+            pid: field("tgid")?,
+            tid: field("pid")?,
+            comm: field("comm")?,
+            program: self.field("linux_binprm", "filename"),
         })
     }
 }
 
-impl Tasks {
-    /// The program that a hart is about to begin, which stands at `begin_new_exec` in the kernel.
+impl TaskLayout {
+    /// Returns the path being executed by a hart that is at the entry of `begin_new_exec`.
     #[must_use]
-    pub fn program(&self, look: &dyn Look, hart: &Registers) -> Option<String> {
-        let view = View::of(look, hart);
-        let name = view.number(hart.get("a0")?, self.program?)?;
-        let mut text = [0; PATH_BYTES_MAX];
-        let count = view.read(name, &mut text);
-        Some(text_of(&text[..count]))
+    pub fn program(&self, view: &dyn MemoryView, hart: &Registers) -> Option<String> {
+        let memory = HartMemory::new(view, hart);
+        let name = memory.number(hart.get("a0")?, self.program?)?;
+        let mut text = [0; MAX_PATH_BYTES];
+        let count = memory.read(name, &mut text);
+        Some(until_nul(&text[..count]))
     }
 
     /// The task that a hart runs.
     #[must_use]
-    pub fn current(&self, look: &dyn Look, hart: &Registers) -> Option<Task> {
-        let kept = hart.get("sscratch").filter(|kept| *kept != 0);
-        let task = kept.or_else(|| hart.get("tp"))?;
-        let view = View::of(look, hart);
-        let mut comm = [0; COMM_BYTES_MAX];
+    pub fn current(&self, view: &dyn MemoryView, hart: &Registers) -> Option<Task> {
+        let scratch = hart.get("sscratch").filter(|scratch| *scratch != 0);
+        let task = scratch.or_else(|| hart.get("tp"))?;
+        let memory = HartMemory::new(view, hart);
+        let mut comm = [0; MAX_COMM_BYTES];
         let comm = comm.get_mut(..self.comm.size as usize)?;
-        let is_read = view.read(task.checked_add(self.comm.offset.into())?, comm) == comm.len();
-        let number = |place| Some(view.number(task, place)? as u32);
+        let is_read = memory.read(task.checked_add(self.comm.offset.into())?, comm) == comm.len();
+        let number = |field| Some(memory.number(task, field)? as u32);
         let (pid, tid) = (number(self.pid)?, number(self.tid)?);
-        is_read.then(|| Task { pid, tid, comm: text_of(comm), addr: task })
+        is_read.then(|| Task { pid, tid, comm: until_nul(comm), addr: task })
     }
 }

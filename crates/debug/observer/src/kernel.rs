@@ -1,17 +1,17 @@
-//! A Linux kernel in a machine's memory: found, checked, and read by the names of its symbols and types.
+//! Locates and verifies a Linux kernel in guest memory, and reads it by symbol and field names.
 //!
-//! How it is believed: the page with VMCOREINFO can be forged by any program in the guest. So what it names must lie in
-//! the kernel's own image, which programs cannot write to, and the harts' trap handler, which only the kernel can set,
-//! must be a function between that image's `_stext` and `_etext`.
+//! Any guest program can forge a VMCOREINFO page. A page is accepted only if its tables lie in the kernel
+//! image, which programs cannot write, and a hart's trap handler lies between that image's `_stext` and
+//! `_etext`.
 
-use crate::btf::{Btf, BtfError, Place};
+use crate::btf::{Btf, BtfError, Field};
 use crate::constants::KERNEL_IMAGE;
-use crate::coreinfo::{CoreInfo, FIRST};
-use crate::facts::{Facts, has_handler};
-use crate::look::{Look, Metered};
-use crate::paging::Space;
-use crate::record::{Record, text_of};
+use crate::coreinfo::{CoreInfo, PREFIX};
+use crate::kernel_info::{KernelInfo, has_handler};
+use crate::paging::AddressSpace;
+use crate::record::{Record, until_nul};
 use crate::symbols::Symbols;
+use crate::view::{MemoryView, MeteredReader};
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -22,20 +22,17 @@ use core::cell::{OnceCell, RefCell};
 use core::ops::Range;
 use pollux_types::{Icount, PAGE_BYTES};
 
-/// Pages that may begin like VMCOREINFO before the search is given up.
-const CANDIDATES_MAX: usize = 256;
-/// The largest BTF that is read; Debian's has 4.4 MB.
-const BTF_BYTES_MAX: u64 = 64 << 20;
-/// CPUs that are looked at; a machine has no more harts.
-const CPUS_MAX: u64 = 64;
-/// Members of one list that are followed.
-const LIST_MAX: usize = 1 << 18;
-/// The longest text that is read at a pointer.
-const TEXT_BYTES_MAX: usize = 4096;
-/// Doubts that are kept.
-const DOUBTS_MAX: usize = 16;
+/// The maximum number of VMCOREINFO candidates that are tried.
+const MAX_CANDIDATES: usize = 256;
+/// Debian's BTF has 4.4 MB.
+const MAX_BTF_BYTES: u64 = 64 << 20;
+const MAX_CPUS: u64 = 64;
+const MAX_LIST_LENGTH: usize = 1 << 18;
+/// The maximum length of a string that is read through a pointer.
+const MAX_TEXT_BYTES: usize = 4096;
+const MAX_WARNINGS: usize = 16;
 
-/// Symbols that are looked up, all at once.
+/// The symbols that are resolved in advance, in one pass.
 pub(crate) const SYMBOLS: &[&str] = &[
     "__cpu_online_mask",
     "__cpu_present_mask",
@@ -81,140 +78,129 @@ pub(crate) const SYMBOLS: &[&str] = &[
     "vm_zone_stat",
 ];
 
-/// Why no kernel can be read.
+/// The reason why a guest's kernel cannot be inspected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum NotLinux {
-    /// No hart translates addresses.
-    #[error("no hart uses page tables: the guest has not got to its kernel yet, or has none")]
+pub enum InspectError {
+    #[error("no CPU has paging enabled: the guest is still booting, or does not run Linux")]
     NoPaging,
-    /// No page says where the kernel's tables are.
     #[error(
-        "no Linux kernel is found in the guest's memory: it boots still, or is older than 6.0, or was built without CONFIG_VMCORE_INFO or CONFIG_KALLSYMS"
+        "no Linux kernel found in guest memory\n\
+         hint: wait for the boot; the kernel must be 6.0 or later, with CONFIG_VMCORE_INFO and \
+         CONFIG_KALLSYMS"
     )]
     NoKernel,
-    /// Not all of it could be looked at.
+    #[error("the inspection is incomplete: the read limit was reached, or the memory snapshot expired")]
+    Incomplete,
     #[error(
-        "the look was not finished: the guest's memory leads nowhere, or was not to be had for long enough"
+        "Linux {release} has no usable type information: {cause}\n\
+         hint: use a kernel built with CONFIG_DEBUG_INFO_BTF"
     )]
-    Unfinished,
-    /// Its types are not there.
-    #[error(
-        "Linux {release} does not describe its types: it was built without CONFIG_DEBUG_INFO_BTF, or {why}"
-    )]
-    NoTypes {
-        /// Which kernel.
-        release: String,
-        /// What is wrong with them.
-        why: BtfError,
-    },
+    NoTypes { release: String, cause: BtfError },
 }
 
-impl Facts {
-    /// The same kernel at another instant, without searching for it again.
+impl KernelInfo {
+    /// Opens the same kernel at another instant, without searching for it again.
     #[must_use]
-    pub fn at<'a>(self: &Rc<Self>, look: &'a dyn Look) -> Kernel<'a> {
-        let (space, doubts) = (self.space.anew(), RefCell::default());
-        Kernel { memory: Metered::new(look), space, facts: self.clone(), doubts, parts: OnceCell::new() }
+    pub fn at<'a>(self: &Rc<Self>, view: &'a dyn MemoryView) -> Kernel<'a> {
+        let (space, warnings) = (self.space.without_cache(), RefCell::default());
+        Kernel { memory: MeteredReader::new(view), space, info: self.clone(), warnings, module_ranges: OnceCell::new() }
     }
 }
 
-/// A kernel that can be read.
 pub struct Kernel<'a> {
-    pub(crate) memory: Metered<'a>,
-    pub(crate) space: Space,
-    facts: Rc<Facts>,
-    doubts: RefCell<Vec<String>>,
-    /// Where the parts of the listed modules are, and whose they are.
-    parts: OnceCell<Vec<(Range<u64>, u64)>>,
+    pub(crate) memory: MeteredReader<'a>,
+    pub(crate) space: AddressSpace,
+    info: Rc<KernelInfo>,
+    warnings: RefCell<Vec<String>>,
+    /// The address ranges of the listed modules, each with its `struct module`.
+    module_ranges: OnceCell<Vec<(Range<u64>, u64)>>,
 }
 
 impl<'a> Kernel<'a> {
-    /// Finds the kernel.
-    pub fn open(look: &'a dyn Look) -> Result<Self, NotLinux> {
-        let memory = Metered::new(look);
-        let harts = look.harts();
+    /// Searches guest memory for the kernel.
+    pub fn open(view: &'a dyn MemoryView) -> Result<Self, InspectError> {
+        let memory = MeteredReader::new(view);
+        let harts = view.harts();
         let satps = harts.iter().filter_map(|hart| hart.get("satp"));
-        let space = satps.filter_map(Space::of_satp).next().ok_or(NotLinux::NoPaging)?;
-        let mut from = look.memory().start;
-        for _ in 0..CANDIDATES_MAX {
-            let page = look.find_page(from, FIRST).ok_or(NotLinux::NoKernel)?;
+        let space = satps.filter_map(AddressSpace::from_satp).next().ok_or(InspectError::NoPaging)?;
+        let mut from = view.memory().start;
+        for _ in 0..MAX_CANDIDATES {
+            let page = view.find_page(from, PREFIX).ok_or(InspectError::NoKernel)?;
             from = page.saturating_add(PAGE_BYTES);
             let mut text = [0; PAGE_BYTES as usize];
             if !memory.read(page, &mut text) {
                 continue;
             }
-            let info = CoreInfo::of(&text);
-            let Some((symbols, known)) = believe(&info, &space, &memory) else { continue };
+            let info = CoreInfo::parse(&text);
+            let Some((symbols, known)) = verify(&info, &space, &memory) else { continue };
             let btf = read_btf(&known, &space, &memory)
-                .map_err(|why| NotLinux::NoTypes { release: info.release().into(), why })?;
-            // The kernel's own table: a process that ends takes its along.
-            let own = known.get("swapper_pg_dir").and_then(|addr| space.translate(&memory, *addr));
-            let space = own.map_or(space.with_root(0), |root| space.with_root(root));
-            let facts = Rc::new(Facts::new(space, info, (symbols, known), btf, &memory));
-            let (doubts, parts) = (RefCell::default(), OnceCell::new());
-            return Ok(Self { memory, space: facts.space.anew(), facts, doubts, parts });
+                .map_err(|cause| InspectError::NoTypes { release: info.release().into(), cause })?;
+            // Use the kernel's own page table, because a process's table is freed when it exits.
+            let root = known.get("swapper_pg_dir").and_then(|addr| space.translate(&memory, *addr));
+            let space = root.map_or(space.with_root(0), |root| space.with_root(root));
+            let info = Rc::new(KernelInfo::new(space, info, (symbols, known), btf, &memory));
+            let (warnings, module_ranges) = (RefCell::default(), OnceCell::new());
+            return Ok(Self { memory, space: info.space.without_cache(), info, warnings, module_ranges });
         }
-        Err(NotLinux::NoKernel)
+        Err(InspectError::NoKernel)
     }
 
-    /// What does not change of it; see [`Facts::at`].
+    /// Returns the information that is valid at other instants; see [`KernelInfo::at`].
     #[must_use]
-    pub fn facts(&self) -> Rc<Facts> {
-        self.facts.clone()
+    pub fn info(&self) -> Rc<KernelInfo> {
+        self.info.clone()
     }
 
-    /// What is looked at.
     #[must_use]
-    pub fn look(&self) -> &'a dyn Look {
-        self.memory.look
+    pub fn view(&self) -> &'a dyn MemoryView {
+        self.memory.view
     }
 
-    /// The instant that is looked at.
+    /// Returns the instant of this inspection.
     #[must_use]
     pub fn icount(&self) -> Icount {
-        self.memory.look.icount()
+        self.memory.view.icount()
     }
 
     /// `uname -r`.
     #[must_use]
     pub fn release(&self) -> &str {
-        self.facts.info.release()
+        self.info.info.release()
     }
 
-    /// Where one of the symbols is that this crate asks for.
+    /// Returns the address of one of the symbols that are resolved in advance.
     #[must_use]
     pub fn symbol(&self, name: &'static str) -> Option<u64> {
-        self.facts.known.get(name).copied()
+        self.info.known.get(name).copied()
     }
 
-    /// What the kernel says to those who read a dump of its memory (VMCOREINFO).
+    /// Returns the text of VMCOREINFO.
     #[must_use]
     pub fn core_info(&self) -> &str {
-        self.facts.info.text()
+        self.info.info.text()
     }
 
-    /// Where the kernel sees all of RAM: the virtual address of a physical one there.
+    /// Returns the address of `physical` in the kernel's linear mapping.
     #[must_use]
     pub fn linear_address(&self, physical: u64) -> Option<u64> {
-        let (offset, base) =
-            (self.facts.info.number("PAGE_OFFSET")?, self.facts.info.number("phys_ram_base")?);
+        let (offset, base) = (self.info.info.number("PAGE_OFFSET")?, self.info.info.number("phys_ram_base")?);
         Some(offset.wrapping_add(physical.checked_sub(base)?))
     }
 
-    /// Every symbol of the kernel's image, rising: its kind as `nm` writes it, its name, its address.
+    /// Returns the `nm` type, name and address of every kernel symbol, in address order.
     pub fn symbols(&self) -> impl Iterator<Item = (char, String, u64)> {
-        self.facts.symbols(&self.memory).into_iter().flat_map(Symbols::all)
+        self.info.symbols(&self.memory).into_iter().flat_map(Symbols::all)
     }
 
-    /// Where any symbol of the kernel's image is. Takes a pass over all of them.
+    /// Returns the address of any kernel symbol, by a linear search.
     #[must_use]
     pub fn find_symbol(&self, name: &str) -> Option<u64> {
-        self.facts.symbols(&self.memory)?.find(&[name]).remove(name)
+        self.info.symbols(&self.memory)?.find(&[name]).remove(name)
     }
 
-    /// The symbol of the kernel's image that an address belongs to: name, distance, size.
+    /// Returns the name of the symbol that contains `addr`, the offset in it, and its size.
     pub(crate) fn symbol_at(&self, addr: u64) -> Option<(String, u64, u64)> {
-        self.facts.symbols(&self.memory)?.at(addr)
+        self.info.symbols(&self.memory)?.at(addr)
     }
 
     /// Whether this is an address in the kernel's own code.
@@ -224,78 +210,78 @@ impl<'a> Kernel<'a> {
         (bound("_stext")..bound("_etext")).contains(&addr)
     }
 
-    /// Whether all that was asked has been answered. What is not there may else only not have been read.
+    /// Whether all reads have succeeded. If not, missing results may still exist in the guest.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        !self.memory.is_spent() && self.memory.look.is_whole()
+    pub fn is_complete(&self) -> bool {
+        !self.memory.is_exhausted() && self.memory.view.is_complete()
     }
 
-    /// The listed module whose memory this is.
+    /// Returns the `struct module` whose memory contains `addr`.
     pub(crate) fn module_of(&self, addr: u64) -> Option<u64> {
-        let parts = self.parts.get_or_init(|| {
+        let module_ranges = self.module_ranges.get_or_init(|| {
             let modules = self.module_records();
             let of = |module: &Record<'_>| {
-                crate::module::parts(module).into_iter().map(|part| (part, module.addr)).collect::<Vec<_>>()
+                crate::module::memory_ranges(module).into_iter().map(|part| (part, module.addr)).collect::<Vec<_>>()
             };
             modules.iter().flat_map(of).collect()
         });
-        parts.iter().find(|(part, _)| part.contains(&addr)).map(|(_, module)| *module)
+        module_ranges.iter().find(|(part, _)| part.contains(&addr)).map(|(_, module)| *module)
     }
 
-    /// What did not look as it should: a list without an end, a structure that is not mapped. A guest that is stopped in
-    /// the middle of a change may cause it, and so may one that lies.
+    /// Returns the inconsistencies found, such as an unterminated list. An update in progress or a
+    /// compromised kernel can cause them.
     #[must_use]
-    pub fn doubts(&self) -> Vec<String> {
-        let mut doubts = self.doubts.borrow().clone();
-        if self.memory.is_spent() {
-            doubts.push("the guest's memory leads nowhere: the search was given up".into());
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.warnings.borrow().clone();
+        if self.memory.is_exhausted() {
+            warnings.push("the read limit was reached; the results are incomplete".into());
         }
-        doubts
+        warnings
     }
 
-    pub(crate) fn doubt(&self, what: String) {
-        let mut doubts = self.doubts.borrow_mut();
-        if doubts.len() < DOUBTS_MAX && !doubts.contains(&what) {
-            doubts.push(what);
+    pub(crate) fn warn(&self, what: String) {
+        let mut warnings = self.warnings.borrow_mut();
+        if warnings.len() < MAX_WARNINGS && !warnings.contains(&what) {
+            warnings.push(what);
         }
     }
 
-    /// What is added to the address of a per-CPU variable, for each CPU.
-    pub(crate) fn per_cpu(&self) -> Vec<u64> {
+    /// Returns the offset of each CPU's per-CPU variables.
+    pub(crate) fn per_cpu_offsets(&self) -> Vec<u64> {
         if self.symbol("__per_cpu_offset").is_none() {
-            // A kernel for one.
+            // A uniprocessor kernel has no offsets.
             return alloc::vec![0];
         }
         let count = self.symbol("nr_cpu_ids").and_then(|at| self.word(at)).unwrap_or(0) & 0xffff_ffff;
         let offset = |cpu| self.word(self.symbol("__per_cpu_offset")?.checked_add(cpu * 8)?);
-        (0..count.min(CPUS_MAX)).map_while(offset).collect()
+        (0..count.min(MAX_CPUS)).map_while(offset).collect()
     }
 
-    /// Where an address of the kernel's is in the machine's memory.
+    /// Translates a kernel address to a guest physical address.
     #[must_use]
     pub fn physical(&self, addr: u64) -> Option<u64> {
         self.space.translate(&self.memory, addr)
     }
 
-    /// Copies the kernel's memory.
+    /// Reads kernel memory. Returns false if any part is not mapped.
     #[must_use]
     pub fn read(&self, addr: u64, to: &mut [u8]) -> bool {
         self.space.read(&self.memory, addr, to)
     }
 
-    /// Eight bytes.
+    /// Reads a 64-bit word.
     #[must_use]
     pub fn word(&self, addr: u64) -> Option<u64> {
         let mut word = [0; 8];
         self.read(addr, &mut word).then_some(u64::from_le_bytes(word))
     }
 
-    /// Text at an address, up to its first zero.
+    /// Reads a NUL-terminated string.
     #[must_use]
     pub fn text(&self, addr: u64) -> Option<String> {
         let mut bytes = Vec::new();
-        while bytes.len() < TEXT_BYTES_MAX && !bytes.contains(&0) {
-            // Not across a page, behind which there may be nothing.
+        while bytes.len() < MAX_TEXT_BYTES && !bytes.contains(&0) {
+            // Read aligned chunks, because the next page may be unmapped.
             let at = addr.checked_add(bytes.len() as u64)?;
             let len = (64 - at % 64) as usize;
             let old = bytes.len();
@@ -304,49 +290,50 @@ impl<'a> Kernel<'a> {
                 return None;
             }
         }
-        Some(text_of(&bytes))
+        Some(until_nul(&bytes))
     }
 
-    /// Where a field is in a structure.
-    pub(crate) fn place(&self, of: &'static str, path: &'static str) -> Option<Place> {
-        self.facts.place(of, path, &self.memory)
+    /// Returns the position of a field in the structure `of`.
+    pub(crate) fn field(&self, of: &'static str, path: &'static str) -> Option<Field> {
+        self.info.field(of, path, &self.memory)
     }
 
     /// The size of a structure.
     pub(crate) fn size_of(&self, of: &'static str) -> Option<u64> {
-        self.facts.size_of(of, &self.memory).map(u64::from)
+        self.info.size_of(of, &self.memory).map(u64::from)
     }
 
-    /// The value of a name in an enumeration.
+    /// Returns the value of an enumerator.
     pub(crate) fn enumerator(&self, of: &'static str, name: &'static str) -> Option<u32> {
-        self.facts.enumerator(of, name, &self.memory)
+        self.info.enumerator(of, name, &self.memory)
     }
 
-    /// The structure at an address.
+    /// Reads the structure of type `of` at `addr`.
     #[must_use]
     pub fn record(&self, of: &'static str, addr: u64) -> Option<Record<'_>> {
-        // A structure of a hostile kernel's may be as large as memory.
+        // A hostile kernel could declare a huge structure.
         let size = self.size_of(of).filter(|size| *size <= 1 << 20)?;
         let mut bytes = alloc::vec![0; size as usize];
         if !self.read(addr, &mut bytes) {
-            self.doubt(format!("there is no {of} at {addr:#x}, though something points there"));
+            self.warn(format!("a pointer to {of} refers to the unmapped address {addr:#x}"));
             return None;
         }
         Some(Record::new(self, of, addr, bytes))
     }
 
-    /// One number of the structure at an address.
+    /// Reads one integer field of the structure at `addr`.
     pub(crate) fn num_at(&self, of: &'static str, addr: u64, path: &'static str) -> Option<u64> {
-        let place = self.place(of, path)?;
+        let field = self.field(of, path)?;
         let mut bytes = [0; 8];
-        let bytes = bytes.get_mut(..place.size as usize)?;
-        let at = addr.checked_add(place.offset.into())?;
-        self.read(at, bytes).then(|| Place { offset: 0, ..place }.number(bytes)).flatten()
+        let bytes = bytes.get_mut(..field.size as usize)?;
+        let at = addr.checked_add(field.offset.into())?;
+        self.read(at, bytes).then(|| Field { offset: 0, ..field }.number(bytes)).flatten()
     }
 
-    /// The structures on a ring (`struct list_head`) that begins at `head`: each once, though the ring may be none.
-    pub(crate) fn ring(&self, head: u64, of: &'static str, link: &'static str) -> Vec<u64> {
-        let Some(offset) = self.place(of, link).map(|place| u64::from(place.offset)) else {
+    /// Returns the addresses of the structures on a `struct list_head` list. Stops at a cycle that does not
+    /// include `head`.
+    pub(crate) fn list(&self, head: u64, of: &'static str, link: &'static str) -> Vec<u64> {
+        let Some(offset) = self.field(of, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
@@ -355,7 +342,7 @@ impl<'a> Kernel<'a> {
             if node == head {
                 return found;
             }
-            if !seen.insert(node) || found.len() >= LIST_MAX {
+            if !seen.insert(node) || found.len() >= MAX_LIST_LENGTH {
                 break;
             }
             next = self.word(node);
@@ -363,24 +350,21 @@ impl<'a> Kernel<'a> {
                 found.push(node.wrapping_sub(offset));
             }
         }
-        self.doubt(format!(
-            "a list of {of} does not lead back to its beginning; {} were found on it",
-            found.len()
-        ));
+        self.warn(format!("a list of {of} is broken after {} entries", found.len()));
         found
     }
 
-    /// The structures on a chain (`struct hlist_head`, `hlist_nulls_head`) whose first node is at `replica`.
-    pub(crate) fn chain(&self, mut node: u64, of: &'static str, link: &'static str) -> Vec<u64> {
-        let Some(offset) = self.place(of, link).map(|place| u64::from(place.offset)) else {
+    /// Returns the addresses of the structures on an `hlist` or `hlist_nulls` list that starts at `node`.
+    pub(crate) fn hlist(&self, mut node: u64, of: &'static str, link: &'static str) -> Vec<u64> {
+        let Some(offset) = self.field(of, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
-        // An odd pointer ends a chain of the second kind.
+        // An odd pointer terminates an `hlist_nulls` list.
         while node != 0 && node & 1 == 0 {
             let next = self.word(node);
-            if !seen.insert(node) || found.len() >= LIST_MAX || next.is_none() {
-                self.doubt(format!("a chain of {of} has no end; {} were found on it", found.len()));
+            if !seen.insert(node) || found.len() >= MAX_LIST_LENGTH || next.is_none() {
+                self.warn(format!("a hash list of {of} is broken after {} entries", found.len()));
                 break;
             }
             found.push(node.wrapping_sub(offset));
@@ -390,11 +374,11 @@ impl<'a> Kernel<'a> {
     }
 }
 
-/// The kernel's symbols, if what the page says is the kernel's own word.
-fn believe(
+/// Returns the symbols if `info` is the kernel's genuine VMCOREINFO.
+fn verify(
     info: &CoreInfo,
-    space: &Space,
-    memory: &Metered<'_>,
+    space: &AddressSpace,
+    memory: &MeteredReader<'_>,
 ) -> Option<(Symbols, BTreeMap<Cow<'static, str>, u64>)> {
     let tables = [
         "kallsyms_names",
@@ -409,17 +393,17 @@ fn believe(
     }
     let symbols = Symbols::read(info, space, memory)?;
     let known = symbols.find(SYMBOLS).into_iter().map(|(name, at)| (Cow::Borrowed(name), at)).collect();
-    has_handler(&known, memory.look).then_some((symbols, known))
+    has_handler(&known, memory.view).then_some((symbols, known))
 }
 
 pub(crate) fn read_btf(
     known: &BTreeMap<Cow<'static, str>, u64>,
-    space: &Space,
-    memory: &Metered<'_>,
+    space: &AddressSpace,
+    memory: &MeteredReader<'_>,
 ) -> Result<Btf, BtfError> {
-    let bound = |name: &str| known.get(name).copied().ok_or(BtfError::Header);
+    let bound = |name: &str| known.get(name).copied().ok_or(BtfError::BadHeader);
     let (start, end) = (bound("__start_BTF")?, bound("__stop_BTF")?);
-    let len = end.checked_sub(start).filter(|len| *len <= BTF_BYTES_MAX).ok_or(BtfError::Truncated)?;
+    let len = end.checked_sub(start).filter(|len| *len <= MAX_BTF_BYTES).ok_or(BtfError::Truncated)?;
     let mut blob = alloc::vec![0; len as usize];
     if !space.read(memory, start, &mut blob) {
         return Err(BtfError::Truncated);

@@ -1,17 +1,15 @@
-//! Linux seen from outside, with no help from the guest and no file from the user (DESIGN 9).
+//! Virtual machine introspection for Linux guests, without an agent or debug files.
 //!
 //! ```text
-//!  Look (memory and registers at one instant)
-//!    └► coreinfo: a page that every kernel fills ─► symbols (kallsyms) ─► btf (the kernel's own types)
-//!         └► Kernel ─► Record: a structure in the guest, its fields by name
-//!              └► processes, modules, mounts, files, sockets, stacks, the log, pressure
+//! MemoryView (memory and registers at one instant)
+//!   └► VMCOREINFO ─► symbols (kallsyms) ─► types (BTF)
+//!        └► Kernel ─► Record: a guest structure, with fields by name
+//!             └► processes, modules, mounts, files, sockets, stacks, log, pressure
 //! ```
 //!
-//! Invariants: no offset of a structure is written down here, the kernel's BTF says each; and nothing that the guest
-//! writes makes this panic, loop or fill the host's memory: every read counts against one bound
-//! ([`look::WORK_MAX`]), every list is followed to each of its members once.
-//!
-//! Not here: how the memory gets here (`pollux-host`), how a view looks on a terminal (`pollux`).
+//! Invariants: every field offset comes from the kernel's BTF. No guest data causes a panic, an endless loop
+//! or unbounded allocation: all reads share one budget ([`view::READ_BUDGET_BYTES`]), and each list node is
+//! visited once.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -20,12 +18,11 @@ pub mod btf;
 mod constants;
 mod coreinfo;
 pub mod detect;
-mod facts;
 pub mod file;
 pub mod hart;
 mod kernel;
+mod kernel_info;
 pub mod log;
-pub mod look;
 pub mod mapping;
 pub mod module;
 pub mod mount;
@@ -37,8 +34,9 @@ pub mod socket;
 pub mod stack;
 mod symbols;
 pub mod system;
+pub mod view;
 
-pub use facts::{Facts, Known};
-pub use kernel::{Kernel, NotLinux};
-pub use look::{Frozen, Look, Registers};
+pub use kernel::{InspectError, Kernel};
+pub use kernel_info::{CachedKernelInfo, KernelInfo};
 pub use record::Record;
+pub use view::{FrozenView, MemoryView, Registers};

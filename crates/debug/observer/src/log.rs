@@ -4,37 +4,36 @@
 
 use crate::constants::{DESC_COMMITTED, DESC_FINALIZED, DESC_ID_BITS};
 use crate::kernel::Kernel;
-use crate::record::text_of;
+use crate::record::until_nul;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::Serialize;
 
-/// More records than any kernel keeps.
-const RECORDS_BITS_MAX: u64 = 22;
-/// The largest text of one record.
-const TEXT_BYTES_MAX: u64 = 1 << 16;
+/// The base-2 logarithm of more records than any kernel keeps.
+const MAX_RECORD_COUNT_BITS: u64 = 22;
+const MAX_TEXT_BYTES: u64 = 1 << 16;
 
-/// A line of the log; a text may have several.
+/// A log record. Its text may have several lines.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Line {
-    /// Its number.
+    /// The sequence number.
     pub seq: u64,
-    /// When it was written, nanoseconds of the kernel's clock.
+    /// The timestamp on the kernel's clock.
     pub time_ns: u64,
-    /// Its urgency: 0 for an emergency to 7 for debugging.
+    /// The log level: 0 (emergency) to 7 (debug).
     pub level: u8,
-    /// What it says.
     pub text: String,
 }
 
-/// Where the texts are.
-struct Texts {
+/// The ring buffer that holds the records' text.
+struct TextRing {
     bits: u64,
     data: u64,
 }
 
-impl Texts {
-    /// Where the block between two positions is, and its length. `None`: a record without a text.
+impl TextRing {
+    /// Returns the address and length of the block between two logical positions, or `None` if it has no
+    /// text.
     fn block(&self, begin: u64, next: u64) -> Option<(u64, u64)> {
         let mask = (1u64 << self.bits) - 1;
         if begin & 1 != 0 || next & 1 != 0 {
@@ -43,13 +42,13 @@ impl Texts {
         if begin >> self.bits == next >> self.bits {
             return Some((self.data.checked_add(begin & mask)?, next.checked_sub(begin)?));
         }
-        // A block that does not fit before the end stands at the beginning.
+        // A block that would wrap is stored at the start of the ring.
         Some((self.data, next & mask))
     }
 }
 
 impl Kernel<'_> {
-    /// All that the log still holds, oldest first.
+    /// Returns all records in the log, oldest first.
     #[must_use]
     pub fn log(&self) -> Vec<Line> {
         self.log_lines().unwrap_or_default()
@@ -57,8 +56,8 @@ impl Kernel<'_> {
 
     fn log_lines(&self) -> Option<Vec<Line>> {
         let ring = self.record("printk_ringbuffer", self.word(self.symbol("prb")?)?)?;
-        let bits = ring.num("desc_ring.count_bits").filter(|bits| *bits <= RECORDS_BITS_MAX)?;
-        let texts = Texts {
+        let bits = ring.num("desc_ring.count_bits").filter(|bits| *bits <= MAX_RECORD_COUNT_BITS)?;
+        let texts = TextRing {
             bits: ring.num("text_data_ring.size_bits").filter(|bits| *bits < 40)?,
             data: ring.num("text_data_ring.data")?,
         };
@@ -89,9 +88,9 @@ impl Kernel<'_> {
     }
 
     fn log_text(&self, (at, len): (u64, u64), text_len: u64) -> Option<String> {
-        // The number of the record stands before its text.
-        let len = len.checked_sub(8)?.min(text_len).min(TEXT_BYTES_MAX);
+        // The record's ID precedes its text.
+        let len = len.checked_sub(8)?.min(text_len).min(MAX_TEXT_BYTES);
         let mut bytes = alloc::vec![0; len as usize];
-        self.read(at.checked_add(8)?, &mut bytes).then(|| text_of(&bytes))
+        self.read(at.checked_add(8)?, &mut bytes).then(|| until_nul(&bytes))
     }
 }

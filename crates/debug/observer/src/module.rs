@@ -9,18 +9,16 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use serde::Serialize;
 
-/// A loaded module.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Module {
-    /// Its name.
     pub name: String,
-    /// Bytes of memory that it has.
+    /// The total size in bytes.
     pub size: u64,
-    /// How often it is in use.
+    /// The reference count.
     pub uses: i64,
     /// The modules that use it.
     pub used_by: Vec<String>,
-    /// Where its code is.
+    /// The address of the module's code.
     pub base: u64,
 }
 
@@ -31,36 +29,36 @@ impl Kernel<'_> {
         self.module_records().iter().map(|module| self.module(module)).collect()
     }
 
-    /// The same as the kernel has them.
+    /// Returns the `struct module` of each listed module.
     pub(crate) fn module_records(&self) -> Vec<Record<'_>> {
-        let listed = self.symbol("modules").map(|head| self.ring(head, "module", "list")).unwrap_or_default();
+        let listed = self.symbol("modules").map(|head| self.list(head, "module", "list")).unwrap_or_default();
         listed.into_iter().filter_map(|module| self.record("module", module)).collect()
     }
 
     pub(crate) fn module(&self, module: &Record<'_>) -> Module {
-        let parts = parts(module);
-        let users = module.addr_of("source_list").map(|head| self.ring(head, "module_use", "source_list"));
+        let ranges = memory_ranges(module);
+        let users = module.addr_of("source_list").map(|head| self.list(head, "module_use", "source_list"));
         let user = |usage: u64| self.text_in("module", self.num_at("module_use", usage, "source")?, "name");
         Module {
             name: module.text("name").unwrap_or_default(),
-            size: parts.iter().map(|part| part.end - part.start).fold(0, u64::saturating_add),
-            // The kernel itself counts as one use.
+            size: ranges.iter().map(|part| part.end - part.start).fold(0, u64::saturating_add),
+            // The kernel holds one base reference.
             uses: module.int("refcnt").unwrap_or(1).saturating_sub(1),
             used_by: users.unwrap_or_default().into_iter().filter_map(user).collect(),
-            base: parts.first().map_or(0, |part| part.start),
+            base: ranges.first().map_or(0, |part| part.start),
         }
     }
 
-    /// Text in a structure.
+    /// Reads a character array field of the structure at `addr`.
     pub(crate) fn text_in(&self, of: &'static str, addr: u64, path: &'static str) -> Option<String> {
-        self.text(addr.checked_add(self.place(of, path)?.offset.into())?)
+        self.text(addr.checked_add(self.field(of, path)?.offset.into())?)
     }
 }
 
-/// Where a module's parts are; the first is its code.
-pub(crate) fn parts(module: &Record<'_>) -> Vec<Range<u64>> {
+/// Returns the address ranges of a module. The first is its code.
+pub(crate) fn memory_ranges(module: &Record<'_>) -> Vec<Range<u64>> {
     let part = |index| {
-        let part = module.part("mem", index, "module_memory")?;
+        let part = module.element("mem", index, "module_memory")?;
         let base = part.num("base")?;
         Some(base..base.checked_add(part.num("size")?)?)
     };

@@ -1,6 +1,6 @@
-//! The guest's mounted file systems: what `/proc/mounts` shows, and the paths of files.
+//! The guest's mounts, as in `/proc/mounts` without file-system-specific options, and path reconstruction.
 //!
-//! Source: Linux, `fs/proc_namespace.c`, `fs/d_path.c`. Not here: the options that each file system prints by itself.
+//! Source: Linux, `fs/proc_namespace.c`, `fs/d_path.c`.
 
 use crate::constants::{MNT_FLAGS, MNT_READONLY, SB_RDONLY};
 use crate::kernel::Kernel;
@@ -10,57 +10,53 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::Serialize;
 
-/// Steps towards the root that a path may have.
-const DEPTH_MAX: usize = 512;
-/// Mounts that are followed.
-const MOUNTS_MAX: usize = 100_000;
+/// The maximum number of components in a path.
+const MAX_DEPTH: usize = 512;
+const MAX_MOUNTS: usize = 100_000;
 
-/// A mounted file system.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Mount {
-    /// What is mounted.
+    /// The mount source.
     pub device: String,
-    /// Where.
+    /// The mount point.
     pub path: String,
-    /// Its kind.
+    /// The file system type.
     pub kind: String,
-    /// How, as far as the kernel's common part knows: `rw,nosuid`.
+    /// The generic mount options, such as `rw,nosuid`.
     pub options: String,
 }
 
 impl Kernel<'_> {
-    /// The mounts that the guest's first process sees, oldest first.
+    /// Returns the mounts in init's namespace, oldest first.
     #[must_use]
     pub fn mounts(&self) -> Vec<Mount> {
-        let age =
-            |mount: &Record<'_>| mount.num("mnt_id_unique").or_else(|| mount.num("mnt_id")).unwrap_or(0);
+        let id = |mount: &Record<'_>| mount.num("mnt_id_unique").or_else(|| mount.num("mnt_id")).unwrap_or(0);
         let mut found = self.mount_tree();
-        found.sort_by_key(age);
+        found.sort_by_key(id);
         found.iter().map(|mount| self.mount(mount)).collect()
     }
 
-    /// Where file systems are mounted: the file system, the directory entry that is seen there, and the path.
+    /// Returns the superblock, root dentry and mount point of each mount.
     pub(crate) fn mounted(&self) -> Vec<(u64, u64, String)> {
-        let place = |mount: &Record<'_>| {
+        let describe = |mount: &Record<'_>| {
             let root = mount.num("mnt.mnt_root").unwrap_or(0);
             (mount.num("mnt.mnt_sb").unwrap_or(0), root, self.path_of(mount, root))
         };
-        self.mount_tree().iter().map(place).collect()
+        self.mount_tree().iter().map(describe).collect()
     }
 
-    /// All that is mounted below the first process' root.
+    /// Returns all mounts under init's root.
     fn mount_tree(&self) -> Vec<Record<'_>> {
-        let root =
-            self.leader(1).and_then(|init| init.follow("fs", "fs_struct")).and_then(|fs| fs.num("root.mnt"));
-        let mut left: Vec<u64> = root.and_then(|mnt| self.mount_of(mnt)).into_iter().collect();
+        let root = self.leader(1).and_then(|init| init.follow("fs", "fs_struct")).and_then(|fs| fs.num("root.mnt"));
+        let mut pending: Vec<u64> = root.and_then(|mnt| self.mount_of(mnt)).into_iter().collect();
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
-        while let Some(addr) = left.pop() {
-            if !seen.insert(addr) || seen.len() > MOUNTS_MAX {
+        while let Some(addr) = pending.pop() {
+            if !seen.insert(addr) || seen.len() > MAX_MOUNTS {
                 continue;
             }
             let Some(mount) = self.record("mount", addr) else { continue };
-            let children = mount.addr_of("mnt_mounts").map(|head| self.ring(head, "mount", "mnt_child"));
-            left.extend(children.unwrap_or_default());
+            let children = mount.addr_of("mnt_mounts").map(|head| self.list(head, "mount", "mnt_child"));
+            pending.extend(children.unwrap_or_default());
             found.push(mount);
         }
         found
@@ -84,26 +80,26 @@ impl Kernel<'_> {
         Mount {
             device: mount.num("mnt_devname").and_then(|name| self.text(name)).unwrap_or_default(),
             path: self.path_of(mount, root),
-            kind: block.and_then(|block| self.kind_of(&block)).unwrap_or_default(),
+            kind: block.and_then(|block| self.fs_type(&block)).unwrap_or_default(),
             options,
         }
     }
 
-    /// The name of a file system's kind.
-    pub(crate) fn kind_of(&self, super_block: &Record<'_>) -> Option<String> {
+    /// Returns the name of the file system type.
+    pub(crate) fn fs_type(&self, super_block: &Record<'_>) -> Option<String> {
         self.text(self.num_at("file_system_type", super_block.num("s_type")?, "name")?)
     }
 
-    /// The `struct mount` around a `struct vfsmount`.
+    /// Returns the `struct mount` that contains a `struct vfsmount`.
     fn mount_of(&self, mnt: u64) -> Option<u64> {
-        mnt.checked_sub(self.place("mount", "mnt")?.offset.into())
+        mnt.checked_sub(self.field("mount", "mnt")?.offset.into())
     }
 
-    /// The path of a directory entry on a mounted file system, through all mounts below it.
+    /// Returns the absolute path of a dentry, like the kernel's `d_path`.
     pub(crate) fn path(&self, mnt: u64, dentry: u64) -> Option<String> {
         let mut mount = self.record("mount", self.mount_of(mnt)?)?;
         let (mut entry, mut names) = (dentry, Vec::new());
-        for _ in 0..DEPTH_MAX {
+        for _ in 0..MAX_DEPTH {
             if Some(entry) == mount.num("mnt.mnt_root") {
                 let parent = mount.num("mnt_parent")?;
                 if parent == mount.addr {

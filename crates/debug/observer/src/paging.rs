@@ -1,30 +1,29 @@
-//! Virtual addresses as the guest's page tables have them: Sv39, Sv48 and Sv57.
+//! Address translation with the guest's Sv39, Sv48 or Sv57 page tables. Permissions are ignored.
 //!
-//! Source: the RISC-V privileged specification, 12.3 to 12.6 (the walk, NAPOT pages). Permissions do not matter here:
-//! whoever looks from outside may read all.
+//! Source: the RISC-V privileged specification, 12.3 to 12.6.
 
-use crate::look::Metered;
+use crate::view::MeteredReader;
 use alloc::collections::BTreeMap;
 use core::cell::{Cell, RefCell};
 use pollux_types::PAGE_BYTES;
 
-/// Translations that are remembered before all are forgotten.
-const PAGES_MAX: usize = 1 << 16;
+/// The translation cache is cleared at this size.
+const MAX_CACHED_PAGES: usize = 1 << 16;
 
 const VALID: u64 = 1;
 const READ_WRITE_EXECUTE: u64 = 0b1110;
 const NAPOT: u64 = 1 << 63;
 
-/// An address space.
-pub(crate) struct Space {
+/// An address space, with a cache of translations.
+pub(crate) struct AddressSpace {
     root: u64,
     levels: u32,
     pages: RefCell<BTreeMap<u64, Option<u64>>>,
 }
 
-impl Space {
-    /// The one that a hart is in; `None` if it translates nothing.
-    pub(crate) fn of_satp(satp: u64) -> Option<Self> {
+impl AddressSpace {
+    /// Returns the address space that `satp` selects, or `None` if paging is off.
+    pub(crate) fn from_satp(satp: u64) -> Option<Self> {
         let levels = match satp >> 60 {
             8 => 3,
             9 => 4,
@@ -38,29 +37,28 @@ impl Space {
         Self { root, levels, pages: RefCell::default() }
     }
 
-    /// One of the same kind with another root table, at this physical address.
+    /// Returns an address space with the same mode and the root table at the physical address `root`.
     pub(crate) fn with_root(&self, root: u64) -> Self {
         Self::new(root, self.levels)
     }
 
-    /// What `satp` says of it.
+    /// Returns the `satp` value of this address space.
     pub(crate) fn satp(&self) -> u64 {
         (u64::from(self.levels + 5) << 60) | (self.root / PAGE_BYTES)
     }
 
-    /// The same, for another instant.
-    pub(crate) fn anew(&self) -> Self {
+    /// Returns a copy with an empty cache, for another instant.
+    pub(crate) fn without_cache(&self) -> Self {
         self.with_root(self.root)
     }
 
-    /// The physical address.
-    pub(crate) fn translate(&self, memory: &Metered<'_>, addr: u64) -> Option<u64> {
+    pub(crate) fn translate(&self, memory: &MeteredReader<'_>, addr: u64) -> Option<u64> {
         let page = addr / PAGE_BYTES;
         let known = self.pages.borrow().get(&page).copied();
         let found = known.unwrap_or_else(|| {
             let found = walk(self.root, self.levels, addr, |at| memory.word(at));
             let mut pages = self.pages.borrow_mut();
-            if pages.len() >= PAGES_MAX {
+            if pages.len() >= MAX_CACHED_PAGES {
                 pages.clear();
             }
             pages.insert(page, found.map(|to| to & !(PAGE_BYTES - 1)));
@@ -69,13 +67,13 @@ impl Space {
         found.map(|to| (to & !(PAGE_BYTES - 1)) | (addr % PAGE_BYTES))
     }
 
-    /// Copies memory; false if a part is not mapped, or mapped to where no memory is.
-    pub(crate) fn read(&self, memory: &Metered<'_>, addr: u64, to: &mut [u8]) -> bool {
-        self.read_some(memory, addr, to) == to.len()
+    /// Reads virtual memory. Returns false if any part is unmapped or outside RAM.
+    pub(crate) fn read(&self, memory: &MeteredReader<'_>, addr: u64, to: &mut [u8]) -> bool {
+        self.read_partial(memory, addr, to) == to.len()
     }
 
-    /// The same as far as it goes; returns how many bytes that are.
-    pub(crate) fn read_some(&self, memory: &Metered<'_>, addr: u64, to: &mut [u8]) -> usize {
+    /// Reads up to the first unreadable byte, and returns the length read.
+    pub(crate) fn read_partial(&self, memory: &MeteredReader<'_>, addr: u64, to: &mut [u8]) -> usize {
         let mut done = 0;
         while done < to.len() {
             let Some(at) = addr.checked_add(done as u64) else { break };
@@ -91,26 +89,27 @@ impl Space {
     }
 }
 
-/// Announces that these addresses of these spaces are read next, and before that each level of the tables on the way.
-pub(crate) fn expect(memory: &Metered<'_>, all: &[(Space, u64)]) {
+/// Prefetches the page table entries for these addresses, level by level, and then the addresses themselves.
+pub(crate) fn prefetch(memory: &MeteredReader<'_>, all: &[(AddressSpace, u64)]) {
     for known in 0..=all.first().map_or(0, |(space, _)| space.levels) {
-        let next = |(space, addr): &(Space, u64)| {
-            let (left, wanted) = (Cell::new(known), Cell::new(None));
+        let next = |(space, addr): &(AddressSpace, u64)| {
+            let (left, target) = (Cell::new(known), Cell::new(None));
             let entry = |at| {
-                wanted.set(Some(at));
+                target.set(Some(at));
                 left.set(left.get().checked_sub(1)?);
                 memory.word(at)
             };
-            walk(space.root, space.levels, *addr, entry).or(wanted.get())
+            walk(space.root, space.levels, *addr, entry).or(target.get())
         };
-        memory.look.expect(&mut all.iter().filter_map(next));
+        memory.view.prefetch(&mut all.iter().filter_map(next));
     }
 }
 
-/// Walks page tables of so many levels (3: Sv39, 4: Sv48, 5: Sv57). `entry` reads eight bytes of physical memory.
+/// Walks page tables with `levels` levels (3: Sv39, 4: Sv48, 5: Sv57). `entry` reads a 64-bit word of
+/// physical memory.
 pub fn walk(root: u64, levels: u32, addr: u64, entry: impl Fn(u64) -> Option<u64>) -> Option<u64> {
     let bits = 12 + 9 * levels;
-    // The upper bits all equal the highest translated one.
+    // The address must be canonical.
     let upper = (addr as i64) >> (bits - 1);
     if upper != 0 && upper != -1 {
         return None;
@@ -127,13 +126,13 @@ pub fn walk(root: u64, levels: u32, addr: u64, entry: impl Fn(u64) -> Option<u64
             table = page * PAGE_BYTES;
             continue;
         }
-        let inside = if level == 0 && pte & NAPOT != 0 {
-            // The one size that there is: 64 KiB.
+        let offset_mask = if level == 0 && pte & NAPOT != 0 {
+            // 64 KiB is the only NAPOT size.
             0xffff
         } else {
             (1 << shift) - 1
         };
-        return Some((page * PAGE_BYTES) & !inside | addr & inside);
+        return Some((page * PAGE_BYTES) & !offset_mask | addr & offset_mask);
     }
     None
 }
@@ -142,15 +141,15 @@ pub fn walk(root: u64, levels: u32, addr: u64, entry: impl Fn(u64) -> Option<u64
 mod tests {
     use super::*;
 
-    /// One entry at each address that is named.
+    /// Memory that has the given entries, and zeros elsewhere.
     fn tables(entries: &[(u64, u64)]) -> impl Fn(u64) -> Option<u64> + '_ {
         |at| Some(entries.iter().find(|(known, _)| *known == at).map_or(0, |(_, pte)| *pte))
     }
 
     #[test]
-    fn pages_of_every_size_are_found_and_what_is_no_address_is_not() {
+    fn translates_all_page_sizes_and_rejects_invalid_addresses() {
         let pte = |page: u64, flags: u64| page << 10 | flags;
-        // Sv39: 1 GiB at 2, and through two tables 2 MiB, 4 KiB and 64 KiB.
+        // Sv39 with pages of 1 GiB, 2 MiB, 4 KiB and 64 KiB.
         let entries = [
             (0x1000 + 2 * 8, pte(0x4_0000, 0xf)),
             (0x1000, pte(2, 1)),
@@ -169,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_points_to_itself_ends() {
-        let itself = |_| Some(1 << 10 | 1);
-        assert_eq!(walk(0x1000, 5, 0, itself), None);
+    fn self_referencing_table_terminates() {
+        let recursive = |_| Some(1 << 10 | 1);
+        assert_eq!(walk(0x1000, 5, 0, recursive), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Files of `/proc`, made from outside. Of those with many lines, the lines that are known here; each is as Linux writes it.
+//! Reconstructs some files of `/proc` in Linux's format. `meminfo` and `status` have only a subset of their
+//! lines.
 //!
 //! Source: proc(5).
 
@@ -8,21 +9,21 @@ use crate::{Kernel, Record};
 use alloc::format;
 use alloc::string::String;
 
-/// Which there are, for people.
-pub const FILES: &str =
-    "version, cmdline, meminfo, pressure/{cpu,memory,io}, PID/{comm,cmdline,environ,status}";
-/// Of a process's arguments, or its environment.
-const WORDS_BYTES_MAX: u64 = 128 << 10;
+/// The supported files, for help and error messages.
+pub const FILES: &str = "version, cmdline, meminfo, pressure/{cpu,memory,io}, PID/{comm,cmdline,environ,status}";
+/// The limit for a process's arguments or environment.
+const MAX_STRINGS_BYTES: u64 = 128 << 10;
 
-fn pressure(of: Pressure) -> String {
+fn pressure(stats: Pressure) -> String {
     let line = |name, [ten, sixty, all]: [f64; 3], total| {
         format!("{name} avg10={ten:.2} avg60={sixty:.2} avg300={all:.2} total={total}\n")
     };
-    line("some", of.some, of.some_total_us) + &line("full", of.full, of.full_total_us)
+    line("some", stats.some, stats.some_total_us) + &line("full", stats.full, stats.full_total_us)
 }
 
 impl Kernel<'_> {
-    /// One of [`FILES`], with a newline for each zero byte. `None`: there is no such file, or it cannot be read.
+    /// Returns one of [`FILES`], with NUL bytes replaced by newlines, or `None` if it is unknown or
+    /// unreadable.
     #[must_use]
     pub fn proc_file(&self, path: &str) -> Option<String> {
         match path.split_once('/').unwrap_or(("", path)) {
@@ -30,39 +31,32 @@ impl Kernel<'_> {
             ("", "cmdline") => Some(self.text(self.word(self.find_symbol("saved_command_line")?)?)? + "\n"),
             ("", "meminfo") => {
                 let system = self.system();
-                Some(format!(
-                    "MemTotal:       {:8} kB\nMemFree:        {:8} kB\n",
-                    system.memory_kib, system.free_kib
-                ))
+                Some(format!("MemTotal:       {:8} kB\nMemFree:        {:8} kB\n", system.memory_kib, system.free_kib))
             }
-            // Linux counts `full` of processors, and shows it for control groups alone.
-            ("pressure", "cpu") => {
-                Some(pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? }))
-            }
+            // Linux shows `full` CPU pressure only for control groups.
+            ("pressure", "cpu") => Some(pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? })),
             ("pressure", "memory") => self.system().memory.map(pressure),
             ("pressure", "io") => self.system().io.map(pressure),
-            (pid, name) => self.file_of(&self.leader(pid.parse().ok()?)?, name),
+            (pid, name) => self.process_file(&self.leader(pid.parse().ok()?)?, name),
         }
     }
 
-    fn file_of(&self, task: &Record<'_>, name: &str) -> Option<String> {
-        let words = |fields| {
-            let bytes =
-                task.follow("mm", "mm_struct").and_then(|mm| self.between(&mm, fields, WORDS_BYTES_MAX));
+    fn process_file(&self, task: &Record<'_>, name: &str) -> Option<String> {
+        let strings = |fields| {
+            let bytes = task.follow("mm", "mm_struct").and_then(|mm| self.read_range(&mm, fields, MAX_STRINGS_BYTES));
             Some(String::from_utf8_lossy(&bytes.unwrap_or_default()).replace('\0', "\n"))
         };
         match name {
             "comm" => Some(self.comm(task) + "\n"),
-            "cmdline" => words(["arg_start", "arg_end"]),
-            "environ" => words(["env_start", "env_end"]),
+            "cmdline" => strings(["arg_start", "arg_end"]),
+            "environ" => strings(["env_start", "env_end"]),
             "status" => {
                 let Process { comm, pid, ppid, vsz_kib, rss_kib, threads, .. } = self.process(task);
                 let cred = task.follow("real_cred", "cred")?;
                 let ids = |all: [_; 4]| {
                     all.into_iter().map(|id| Some(format!("\t{}", cred.num(id)?))).collect::<Option<String>>()
                 };
-                let (uids, gids) =
-                    (ids(["uid", "euid", "suid", "fsuid"])?, ids(["gid", "egid", "sgid", "fsgid"])?);
+                let (uids, gids) = (ids(["uid", "euid", "suid", "fsuid"])?, ids(["gid", "egid", "sgid", "fsgid"])?);
                 Some(format!(
                     "Name:\t{comm}\nTgid:\t{pid}\nPid:\t{pid}\nPPid:\t{ppid}\nUid:{uids}\nGid:{gids}\n\
                      VmSize:\t{vsz_kib:8} kB\nVmRSS:\t{rss_kib:8} kB\nThreads:\t{threads}\n"

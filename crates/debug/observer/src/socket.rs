@@ -1,11 +1,12 @@
-//! The guest's sockets, with who has them open: what `ss -anp` shows.
+//! The guest's sockets and their owners, as shown by `ss -anp`.
 //!
-//! A socket is found through the files of the processes, and, if none has it open, through the tables that packets are
-//! matched with. Source: Linux, `include/net/sock.h`, `include/net/inet_hashtables.h`, `include/net/udp.h`.
+//! Sockets are found through open files and through the TCP and UDP hash tables.
+//!
+//! Source: Linux, `include/net/sock.h`, `include/net/inet_hashtables.h`, `include/net/udp.h`.
 
 use crate::constants::{AF_INET, AF_INET6, AF_UNIX, TCP_STATES};
 use crate::kernel::Kernel;
-use crate::record::{Record, text_of};
+use crate::record::{Record, until_nul};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -13,58 +14,49 @@ use alloc::vec::Vec;
 use core::net::{Ipv4Addr, Ipv6Addr};
 use serde::Serialize;
 
-/// The largest table that is looked through.
-const BUCKETS_MAX: u64 = 1 << 21;
-/// The largest bucket.
-const BUCKET_BYTES_MAX: u64 = 4096;
-/// Buckets that are read at a time.
-const PORTION: u64 = 1 << 12;
-/// The state of a socket that is little more than an address pair.
-const SMALL_STATES: [u64; 2] = [6, 12];
+const MAX_BUCKETS: u64 = 1 << 21;
+const MAX_BUCKET_BYTES: u64 = 4096;
+const BUCKETS_PER_READ: u64 = 1 << 12;
+/// `TCP_TIME_WAIT` and `TCP_NEW_SYN_RECV`, in which a socket has only a `sock_common`.
+const MINISOCK_STATES: [u64; 2] = [6, 12];
 
-/// Somebody who has a socket open.
+/// A process that has a socket open.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
-pub struct User {
-    /// The process's name.
+pub struct SocketUser {
     pub comm: String,
-    /// Its number.
     pub pid: u32,
-    /// The descriptor.
     pub fd: u32,
 }
 
-/// A socket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Socket {
     /// `tcp`, `udp`, `u_str`, …
     pub kind: String,
     /// `LISTEN`, `ESTAB`, …
     pub state: String,
-    /// Bytes that wait to be read; of a listening socket, connections that wait to be taken.
+    /// Unread bytes; for a listening socket, the length of the accept queue.
     pub received: u64,
-    /// Bytes that wait to be sent or confirmed; of a listening socket, how many connections may wait.
+    /// Unacknowledged bytes; for a listening socket, the limit of the accept queue.
     pub unsent: u64,
-    /// Its own address and port, or path.
+    /// The local address and port, or the path.
     pub local: String,
-    /// The other end's.
+    /// The remote address.
     pub peer: String,
-    /// Who has it open.
-    pub users: Vec<User>,
-    /// Of TCP: how much has been read of it, as its sequence numbers count.
+    pub users: Vec<SocketUser>,
+    /// For TCP: the sequence number up to which data has been read.
     #[serde(skip)]
     pub read: u32,
 }
 
 impl Kernel<'_> {
-    /// Every socket.
     #[must_use]
     pub fn sockets(&self) -> Vec<Socket> {
-        let mut owners = BTreeMap::<u64, Vec<User>>::new();
+        let mut owners = BTreeMap::<u64, Vec<SocketUser>>::new();
         for task in self.leaders() {
             let (comm, pid) = (task.text("comm").unwrap_or_default(), task.num("tgid").unwrap_or(0) as u32);
             for (fd, file) in self.file_records(&task) {
                 if let Some(socket) = self.socket_of(&file) {
-                    owners.entry(socket).or_default().push(User { comm: comm.clone(), pid, fd });
+                    owners.entry(socket).or_default().push(SocketUser { comm: comm.clone(), pid, fd });
                 }
             }
         }
@@ -96,51 +88,43 @@ impl Kernel<'_> {
                 ("lhash2", "lhash2_mask", "inet_listen_hashbucket", "nulls_head"),
             ];
             for (table, mask, bucket, first) in tables {
-                let firsts = self.buckets(tcp.num(table), tcp.num(mask), bucket, first);
-                found.extend(
-                    firsts.into_iter().flat_map(|first| self.chain(first, "sock_common", "skc_nulls_node")),
-                );
+                let heads = self.buckets(tcp.num(table), tcp.num(mask), bucket, first);
+                found.extend(heads.into_iter().flat_map(|first| self.hlist(first, "sock_common", "skc_nulls_node")));
             }
         }
         if let Some(udp) = self.symbol("udp_table").and_then(|at| self.record("udp_table", at)) {
-            let firsts = self.buckets(udp.num("hash"), udp.num("mask"), "udp_hslot", "head");
-            found.extend(firsts.into_iter().flat_map(|first| self.chain(first, "sock_common", "skc_node")));
+            let heads = self.buckets(udp.num("hash"), udp.num("mask"), "udp_hslot", "head");
+            found.extend(heads.into_iter().flat_map(|first| self.hlist(first, "sock_common", "skc_node")));
         }
         found
     }
 
-    /// The first nodes of all chains of a table that are not empty.
-    fn buckets(
-        &self,
-        table: Option<u64>,
-        mask: Option<u64>,
-        of: &'static str,
-        first: &'static str,
-    ) -> Vec<u64> {
-        let (Some(table), Some(mask), Some(place)) = (table, mask, self.place(of, first)) else {
+    /// Returns the first node of each non-empty bucket.
+    fn buckets(&self, table: Option<u64>, mask: Option<u64>, of: &'static str, first: &'static str) -> Vec<u64> {
+        let (Some(table), Some(mask), Some(field)) = (table, mask, self.field(of, first)) else {
             return Vec::new();
         };
         let (count, size) = (
-            mask.saturating_add(1).min(BUCKETS_MAX),
-            self.size_of(of).filter(|size| *size <= BUCKET_BYTES_MAX).unwrap_or(0),
+            mask.saturating_add(1).min(MAX_BUCKETS),
+            self.size_of(of).filter(|size| *size <= MAX_BUCKET_BYTES).unwrap_or(0),
         );
         let mut found = Vec::new();
-        for from in (0..count).step_by(PORTION as usize) {
-            let mut bytes = alloc::vec![0; ((count - from).min(PORTION) * size) as usize];
+        for from in (0..count).step_by(BUCKETS_PER_READ as usize) {
+            let mut bytes = alloc::vec![0; ((count - from).min(BUCKETS_PER_READ) * size) as usize];
             if size == 0 || !self.read(table.wrapping_add(from * size), &mut bytes) {
                 break;
             }
-            let firsts = bytes.chunks_exact(size as usize).filter_map(|bucket| place.number(bucket));
-            found.extend(firsts.filter(|first| *first != 0 && first & 1 == 0));
+            let heads = bytes.chunks_exact(size as usize).filter_map(|bucket| field.number(bucket));
+            found.extend(heads.filter(|first| *first != 0 && first & 1 == 0));
         }
         found
     }
 
-    fn socket(&self, sock: u64, users: Vec<User>) -> Option<Socket> {
+    fn socket(&self, sock: u64, users: Vec<SocketUser>) -> Option<Socket> {
         let common = self.record("sock_common", sock)?;
         let (family, state) = (common.num("skc_family")?, common.num("skc_state")?);
-        let is_small = SMALL_STATES.contains(&state) && users.is_empty();
-        let full = if is_small { None } else { self.record("sock", sock) };
+        let is_minisock = MINISOCK_STATES.contains(&state) && users.is_empty();
+        let full = if is_minisock { None } else { self.record("sock", sock) };
         if family == AF_UNIX {
             return self.unix_socket(&full?, users);
         }
@@ -157,7 +141,7 @@ impl Kernel<'_> {
         let (local, peer) = (common.num("skc_num")?, common.num("skc_dport")? as u16);
         let state = TCP_STATES.get(state as usize).copied().unwrap_or("?");
         let read = full.as_ref().and_then(|sock| self.num_at("tcp_sock", sock.addr, "copied_seq"));
-        let (received, unsent) = full.map_or((0, 0), |sock| self.waiting(&sock, protocol, state));
+        let (received, unsent) = full.map_or((0, 0), |sock| self.queue_lengths(&sock, protocol, state));
         Some(Socket {
             kind,
             state: state.into(),
@@ -170,8 +154,8 @@ impl Kernel<'_> {
         })
     }
 
-    /// What waits in a socket, in and out.
-    fn waiting(&self, sock: &Record<'_>, protocol: u64, state: &str) -> (u64, u64) {
+    /// Returns the lengths of the receive and send queues.
+    fn queue_lengths(&self, sock: &Record<'_>, protocol: u64, state: &str) -> (u64, u64) {
         let number = |path| sock.num(path).unwrap_or(0);
         if state == "LISTEN" {
             return (number("sk_ack_backlog"), number("sk_max_ack_backlog"));
@@ -184,17 +168,17 @@ impl Kernel<'_> {
         (between("rcv_nxt", "copied_seq"), between("write_seq", "snd_una"))
     }
 
-    fn unix_socket(&self, sock: &Record<'_>, users: Vec<User>) -> Option<Socket> {
+    fn unix_socket(&self, sock: &Record<'_>, users: Vec<SocketUser>) -> Option<Socket> {
         let unix = self.record("unix_sock", sock.addr)?;
         let path = |unix: &Record<'_>| {
             let address = unix.num("addr").filter(|address| *address != 0)?;
             let len = self.num_at("unix_address", address, "len")?.min(110) as usize;
             let mut bytes = alloc::vec![0; len.checked_sub(2)?];
-            let name = address.checked_add(self.place("unix_address", "name")?.offset.into())?;
-            // The family stands first. A name in the abstract space begins with a zero.
+            let name = address.checked_add(self.field("unix_address", "name")?.offset.into())?;
+            // The address family comes first. An abstract name starts with NUL.
             self.read(name.checked_add(2)?, &mut bytes).then(|| match bytes.split_first() {
-                Some((0, rest)) => format!("@{}", text_of(rest)),
-                _ => text_of(&bytes),
+                Some((0, rest)) => format!("@{}", until_nul(rest)),
+                _ => until_nul(&bytes),
             })
         };
         let peer = unix.follow("peer", "unix_sock");
@@ -223,7 +207,7 @@ fn address(common: &Record<'_>, family: u64, [v4, v6]: [&'static str; 2], port: 
     if family == AF_INET {
         return format!("{}:{port}", Ipv4Addr::from((common.num(v4).unwrap_or(0) as u32).to_le_bytes()));
     }
-    let half = |at| common.part_word(v6, at).unwrap_or(0).to_le_bytes();
+    let half = |at| common.array_word(v6, at).unwrap_or(0).to_le_bytes();
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&half(0));
     bytes[8..].copy_from_slice(&half(1));

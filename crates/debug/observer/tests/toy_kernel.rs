@@ -1,33 +1,33 @@
-//! Every view of a kernel that is small enough to be written down, and of what is left of it when it lies.
+//! Tests every view on a minimal kernel, both intact and corrupted.
 
-#[path = "../../../../tests/chance.rs"]
-mod chance;
+#[path = "../../../../tests/prng.rs"]
+mod prng;
 mod toy;
 
-use chance::Xorshift;
 use pollux_observer::detect::Thresholds;
 use pollux_observer::detect::watch::{Change, Watch};
-use pollux_observer::{Facts, Kernel, Look, NotLinux};
-use toy::Toy;
+use pollux_observer::{InspectError, Kernel, KernelInfo, MemoryView};
+use prng::Xorshift;
+use toy::ToyKernel;
 
-/// Asks for everything.
-fn look_at_all(look: &dyn Look) -> Result<usize, NotLinux> {
-    let kernel = Kernel::open(look)?;
+/// Runs every view, and returns the total number of results.
+fn run_all_views(view: &dyn MemoryView) -> Result<usize, InspectError> {
+    let kernel = Kernel::open(view)?;
     let leaders = kernel.leaders();
     let each = leaders
         .iter()
         .map(|task| kernel.files(task).len() + kernel.stack(task).len() + kernel.threads(task).len())
         .chain(leaders.iter().map(|task| kernel.mappings(task).len()));
     let all = [kernel.processes().len(), kernel.log().len(), kernel.modules().len(), kernel.mounts().len()];
-    let _ = (kernel.system(), kernel.check(&Thresholds::default()), kernel.doubts());
+    let _ = (kernel.system(), kernel.check(&Thresholds::default()), kernel.warnings());
     let mut watch = Watch::new(Thresholds::default(), None);
-    let _ = (watch.look(look)?, watch.look(look)?);
+    let _ = (watch.check(view)?, watch.check(view)?);
     Ok(all.iter().sum::<usize>() + kernel.sockets().len() + each.sum::<usize>())
 }
 
 #[test]
-fn every_view_shows_what_is_in_the_kernel() {
-    let toy = Toy::guest();
+fn views_match_the_kernel() {
+    let toy = ToyKernel::guest();
     let kernel = Kernel::open(&toy).expect("a kernel");
     assert_eq!(kernel.release(), "6.12-toy");
     let processes = kernel.processes();
@@ -38,15 +38,13 @@ fn every_view_shows_what_is_in_the_kernel() {
     let module = &kernel.modules()[0];
     assert_eq!((module.name.as_str(), module.size, module.uses), ("castor", 0x2000, 0));
     let mounts = kernel.mounts();
-    let shown: Vec<_> =
-        mounts.iter().map(|m| [&m.device, &m.path, &m.kind, &m.options].map(String::as_str)).collect();
+    let shown: Vec<_> = mounts.iter().map(|m| [&m.device, &m.path, &m.kind, &m.options].map(String::as_str)).collect();
     assert_eq!(shown, [["/dev/vda", "/", "ext4", "rw"], ["tmpfs", "/run", "ext4", "rw"]]);
-    let init = kernel.leader(1).expect("it is there");
+    let init = kernel.leader(1).expect("init exists");
     let file = &kernel.files(&init)[0];
     assert_eq!((file.fd, file.mode.as_str(), file.name.as_str(), file.position), (1, "rw", "/run/lock", 7));
     let mappings = kernel.mappings(&init);
-    let shown: Vec<_> =
-        mappings.iter().map(|m| (m.start, m.mode.as_str(), m.offset, m.name.as_str())).collect();
+    let shown: Vec<_> = mappings.iter().map(|m| (m.start, m.mode.as_str(), m.offset, m.name.as_str())).collect();
     let expected = [
         (0x1000, "r-xp", 0x2000, "/run/lock"),
         (0x3000, "rw-p", 0, "[heap]"),
@@ -59,115 +57,113 @@ fn every_view_shows_what_is_in_the_kernel() {
     }
     assert_eq!([0, 0x8000, 0xf000, u64::MAX].map(|addr| kernel.mapping_at(&init, addr)), [const { None }; 4]);
     assert_eq!(kernel.stack(&init), ["handle_exception+0x4/0xf00", "handle_exception+0x8/0xf00"]);
-    let standing = kernel.standing(&init).expect("it sleeps");
-    assert_eq!(standing.get("pc"), Some(0xffff_ffff_8000_2104));
-    assert_eq!((standing.get("tp"), standing.get("satp").map(|satp| satp >> 60)), (Some(init.addr), Some(8)));
+    let saved = kernel.saved_registers(&init).expect("it sleeps");
+    assert_eq!(saved.get("pc"), Some(0xffff_ffff_8000_2104));
+    assert_eq!((saved.get("tp"), saved.get("satp").map(|satp| satp >> 60)), (Some(init.addr), Some(8)));
     let socket = &kernel.sockets()[0];
     assert_eq!((socket.state.as_str(), socket.local.as_str()), ("LISTEN", "0.0.0.0:6379"));
     assert_eq!(kernel.system().up_ns, 21_000_000_000);
     let found = kernel.check(&Thresholds::default());
-    let found: Vec<_> = found.iter().map(|found| (found.detector, found.what.as_str())).collect();
-    assert_eq!(found, [("hang", "touch has waited for 12 s, and cannot even be killed")]);
-    assert_eq!(kernel.doubts(), Vec::<String>::new());
+    let found: Vec<_> = found.iter().map(|found| (found.detector, found.message.as_str())).collect();
+    assert_eq!(found, [("hang", "touch has been in uninterruptible sleep for 12 s")]);
+    assert_eq!(kernel.warnings(), Vec::<String>::new());
 }
 
 #[test]
-fn a_kernel_that_was_looked_at_before_needs_no_tables_and_another_one_is_not_taken_for_it() {
-    let mut toy = Toy::guest();
+fn cached_info_needs_no_tables_and_matches_only_its_kernel() {
+    let mut toy = ToyKernel::guest();
     let first = Kernel::open(&toy).expect("a kernel");
-    let (processes, facts) = (first.processes(), first.facts());
-    let known = facts.news().expect("all of it is new");
-    assert_eq!(facts.news(), None);
+    let (processes, facts) = (first.processes(), first.info());
+    let known = facts.take_update().expect("a first inspection yields an update");
+    assert_eq!(facts.take_update(), None);
     drop((first, facts));
-    // What its tables were is gone.
+    // Erase VMCOREINFO, so that only the cache can work.
     let tables = b"OSRELEASE=";
-    let page = (0..toy.ram.len()).step_by(4096).find(|at| toy.ram[*at..].starts_with(tables)).expect("there");
+    let page =
+        (0..toy.ram.len()).step_by(4096).find(|at| toy.ram[*at..].starts_with(tables)).expect("the VMCOREINFO page");
     toy.ram[page..page + 4096].fill(0);
     assert!(Kernel::open(&toy).is_err());
-    let facts = Facts::remember(&known, &toy).expect("the same kernel");
+    let facts = KernelInfo::from_cache(&known, &toy).expect("the same kernel");
     assert_eq!(facts.at(&toy).processes(), processes);
-    assert_eq!(facts.news(), None, "nothing else was asked");
-    let banner = (0..toy.ram.len()).find(|at| toy.ram[*at..].starts_with(b"Linux version")).expect("there");
+    assert_eq!(facts.take_update(), None, "no new lookups");
+    let banner = (0..toy.ram.len()).find(|at| toy.ram[*at..].starts_with(b"Linux version")).expect("the banner");
     toy.ram[banner + 14] = b'7';
-    assert!(Facts::remember(&known, &toy).is_none());
+    assert!(KernelInfo::from_cache(&known, &toy).is_none());
 }
 
 #[test]
-fn an_observer_that_stays_tells_what_it_has_seen_twice() {
-    let toy = Toy::guest();
+fn watch_reports_a_finding_at_the_second_check() {
+    let toy = ToyKernel::guest();
     let mut watch = Watch::new(Thresholds::default(), None);
-    assert_eq!(watch.look(&toy).expect("a kernel"), []);
-    let told = watch.look(&toy).expect("a kernel");
-    let kinds = told.iter().filter_map(|change| match change {
+    assert_eq!(watch.check(&toy).expect("a kernel"), []);
+    let reported = watch.check(&toy).expect("a kernel");
+    let kinds = reported.iter().filter_map(|change| match change {
         Change::Found(finding) => Some(finding.kind),
-        Change::Over(_) => None,
+        Change::Resolved(_) => None,
     });
     let kinds: Vec<_> = kinds.collect();
     assert_eq!(kinds, ["hung-task"]);
 }
 
 #[test]
-fn a_page_that_a_program_has_forged_is_not_believed() {
-    let mut toy = Toy::guest();
+fn forged_vmcoreinfo_is_ignored() {
+    let mut toy = ToyKernel::guest();
     let forged = b"OSRELEASE=6.12-forged\nSYMBOL(kallsyms_names)=1000\n\0";
     toy.ram[3 * 4096..][..forged.len()].copy_from_slice(forged);
-    assert_eq!(Kernel::open(&toy).expect("the other one").release(), "6.12-toy");
+    assert_eq!(Kernel::open(&toy).expect("the genuine kernel").release(), "6.12-toy");
 }
 
 #[test]
-fn whatever_word_of_the_kernel_lies_every_view_ends() {
-    let whole = Toy::guest();
-    let expected = look_at_all(&whole).expect("a kernel");
-    let mut toy = Toy::guest();
-    let words: Vec<usize> =
-        (0..whole.ram.len()).step_by(8).filter(|at| whole.ram[*at..at + 8] != [0; 8]).collect();
-    // To itself, to another structure, nowhere, far too much.
-    let some = u64::from_le_bytes(whole.ram[words[words.len() / 2]..][..8].try_into().expect("a word"));
+fn views_terminate_with_any_word_corrupted() {
+    let intact = ToyKernel::guest();
+    let expected = run_all_views(&intact).expect("a kernel");
+    let mut toy = ToyKernel::guest();
+    let words: Vec<usize> = (0..intact.ram.len()).step_by(8).filter(|at| intact.ram[*at..at + 8] != [0; 8]).collect();
+    // Corrupt values: a self-pointer, another pointer, null, and out of range.
+    let some = u64::from_le_bytes(intact.ram[words[words.len() / 2]..][..8].try_into().expect("a word"));
     let mut changed = 0;
     for (index, at) in words.iter().enumerate() {
         let own = 0xffff_ffff_8000_0000 + *at as u64;
-        let lie = [own, some, 0, u64::MAX, own - 16][index % 5];
-        toy.ram[*at..at + 8].copy_from_slice(&lie.to_le_bytes());
-        changed += usize::from(look_at_all(&toy) != Ok(expected));
-        toy.ram[*at..at + 8].copy_from_slice(&whole.ram[*at..at + 8]);
+        let corrupt = [own, some, 0, u64::MAX, own - 16][index % 5];
+        toy.ram[*at..at + 8].copy_from_slice(&corrupt.to_le_bytes());
+        changed += usize::from(run_all_views(&toy) != Ok(expected));
+        toy.ram[*at..at + 8].copy_from_slice(&intact.ram[*at..at + 8]);
     }
-    assert!(changed > 100, "the lies reach what is looked at: {changed} of {}", words.len());
+    assert!(changed > 100, "too few corruptions had an effect: {changed} of {}", words.len());
 }
 
-/// Found by fuzzing: an array of four thousand million parts in each module.
+/// A fuzzing regression: BTF that declares four billion elements in each module.
 #[test]
-fn an_array_has_no_more_elements_than_its_structure_has_room_for() {
-    let mut toy = Toy::guest();
-    let words: Vec<usize> =
-        (0..toy.ram.len()).step_by(8).filter(|at| toy.ram[*at..at + 8] != [0; 8]).collect();
-    for (at, to, behind) in [(2047, 2048, 24), (187, 0, 0)] {
+fn array_length_is_limited_by_its_structure() {
+    let mut toy = ToyKernel::guest();
+    let words: Vec<usize> = (0..toy.ram.len()).step_by(8).filter(|at| toy.ram[*at..at + 8] != [0; 8]).collect();
+    for (at, to, offset) in [(2047, 2048, 24), (187, 0, 0)] {
         let [at, to] = [at, to].map(|word| words[word % words.len()]);
-        let lie = 0xffff_ffff_8000_0000 + to as u64 + behind;
-        toy.ram[at..at + 8].copy_from_slice(&lie.to_le_bytes());
+        let corrupt = 0xffff_ffff_8000_0000 + to as u64 + offset;
+        toy.ram[at..at + 8].copy_from_slice(&corrupt.to_le_bytes());
     }
-    look_at_all(&toy).expect("a kernel, within a moment");
+    run_all_views(&toy).expect("a kernel");
 }
 
 #[test]
-fn whatever_words_lie_together_no_number_is_too_large() {
-    let whole = Toy::guest();
-    let words: Vec<usize> =
-        (0..whole.ram.len()).step_by(8).filter(|at| whole.ram[*at..at + 8] != [0; 8]).collect();
-    let (mut toy, mut random, mut opened) = (Toy::guest(), Xorshift(88_172_645_463_325_252), 0);
+fn random_corruption_causes_no_overflow() {
+    let intact = ToyKernel::guest();
+    let words: Vec<usize> = (0..intact.ram.len()).step_by(8).filter(|at| intact.ram[*at..at + 8] != [0; 8]).collect();
+    let (mut toy, mut random, mut opened) = (ToyKernel::guest(), Xorshift(88_172_645_463_325_252), 0);
     for _ in 0..5000 {
-        toy.ram.copy_from_slice(&whole.ram);
+        toy.ram.copy_from_slice(&intact.ram);
         for _ in 0..=random.below(12) {
-            // The types come first, the structures behind them.
+            // Corrupt only the second half, which holds the structures rather than the BTF.
             let mut any = || words[words.len() / 2 + random.below(words.len() as u64 / 2) as usize];
             let (at, to) = (any(), any());
-            let lie = match random.below(4) {
+            let corrupt = match random.below(4) {
                 0 | 1 => 0xffff_ffff_8000_0000 + to as u64 + random.below(4) * 8,
-                2 => u64::from_le_bytes(whole.ram[to..to + 8].try_into().expect("a word")),
+                2 => u64::from_le_bytes(intact.ram[to..to + 8].try_into().expect("a word")),
                 _ => u64::MAX >> random.below(64),
             };
-            toy.ram[at..at + 8].copy_from_slice(&lie.to_le_bytes());
+            toy.ram[at..at + 8].copy_from_slice(&corrupt.to_le_bytes());
         }
-        opened += usize::from(look_at_all(&toy).is_ok());
+        opened += usize::from(run_all_views(&toy).is_ok());
     }
     assert!(opened > 500, "{opened}");
 }

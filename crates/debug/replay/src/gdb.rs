@@ -1,14 +1,13 @@
-//! A debugger's view of a recording: gdb's remote protocol over [`Timeline`].
+//! A gdb remote protocol target for a [`Timeline`].
 //!
-//! Threads are harts, by their number plus one, and whatever else the guest's system has ([`Answers::tasks`]). Memory is what a hart sees at its virtual addresses. The past is read
-//! only: registers and memory cannot be written, and so no function of the guest can be called.
+//! Thread IDs are hart numbers plus one, followed by the guest's tasks ([`GuestInfo::tasks`]). Addresses are
+//! virtual. Registers and memory are read-only, so gdb cannot call guest functions. `reverse-stepi` undoes
+//! one step, whichever hart took it.
 //!
-//! `reverse-stepi` goes back by one step of the machine, whichever hart took it.
-//!
-//! Source: the GDB manual, appendix E ("Remote Protocol", "Target Descriptions": RISC-V features).
+//! Source: the GDB manual, appendices "Remote Protocol" and "Target Descriptions".
 
 mod description;
 mod target;
 
 pub use description::Rv64;
-pub use target::{Answers, Debugged, Wanted};
+pub use target::{GdbTarget, GuestInfo, ResumeAction};

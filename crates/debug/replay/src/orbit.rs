@@ -1,48 +1,48 @@
-//! A task in a copy of the machine (Jing and Huang, *Orbit*, OSDI 2022): the copy is told that it is one, and runs until the
-//! task has ended or has taken what it may.
+//! Runs an Orbit task in a copy of the machine until it returns or exceeds a limit (Jing and Huang, OSDI
+//! 2022).
 //!
-//! Invariant: nothing leaves the copy but what the task sends through the port, and that only if it returns.
+//! Invariant: only data that the task sends through the port leaves the copy, and only if the task returns.
 //!
-//! Not here: how the copy is made, and its time limit (`pollux-host`); the guest's half (`guests/orbit`).
+//! `pollux-vmm` creates the copy and enforces the time limit. The guest's library is in `guests/orbit`.
 
-use crate::trial::{Disks, Ended, STEP_NS, Trial};
+use crate::isolated::{BaseDisks, IsolatedVm, RunResult, STEP_NS};
 use alloc::vec::Vec;
-use pollux_codec::orbit::{COPY, Ending, Limits, Outcome, RESULT_BYTES_MAX, Reader, Said};
+use pollux_codec::orbit::{COPY, GuestMessage, LineReader, MAX_RESULT_BYTES, TaskLimits, TaskOutcome, TaskStatus};
 use pollux_machine::{Machine, TrackChanges};
 use pollux_types::ConsoleId;
 
-/// Steps between two looks at what the task has said and taken.
+/// The number of steps between checks of the task's output and limits.
 const SLICE_STEPS: u64 = 50_000;
 
-/// Runs the task of a copy whose last step has made the call on `port`.
-pub fn run<D: Disks>(trial: &mut Trial<D>, port: ConsoleId, limits: Limits) -> Outcome {
-    // The caller looks once, right behind its call.
-    if trial.machine().console_room(port) == 0 {
-        return Ending::Refused.into();
+/// Runs the task in a copy whose last step made the call on `port`.
+pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLimits) -> TaskOutcome {
+    // The guest reads the port only once, directly after its call.
+    if vm.machine().console_capacity(port) == 0 {
+        return TaskStatus::Refused.into();
     }
-    trial.turn_to(port);
-    trial.say(&[COPY]);
-    trial.machine().note_changes();
-    let restarts = trial.machine().restarts();
-    let (mut reader, mut data, mut end) = (Reader::default(), Vec::new(), None);
+    vm.select_console(port);
+    vm.write_console(&[COPY]);
+    vm.machine().start_tracking();
+    let restarts = vm.machine().reboot_count();
+    let (mut reader, mut data, mut end) = (LineReader::default(), Vec::new(), None);
     loop {
-        let ended = trial.pass(SLICE_STEPS * STEP_NS, limits.steps.saturating_sub(trial.steps()));
-        reader.push(&trial.take_said(), |said| match said {
+        let result = vm.run_for(SLICE_STEPS * STEP_NS, limits.steps.saturating_sub(vm.steps()));
+        reader.push(&vm.take_console_output(), |message| match message {
             _ if end.is_some() => {}
-            Said::Data(more) => data.extend(more),
-            Said::Returned(value) => end = Some(Ok(value)),
-            Said::Crashed(status) => end = Some(Err(status)),
-            Said::Open | Said::Call { .. } | Said::Cancel(_) | Said::Fetch(_) => {}
+            GuestMessage::Data(more) => data.extend(more),
+            GuestMessage::Returned(value) => end = Some(Ok(value)),
+            GuestMessage::Crashed(status) => end = Some(Err(status)),
+            GuestMessage::Open | GuestMessage::Call { .. } | GuestMessage::Cancel(_) | GuestMessage::Fetch(_) => {}
         });
-        let pages = trial.machine().ram().changed_pages() + trial.written_blocks();
+        let pages = vm.machine().ram().changed_pages() + vm.written_blocks();
         return match end {
-            None if ended == Ended::Halted || trial.machine().restarts() != restarts => {
-                Ending::Crashed.into()
+            None if result == RunResult::Halted || vm.machine().reboot_count() != restarts => {
+                TaskStatus::Crashed.into()
             }
-            _ if pages as u64 > limits.pages || data.len() > RESULT_BYTES_MAX => Ending::Pages.into(),
-            Some(Ok(value)) => Outcome { ending: Ending::Returned, value, data },
-            Some(Err(value)) => Outcome { value, ..Ending::Crashed.into() },
-            None if ended == Ended::Spent => Ending::Steps.into(),
+            _ if pages as u64 > limits.pages || data.len() > MAX_RESULT_BYTES => TaskStatus::Pages.into(),
+            Some(Ok(value)) => TaskOutcome { status: TaskStatus::Returned, value, data },
+            Some(Err(value)) => TaskOutcome { value, ..TaskStatus::Crashed.into() },
+            None if result == RunResult::StepLimit => TaskStatus::Steps.into(),
             None => continue,
         };
     }

@@ -1,50 +1,50 @@
-//! Instants that a replay can start from.
+//! The in-memory snapshots from which a replay can restart.
 //!
-//! Snapshots of one machine have most pages in common, so each page is kept once, by its content. What they may take
-//! together is bounded: when it is too much, every second one goes.
+//! Pages are deduplicated by content. If the snapshots exceed their memory limit, every second one is
+//! dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_machine::{Build, Freeze, Machine, MemorySource, Restore};
+use pollux_machine::{Freeze, Machine, MemorySource, Restore, RestoreBuilder};
 use pollux_riscv::Computer;
 use pollux_types::Icount;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Bytes that a place in a recording takes, about.
-const PLACE_BYTES: usize = 1 << 20;
+/// The approximate memory use of a saved position in a recording.
+const POSITION_BYTES: usize = 1 << 20;
 
-/// A piece of a snapshot: state, or a page.
-type Piece = Arc<[u8]>;
+/// A page, or other state, of a snapshot.
+type Chunk = Arc<[u8]>;
 
-/// A machine at an instant, and what its replay went on with.
+/// A machine at one instant, and its position in the recording.
 pub(crate) struct Snapshot<P> {
     pub(crate) at: Icount,
-    pub(crate) place: P,
-    pieces: Vec<Piece>,
+    pub(crate) position: P,
+    chunks: Vec<Chunk>,
 }
 
-/// All of them, rising.
+/// All snapshots, in icount order.
 pub(crate) struct Snapshots<P> {
     all: Vec<Snapshot<P>>,
-    pieces: BTreeMap<u128, Piece>,
+    chunks: BTreeMap<u128, Chunk>,
     bytes: usize,
-    bytes_max: usize,
+    max_bytes: usize,
 }
 
 impl<P> Snapshots<P> {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { all: Vec::new(), pieces: BTreeMap::new(), bytes: 0, bytes_max }
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { all: Vec::new(), chunks: BTreeMap::new(), bytes: 0, max_bytes }
     }
 
-    /// The latest one at or before an instant.
+    /// Returns the latest snapshot at or before `at`.
     pub(crate) fn latest(&self, at: Icount) -> Option<&Snapshot<P>> {
-        let behind = self.all.partition_point(|snapshot| snapshot.at <= at);
-        self.all.get(behind.checked_sub(1)?)
+        let next = self.all.partition_point(|snapshot| snapshot.at <= at);
+        self.all.get(next.checked_sub(1)?)
     }
 
-    /// Takes one of the machine as it is.
-    pub(crate) fn take(&mut self, machine: &mut Computer, place: P) {
+    /// Takes a snapshot of the machine's current state.
+    pub(crate) fn take(&mut self, machine: &mut Computer, position: P) {
         let at = machine.icount();
         let index = self.all.partition_point(|snapshot| snapshot.at < at);
         if self.all.get(index).is_some_and(|known| known.at == at) {
@@ -52,34 +52,34 @@ impl<P> Snapshots<P> {
         }
         machine.freeze();
         while machine.measure_frozen(usize::MAX).is_none() {}
-        let (mut pieces, mut piece) = (Vec::new(), Vec::new());
-        while machine.read_frozen(1, &mut piece) {
-            if !piece.is_empty() {
-                pieces.push(self.keep(&piece));
-                piece.clear();
+        let (mut chunks, mut chunk) = (Vec::new(), Vec::new());
+        while machine.read_frozen(1, &mut chunk) {
+            if !chunk.is_empty() {
+                chunks.push(self.intern(&chunk));
+                chunk.clear();
             }
         }
         machine.thaw();
-        self.all.insert(index, Snapshot { at, place, pieces });
-        while self.bytes() > self.bytes_max && self.thin() {}
+        self.all.insert(index, Snapshot { at, position, chunks });
+        while self.bytes() > self.max_bytes && self.thin() {}
     }
 
-    fn keep(&mut self, piece: &[u8]) -> Piece {
-        let known = self.pieces.entry(xxh3_128(piece)).or_insert_with(|| {
-            self.bytes += piece.len();
-            Arc::from(piece)
+    fn intern(&mut self, chunk: &[u8]) -> Chunk {
+        let known = self.chunks.entry(xxh3_128(chunk)).or_insert_with(|| {
+            self.bytes += chunk.len();
+            Arc::from(chunk)
         });
-        // A guest may know two pages with one hash.
-        if **known == *piece { Arc::clone(known) } else { Arc::from(piece) }
+        // The hash is not cryptographic, so a guest could construct a collision.
+        if **known == *chunk { Arc::clone(known) } else { Arc::from(chunk) }
     }
 
-    /// What all of them take, with their lists of pieces and what was read of the recording.
+    /// Returns the total memory use.
     fn bytes(&self) -> usize {
-        let lists = self.all.iter().map(|snapshot| snapshot.pieces.len() * size_of::<Piece>() + PLACE_BYTES);
+        let lists = self.all.iter().map(|snapshot| snapshot.chunks.len() * size_of::<Chunk>() + POSITION_BYTES);
         self.bytes + lists.sum::<usize>()
     }
 
-    /// Lets every second one go, but for the first. False: there is no other.
+    /// Drops every second snapshot, keeping the first. Returns false if none was dropped.
     fn thin(&mut self) -> bool {
         let count = self.all.len();
         let mut index = 0;
@@ -87,20 +87,20 @@ impl<P> Snapshots<P> {
             index += 1;
             index % 2 == 1
         });
-        self.pieces.retain(|_, piece| Arc::strong_count(piece) > 1);
-        self.bytes = self.pieces.values().map(|piece| piece.len()).sum();
+        self.chunks.retain(|_, chunk| Arc::strong_count(chunk) > 1);
+        self.bytes = self.chunks.values().map(|chunk| chunk.len()).sum();
         self.all.len() < count
     }
 }
 
 impl<P> Snapshot<P> {
-    /// The machine again.
+    /// Rebuilds the machine.
     pub(crate) fn restore(
         &self,
         memory: alloc::boxed::Box<dyn MemorySource>,
-    ) -> Result<Computer, <<Computer as Restore>::Builder as Build>::Error> {
+    ) -> Result<Computer, <<Computer as Restore>::Builder as RestoreBuilder>::Error> {
         let mut builder = Computer::builder(memory);
-        self.pieces.iter().try_for_each(|piece| builder.push(piece))?;
+        self.chunks.iter().try_for_each(|chunk| builder.push(chunk))?;
         builder.finish()
     }
 }

@@ -1,129 +1,120 @@
-//! Goes to any instant of a recording, and to whatever is waited for, forwards and backwards.
+//! Moves through a recording in both directions, to an instant, a breakpoint or a watchpoint.
 //!
-//! ```text
-//!  snapshots   S0 ─────────── S1 ─────────── S2 ──────────── S3
-//!  forwards                         here ──────► stops where something is met
-//!  backwards   from S1: ├──x───x──x─here     the last that was met; if nothing was, the same from S0 to S1
-//! ```
-//!
-//! A machine cannot execute backwards, but a recording can be replayed from before, at full speed, as often as one likes.
+//! A machine cannot execute backwards. To find the previous hit, the timeline restores the latest earlier
+//! snapshot, replays to the current instant, and takes the last hit. If there is none, it repeats this for
+//! the interval before that snapshot.
 
 use crate::snapshots::Snapshots;
 use crate::traffic::Traffic;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt;
-use pollux_machine::{Freeze, Inspect, Machine, OwnMemory};
+use pollux_machine::{Freeze, HeapMemory, Inspect, Machine};
 use pollux_replica::Divergence;
-use pollux_replica::replay::{Replay, Replayed};
+use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{Computer, Stopped, Stops};
 use pollux_types::{Icount, Record, VirtTime};
 
-/// Steps between two looks at whether to go on: some 10 ms.
+/// The number of steps between checks for an interruption; about 10 ms.
 const SLICE_STEPS: u64 = 10_000_000;
-/// Steps between two snapshots on new ground.
-const SPACING_STEPS: u64 = 500_000_000;
-/// A snapshot is taken so many steps before an instant that one goes to, if there is none near: who looks at an instant
-/// wants to see those before it.
+/// The number of steps between snapshots.
+const SNAPSHOT_INTERVAL_STEPS: u64 = 500_000_000;
+/// A long seek takes a snapshot this many steps before its target, which makes stepping backwards from there
+/// fast.
 const NEAR_STEPS: u64 = 30_000_000;
 
-/// What is met so often on one stretch is met all the time.
-const MET_MAX: u32 = 1000;
+/// After this many hits in one interval, the search bisects instead of visiting each.
+const MAX_HITS: u32 = 1000;
 
-/// What enters the machine, from any place on.
-pub trait Records {
-    /// Somewhere between two records.
-    type Place: Clone;
-    /// Why they cannot be read.
+/// A seekable source of log records.
+pub trait RecordSource {
+    /// A position between two records.
+    type Position: Clone;
     type Error: fmt::Display + fmt::Debug;
-    /// Before the next one.
-    fn place(&self) -> Self::Place;
-    /// Goes on from there.
-    fn go_to(&mut self, place: &Self::Place) -> Result<(), Self::Error>;
-    /// The next one; `None` at the end.
+    /// Returns the position before the next record.
+    fn position(&self) -> Self::Position;
+    /// Continues reading at `position`.
+    fn seek(&mut self, position: &Self::Position) -> Result<(), Self::Error>;
+    /// Returns the next record, or `None` at the end.
     fn next(&mut self) -> Result<Option<Record>, Self::Error>;
 }
 
-/// Makes what runs the harts, for each machine anew; `None` is the interpreter.
-pub type Engines = Box<dyn FnMut() -> Option<Box<dyn Engine>>>;
+/// Creates the execution engine for each restored machine. `None` selects the interpreter.
+pub type EngineFactory = Box<dyn FnMut() -> Option<Box<dyn Engine>>>;
 
-/// Why one cannot go on.
+/// An error while moving through a recording.
 #[derive(Debug, thiserror::Error)]
-pub enum TravelError<E: fmt::Display + fmt::Debug> {
-    /// The recording was made by another machine, or is damaged.
-    #[error("the replay differs from the recording at icount {}: {}", .0.icount, .0.what)]
+pub enum SeekError<E: fmt::Display + fmt::Debug> {
+    #[error("the replay differs from the recording at icount {}: {}", .0.icount, .0.difference)]
     Diverged(Divergence),
-    /// The records cannot be read.
     #[error("{0}")]
-    Records(E),
-    /// There is no room for another machine.
-    #[error("the machine cannot be restored: {0}")]
+    RecordSource(E),
+    #[error("cannot restore a snapshot: {0}")]
     Snapshot(SnapshotError),
 }
 
-/// What was met, and who did it.
+/// A breakpoint or watchpoint hit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Met {
-    /// What is waited for.
-    pub what: Stopped,
-    /// The hart whose step it is; `None`: an event did it, such as a disk that has read.
+pub struct Hit {
+    pub cause: Stopped,
+    /// The hart that caused the hit, or `None` for a device's DMA.
     pub hart: Option<usize>,
 }
 
-/// Where a way has ended.
+/// Why the timeline stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Halt {
-    /// At its end.
+pub enum StopReason {
+    /// It reached the requested instant.
     Reached,
-    /// Where something was met that is waited for.
-    Met(Met),
-    /// Where the recording begins or ends.
-    Edge,
-    /// Somewhere: whoever drives it did not want to go on.
+    /// It hit a breakpoint or watchpoint.
+    Hit(Hit),
+    /// It reached the start or the end of the recording.
+    EndOfRecording,
+    /// The caller interrupted it.
     Interrupted,
 }
 
-/// What was met last.
-enum Found {
+/// The result of a search for the last hit in an interval.
+enum SearchResult {
     Nothing,
-    /// There, or right before the step that changed something.
-    At(Icount, Met),
+    /// The instant of the breakpoint, or the one before the watched write.
+    At(Icount, Hit),
     Interrupted,
 }
 
-type Place<R> = (<R as Records>::Place, Option<Record>);
+type Position<R> = (<R as RecordSource>::Position, Option<Record>);
 
-/// A recording, and a machine that stands at one of its instants.
-pub struct Timeline<R: Records> {
+/// A recording, and a machine at one of its instants.
+pub struct Timeline<R: RecordSource> {
     records: R,
-    /// The first that has not been applied.
+    /// The first record that has not been applied.
     next: Option<Record>,
     replay: Replay<Computer>,
-    engines: Engines,
-    snapshots: Snapshots<Place<R>>,
+    engines: EngineFactory,
+    snapshots: Snapshots<Position<R>>,
     stops: Stops,
-    begin: Icount,
-    /// Where a snapshot was last taken.
-    tried: Icount,
-    /// Where [`Timeline::go_on_for`] is to stop at the latest.
+    start_icount: Icount,
+    /// The icount of the last snapshot, even if it was dropped.
+    last_snapshot_attempt: Icount,
+    /// The guest time at which [`Timeline::run_until_time`] stops.
     until: Option<VirtTime>,
     traffic: Traffic,
 }
 
-impl<R: Records> Timeline<R> {
-    /// A recording from its beginning, where `machine` is. Its snapshots may take `bytes_max` bytes of memory.
+impl<R: RecordSource> Timeline<R> {
+    /// Opens a recording whose initial state is `machine`. Snapshots may use `max_bytes` of memory.
     pub fn new(
         mut machine: Computer,
         mut records: R,
-        mut engines: Engines,
-        bytes_max: usize,
-    ) -> Result<Self, TravelError<R::Error>> {
+        mut engines: EngineFactory,
+        max_bytes: usize,
+    ) -> Result<Self, SeekError<R::Error>> {
         machine.set_engine(engines());
-        let next = records.next().map_err(TravelError::Records)?;
-        let begin = machine.icount();
-        let snapshots = Snapshots::new(bytes_max);
+        let next = records.next().map_err(SeekError::RecordSource)?;
+        let start_icount = machine.icount();
+        let snapshots = Snapshots::new(max_bytes);
         let replay = Replay::new(machine);
         let mut timeline = Self {
             records,
@@ -132,29 +123,29 @@ impl<R: Records> Timeline<R> {
             engines,
             snapshots,
             stops: Stops::default(),
-            begin,
-            tried: begin,
+            start_icount,
+            last_snapshot_attempt: start_icount,
             until: None,
             traffic: Traffic::default(),
         };
-        // What came in at the first instant belongs to it.
-        timeline.run_to(begin, &mut || true)?;
-        timeline.keep();
+        // Apply the inputs of the first instant.
+        timeline.run_to(start_icount, &mut || true)?;
+        timeline.take_snapshot();
         Ok(timeline)
     }
 
-    /// Where the machine stands.
+    /// Returns the current instant.
     pub fn icount(&self) -> Icount {
         self.replay.icount()
     }
 
-    /// Where the recording begins.
+    /// Returns the first instant of the recording.
     #[must_use]
-    pub fn begin(&self) -> Icount {
-        self.begin
+    pub fn start_icount(&self) -> Icount {
+        self.start_icount
     }
 
-    /// The machine, frozen as it stands, to be looked into.
+    /// Returns the machine, frozen at the current instant for inspection.
     pub fn machine(&mut self) -> &Computer {
         let machine = self.replay.machine();
         if machine.frozen_at() != Some(machine.icount()) {
@@ -168,128 +159,131 @@ impl<R: Records> Timeline<R> {
         self.replay.machine().current_hart()
     }
 
-    /// What is to be met from now on.
+    /// Returns the breakpoints and watchpoints.
     pub fn stops(&mut self) -> &mut Stops {
         &mut self.stops
     }
 
-    /// Goes on until something is met, or `until` is reached. What is met right here has been seen. `goes_on` is asked now
-    /// and then.
-    pub fn go_on(
+    /// Runs to the next hit or to `until`, ignoring a hit at the current instant. Calls `should_continue`
+    /// periodically.
+    pub fn run_forward(
         &mut self,
         until: Icount,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Halt, TravelError<R::Error>> {
-        self.watch(true);
-        self.run_to(until, goes_on)
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
+        self.arm_stops(true);
+        self.run_to(until, should_continue)
     }
 
-    /// Goes on until something is met, or, with [`Halt::Interrupted`], a little beyond where the guest's clock shows `until`.
-    /// Adds what has entered and left the machine on the way to `traffic`. `is_seen`: what is met right here is not met again.
-    pub fn go_on_for(
+    /// Runs to the next hit, or returns [`StopReason::Interrupted`] shortly after guest time `until`. Adds
+    /// the I/O on the way to `traffic`. `skip_current` ignores a hit at the current instant.
+    pub fn run_until_time(
         &mut self,
         until: VirtTime,
-        is_seen: bool,
+        skip_current: bool,
         traffic: &mut Traffic,
-    ) -> Result<Halt, TravelError<R::Error>> {
-        self.watch(is_seen);
+    ) -> Result<StopReason, SeekError<R::Error>> {
+        self.arm_stops(skip_current);
         (self.until, self.traffic) = (Some(until), *traffic);
-        let halt = self.run_to(Icount(u64::MAX), &mut || true);
+        let reason = self.run_to(Icount(u64::MAX), &mut || true);
         (self.until, *traffic) = (None, self.traffic);
-        halt
+        reason
     }
 
-    /// Goes to an instant, whichever way it lies. At most to the recording's edges.
-    pub fn go_to(&mut self, at: Icount) -> Result<Halt, TravelError<R::Error>> {
-        self.go_to_while(at, &mut || true)
+    /// Moves to an instant, clamped to the recording. Ignores breakpoints.
+    pub fn seek(&mut self, at: Icount) -> Result<StopReason, SeekError<R::Error>> {
+        self.seek_while(at, &mut || true)
     }
 
-    /// The same; `goes_on` is asked now and then.
-    pub fn go_to_while(
+    /// Like [`Self::seek`], but calls `should_continue` periodically.
+    pub fn seek_while(
         &mut self,
         at: Icount,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Halt, TravelError<R::Error>> {
-        let at_least = at.max(self.begin);
-        let near = Icount(at_least.0.saturating_sub(NEAR_STEPS)).max(self.begin);
-        let start = self.snapshots.latest(at_least).map_or(self.begin, |snapshot| snapshot.at);
-        if at_least < self.icount() || start > self.icount() {
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
+        let target = at.max(self.start_icount);
+        let near = Icount(target.0.saturating_sub(NEAR_STEPS)).max(self.start_icount);
+        let start = self.snapshots.latest(target).map_or(self.start_icount, |snapshot| snapshot.at);
+        if target < self.icount() || start > self.icount() {
             self.restore(start)?;
         }
         self.replay.machine().set_stops(&Stops::default(), false);
-        if near.0 > self.icount().0.saturating_add(NEAR_STEPS) && self.run_to(near, goes_on)? == Halt::Reached
+        if near.0 > self.icount().0.saturating_add(NEAR_STEPS)
+            && self.run_to(near, should_continue)? == StopReason::Reached
         {
-            self.keep();
+            self.take_snapshot();
         }
-        let halt = self.run_to(at_least, goes_on)?;
-        Ok(if at < self.begin { Halt::Edge } else { halt })
+        let reason = self.run_to(target, should_continue)?;
+        Ok(if at < self.start_icount { StopReason::EndOfRecording } else { reason })
     }
 
-    /// Goes back to the last instant before this one at which something is met: right before the step that changes watched
-    /// memory, as before an instruction with a breakpoint.
-    pub fn go_back(&mut self, goes_on: &mut dyn FnMut() -> bool) -> Result<Halt, TravelError<R::Error>> {
-        let here = self.icount();
-        let mut end = here;
-        while end > self.begin {
-            let start = self.snapshots.latest(Icount(end.0 - 1)).map_or(self.begin, |snapshot| snapshot.at);
-            match self.last_met(start, end, goes_on)? {
-                Found::Nothing => end = start,
-                Found::Interrupted => {
-                    self.go_to(here)?;
-                    return Ok(Halt::Interrupted);
+    /// Moves to the previous hit. For a watchpoint, it stops directly before the write.
+    pub fn run_backward(
+        &mut self,
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
+        let origin = self.icount();
+        let mut end = origin;
+        while end > self.start_icount {
+            let start = self.snapshots.latest(Icount(end.0 - 1)).map_or(self.start_icount, |snapshot| snapshot.at);
+            match self.last_hit(start, end, should_continue)? {
+                SearchResult::Nothing => end = start,
+                SearchResult::Interrupted => {
+                    self.seek(origin)?;
+                    return Ok(StopReason::Interrupted);
                 }
-                Found::At(at, met) => {
-                    self.go_to(at)?;
-                    if matches!(met.what, Stopped::Breakpoint(_)) {
-                        // An interrupt may lead there: the instruction is the next one only once that is taken.
-                        self.watch(false);
+                SearchResult::At(at, hit) => {
+                    self.seek(at)?;
+                    if matches!(hit.cause, Stopped::Breakpoint(_)) {
+                        // The breakpoint may be in an interrupt handler, so let the hart take a pending
+                        // interrupt.
+                        self.arm_stops(false);
                         self.run_to(at.after(1), &mut || true)?;
                     }
-                    return Ok(Halt::Met(met));
+                    return Ok(StopReason::Hit(hit));
                 }
             }
         }
-        self.go_to(self.begin)?;
-        Ok(Halt::Edge)
+        self.seek(self.start_icount)?;
+        Ok(StopReason::EndOfRecording)
     }
 
-    /// The last instant from `start` on and before `end` at which something is met. If that happens all
-    /// the time, the later half is looked at first.
-    fn last_met(
+    /// Finds the last hit in `start..end`. If there are very many, it searches the later half first.
+    fn last_hit(
         &mut self,
         start: Icount,
         end: Icount,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Found, TravelError<R::Error>> {
-        let (mut start, mut until, mut last) = (start, end, Found::Nothing);
-        // What is looked at if nothing is met later.
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<SearchResult, SeekError<R::Error>> {
+        let (mut start, mut until, mut last) = (start, end, SearchResult::Nothing);
+        // The earlier half, which is searched if the later one has no hit.
         let mut earlier = None;
         loop {
-            self.go_to(start)?;
-            self.watch(false);
+            self.seek(start)?;
+            self.arm_stops(false);
             let mut count = 0;
-            let halt = loop {
-                match self.run_to(until, goes_on)? {
-                    Halt::Met(met) => {
+            let reason = loop {
+                match self.run_to(until, should_continue)? {
+                    StopReason::Hit(hit) => {
                         let now = self.icount();
-                        last = match met.what {
-                            Stopped::Breakpoint(_) => Found::At(now, met),
-                            Stopped::Changed(_) => Found::At(Icount(now.0.saturating_sub(1)).max(start), met),
+                        last = match hit.cause {
+                            Stopped::Breakpoint(_) => SearchResult::At(now, hit),
+                            Stopped::Changed(_) => SearchResult::At(Icount(now.0.saturating_sub(1)).max(start), hit),
                         };
                         count += 1;
-                        if count == MET_MAX {
-                            break Halt::Met(met);
+                        if count == MAX_HITS {
+                            break StopReason::Hit(hit);
                         }
-                        self.watch(true);
+                        self.arm_stops(true);
                     }
-                    halt => break halt,
+                    reason => break reason,
                 }
             };
-            if halt == Halt::Interrupted || !goes_on() {
-                return Ok(Found::Interrupted);
+            if reason == StopReason::Interrupted || !should_continue() {
+                return Ok(SearchResult::Interrupted);
             }
             let now = self.icount();
-            if !matches!(halt, Halt::Met(_)) || now >= until {
+            if !matches!(reason, StopReason::Hit(_)) || now >= until {
                 match earlier.take() {
                     Some((next, next_until)) if count == 0 => (start, until) = (next, next_until),
                     _ => return Ok(last),
@@ -302,82 +296,83 @@ impl<R: Records> Timeline<R> {
         }
     }
 
-    /// Has the machine wait for what is to be met.
-    fn watch(&mut self, is_seen: bool) {
-        self.replay.machine().set_stops(&self.stops, is_seen);
+    /// Installs the breakpoints and watchpoints in the machine.
+    fn arm_stops(&mut self, skip_current: bool) {
+        self.replay.machine().set_stops(&self.stops, skip_current);
     }
 
-    /// Goes on to an instant, and takes snapshots on new ground.
+    /// Runs to an instant or a hit, and takes snapshots on the way.
     fn run_to(
         &mut self,
         until: Icount,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Halt, TravelError<R::Error>> {
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
         self.replay.machine().thaw();
         loop {
             let slice = self.icount().after(SLICE_STEPS).min(until);
             match self.advance(slice)? {
-                Halt::Reached if slice >= until => return Ok(Halt::Reached),
-                Halt::Reached => {}
+                StopReason::Reached if slice >= until => return Ok(StopReason::Reached),
+                StopReason::Reached => {}
                 other => return Ok(other),
             }
-            let known = self.snapshots.latest(self.icount()).map_or(self.begin, |snapshot| snapshot.at);
-            // One that there was no room for is not tried again at once.
-            let tried = Some(self.tried).filter(|tried| *tried <= self.icount()).unwrap_or_default();
-            if self.icount().since(known.max(tried)) >= SPACING_STEPS {
-                self.keep();
+            let known = self.snapshots.latest(self.icount()).map_or(self.start_icount, |snapshot| snapshot.at);
+            // Do not retry at once a snapshot that was dropped for lack of memory.
+            let last_snapshot_attempt = Some(self.last_snapshot_attempt)
+                .filter(|last_snapshot_attempt| *last_snapshot_attempt <= self.icount())
+                .unwrap_or_default();
+            if self.icount().since(known.max(last_snapshot_attempt)) >= SNAPSHOT_INTERVAL_STEPS {
+                self.take_snapshot();
             }
-            if !goes_on() {
-                return Ok(Halt::Interrupted);
+            if !should_continue() {
+                return Ok(StopReason::Interrupted);
             }
         }
     }
 
-    /// Goes on to an instant that is not far, or to whatever is met before.
-    fn advance(&mut self, until: Icount) -> Result<Halt, TravelError<R::Error>> {
+    /// Runs to a nearby instant or a hit.
+    fn advance(&mut self, until: Icount) -> Result<StopReason, SeekError<R::Error>> {
         let mut outputs = Vec::new();
         loop {
-            let Some(next) = &self.next else { return Ok(Halt::Edge) };
+            let Some(next) = &self.next else { return Ok(StopReason::EndOfRecording) };
             let now = self.replay.icount();
             let is_event = next.icount <= now;
             if is_event {
-                let replayed = self.replay.step(next, &mut outputs).map_err(TravelError::Diverged)?;
-                if replayed == Replayed::Ended {
-                    return Ok(Halt::Edge);
+                let replayed = self.replay.step(next, &mut outputs).map_err(SeekError::Diverged)?;
+                if replayed == ReplayProgress::Ended {
+                    return Ok(StopReason::EndOfRecording);
                 }
                 self.traffic.count_record(next);
-                self.next = self.records.next().map_err(TravelError::Records)?;
+                self.next = self.records.next().map_err(SeekError::RecordSource)?;
             } else if now >= until {
-                return Ok(Halt::Reached);
+                return Ok(StopReason::Reached);
             } else {
                 let limit = next.icount.min(until);
-                self.replay.run(limit, next, &mut outputs).map_err(TravelError::Diverged)?;
+                self.replay.run(limit, next, &mut outputs).map_err(SeekError::Diverged)?;
             }
             outputs.drain(..).for_each(|output| self.traffic.count_output(&output));
-            if let Some(what) = self.replay.machine().take_stopped() {
+            if let Some(cause) = self.replay.machine().take_stopped() {
                 let hart = (!is_event).then(|| self.replay.machine().current_hart());
-                return Ok(Halt::Met(Met { what, hart }));
+                return Ok(StopReason::Hit(Hit { cause, hart }));
             }
             if self.until.is_some_and(|until| self.replay.machine().time() >= until) {
-                return Ok(Halt::Interrupted);
+                return Ok(StopReason::Interrupted);
             }
         }
     }
 
-    /// Takes a snapshot of here and now.
-    fn keep(&mut self) {
-        self.tried = self.icount();
-        let place = (self.records.place(), self.next.clone());
-        self.snapshots.take(self.replay.machine(), place);
+    fn take_snapshot(&mut self) {
+        self.last_snapshot_attempt = self.icount();
+        let position = (self.records.position(), self.next.clone());
+        self.snapshots.take(self.replay.machine(), position);
     }
 
-    /// Puts the machine where the latest snapshot at or before an instant was taken.
-    fn restore(&mut self, at: Icount) -> Result<(), TravelError<R::Error>> {
+    /// Restores the latest snapshot at or before `at`.
+    fn restore(&mut self, at: Icount) -> Result<(), SeekError<R::Error>> {
         let Some(snapshot) = self.snapshots.latest(at) else { return Ok(()) };
-        let mut machine = snapshot.restore(Box::new(OwnMemory)).map_err(TravelError::Snapshot)?;
+        let mut machine = snapshot.restore(Box::new(HeapMemory)).map_err(SeekError::Snapshot)?;
         machine.set_engine((self.engines)());
-        let (place, next) = &snapshot.place;
-        self.records.go_to(place).map_err(TravelError::Records)?;
+        let (position, next) = &snapshot.position;
+        self.records.seek(position).map_err(SeekError::RecordSource)?;
         self.next.clone_from(next);
         self.replay = Replay::new(machine);
         Ok(())

@@ -1,15 +1,12 @@
-//! What has entered and left a machine in a stretch of a recording, in sums.
+//! I/O counters for an interval of a recording.
 
 use pollux_types::{DiskOp, DiskRequest, Input, Output, Record, RecordBody};
 
-/// Each is what came in, and what went out.
+/// Each field holds the input count, then the output count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Traffic {
-    /// Frames.
     pub packets: [u64; 2],
-    /// Bytes read and written.
     pub disk_bytes: [u64; 2],
-    /// Bytes typed and said.
     pub console_bytes: [u64; 2],
 }
 
@@ -26,9 +23,7 @@ impl Traffic {
     pub(crate) fn count_output(&mut self, output: &Output) {
         match output {
             Output::Packet { .. } => self.packets[1] += 1,
-            Output::Disk(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => {
-                self.disk_bytes[1] += data.len() as u64
-            }
+            Output::Disk(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => self.disk_bytes[1] += data.len() as u64,
             Output::Console { bytes, .. } => self.console_bytes[1] += bytes.len() as u64,
             _ => {}
         }

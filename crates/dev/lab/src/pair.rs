@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
 use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, Workload};
 use pollux_demo::processes::{replica, wait_for, wait_until};
-use pollux_store::FileArbiter;
+use pollux_store::DirectoryStore;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -38,23 +38,17 @@ impl Launcher {
     /// Creates a directory store in `directory`.
     pub fn with_own_store(directory: &Path) -> Result<Self> {
         let store = directory.join("store");
-        FileArbiter::init(&store)?;
+        DirectoryStore::init(&store)?;
         Ok(Self { directory: directory.into(), store: store.display().to_string() })
     }
 
-    /// The replica that was started as `instance`.
+    /// Returns a client for the replica that was started as `instance`.
     pub fn replica(&self, instance: &str) -> Workload {
         replica(&self.directory, instance)
     }
 
     /// Starts `command`, which is `pollux` without arguments, as a replica. Waits until it runs or listens.
-    pub fn start(
-        &self,
-        mut command: Command,
-        instance: &str,
-        spec: &Spec,
-        role: StartAs<'_>,
-    ) -> Result<Child> {
+    pub fn start(&self, mut command: Command, instance: &str, spec: &Spec, role: StartAs<'_>) -> Result<Child> {
         let (file, replica) = (self.directory.join(format!("{instance}.toml")), self.replica(instance));
         std::fs::write(&file, spec.to_toml()?)?;
         command.args(["replica", "--store", &self.store, "--spec"]).arg(file);
@@ -69,7 +63,7 @@ impl Launcher {
         Ok(child.into_inner())
     }
 
-    /// The address at which the backup `instance` waits.
+    /// Returns the listen address of the backup `instance`.
     pub fn listen_address(&self, instance: &str) -> Result<String> {
         self.replica(instance).status()?.listen.with_context(|| format!("{instance} is not a backup"))
     }
@@ -86,7 +80,7 @@ impl Launcher {
     }
 }
 
-/// A workload whose console is written to the file `console`, with an interface on the switch at `switch`.
+/// Returns the specification of a workload with its console in the file `console` and a NIC on `switch`.
 pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, console: PathBuf) -> Spec {
     let net = Net { switch: Some(switch.into()), ..Net::default() };
     Spec {
@@ -99,14 +93,14 @@ pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, consol
     }
 }
 
-/// A VM that boots Linux.
+/// Returns the configuration of a VM that boots Linux.
 pub fn linux(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
     let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
     Ok(Riscv { kernel: Some(kernel), initrd, append: Some(append.into()), ..Riscv::default() })
 }
 
 /// Copies the disk image `source` to `path`, unless a replica has left its image there.
-pub fn own_disk(source: &Path, path: PathBuf) -> Result<Disk> {
+pub fn copy_disk(source: &Path, path: PathBuf) -> Result<Disk> {
     if !path.exists() {
         pollux_image::fresh_disk_copy(source, &path)
             .with_context(|| format!("cannot copy the disk to {}", path.display()))?;

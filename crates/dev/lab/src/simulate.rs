@@ -1,68 +1,69 @@
-//! `pollux-lab simulate`: the simulator (`pollux-sim`) at the command line. One seed with its timeline, or many without.
+//! `pollux-lab simulate`: command-line interface of `pollux-sim`. Runs one seed with its timeline, or many
+//! without.
 //!
-//! The wall clock is read here only, to say how fast it went and when a soak is over; no run depends on it.
+//! The wall clock is used only to report speed and to end a soak test; no run depends on it.
 
 use clap::{Args, ValueEnum};
-use pollux_sim::{KeptBy, MachineKind, Plan, Prepared, Totals, many, run as simulate, shrink};
+use pollux_sim::{BootedGuest, MachineKind, Plan, StrategyKind, Totals, run as simulate, run_seeds, shrink};
 use std::time::{Duration, Instant};
 
 #[derive(Args, Debug)]
 pub struct SimulateArgs {
-    /// Run this seed and print its timeline; the same seed is the same run, to the byte
+    /// Run this seed and print its timeline, which is reproducible byte for byte
     #[arg(long, conflicts_with_all = ["seeds", "hours"])]
     seed: Option<u64>,
-    /// With --seed: only these faults of its schedule, by number, e.g. 0,3; none: ''
+    /// With --seed: inject only these faults, by index, such as 0,3 ('' for none)
     #[arg(long, requires = "seed", value_name = "NUMBERS")]
     only: Option<String>,
-    /// Run so many seeds, and print those that fail
+    /// Number of seeds to run; failing seeds are printed
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first of them
+    /// First seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Run seed after seed for so long instead
+    /// Run consecutive seeds for this many hours instead
     #[arg(long, conflicts_with = "seeds")]
     hours: Option<f64>,
-    /// The machine in every run [default: the seed says; one in eight is the real one]
+    /// Machine for all runs [default: from the seed; one in eight uses the real machine]
     #[arg(long, value_enum)]
     machine: Option<Machine>,
-    /// So many hosts in every run, 2 to 8 [default: the seed says; one in three has a spare one]. With more than two the VM
-    /// is given a new backup whenever it has none, and is started again when it has ended
+    /// Number of hosts, 2 to 8 [default: from the seed; one in three has a spare]. With more than two, the VM
+    /// is reprotected and restarted as needed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=8))]
     hosts: Option<u8>,
-    /// Keep the replicas one VM in this way in every run [default: the seed says; three in sixteen by checkpoints, two in
+    /// Replication strategy for all runs [default: from the seed; of 16 seeds, 3 use checkpoints and 2 use
     /// epochs]
     #[arg(long, value_enum)]
     strategy: Option<Strategy>,
-    /// End at the first seed that fails
+    /// Stop at the first failing seed
     #[arg(long)]
     first: bool,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum Machine {
-    /// A model of a machine: fast, and every output is a hash of every event
+    /// A fast model in which each output includes a hash of all earlier events
     Model,
-    /// The real one, with the embedded guest
+    /// The real machine with the embedded guest
     Guest,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum Strategy {
     Lockstep,
-    /// Of both protocols
+    /// Both the original and the revised protocol
     Epoch,
     Checkpoint,
 }
 
 /// Returns whether every seed passed.
 pub fn run(args: &SimulateArgs) -> bool {
-    let prepared = Prepared::boot();
-    // A panic of the code under test is a violation, and told as one.
+    let prepared = BootedGuest::boot();
+    // Panics in the code under test are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
     let failed = match args.seed {
-        Some(seed) => one(args, seed, &prepared),
-        None => several(args, &prepared),
+        Some(seed) => run_single(args, seed, &prepared),
+        None => run_many(args, &prepared),
     };
     !failed
 }
@@ -75,18 +76,18 @@ impl SimulateArgs {
         })
     }
 
-    /// What a seed means.
+    /// Returns the plan for `seed`, with the command-line overrides applied.
     fn plan(&self, seed: u64) -> Plan {
-        let plan = Plan::draw(seed, self.machine(), self.hosts.map(usize::from));
-        let way = self.strategy.map(|strategy| match strategy {
-            Strategy::Lockstep => KeptBy::Lockstep,
-            Strategy::Epoch => KeptBy::Epoch,
-            Strategy::Checkpoint => KeptBy::Checkpoint,
+        let plan = Plan::from_seed(seed, self.machine(), self.hosts.map(usize::from));
+        let kind = self.strategy.map(|strategy| match strategy {
+            Strategy::Lockstep => StrategyKind::Lockstep,
+            Strategy::Epoch => StrategyKind::Epoch,
+            Strategy::Checkpoint => StrategyKind::Checkpoint,
         });
-        way.map_or(plan.clone(), |way| plan.kept_one_by(way))
+        kind.map_or(plan.clone(), |kind| plan.with_strategy(kind))
     }
 
-    /// What else must be said to get the same runs.
+    /// Returns the options needed to reproduce these runs.
     fn flags(&self) -> String {
         let machine = match self.machine {
             None => "",
@@ -104,11 +105,11 @@ impl SimulateArgs {
     }
 }
 
-fn one(args: &SimulateArgs, seed: u64, prepared: &Prepared) -> bool {
+fn run_single(args: &SimulateArgs, seed: u64, prepared: &BootedGuest) -> bool {
     let mut plan = args.plan(seed);
     if let Some(only) = &args.only {
         let numbers: Vec<usize> = only.split(',').filter_map(|word| word.trim().parse().ok()).collect();
-        plan = plan.only(&numbers);
+        plan = plan.with_only_faults(&numbers);
     }
     let report = simulate(&plan, prepared, true);
     print!("{plan}{}", report.timeline);
@@ -118,36 +119,36 @@ fn one(args: &SimulateArgs, seed: u64, prepared: &Prepared) -> bool {
     report.violation.is_some()
 }
 
-fn several(args: &SimulateArgs, prepared: &Prepared) -> bool {
-    let begun = Instant::now();
-    let patience = args.hours.map(|hours| Duration::from_secs_f64(hours.max(0.0) * 3600.0));
-    let next = |totals: &Totals, _| {
-        let over = match patience {
-            Some(patience) => begun.elapsed() >= patience,
+fn run_many(args: &SimulateArgs, prepared: &BootedGuest) -> bool {
+    let started = Instant::now();
+    let time_limit = args.hours.map(|hours| Duration::from_secs_f64(hours.max(0.0) * 3600.0));
+    let should_continue = |totals: &Totals, _| {
+        let is_done = match time_limit {
+            Some(time_limit) => started.elapsed() >= time_limit,
             None => totals.runs >= args.seeds,
         };
-        !over && (!args.first || totals.failed.is_empty())
+        !is_done && (!args.first || totals.failed.is_empty())
     };
-    let totals = many(
+    let totals = run_seeds(
         args.from,
         |seed| args.plan(seed),
         prepared,
-        next,
+        should_continue,
         |plan, report| {
             if let Some(violation) = &report.violation {
-                println!("seed {} FAILS: {}: {}", plan.seed, violation.property, violation.what);
+                println!("seed {} FAILS: {}: {}", plan.seed, violation.property, violation.description);
                 println!("  replay: pollux-lab simulate --seed {}{}", plan.seed, args.flags());
                 print_smallest(args, plan, prepared);
             }
         },
     );
-    print!("{}", totals.describe(args.from, begun.elapsed()));
+    print!("{}", totals.describe(args.from, started.elapsed()));
     !totals.failed.is_empty()
 }
 
-fn print_smallest(args: &SimulateArgs, plan: &Plan, prepared: &Prepared) {
+fn print_smallest(args: &SimulateArgs, plan: &Plan, prepared: &BootedGuest) {
     let kept = shrink(plan, prepared);
-    let smallest = plan.only(&kept);
+    let smallest = plan.with_only_faults(&kept);
     let numbers = kept.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
     println!("  fails with {} of {} faults:", kept.len(), plan.faults.len());
     for fault in &smallest.faults {

@@ -18,16 +18,16 @@ fn assert_refused(pollux: &str, args: &[&str], expected: &[&str]) {
 }
 
 #[test]
-fn a_benchmark_that_cannot_be_run_is_refused_before_anything_is_built() {
+fn invalid_benchmark_is_rejected_early() {
     let refused = |args: &[&str], expected: &[&str]| assert_refused("/bin/sh", args, expected);
     refused(&["bench", "vm", "--only", "quake"], &["quake", "integer", "redis"]);
     refused(&["bench", "vm", "--engines", "bochs"], &["bochs", "protected"]);
     refused(&["bench", "vm", "--rounds", "0"], &["--rounds", "1..=1000"]);
-    refused(&["bench", "vm", "--only", "redis", "--kernel", "x"], &["only Pollux's own", "integer"]);
+    refused(&["bench", "vm", "--only", "redis", "--kernel", "x"], &["built-in workload", "integer"]);
 }
 
 #[test]
-fn a_missing_pollux_binary_is_named_and_the_simulator_needs_none() {
+fn only_simulate_runs_without_pollux_binary() {
     assert_refused("/missing/pollux", &["chaos"], &["/missing/pollux", "--pollux"]);
     let args = ["simulate", "--seeds", "1", "--machine", "model", "--pollux", "/missing/pollux"];
     let output = Command::new(LAB).args(args).output().expect("it runs");
@@ -41,13 +41,13 @@ fn chaos_refuses_a_binary_without_fault_hooks() {
 
 #[test]
 #[ignore = "needs a Debian image and the pollux binary (cargo build)"]
-fn a_benchmark_of_our_own_programs_needs_a_kernel_alone_and_writes_its_three_files() {
+fn built_in_benchmark_writes_reports() {
     let image = pollux_image::build(&Default::default(), &mut ()).expect("cannot build the Debian image");
     let directory = tempfile::tempdir().expect("a directory");
     let out = directory.path().join("out");
-    let words = ["bench", "vm", "--rounds", "1", "--repeats", "1", "--only", "calls,fork", "--json"];
+    let args = ["bench", "vm", "--rounds", "1", "--repeats", "1", "--only", "calls,fork", "--json"];
     let output = Command::new(LAB)
-        .args(words)
+        .args(args)
         .args(["--engines", "pollux,protected", "--kernel"])
         .arg(&image.kernel)
         .arg("--out")

@@ -1,21 +1,20 @@
-//! Explores the model:
-//! `cargo run --release -p pollux-sim --example model -- [--quick] [--threads N] [--at-most STATES] [--depth-first] [NAME]...`
+//! Runs the protocol model checker: `cargo run --release -p pollux-sim --example model -- [--quick]
+//! [--threads N] [--at-most STATES] [--depth-first] [NAME]...`
 //!
-//! Prints a line a deployment. Ends with 0 if all rules hold, with 10 and the steps if one is broken, with 1 if the
-//! faults did not bite or the command makes no sense.
+//! Prints one line per configuration. Exits with 0 if all properties hold, with 10 (and a trace) on a
+//! violation, and with 1 on a missed coverage goal or a usage error.
 
-use pollux_sim::model::{CONFIGS, Config, Counterexample, Outcome, REACHED, Search, check};
+use pollux_sim::model::{CONFIGS, COVERAGE_GOALS, Config, Counterexample, Outcome, SearchOptions, check};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// A rule is broken.
-const BROKEN: u8 = 10;
-/// States of each deployment that are looked at before all of any: a rule that is missing mostly shows early, somewhere.
-const FIRST_STATES: usize = 10_000;
+const EXIT_VIOLATION: u8 = 10;
+/// States per configuration in a shallow first pass. Most bugs show up early in at least one configuration.
+const FIRST_PASS_STATES: usize = 10_000;
 
 fn main() -> ExitCode {
     let (mut quick, mut names) = (false, Vec::new());
-    let mut search = Search { threads: 1, states_max: None, depth_first: false };
+    let mut search = SearchOptions { threads: 1, max_states: None, depth_first: false };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
@@ -23,73 +22,72 @@ fn main() -> ExitCode {
             "--depth-first" => search.depth_first = true,
             "--threads" => match arguments.next().and_then(|n| n.parse().ok()) {
                 Some(n) if n > 0 => search.threads = n,
-                _ => return usage("--threads wants a number"),
+                _ => return usage("--threads requires a positive number"),
             },
             "--at-most" => match arguments.next().and_then(|n| n.parse().ok()) {
-                Some(n) => search.states_max = Some(n),
-                None => return usage("--at-most wants a number"),
+                Some(n) => search.max_states = Some(n),
+                None => return usage("--at-most requires a number"),
             },
             name if CONFIGS.iter().any(|config| config.name == name) => names.push(argument),
-            other => return usage(&format!("there is no deployment {other:?}")),
+            other => return usage(&format!("unknown configuration {other:?}")),
         }
     }
-    // A panic of the code that is checked is a finding, and is told as one.
+    // Panics in the checked code are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
-    let wanted = |config: &&Config| {
-        names.contains(&config.name.to_string()) || names.is_empty() && (config.quick || !quick)
-    };
-    let wanted: Vec<_> = CONFIGS.iter().filter(wanted).collect();
+    let selected =
+        |config: &&Config| names.contains(&config.name.to_string()) || names.is_empty() && (config.quick || !quick);
+    let selected: Vec<_> = CONFIGS.iter().filter(selected).collect();
     if quick {
-        let first = Search { states_max: Some(FIRST_STATES), ..search };
-        for config in &wanted {
+        let first = SearchOptions { max_states: Some(FIRST_PASS_STATES), ..search };
+        for config in &selected {
             if let Some(found) = check(config.start(), first).counterexample {
-                return tell(config, &found);
+                return report_counterexample(config, &found);
             }
         }
     }
     let mut total = 0;
-    let mut missed = REACHED.to_vec();
-    for config in wanted {
-        let began = Instant::now();
+    let mut missed = COVERAGE_GOALS.to_vec();
+    for config in selected {
+        let started = Instant::now();
         let outcome = check(config.start(), search);
         total += outcome.states;
-        print(config, &outcome, began.elapsed().as_secs());
+        print_outcome(config, &outcome, started.elapsed().as_secs());
         if let Some(found) = outcome.counterexample {
-            return tell(config, &found);
+            return report_counterexample(config, &found);
         }
-        missed.retain(|what| outcome.missed.contains(what));
+        missed.retain(|goal| outcome.missed.contains(goal));
     }
-    println!("{total} distinct states, no rule broken");
-    for what in &missed {
-        println!("never: {what}");
+    println!("{total} distinct states, no violations");
+    for goal in &missed {
+        println!("not reached: {goal}");
     }
     if missed.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn print(config: &Config, outcome: &Outcome, seconds: u64) {
-    let (name, about) = (config.name, config.about);
+fn print_outcome(config: &Config, outcome: &Outcome, seconds: u64) {
+    let (name, description) = (config.name, config.description);
     let Outcome { states, reached, depth, .. } = outcome;
     println!(
-        "{name:13} {states:>9} distinct states, {reached:>9} reached, at most {depth:>2} steps deep, {seconds:>4} s: {about}"
+        "{name:13} {states:>9} distinct states, {reached:>9} reached, at most {depth:>2} steps deep, {seconds:>4} s: {description}"
     );
 }
 
-fn tell(config: &Config, found: &Counterexample) -> ExitCode {
+fn report_counterexample(config: &Config, found: &Counterexample) -> ExitCode {
     println!("broken in {}, step {}: {}", config.name, found.steps.len(), found.property);
-    println!("  {:?}", found.broken);
+    println!("  {:?}", found.failure);
     for (index, step) in found.steps.iter().enumerate() {
         println!("  {:>2} {step:?}", index + 1);
     }
-    if found.later {
-        println!("     and then no more faults");
+    if found.is_liveness {
+        println!("     followed by fault-free execution");
     }
-    ExitCode::from(BROKEN)
+    ExitCode::from(EXIT_VIOLATION)
 }
 
 fn usage(problem: &str) -> ExitCode {
     eprintln!("{problem}; usage: model [--quick] [--threads N] [--at-most STATES] [--depth-first] [NAME]...");
     for config in &CONFIGS {
-        eprintln!("  {:13} {}", config.name, config.about);
+        eprintln!("  {:13} {}", config.name, config.description);
     }
     ExitCode::FAILURE
 }

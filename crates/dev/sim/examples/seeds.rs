@@ -1,72 +1,72 @@
-//! The simulator as a judge of mutants: `cargo run --release -p pollux-sim --example seeds -- [--checkpoints] [--hosts N] [SEEDS]`
+//! Runs the simulator for mutation testing: `cargo run --release -p pollux-sim --example seeds --
+//! [--checkpoints] [--hosts N] [SEEDS]`
 //!
-//! Runs the seeds 1 to SEEDS (1000 if not given) as `pollux-lab simulate --first --seeds SEEDS` does, without what `pollux`
-//! needs besides. Ends with 0 if none fails; with 10, and a line that begins with "broken", at the first that does.
-//! `--hosts N`: so many in every run, whatever the seed says; with more than two the VM is given new backups while it runs.
-//! `--checkpoints`: the replicas are kept one by these in every run.
-//! A seed that makes no progress has failed: a rule that is gone may leave a loop without its end.
+//! Runs seeds 1 to SEEDS (default 1000) like `pollux-lab simulate --first --seeds SEEDS`, with fewer build
+//! dependencies. Exits with 0 if all pass. At the first failure, prints a line that starts with "broken" and
+//! exits with 10. A seed that hangs counts as a failure, because a mutation can cause an infinite loop.
+//!
+//! `--hosts N` overrides the host count; with more than two hosts the running VM gets new backups.
+//! `--checkpoints` forces the checkpoint strategy.
 
-use pollux_sim::{KeptBy, Plan, Prepared, many};
+use pollux_sim::{BootedGuest, Plan, StrategyKind, run_seeds};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A property is broken.
-const BROKEN: u8 = 10;
-/// A seed takes milliseconds; one that takes so long on the slowest of hosts does not end.
-const SEED_S_MAX: u64 = 60;
+const EXIT_VIOLATION: u8 = 10;
+/// A seed normally takes milliseconds, so one that takes this long has hung.
+const SEED_TIMEOUT_S: u64 = 60;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).peekable();
-    let checkpoints = arguments.next_if(|word| word == "--checkpoints").is_some();
-    let is_said = arguments.next_if(|word| word == "--hosts").is_some();
-    let hosts = is_said.then(|| arguments.next().map(|hosts| hosts.parse::<usize>()));
+    let checkpoints = arguments.next_if(|arg| arg == "--checkpoints").is_some();
+    let has_hosts = arguments.next_if(|arg| arg == "--hosts").is_some();
+    let hosts = has_hosts.then(|| arguments.next().map(|hosts| hosts.parse::<usize>()));
     let seeds = arguments.next().map_or(Ok(1000), |n| n.parse::<u64>());
     let (None | Some(Some(Ok(_))), Ok(seeds), None) = (&hosts, seeds, arguments.next()) else {
         eprintln!("usage: seeds [--checkpoints] [--hosts N] [SEEDS]");
         return ExitCode::FAILURE;
     };
     let hosts = hosts.flatten().and_then(Result::ok);
-    let prepared = Prepared::boot();
-    // A panic of the code under test is a violation, and told as one.
+    let prepared = BootedGuest::boot();
+    // Panics in the code under test are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
-    std::thread::spawn(watch);
-    let began = Instant::now();
-    let totals = many(
+    std::thread::spawn(watchdog);
+    let started = Instant::now();
+    let totals = run_seeds(
         1,
         |seed| {
-            let plan = Plan::draw(seed, None, hosts);
-            if checkpoints { plan.kept_one_by(KeptBy::Checkpoint) } else { plan }
+            let plan = Plan::from_seed(seed, None, hosts);
+            if checkpoints { plan.with_strategy(StrategyKind::Checkpoint) } else { plan }
         },
         &prepared,
         |totals, seed| {
-            AT.store(seed, Ordering::Relaxed);
+            CURRENT_SEED.store(seed, Ordering::Relaxed);
             totals.runs < seeds && totals.failed.is_empty()
         },
         |plan, report| {
             if let Some(violation) = &report.violation {
-                println!("broken in seed {}: {}: {}", plan.seed, violation.property, violation.what);
+                println!("broken in seed {}: {}: {}", plan.seed, violation.property, violation.description);
             }
         },
     );
-    print!("{}", totals.describe(1, began.elapsed()));
-    if totals.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(BROKEN) }
+    print!("{}", totals.describe(1, started.elapsed()));
+    if totals.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_VIOLATION) }
 }
 
-/// The seed that is run.
-static AT: AtomicU64 = AtomicU64::new(0);
+static CURRENT_SEED: AtomicU64 = AtomicU64::new(0);
 
-/// Ends the process if one seed never ends.
-fn watch() {
+/// Exits the process if a seed hangs.
+fn watchdog() {
     let (mut seed, mut seconds) = (0, 0);
     loop {
         std::thread::sleep(Duration::from_secs(1));
-        let at = AT.load(Ordering::Relaxed);
-        seconds = if at == seed { seconds + 1 } else { 0 };
-        seed = at;
-        if seconds >= SEED_S_MAX {
-            println!("broken in seed {seed}: time goes on: no end after {SEED_S_MAX} s");
-            std::process::exit(BROKEN.into());
+        let current = CURRENT_SEED.load(Ordering::Relaxed);
+        seconds = if current == seed { seconds + 1 } else { 0 };
+        seed = current;
+        if seconds >= SEED_TIMEOUT_S {
+            println!("broken in seed {seed}: time advances: timed out after {SEED_TIMEOUT_S} s");
+            std::process::exit(EXIT_VIOLATION.into());
         }
     }
 }

@@ -1,40 +1,35 @@
-//! Explores the start and the end of a pair: `cargo run --release -p pollux-sim --example start -- [NAME]...`
+//! Model-checks pair startup and shutdown: `cargo run --release -p pollux-sim --example start -- [NAME]...`
 //!
-//! Prints a line a deployment. Ends with 0 if all rules hold, with 10 and the steps if one is broken, with 1 if the
-//! faults did not bite or the command makes no sense.
+//! Prints one line per configuration. Exits with 0 if all properties hold, with 10 (and a trace) on a
+//! violation, and with 1 on a missed coverage goal or a usage error.
 
-use pollux_sim::model::start::{CONFIGS, REACHED, check};
+use pollux_sim::model::start::{CONFIGS, COVERAGE_GOALS, check};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// A rule is broken.
-const BROKEN: u8 = 10;
+const EXIT_VIOLATION: u8 = 10;
 
 fn main() -> ExitCode {
     let names: Vec<String> = std::env::args().skip(1).collect();
     if let Some(unknown) = names.iter().find(|name| CONFIGS.iter().all(|config| config.name != **name)) {
-        eprintln!("there is no deployment {unknown:?}");
+        eprintln!("unknown configuration {unknown:?}");
         return ExitCode::FAILURE;
     }
-    // A panic of the code that is checked is a finding, and is told as one.
+    // Panics in the checked code are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
-    let mut missed = REACHED.to_vec();
+    let mut missed = COVERAGE_GOALS.to_vec();
     for config in CONFIGS.iter().filter(|config| names.is_empty() || names.iter().any(|n| n == config.name)) {
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = check(config.start());
         let (name, states) = (config.name, outcome.states);
-        println!(
-            "{name:12} {states:>9} distinct states, {:>4} s: {}",
-            began.elapsed().as_secs(),
-            config.about
-        );
-        if let Some((broken, steps)) = outcome.broken {
-            println!("broken in {name}, step {}: {broken:?}", steps.len());
+        println!("{name:12} {states:>9} distinct states, {:>4} s: {}", started.elapsed().as_secs(), config.description);
+        if let Some((failure, steps)) = outcome.failure {
+            println!("broken in {name}, step {}: {failure:?}", steps.len());
             steps.iter().enumerate().for_each(|(index, step)| println!("  {:>2} {step:?}", index + 1));
-            return ExitCode::from(BROKEN);
+            return ExitCode::from(EXIT_VIOLATION);
         }
-        missed.retain(|what| outcome.missed.contains(what));
+        missed.retain(|goal| outcome.missed.contains(goal));
     }
-    missed.iter().for_each(|what| println!("never: {what}"));
+    missed.iter().for_each(|goal| println!("not reached: {goal}"));
     if missed.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

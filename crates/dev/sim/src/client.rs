@@ -1,71 +1,68 @@
-//! A client: asks one thing at a time, asks again until it is answered, remembers every answer, and in the end reads
-//! everything back.
+//! A simulated client. It sends one request at a time, retries until it gets a response, records all
+//! responses, and finally reads all data back.
 
-use crate::check::Broken;
-use crate::check::linear::{Effect, History, Object, Operation};
+use crate::check::Failure;
+use crate::check::linearizability::{Effect, History, Object, Operation};
 use crate::machines::frames::Reply;
 use crate::plan::MS;
-use crate::random::Random;
-use crate::service::{Answer, Op, read, request};
-use crate::world::{Happening, World};
+use crate::random::Rng;
+use crate::service::{Op, Response, encode_request, parse_reply};
+use crate::world::{SimEvent, World};
 
-/// Blocks are written by clients with values that nobody else writes: client and number.
+/// Each written value is unique: the client ID shifted by this amount, plus the sequence number.
 const VALUE_SHIFT: u32 = 32;
-/// A client that has no answer asks again after this.
-const ASK_AGAIN_NS: u64 = 40 * MS;
+const RETRY_INTERVAL_NS: u64 = 40 * MS;
 
-/// One client.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,
-    /// What it asked, by number from 1 on, and the first answer.
-    asked: Vec<(Op, Option<Answer>)>,
-    /// When the newest was asked; `None` once it is answered.
-    pub(crate) waits_since_ns: Option<u64>,
-    /// Blocks that are still to be read back, then the count.
-    last_round: Option<u64>,
+    /// Each request and its first response, indexed by sequence number minus one.
+    requests: Vec<(Op, Option<Response>)>,
+    /// Send time of the newest request, or `None` once it has a response.
+    pub(crate) pending_since_ns: Option<u64>,
+    /// Position in the final readback, which reads each block and then the counter.
+    readback_index: Option<u64>,
     pub(crate) done: bool,
-    pub(crate) answers: u64,
-    /// The longest that an answer has taken.
-    pub(crate) longest_ns: u64,
-    pub(crate) random: Random,
+    pub(crate) responses: u64,
+    pub(crate) max_latency_ns: u64,
+    pub(crate) random: Rng,
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, random: Random) -> Self {
+    pub(crate) fn new(id: u64, random: Rng) -> Self {
         Self {
             id,
-            asked: Vec::new(),
-            waits_since_ns: None,
-            last_round: None,
+            requests: Vec::new(),
+            pending_since_ns: None,
+            readback_index: None,
             done: false,
-            answers: 0,
-            longest_ns: 0,
+            responses: 0,
+            max_latency_ns: 0,
             random,
         }
     }
 
-    /// The number of the newest question.
+    /// Returns the sequence number of the newest request.
     pub(crate) fn seq(&self) -> u64 {
-        self.asked.len() as u64
+        self.requests.len() as u64
     }
 
-    /// The newest question.
+    /// Returns the newest request.
     pub(crate) fn op(&self) -> Option<Op> {
-        self.asked.last().map(|(op, _)| *op)
+        self.requests.last().map(|(op, _)| *op)
     }
 
-    /// Whether that question was to read a block.
+    /// Returns whether request `seq` is a block read.
     pub(crate) fn is_block(&self, seq: u64) -> bool {
         let index = (seq as usize).wrapping_sub(1);
-        matches!(self.asked.get(index), Some((Op::Read { .. }, _)))
+        matches!(self.requests.get(index), Some((Op::Read { .. }, _)))
     }
 
-    /// Thinks of the next question; `None` when it has asked the last. `last`: the last round has come.
-    pub(crate) fn ask(&mut self, now_ns: u64, keys: u64, last: bool) -> Option<Op> {
-        let op = if last {
-            let round = self.last_round.map_or(0, |round| round + 1);
-            self.last_round = Some(round);
+    /// Generates the next request, or returns `None` once the readback is complete.
+    pub(crate) fn next_request(&mut self, now_ns: u64, keys: u64, is_readback: bool) -> Option<Op> {
+        let op = if is_readback {
+            let round = self.readback_index.map_or(0, |round| round + 1);
+            self.readback_index = Some(round);
             match round {
                 key if key < keys => Op::Read { key },
                 key if key == keys => Op::Total,
@@ -84,55 +81,55 @@ impl Client {
                 _ => Op::Other,
             }
         };
-        self.asked.push((op, None));
-        self.waits_since_ns = Some(now_ns);
+        self.requests.push((op, None));
+        self.pending_since_ns = Some(now_ns);
         Some(op)
     }
 
-    /// Hears an answer. True: the newest question is answered, for the first time.
-    pub(crate) fn hear(&mut self, now_ns: u64, reply: Reply, history: &mut History) -> Result<bool, Broken> {
-        const NAME: &str = "no answer is contradicted";
+    /// Processes a response. Returns true if it is the first response to the newest request.
+    pub(crate) fn handle_reply(&mut self, now_ns: u64, reply: Reply, history: &mut History) -> Result<bool, Failure> {
+        const NAME: &str = "no response is contradicted";
         let (seq, newest) = (reply.seq, self.seq());
-        let Some((op, answer)) = (seq as usize).checked_sub(1).and_then(|index| self.asked.get_mut(index))
-        else {
-            return Err(Broken(NAME, format!("client {} is answered what it never asked: {seq}", self.id)));
+        let Some((op, answer)) = (seq as usize).checked_sub(1).and_then(|index| self.requests.get_mut(index)) else {
+            return Err(Failure(
+                NAME,
+                format!("client {} got a response to request {seq}, which it never sent", self.id),
+            ));
         };
         match answer {
             Some(first) if *first == reply.answer => return Ok(false),
             Some(first) => {
-                let what = format!(
-                    "client {} was answered {first:?}, then {:?}, to its question {seq}, {op:?}",
-                    self.id, reply.answer
-                );
-                return Err(Broken(NAME, what));
+                let description =
+                    format!("client {} got {first:?} and then {:?} for request {seq} ({op:?})", self.id, reply.answer);
+                return Err(Failure(NAME, description));
             }
             None => *answer = Some(reply.answer),
         }
-        self.answers += 1;
+        self.responses += 1;
         let op = *op;
-        let asked_ns = if seq == newest { self.waits_since_ns.take() } else { None };
-        let Some(asked_ns) = asked_ns else { return Ok(false) };
-        self.longest_ns = self.longest_ns.max(now_ns - asked_ns);
-        note(history, op, asked_ns, Some((now_ns, reply.answer)));
+        let sent_ns = if seq == newest { self.pending_since_ns.take() } else { None };
+        let Some(sent_ns) = sent_ns else { return Ok(false) };
+        self.max_latency_ns = self.max_latency_ns.max(now_ns - sent_ns);
+        record_operation(history, op, sent_ns, Some((now_ns, reply.answer)));
         Ok(true)
     }
 
-    /// The VM has ended, and what was not answered may have happened: the client asks something else of the next.
-    pub(crate) fn give_up(&mut self, history: &mut History) {
+    /// Abandons the pending request because the VM exited. The request may have taken effect.
+    pub(crate) fn abandon_request(&mut self, history: &mut History) {
         self.finish(history);
-        self.waits_since_ns = None;
+        self.pending_since_ns = None;
     }
 
-    /// The run ends: what was not answered may have happened.
+    /// Records the pending request, if any, as an operation with unknown outcome.
     pub(crate) fn finish(&self, history: &mut History) {
-        if let (Some(asked_ns), Some(op)) = (self.waits_since_ns, self.op()) {
-            note(history, op, asked_ns, None);
+        if let (Some(sent_ns), Some(op)) = (self.pending_since_ns, self.op()) {
+            record_operation(history, op, sent_ns, None);
         }
     }
 }
 
-/// Puts an operation into the history. A disk that failed says nothing of what is on it now.
-fn note(history: &mut History, op: Op, invoked_ns: u64, answer: Option<(u64, Answer)>) {
+/// Adds an operation to the history. After a disk error the outcome is unknown.
+fn record_operation(history: &mut History, op: Op, invoked_ns: u64, answer: Option<(u64, Response)>) {
     let (object, effect) = match op {
         Op::Write { key, value } => (Object::Block(key), Effect::Write(value)),
         Op::Read { key } => (Object::Block(key), Effect::Read),
@@ -141,9 +138,9 @@ fn note(history: &mut History, op: Op, invoked_ns: u64, answer: Option<(u64, Ans
         Op::Other => return,
     };
     let returned = match answer {
-        Some((at, Answer::Done)) => Some((at, 0)),
-        Some((at, Answer::Value(value))) => Some((at, value)),
-        Some((_, Answer::Bad)) | None => None,
+        Some((at, Response::Done)) => Some((at, 0)),
+        Some((at, Response::Value(value))) => Some((at, value)),
+        Some((_, Response::DiskError)) | None => None,
     };
     if returned.is_some() || effect != Effect::Read {
         history.push(object, Operation { effect, invoked_ns, returned });
@@ -151,45 +148,45 @@ fn note(history: &mut History, op: Op, invoked_ns: u64, answer: Option<(u64, Ans
 }
 
 impl World {
-    /// A client asks its next question, or question `seq` again if that is not answered.
-    pub(crate) fn client_acts(&mut self, index: usize, seq: u64) {
-        let last = self.now > self.last_round_ns();
+    /// Sends a client's next request, or retries request `seq` if it has no response.
+    pub(crate) fn send_client_request(&mut self, index: usize, seq: u64) {
+        let is_readback = self.now > self.readback_start_ns();
         let (now, keys) = (self.now, self.plan.keys);
         let client = &mut self.clients[index];
-        let again = client.waits_since_ns.is_some();
+        let is_retry = client.pending_since_ns.is_some();
         if seq != client.seq() || client.done {
             return;
         }
-        let op = if again { client.op() } else { client.ask(now, keys, last) };
+        let op = if is_retry { client.op() } else { client.next_request(now, keys, is_readback) };
         let Some(op) = op else { return };
         let (id, seq) = (client.id, client.seq());
-        let wait = ASK_AGAIN_NS + client.random.below(ASK_AGAIN_NS / 4);
-        if !again {
-            self.timeline.say(now, "clients", format_args!("{id} asks {seq}: {op:?}"));
+        let wait = RETRY_INTERVAL_NS + client.random.below(RETRY_INTERVAL_NS / 4);
+        if !is_retry {
+            self.timeline.log(now, "clients", format_args!("{id} sends {seq}: {op:?}"));
         }
-        let frame = request(self.plan.machine, id, seq, op);
-        for port in self.net.ports(again) {
+        let frame = encode_request(self.plan.machine, id, seq, op);
+        for port in self.net.ports(is_retry) {
             for arrival in self.net.arrivals(now, port) {
-                self.schedule(arrival, Happening::ToGuest(port, frame.clone()));
+                self.schedule(arrival, SimEvent::ToGuest(port, frame.clone()));
             }
         }
-        self.schedule(now + wait, Happening::Client(index, seq));
+        self.schedule(now + wait, SimEvent::Client(index, seq));
     }
 
-    /// A frame has arrived at the clients.
-    pub(crate) fn clients_hear(&mut self, frame: &[u8]) -> Result<(), Broken> {
+    /// Delivers a frame from the guest to its client.
+    pub(crate) fn deliver_to_clients(&mut self, frame: &[u8]) -> Result<(), Failure> {
         let clients = &self.clients;
-        let of = |id: u64| clients.get((id as usize).wrapping_sub(1));
-        let is_block = |id, seq| of(id).is_some_and(|client| client.is_block(seq));
-        let Some(reply) = read(self.plan.machine, frame, is_block) else { return Ok(()) };
+        let client_by_id = |id: u64| clients.get((id as usize).wrapping_sub(1));
+        let is_block = |id, seq| client_by_id(id).is_some_and(|client| client.is_block(seq));
+        let Some(reply) = parse_reply(self.plan.machine, frame, is_block) else { return Ok(()) };
         let index = (reply.client as usize).wrapping_sub(1);
         let (now, think_ns) = (self.now, self.plan.think_ns);
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
-        if client.hear(now, reply, &mut self.checks.history)? {
+        if client.handle_reply(now, reply, &mut self.checks.history)? {
             let (id, seq) = (client.id, client.seq());
             let pause = client.random.below(think_ns);
-            self.timeline.say(now, "clients", format_args!("{id} hears {seq}: {:?}", reply.answer));
-            self.schedule(now + pause, Happening::Client(index, seq));
+            self.timeline.log(now, "clients", format_args!("{id} receives {seq}: {:?}", reply.answer));
+            self.schedule(now + pause, SimEvent::Client(index, seq));
         }
         Ok(())
     }

@@ -1,30 +1,30 @@
-//! A host's disk: a queue, an image, and what may go wrong between them. Requests are served one by one in the order
-//! in which the machine made them, as `pollux-host` does.
+//! A simulated disk with a request queue and fault injection. As in `pollux-host`, requests are served one at
+//! a time in submission order.
 //!
-//! A shared image stands behind a fence, as there: nothing is begun from this side's claim until it has won, nor when
-//! its node's lease has run out. An effect happens at the instant at which a request is begun.
+//! A shared image is fenced: no request starts between a claim and its win, or after the lease expires. A
+//! request takes effect when it starts.
 
 use crate::fault::DiskFault;
-use pollux_replica::fence::{Fence, Passage};
+use pollux_replica::fence::{Fence, FenceStatus};
 use pollux_replica::{DiskCompletion, HostTime};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The queue of one host.
+/// The disk queue of one host.
 #[derive(Debug)]
 pub(crate) struct Disk {
     queue: VecDeque<DiskRequest>,
-    /// So many requests before an instant at which the image is copied.
-    instant: Option<usize>,
+    /// Number of queued requests that must complete before the image is copied.
+    snapshot_after: Option<usize>,
     pub(crate) busy: bool,
     pub(crate) fence: Fence,
-    /// The lease that the newest turn has come to: known when that ends.
+    /// Lease from the newest loop iteration. It takes effect when that iteration ends.
     lease: HostTime,
     pub(crate) fault: Option<(u64, DiskFault)>,
-    /// Has failed a request.
+    /// A request has failed.
     pub(crate) failed: bool,
-    /// What the write in progress has replaced in the second half of its place: comes back if the power goes.
+    /// Offset and old contents of the second half of the write in progress. A power loss restores them.
     torn: Option<(usize, Vec<u8>)>,
 }
 
@@ -32,7 +32,7 @@ impl Disk {
     pub(crate) fn new() -> Self {
         Self {
             queue: VecDeque::new(),
-            instant: None,
+            snapshot_after: None,
             busy: false,
             fence: Fence::default(),
             lease: HostTime(u64::MAX),
@@ -42,7 +42,7 @@ impl Disk {
         }
     }
 
-    /// Another process uses it. What is wrong with the device stays, and so does what it has failed to write.
+    /// Resets the queue for a new process. Device faults and the failure flag persist.
     pub(crate) fn restart(&mut self) {
         *self = Self { fault: self.fault, failed: self.failed, ..Self::new() };
     }
@@ -51,37 +51,37 @@ impl Disk {
         self.queue.push_back(request);
     }
 
-    /// What has been asked for so far is to be in a copy, and nothing else.
-    pub(crate) fn mark_instant(&mut self) {
-        self.instant = Some(self.queue.len());
+    /// Requests a copy that contains exactly the requests submitted so far.
+    pub(crate) fn request_snapshot(&mut self) {
+        self.snapshot_after = Some(self.queue.len());
     }
 
-    /// Whether the image is what is to be copied, now.
-    pub(crate) fn take_instant(&mut self) -> bool {
-        !self.busy && self.instant.take_if(|before| *before == 0).is_some()
+    /// Returns true, once, when the image has reached the state to copy.
+    pub(crate) fn take_snapshot_due(&mut self) -> bool {
+        !self.busy && self.snapshot_after.take_if(|before| *before == 0).is_some()
     }
 
-    /// A turn comes to this lease; the one before it has come into force meanwhile.
+    /// Stores the lease of the current iteration and activates the previous one.
     pub(crate) fn set_lease(&mut self, until: HostTime) {
         self.fence.set_lease(std::mem::replace(&mut self.lease, until));
     }
 
-    /// Whether the next request may be begun at this instant of the host's clock. `in_turn`: the newest turn goes on.
-    pub(crate) fn may_begin(&mut self, now: HostTime, in_turn: bool, shared: bool) -> bool {
-        if !in_turn {
+    /// Returns whether the next request can start at host time `now`.
+    pub(crate) fn can_start(&mut self, now: HostTime, in_iteration: bool, shared: bool) -> bool {
+        if !in_iteration {
             self.fence.set_lease(self.lease);
         }
-        let passes = self.fence.passage(now) == Passage::Free;
-        !self.busy && !self.queue.is_empty() && (!shared || passes)
+        let is_open = self.fence.status(now) == FenceStatus::Open;
+        !self.busy && !self.queue.is_empty() && (!shared || is_open)
     }
 
-    /// Whether requests wait that may be begun later.
-    pub(crate) fn is_behind_fence(&self, now: HostTime) -> bool {
-        self.fence.passage(now) != Passage::Ended && !self.queue.is_empty()
+    /// Returns whether any queued request may still pass the fence.
+    pub(crate) fn has_fenced_requests(&self, now: HostTime) -> bool {
+        self.fence.status(now) != FenceStatus::Closed && !self.queue.is_empty()
     }
 
-    /// The bytes that the next request writes.
-    pub(crate) fn next_written(&self) -> Option<Range<u64>> {
+    /// Returns the byte range that the next request writes.
+    pub(crate) fn next_write_range(&self) -> Option<Range<u64>> {
         match &self.queue.front()?.op {
             DiskOp::Write { offset, data } => Some(*offset..*offset + data.len() as u64),
             DiskOp::Zero { offset, len, .. } => Some(*offset..*offset + *len),
@@ -89,17 +89,16 @@ impl Disk {
         }
     }
 
-    /// Begins the next request; says how it will have gone.
-    pub(crate) fn begin(&mut self, now_ns: u64, image: &mut [u8]) -> Option<DiskCompletion> {
+    /// Starts the next request and returns its eventual completion.
+    pub(crate) fn start_request(&mut self, now_ns: u64, image: &mut [u8]) -> Option<DiskCompletion> {
         let DiskRequest { slot, request, op } = self.queue.pop_front()?;
-        self.instant = self.instant.map(|before| before.saturating_sub(1));
+        self.snapshot_after = self.snapshot_after.map(|before| before.saturating_sub(1));
         self.busy = true;
         let fault = self.fault.filter(|(until, _)| now_ns < *until).map(|(_, fault)| fault);
         let mut data = Vec::new();
         let mut status = DiskStatus::Ok;
         match (op, fault) {
-            (_, Some(DiskFault::Fails))
-            | (DiskOp::Write { .. } | DiskOp::Zero { .. }, Some(DiskFault::Full)) => {
+            (_, Some(DiskFault::Fails)) | (DiskOp::Write { .. } | DiskOp::Zero { .. }, Some(DiskFault::Full)) => {
                 status = DiskStatus::IoError;
             }
             (DiskOp::Write { offset, data }, Some(DiskFault::Torn)) => {
@@ -108,10 +107,10 @@ impl Disk {
                 image[offset as usize..][..half].copy_from_slice(&data[..half]);
             }
             (DiskOp::Write { offset, data }, _) => {
-                let place = &mut image[offset as usize..][..data.len()];
+                let target = &mut image[offset as usize..][..data.len()];
                 let half = data.len() / 2;
-                self.torn = Some((offset as usize + half, place[half..].to_vec()));
-                place.copy_from_slice(&data);
+                self.torn = Some((offset as usize + half, target[half..].to_vec()));
+                target.copy_from_slice(&data);
             }
             (DiskOp::Read { offset, len }, _) => data = image[offset as usize..][..len as usize].to_vec(),
             (DiskOp::Zero { offset, len, .. }, _) => image[offset as usize..][..len as usize].fill(0),
@@ -121,27 +120,26 @@ impl Disk {
         Some(DiskCompletion { slot, request, status, data })
     }
 
-    /// Whether it has begun to hang.
+    /// Returns whether a hang has been injected.
     pub(crate) fn hangs(&self) -> bool {
         matches!(self.fault, Some((_, DiskFault::Hangs)))
     }
 
-    /// The request in progress is done.
-    pub(crate) fn finish(&mut self) {
+    pub(crate) fn complete_request(&mut self) {
         (self.busy, self.torn) = (false, None);
     }
 
-    /// The host is gone. Without power, a write in progress is half on the disk.
-    pub(crate) fn end(&mut self, power: bool, image: &mut [u8]) {
+    /// Drops the queue when the process exits. A power loss tears the write in progress.
+    pub(crate) fn shut_down(&mut self, power_loss: bool, image: &mut [u8]) {
         self.queue.clear();
-        self.instant = None;
-        self.fence.end();
-        if let Some((at, old)) = self.torn.take().filter(|_| power) {
+        self.snapshot_after = None;
+        self.fence.close();
+        if let Some((at, old)) = self.torn.take().filter(|_| power_loss) {
             image[at..][..old.len()].copy_from_slice(&old);
         }
     }
 
-    /// How much longer than usual a request takes that is begun now.
+    /// Returns the injected extra latency for a request that starts now.
     pub(crate) fn extra_ns(&self, now_ns: u64) -> u64 {
         match self.fault {
             Some((until, DiskFault::Slow(extra))) if now_ns < until => extra,

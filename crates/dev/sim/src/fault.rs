@@ -1,35 +1,35 @@
-//! What may go wrong, when, and where: the vocabulary of schedules.
+//! Fault types for simulator schedules.
 //!
-//! Not here: which faults a seed draws ([`crate::plan`]), what each does ([`crate::inject`]).
+//! [`crate::plan`] chooses the faults for a seed, and [`crate::inject`] applies them.
 
 use pollux_replica::PeerId;
 use std::fmt;
 
-/// A host of the deployment, by number. What each starts as is the plan's to say.
+/// Index of a host. The plan assigns the initial roles.
 pub(crate) type HostId = usize;
 
-/// A host, as the others number it.
+/// Converts a host index to a protocol peer ID.
 pub(crate) fn peer_of(host: HostId) -> PeerId {
-    PeerId(u16::try_from(host).expect("few hosts"))
+    PeerId(u16::try_from(host).expect("host index fits in u16"))
 }
 
-/// The host of that number.
+/// Converts a protocol peer ID to a host index.
 pub(crate) fn host_of(peer: PeerId) -> HostId {
     usize::from(peer.0)
 }
 
-/// Most hosts in a deployment: each needs a name.
-pub(crate) const HOSTS_MAX: usize = 8;
+/// Maximum number of hosts, limited by [`NAMES`].
+pub(crate) const MAX_HOSTS: usize = 8;
 
-/// Whichever host runs the VM when something befalls it.
-pub(crate) const LIVE: HostId = HOSTS_MAX;
-/// Whichever host is, or is about to be, its backup then.
-pub(crate) const SECOND: HostId = HOSTS_MAX + 1;
-/// Who is no host of the deployment, and talks to one.
-pub(crate) const STRANGER: HostId = HOSTS_MAX + 2;
+/// Placeholder for the host that runs the VM when the fault fires.
+pub(crate) const ACTIVE_HOST: HostId = MAX_HOSTS;
+/// Placeholder for the current or prospective backup when the fault fires.
+pub(crate) const BACKUP_HOST: HostId = MAX_HOSTS + 1;
+/// An unauthenticated peer outside the deployment.
+pub(crate) const INTRUDER: HostId = MAX_HOSTS + 2;
 
-/// What the hosts are called in timelines.
-pub(crate) const NAMES: [&str; HOSTS_MAX + 3] = [
+/// Host names for timelines.
+pub(crate) const NAMES: [&str; MAX_HOSTS + 3] = [
     "castor",
     "pollux",
     "helen",
@@ -38,158 +38,159 @@ pub(crate) const NAMES: [&str; HOSTS_MAX + 3] = [
     "hilaeira",
     "idas",
     "lynceus",
-    "the live side",
-    "the second side",
-    "a stranger",
+    "the primary",
+    "the backup",
+    "an intruder",
 ];
 
 /// One direction of the link between two hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Way {
-    /// Who sends.
+pub struct Direction {
+    /// Sending host.
     pub from: usize,
-    /// Who receives.
+    /// Receiving host.
     pub to: usize,
 }
 
-impl Way {
-    /// The other direction.
+impl Direction {
+    /// Returns the opposite direction.
     #[must_use]
-    pub fn back(self) -> Self {
+    pub fn reverse(self) -> Self {
         Self { from: self.to, to: self.from }
     }
 }
 
-/// From when on the instant of a fault is counted.
+/// The event from which a fault's time is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Since {
-    /// Somebody starts the VM for the first time.
+pub enum TimeBase {
+    /// The first attempt to start the VM.
     Start,
     /// The VM runs for the first time.
     Run,
-    /// A live side tells a joiner that it counts: once, the next time.
+    /// The first time that a primary sends `Joined`.
     Joined,
 }
 
-/// A fault and its instant.
+/// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What its instant is counted from.
-    pub since: Since,
-    /// When it begins, in virtual nanoseconds from then on.
+    /// Reference event for `at_ns`.
+    pub since: TimeBase,
+    /// Virtual nanoseconds after the reference event.
     pub at_ns: u64,
-    /// What happens.
+    /// The fault to inject.
     pub kind: FaultKind,
 }
 
-/// What an operator does.
+/// An operator command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum OperatorCommand {
     /// `pollux stop`.
     Stop,
     /// The power button.
     PowerButton,
-    /// To hand the VM over, and not to end it if nobody takes it.
+    /// Hands the VM over, but keeps it running if no backup takes it.
     HandOver,
     /// `pollux unprotect`.
     Unprotect,
 }
 
-/// What happens to a disk.
+/// A disk failure mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
     /// Every request takes this many nanoseconds more.
     Slow(u64),
-    /// Requests do not end.
+    /// Requests do not complete.
     Hangs,
-    /// Every request fails, and does nothing.
+    /// Every request fails without effect.
     Fails,
-    /// Writes fail, and do nothing.
+    /// Writes fail without effect.
     Full,
-    /// Writes fail half-way: the first half of the block is on the disk.
+    /// Writes fail after the first half of the block is written.
     Torn,
 }
 
 /// A kind of fault. Fields named `*_ns` are durations in virtual nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// The host dies, in the middle of a turn of its loop: after this many more effects.
+    /// The process crashes during a loop iteration.
     Crash {
         host: HostId,
-        /// Effects (messages, outputs, disk requests, claims) that still happen.
+        /// Number of side effects (messages, outputs, disk requests, claims) before the crash.
         effects: u64,
-        /// With the host, what it had sent and what had not arrived is lost; else only the process dies, and the
-        /// kernel delivers that and ends the connection.
-        power: bool,
-        /// Somebody starts the VM again on this host after so long.
+        /// If true, the host loses power and data in flight is lost. Otherwise only the process dies, and the
+        /// kernel delivers the data and closes the connection.
+        power_loss: bool,
+        /// Delay before an attempt to restart the VM on this host.
         restart_ns: Option<u64>,
     },
-    /// The host's process does not run.
+    /// The process pauses between loop iterations.
     Pause { host: HostId, for_ns: u64 },
-    /// The process does not run, from the middle of a turn of its loop on: it stands still while it looks at its clock,
-    /// after so many looks.
-    Stumble { host: HostId, looks: u64, for_ns: u64 },
-    /// The process runs this many times slower.
+    /// The process stalls during a loop iteration, after `clock_reads` clock reads.
+    Stall { host: HostId, clock_reads: u64, for_ns: u64 },
+    /// The process runs `factor` times slower.
     SlowHost { host: HostId, for_ns: u64, factor: u64 },
-    /// Nothing arrives on the link in this direction; it comes later, as TCP sends it again.
-    Cut { way: Way, for_ns: u64 },
-    /// Nothing arrives on any link, either way.
+    /// The link delivers nothing in this direction until TCP retransmits after the cut.
+    Cut { direction: Direction, for_ns: u64 },
+    /// All links are cut in both directions.
     Partition { for_ns: u64 },
-    /// Everything on the link in this direction takes longer.
-    SlowLink { way: Way, for_ns: u64, extra_ns: u64 },
-    /// The link carries only so many bytes a second in this direction.
-    ThinLink { way: Way, for_ns: u64, bytes_per_s: u64 },
-    /// Somebody sends the guest a frame of so many random bytes: a large record.
+    /// The link has extra latency in this direction.
+    SlowLink { direction: Direction, for_ns: u64, extra_ns: u64 },
+    /// The link has limited bandwidth in this direction.
+    ThrottleLink { direction: Direction, for_ns: u64, bytes_per_s: u64 },
+    /// The guest receives a frame of random bytes, which produces a large record.
     LongFrame { bytes: u64 },
-    /// One bit of the next message in this direction is another.
-    Corrupt { way: Way },
-    /// The connection of this host to its peer is reset: it hears of it at once, the peer after so long.
+    /// One bit flips in the next message in this direction.
+    Corrupt { direction: Direction },
+    /// The connection to the peer is reset. This host notices immediately, the peer after `other_after_ns`.
     Reset { host: HostId, other_after_ns: u64 },
-    /// Heartbeats, and acknowledgements, in this direction are lost.
-    LoseHeartbeats { way: Way, for_ns: u64 },
-    /// The next records in this direction are lost, and what comes behind them is not. TCP does not do this; whoever mends
-    /// connections in its place may.
-    LoseRecords { way: Way },
-    /// What is said in this direction of the link is said twice.
-    Doubled { way: Way, for_ns: u64 },
-    /// The host does not reach the clients' network.
+    /// Heartbeats and acknowledgements in this direction are lost.
+    LoseHeartbeats { direction: Direction, for_ns: u64 },
+    /// The next records in this direction are lost, but later ones arrive. TCP never does this; a layer that
+    /// reconnects transparently could.
+    LoseRecords { direction: Direction },
+    /// Messages in this direction are duplicated.
+    Duplicate { direction: Direction, for_ns: u64 },
+    /// The host is disconnected from the client network.
     NetCut { host: HostId, for_ns: u64 },
-    /// The clients' network loses, doubles and reorders frames, as many in 1000.
+    /// The client network drops, duplicates and reorders `permille` of every 1000 frames.
     NetChaos { for_ns: u64, permille: u64 },
-    /// The host does not reach the arbiter. `silent`: its claims arrive, and the answers do not.
+    /// The host cannot reach the arbiter. With `silent`, its claims arrive but the responses are lost.
     ArbiterCut { host: HostId, for_ns: u64, silent: bool },
-    /// The arbiter answers nobody.
+    /// The arbiter is unavailable to all hosts.
     ArbiterDown { for_ns: u64 },
     /// The host's disk misbehaves.
     Disk { host: HostId, for_ns: u64, fault: DiskFault },
     /// The host's clock jumps forward.
     Clock { host: HostId, jump_ns: u64 },
-    /// An operator gives an order to this side.
-    Operator { host: HostId, order: Order },
-    /// An operator stops this side so long after it is told that it has won the VM.
+    /// An operator sends a command to this host.
+    Operator { host: HostId, command: OperatorCommand },
+    /// An operator stops this host `after_ns` after it learns that it won the VM.
     StopWinner { host: HostId, after_ns: u64 },
-    /// An operator moves everything off this host, which takes nothing in for so long.
+    /// An operator drains this host, which accepts no replicas for `for_ns`.
     Drain { host: HostId, for_ns: u64 },
-    /// The next work that a start, or a backup that waits, has to do on this host fails.
-    Work { host: HostId },
-    /// A bit flips in the next machine that this host builds for a backup.
-    Flip { host: HostId },
-    /// Somebody else starts the VM on this host, too. `unheard`: its questions to the arbiter arrive, and the answers do not.
-    SecondStart { host: HostId, unheard: bool },
-    /// Somebody who reads no arbiter, but has overheard what stands there, talks to the backup that waits on this host. He
-    /// is `silent` from his first word on, or goes on as a primary would.
-    Stranger { host: HostId, silent: bool },
+    /// The next setup step of a starting primary or waiting backup on this host fails.
+    SetupFailure { host: HostId },
+    /// A bit flips in the next backup machine that this host builds.
+    BitFlip { host: HostId },
+    /// This host also tries to start the VM. With `replies_lost`, its requests reach the arbiter but the
+    /// responses are lost.
+    SecondStart { host: HostId, replies_lost: bool },
+    /// A peer without arbiter access, but with knowledge of the current claim's public fields, connects to
+    /// the waiting backup on this host. With `silent` it stops after its first message; otherwise it imitates
+    /// a primary.
+    Intruder { host: HostId, silent: bool },
 }
 
 impl FaultKind {
-    /// The same elsewhere: each host is the one that `place` says.
+    /// Returns the fault with each host replaced by `resolve(host)`.
     #[must_use]
-    pub(crate) fn at(mut self, place: impl Fn(HostId) -> HostId) -> Self {
+    pub(crate) fn map_hosts(mut self, resolve: impl Fn(HostId) -> HostId) -> Self {
         use FaultKind as K;
         match &mut self {
             K::Crash { host, .. }
             | K::Pause { host, .. }
-            | K::Stumble { host, .. }
+            | K::Stall { host, .. }
             | K::SlowHost { host, .. }
             | K::Reset { host, .. }
             | K::NetCut { host, .. }
@@ -199,32 +200,34 @@ impl FaultKind {
             | K::Operator { host, .. }
             | K::StopWinner { host, .. }
             | K::Drain { host, .. }
-            | K::Work { host }
-            | K::Flip { host }
+            | K::SetupFailure { host }
+            | K::BitFlip { host }
             | K::SecondStart { host, .. }
-            | K::Stranger { host, .. } => *host = place(*host),
-            K::Cut { way, .. }
-            | K::SlowLink { way, .. }
-            | K::ThinLink { way, .. }
-            | K::Corrupt { way }
-            | K::LoseHeartbeats { way, .. }
-            | K::LoseRecords { way }
-            | K::Doubled { way, .. } => *way = Way { from: place(way.from), to: place(way.to) },
+            | K::Intruder { host, .. } => *host = resolve(*host),
+            K::Cut { direction, .. }
+            | K::SlowLink { direction, .. }
+            | K::ThrottleLink { direction, .. }
+            | K::Corrupt { direction }
+            | K::LoseHeartbeats { direction, .. }
+            | K::LoseRecords { direction }
+            | K::Duplicate { direction, .. } => {
+                *direction = Direction { from: resolve(direction.from), to: resolve(direction.to) }
+            }
             K::Partition { .. } | K::LongFrame { .. } | K::NetChaos { .. } | K::ArbiterDown { .. } => {}
         }
         self
     }
 }
 
-/// A way, as faults name it. The two hosts of the first pair have nobody else to send to: the sender says it all.
-struct Sender(Way);
+/// Formats a link direction. Omits the receiver within the initial pair, where it is unambiguous.
+struct LinkName(Direction);
 
-impl fmt::Display for Sender {
+impl fmt::Display for LinkName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(Way { from, to }) = *self;
-        let beyond = from.max(to) > 1;
+        let Self(Direction { from, to }) = *self;
+        let involves_spare = from.max(to) > 1;
         f.write_str(NAMES[from])?;
-        if beyond { write!(f, " to {}", NAMES[to]) } else { Ok(()) }
+        if involves_spare { write!(f, " to {}", NAMES[to]) } else { Ok(()) }
     }
 }
 
@@ -236,20 +239,20 @@ impl fmt::Display for Ms {
     }
 }
 
-struct Again(Option<u64>);
+struct RestartSuffix(Option<u64>);
 
-impl fmt::Display for Again {
+impl fmt::Display for RestartSuffix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |ns| write!(f, ", and is started again after {}", Ms(ns)))
+        self.0.map_or(Ok(()), |ns| write!(f, ", and restarts after {}", Ms(ns)))
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let since = match self.since {
-            Since::Start => "of the start",
-            Since::Run => "of the run",
-            Since::Joined => "after a joiner counts",
+            TimeBase::Start => "after the start",
+            TimeBase::Run => "after the VM first runs",
+            TimeBase::Joined => "after a backup joins",
         };
         write!(f, "at {} {since}: {}", Ms(self.at_ns), self.kind)
     }
@@ -267,72 +270,74 @@ impl fmt::Display for DiskFault {
     }
 }
 
-impl fmt::Display for Order {
+impl fmt::Display for OperatorCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Stop => "stops",
             Self::PowerButton => "presses the power button at",
-            Self::HandOver => "wants a handover of",
-            Self::Unprotect => "takes the backup from",
+            Self::HandOver => "requests a handover from",
+            Self::Unprotect => "unprotects",
         })
     }
 }
 
-fn only_if(said: bool, what: &str) -> &str {
-    if said { what } else { "" }
+fn only_if(condition: bool, text: &str) -> &str {
+    if condition { text } else { "" }
 }
 
-const UNHEARD: &str = ", and hears nothing of the arbiter";
-const SILENT: &str = ", and says no more than who he is";
+const REPLIES_LOST: &str = ", and the arbiter's responses are lost";
+const SILENT: &str = ", and stops after the first message";
 
 impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use FaultKind as K;
         match *self {
-            K::Crash { host, effects, power, restart_ns } => {
-                let how = if power { "loses power" } else { "is killed" };
-                write!(f, "{} {how} after {effects} more effects{}", NAMES[host], Again(restart_ns))
+            K::Crash { host, effects, power_loss, restart_ns } => {
+                let verb = if power_loss { "loses power" } else { "is killed" };
+                write!(f, "{} {verb} after {effects} more effects{}", NAMES[host], RestartSuffix(restart_ns))
             }
-            K::Pause { host, for_ns } => write!(f, "{} stands still for {}", NAMES[host], Ms(for_ns)),
-            K::Stumble { host, looks, for_ns } => {
+            K::Pause { host, for_ns } => write!(f, "{} pauses for {}", NAMES[host], Ms(for_ns)),
+            K::Stall { host, clock_reads, for_ns } => {
                 let (name, ms) = (NAMES[host], Ms(for_ns));
-                write!(f, "{name} stands still for {ms} in its {looks}th look at the clock from then")
+                write!(f, "{name} stalls for {ms} after {clock_reads} clock reads")
             }
             K::SlowHost { host, for_ns, factor } => {
                 write!(f, "{} runs {factor} times slower for {}", NAMES[host], Ms(for_ns))
             }
-            K::Cut { way, for_ns } => write!(f, "the link from {} is cut for {}", Sender(way), Ms(for_ns)),
+            K::Cut { direction, for_ns } => {
+                write!(f, "the link from {} is cut for {}", LinkName(direction), Ms(for_ns))
+            }
             K::Partition { for_ns } => write!(f, "the link is cut both ways for {}", Ms(for_ns)),
-            K::SlowLink { way, for_ns, extra_ns } => {
-                write!(f, "the link from {} takes {} more for {}", Sender(way), Ms(extra_ns), Ms(for_ns))
+            K::SlowLink { direction, for_ns, extra_ns } => {
+                write!(f, "the link from {} takes {} more for {}", LinkName(direction), Ms(extra_ns), Ms(for_ns))
             }
-            K::ThinLink { way, for_ns, bytes_per_s } => {
-                let from = Sender(way);
-                write!(f, "the link from {from} carries {bytes_per_s} bytes a second for {}", Ms(for_ns))
+            K::ThrottleLink { direction, for_ns, bytes_per_s } => {
+                let from = LinkName(direction);
+                write!(f, "the link from {from} is limited to {bytes_per_s} bytes/s for {}", Ms(for_ns))
             }
-            K::LongFrame { bytes } => write!(f, "a frame of {bytes} random bytes comes for the guest"),
-            K::Corrupt { way } => write!(f, "a bit of the next message from {} flips", Sender(way)),
+            K::LongFrame { bytes } => write!(f, "the guest receives a frame of {bytes} random bytes"),
+            K::Corrupt { direction } => write!(f, "a bit of the next message from {} flips", LinkName(direction)),
             K::Reset { host, other_after_ns } => {
                 let (name, later) = (NAMES[host], Ms(other_after_ns));
-                write!(f, "the link is reset at {name}, the other side hears it {later} later")
+                write!(f, "the link is reset at {name}; the peer notices {later} later")
             }
-            K::LoseHeartbeats { way, for_ns } => {
-                write!(f, "heartbeats and acknowledgements from {} are lost for {}", Sender(way), Ms(for_ns))
+            K::LoseHeartbeats { direction, for_ns } => {
+                write!(f, "heartbeats and acknowledgements from {} are lost for {}", LinkName(direction), Ms(for_ns))
             }
-            K::LoseRecords { way } => write!(f, "the next records from {} are lost", Sender(way)),
-            K::Doubled { way, for_ns } => {
-                write!(f, "what {} says on the link is doubled for {}", Sender(way), Ms(for_ns))
+            K::LoseRecords { direction } => write!(f, "the next records from {} are lost", LinkName(direction)),
+            K::Duplicate { direction, for_ns } => {
+                write!(f, "messages from {} are duplicated for {}", LinkName(direction), Ms(for_ns))
             }
             K::NetCut { host, for_ns } => {
-                write!(f, "{} is cut from the clients for {}", NAMES[host], Ms(for_ns))
+                write!(f, "{} is disconnected from the clients for {}", NAMES[host], Ms(for_ns))
             }
             K::NetChaos { for_ns, permille } => {
                 let ms = Ms(for_ns);
-                write!(f, "the clients' network loses, doubles, reorders {permille} in 1000 for {ms}")
+                write!(f, "the client network drops, duplicates and reorders {permille} in 1000 frames for {ms}")
             }
             K::ArbiterCut { host, for_ns, silent } => {
-                let what = if silent { "hears no answer of" } else { "does not reach" };
-                write!(f, "{} {what} the arbiter for {}", NAMES[host], Ms(for_ns))
+                let text = if silent { "gets no responses from" } else { "cannot reach" };
+                write!(f, "{} {text} the arbiter for {}", NAMES[host], Ms(for_ns))
             }
             K::ArbiterDown { for_ns } => write!(f, "the arbiter is down for {}", Ms(for_ns)),
             K::Disk { host, for_ns, fault } => {
@@ -343,15 +348,15 @@ impl fmt::Display for FaultKind {
                 write!(f, "an operator stops {} {} after it has won, if it does", NAMES[host], Ms(after_ns))
             }
             K::Drain { host, for_ns } => write!(f, "{} is drained for {}", NAMES[host], Ms(for_ns)),
-            K::Work { host } => write!(f, "the next work of a start on {} fails", NAMES[host]),
-            K::Flip { host } => write!(f, "a bit flips in the next machine that {} builds", NAMES[host]),
-            K::SecondStart { host, unheard } => {
-                write!(f, "somebody starts the VM on {}, too{}", NAMES[host], only_if(unheard, UNHEARD))
+            K::SetupFailure { host } => write!(f, "the next setup step on {} fails", NAMES[host]),
+            K::BitFlip { host } => write!(f, "a bit flips in the next machine that {} builds", NAMES[host]),
+            K::SecondStart { host, replies_lost } => {
+                write!(f, "{} also tries to start the VM{}", NAMES[host], only_if(replies_lost, REPLIES_LOST))
             }
-            K::Stranger { host, silent } => {
-                write!(f, "a stranger talks to {}{}", NAMES[host], only_if(silent, SILENT))
+            K::Intruder { host, silent } => {
+                write!(f, "an intruder connects to {}{}", NAMES[host], only_if(silent, SILENT))
             }
-            K::Operator { host, order } => write!(f, "an operator {order} {}", NAMES[host]),
+            K::Operator { host, command } => write!(f, "an operator {command} {}", NAMES[host]),
         }
     }
 }

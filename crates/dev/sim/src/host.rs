@@ -1,102 +1,98 @@
-//! One host: its clock, its disk, the process that is on it, and what has been done to that.
+//! State of one simulated host: its clock, disk, current process and pending faults.
 //!
-//! A process backs up, runs, or is about to do either; which hosts make a pair may change, so a host's peer is looked up
-//! here.
+//! Pairs can change during a run, so each host records its current peer.
 
-use crate::check::asks::Asks;
-use crate::check::endings::End;
+use crate::check::lease::LeaseChecker;
+use crate::check::termination::ProcessState;
 use crate::clock::HostClock;
 use crate::disk::Disk;
 use crate::fault::HostId;
-use crate::machines::{Observed, Tally};
-use crate::pairing::{Door, Meeting};
-use crate::random::Random;
+use crate::machines::{MachineTrace, TracedMachine};
+use crate::pairing::{Listener, PrimarySession};
+use crate::random::Rng;
 use crate::storage::Process;
 use pollux_protocol::Role;
-use pollux_replica::{Event, Node};
+use pollux_replica::{Event, Replicator};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-/// What one process has heard, and been told.
+/// The messages and commands that one process has received.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Past {
-    /// In which turn of the world it first took in a message.
-    pub(crate) heard_in: Option<u64>,
-    /// That it is to end.
-    pub(crate) ordered: bool,
-    /// That it is to hand over.
-    pub(crate) told: bool,
-    /// That it had won, before it heard that it is to end.
-    pub(crate) won_first: bool,
-    /// It was made of a VM that ran.
-    pub(crate) joins: bool,
-    /// In which turn it took in that it counts as the backup of that.
-    pub(crate) counts_in: Option<u64>,
-    /// That it is not needed any more.
-    pub(crate) let_go: bool,
+pub(crate) struct ProcessHistory {
+    /// Global iteration number at which it received its first message.
+    pub(crate) first_message_at: Option<u64>,
+    /// It received a stop command.
+    pub(crate) stop_requested: bool,
+    /// It received a handover command.
+    pub(crate) handover_requested: bool,
+    /// It learned that it had won before it received the stop command.
+    pub(crate) won_before_stop: bool,
+    /// It was created from a running VM.
+    pub(crate) is_joining: bool,
+    /// Global iteration number at which it received `Joined`.
+    pub(crate) joined_at: Option<u64>,
+    /// The primary released it.
+    pub(crate) released: bool,
 }
 
-/// One host.
 pub(crate) struct Host {
-    pub(crate) node: Option<Node<Observed>>,
-    /// It starts the VM, or its VM meets a new backup.
-    pub(crate) meeting: Option<Meeting>,
-    /// It waits for a primary.
-    pub(crate) door: Option<Door>,
-    /// With whom its process is, or was, a pair.
+    pub(crate) replicator: Option<Replicator<TracedMachine>>,
+    /// Pairing in progress as the primary, at VM start or with a joining backup.
+    pub(crate) outgoing: Option<PrimarySession>,
+    /// Present while the process waits for a primary.
+    pub(crate) listener: Option<Listener>,
+    /// Current or most recent peer.
     pub(crate) peer: Option<HostId>,
-    /// How many processes have been started on it.
-    pub(crate) life: u64,
-    pub(crate) end: End,
-    pub(crate) past: Past,
-    /// Who held which generation, as its process knows.
-    pub(crate) known: BTreeMap<u64, String>,
-    pub(crate) tally: Rc<RefCell<Tally>>,
+    /// Number of processes started on this host.
+    pub(crate) boot: u64,
+    pub(crate) state: ProcessState,
+    pub(crate) history: ProcessHistory,
+    /// Holder of each generation, as known to the process.
+    pub(crate) known_holders: BTreeMap<u64, String>,
+    pub(crate) trace: Rc<RefCell<MachineTrace>>,
     pub(crate) inbox: VecDeque<Event>,
     pub(crate) clock: HostClock,
     pub(crate) disk: Disk,
-    pub(crate) random: Random,
+    pub(crate) random: Rng,
     pub(crate) is_backup: bool,
-    /// The generation of its process, as of its last turn.
+    /// Generation of the process as of its last iteration.
     pub(crate) generation: u64,
     pub(crate) stop_after_win_ns: Option<u64>,
-    pub(crate) asks: Asks,
-    /// Looks at the clock before it stands still in one, and how long it then does, in nanoseconds.
-    pub(crate) stumble: Option<(u64, u64)>,
+    pub(crate) lease_checker: LeaseChecker,
+    /// Clock reads until the stall, and its duration in nanoseconds.
+    pub(crate) pending_stall: Option<(u64, u64)>,
     pub(crate) paused_until_ns: u64,
     pub(crate) slow_until_ns: u64,
     pub(crate) slow_factor: u64,
     /// Effects until the process is killed.
     pub(crate) effects_left: Option<u64>,
-    pub(crate) power: bool,
-    /// No process is started on it before then.
+    pub(crate) power_loss: bool,
+    /// No process can start before this time.
     pub(crate) down_until_ns: u64,
-    /// The next work of a start fails.
-    pub(crate) fails_next: bool,
-    /// A bit flips in the next machine that it builds.
-    pub(crate) flips_next: bool,
-    /// The last turn ended then.
+    pub(crate) fail_next_setup: bool,
+    pub(crate) flip_next_machine: bool,
+    /// End time of the last iteration.
     pub(crate) busy_until_ns: u64,
-    /// The next turn, and its number: an older one is void.
-    pub(crate) next_turn: (u64, u64),
-    /// Machine steps of the processes before this one.
+    /// Time and sequence number of the next iteration. Events with an older number are stale.
+    pub(crate) next_iteration: (u64, u64),
+    /// Machine steps executed by earlier processes.
     earlier_steps: u64,
 }
 
 impl Host {
-    /// A host on which nothing runs.
-    pub(crate) fn new(clock: HostClock, random: Random, asks: Asks) -> Self {
+    /// Creates a host without a process.
+    pub(crate) fn new(clock: HostClock, random: Rng, lease_checker: LeaseChecker) -> Self {
         Self {
-            node: None,
-            meeting: None,
-            door: None,
+            replicator: None,
+            outgoing: None,
+            listener: None,
             peer: None,
-            life: 0,
-            end: End::Idle,
-            past: Past::default(),
-            known: BTreeMap::new(),
-            tally: Rc::default(),
+            boot: 0,
+            state: ProcessState::Idle,
+            history: ProcessHistory::default(),
+            known_holders: BTreeMap::new(),
+            trace: Rc::default(),
             inbox: VecDeque::new(),
             clock,
             disk: Disk::new(),
@@ -104,79 +100,83 @@ impl Host {
             is_backup: false,
             generation: 0,
             stop_after_win_ns: None,
-            asks,
-            stumble: None,
+            lease_checker,
+            pending_stall: None,
             paused_until_ns: 0,
             slow_until_ns: 0,
             slow_factor: 1,
             effects_left: None,
-            power: false,
+            power_loss: false,
             down_until_ns: 0,
-            fails_next: false,
-            flips_next: false,
+            fail_next_setup: false,
+            flip_next_machine: false,
             busy_until_ns: 0,
-            next_turn: (u64::MAX, 0),
+            next_iteration: (u64::MAX, 0),
             earlier_steps: 0,
         }
     }
 
-    /// A process starts on it, and begins with what belongs to one; the rest is the host's.
-    pub(crate) fn open(&mut self) {
-        self.life += 1;
-        (self.node, self.meeting, self.door, self.peer) = (None, None, None, None);
-        self.end = End::Idle;
-        self.past = Past::default();
-        self.known.clear();
+    /// Resets the per-process state for a new process.
+    pub(crate) fn start_process(&mut self) {
+        self.boot += 1;
+        (self.replicator, self.outgoing, self.listener, self.peer) = (None, None, None, None);
+        self.state = ProcessState::Idle;
+        self.history = ProcessHistory::default();
+        self.known_holders.clear();
         self.inbox.clear();
         self.disk.restart();
-        (self.stop_after_win_ns, self.stumble, self.effects_left) = (None, None, None);
-        (self.paused_until_ns, self.busy_until_ns, self.power) = (0, 0, false);
-        (self.fails_next, self.flips_next) = (false, false);
-        self.next_turn.0 = u64::MAX;
+        (self.stop_after_win_ns, self.pending_stall, self.effects_left) = (None, None, None);
+        (self.paused_until_ns, self.busy_until_ns, self.power_loss) = (0, 0, false);
+        (self.fail_next_setup, self.flip_next_machine) = (false, false);
+        self.next_iteration.0 = u64::MAX;
     }
 
-    /// Its process has this machine from here on.
-    pub(crate) fn count(&mut self, tally: Rc<RefCell<Tally>>) {
+    /// Switches to the trace of a new machine, preserving the step total.
+    pub(crate) fn set_trace(&mut self, trace: Rc<RefCell<MachineTrace>>) {
         self.earlier_steps = self.steps();
-        self.tally = tally;
+        self.trace = trace;
     }
 
-    /// That process is a replica from here on.
-    pub(crate) fn run(&mut self, node: Node<Observed>, peer: HostId, asks: Asks) {
-        self.is_backup = matches!(node, Node::Standby(_));
-        self.end = End::Runs(node.report().state);
-        self.node = Some(node);
+    /// Turns the process into a replica.
+    pub(crate) fn start_replica(
+        &mut self,
+        replicator: Replicator<TracedMachine>,
+        peer: HostId,
+        lease_checker: LeaseChecker,
+    ) {
+        self.is_backup = matches!(replicator, Replicator::Standby(_));
+        self.state = ProcessState::Running(replicator.status().state);
+        self.replicator = Some(replicator);
         self.peer = Some(peer);
-        self.asks = asks;
+        self.lease_checker = lease_checker;
     }
 
-    /// Its process, as that names itself.
+    /// Returns the identity of the current process.
     pub(crate) fn process(&self, host: HostId) -> Process {
-        Process { host, life: self.life }
+        Process { host, boot: self.boot }
     }
 
-    /// Whether events reach its process.
-    pub(crate) fn hears(&self) -> bool {
-        self.node.is_some() || self.door.as_ref().is_some_and(Door::is_plugged_in)
+    /// Returns whether the process can receive events.
+    pub(crate) fn accepts_events(&self) -> bool {
+        self.replicator.is_some() || self.listener.as_ref().is_some_and(Listener::is_attached)
     }
 
-    /// Whether a process is on it.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.node.is_some() || self.meeting.is_some() || self.door.is_some()
+    pub(crate) fn has_process(&self) -> bool {
+        self.replicator.is_some() || self.outgoing.is_some() || self.listener.is_some()
     }
 
-    /// Whether its process has the VM to itself, and would like a backup.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.end == End::Runs(Role::Solo) && matches!(self.node, Some(Node::Live(_)))
+    /// Returns whether the process is an unprotected primary.
+    pub(crate) fn is_unprotected(&self) -> bool {
+        self.state == ProcessState::Running(Role::Solo) && matches!(self.replicator, Some(Replicator::Active(_)))
     }
 
-    /// Whether its process runs the VM, with a backup.
+    /// Returns whether the process is a primary with a backup.
     pub(crate) fn is_protected(&self) -> bool {
-        self.end == End::Runs(Role::Primary) && matches!(self.node, Some(Node::Live(_)))
+        self.state == ProcessState::Running(Role::Primary) && matches!(self.replicator, Some(Replicator::Active(_)))
     }
 
-    /// Machine steps on it.
+    /// Returns the total number of machine steps executed on this host.
     pub(crate) fn steps(&self) -> u64 {
-        self.earlier_steps + self.tally.borrow().steps
+        self.earlier_steps + self.trace.borrow().steps
     }
 }

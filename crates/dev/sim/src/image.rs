@@ -1,54 +1,55 @@
-//! What a host's disk holds, and the map of changes beside it: the shipped one (`pollux_codec::changes`), so that a host
-//! that was away gets only what differs.
+//! A host's disk image and its dirty map (the production `pollux_codec::dirty_map`), which lets a returning
+//! host resync only the changed blocks.
 //!
-//! As on a host, a map outlives the process that kept it, and not a loss of power, nor a copy that somebody makes by hand.
+//! As on a real host, the dirty map survives a process exit, but not a power loss or a manual copy.
 
 use crate::machines::BLOCK;
-use pollux_codec::changes::Map;
-use pollux_codec::mirror::Point;
+use pollux_codec::dirty_map::DirtyMap;
+use pollux_codec::resync::SyncPoint;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// An image. What the map calls an extent is a block here.
+/// A disk image. Each extent in the dirty map is one block.
 #[derive(Clone, Debug)]
 pub(crate) struct Image {
     pub(crate) bytes: Vec<u8>,
-    changes: Map,
+    dirty_map: DirtyMap,
 }
 
 impl Image {
-    /// Somebody has put this there.
+    /// Creates an image with an empty dirty map.
     pub(crate) fn new(bytes: Vec<u8>) -> Self {
-        Self { changes: Map::new(bytes.len().div_ceil(BLOCK)), bytes }
+        Self { dirty_map: DirtyMap::new(bytes.len().div_ceil(BLOCK)), bytes }
     }
 
-    /// The host has lost its power: the map may lack what was written last.
-    pub(crate) fn forget_changes(&mut self) {
-        self.changes = Map::new(self.changes.stamps.len());
+    /// Discards the dirty map after a power loss, because it may lack the latest writes.
+    pub(crate) fn reset_dirty_map(&mut self) {
+        self.dirty_map = DirtyMap::new(self.dirty_map.extent_eras.len());
     }
 
-    /// These bytes are about to be written.
-    pub(crate) fn mark(&mut self, bytes: &Range<u64>) {
-        self.changes.mark(bytes.start as usize / BLOCK..(bytes.end as usize).div_ceil(BLOCK));
+    /// Marks a byte range as dirty before it is written.
+    pub(crate) fn mark_dirty(&mut self, bytes: &Range<u64>) {
+        self.dirty_map.mark_dirty(bytes.start as usize / BLOCK..(bytes.end as usize).div_ceil(BLOCK));
     }
 
-    /// A copy that is made writes this.
-    pub(crate) fn take(&mut self, offset: u64, bytes: &[u8]) {
-        self.mark(&(offset..offset + bytes.len() as u64));
+    /// Writes data received during a resync.
+    pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) {
+        self.mark_dirty(&(offset..offset + bytes.len() as u64));
         self.bytes[offset as usize..][..bytes.len()].copy_from_slice(bytes);
     }
 
-    /// It is equal to another host's now.
-    pub(crate) fn begin(&mut self, point: Point) {
-        self.changes.begin(point);
+    /// Records that the image now equals another host's image.
+    pub(crate) fn add_sync_point(&mut self, point: SyncPoint) {
+        self.dirty_map.begin_era(point);
     }
 
-    /// Where it may differ from another host's, by what both have written since they were equal. `None`: nobody knows.
-    pub(crate) fn since_equal(&self, other: &Self) -> Option<Vec<Range<usize>>> {
-        let common = |point: &Point| other.changes.since(point).zip(self.changes.since(point));
-        let (theirs, ours) = self.changes.head.points.iter().find_map(common)?;
-        let runs = theirs.into_iter().chain(ours);
-        let blocks: BTreeSet<_> = runs.flat_map(|(first, number)| first..first + number).collect();
+    /// Returns the ranges that either image wrote since a common sync point, or `None` if they have no such
+    /// point.
+    pub(crate) fn differing_ranges(&self, other: &Self) -> Option<Vec<Range<usize>>> {
+        let common = |point: &SyncPoint| other.dirty_map.dirty_since(point).zip(self.dirty_map.dirty_since(point));
+        let (remote, local) = self.dirty_map.header.sync_points.iter().find_map(common)?;
+        let runs = remote.into_iter().chain(local);
+        let blocks: BTreeSet<_> = runs.flat_map(|(first, count)| first..first + count).collect();
         Some(blocks.into_iter().map(|block| block as usize * BLOCK..(block as usize + 1) * BLOCK).collect())
     }
 }

@@ -1,75 +1,77 @@
-//! What each fault does to the world at its instant.
+//! Applies faults to the simulated world.
 
-use crate::check::Broken;
-use crate::check::endings::End;
-use crate::fault::{Fault, FaultKind, HostId, LIVE, NAMES, Order, SECOND, STRANGER, Way};
+use crate::check::Failure;
+use crate::check::termination::ProcessState;
+use crate::fault::{ACTIVE_HOST, BACKUP_HOST, Direction, Fault, FaultKind, HostId, INTRUDER, NAMES, OperatorCommand};
 use crate::plan::MS;
 use crate::storage::VM;
-use crate::world::{Happening, World};
-use pollux_codec::message::{Greet, Wire};
-use pollux_replica::{Event, HandoverCause, Node};
+use crate::world::{SimEvent, World};
+use pollux_codec::message::{Greet, WireMessage};
+use pollux_replica::{Event, HandoverCause, Replicator};
 
-/// A process that does nothing dies all the same, so long after it was to die in the middle of its work.
-const DEATH_NS_MAX: u64 = 30_000_000;
+/// An idle process crashes after this delay even if it has not used up its remaining side effects.
+const MAX_CRASH_DELAY_NS: u64 = 30_000_000;
 
-/// A host without power is back after so long, if nobody says otherwise.
-const POWER_NS: u64 = 100 * MS;
+/// Default duration of a power outage.
+const POWER_OUTAGE_NS: u64 = 100 * MS;
 
-/// How long it takes a host to notice that it has lost, or has again, the clients' network.
-const NET_NOTICED_NS: u64 = 5_000_000;
+/// Time for a host to detect that the client network went down or came back.
+const NET_DETECTION_NS: u64 = 5_000_000;
 
 impl World {
-    /// A fault begins, where it is to by now.
+    /// Resolves the fault's host placeholders and applies it.
     pub(crate) fn inject(&mut self, fault: &Fault) {
-        let kind = fault.kind.clone().at(|part| self.place(part));
-        self.timeline.say(self.now, "fault", format_args!("{kind}"));
-        self.befall(kind);
+        let kind = fault.kind.clone().map_hosts(|target| self.resolve_host(target));
+        self.timeline.log(self.now, "fault", format_args!("{kind}"));
+        self.start_fault(kind);
     }
 
-    fn befall(&mut self, kind: FaultKind) {
+    fn start_fault(&mut self, kind: FaultKind) {
         use FaultKind as K;
         let now = self.now;
         match kind {
-            K::Crash { host, effects, power, restart_ns } => {
+            K::Crash { host, effects, power_loss, restart_ns } => {
                 self.hosts[host].effects_left = Some(effects);
-                self.hosts[host].power = power;
-                self.schedule(now + DEATH_NS_MAX, Happening::Death(host));
+                self.hosts[host].power_loss = power_loss;
+                self.schedule(now + MAX_CRASH_DELAY_NS, SimEvent::Crash(host));
                 if let Some(ns) = restart_ns {
-                    self.schedule(now + DEATH_NS_MAX + ns, Happening::Restart(host));
+                    self.schedule(now + MAX_CRASH_DELAY_NS + ns, SimEvent::Restart(host));
                 }
             }
             K::Pause { host, for_ns } => {
                 let host = &mut self.hosts[host];
                 host.paused_until_ns = host.paused_until_ns.max(now + for_ns);
             }
-            K::Stumble { host, looks, for_ns } => self.hosts[host].stumble = Some((looks, for_ns)),
+            K::Stall { host, clock_reads, for_ns } => self.hosts[host].pending_stall = Some((clock_reads, for_ns)),
             K::SlowHost { host, for_ns, factor } => {
                 self.hosts[host].slow_until_ns = now + for_ns;
                 self.hosts[host].slow_factor = factor;
             }
-            K::Cut { way, for_ns } => self.cut(way, for_ns),
-            K::Partition { for_ns } => self.links.ways().into_iter().for_each(|way| self.cut(way, for_ns)),
-            K::SlowLink { way, for_ns, extra_ns } => {
-                self.links[way].slow_until_ns = now + for_ns;
-                self.links[way].extra_ns = extra_ns;
+            K::Cut { direction, for_ns } => self.cut(direction, for_ns),
+            K::Partition { for_ns } => {
+                self.links.directions().into_iter().for_each(|direction| self.cut(direction, for_ns))
             }
-            K::ThinLink { way, for_ns, bytes_per_s } => {
-                self.links[way].thin_until_ns = now + for_ns;
-                self.links[way].bytes_per_s = bytes_per_s;
+            K::SlowLink { direction, for_ns, extra_ns } => {
+                self.links[direction].slow_until_ns = now + for_ns;
+                self.links[direction].extra_ns = extra_ns;
+            }
+            K::ThrottleLink { direction, for_ns, bytes_per_s } => {
+                self.links[direction].throttled_until_ns = now + for_ns;
+                self.links[direction].bytes_per_s = bytes_per_s;
             }
             K::LongFrame { bytes } => self.send_long_frame(bytes),
-            K::Corrupt { way } => self.links[way].corrupt_next = true,
+            K::Corrupt { direction } => self.links[direction].corrupt_next = true,
             K::Reset { host, other_after_ns } => self.reset(host, other_after_ns),
-            K::LoseHeartbeats { way, for_ns } => self.links[way].lose_until_ns = now + for_ns,
-            K::LoseRecords { way } => self.links[way].lose_records = true,
-            K::Doubled { way, for_ns } => self.links[way].double_until_ns = now + for_ns,
+            K::LoseHeartbeats { direction, for_ns } => self.links[direction].lose_until_ns = now + for_ns,
+            K::LoseRecords { direction } => self.links[direction].lose_records = true,
+            K::Duplicate { direction, for_ns } => self.links[direction].duplicate_until_ns = now + for_ns,
             K::NetCut { host, for_ns } => {
                 self.net.cut_until_ns[host] = now + for_ns;
-                // A host finds that out a little later.
-                let lost = Happening::Tell(host, Event::Network { reached: false });
-                self.schedule(now + NET_NOTICED_NS, lost);
-                let back = Happening::Tell(host, Event::Network { reached: true });
-                self.schedule(now + for_ns + NET_NOTICED_NS, back);
+                // The host detects the change after a delay.
+                let lost = SimEvent::Deliver(host, Event::Network { reachable: false });
+                self.schedule(now + NET_DETECTION_NS, lost);
+                let restored = SimEvent::Deliver(host, Event::Network { reachable: true });
+                self.schedule(now + for_ns + NET_DETECTION_NS, restored);
             }
             K::NetChaos { for_ns, permille } => {
                 self.net.chaos_until_ns = now + for_ns;
@@ -84,113 +86,115 @@ impl World {
                 self.hosts[host].clock.jump(now, jump_ns);
                 self.wake(host, now);
             }
-            K::Operator { host, order } => self.give_order(host, order),
+            K::Operator { host, command } => self.send_command(host, command),
             K::Drain { host, for_ns } => self.drain(host, for_ns),
-            K::Work { host } => self.hosts[host].fails_next = true,
-            K::Flip { host } => self.hosts[host].flips_next = true,
-            K::SecondStart { host, unheard } => self.start_too(host, if unheard { POWER_NS } else { 0 }),
-            K::Stranger { host, silent } => self.send_stranger(host, silent),
+            K::SetupFailure { host } => self.hosts[host].fail_next_setup = true,
+            K::BitFlip { host } => self.hosts[host].flip_next_machine = true,
+            K::SecondStart { host, replies_lost } => {
+                self.start_competing(host, if replies_lost { POWER_OUTAGE_NS } else { 0 })
+            }
+            K::Intruder { host, silent } => self.connect_intruder(host, silent),
             K::StopWinner { host, after_ns } => self.hosts[host].stop_after_win_ns = Some(after_ns),
         }
     }
 
-    /// Where a part of the VM is: [`LIVE`] is whoever runs it, or was the last to do so, [`SECOND`] its backup, or whoever is
-    /// about to be one, else somebody else. Hosts by their numbers are where they are.
-    fn place(&self, part: HostId) -> HostId {
-        if part != LIVE && part != SECOND {
-            return part;
+    /// Resolves a host placeholder. [`ACTIVE_HOST`] is the current or last primary. [`BACKUP_HOST`] is its
+    /// current or prospective backup, or else another host. Other IDs are unchanged.
+    fn resolve_host(&self, target: HostId) -> HostId {
+        if target != ACTIVE_HOST && target != BACKUP_HOST {
+            return target;
         }
-        let live = self.last_live;
-        let backs = |host: &HostId| {
+        let active = self.last_primary;
+        let is_backup = |host: &HostId| {
             let at = &self.hosts[*host];
-            *host != live && matches!(at.end, End::Runs(_)) && at.peer == Some(live)
+            *host != active && matches!(at.state, ProcessState::Running(_)) && at.peer == Some(active)
         };
-        if part == LIVE {
-            return live;
+        if target == ACTIVE_HOST {
+            return active;
         }
-        let met = self.hosts[live].meeting.as_ref().map(|meeting| meeting.with);
-        (0..self.hosts.len()).find(backs).or(met).unwrap_or((live + 1) % self.hosts.len())
+        let pairing_peer = self.hosts[active].outgoing.as_ref().map(|outgoing| outgoing.backup);
+        (0..self.hosts.len()).find(is_backup).or(pairing_peer).unwrap_or((active + 1) % self.hosts.len())
     }
 
-    /// Somebody who knows who runs the VM, and not the secret of the claim.
-    fn send_stranger(&mut self, host: HostId, silent: bool) {
+    /// Connects a peer that knows the holder's name but not the claim's secret.
+    fn connect_intruder(&mut self, host: HostId, silent: bool) {
         let (vm, arbiter, nonce) = (VM.into(), self.storage.id(), [7; 32]);
-        let (generation, holder) = self.storage.overheard();
-        let mut said = vec![Wire::Greet(Greet { vm, generation, arbiter, holder, nonce })];
+        let (generation, holder) = self.storage.public_claim();
+        let mut messages = vec![WireMessage::Greet(Greet { vm, generation, arbiter, holder, nonce })];
         if !silent {
             let hello = self.hello(host, generation, 0, false);
-            said.extend([Wire::Proof { proof: [7; 32] }, Wire::Hello(hello)]);
+            messages.extend([WireMessage::Proof { proof: [7; 32] }, WireMessage::Hello(hello)]);
         }
-        self.receive(host, STRANGER, said);
+        self.accept_client(host, INTRUDER, messages);
     }
 
-    /// To all hosts, as a switch that has not learned: only the live one listens.
+    /// Floods the frame to all hosts like a switch without a forwarding entry. Only the primary accepts it.
     fn send_long_frame(&mut self, bytes: u64) {
         for host in 0..self.hosts.len() {
             let random = &mut self.hosts[host].random;
             let frame = (0..bytes).map(|_| random.next() as u8).collect();
-            self.schedule(self.now, Happening::ToGuest(host, frame));
+            self.schedule(self.now, SimEvent::ToGuest(host, frame));
         }
     }
 
     fn reset(&mut self, host: HostId, other_after_ns: u64) {
-        let met = self.hosts[host].meeting.as_ref().map(|meeting| meeting.with);
-        let Some(peer) = met.or(self.hosts[host].peer) else { return };
-        let out = Way { from: host, to: peer };
-        // Nothing more of this side's arrives there, not even that it says no more.
+        let pairing_peer = self.hosts[host].outgoing.as_ref().map(|outgoing| outgoing.backup);
+        let Some(peer) = pairing_peer.or(self.hosts[host].peer) else { return };
+        let out = Direction { from: host, to: peer };
+        // The peer receives nothing more from this host, not even a close.
         self.links[out].open = false;
-        self.link_ends(out.back());
+        self.handle_link_lost(out.reverse());
         let connection = self.links.connection(out);
-        self.schedule(self.now + other_after_ns, Happening::LinkEnd(connection));
+        self.schedule(self.now + other_after_ns, SimEvent::LinkClosed(connection));
     }
 
-    fn cut(&mut self, way: Way, for_ns: u64) {
+    fn cut(&mut self, direction: Direction, for_ns: u64) {
         let until = self.now + for_ns;
-        self.links[way].cut_until_ns = self.links[way].cut_until_ns.max(until);
+        self.links[direction].cut_until_ns = self.links[direction].cut_until_ns.max(until);
     }
 
-    /// Whatever is on the host goes elsewhere.
+    /// Moves the replica off the host.
     fn drain(&mut self, host: HostId, for_ns: u64) {
-        let is_live = matches!(self.hosts[host].node, Some(Node::Live(_)));
-        self.give_order(host, if is_live { Order::HandOver } else { Order::Stop });
+        let is_primary = matches!(self.hosts[host].replicator, Some(Replicator::Active(_)));
+        self.send_command(host, if is_primary { OperatorCommand::HandOver } else { OperatorCommand::Stop });
         self.hosts[host].down_until_ns = self.now + for_ns;
     }
 
-    fn give_order(&mut self, host: HostId, order: Order) {
-        let event = match order {
-            Order::Stop => Event::Stop,
-            Order::PowerButton => Event::PowerButton,
-            Order::HandOver => Event::HandOver(HandoverCause::Network),
-            Order::Unprotect => Event::Unprotect,
+    fn send_command(&mut self, host: HostId, command: OperatorCommand) {
+        let event = match command {
+            OperatorCommand::Stop => Event::Stop,
+            OperatorCommand::PowerButton => Event::PowerButton,
+            OperatorCommand::HandOver => Event::HandOver(HandoverCause::Network),
+            OperatorCommand::Unprotect => Event::Unprotect,
         };
-        if order == Order::Stop && self.hosts[host].node.is_none() {
-            self.hosts[host].past.ordered = true;
-            self.stop_meeting(host);
-            self.close_door(host);
+        if command == OperatorCommand::Stop && self.hosts[host].replicator.is_none() {
+            self.hosts[host].history.stop_requested = true;
+            self.cancel_pairing(host);
+            self.close_listener(host);
         }
-        self.tell(host, event);
+        self.deliver_event(host, event);
     }
 
-    /// The host's process is gone.
-    pub(crate) fn die(&mut self, host: HostId) {
-        if !self.hosts[host].is_in_use() {
+    /// Crashes the host's process.
+    pub(crate) fn crash_process(&mut self, host: HostId) {
+        if !self.hosts[host].has_process() {
             return;
         }
-        let (now, power) = (self.now, self.hosts[host].power);
-        self.timeline.say(now, NAMES[host], format_args!("is dead"));
-        let down_until_ns = now + if power { POWER_NS } else { MS };
+        let (now, power) = (self.now, self.hosts[host].power_loss);
+        self.timeline.log(now, NAMES[host], format_args!("crashed"));
+        let down_until_ns = now + if power { POWER_OUTAGE_NS } else { MS };
         self.hosts[host].down_until_ns = self.hosts[host].down_until_ns.max(down_until_ns);
-        self.bury(host, End::Crashed, power);
-        self.links_close(host, power);
+        self.clean_up_process(host, ProcessState::Crashed, power);
+        self.close_host_links(host, power);
     }
 
-    /// Somebody starts the VM again on a host where it died.
-    pub(crate) fn restart(&mut self, host: HostId) -> Result<(), Broken> {
-        let may = self.storage.may_start();
-        self.timeline.say(self.now, NAMES[host], format_args!("is asked to start the VM; it may: {may}"));
-        if may && self.runs {
-            let what = format!("{} may start a VM that has not ended", NAMES[host]);
-            return Err(Broken("a returning primary never runs", what));
+    /// Checks an attempt to restart the VM on a host where it crashed.
+    pub(crate) fn restart(&mut self, host: HostId) -> Result<(), Failure> {
+        let can_start = self.storage.may_start();
+        self.timeline.log(self.now, NAMES[host], format_args!("tries to start the VM (allowed: {can_start})"));
+        if can_start && self.vm_running {
+            let description = format!("{} is allowed to start a VM that is still running", NAMES[host]);
+            return Err(Failure("a returning primary never runs", description));
         }
         Ok(())
     }

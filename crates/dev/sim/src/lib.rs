@@ -1,31 +1,37 @@
-//! Pollux without hosts. The simulator: a whole deployment (a pair, spare hosts, the shipped protocol and node loop, disks, links, the arbiter's
-//! shipped rules, clients) in one thread and in virtual time, from one seed, with faults and checkers.
+//! Deterministic simulator. It runs a complete deployment (a pair, spare hosts, the production protocol and
+//! replication loop, disks, links, the arbiter logic, clients) in one thread and in virtual time, with fault
+//! injection and property checkers.
 //!
-//! Why: rules that hold only because of the order in which things happen are not found by tests that somebody
-//! thought of. A seed and a commit are a complete report of a failure: the same seed gives the same run, to the byte.
+//! Hand-written tests miss bugs that depend on event order. The same seed and commit reproduce a run byte for
+//! byte, so they are a complete failure report.
 //!
-//! The node is generic over its ports; `pollux-host` is one implementation of them and this crate is the other
-//! ([`desk`]), so what runs here is the production loop. Map: [`plan`] what a seed means; [`operator`] who wants the VM to
-//! run, and to have a backup; [`pairing`] how two hosts become a pair, also while it runs; [`deploy`] what processes are made
-//! of, [`host`] where they are; [`world`] the queue of what happens; [`links`], [`link`], [`net`], [`disk`], [`storage`] what
-//! may fail, [`inject`] how; [`client`] who asks; [`check`] what must hold; [`shrink`] a smaller schedule.
+//! The replication loop is generic over its host interfaces. `pollux-host` implements them for real hosts and
+//! [`host_io`] implements them here, so the simulator runs the production loop.
 //!
-//! Invariant: no clock, no thread, no unordered collection, no chance but [`random`]'s.
+//! - [`plan`]: derives a scenario from a seed.
+//! - [`operator`]: starts the VM and keeps it protected.
+//! - [`pairing`]: pairs two hosts, also while the VM runs.
+//! - [`deploy`], [`host`]: process setup and per-host state.
+//! - [`world`]: the event queue.
+//! - [`links`], [`link`], [`net`], [`disk`], [`storage`]: components that can fail; [`inject`] applies the
+//!   faults.
+//! - [`client`]: generates requests.
+//! - [`check`]: property checkers.
+//! - [`shrink`]: minimizes a failing fault schedule.
+//! - [`model`]: exhaustive model checking of the production protocol code.
 //!
-//! [`model`] explores the protocol alone, exhaustively. What is judged is always the code that ships: no rule is written
-//! down a second time.
-//!
-//! Not here: sockets, files and processes (`pollux-host`, tested by real processes).
+//! Invariant: the simulator uses no real clock, threads or unordered collections, and all randomness comes
+//! from [`random`].
 #![forbid(unsafe_code)]
 
 mod check;
 mod client;
 mod clock;
 mod deploy;
-mod desk;
 mod disk;
 mod fault;
 mod host;
+mod host_io;
 mod image;
 mod inject;
 mod link;
@@ -47,13 +53,13 @@ mod timeline;
 mod world;
 
 pub use check::Violation;
-pub use check::linear::{Effect, Operation, is_linearizable};
-pub use fault::{DiskFault, Fault, FaultKind, Order, Since, Way};
+pub use check::linearizability::{Effect, Operation, is_linearizable};
+pub use fault::{Direction, DiskFault, Fault, FaultKind, OperatorCommand, TimeBase};
 pub use machines::MachineKind;
-pub use machines::guest::Prepared;
-pub use plan::{GUEST_EVERY, KeptBy, Plan, SPARE_EVERY};
-pub use random::Random;
+pub use machines::guest::BootedGuest;
+pub use plan::{GUEST_EVERY, Plan, SPARE_EVERY, StrategyKind};
+pub use random::Rng;
 pub use run::{Report, run};
-pub use seeds::{Totals, many};
+pub use seeds::{Totals, run_seeds};
 pub use shrink::shrink;
 pub use world::Stats;

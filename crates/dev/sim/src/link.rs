@@ -1,72 +1,73 @@
-//! One direction of the link between two hosts: a pipe of bytes, as TCP makes them. What is sent arrives in order,
-//! whole and late, or the connection ends; damage gets through, and is the codec's to find. A connection that has ended
-//! is replaced by a new one on the same wire: what ails the wire stays.
+//! One direction of a link between two hosts, modeled as a TCP byte stream. Data arrives in order, possibly
+//! late, or the connection closes. Corruption passes through for the codec to detect. Link faults persist
+//! across reconnections.
 //!
-//! Messages cross it as bytes of the real codec, in pieces. Loss of a segment is a delay. What TCP could not lose or
-//! double (a heartbeat) is lost and doubled before it is sent, because the protocol does not count on TCP for that.
+//! Messages are encoded with the production codec and delivered in chunks. Segment loss appears as delay.
+//! Heartbeats are dropped or duplicated before they enter the stream, because the protocol does not rely on
+//! TCP to prevent that.
 //!
-//! Not here: which hosts have a link, and what they do at its end ([`crate::links`]).
+//! See [`crate::links`] for the topology and the endpoints.
 
-use crate::random::Random;
+use crate::random::Rng;
 use pollux_codec::frame::FrameDecoder;
 use pollux_protocol::Message;
 
-/// Bytes in a segment of a thin link.
+/// Segment size on a throttled link.
 const SEGMENT_BYTES: usize = 512;
-/// Longest time that TCP waits before it sends again, once a cut has ended.
-const RESEND_NS_MAX: u64 = 120_000_000;
+/// Maximum TCP retransmission delay after a cut ends.
+const MAX_RETRANSMIT_NS: u64 = 120_000_000;
 
-/// One direction.
+/// One direction of a link.
 #[derive(Debug)]
 pub(crate) struct Pipe {
-    /// Which connection this is; 0: there has not been any.
-    pub(crate) number: u64,
-    /// What is sent goes somewhere.
+    /// Sequence number of the connection; 0 before the first one.
+    pub(crate) connection_id: u64,
+    /// The sender can still send.
     pub(crate) open: bool,
-    /// Whoever receives still listens.
-    pub(crate) heard: bool,
-    /// The sender lost its power: what has not arrived by then never does.
+    /// The receiver is still reading.
+    pub(crate) receiver_open: bool,
+    /// Time at which the sender lost power. Data still in flight then is lost.
     pub(crate) lost_from_ns: Option<u64>,
     pub(crate) cut_until_ns: u64,
     pub(crate) slow_until_ns: u64,
     pub(crate) extra_ns: u64,
-    pub(crate) thin_until_ns: u64,
+    pub(crate) throttled_until_ns: u64,
     pub(crate) bytes_per_s: u64,
     pub(crate) lose_until_ns: u64,
-    pub(crate) double_until_ns: u64,
+    pub(crate) duplicate_until_ns: u64,
     pub(crate) corrupt_next: bool,
     /// The next records are lost.
     pub(crate) lose_records: bool,
     /// Records were lost.
     pub(crate) has_gap: bool,
-    /// What the receiver makes of the bytes.
+    /// The receiver's frame decoder.
     pub(crate) decoder: FrameDecoder,
-    /// A thin link has carried all that was sent by then.
-    carried_until_ns: u64,
+    /// Time at which a throttled link finishes sending its backlog.
+    drained_at_ns: u64,
     last_arrival_ns: u64,
     delay_ns: (u64, u64),
-    random: Random,
+    random: Rng,
 }
 
-/// Bytes and when they arrive.
-pub(crate) type Piece = (u64, Vec<u8>);
+/// Arrival time and data.
+pub(crate) type Chunk = (u64, Vec<u8>);
 
 impl Pipe {
-    /// A wire without a connection.
-    pub(crate) fn new(delay_ns: (u64, u64), random: Random) -> Self {
+    /// Creates an unconnected pipe.
+    pub(crate) fn new(delay_ns: (u64, u64), random: Rng) -> Self {
         Self {
-            number: 0,
+            connection_id: 0,
             open: false,
-            heard: false,
+            receiver_open: false,
             lost_from_ns: None,
             cut_until_ns: 0,
             slow_until_ns: 0,
             extra_ns: 0,
-            thin_until_ns: 0,
+            throttled_until_ns: 0,
             bytes_per_s: 0,
-            carried_until_ns: 0,
+            drained_at_ns: 0,
             lose_until_ns: 0,
-            double_until_ns: 0,
+            duplicate_until_ns: 0,
             corrupt_next: false,
             lose_records: false,
             has_gap: false,
@@ -77,66 +78,66 @@ impl Pipe {
         }
     }
 
-    /// Its next connection, of which nothing has been said yet.
-    pub(crate) fn connect(&mut self, random: Random) {
-        self.number += 1;
-        (self.open, self.heard, self.has_gap) = (true, true, false);
+    /// Opens a new connection.
+    pub(crate) fn connect(&mut self, random: Rng) {
+        self.connection_id += 1;
+        (self.open, self.receiver_open, self.has_gap) = (true, true, false);
         self.lost_from_ns = None;
         self.decoder = FrameDecoder::new();
         self.random = random;
     }
 
-    /// How often a message that is sent now is sent: not at all, once, twice.
+    /// Returns how many copies of `message` to send: 0, 1 or 2.
     pub(crate) fn copies(&mut self, now_ns: u64, message: &Message) -> usize {
-        let sign_of_life = matches!(message, Message::Heartbeat { .. } | Message::Ack { .. });
+        let is_heartbeat = matches!(message, Message::Heartbeat { .. } | Message::Ack { .. });
         if self.lose_records && matches!(message, Message::Records { .. }) {
             (self.lose_records, self.has_gap) = (false, true);
             0
-        } else if !self.open || sign_of_life && now_ns < self.lose_until_ns {
+        } else if !self.open || is_heartbeat && now_ns < self.lose_until_ns {
             0
         } else {
-            1 + usize::from(now_ns < self.double_until_ns)
+            1 + usize::from(now_ns < self.duplicate_until_ns)
         }
     }
 
-    /// Sends bytes; says in which pieces they arrive.
-    pub(crate) fn send(&mut self, now_ns: u64, mut bytes: Vec<u8>) -> Vec<Piece> {
+    /// Sends `bytes` and returns the chunks in which they arrive.
+    pub(crate) fn send(&mut self, now_ns: u64, mut bytes: Vec<u8>) -> Vec<Chunk> {
         if std::mem::take(&mut self.corrupt_next) {
             let bit = self.random.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
-        if now_ns < self.thin_until_ns.max(self.carried_until_ns) && self.bytes_per_s > 0 {
-            return self.send_thin(now_ns, &bytes);
+        if now_ns < self.throttled_until_ns.max(self.drained_at_ns) && self.bytes_per_s > 0 {
+            return self.send_throttled(now_ns, &bytes);
         }
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         if self.random.chance(100) {
             let rest = bytes.split_off(self.random.below(bytes.len() as u64) as usize);
-            pieces.push((self.arrival_ns(now_ns), bytes));
+            chunks.push((self.arrival_ns(now_ns), bytes));
             bytes = rest;
         }
-        pieces.push((self.arrival_ns(now_ns), bytes));
-        pieces
+        chunks.push((self.arrival_ns(now_ns), bytes));
+        chunks
     }
 
-    /// The same where the link takes its time for each byte.
-    fn send_thin(&mut self, now_ns: u64, bytes: &[u8]) -> Vec<Piece> {
-        let mut pieces = Vec::new();
+    /// Sends `bytes` over a link with limited bandwidth.
+    fn send_throttled(&mut self, now_ns: u64, bytes: &[u8]) -> Vec<Chunk> {
+        let mut chunks = Vec::new();
         for segment in bytes.chunks(SEGMENT_BYTES) {
-            let takes_ns = segment.len() as u64 * 1_000_000_000 / self.bytes_per_s;
-            self.carried_until_ns = self.carried_until_ns.max(now_ns) + takes_ns;
-            pieces.push((self.arrival_ns(self.carried_until_ns), segment.to_vec()));
+            let duration_ns = segment.len() as u64 * 1_000_000_000 / self.bytes_per_s;
+            self.drained_at_ns = self.drained_at_ns.max(now_ns) + duration_ns;
+            chunks.push((self.arrival_ns(self.drained_at_ns), segment.to_vec()));
         }
-        pieces
+        chunks
     }
 
-    /// When what is sent now arrives: behind all that was sent before.
+    /// Returns the arrival time of data sent now, which is later than all earlier data.
     pub(crate) fn arrival_ns(&mut self, now_ns: u64) -> u64 {
         let mut at = now_ns + self.random.between(self.delay_ns.0, self.delay_ns.1);
         if now_ns < self.slow_until_ns {
             at += self.extra_ns;
         }
         if at < self.cut_until_ns {
-            at = self.cut_until_ns + self.random.log_between(1_000, RESEND_NS_MAX);
+            at = self.cut_until_ns + self.random.log_between(1_000, MAX_RETRANSMIT_NS);
         }
         self.last_arrival_ns = at.max(self.last_arrival_ns + 1);
         self.last_arrival_ns

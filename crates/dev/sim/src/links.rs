@@ -1,187 +1,187 @@
-//! The links of a deployment: one between each two hosts, named by who sends and who receives, and what a host does with
-//! its end of one. Who is whose peer is the hosts' to say; a pair that is made gets a new connection.
+//! The full mesh of links between hosts, and the handling of their endpoints. Each new pair gets a new
+//! connection.
 //!
-//! Invariant: what was sent on a connection that has been replaced arrives nowhere.
+//! Invariant: data sent on a replaced connection is never delivered.
 //!
-//! Not here: how a link delays and damages what it carries ([`crate::link`]), and what is said before two hosts are a pair
-//! ([`crate::pairing`]).
+//! See [`crate::link`] for delays and corruption, and [`crate::pairing`] for the handshake.
 
-use crate::fault::{HostId, NAMES, Way, peer_of};
+use crate::fault::{Direction, HostId, NAMES, peer_of};
 use crate::link::Pipe;
-use crate::random::Random;
-use crate::world::{Happening, World};
-use pollux_codec::message::Wire;
+use crate::random::Rng;
+use crate::world::{SimEvent, World};
+use pollux_codec::message::WireMessage;
 use pollux_replica::{Event, wire};
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
-/// All of them, each in both directions.
+/// All links, in both directions.
 #[derive(Debug)]
 pub(crate) struct Links {
-    pipes: BTreeMap<Way, Pipe>,
+    pipes: BTreeMap<Direction, Pipe>,
     seed: u64,
 }
 
-/// A connection in one direction: what is under way belongs to one.
+/// Identifies one direction of a connection, to tag data in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Connection {
-    pub(crate) way: Way,
+    pub(crate) direction: Direction,
     number: u64,
 }
 
 impl Links {
-    /// Wires between all hosts, and no connection.
+    /// Creates unconnected links between all hosts.
     pub(crate) fn new(seed: u64, hosts: usize, delay_ns: (u64, u64)) -> Self {
         let mut pipes = BTreeMap::new();
         for from in 0..hosts {
             for to in (0..hosts).filter(|to| *to != from) {
-                let way = Way { from, to };
-                pipes.insert(way, Pipe::new(delay_ns, chance(seed, way, 1)));
+                let direction = Direction { from, to };
+                pipes.insert(direction, Pipe::new(delay_ns, connection_rng(seed, direction, 1)));
             }
         }
         Self { pipes, seed }
     }
 
-    /// Two hosts connect to each other. If they were connected, that is over, and neither hears of it here.
-    pub(crate) fn connect(&mut self, way: Way) {
-        for way in [way, way.back()] {
-            let random = chance(self.seed, way, self[way].number + 1);
-            self[way].connect(random);
+    /// Connects two hosts, replacing any previous connection without notifying them.
+    pub(crate) fn connect(&mut self, direction: Direction) {
+        for direction in [direction, direction.reverse()] {
+            let random = connection_rng(self.seed, direction, self[direction].connection_id + 1);
+            self[direction].connect(random);
         }
     }
 
-    /// The newest connection that way.
-    pub(crate) fn connection(&self, way: Way) -> Connection {
-        Connection { way, number: self[way].number }
+    /// Returns the current connection in `direction`.
+    pub(crate) fn connection(&self, direction: Direction) -> Connection {
+        Connection { direction, number: self[direction].connection_id }
     }
 
-    /// Whether it has not been replaced.
+    /// Returns whether `connection` is still current.
     fn is_newest(&self, connection: Connection) -> bool {
-        self.connection(connection.way) == connection
+        self.connection(connection.direction) == connection
     }
 
-    pub(crate) fn ways(&self) -> Vec<Way> {
+    pub(crate) fn directions(&self) -> Vec<Direction> {
         self.pipes.keys().copied().collect()
     }
 
-    /// What goes out from this host.
-    fn ways_from(&self, host: HostId) -> Vec<Way> {
-        self.pipes.keys().copied().filter(|way| way.from == host).collect()
+    fn directions_from(&self, host: HostId) -> Vec<Direction> {
+        self.pipes.keys().copied().filter(|direction| direction.from == host).collect()
     }
 
-    /// Records to this host were lost, and later ones were not.
+    /// Returns whether records sent to `host` were lost while later ones arrived.
     pub(crate) fn has_gap_to(&self, host: HostId) -> bool {
-        self.pipes.iter().any(|(way, pipe)| way.to == host && pipe.has_gap)
+        self.pipes.iter().any(|(direction, pipe)| direction.to == host && pipe.has_gap)
     }
 }
 
-impl Index<Way> for Links {
+impl Index<Direction> for Links {
     type Output = Pipe;
-    fn index(&self, way: Way) -> &Pipe {
-        self.pipes.get(&way).expect("a plan names hosts of its deployment")
+    fn index(&self, direction: Direction) -> &Pipe {
+        self.pipes.get(&direction).expect("the plan refers only to existing hosts")
     }
 }
 
-impl IndexMut<Way> for Links {
-    fn index_mut(&mut self, way: Way) -> &mut Pipe {
-        self.pipes.get_mut(&way).expect("a plan names hosts of its deployment")
+impl IndexMut<Direction> for Links {
+    fn index_mut(&mut self, direction: Direction) -> &mut Pipe {
+        self.pipes.get_mut(&direction).expect("the plan refers only to existing hosts")
     }
 }
 
-/// Where a connection's chance comes from. The first one of the first pair has the names under which seeds know it.
-fn chance(seed: u64, way: Way, number: u64) -> Random {
-    match way {
-        Way { from, to } if number == 1 && from.max(to) == 1 => Random::new(seed, &format!("pipe {from}")),
-        Way { from, to } => Random::new(seed, &format!("pipe {from} to {to}, connection {number}")),
+/// Returns the RNG of a connection. The initial pair's first connection has a shorter stream name, on which
+/// existing seeds depend.
+fn connection_rng(seed: u64, direction: Direction, number: u64) -> Rng {
+    match direction {
+        Direction { from, to } if number == 1 && from.max(to) == 1 => Rng::new(seed, &format!("pipe {from}")),
+        Direction { from, to } => Rng::new(seed, &format!("pipe {from} to {to}, connection {number}")),
     }
 }
 
 impl World {
-    /// A host says something at that instant. False: there is no connection.
-    pub(crate) fn say(&mut self, at_ns: u64, way: Way, wire: &Wire) -> bool {
-        let is_open = self.links[way].open;
+    /// Sends a message at `at_ns`. Returns false if there is no connection.
+    pub(crate) fn send_wire(&mut self, at_ns: u64, direction: Direction, wire: &WireMessage) -> bool {
+        let is_open = self.links[direction].open;
         if is_open {
-            let connection = self.links.connection(way);
-            for (arrival, piece) in self.links[way].send(at_ns, wire.encode_in_pieces()) {
-                self.schedule(arrival, Happening::LinkBytes(connection, piece));
+            let connection = self.links.connection(direction);
+            for (arrival, chunk) in self.links[direction].send(at_ns, wire.encode_chunked()) {
+                self.schedule(arrival, SimEvent::LinkBytes(connection, chunk));
             }
         }
         is_open
     }
 
-    /// Bytes arrive at the receiver's end.
-    pub(crate) fn link_bytes(&mut self, connection: Connection, bytes: &[u8]) {
-        let way = connection.way;
-        let (pipe, is_newest) = (&self.links[way], self.links.is_newest(connection));
+    /// Delivers bytes to the receiver.
+    pub(crate) fn receive_bytes(&mut self, connection: Connection, bytes: &[u8]) {
+        let direction = connection.direction;
+        let (pipe, is_newest) = (&self.links[direction], self.links.is_newest(connection));
         let lost = pipe.lost_from_ns.is_some_and(|from| self.now >= from);
-        if !is_newest || !pipe.heard || lost {
+        if !is_newest || !pipe.receiver_open || lost {
             return;
         }
-        self.links[way].decoder.push(bytes);
-        let mut whole = false;
+        self.links[direction].decoder.push(bytes);
+        let mut got_message = false;
         loop {
-            match self.links[way].decoder.poll() {
-                Ok(Some(wire)) => match self.talk_hears(way, wire).map(wire::from_wire) {
-                    None => whole = true,
+            match self.links[direction].decoder.poll() {
+                Ok(Some(wire)) => match self.deliver_to_pairing(direction, wire).map(wire::from_wire) {
+                    None => got_message = true,
                     Some(Some(message)) => {
-                        whole = true;
-                        self.tell(way.to, Event::Message(peer_of(way.from), message));
+                        got_message = true;
+                        self.deliver_event(direction.to, Event::Message(peer_of(direction.from), message));
                     }
                     Some(None) => break,
                 },
                 Ok(None) => {
-                    if !whole {
-                        self.tell(way.to, Event::LinkBytes(peer_of(way.from)));
+                    if !got_message {
+                        self.deliver_event(direction.to, Event::LinkBytes(peer_of(direction.from)));
                     }
                     return;
                 }
                 Err(error) => {
-                    let line = format_args!("finds the link damaged: {error}");
-                    self.timeline.say(self.now, NAMES[way.to], line);
+                    let line = format_args!("received corrupt data: {error}");
+                    self.timeline.log(self.now, NAMES[direction.to], line);
                     break;
                 }
             }
         }
-        self.link_ends(way);
+        self.handle_link_lost(direction);
     }
 
-    /// The end of a connection arrives at the receiver's end.
-    pub(crate) fn connection_ends(&mut self, connection: Connection) {
+    /// Delivers a connection close to the receiver.
+    pub(crate) fn handle_connection_closed(&mut self, connection: Connection) {
         if self.links.is_newest(connection) {
-            self.link_ends(connection.way);
+            self.handle_link_lost(connection.direction);
         }
     }
 
-    /// The receiver hears that its link is over, and closes its own half.
-    pub(crate) fn link_ends(&mut self, way: Way) {
-        if std::mem::take(&mut self.links[way].heard) {
-            self.timeline.say(self.now, NAMES[way.to], format_args!("has lost the link"));
-            if !self.talk_ends(way) {
-                self.tell(way.to, Event::LinkLost(peer_of(way.from)));
+    /// Notifies the receiver that the link is down and closes its sending half.
+    pub(crate) fn handle_link_lost(&mut self, direction: Direction) {
+        if std::mem::take(&mut self.links[direction].receiver_open) {
+            self.timeline.log(self.now, NAMES[direction.to], format_args!("has lost the link"));
+            if !self.close_pairing_channel(direction) {
+                self.deliver_event(direction.to, Event::LinkLost(peer_of(direction.from)));
             }
-            self.link_closes(way.back());
+            self.close_link(direction.reverse());
         }
     }
 
-    /// The sender says no more on this link; the receiver hears that behind all that was said before.
-    pub(crate) fn link_closes(&mut self, way: Way) {
-        self.links[way.back()].heard = false;
-        if std::mem::take(&mut self.links[way].open) {
-            let at = self.links[way].arrival_ns(self.now);
-            let connection = self.links.connection(way);
-            self.schedule(at, Happening::LinkEnd(connection));
+    /// Closes the sender's end. The receiver sees the close after all earlier data.
+    pub(crate) fn close_link(&mut self, direction: Direction) {
+        self.links[direction.reverse()].receiver_open = false;
+        if std::mem::take(&mut self.links[direction].open) {
+            let at = self.links[direction].arrival_ns(self.now);
+            let connection = self.links.connection(direction);
+            self.schedule(at, SimEvent::LinkClosed(connection));
         }
     }
 
-    /// The process on this host is gone. With the power, what has not arrived never does, and nobody is told.
-    pub(crate) fn links_close(&mut self, host: HostId, power: bool) {
-        for way in self.links.ways_from(host) {
-            if power {
-                self.links[way].lost_from_ns = Some(self.now);
-                self.links[way].open = false;
-                self.links[way.back()].heard = false;
+    /// Closes the links of an exited process. After a power loss, data in flight is dropped and the peers are
+    /// not notified.
+    pub(crate) fn close_host_links(&mut self, host: HostId, power_loss: bool) {
+        for direction in self.links.directions_from(host) {
+            if power_loss {
+                self.links[direction].lost_from_ns = Some(self.now);
+                self.links[direction].open = false;
+                self.links[direction.reverse()].receiver_open = false;
             } else {
-                self.link_closes(way);
+                self.close_link(direction);
             }
         }
     }
@@ -192,17 +192,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_on_a_connection_that_has_been_replaced_arrives_nowhere() {
+    fn reconnect_invalidates_old_connection() {
         let mut links = Links::new(1, 3, (1, 2));
-        let (way, other) = (Way { from: 0, to: 2 }, Way { from: 0, to: 1 });
-        assert!(!links[way].open && !links[way.back()].heard, "nobody has connected");
-        links.connect(way);
-        links[way].cut_until_ns = 5;
-        let old = links.connection(way);
-        assert!(links.is_newest(old) && links[way.back()].open);
-        links.connect(way.back());
-        assert!(!links.is_newest(old) && links.is_newest(links.connection(way)));
-        assert_eq!(links[way].cut_until_ns, 5, "the wire is the same");
-        assert!(!links[other].open, "every two hosts have a link of their own");
+        let (direction, other) = (Direction { from: 0, to: 2 }, Direction { from: 0, to: 1 });
+        assert!(!links[direction].open && !links[direction.reverse()].receiver_open, "links start unconnected");
+        links.connect(direction);
+        links[direction].cut_until_ns = 5;
+        let old = links.connection(direction);
+        assert!(links.is_newest(old) && links[direction.reverse()].open);
+        links.connect(direction.reverse());
+        assert!(!links.is_newest(old) && links.is_newest(links.connection(direction)));
+        assert_eq!(links[direction].cut_until_ns, 5, "link faults persist");
+        assert!(!links[other].open, "each pair of hosts has its own link");
     }
 }

@@ -1,49 +1,48 @@
-//! The clients' network: frames that are lost, doubled and overtake each other, and a switch that learns behind which
-//! host the guest's address is.
+//! The client network: a learning switch, with frame loss, duplication and reordering.
 
 use crate::fault::HostId;
-use crate::random::Random;
+use crate::random::Rng;
 
-/// The switch and the wires.
 #[derive(Debug)]
-pub(crate) struct Net {
+pub(crate) struct ClientNetwork {
     pub(crate) cut_until_ns: Vec<u64>,
     pub(crate) chaos_until_ns: u64,
     pub(crate) chaos_permille: u64,
-    /// Behind which port the guest was last heard.
+    /// The port on which the switch last saw the guest's address.
     learned: Option<HostId>,
-    random: Random,
+    random: Rng,
 }
 
-/// How long a frame takes at most when it is overtaken by others.
-const OVERTAKEN_NS_MAX: u64 = 30_000_000;
+/// Maximum extra delay of a reordered frame.
+const MAX_REORDER_DELAY_NS: u64 = 30_000_000;
 
-impl Net {
-    pub(crate) fn new(hosts: usize, random: Random) -> Self {
+impl ClientNetwork {
+    pub(crate) fn new(hosts: usize, random: Rng) -> Self {
         Self { cut_until_ns: vec![0; hosts], chaos_until_ns: 0, chaos_permille: 0, learned: None, random }
     }
 
-    /// The guest was heard behind this host.
+    /// Records that the guest sent a frame from `host`.
     pub(crate) fn learn(&mut self, now_ns: u64, host: HostId) {
         if now_ns >= self.cut_until_ns[host] {
             self.learned = Some(host);
         }
     }
 
-    /// A port is dead.
+    /// Removes the forwarding entry for a port that went down.
     pub(crate) fn forget(&mut self, host: HostId) {
         self.learned = self.learned.filter(|learned| *learned != host);
     }
 
-    /// To which ports a client's frame goes. What is asked again is flooded: the switch has forgotten by then.
-    pub(crate) fn ports(&self, again: bool) -> Vec<HostId> {
+    /// Returns the ports to which a client frame is forwarded. Retries are flooded, as if the forwarding
+    /// entry had expired.
+    pub(crate) fn ports(&self, is_retry: bool) -> Vec<HostId> {
         match self.learned {
-            Some(host) if !again => vec![host],
+            Some(host) if !is_retry => vec![host],
             _ => (0..self.cut_until_ns.len()).collect(),
         }
     }
 
-    /// When copies of a frame, sent now through this host's port, arrive.
+    /// Returns the arrival time of each copy of a frame sent now through the port of `host`.
     pub(crate) fn arrivals(&mut self, now_ns: u64, host: HostId) -> Vec<u64> {
         if now_ns < self.cut_until_ns[host] {
             return Vec::new();
@@ -54,8 +53,8 @@ impl Net {
         }
         let copies = 1 + usize::from(self.random.chance(chaos));
         let mut arrival = || {
-            let overtaken = if self.random.chance(chaos) { self.random.below(OVERTAKEN_NS_MAX) } else { 0 };
-            now_ns + self.random.between(30_000, 200_000) + overtaken
+            let reorder_delay = if self.random.chance(chaos) { self.random.below(MAX_REORDER_DELAY_NS) } else { 0 };
+            now_ns + self.random.between(30_000, 200_000) + reorder_delay
         };
         (0..copies).map(|_| arrival()).collect()
     }

@@ -1,111 +1,109 @@
-//! Who wants the VM to run, and looks after it now and then: starts it on two hosts, tries again if that has failed, and is
-//! not patient for ever. In a deployment with spare hosts also: whenever the VM has no backup, the next host that waits is
-//! to become one; a process that has ended waits again as a backup; and a VM that has ended, or whose hosts have all died,
-//! is started again from what the disk holds.
+//! The simulated operator. It starts the VM on two hosts and retries after a failure or timeout.
 //!
-//! So it does what `pollux run`, `pollux backup --stay`, `--backup A,B,C` and a person do. Not here: `pollux host`
-//! (`pollux-cluster` has a simulation of its own).
+//! With spare hosts it also adds a backup whenever the VM has none, turns idle hosts into waiting backups,
+//! and restarts the VM from its disk after a shutdown or the loss of all replicas.
+//!
+//! The cluster daemon has its own simulation in `pollux-cluster`.
 
-use crate::check::Broken;
+use crate::check::Failure;
 use crate::fault::{HostId, NAMES};
 use crate::host::Host;
 use crate::image::Image;
-use crate::pairing::{Door, Meeting};
+use crate::pairing::{Listener, PrimarySession};
 use crate::plan::{MS, Pair};
-use crate::world::{Happening, World};
+use crate::world::{SimEvent, World};
 use pollux_replica::Event;
 
-/// How often it looks.
-const LOOK_NS: u64 = 20 * MS;
-/// How long a backup that is added may take until it has its machine; as long again it may take to catch up.
-const JOIN_NS_MAX: u64 = 800 * MS;
-/// How often, in a thousand looks, a backup is to be replaced by another one.
+const RECONCILE_INTERVAL_NS: u64 = 20 * MS;
+/// Time allowed for the transfer to a joining backup. Catching up may take the same time again.
+const JOIN_TIMEOUT_NS: u64 = 800 * MS;
+/// Probability per reconciliation, in permille, of replacing the backup.
 const REPLACE_PERMILLE: u64 = 30;
-/// A VM that cannot be started for so long, longer than any deadline of a start, never will be.
-const START_NS_MAX: u64 = 1_000_000 * MS;
+/// Time after which a VM that has not started counts as a failure. Exceeds all startup deadlines.
+const START_TIMEOUT_NS: u64 = 1_000_000 * MS;
 
 impl World {
-    /// Looks after the VM, and looks again a little later.
-    pub(crate) fn look_after(&mut self) -> Result<(), Broken> {
-        let is_kept_up = self.plan.is_kept_up();
-        if self.began_ns.is_some() && !is_kept_up {
+    /// Reconciles all hosts and schedules the next pass.
+    pub(crate) fn reconcile(&mut self) -> Result<(), Failure> {
+        let has_spares = self.plan.has_spares();
+        if self.started_ns.is_some() && !has_spares {
             return Ok(());
         }
-        if self.began_ns.is_none() && self.now > START_NS_MAX {
-            return Err(Broken("the VM can be started once nothing is wrong", "it never was".into()));
+        if self.started_ns.is_none() && self.now > START_TIMEOUT_NS {
+            return Err(Failure("the VM starts after the faults stop", "the VM never started".into()));
         }
-        self.schedule(self.now + LOOK_NS, Happening::Operator);
+        self.schedule(self.now + RECONCILE_INTERVAL_NS, SimEvent::Operator);
         for host in 0..self.hosts.len() {
-            let patience_ns = self.plan.patience_ns;
-            // Whoever adds a backup tries the next one soon.
-            let waits_long = |meeting: &Meeting| {
-                let patience_ns = if meeting.runs() { patience_ns.min(JOIN_NS_MAX) } else { patience_ns };
-                self.now - meeting.begun_ns > patience_ns
+            let timeout_ns = self.plan.start_timeout_ns;
+            // A join times out sooner, so that the next host can be tried.
+            let is_overdue = |outgoing: &PrimarySession| {
+                let timeout_ns = if outgoing.is_join() { timeout_ns.min(JOIN_TIMEOUT_NS) } else { timeout_ns };
+                self.now - outgoing.started_ns > timeout_ns
             };
-            if self.hosts[host].meeting.as_ref().is_some_and(waits_long) {
-                self.stop_meeting(host);
+            if self.hosts[host].outgoing.as_ref().is_some_and(is_overdue) {
+                self.cancel_pairing(host);
             }
-            if is_kept_up && self.began_ns.is_some() {
-                self.give_work(host);
+            if has_spares && self.started_ns.is_some() {
+                self.reconcile_host(host);
             }
         }
-        let is_there = |host: &Host| host.node.is_some() || host.meeting.is_some();
-        if !self.hosts.iter().any(is_there) {
+        let is_active = |host: &Host| host.replicator.is_some() || host.outgoing.is_some();
+        if !self.hosts.iter().any(is_active) {
             self.start_vm();
         }
         Ok(())
     }
 
-    /// A host on which nothing runs waits for a primary; a VM without a backup meets the next host that may wait.
-    fn give_work(&mut self, host: HostId) {
+    /// Makes an idle host wait for a primary, and offers the next host to an unprotected VM.
+    fn reconcile_host(&mut self, host: HostId) {
         let state = &self.hosts[host];
-        let is_stuck = |door: &Door| door.is_taken_since(self.now.saturating_sub(2 * JOIN_NS_MAX));
-        let is_free = !state.is_in_use() || state.door.as_ref().is_some_and(is_stuck);
+        let is_stuck = |listener: &Listener| listener.is_busy_since(self.now.saturating_sub(2 * JOIN_TIMEOUT_NS));
+        let is_free = !state.has_process() || state.listener.as_ref().is_some_and(is_stuck);
         if is_free && self.now >= state.down_until_ns {
             self.wait_for_primary(host);
-        } else if state.is_protected() && state.meeting.is_none() {
+        } else if state.is_protected() && state.outgoing.is_none() {
             self.replace_backup(host);
-        } else if state.is_alone() && state.meeting.is_none() {
-            match state.node.as_ref().and_then(|node| node.joiner_log_bytes()) {
+        } else if state.is_unprotected() && state.outgoing.is_none() {
+            match state.replicator.as_ref().and_then(|node| node.join_backlog_bytes()) {
                 None => {
-                    self.tried = (self.tried + 1) % self.hosts.len();
-                    if self.tried != host {
-                        self.joins_since_ns = self.now;
-                        self.begin_join(host, self.tried);
+                    self.last_candidate = (self.last_candidate + 1) % self.hosts.len();
+                    if self.last_candidate != host {
+                        self.join_started_ns = self.now;
+                        self.begin_join(host, self.last_candidate);
                     }
                 }
-                // It has its machine, and does not catch up.
-                Some(_) if self.now - self.joins_since_ns > 2 * JOIN_NS_MAX => self.cancel_join(host),
+                // The joining backup has its machine but is not catching up.
+                Some(_) if self.now - self.join_started_ns > 2 * JOIN_TIMEOUT_NS => self.cancel_join(host),
                 Some(_) => {}
             }
         }
     }
 
-    /// Now and then another host is to have the backup: it joins while the old one stays.
+    /// Occasionally replaces the backup. The old one stays until the new one has joined.
     fn replace_backup(&mut self, host: HostId) {
         let hosts = self.hosts.len() as u64;
         let state = &mut self.hosts[host];
-        if state.node.as_ref().is_some_and(|node| node.joiner_waits()) {
-            return self.tell(host, Event::MakeRoom);
+        if state.replicator.as_ref().is_some_and(|node| node.is_replacement_ready()) {
+            return self.deliver_event(host, Event::ReplaceBackup);
         }
-        let joins = state.node.as_ref().is_some_and(|node| node.joiner_log_bytes().is_some());
-        if joins && self.now - self.joins_since_ns > 2 * JOIN_NS_MAX {
+        let is_joining = state.replicator.as_ref().is_some_and(|node| node.join_backlog_bytes().is_some());
+        if is_joining && self.now - self.join_started_ns > 2 * JOIN_TIMEOUT_NS {
             return self.cancel_join(host);
         }
         let to = state.random.below(hosts) as HostId;
-        if !joins && state.random.chance(REPLACE_PERMILLE) && to != host && state.peer != Some(to) {
-            self.joins_since_ns = self.now;
+        if !is_joining && state.random.chance(REPLACE_PERMILLE) && to != host && state.peer != Some(to) {
+            self.join_started_ns = self.now;
             self.begin_join(host, to);
         }
     }
 
-    /// `pollux backup` on a host.
+    /// Starts a process that waits to become a backup.
     fn wait_for_primary(&mut self, host: HostId) {
-        self.open_process(host);
-        self.hosts[host].door = Some(Door::default());
+        self.spawn_process(host);
+        self.hosts[host].listener = Some(Listener::default());
     }
 
-    /// Nothing of the VM is left anywhere: starts it.
+    /// Starts the VM when no replica is left.
     fn start_vm(&mut self) {
         let pair = self.next_pair();
         let hosts = [pair.primary, pair.backup];
@@ -113,58 +111,58 @@ impl World {
             return;
         }
         if !self.storage.may_start() {
-            // Whoever held it has died, or could not say that it has ended. Somebody has seen that it runs nowhere.
-            self.timeline.say(self.now, "operator", format_args!("has the arbiter forget the VM"));
+            // The holder crashed or could not report its exit, and the operator has verified that the VM is
+            // not running.
+            self.timeline.log(self.now, "operator", format_args!("removes the VM from the arbiter"));
             self.storage.forget();
-            self.checks.forget_generations();
-            self.runs = false;
+            self.checks.reset_generations();
+            self.vm_running = false;
         }
         if !self.plan.shared_disk {
-            let image = Image::new(self.images[self.last_live].bytes.clone());
+            let image = Image::new(self.images[self.last_primary].bytes.clone());
             hosts.iter().for_each(|host| self.images[*host].clone_from(&image));
         }
-        // One that waits may still be busy with a primary that has lost its power.
+        // Use a new process: the waiting one may still be serving a primary that lost power.
         self.wait_for_primary(pair.backup);
         self.start_on(pair);
     }
 
-    /// Somebody else starts the VM at the same time, on a host on which nothing runs, and which hears nothing of the arbiter
-    /// for so long.
-    pub(crate) fn start_too(&mut self, host: HostId, unheard_ns: u64) {
+    /// Starts the VM concurrently on an idle host, which gets no arbiter responses for `replies_lost_ns`.
+    pub(crate) fn start_competing(&mut self, host: HostId, replies_lost_ns: u64) {
         let backup = self.plan.pair.backup;
-        if self.began_ns.is_none() && !self.hosts[host].is_in_use() {
+        if self.started_ns.is_none() && !self.hosts[host].has_process() {
             if !self.plan.shared_disk {
                 self.images[host] = Image::new(self.images[backup].bytes.clone());
             }
             self.start_on(Pair { primary: host, backup });
-            self.storage.cut_until_ns[host] = (self.now + unheard_ns, true);
+            self.storage.cut_until_ns[host] = (self.now + replies_lost_ns, true);
         }
     }
 
-    /// `pollux run` on a host, with that backup.
+    /// Starts the VM on the given pair, like `pollux run`.
     fn start_on(&mut self, Pair { primary, backup }: Pair) {
-        self.open_process(primary);
-        let Some((generation, after)) = self.storage.find(self.now, primary) else {
-            self.timeline.say(self.now, NAMES[primary], format_args!("does not find the VM free"));
+        self.spawn_process(primary);
+        let Some((generation, after)) = self.storage.find_free_generation(self.now, primary) else {
+            self.timeline.log(self.now, NAMES[primary], format_args!("cannot confirm that the VM is free"));
             return;
         };
-        let still = self.recipe.machine();
-        self.checks.outputs.handle_run(primary, still.tally());
+        let initial = self.process_config.machine();
+        self.checks.outputs.handle_run(primary, initial.trace());
         self.checks.digests.handle_start(primary, primary, 0);
         let name = self.hosts[primary].process(primary).name();
-        self.hosts[primary].known.insert(generation.0, name);
+        self.hosts[primary].known_holders.insert(generation.0, name);
         let line = format_args!("starts the VM in generation {generation}, with {}", NAMES[backup]);
-        self.timeline.say(self.now, NAMES[primary], line);
-        self.begin_start((primary, backup), (generation, after), still);
+        self.timeline.log(self.now, NAMES[primary], line);
+        self.begin_start((primary, backup), (generation, after), initial);
     }
 
-    /// Where the VM is started next: at first where the plan says, then elsewhere.
+    /// Returns the hosts for the next start: the planned pair at first, then other hosts.
     fn next_pair(&self) -> Pair {
-        if self.began_ns.is_none() {
+        if self.started_ns.is_none() {
             return self.plan.pair;
         }
         let hosts = self.hosts.len();
-        let primary = (self.last_live + 1) % hosts;
+        let primary = (self.last_primary + 1) % hosts;
         Pair { primary, backup: (primary + 1) % hosts }
     }
 }

@@ -1,56 +1,55 @@
-//! What a seed means: a deployment, and a schedule of faults. Everything that is drawn before the run.
+//! Derives a deployment and a fault schedule from a seed.
 //!
-//! Invariant: a plan is a function of its seed; a run is a function of its plan. A schedule may be made smaller
-//! ([`crate::shrink`]) without changing anything else of the plan.
+//! Invariant: a plan is a function of its seed, and a run is a function of its plan. Faults can be removed
+//! ([`crate::shrink`]) without changing the rest of the plan.
 
-mod kept_one;
+mod strategy;
 
-pub use kept_one::KeptBy;
-mod kept_up;
-mod starts;
+pub use strategy::StrategyKind;
+mod spares;
+mod startup;
 
-use crate::fault::{DiskFault, Fault, FaultKind, HOSTS_MAX, HostId, Order, Since, Way};
+use crate::fault::{Direction, DiskFault, Fault, FaultKind, HostId, MAX_HOSTS, OperatorCommand, TimeBase};
 use crate::machines::MachineKind;
-use crate::random::Random;
+use crate::random::Rng;
 use pollux_protocol::Strategy;
 use std::fmt;
 
 pub(crate) const US: u64 = 1_000;
 pub(crate) const MS: u64 = 1_000_000;
 
-/// From here on the world of a pair is as it should be. It counts from when the VM runs, as most faults do.
+/// Time at which all temporary faults have ended, measured from when the VM first runs.
 pub(crate) const HEALED_NS: u64 = 1_800 * MS;
-/// No fault begins in this last part of it.
-const HEALING_NS: u64 = 600 * MS;
-/// How many seeds in a thousand have a rare fault.
+/// No fault starts in this final period before [`HEALED_NS`].
+const QUIET_TAIL_NS: u64 = 600 * MS;
+/// Share of seeds with a rare fault.
 const RARE_PERMILLE: u64 = 150;
-/// How many seeds in a thousand have close calls, and how many of them.
-const CLOSE_PERMILLE: u64 = 150;
-const CLOSE_CALLS: u64 = 6;
-/// How many seeds in a thousand have naps, and how many of them.
-const NAPS_PERMILLE: u64 = 150;
-const NAPS: u64 = 6;
-/// How many seeds in a thousand have a handover.
+/// Share of seeds with pauses just below the failure timeout, and the number of pauses.
+const NEAR_TIMEOUT_PERMILLE: u64 = 150;
+const NEAR_TIMEOUT_PAUSES: u64 = 6;
+/// Share of seeds with back-to-back pauses, and the number of such pairs.
+const DOUBLE_PAUSE_PERMILLE: u64 = 150;
+const DOUBLE_PAUSES: u64 = 6;
+/// Share of seeds with a handover.
 const HANDOVERS_PERMILLE: u64 = 200;
-/// How many seeds in a thousand have a thin link and large records, and how many of these.
-const THIN_PERMILLE: u64 = 100;
+/// Share of seeds with a throttled link and large records, and the number of records.
+const THROTTLED_PERMILLE: u64 = 100;
 const LONG_FRAMES: u64 = 4;
-/// What a thin link carries at least and at most, in bytes a second.
-const THIN_BYTES_PER_S: (u64, u64) = (100_000, 1_000_000);
-/// How many seeds in a thousand that share a disk have a link that breaks while the primary's requests wait for it.
-const BROKEN_PERMILLE: u64 = 250;
-/// How many seeds in a thousand have one fault that never ends.
-const LASTING_PERMILLE: u64 = 60;
-/// For ever, in a run.
-const FOR_EVER_NS: u64 = 100_000 * MS;
-/// Hosts of a deployment that is a pair and no more.
+/// Bandwidth range of a throttled link.
+const THROTTLED_BYTES_PER_S: (u64, u64) = (100_000, 1_000_000);
+/// Share of shared-disk seeds in which the link is reset while the primary has queued disk requests.
+const SHARED_RESET_PERMILLE: u64 = 250;
+/// Share of seeds with a permanent fault.
+const PERMANENT_PERMILLE: u64 = 60;
+/// Longer than any run.
+const FOREVER_NS: u64 = 100_000 * MS;
+/// Number of hosts without spares.
 const PAIR_HOSTS: usize = 2;
-/// Every how many seeds the machine is the real one.
+/// Every nth seed uses the real machine.
 pub const GUEST_EVERY: u64 = 8;
-/// Every how many seeds the deployment has spare hosts.
+/// Every nth seed has spare hosts.
 pub const SPARE_EVERY: u64 = 3;
 
-/// Two hosts that make a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
     pub(crate) primary: HostId,
@@ -58,95 +57,95 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// One of them.
-    fn either(self, random: &mut Random) -> HostId {
+    /// Returns one of the two hosts at random.
+    fn random_host(self, random: &mut Rng) -> HostId {
         if random.below(2) == 0 { self.primary } else { self.backup }
     }
 
-    /// What this one of them sends to the other.
-    fn way_from(self, host: HostId) -> Way {
-        let out = Way { from: self.primary, to: self.backup };
-        if host == self.primary { out } else { out.back() }
+    /// Returns the link direction from `host` to its peer.
+    fn direction_from(self, host: HostId) -> Direction {
+        let out = Direction { from: self.primary, to: self.backup };
+        if host == self.primary { out } else { out.reverse() }
     }
 }
 
-/// A deployment and what will happen to it.
+/// A deployment and its fault schedule.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Where it all comes from.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// The machine.
+    /// The machine under test.
     pub machine: MachineKind,
-    /// Who starts the VM. Every other host is a spare, and waits for the VM to need a backup.
+    /// The initial pair. All other hosts are spares.
     pub(crate) pair: Pair,
-    /// How the replicas are kept one.
+    /// Replication strategy.
     pub strategy: Strategy,
-    /// One image that all hosts reach; else each host has its own.
+    /// Whether all hosts share one disk image instead of having their own.
     pub shared_disk: bool,
-    /// Protocol settings, as a VM file has them.
+    /// Protocol settings.
     pub(crate) failure_ns: u64,
     pub(crate) heartbeat_ns: u64,
     pub(crate) retry_max_ns: u64,
     pub(crate) window_bytes: u64,
     pub(crate) digest_every_ns: u64,
-    /// What a thousand steps take on each host.
+    /// Duration of 1000 machine steps on each host.
     pub(crate) ns_per_kstep: Vec<u64>,
-    /// How much faster than the world each host's clock is, in parts per million; less than 0: slower.
+    /// Clock drift of each host in parts per million. Positive is fast.
     pub(crate) drift_ppm: Vec<i64>,
-    /// One-way delay of the link between the hosts: shortest and longest.
+    /// Minimum and maximum one-way link delay.
     pub(crate) link_ns: (u64, u64),
-    /// What a request to a disk takes at least and at most.
+    /// Minimum and maximum disk latency.
     pub(crate) disk_ns: (u64, u64),
     pub(crate) clients: u64,
     pub(crate) keys: u64,
-    /// Longest time that a client thinks between two requests.
+    /// Maximum client pause between two requests.
     pub(crate) think_ns: u64,
-    /// How long an operator waits for a start that does not get on.
-    pub(crate) patience_ns: u64,
-    /// From then on nothing is wrong any more, counted from when the VM runs.
+    /// Time after which the operator cancels a start.
+    pub(crate) start_timeout_ns: u64,
+    /// Time at which all temporary faults have ended, measured from when the VM first runs.
     pub(crate) healed_ns: u64,
     /// The schedule, in order of time.
     pub faults: Vec<Fault>,
 }
 
 impl Plan {
-    /// Whether a clock is to jump in this run.
+    /// Returns whether the schedule contains a clock jump.
     pub(crate) fn has_clock_jumps(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Clock { .. }))
     }
 
-    /// What `seed` means. `machine`, `hosts`: always this one, and so many, whatever the seed says.
+    /// Derives the plan for `seed`. `machine` and `hosts` override the seed's choices.
     #[must_use]
-    pub fn draw(seed: u64, machine: Option<MachineKind>, hosts: Option<usize>) -> Self {
-        let own = if seed.is_multiple_of(SPARE_EVERY) { PAIR_HOSTS + 1 } else { PAIR_HOSTS };
+    pub fn from_seed(seed: u64, machine: Option<MachineKind>, hosts: Option<usize>) -> Self {
+        let default = if seed.is_multiple_of(SPARE_EVERY) { PAIR_HOSTS + 1 } else { PAIR_HOSTS };
         let mut plan = Self::draw_pair(seed, machine);
-        let hosts = hosts.unwrap_or(own).min(HOSTS_MAX);
+        let hosts = hosts.unwrap_or(default).min(MAX_HOSTS);
         if hosts > PAIR_HOSTS {
-            plan.draw_kept_up(hosts);
+            plan.draw_with_spares(hosts);
         }
         plan.draw_start();
         plan.faults.sort_by_key(|fault| (fault.since, fault.at_ns));
         plan
     }
 
-    /// The same, with the replicas kept one in this way.
+    /// Returns the plan with a different replication strategy.
     #[must_use]
-    pub fn kept_one_by(self, way: KeptBy) -> Self {
-        Self { strategy: kept_one::by(way, self.seed), ..self }
+    pub fn with_strategy(self, kind: StrategyKind) -> Self {
+        Self { strategy: strategy::for_kind(kind, self.seed), ..self }
     }
 
-    /// A pair that runs, and what befalls it.
+    /// Generates a two-host deployment and the faults during its run.
     fn draw_pair(seed: u64, machine: Option<MachineKind>) -> Self {
-        let mut random = Random::new(seed, "plan");
-        let own = if seed.is_multiple_of(GUEST_EVERY) { MachineKind::Guest } else { MachineKind::Model };
+        let mut random = Rng::new(seed, "plan");
+        let default = if seed.is_multiple_of(GUEST_EVERY) { MachineKind::Guest } else { MachineKind::Model };
         let failure_ns = random.pick(&[60, 100, 200, 300]) * MS;
         let pair = Pair { primary: 0, backup: 1 };
         let hosts = 0..PAIR_HOSTS;
         let mut plan = Self {
             seed,
-            machine: machine.unwrap_or(own),
+            machine: machine.unwrap_or(default),
             pair,
-            strategy: kept_one::strategy(seed),
+            strategy: strategy::for_seed(seed),
             shared_disk: random.chance(250),
             failure_ns,
             heartbeat_ns: failure_ns / 6,
@@ -160,93 +159,94 @@ impl Plan {
             clients: random.between(2, 4),
             keys: random.between(1, 4),
             think_ns: random.pick(&[5, 20, 60]) * MS,
-            patience_ns: 0,
+            start_timeout_ns: 0,
             healed_ns: HEALED_NS,
             faults: Vec::new(),
         };
         for _ in 0..random.between(1, 6) {
             plan.draw_fault(&mut random);
         }
-        plan.draw_special();
+        plan.draw_scenarios();
         plan
     }
 
-    /// What not every seed has.
-    fn draw_special(&mut self) {
+    /// Adds the targeted scenarios that only some seeds have.
+    fn draw_scenarios(&mut self) {
         let seed = self.seed;
-        let mut rare = Random::new(seed, "rare faults");
+        let mut rare = Rng::new(seed, "rare faults");
         if rare.chance(RARE_PERMILLE) {
             self.draw_rare(&mut rare);
         }
-        let mut close = Random::new(seed, "close calls");
-        if close.chance(CLOSE_PERMILLE) {
-            self.draw_close(&mut close);
+        let mut near_timeout = Rng::new(seed, "close calls");
+        if near_timeout.chance(NEAR_TIMEOUT_PERMILLE) {
+            self.draw_near_timeout_pauses(&mut near_timeout);
         }
-        let mut naps = Random::new(seed, "naps");
-        if naps.chance(NAPS_PERMILLE) {
-            self.draw_naps(&mut naps);
+        let mut double_pauses = Rng::new(seed, "naps");
+        if double_pauses.chance(DOUBLE_PAUSE_PERMILLE) {
+            self.draw_double_pauses(&mut double_pauses);
         }
-        let mut handovers = Random::new(seed, "handovers");
+        let mut handovers = Rng::new(seed, "handovers");
         if handovers.chance(HANDOVERS_PERMILLE) {
             self.draw_handover(&mut handovers);
         }
-        let mut thin = Random::new(seed, "thin links");
-        if thin.chance(THIN_PERMILLE) {
-            self.draw_thin(&mut thin);
+        let mut throttled = Rng::new(seed, "thin links");
+        if throttled.chance(THROTTLED_PERMILLE) {
+            self.draw_throttled_link(&mut throttled);
         }
-        let mut broken = Random::new(seed, "broken links");
-        if self.shared_disk && broken.chance(BROKEN_PERMILLE) {
-            self.draw_broken(&mut broken);
+        let mut reset = Rng::new(seed, "broken links");
+        if self.shared_disk && reset.chance(SHARED_RESET_PERMILLE) {
+            self.draw_shared_disk_reset(&mut reset);
         }
-        let mut lasting = Random::new(seed, "lasting faults");
-        if lasting.chance(LASTING_PERMILLE) {
-            self.draw_lasting(&mut lasting);
+        let mut permanent = Rng::new(seed, "lasting faults");
+        if permanent.chance(PERMANENT_PERMILLE) {
+            self.draw_permanent_fault(&mut permanent);
         }
     }
 
-    /// Hosts of the deployment.
+    /// Returns the number of hosts.
     pub(crate) fn hosts(&self) -> usize {
         self.ns_per_kstep.len()
     }
 
-    /// Whether the VM is given a new backup whenever it has none, and started again whenever it is gone.
-    pub(crate) fn is_kept_up(&self) -> bool {
+    /// Returns whether there are spare hosts, in which case the operator reprotects and restarts the VM.
+    pub(crate) fn has_spares(&self) -> bool {
         self.hosts() > PAIR_HOSTS
     }
 
-    /// An instant at which a fault may begin.
-    fn instant(&self, random: &mut Random) -> u64 {
-        random.between(2 * MS, self.healed_ns - HEALING_NS)
+    /// Returns a random start time for a fault.
+    fn random_fault_time(&self, random: &mut Rng) -> u64 {
+        random.between(2 * MS, self.healed_ns - QUIET_TAIL_NS)
     }
 
-    /// What is of interest only at one moment, or together with something else.
-    fn draw_rare(&mut self, random: &mut Random) {
+    /// Adds a fault that matters only at a specific moment or in combination with another.
+    fn draw_rare(&mut self, random: &mut Rng) {
         let Pair { primary, backup } = self.pair;
-        let at_ns = self.instant(random);
+        let at_ns = self.random_fault_time(random);
         match random.below(4) {
-            // A host has one mishap in the middle of a turn.
+            // A host can have only one mid-iteration fault.
             0 => {
-                let host = self.pair.either(random);
+                let host = self.pair.random_host(random);
                 let crashes =
-                    |fault: &Fault| matches!(fault.kind, FaultKind::Crash { host: who, .. } if who == host);
+                    |fault: &Fault| matches!(fault.kind, FaultKind::Crash { host: target, .. } if target == host);
                 self.faults.retain(|fault| !crashes(fault));
                 let for_ns = random.between(self.failure_ns * 3 / 4, self.failure_ns * 2);
-                self.add(at_ns, FaultKind::Stumble { host, looks: random.below(12), for_ns });
+                self.add(at_ns, FaultKind::Stall { host, clock_reads: random.below(12), for_ns });
             }
-            1 => self.add(at_ns, FaultKind::LoseRecords { way: self.pair.way_from(primary) }),
-            // The primary's first word does not arrive: as far as the backup knows, it has never run.
+            1 => self.add(at_ns, FaultKind::LoseRecords { direction: self.pair.direction_from(primary) }),
+            // The primary's first message is delayed, so the backup cannot know that the VM has run.
             2 => {
                 let for_ns = random.between(self.failure_ns, self.failure_ns * 3);
-                self.add(0, FaultKind::Cut { way: self.pair.way_from(primary), for_ns });
+                self.add(0, FaultKind::Cut { direction: self.pair.direction_from(primary), for_ns });
             }
-            // A backup whose disk lags has much to replay when it has won: an order then finds it on its way.
+            // A backup with a slow disk has a long replay after it wins, and a stop command arrives during
+            // that replay.
             _ => {
                 let fault = DiskFault::Slow(random.between(10 * MS, 60 * MS));
                 let for_ns = (2 * self.failure_ns).min(self.healed_ns - at_ns);
                 self.add(at_ns, FaultKind::Disk { host: backup, for_ns, fault });
                 let effects = random.below(12);
                 let power = random.chance(500);
-                let crash = FaultKind::Crash { host: primary, effects, power, restart_ns: None };
+                let crash = FaultKind::Crash { host: primary, effects, power_loss: power, restart_ns: None };
                 self.add(at_ns + random.between(20 * MS, 100 * MS), crash);
                 let after_ns = random.log_between(US, 10 * MS);
                 self.add(at_ns, FaultKind::StopWinner { host: backup, after_ns });
@@ -254,51 +254,52 @@ impl Plan {
         }
     }
 
-    /// A primary stands still for hardly less than the timeout, several times: its backup, which has last heard it a
-    /// little before, may or may not have given it up.
-    fn draw_close(&mut self, random: &mut Random) {
-        for _ in 0..CLOSE_CALLS {
-            let at_ns = self.instant(random);
+    /// Pauses the primary several times for slightly less than the failure timeout. Depending on the last
+    /// heartbeat, the backup may or may not time out.
+    fn draw_near_timeout_pauses(&mut self, random: &mut Rng) {
+        for _ in 0..NEAR_TIMEOUT_PAUSES {
+            let at_ns = self.random_fault_time(random);
             let for_ns = self.failure_ns - random.log_between(US, self.heartbeat_ns);
             self.add(at_ns, FaultKind::Pause { host: self.pair.primary, for_ns });
         }
     }
 
-    /// A primary stands still, takes a turn, and stands still again in the middle of it: each time for less than the
-    /// timeout, and for longer than that since its backup has heard it.
-    fn draw_naps(&mut self, random: &mut Random) {
-        for _ in 0..NAPS {
-            let at_ns = self.instant(random);
+    /// Pauses the primary and then stalls it during its next iteration. Each delay is below the failure
+    /// timeout, but their sum exceeds it.
+    fn draw_double_pauses(&mut self, random: &mut Rng) {
+        for _ in 0..DOUBLE_PAUSES {
+            let at_ns = self.random_fault_time(random);
             let first_ns = random.between(self.failure_ns / 8, self.failure_ns * 7 / 8);
             let second_ns = self.failure_ns - random.log_between(US, first_ns);
             let host = self.pair.primary;
             self.add(at_ns, FaultKind::Pause { host, for_ns: first_ns });
-            let looks = random.below(4);
-            self.add(at_ns, FaultKind::Stumble { host, looks, for_ns: second_ns });
+            let clock_reads = random.below(4);
+            self.add(at_ns, FaultKind::Stall { host, clock_reads, for_ns: second_ns });
         }
     }
 
-    /// The link is thin both ways, and some records take it longer than the failure timeout, which is no death.
-    pub(crate) fn draw_thin(&mut self, random: &mut Random) {
-        let bytes_per_s = random.between(THIN_BYTES_PER_S.0, THIN_BYTES_PER_S.1);
+    /// Throttles the link so that some records take longer than the failure timeout. This must not trigger a
+    /// failover.
+    pub(crate) fn draw_throttled_link(&mut self, random: &mut Rng) {
+        let bytes_per_s = random.between(THROTTLED_BYTES_PER_S.0, THROTTLED_BYTES_PER_S.1);
         self.window_bytes = 64 << 20;
-        let out = self.pair.way_from(self.pair.primary);
-        for way in [out, out.back()] {
-            self.add(0, FaultKind::ThinLink { way, for_ns: self.healed_ns, bytes_per_s });
+        let out = self.pair.direction_from(self.pair.primary);
+        for direction in [out, out.reverse()] {
+            self.add(0, FaultKind::ThrottleLink { direction, for_ns: self.healed_ns, bytes_per_s });
         }
         for _ in 0..LONG_FRAMES {
-            // The bound on a standstill is four timeouts.
-            let takes_ns = random.between(self.failure_ns / 2, self.failure_ns * 2);
-            let bytes = bytes_per_s * (takes_ns / MS) / 1000;
-            self.add(self.instant(random), FaultKind::LongFrame { bytes });
+            // Stay below the stall timeout of four failure timeouts.
+            let transfer_ns = random.between(self.failure_ns / 2, self.failure_ns * 2);
+            let bytes = bytes_per_s * (transfer_ns / MS) / 1000;
+            self.add(self.random_fault_time(random), FaultKind::LongFrame { bytes });
         }
     }
 
-    /// The backup loses the link, and the primary does not hear of that for long, and has requests under way to a slow disk
-    /// that both share.
-    fn draw_broken(&mut self, random: &mut Random) {
+    /// Resets the link at the backup. The primary notices late and still has requests queued for the slow
+    /// shared disk.
+    fn draw_shared_disk_reset(&mut self, random: &mut Rng) {
         let Pair { primary, backup } = self.pair;
-        let at_ns = self.instant(random);
+        let at_ns = self.random_fault_time(random);
         let fault = DiskFault::Slow(random.between(5 * MS, self.failure_ns / 3));
         self.add(at_ns, FaultKind::Disk { host: primary, for_ns: 2 * self.failure_ns, fault });
         let other_after_ns = random.between(self.failure_ns / 2, self.failure_ns * 2);
@@ -306,56 +307,56 @@ impl Plan {
         self.add(reset_ns, FaultKind::Reset { host: backup, other_after_ns });
     }
 
-    /// One thing breaks and stays broken, and the rest of the deployment must go on without it.
-    fn draw_lasting(&mut self, random: &mut Random) {
+    /// Replaces the schedule with a permanent fault that the deployment must survive.
+    fn draw_permanent_fault(&mut self, random: &mut Rng) {
         let at_ns = random.between(20 * MS, 400 * MS);
         self.faults.clear();
         let Pair { primary, backup } = self.pair;
         match random.below(3) {
-            // A backup that lives, and executes nothing that waits for its disk.
+            // The backup stays alive but blocks on its disk.
             0 => {
                 self.shared_disk = false;
                 self.window_bytes = 8 << 10;
                 let fault = DiskFault::Hangs;
-                self.add(at_ns, FaultKind::Disk { host: backup, for_ns: FOR_EVER_NS, fault });
+                self.add(at_ns, FaultKind::Disk { host: backup, for_ns: FOREVER_NS, fault });
             }
-            // A host that only the arbiter reaches.
+            // The host can reach only the arbiter.
             1 => {
-                let host = self.pair.either(random);
-                self.add(at_ns, FaultKind::NetCut { host, for_ns: FOR_EVER_NS });
+                let host = self.pair.random_host(random);
+                self.add(at_ns, FaultKind::NetCut { host, for_ns: FOREVER_NS });
                 let cut_ns = at_ns + random.between(10 * MS, self.failure_ns);
-                self.add(cut_ns, FaultKind::Partition { for_ns: FOR_EVER_NS });
+                self.add(cut_ns, FaultKind::Partition { for_ns: FOREVER_NS });
             }
-            // A primary that only its clients do not reach.
-            _ => self.add(at_ns, FaultKind::NetCut { host: primary, for_ns: FOR_EVER_NS }),
+            // The primary loses only the client network.
+            _ => self.add(at_ns, FaultKind::NetCut { host: primary, for_ns: FOREVER_NS }),
         }
     }
 
-    /// The primary is told to hand over; half of the time something happens to either host, or between them, just then.
-    fn draw_handover(&mut self, random: &mut Random) {
-        let at_ns = self.instant(random);
+    /// Adds a handover, often with a host or link fault at about the same time.
+    fn draw_handover(&mut self, random: &mut Rng) {
+        let at_ns = self.random_fault_time(random);
         self.faults.retain(|fault| fault.at_ns > at_ns || random.chance(300));
-        self.add(at_ns, FaultKind::Operator { host: self.pair.primary, order: Order::HandOver });
+        self.add(at_ns, FaultKind::Operator { host: self.pair.primary, command: OperatorCommand::HandOver });
         let near_ns = at_ns.saturating_sub(40 * MS) + random.log_between(100 * US, 80 * MS);
         let for_ns = random.between(self.failure_ns / 2, self.failure_ns * 3).min(self.healed_ns - near_ns);
-        let host = self.pair.either(random);
+        let host = self.pair.random_host(random);
         let (effects, power) = (random.below(12), random.chance(700));
         match random.below(10) {
-            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power, restart_ns: None }),
-            3 => self.add(near_ns, FaultKind::Cut { way: self.pair.way_from(host), for_ns }),
+            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss: power, restart_ns: None }),
+            3 => self.add(near_ns, FaultKind::Cut { direction: self.pair.direction_from(host), for_ns }),
             4 => self.add(near_ns, FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) }),
             5 => self.add(near_ns, FaultKind::Pause { host, for_ns }),
             _ => {}
         }
     }
 
-    /// A fault of either host of the pair, or between them, or of what both use.
-    fn draw_fault(&mut self, random: &mut Random) {
+    /// Adds one random fault of a host, a link or a shared component.
+    fn draw_fault(&mut self, random: &mut Rng) {
         let (pair, failure_ns) = (self.pair, self.failure_ns);
-        let at_ns = self.instant(random);
-        let host = pair.either(random);
-        let way = pair.way_from(host);
-        // Short against the timeout, about as long, or long: what matters happens on both sides of it.
+        let at_ns = self.random_fault_time(random);
+        let host = pair.random_host(random);
+        let direction = pair.direction_from(host);
+        // Cover durations both below and above the failure timeout.
         let for_ns = if random.chance(400) {
             random.log_between(MS, failure_ns)
         } else {
@@ -366,36 +367,40 @@ impl Plan {
             0..20 => FaultKind::Crash {
                 host: if random.chance(750) { pair.primary } else { host },
                 effects: random.below(12),
-                power: random.chance(500),
+                power_loss: random.chance(500),
                 restart_ns: random.chance(200).then(|| random.between(MS, 400 * MS)),
             },
             20..32 => FaultKind::Pause { host, for_ns },
             32..38 => FaultKind::SlowHost { host, for_ns, factor: random.pick(&[2, 5, 20]) },
-            38..46 => FaultKind::Cut { way, for_ns },
+            38..46 => FaultKind::Cut { direction, for_ns },
             46..53 => FaultKind::Partition { for_ns },
-            53..58 => FaultKind::SlowLink { way, for_ns, extra_ns: random.log_between(MS, failure_ns / 2) },
-            58..61 => FaultKind::Corrupt { way },
+            53..58 => FaultKind::SlowLink { direction, for_ns, extra_ns: random.log_between(MS, failure_ns / 2) },
+            58..61 => FaultKind::Corrupt { direction },
             61..64 => FaultKind::Reset { host, other_after_ns: random.log_between(US, 400 * MS) },
-            64..67 => FaultKind::LoseHeartbeats { way, for_ns },
-            67..69 => FaultKind::Doubled { way, for_ns },
+            64..67 => FaultKind::LoseHeartbeats { direction, for_ns },
+            67..69 => FaultKind::Duplicate { direction, for_ns },
             69..73 => FaultKind::NetCut { host, for_ns },
             73..77 => FaultKind::NetChaos { for_ns, permille: random.pick(&[50, 200, 500]) },
             77..82 => FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) },
             82..86 => FaultKind::ArbiterDown { for_ns },
             86..93 => FaultKind::Disk { host, for_ns, fault: disk_fault(random) },
             93..98 => FaultKind::Clock { host, jump_ns: random.log_between(MS, 2_000 * MS) },
-            _ => FaultKind::Operator { host, order: random.pick(&[Order::Stop, Order::PowerButton]) },
+            _ => FaultKind::Operator {
+                host,
+                command: random.pick(&[OperatorCommand::Stop, OperatorCommand::PowerButton]),
+            },
         };
         self.add(at_ns, kind);
     }
 
     fn add(&mut self, at_ns: u64, kind: FaultKind) {
-        self.faults.push(Fault { since: Since::Run, at_ns, kind });
+        self.faults.push(Fault { since: TimeBase::Run, at_ns, kind });
     }
 
-    /// The same with these faults of its schedule only, by number from 0 on; numbers that it has not are ignored.
+    /// Returns the plan with only the faults at the given zero-based indices. Ignores indices that are out of
+    /// range.
     #[must_use]
-    pub fn only(&self, faults: &[usize]) -> Self {
+    pub fn with_only_faults(&self, faults: &[usize]) -> Self {
         let kept = self.faults.iter().enumerate().filter(|(number, _)| faults.contains(number));
         Self { faults: kept.map(|(_, fault)| fault.clone()).collect(), ..self.clone() }
     }
@@ -426,17 +431,17 @@ impl fmt::Display for Plan {
     }
 }
 
-/// What a thousand steps take on a host.
-fn speed(random: &mut Random) -> u64 {
+/// Returns a random duration for 1000 machine steps.
+fn speed(random: &mut Rng) -> u64 {
     random.pick(&[5_000, 10_000, 20_000])
 }
 
-/// How much faster than the world a host's clock is, in parts per million.
-fn drift(random: &mut Random) -> i64 {
+/// Returns a random clock drift in parts per million.
+fn drift(random: &mut Rng) -> i64 {
     random.between(0, 400) as i64 - 200
 }
 
-fn disk_fault(random: &mut Random) -> DiskFault {
+fn disk_fault(random: &mut Rng) -> DiskFault {
     match random.below(5) {
         0 | 1 => DiskFault::Slow(random.log_between(MS, 60 * MS)),
         2 => DiskFault::Fails,

@@ -1,23 +1,23 @@
-//! Chance, from a seed: SplitMix64. The only source of chance in a simulation.
+//! Seeded SplitMix64 generator, the only source of randomness in a simulation.
 //!
-//! Invariant: every part of the world draws from a stream of its own, named after it, so that a fault that is taken
-//! out of a schedule (see [`crate::shrink`]) does not change the dice of the parts that it has nothing to do with.
+//! Each component uses its own named stream, so removing a fault from a schedule (see [`crate::shrink`]) does
+//! not change the random choices of unrelated components.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A stream of numbers.
+/// A pseudorandom number stream.
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub struct Rng(u64);
 
-impl Random {
-    /// The stream `name` of a seed.
+impl Rng {
+    /// Creates the stream `name` of `seed`.
     #[must_use]
     pub fn new(seed: u64, name: &str) -> Self {
         Self(xxh3_64_with_seed(name.as_bytes(), seed))
     }
 
-    /// The next number.
-    #[expect(clippy::should_implement_trait, reason = "a stream without end, and never an iterator")]
+    /// Returns the next number.
+    #[expect(clippy::should_implement_trait, reason = "the stream is infinite and is never used as an iterator")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -26,27 +26,27 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number less than `n`; 0 if `n` is 0.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(n)) >> 64) as u64
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True `permille` times in a thousand.
+    /// Returns true with probability `permille` / 1000.
     pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// One of several.
-    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
+    /// Returns a random element of `items`.
+    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len() as u64) as usize]
     }
 
-    /// A number from `low` to `high`, small ones as likely in every order of magnitude.
+    /// Returns an approximately log-uniform number in `low..=high`.
     pub fn log_between(&mut self, low: u64, high: u64) -> u64 {
         let (low, high) = (low.max(1), high.max(1));
         let bits = self.between(u64::from(low.ilog2()), u64::from(high.ilog2()));
@@ -59,9 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_of_one_seed_differ_and_each_repeats() {
+    fn streams_are_distinct_and_reproducible() {
         let draw = |seed, name| {
-            let mut random = Random::new(seed, name);
+            let mut random = Rng::new(seed, name);
             [random.next(), random.next()]
         };
         assert_eq!(draw(1, "link"), draw(1, "link"));
@@ -70,8 +70,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_to_their_bounds() {
-        let mut random = Random::new(7, "bounds");
+    fn values_stay_in_range() {
+        let mut random = Rng::new(7, "bounds");
         for _ in 0..10_000 {
             assert!((3..=9).contains(&random.between(3, 9)));
             assert!((5..=5000).contains(&random.log_between(5, 5000)));

@@ -1,53 +1,48 @@
-//! One run: a plan, from the beginning to a verdict.
+//! Runs one plan to completion.
 
-use crate::check::{Broken, Violation};
-use crate::deploy::Recipe;
-use crate::machines::guest::Prepared;
+use crate::check::{Failure, Violation};
+use crate::deploy::ProcessConfig;
+use crate::machines::guest::BootedGuest;
 use crate::plan::Plan;
 use crate::timeline::Timeline;
 use crate::world::{Stats, World};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What a run came to.
+/// Result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The property that does not hold, if one does not.
+    /// The first violation, if any.
     pub violation: Option<Violation>,
-    /// Numbers.
+    /// Counters collected during the run.
     pub stats: Stats,
-    /// Pairs that were started: more than one if the VM has ended and was started again.
+    /// Number of pairs started. Exceeds 1 if the VM was restarted.
     pub pairs: u64,
-    /// Backups that a running VM was given.
+    /// Number of backups that joined the running VM.
     pub joins: u64,
-    /// What happened, if that was wanted.
+    /// The event log, or an empty string if none was requested.
     pub timeline: String,
 }
 
-/// Runs a plan. `timeline`: whether to write down what happens.
+/// Runs a plan, and records an event log if `timeline` is set.
 ///
-/// A panic of the code under test is a violation like any other.
+/// A panic in the code under test is reported as a violation.
 #[must_use]
-pub fn run(plan: &Plan, prepared: &Prepared, timeline: bool) -> Report {
-    let mut world = World::new(plan.clone(), Recipe::new(plan, prepared), Timeline::new(timeline));
-    let judged = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|panic| {
+pub fn run(plan: &Plan, prepared: &BootedGuest, timeline: bool) -> Report {
+    let mut world = World::new(plan.clone(), ProcessConfig::new(plan, prepared), Timeline::new(timeline));
+    let result = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        Err(Broken("nothing panics", text.unwrap_or_else(|| "a panic without words".into())))
+        Err(Failure("nothing panics", text.unwrap_or_else(|| "no panic message".into())))
     });
-    let violation = judged.err().map(|Broken(property, what)| Violation { at_ns: world.now, property, what });
-    if let Some(Violation { at_ns, property, what }) = &violation {
-        world.timeline.say(*at_ns, "checker", format_args!("VIOLATION: {property}: {what}"));
+    let violation =
+        result.err().map(|Failure(property, description)| Violation { at_ns: world.now, property, description });
+    if let Some(Violation { at_ns, property, description }) = &violation {
+        world.timeline.log(*at_ns, "checker", format_args!("VIOLATION: {property}: {description}"));
     } else {
         let at = world.now;
-        world.timeline.say(at, "checker", format_args!("no violation: {:?}", world.stats));
+        world.timeline.log(at, "checker", format_args!("no violation: {:?}", world.stats));
     }
-    Report {
-        violation,
-        stats: world.stats,
-        pairs: world.pairs,
-        joins: world.joins,
-        timeline: world.timeline.finish(),
-    }
+    Report { violation, stats: world.stats, pairs: world.pairs, joins: world.joins, timeline: world.timeline.finish() }
 }
 
 #[cfg(test)]
@@ -55,19 +50,17 @@ mod tests {
     use super::*;
     use crate::fault::FaultKind;
     use crate::machines::MachineKind;
-    use crate::random::Random;
+    use crate::random::Rng;
 
     #[test]
-    fn a_link_that_takes_longer_than_the_failure_timeout_over_a_large_record_is_no_dead_one() {
-        let prepared = Prepared::boot();
+    fn slow_large_record_does_not_trigger_failover() {
+        let prepared = BootedGuest::boot();
         for seed in 1..=40 {
-            let mut plan = Plan::draw(seed, Some(MachineKind::Model), Some(2)).only(&[]);
-            plan.draw_thin(&mut Random::new(seed, "thin links"));
+            let mut plan = Plan::from_seed(seed, Some(MachineKind::Model), Some(2)).with_only_faults(&[]);
+            plan.draw_throttled_link(&mut Rng::new(seed, "thin links"));
             let mut until_ns = 0;
-            // One after the other: together they would take longer than a standstill may.
-            for fault in
-                plan.faults.iter_mut().filter(|fault| matches!(fault.kind, FaultKind::LongFrame { .. }))
-            {
+            // Space the frames out: together they would exceed the stall timeout.
+            for fault in plan.faults.iter_mut().filter(|fault| matches!(fault.kind, FaultKind::LongFrame { .. })) {
                 fault.at_ns = until_ns;
                 until_ns += 3 * plan.failure_ns;
             }

@@ -1,55 +1,55 @@
-//! Seed after seed: what `pollux-lab simulate --seeds` and the judge of mutants (`examples/seeds.rs`) both do.
+//! Runs a sequence of seeds, for `pollux-lab simulate --seeds` and `examples/seeds.rs`.
 //!
-//! When to end is the caller's business, as is the wall clock.
+//! The caller decides when to stop and measures wall-clock time.
 
 use crate::machines::MachineKind;
-use crate::machines::guest::Prepared;
+use crate::machines::guest::BootedGuest;
 use crate::plan::Plan;
 use crate::run::{Report, run};
 use std::time::Duration;
 
-/// What many runs came to.
+/// Aggregate results of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Totals {
-    /// How many.
+    /// Number of runs.
     pub runs: u64,
-    /// The seeds that broke a property.
+    /// Seeds that violated a property.
     pub failed: Vec<u64>,
     with_guest: u64,
     with_spare: u64,
-    /// Backups that a running VM was given.
+    /// Number of backups that joined a running VM.
     pub joins: u64,
-    /// Disks of which only what had changed was sent to one.
-    pub partial: u64,
+    /// Number of disk copies that sent only changed blocks.
+    pub incremental_resyncs: u64,
     faults: u64,
     failovers: u64,
-    alone: u64,
+    solo_takeovers: u64,
     outputs: u64,
     late: u64,
     operations: u64,
     undecided: u64,
     digests: u64,
     steps: u64,
-    longest_ns: u64,
+    max_latency_ns: u64,
 }
 
-/// Runs one seed after the other, from `from` on, until `next` says no; it is told the totals and the seed that would
-/// be the next. `draw` says what a seed means. `failed` hears of every run that breaks a property.
-pub fn many(
+/// Runs consecutive seeds, starting at `from`, while `should_continue(totals, next_seed)` is true. Calls
+/// `on_failure` for each run with a violation.
+pub fn run_seeds(
     from: u64,
-    draw: impl Fn(u64) -> Plan,
-    prepared: &Prepared,
-    mut next: impl FnMut(&Totals, u64) -> bool,
-    mut failed: impl FnMut(&Plan, &Report),
+    make_plan: impl Fn(u64) -> Plan,
+    prepared: &BootedGuest,
+    mut should_continue: impl FnMut(&Totals, u64) -> bool,
+    mut on_failure: impl FnMut(&Plan, &Report),
 ) -> Totals {
     let mut totals = Totals::default();
     let mut seed = from;
-    while next(&totals, seed) {
-        let plan = draw(seed);
+    while should_continue(&totals, seed) {
+        let plan = make_plan(seed);
         let report = run(&plan, prepared, false);
-        totals.count(&plan, &report);
+        totals.add(&plan, &report);
         if report.violation.is_some() {
-            failed(&plan, &report);
+            on_failure(&plan, &report);
         }
         seed = seed.wrapping_add(1);
     }
@@ -57,34 +57,34 @@ pub fn many(
 }
 
 impl Totals {
-    fn count(&mut self, plan: &Plan, report: &Report) {
+    fn add(&mut self, plan: &Plan, report: &Report) {
         let stats = &report.stats;
         self.runs += 1;
         self.with_guest += u64::from(plan.machine == MachineKind::Guest);
-        self.with_spare += u64::from(plan.is_kept_up());
+        self.with_spare += u64::from(plan.has_spares());
         self.joins += report.joins;
-        self.partial += stats.partial;
+        self.incremental_resyncs += stats.incremental_resyncs;
         if report.violation.is_some() {
             self.failed.push(plan.seed);
         }
         self.faults += stats.faults;
-        let alone = stats.takeovers[plan.pair.primary];
-        self.alone += alone;
-        self.failovers += stats.takeovers.iter().sum::<u64>() - alone;
+        let solo_takeovers = stats.takeovers[plan.pair.primary];
+        self.solo_takeovers += solo_takeovers;
+        self.failovers += stats.takeovers.iter().sum::<u64>() - solo_takeovers;
         self.outputs += stats.outputs;
         self.late += stats.late;
         self.operations += stats.operations;
         self.undecided += stats.undecided;
         self.digests += stats.digests;
         self.steps += stats.steps;
-        self.longest_ns = self.longest_ns.max(stats.longest_ns);
+        self.max_latency_ns = self.max_latency_ns.max(stats.max_latency_ns);
     }
 
-    /// In words. `from` was the first seed, and `took` is what all of them took.
+    /// Formats a summary of the runs that started at seed `from` and took `elapsed` in total.
     #[must_use]
-    pub fn describe(&self, from: u64, took: Duration) -> String {
+    pub fn describe(&self, from: u64, elapsed: Duration) -> String {
         let last = from.wrapping_add(self.runs.saturating_sub(1));
-        let seconds = took.as_secs_f64();
+        let seconds = elapsed.as_secs_f64();
         let mut text = format!(
             "seeds {from} to {last}: {} failed, {:.1} s, {:.0} seeds a second, {} with the real machine, {} with spare hosts\n",
             self.failed.len(),
@@ -94,19 +94,22 @@ impl Totals {
             self.with_spare
         );
         text += &format!(
-            "  {} faults; {} failovers, {} primaries that went on alone, {} new backups of running VMs ({} got only what had changed of the disk); {} outputs ({} of them late copies), {} operations judged ({} registers undecided), {} digests compared; {:.1} million steps; longest wait of a client {:.0} ms\n",
+            "  {} faults; {} failovers, {} primaries that continued unprotected, {} backups joined \
+             running VMs ({} with incremental resync); {} outputs ({} late duplicates), {} \
+             operations checked ({} registers undecided), {} digests compared; {:.1} million steps; \
+             maximum client latency {:.0} ms\n",
             self.faults,
             self.failovers,
-            self.alone,
+            self.solo_takeovers,
             self.joins,
-            self.partial,
+            self.incremental_resyncs,
             self.outputs,
             self.late,
             self.operations,
             self.undecided,
             self.digests,
             self.steps as f64 / 1e6,
-            self.longest_ns as f64 / 1e6
+            self.max_latency_ns as f64 / 1e6
         );
         if !self.failed.is_empty() {
             let seeds: Vec<_> = self.failed.iter().map(u64::to_string).collect();

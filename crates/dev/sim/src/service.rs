@@ -1,42 +1,41 @@
-//! What clients may ask of a machine, whichever it is.
+//! The client protocol that both machines implement.
 
 use crate::machines::MachineKind;
 use crate::machines::frames::{Reply, guest, model};
 
-/// A request.
+/// A client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
-    /// Fill a block with a value; answered when it is flushed.
+    /// Fills a block with a value. The response follows the flush.
     Write { key: u64, value: u64 },
-    /// Read a block.
+    /// Reads a block.
     Read { key: u64 },
-    /// Count; answered with the new count.
+    /// Increments the counter and returns the new value.
     Add,
-    /// Read the count.
+    /// Reads the counter.
     Total,
-    /// Something that has no right answer, but only one: random bytes, the time.
+    /// Reads random bytes or the time. Any response is valid, but repeats must match.
     Other,
 }
 
-/// An answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Done,
     Value(u64),
     /// The disk failed.
-    Bad,
+    DiskError,
 }
 
-/// A request as a frame.
-pub(crate) fn request(kind: MachineKind, client: u64, seq: u64, op: Op) -> Vec<u8> {
+/// Encodes a request as a frame.
+pub(crate) fn encode_request(kind: MachineKind, client: u64, seq: u64, op: Op) -> Vec<u8> {
     match kind {
         MachineKind::Model => model::Request { client, seq, op }.frame(),
         MachineKind::Guest => guest::request(client, seq, op),
     }
 }
 
-/// The answer in a frame, if it is one. `is_block`: whether a client's request, by its number, was to read a block.
-pub(crate) fn read(kind: MachineKind, frame: &[u8], is_block: impl Fn(u64, u64) -> bool) -> Option<Reply> {
+/// Parses a response frame. `is_block(client, seq)` tells whether the request was a block read.
+pub(crate) fn parse_reply(kind: MachineKind, frame: &[u8], is_block: impl Fn(u64, u64) -> bool) -> Option<Reply> {
     match kind {
         MachineKind::Model => model::read(frame),
         MachineKind::Guest => guest::read(frame, is_block),

@@ -1,122 +1,121 @@
-//! The arbiter's storage: the shipped rules on a ledger, reached by messages that take their time and get lost.
+//! The arbiter's store: the production logic on a ledger, reached by requests that can be delayed or lost.
 //!
-//! A process asks as in production: one thing after the other on each host; a claim is one at rest that is written and
-//! read with the shipped encoding. A storage that does not answer may have done its work. A host that does not reach it
-//! finds another in its place ([`Elsewhere`]): the shipped rules must decide nothing there.
+//! As in production, each host sends one request at a time, and claims pass through the production encoding.
+//! A request without a response may still have taken effect. A host that is cut off finds a different store
+//! ([`WrongStore`]), where the production logic must not grant a takeover.
 
-use crate::check::Broken;
-use crate::check::rules::ANOTHERS;
+use crate::check::Failure;
+use crate::check::rules::RETIRE_OWN_GENERATION;
 use crate::fault::{HostId, NAMES};
-use crate::random::Random;
-use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision, Ledger, Secret, decode, encode, first_generation};
-use pollux_protocol::Verdict;
-use pollux_protocol::pairing::Found;
+use crate::random::Rng;
+use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision, MemoryArbiter, Secret, decode, encode, first_generation};
+use pollux_protocol::ClaimResult;
+use pollux_protocol::pairing::ClaimLookup;
 use pollux_types::Generation;
 use std::collections::BTreeMap;
 
 /// The VM's name.
 pub(crate) const VM: &str = "vm";
-/// Who ran it before: it ended in good order, so the pair starts in its third generation.
-const EARLIER: &str = "earlier";
-/// The pair's first generation.
-const FIRST: Generation = Generation(3);
-/// Which arbiter this is.
+/// Holder of an earlier run that shut down cleanly, so that the pair starts in generation 3.
+const PREVIOUS_HOLDER: &str = "earlier";
+const FIRST_GENERATION: Generation = Generation(3);
+/// ID of the real arbiter.
 const ID: ArbiterId = ArbiterId([1; 16]);
-const ANOTHER_ID: ArbiterId = ArbiterId([2; 16]);
+const FOREIGN_ID: ArbiterId = ArbiterId([2; 16]);
 
-/// A process, as it names itself in its claims.
+/// Identity of a process in its claims.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Process {
     pub(crate) host: HostId,
-    /// Its how-manieth process.
-    pub(crate) life: u64,
+    /// Number of the process on that host.
+    pub(crate) boot: u64,
 }
 
 impl Process {
     pub(crate) fn name(self) -> String {
-        format!("{}-{}", NAMES[self.host], self.life)
+        format!("{}-{}", NAMES[self.host], self.boot)
     }
 
-    /// What only readers of its claims know.
+    /// Returns the secret stored in the process's claims.
     pub(crate) fn secret(self) -> Secret {
         let mut secret = [self.host as u8; 32];
-        secret[..8].copy_from_slice(&self.life.to_le_bytes());
+        secret[..8].copy_from_slice(&self.boot.to_le_bytes());
         Secret(secret)
     }
 }
 
-/// What a host finds that does not reach the storage.
+/// The store that a host finds when it cannot reach the real one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Elsewhere {
-    /// Nothing: a mount that is gone, or a store that was emptied.
+enum WrongStore {
+    /// An empty store, as after a lost mount.
     Emptied,
-    /// The store of another pair whose VM has the same name and past.
+    /// The store of another pair with the same VM name and history.
     Swapped,
-    /// A copy from before the VM was started: it had run, and ended, once before.
+    /// A stale copy that contains only the earlier run.
     OldCopy,
 }
 
-/// What becomes of a question that has arrived, or would have.
+/// Outcome of sending a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum Delivery {
     Answered,
-    /// It is done, and nobody hears so.
-    Unheard,
-    /// It is asked in another place.
-    Elsewhere,
-    Nowhere,
+    /// The request takes effect, but the response is lost.
+    ResponseLost,
+    /// The request reaches the wrong store.
+    Misrouted,
+    Dropped,
 }
 
-/// Storage that all hosts reach, mostly.
+/// The store that all hosts share.
 #[derive(Debug)]
-pub(crate) struct Storage {
-    ledger: Ledger,
-    kind: Elsewhere,
-    /// What each host finds that does not reach it.
-    elsewhere: Vec<Ledger>,
-    /// To whom each generation went: what the checkers believe.
+pub(crate) struct ArbiterStore {
+    ledger: MemoryArbiter,
+    kind: WrongStore,
+    /// The wrong store of each host.
+    wrong_stores: Vec<MemoryArbiter>,
+    /// Winner of each generation, as ground truth for the checkers.
     granted: BTreeMap<u64, Process>,
     pub(crate) down_until_ns: u64,
-    /// A host does not reach the storage until then; `true`: it does, and hears no answer.
+    /// For each host, the end of its outage, and whether only responses are lost.
     pub(crate) cut_until_ns: Vec<(u64, bool)>,
-    /// Each host asks one thing at a time.
+    /// Each host has one request in flight at a time.
     busy_until_ns: Vec<u64>,
-    random: Random,
+    random: Rng,
 }
 
-/// What became of a question, and when its answer is there.
+/// A response and its arrival time.
 pub(crate) type Answered<T> = (u64, T);
 
-impl Elsewhere {
-    fn store(self) -> Ledger {
-        let mut store = Ledger::new(if matches!(self, Self::Swapped) { ANOTHER_ID } else { ID });
+impl WrongStore {
+    fn store(self) -> MemoryArbiter {
+        let mut store = MemoryArbiter::new(if matches!(self, Self::Swapped) { FOREIGN_ID } else { ID });
         let claim = |generation, holder: &str, after| Claim {
             vm: VM.into(),
             generation,
             holder: holder.into(),
-            after,
+            predecessor: after,
             secret: Secret::default(),
         };
-        // A store that is empty up to there gives to whoever asks.
+        // The store is empty, so these claims succeed.
         if !matches!(self, Self::Emptied) {
-            let _ = store.claim(&claim(Generation(1), EARLIER, None));
-            let _ = store.claim(&Claim::end(VM, Generation(1), EARLIER));
+            let _ = store.claim(&claim(Generation(1), PREVIOUS_HOLDER, None));
+            let _ = store.claim(&Claim::tombstone(VM, Generation(1), PREVIOUS_HOLDER));
         }
         if matches!(self, Self::Swapped) {
             let end = store.newest(VM).map(|end| end.holder.clone());
-            let _ = store.claim(&claim(FIRST, "stranger", end));
+            let _ = store.claim(&claim(FIRST_GENERATION, "foreign", end));
         }
         store
     }
 }
 
-impl Storage {
-    pub(crate) fn new(hosts: usize, mut random: Random) -> Self {
-        let kind = random.pick(&[Elsewhere::Emptied, Elsewhere::Swapped, Elsewhere::OldCopy]);
+impl ArbiterStore {
+    pub(crate) fn new(hosts: usize, mut random: Rng) -> Self {
+        let kind = random.pick(&[WrongStore::Emptied, WrongStore::Swapped, WrongStore::OldCopy]);
         Self {
-            ledger: Elsewhere::OldCopy.store(),
+            ledger: WrongStore::OldCopy.store(),
             kind,
-            elsewhere: vec![kind.store(); hosts],
+            wrong_stores: vec![kind.store(); hosts],
             granted: BTreeMap::new(),
             down_until_ns: 0,
             cut_until_ns: vec![(0, false); hosts],
@@ -125,170 +124,171 @@ impl Storage {
         }
     }
 
-    /// When something that is asked now reaches the storage.
+    /// Returns the arrival time of a request sent now.
     pub(crate) fn arrival_ns(&mut self, now_ns: u64, host: HostId) -> u64 {
         let at = now_ns.max(self.busy_until_ns[host]) + self.random.log_between(50_000, 5_000_000);
         self.busy_until_ns[host] = at;
         at
     }
 
-    /// When the answer to something that has arrived is there; or, without one, when the host gives it up.
-    fn answer_ns(&mut self, now_ns: u64, host: HostId, heard: bool) -> u64 {
-        let range = if heard { (50_000, 5_000_000) } else { (1_000_000, 200_000_000) };
+    /// Returns the arrival time of the response, or the time at which the host gives up.
+    fn response_ns(&mut self, now_ns: u64, host: HostId, has_response: bool) -> u64 {
+        let range = if has_response { (50_000, 5_000_000) } else { (1_000_000, 200_000_000) };
         let at = now_ns + self.random.log_between(range.0, range.1);
         self.busy_until_ns[host] = at;
         at
     }
 
-    fn fate(&mut self, now_ns: u64, host: HostId) -> Fate {
+    fn delivery(&mut self, now_ns: u64, host: HostId) -> Delivery {
         let (cut_until, silent) = self.cut_until_ns[host];
         match (now_ns < cut_until, now_ns < self.down_until_ns) {
-            (true, _) if !silent => Fate::Elsewhere,
-            (_, true) if self.random.chance(300) => Fate::Unheard,
-            (_, true) => Fate::Nowhere,
-            (true, false) => Fate::Unheard,
-            (false, false) => Fate::Answered,
+            (true, _) if !silent => Delivery::Misrouted,
+            (_, true) if self.random.chance(300) => Delivery::ResponseLost,
+            (_, true) => Delivery::Dropped,
+            (true, false) => Delivery::ResponseLost,
+            (false, false) => Delivery::Answered,
         }
     }
 
-    /// The store that such a question finds, if that looks like an arbiter at all.
-    fn place(&self, fate: Fate, host: HostId) -> Option<&Ledger> {
-        match fate {
-            Fate::Answered => Some(&self.ledger),
-            Fate::Elsewhere if self.kind != Elsewhere::Emptied => Some(&self.elsewhere[host]),
+    /// Returns the ledger that a read reaches, if it is a valid arbiter store.
+    fn ledger_for(&self, delivery: Delivery, host: HostId) -> Option<&MemoryArbiter> {
+        match delivery {
+            Delivery::Answered => Some(&self.ledger),
+            Delivery::Misrouted if self.kind != WrongStore::Emptied => Some(&self.wrong_stores[host]),
             _ => None,
         }
     }
 
-    /// A claim has arrived, or would have. `after`: who holds the generation before, as the claimant knows; `starts`: it is
-    /// the first of a VM that is to be started.
+    /// Processes a claim. `after` is the previous holder as known to the claimant; `is_start` marks the first
+    /// claim of a VM start.
     pub(crate) fn claim(
         &mut self,
         now_ns: u64,
         claimant: Process,
         generation: Generation,
         after: Option<String>,
-        starts: bool,
-    ) -> Result<Answered<Verdict>, Broken> {
+        is_start: bool,
+    ) -> Result<Answered<ClaimResult>, Failure> {
         let (holder, secret) = (claimant.name(), claimant.secret());
-        let claim = Claim { vm: VM.into(), generation, holder, after, secret };
-        let fate = self.fate(now_ns, claimant.host);
-        let verdict = match fate {
-            Fate::Answered => self.decide(claimant, &claim, false)?,
-            Fate::Unheard => {
+        let claim = Claim { vm: VM.into(), generation, holder, predecessor: after, secret };
+        let delivery = self.delivery(now_ns, claimant.host);
+        let verdict = match delivery {
+            Delivery::Answered => self.decide(claimant, &claim, false)?,
+            Delivery::ResponseLost => {
                 self.decide(claimant, &claim, false)?;
-                Verdict::Unreachable
+                ClaimResult::Unreachable
             }
-            // Rule: an old copy may start a VM for which there is no other process. It makes no pair.
-            Fate::Elsewhere if starts => match self.elsewhere[claimant.host].claim(&claim) {
-                Ok(Decision::Won) => Verdict::Won,
-                Ok(_) => Verdict::Unreachable,
+            // A stale copy may grant a start, but the backup's lookup then fails, so no pair forms.
+            Delivery::Misrouted if is_start => match self.wrong_stores[claimant.host].claim(&claim) {
+                Ok(Decision::Won) => ClaimResult::Won,
+                Ok(_) => ClaimResult::Unreachable,
             },
-            Fate::Elsewhere => match self.decide(claimant, &claim, true)? {
-                Verdict::Won => Verdict::Won,
-                _ => Verdict::Unreachable,
+            Delivery::Misrouted => match self.decide(claimant, &claim, true)? {
+                ClaimResult::Won => ClaimResult::Won,
+                _ => ClaimResult::Unreachable,
             },
-            Fate::Nowhere => Verdict::Unreachable,
+            Delivery::Dropped => ClaimResult::Unreachable,
         };
-        let at = self.answer_ns(now_ns, claimant.host, verdict != Verdict::Unreachable);
+        let at = self.response_ns(now_ns, claimant.host, verdict != ClaimResult::Unreachable);
         Ok((at, verdict))
     }
 
-    fn decide(&mut self, claimant: Process, claim: &Claim, lost: bool) -> Result<Verdict, Broken> {
+    fn decide(&mut self, claimant: Process, claim: &Claim, misrouted: bool) -> Result<ClaimResult, Failure> {
         let generation = claim.generation;
-        let broken = |what: String| Broken("a claim survives being written down", what);
-        let written = decode(&encode(claim)).map_err(|error| broken(error.to_string()))?;
-        let ledger = if lost { &mut self.elsewhere[claimant.host] } else { &mut self.ledger };
+        let to_failure = |description: String| Failure("a claim survives encoding and decoding", description);
+        let written = decode(&encode(claim)).map_err(|error| to_failure(error.to_string()))?;
+        let ledger = if misrouted { &mut self.wrong_stores[claimant.host] } else { &mut self.ledger };
         match ledger.claim(&written) {
             Ok(Decision::Won) => {}
-            Ok(Decision::Lost { .. }) => return Ok(Verdict::Lost),
-            Ok(Decision::Elsewhere) => return Ok(Verdict::Unreachable),
+            Ok(Decision::Lost { .. }) => return Ok(ClaimResult::Lost),
+            Ok(Decision::WrongStore) => return Ok(ClaimResult::Unreachable),
         }
         let first = *self.granted.entry(generation.0).or_insert(claimant);
         if first != claimant {
             let (first, second) = (first.name(), claimant.name());
-            let what = format!("generation {generation} was given to {first} and to {second}");
-            return Err(Broken("a generation is given once", what));
+            let description = format!("generation {generation} was given to {first} and to {second}");
+            return Err(Failure("a generation is granted only once", description));
         }
-        Ok(Verdict::Won)
+        Ok(ClaimResult::Won)
     }
 
-    /// In which generation a process on this host may start the VM, as it finds, and what its claim then stands on.
-    pub(crate) fn find(&mut self, now_ns: u64, host: HostId) -> Option<(Generation, Option<String>)> {
-        let fate = self.fate(now_ns, host);
-        let newest = self.place(fate, host)?.newest(VM);
+    /// Returns the generation in which `host` may start the VM, and the previous holder.
+    pub(crate) fn find_free_generation(&mut self, now_ns: u64, host: HostId) -> Option<(Generation, Option<String>)> {
+        let delivery = self.delivery(now_ns, host);
+        let newest = self.ledger_for(delivery, host)?.newest(VM);
         let generation = first_generation(newest).ok()?;
         Some((generation, newest.map(|claim| claim.holder.clone())))
     }
 
-    /// What a backup on this host finds of a generation, and the secret of its claim.
+    /// Looks up the claim for `generation`, and its secret, for a backup on `host`.
     pub(crate) fn look_up(
         &mut self,
         now_ns: u64,
         host: HostId,
         generation: Generation,
-    ) -> Answered<Result<(Found, Option<Secret>), String>> {
-        let fate = self.fate(now_ns, host);
-        let found = self.place(fate, host).cloned().map(|mut place| {
-            let Ok(held) = place.standing(VM, generation);
-            let Ok(next) = place.standing(VM, generation.next());
-            let held = held.filter(|claim| !claim.is_end());
+    ) -> Answered<Result<(ClaimLookup, Option<Secret>), String>> {
+        let delivery = self.delivery(now_ns, host);
+        let found = self.ledger_for(delivery, host).cloned().map(|mut ledger| {
+            let Ok(held) = ledger.get_claim(VM, generation);
+            let Ok(next) = ledger.get_claim(VM, generation.next());
+            let held = held.filter(|claim| !claim.is_tombstone());
             let secret = held.as_ref().map(|claim| claim.secret);
             let holder = held.map(|claim| claim.holder);
-            (Found { arbiter: place.id().0, holder, is_spent: next.is_some() }, secret)
+            (ClaimLookup { arbiter: ledger.id().0, holder, is_retired: next.is_some() }, secret)
         });
-        let at = self.answer_ns(now_ns, host, found.is_some());
-        (at, found.ok_or_else(|| "the arbiter is not reached".into()))
+        let at = self.response_ns(now_ns, host, found.is_some());
+        (at, found.ok_or_else(|| "the arbiter is unreachable".into()))
     }
 
-    /// The generation behind this process's own is to be nobody's. False: it has not heard that it is.
-    pub(crate) fn end(&mut self, now_ns: u64, process: Process, own: Generation) -> Result<bool, Broken> {
-        let fate = self.fate(now_ns, process.host);
+    /// Writes the end marker after generation `own`. Returns false if the process gets no confirmation.
+    pub(crate) fn retire(&mut self, now_ns: u64, process: Process, own: Generation) -> Result<bool, Failure> {
+        let delivery = self.delivery(now_ns, process.host);
         let holder = self.newest_holder();
-        let place = match fate {
-            Fate::Answered | Fate::Unheard => &mut self.ledger,
-            Fate::Elsewhere => &mut self.elsewhere[process.host],
-            Fate::Nowhere => return Ok(false),
+        let ledger = match delivery {
+            Delivery::Answered | Delivery::ResponseLost => &mut self.ledger,
+            Delivery::Misrouted => &mut self.wrong_stores[process.host],
+            Delivery::Dropped => return Ok(false),
         };
-        let Ok(_) = place.end(VM, own, &process.name());
+        let Ok(_) = ledger.retire(VM, own, &process.name());
         match holder {
-            Some(holder) if holder != process && self.may_start() => {
-                Err(Broken(ANOTHERS, format!("{} has ended the VM of {}", process.name(), holder.name())))
-            }
-            _ => Ok(fate == Fate::Answered),
+            Some(holder) if holder != process && self.may_start() => Err(Failure(
+                RETIRE_OWN_GENERATION,
+                format!("{} retired the generation of {}", process.name(), holder.name()),
+            )),
+            _ => Ok(delivery == Delivery::Answered),
         }
     }
 
-    /// `pollux cluster store forget`, by somebody who knows that no process of the VM is left.
+    /// Clears the store like `pollux cluster store forget`. No process of the VM may be running.
     pub(crate) fn forget(&mut self) {
-        self.ledger = Ledger::new(ID);
+        self.ledger = MemoryArbiter::new(ID);
         self.granted.clear();
     }
 
-    /// What everybody may know of the newest generation: whose it is.
-    pub(crate) fn overheard(&self) -> (Generation, String) {
+    /// Returns the public part of the newest claim: its generation and holder.
+    pub(crate) fn public_claim(&self) -> (Generation, String) {
         let newest = self.ledger.newest(VM);
-        newest.map_or((FIRST, EARLIER.into()), |claim| (claim.generation, claim.holder.clone()))
+        newest.map_or((FIRST_GENERATION, PREVIOUS_HOLDER.into()), |claim| (claim.generation, claim.holder.clone()))
     }
 
-    /// Which arbiter this is.
+    /// Returns the arbiter's ID.
     pub(crate) fn id(&self) -> [u8; 16] {
         ID.0
     }
 
-    /// Somebody starts the VM: may they?
+    /// Returns whether the VM may be started.
     pub(crate) fn may_start(&self) -> bool {
         first_generation(self.ledger.newest(VM)).is_ok()
     }
 
-    /// Who holds a generation.
+    /// Returns the holder of `generation`.
     pub(crate) fn holder(&self, generation: u64) -> Option<Process> {
         self.granted.get(&generation).copied()
     }
 
-    /// Who holds the newest; `None` if the VM has ended.
+    /// Returns the holder of the newest generation, or `None` if the VM has shut down.
     pub(crate) fn newest_holder(&self) -> Option<Process> {
-        let newest = self.ledger.newest(VM).filter(|claim| !claim.is_end())?;
+        let newest = self.ledger.newest(VM).filter(|claim| !claim.is_tombstone())?;
         self.holder(newest.generation.0)
     }
 }

@@ -1,23 +1,22 @@
-//! What happened, in words, one line each. Nothing is formatted unless somebody wants to read it.
+//! Human-readable event log of a run. Formats nothing unless it is enabled.
 
 use std::fmt::{Arguments, Write};
 
-/// The lines of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Timeline {
     text: Option<String>,
 }
 
 impl Timeline {
-    pub(crate) fn new(wanted: bool) -> Self {
-        Self { text: wanted.then(String::new) }
+    pub(crate) fn new(enabled: bool) -> Self {
+        Self { text: enabled.then(String::new) }
     }
 
-    /// Writes a line: `who` did `what` at `at_ns`.
-    pub(crate) fn say(&mut self, at_ns: u64, who: &str, what: Arguments<'_>) {
+    /// Appends a line with the time, the source and the message.
+    pub(crate) fn log(&mut self, at_ns: u64, source: &str, message: Arguments<'_>) {
         if let Some(text) = &mut self.text {
             // Writing into a string cannot fail.
-            let _ = writeln!(text, "{:>6}.{:06} ms  {who:<8} {what}", at_ns / 1_000_000, at_ns % 1_000_000);
+            let _ = writeln!(text, "{:>6}.{:06} ms  {source:<8} {message}", at_ns / 1_000_000, at_ns % 1_000_000);
         }
     }
 

@@ -1,15 +1,15 @@
-//! The check of starts and ends that every change goes through: all states of all deployments.
+//! Exhaustive model check of pair startup and shutdown, in all configurations.
 
-use pollux_sim::model::start::{CONFIGS, REACHED, check};
+use pollux_sim::model::start::{CONFIGS, COVERAGE_GOALS, check};
 
 #[test]
-fn no_order_of_steps_and_faults_breaks_a_rule_of_the_start_or_the_end() {
-    let mut missed = REACHED.to_vec();
+fn startup_and_shutdown_have_no_violations() {
+    let mut missed = COVERAGE_GOALS.to_vec();
     for config in &CONFIGS {
         let outcome = check(config.start());
-        assert!(outcome.broken.is_none(), "{}: {:#?}", config.name, outcome.broken);
+        assert!(outcome.failure.is_none(), "{}: {:#?}", config.name, outcome.failure);
         println!("{}: {} distinct states", config.name, outcome.states);
-        missed.retain(|what| outcome.missed.contains(what));
+        missed.retain(|goal| outcome.missed.contains(goal));
     }
-    assert!(missed.is_empty(), "faults must bite, but never: {missed:?}");
+    assert!(missed.is_empty(), "coverage goals not reached: {missed:?}");
 }

@@ -39,7 +39,7 @@ pub fn require_file(name: &str) {
 mod tests {
     #[test]
     #[should_panic(expected = "no-such-program is not installed")]
-    fn the_first_missing_prerequisite_fails_the_test() {
+    fn missing_prerequisite_fails_the_test() {
         require!("sh", "/bin/sh", "no-such-program");
     }
 }

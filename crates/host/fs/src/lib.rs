@@ -1,6 +1,7 @@
-//! Atomic and durable replacement of files: write a temporary file, `fsync(2)` it, `rename(2)` it, and sync the directory.
+//! Atomic and durable replacement of files: write a temporary file, `fsync(2)` it, `rename(2)` it, and sync
+//! the directory.
 //!
-//! [`socket`] creates and connects to the other kind of file that several processes share.
+//! [`socket`] has helpers to bind, serve and connect to Unix sockets.
 #![forbid(unsafe_code)]
 
 pub mod socket;
@@ -20,13 +21,8 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 ///
 /// Readers see the old file or the whole new one, also after a power loss. If `write` or a syscall before the rename
 /// fails, the old file stays and the temporary file is removed. A crash can leave a file whose name starts with `.tmp`.
-pub fn replace_with<T>(
-    path: &Path,
-    mode: u32,
-    write: impl FnOnce(&mut File) -> io::Result<T>,
-) -> io::Result<T> {
-    let mut file =
-        tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(parent(path))?;
+pub fn replace_with<T>(path: &Path, mode: u32, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+    let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(parent(path))?;
     let value = write(file.as_file_mut())?;
     file.as_file().sync_all()?;
     file.persist(path)?;
@@ -48,12 +44,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_write_keeps_the_old_file_and_leaves_no_temporary_file() {
+    fn failed_write_keeps_old_file_and_removes_temporary_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         replace(&path, 0o600, b"old").unwrap();
-        let failing =
-            |file: &mut File| file.write_all(b"ne").and(Err::<(), _>(io::ErrorKind::StorageFull.into()));
+        let failing = |file: &mut File| file.write_all(b"ne").and(Err::<(), _>(io::ErrorKind::StorageFull.into()));
         assert!(replace_with(&path, 0o600, failing).is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"old");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);

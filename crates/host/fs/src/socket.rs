@@ -1,5 +1,5 @@
-//! Unix sockets that this process serves: made without destroying what is no socket, and served for as long as the
-//! process lives, whatever goes wrong in between.
+//! Unix socket helpers: a `bind` that replaces only stale sockets, a `connect` with a timeout, and an accept
+//! loop that survives errors.
 
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -9,27 +9,25 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long to wait after a connection could not be taken: descriptors come back when somebody leaves.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often to ask again who is too busy to take a connection.
-const ASK_AGAIN: Duration = Duration::from_millis(5);
-/// How long one who holds a socket may take to show that it lives.
-const BIND_PATIENCE: Duration = Duration::from_millis(200);
+/// Delay after a failed `accept`. Descriptors become available again when clients disconnect.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay between connection attempts while the server's backlog is full.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// Timeout of the connection attempt that checks whether an existing socket is still in use.
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Listens at `path`. A socket that nobody serves any more is replaced; anything else there is left alone.
+/// Listens at `path`, replacing a stale socket. Fails if the socket is in use or `path` is another type of
+/// file.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     match std::fs::symlink_metadata(path) {
-        Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(
-                io::ErrorKind::AlreadyExists,
-                "there is a file that is no socket; it is left as it is",
-            ));
+        Ok(metadata) if !metadata.file_type().is_socket() => {
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "file exists and is not a socket"));
         }
         Ok(_) => {
-            // Who is too busy to answer lives, too.
-            let lives = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
-            if connect_within(path, BIND_PATIENCE).as_ref().map_or_else(lives, |_| true) {
-                return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process serves it"));
+            // A timeout means that a server exists and its backlog is full.
+            let is_busy = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+            if connect_within(path, LIVENESS_TIMEOUT).as_ref().map_or_else(is_busy, |_| true) {
+                return Err(io::Error::new(io::ErrorKind::AddrInUse, "socket is in use by another process"));
             }
             std::fs::remove_file(path)?;
         }
@@ -38,10 +36,10 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// Connects to a socket. One whose queue of callers is full is asked again until `patience` ends: `connect` alone
-/// would wait for ever for a process that has been stopped.
-pub fn connect_within(path: &Path, patience: Duration) -> io::Result<UnixStream> {
-    let begun = Instant::now();
+/// Connects to a socket, retrying until `timeout` while its backlog is full. A blocking `connect` would wait
+/// forever for a stopped process.
+pub fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
+    let started = Instant::now();
     let address = SocketAddrUnix::new(path)?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -49,7 +47,7 @@ pub fn connect_within(path: &Path, patience: Duration) -> io::Result<UnixStream>
         match connect(&socket, &address) {
             Ok(()) => break,
             Err(Errno::INTR) => {}
-            Err(Errno::AGAIN) if begun.elapsed() < patience => std::thread::sleep(ASK_AGAIN),
+            Err(Errno::AGAIN) if started.elapsed() < timeout => std::thread::sleep(CONNECT_RETRY_INTERVAL),
             Err(Errno::AGAIN) => return Err(io::ErrorKind::TimedOut.into()),
             Err(error) => return Err(error.into()),
         }
@@ -59,29 +57,30 @@ pub fn connect_within(path: &Path, patience: Duration) -> io::Result<UnixStream>
     Ok(stream)
 }
 
-/// Takes connections until the process ends. A failure (no descriptors left, say) is said once, and waited out.
-pub fn serve(listener: &UnixListener, what: &str, take: impl FnMut(UnixStream)) -> ! {
-    take_all(|| listener.accept().map(|(stream, _)| stream), what, PAUSE, take)
+/// Passes each accepted connection to `handle` until the process exits. Retries after errors such as
+/// `EMFILE`, and logs only the first of consecutive errors.
+pub fn serve(listener: &UnixListener, name: &str, handle: impl FnMut(UnixStream)) -> ! {
+    accept_loop(|| listener.accept().map(|(stream, _)| stream), name, ACCEPT_RETRY_INTERVAL, handle)
 }
 
-fn take_all<T>(
+fn accept_loop<T>(
     mut accept: impl FnMut() -> io::Result<T>,
-    what: &str,
-    pause: Duration,
-    mut take: impl FnMut(T),
+    name: &str,
+    retry_interval: Duration,
+    mut handle: impl FnMut(T),
 ) -> ! {
     let mut failing = false;
     loop {
         match accept() {
             Ok(stream) => {
                 failing = false;
-                take(stream);
+                handle(stream);
             }
             Err(error) => {
                 if !std::mem::replace(&mut failing, true) {
-                    tracing::warn!(%error, "the {what} takes no connections for now");
+                    tracing::warn!(%error, "cannot accept connections on the {name}; retrying");
                 }
-                std::thread::sleep(pause);
+                std::thread::sleep(retry_interval);
             }
         }
     }
@@ -92,64 +91,67 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_where_a_socket_should_be_is_left_as_it_is() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("disk.img");
-        std::fs::write(&path, "precious").expect("room");
-        let refused = bind(&path).expect_err("no socket").to_string();
-        assert!(refused.contains("no socket"), "{refused}");
-        assert_eq!(std::fs::read(&path).expect("there"), b"precious");
+    fn bind_does_not_replace_regular_file() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("disk.img");
+        std::fs::write(&path, "precious").expect("write the test file");
+        let error = bind(&path).expect_err("bind over a regular file must fail").to_string();
+        assert!(error.contains("not a socket"), "{error}");
+        assert_eq!(std::fs::read(&path).expect("read the file"), b"precious");
     }
 
     #[test]
-    fn a_socket_that_is_served_is_not_taken_over_and_one_that_is_not_is() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("s");
-        let first = bind(&path).expect("free");
-        assert_eq!(bind(&path).expect_err("taken").kind(), io::ErrorKind::AddrInUse);
+    fn bind_replaces_only_stale_socket() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("s");
+        let first = bind(&path).expect("bind the socket");
+        assert_eq!(bind(&path).expect_err("a second bind must fail").kind(), io::ErrorKind::AddrInUse);
         drop(first);
-        // Another test's child has the socket, too, until it executes its program.
-        let begun = Instant::now();
+        // A child forked by another test shares the socket until it calls `exec`.
+        let started = Instant::now();
         while let Err(error) = bind(&path) {
-            assert!(begun.elapsed() < Duration::from_secs(20), "nobody is there any more: {error}");
+            assert!(started.elapsed() < Duration::from_secs(20), "stale socket was not replaced: {error}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
     #[test]
-    fn a_process_that_has_stopped_is_not_waited_for_for_ever() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("s");
-        // Nobody accepts here: sooner or later the queue is full.
-        let _stopped = bind(&path).expect("free");
+    fn connect_times_out_when_backlog_is_full() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("s");
+        // The listener never accepts, so its backlog fills up.
+        let _stopped = bind(&path).expect("bind the socket");
         let mut waiting = Vec::new();
-        let begun = Instant::now();
+        let started = Instant::now();
         let error = loop {
             match connect_within(&path, Duration::from_millis(50)) {
                 Ok(stream) => waiting.push(stream),
                 Err(error) => break error,
             }
-            assert!(waiting.len() < 100_000, "no queue is so long");
+            assert!(waiting.len() < 100_000, "the backlog never filled up");
         };
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() < Duration::from_secs(20));
+        assert!(started.elapsed() < Duration::from_secs(20));
     }
 
     #[test]
-    fn connections_that_cannot_be_taken_are_waited_out() {
-        let (tell, told) = std::sync::mpsc::channel();
-        let (mut tries, begun) = (0, Instant::now());
+    fn accept_loop_retries_after_errors() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let (mut attempts, started) = (0, Instant::now());
         std::thread::spawn(move || {
             let accept = || {
-                tries += 1;
-                if tries < 4 { Err(Errno::MFILE.into()) } else { Ok(Instant::now()) }
+                attempts += 1;
+                if attempts < 4 { Err(Errno::MFILE.into()) } else { Ok(Instant::now()) }
             };
-            take_all(accept, "test", Duration::from_millis(20), move |at| {
-                let _ = tell.send(at);
+            accept_loop(accept, "test", Duration::from_millis(20), move |accepted_at| {
+                let _ = sender.send(accepted_at);
                 std::thread::sleep(Duration::from_secs(60));
             })
         });
-        let at = told.recv_timeout(Duration::from_secs(20)).expect("it goes on");
-        assert!(at.saturating_duration_since(begun) >= Duration::from_millis(40), "and does not spin");
+        let accepted_at = receiver.recv_timeout(Duration::from_secs(20)).expect("receive before the timeout");
+        assert!(
+            accepted_at.saturating_duration_since(started) >= Duration::from_millis(40),
+            "the loop must sleep between attempts"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! From packages to a bootable guest: unpack, add what ties them together, make kernel, initial RAM disk and disk.
+//! Assembles a minimal guest: unpacks packages, adds boot scripts, and creates the kernel, initramfs and
+//! disk.
 
 use crate::apt::Debs;
 use crate::tools::{command, find, run};
@@ -8,11 +9,14 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-/// Without the kernel's tests of its ciphers, a tenth of a boot, which end on this machine as they always did; and without
-/// entropy from jitter, which a machine that counts instructions has none of. Debian's usual security modules without `bpf`:
-/// with it, systemd has the kernel verify a program at each boot that hardly any unit asks for (`RestrictFileSystems=`), about
-/// a tenth of its instructions. A kernel that panics asks for a reset at once, and for a warm one, so that the machine can
-/// tell it from a reboot (`--on-panic`).
+/// The guest's kernel command line.
+///
+/// - `cryptomgr.notests` skips the crypto self-tests, a tenth of the boot, whose results never vary here.
+/// - Jitter entropy is disabled, because a machine that counts instructions has no jitter.
+/// - `lsm` is Debian's list without `bpf`. Otherwise systemd has a BPF program verified at every boot for the
+///   rarely used `RestrictFileSystems=`, about a tenth of the boot's instructions.
+/// - A panic triggers an immediate warm reset, which the machine can distinguish from a reboot
+///   (`--on-panic`).
 pub(crate) const COMMAND_LINE: &str = "console=ttyS0 root=/dev/vda rw quiet cryptomgr.notests \
      initcall_blacklist=jent_mod_init lsm=landlock,lockdown,yama,loadpin,safesetid,integrity,apparmor panic=-1 \
      reboot=panic_warm";
@@ -22,25 +26,25 @@ const INITTAB: &str = include_str!("guest/inittab");
 const POWER_BUTTON: &str = include_str!("guest/power-button");
 const REDIS: &str = include_str!("guest/redis");
 
-/// Everything of ours that goes into an image, for the cache's key.
+/// Returns all built-in image content, for the cache key.
 pub(crate) fn recipe() -> String {
     [RC, SHELL, INITTAB, POWER_BUTTON, REDIS, include_str!("guest/init"), COMMAND_LINE].concat()
 }
 
-/// Makes the image in `folder`.
+/// Builds the image in `dir`.
 pub(crate) fn assemble(
     options: &BuildOptions,
     debs: &Debs,
-    folder: &Path,
+    dir: &Path,
     progress: &mut dyn Progress,
 ) -> Result<Image, ImageError> {
-    let staging = folder.with_extension("new");
+    let staging = dir.with_extension("new");
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
     }
     let (root, kernel) = (staging.join("root"), staging.join("kernel-package"));
     for path in [&root, &kernel] {
-        fs::create_dir_all(path).map_err(io_error("cannot make", path))?;
+        fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
     }
     progress.step("unpacking packages", 3, 5);
     merge_usr(&root, &["bin", "sbin", "lib"])?;
@@ -50,68 +54,65 @@ pub(crate) fn assemble(
     }
     run("unpacking the kernel", command("dpkg-deb").arg("-x").arg(&debs.kernel).arg(&kernel))?;
     configure(&root, options)?;
-    progress.step("making the initial RAM disk", 4, 5);
-    take_kernel(&kernel, &staging.join("kernel"))?;
+    progress.step("creating the initramfs", 4, 5);
+    extract_kernel(&kernel, &staging.join("kernel"))?;
     initramfs::write(&staging.join("initrd"), &root, &kernel, initramfs::INIT, &[])?;
-    progress.step("making the root disk", 5, 5);
-    make_disk(&staging.join("disk.img"), &root, options.size_bytes)?;
+    progress.step("creating the root disk", 5, 5);
+    create_disk(&staging.join("disk.img"), &root, options.size_bytes)?;
     for path in [&root, &kernel] {
         fs::remove_dir_all(path).map_err(io_error("cannot remove", path))?;
     }
-    let name = |path: &std::path::PathBuf| {
-        path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default()
-    };
+    let name =
+        |path: &std::path::PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
     let image = Image {
-        kernel: folder.join("kernel"),
-        initrd: folder.join("initrd"),
-        disk: folder.join("disk.img"),
+        kernel: dir.join("kernel"),
+        initrd: dir.join("initrd"),
+        disk: dir.join("disk.img"),
         command_line: COMMAND_LINE.into(),
         packages: debs.packages.iter().chain([&debs.kernel]).map(name).collect(),
     };
-    store(&image, &staging, folder)?;
+    commit_image(&image, &staging, dir)?;
     Ok(image)
 }
 
-/// Gives what is in `staging` its name.
-pub(crate) fn store(image: &Image, staging: &Path, folder: &Path) -> Result<(), ImageError> {
+/// Writes the manifest and renames `staging` to `dir`.
+pub(crate) fn commit_image(image: &Image, staging: &Path, dir: &Path) -> Result<(), ImageError> {
     let manifest = staging.join("manifest.json");
     let text = serde_json::to_string_pretty(image).unwrap_or_default();
     fs::write(&manifest, text).map_err(io_error("cannot write", &manifest))?;
-    // On stable storage before it gets its name: after a crash of the host, what has its name is whole.
+    // Sync before the rename, so that a host crash cannot leave an incomplete image.
     for name in ["kernel", "initrd", "disk.img", "manifest.json"] {
         let path = staging.join(name);
-        fs::File::open(&path).and_then(|file| file.sync_all()).map_err(io_error("cannot store", &path))?;
+        fs::File::open(&path).and_then(|file| file.sync_all()).map_err(io_error("cannot sync", &path))?;
     }
-    if folder.exists() {
-        fs::remove_dir_all(folder).map_err(io_error("cannot clear", folder))?;
+    if dir.exists() {
+        fs::remove_dir_all(dir).map_err(io_error("cannot clear", dir))?;
     }
-    fs::rename(staging, folder)
-        .and_then(|()| pollux_fs::sync_parent(folder))
-        .map_err(io_error("cannot rename to", folder))
+    fs::rename(staging, dir).and_then(|()| pollux_fs::sync_parent(dir)).map_err(io_error("cannot rename to", dir))
 }
 
-/// Debian's merged /usr, which an installer makes before it unpacks.
+/// Creates Debian's merged-/usr symlinks, as an installer does before unpacking.
 pub(crate) fn merge_usr(root: &Path, names: &[&str]) -> Result<(), ImageError> {
     for name in names {
         let target = root.join("usr").join(name);
-        fs::create_dir_all(&target).map_err(io_error("cannot make", &target))?;
+        fs::create_dir_all(&target).map_err(io_error("cannot create", &target))?;
         let link = root.join(name);
         symlink(format!("usr/{name}"), &link).map_err(io_error("cannot link", &link))?;
     }
     Ok(())
 }
 
-/// Writes a file of the guest's.
+/// Writes a file under the guest's root.
 fn write(root: &Path, path: &str, text: &str, mode: u32) -> Result<(), ImageError> {
     let path = root.join(path);
-    let folder = path.parent().unwrap_or(root);
-    fs::create_dir_all(folder).map_err(io_error("cannot make", folder))?;
+    let dir = path.parent().unwrap_or(root);
+    fs::create_dir_all(dir).map_err(io_error("cannot create", dir))?;
     fs::write(&path, text).map_err(io_error("cannot write", &path))?;
-    fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(io_error("cannot change", &path))
+    fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(io_error("cannot set permissions on", &path))
 }
 
-/// What the packages' own installation would do and no program can do without: users, names, folders.
-pub(crate) fn furnish(root: &Path) -> Result<(), ImageError> {
+/// Creates the essential users, name files and directories that package scripts would normally create.
+pub(crate) fn create_base_files(root: &Path) -> Result<(), ImageError> {
     let read = |path: &str| {
         let path = root.join(path);
         fs::read_to_string(&path).map_err(io_error("cannot read", &path))
@@ -125,11 +126,12 @@ pub(crate) fn furnish(root: &Path) -> Result<(), ImageError> {
     write("etc/resolv.conf", "nameserver 10.0.2.3\n", 0o644)?;
     for name in ["dev", "proc", "sys", "run", "tmp"] {
         let path = root.join(name);
-        fs::create_dir_all(&path).map_err(io_error("cannot make", &path))?;
+        fs::create_dir_all(&path).map_err(io_error("cannot create", &path))?;
     }
     let tmp = root.join("tmp");
-    fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777)).map_err(io_error("cannot change", &tmp))?;
-    // awk and the like are alternatives, which only an installation links.
+    fs::set_permissions(&tmp, fs::Permissions::from_mode(0o1777))
+        .map_err(io_error("cannot set permissions on", &tmp))?;
+    // These are alternatives, which package scripts normally link.
     for (link, target) in [("usr/bin/awk", "mawk"), ("usr/bin/pager", "more")] {
         if !root.join(link).exists() {
             symlink(target, root.join(link)).map_err(io_error("cannot link", &root.join(link)))?;
@@ -138,9 +140,9 @@ pub(crate) fn furnish(root: &Path) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// All that a booting guest cannot do without, and our few files.
+/// Adds the boot configuration, the init scripts and the overlay.
 fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
-    furnish(root)?;
+    create_base_files(root)?;
     let write = |path: &str, text: &str, mode: u32| write(root, path, text, mode);
     write("etc/fstab", "/dev/vda / ext4 defaults 0 1\n", 0o644)?;
     write("etc/inittab", INITTAB, 0o644)?;
@@ -149,26 +151,25 @@ fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
     write("etc/pollux/power-button", POWER_BUTTON, 0o755)?;
     write("root/.bashrc", "PS1='\\u@\\h:\\w# '\n", 0o644)?;
     fs::create_dir_all(root.join("etc/pollux/services"))
-        .map_err(io_error("cannot make services in", root))?;
+        .map_err(io_error("cannot create the services directory in", root))?;
     if options.packages.iter().any(|package| package == "redis-server") {
         write("etc/pollux/services/redis", REDIS, 0o755)?;
     }
     if let Some(overlay) = &options.overlay {
         let from = overlay.join(".");
-        // Whoever made the overlay, in the guest it is root's.
+        // Overlay files belong to root in the guest.
         let copy = ["-a", "--no-preserve=ownership"];
         run("copying the overlay", Command::new("cp").args(copy).arg(from).arg(root))?;
     }
     Ok(())
 }
 
-/// The kernel, as an uncompressed `Image`, which is how Debian ships it for this architecture.
-pub(crate) fn take_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
+/// Copies the kernel, which Debian ships as an uncompressed `Image` for RISC-V.
+pub(crate) fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
     let boot = package.join("boot");
     let entries = fs::read_dir(&boot).map_err(io_error("cannot read", &boot))?;
     let is_kernel = |name: &std::ffi::OsString| name.to_string_lossy().starts_with("vmlinu");
-    let kernel =
-        entries.flatten().find(|e| is_kernel(&e.file_name())).ok_or(ImageError::Missing("kernel"))?.path();
+    let kernel = entries.flatten().find(|e| is_kernel(&e.file_name())).ok_or(ImageError::Missing("kernel"))?.path();
     let bytes = fs::read(&kernel).map_err(io_error("cannot read", &kernel))?;
     if bytes.get(56..60) != Some(b"RSC\x05") {
         return Err(ImageError::Missing("uncompressed RISC-V kernel"));
@@ -176,9 +177,9 @@ pub(crate) fn take_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
     fs::write(to, bytes).map_err(io_error("cannot write", to))
 }
 
-/// An ext4 file system with the staging tree in it, all of it root's.
-pub(crate) fn make_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
-    let mke2fs = find("mke2fs").ok_or(ImageError::Tool { tool: "mke2fs", package: "e2fsprogs" })?;
+/// Creates an ext4 image of `root` with all files owned by root.
+pub(crate) fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
+    let mke2fs = find("mke2fs").ok_or(ImageError::MissingTool { tool: "mke2fs", package: "e2fsprogs" })?;
     let arguments = |command: &mut Command| {
         command.env("LC_ALL", "C").args(["-q", "-F", "-t", "ext4", "-m", "0", "-L", "pollux"]);
         command.args(["-E", "root_owner=0:0,lazy_itable_init=0,lazy_journal_init=0", "-d"]).arg(root).arg(to);
@@ -189,12 +190,11 @@ pub(crate) fn make_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageE
         arguments(&mut command);
         return run("mke2fs", &mut command).map(drop);
     }
-    // In a user namespace, or under fakeroot, the caller's files are root's.
+    // In a user namespace or under fakeroot, the caller's files appear to belong to root.
     let wrappers: [(&str, &[&str]); 2] = [("unshare", &["-r"]), ("fakeroot", &[])];
     for (wrapper, options) in wrappers {
         let Some(program) = find(wrapper) else { continue };
-        let works =
-            Command::new(&program).args(options).arg("true").output().is_ok_and(|o| o.status.success());
+        let works = Command::new(&program).args(options).arg("true").output().is_ok_and(|o| o.status.success());
         if works {
             let mut command = Command::new(program);
             command.args(options).arg(&mke2fs);

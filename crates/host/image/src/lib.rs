@@ -1,20 +1,23 @@
-//! Builds Debian guests: unmodified packages, fetched and verified by the host's own apt, put together without root.
+//! Builds Debian guest images without root, from unmodified packages that the host's apt fetches and
+//! verifies.
 //!
 //! ```text
 //!   sources  ─► apt (private state, riscv64) ─► .deb files ─► staging tree ─► kernel, initrd, disk.img
 //! ```
 //!
-//! Nothing of a package is changed and no maintainer script is run on the host. There are two kinds of guest: with a
-//! fast boot of our own (`assemble`: no script of a package ever runs, the few files in `guest/` tie the system
-//! together), and with systemd (`system`: the packages install themselves, inside the machine). Every result is made under a temporary name and renamed, so what has
-//! its name is whole; a build that was interrupted goes on where it was.
+//! No maintainer script runs on the host. Minimal guests (`assemble`) boot quickly, run no package scripts
+//! and use the files in `guest/`. For systemd guests (`system`), the packages are installed inside a VM.
+//!
+//! Every result is built under a temporary name and renamed when complete. An interrupted build reuses what
+//! is already cached.
 
 mod apt;
 mod assemble;
 mod bootconfig;
 pub mod cache;
+mod config;
 mod copy;
-mod held;
+mod file_lock;
 mod import;
 mod initramfs;
 mod libraries;
@@ -28,64 +31,63 @@ mod stage2;
 mod system;
 mod tools;
 mod tree;
-mod words;
 
+pub use config::{ImageConfig, has_file};
 pub use copy::fresh_disk_copy;
 pub use import::{import, resize};
-pub use oci::{OciError, read_any_image, read_any_layer};
-pub use root::{build_root, build_root_of, import_container};
-pub use stage2::{Boot, Runner};
-pub use system::{Access, System};
+pub use oci::{OciError, fuzz_image, fuzz_layer};
+pub use root::{build_root, build_root_subset, import_container};
+pub use stage2::{BootConfig, VmRunner};
+pub use system::{AccessOptions, SystemdOptions};
 pub use tools::{interrupt, is_interrupted};
-pub use tree::{Tree, TreeError};
-pub use words::{Words, has_file};
+pub use tree::{LayerTree, TreeError};
 
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Changes whenever the same options give another image.
-const RECIPE: u32 = 2;
-/// What guests with a kernel are made for.
+/// Increment this whenever the same options produce a different image.
+const RECIPE_VERSION: u32 = 2;
+/// The architecture of VM guests.
 pub(crate) const ARCHITECTURE: &str = "riscv64";
 
-/// What kind of guest to build.
+/// Options for building a guest image.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BuildOptions {
-    /// Packages beside the base system.
+    /// Packages to install in addition to the base system.
     pub packages: Vec<String>,
     /// Size of the root disk in bytes.
     pub size_bytes: u64,
-    /// Where images and downloads are kept; `None`: the user's cache folder.
+    /// Cache for images and downloads. `NotAnImage` selects the user's cache directory.
     #[serde(skip)]
     pub cache_dir: Option<PathBuf>,
-    /// A folder whose content is laid over the root file system.
+    /// A directory to copy over the root file system.
     pub overlay: Option<PathBuf>,
     /// A Debian mirror, if the host's apt has no Debian source.
     pub mirror: Option<String>,
-    /// The keyring that goes with it.
+    /// The keyring for the mirror.
     pub keyring: Option<PathBuf>,
-    /// What the guest's first process is, and with it what kind of system this is.
+    /// The guest's init system.
     #[serde(skip)]
-    pub init: Init,
+    pub init: InitSystem,
 }
 
-/// The first process of a guest.
+/// A guest's init system.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Init {
-    /// sysvinit and a few lines of shell: no package's script ever runs. The fastest boot.
+pub enum InitSystem {
+    /// sysvinit and a few shell scripts. Boots fastest, but runs no package scripts.
     #[default]
     Minimal,
-    /// systemd, on a system whose packages have installed themselves.
-    Systemd(Box<System>),
+    /// systemd, with fully installed packages.
+    Systemd(Box<SystemdOptions>),
 }
 
 impl BuildOptions {
-    /// The cache folder, named so that programs which run elsewhere find it, too.
+    /// Returns the cache directory as an absolute path, for use by child processes.
     pub fn cache(&self) -> Result<PathBuf, ImageError> {
-        let folder = self.cache_dir.clone().unwrap_or_else(default_cache);
-        std::path::absolute(&folder).map_err(io_error("cannot find the cache folder", &folder))
+        let dir = self.cache_dir.clone().unwrap_or_else(default_cache);
+        std::path::absolute(&dir).map_err(io_error("cannot resolve the cache directory", &dir))
     }
 }
 
@@ -98,7 +100,7 @@ impl Default for BuildOptions {
             overlay: None,
             mirror: None,
             keyring: None,
-            init: Init::Minimal,
+            init: InitSystem::Minimal,
         }
     }
 }
@@ -112,19 +114,19 @@ pub struct Image {
     pub initrd: PathBuf,
     /// Root file system, ext4 in a raw image. Copy it ([`fresh_disk_copy`]) before a VM writes to it.
     pub disk: PathBuf,
-    /// The kernel command line that goes with it.
+    /// The kernel command line.
     pub command_line: String,
-    /// Packages in it, as `name_version_architecture`.
+    /// Installed packages, as `name_version_architecture`.
     pub packages: Vec<String>,
 }
 
-/// Told how a build goes.
+/// Receives progress reports from a build.
 pub trait Progress {
-    /// A step begins: its name, its number from 1, and how many there are.
+    /// Starts step `index` (from 1) of `total`.
     fn step(&mut self, name: &str, index: usize, total: usize);
-    /// The step has come this far.
+    /// Reports progress within the current step.
     fn advance(&mut self, done: u64, total: u64);
-    /// Something that a user may want to know.
+    /// Reports an informational message.
     fn note(&mut self, text: &str) {
         let _ = text;
     }
@@ -132,188 +134,193 @@ pub trait Progress {
     fn finish(&mut self);
 }
 
-/// Says nothing.
+/// Discards all reports.
 impl Progress for () {
     fn step(&mut self, _name: &str, _index: usize, _total: usize) {}
     fn advance(&mut self, _done: u64, _total: u64) {}
     fn finish(&mut self) {}
 }
 
-/// Why there is no image.
+/// An error from building or importing an image.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// A program is missing.
     #[error(
-        "{tool} is not on this host (Debian's package {package} has it); without it, give a kernel and a disk of your own with --kernel and --disk"
+        "{tool} is not installed\n\
+         hint: install the Debian package {package}, or supply your own image with --kernel and \
+         --disk"
     )]
-    Tool {
+    MissingTool {
         /// The program.
         tool: &'static str,
-        /// Where it comes from.
+        /// The Debian package that provides it.
         package: &'static str,
     },
-    /// The host's apt knows no Debian archive.
+    /// The host's apt has no Debian source.
     #[error(
-        "this host's apt has no Debian source to take packages from; name one with --mirror URI and its keys with --keyring FILE (Debian's package debian-archive-keyring has them)"
+        "no Debian source is configured in this host's apt\n\
+         hint: pass --mirror URI and --keyring FILE (from the package debian-archive-keyring)"
     )]
     NoSource,
-    /// The keys that the archive's signatures are checked with are not there.
-    #[error(
-        "the keyring {path} is not on this host; install Debian's package debian-archive-keyring, or name a keyring with --keyring FILE"
-    )]
+    /// The archive keyring is missing.
+    #[error("keyring {path} not found\nhint: install debian-archive-keyring, or pass --keyring FILE")]
     NoKeyring {
-        /// Where it was looked for.
+        /// The expected path.
         path: PathBuf,
     },
     /// The archive's signature is missing, bad, or made by a key that this host does not have.
     #[error(
-        "the archive's signature could not be checked, so nothing was taken from it. If this host's debian-archive-keyring is older than Debian 13 (trixie), update that package or name a newer keyring with --keyring FILE. apt said:\n{output}"
+        "cannot verify the archive signature:\n{output}\n\
+         hint: if debian-archive-keyring is older than Debian 13 (trixie), update it or pass a newer \
+         --keyring FILE"
     )]
     Signature {
-        /// The end of what apt said.
+        /// The last lines of apt's output.
         output: String,
     },
     /// The mirror lacks Debian's updates, or they cannot be fetched.
     #[error(
-        "the mirror's {suite} cannot be fetched, so the guest would lack security updates; try again later, name another mirror with --mirror URI, or do without with --no-updates. apt said:\n{output}"
+        "cannot fetch {suite}, so the guest would lack security updates:\n{output}\n\
+         hint: retry later, choose another --mirror URI, or pass --no-updates"
     )]
     NoUpdates {
-        /// Which suite.
+        /// The suite that failed.
         suite: String,
-        /// The end of what apt said.
+        /// The last lines of apt's output.
         output: String,
     },
-    /// The packages' own installation, in the machine, has failed.
-    #[error(
-        "the packages' installation in the guest failed ({what}); all that it said is in {log}:\n{output}"
-    )]
+    /// Package installation inside the VM failed.
+    #[error("cannot install packages in the guest: {context}\n{output}\nhint: see the full log in {log}")]
     SecondStage {
-        /// How it ended.
-        what: String,
-        /// All that the guest said.
+        /// The cause.
+        context: String,
+        /// The guest's console log.
         log: PathBuf,
-        /// The end of that.
+        /// The last lines of the log.
         output: String,
     },
     /// [`interrupt`] was called.
-    #[error("interrupted; what was half made has been removed, what was downloaded is kept")]
+    #[error("interrupted; partial results were removed and downloads were kept")]
     Interrupted,
-    /// An option that cannot be used.
+    /// An option or input file is invalid.
     #[error("{0}")]
-    Unusable(String),
-    /// Somebody builds.
-    #[error("an image is being built in this cache; try again when that has ended")]
-    Building,
+    InvalidInput(String),
+    /// A build holds the cache lock.
+    #[error("the cache is locked by a running build\nhint: retry when the build has finished")]
+    CacheLocked,
     /// Debian has no such package.
     #[error("Debian 13 (trixie) has no package {name} for riscv64")]
     NoPackage {
-        /// Its name.
+        /// The package name.
         name: String,
     },
     /// The packages do not fit on the root disk.
-    #[error("the root disk is too small for the packages; give a larger --size")]
-    TooSmall,
+    #[error("the root disk is too small for the packages\nhint: increase --size")]
+    DiskTooSmall,
     /// The host's disk is full.
     #[error(
-        "{what}: no space is left on this host's disk; what was downloaded is kept, free some and try again"
+        "{context}: no space left on this host's disk\n\
+         hint: free some space and retry; downloads are kept"
     )]
-    HostFull {
-        /// What was being done.
-        what: String,
+    HostDiskFull {
+        /// The failed operation.
+        context: String,
     },
     /// A program failed.
-    #[error("{what} failed:\n{output}")]
-    Failed {
-        /// What was being done.
-        what: String,
-        /// The end of what the program said.
+    #[error("{context} failed:\n{output}")]
+    CommandFailed {
+        /// The failed operation.
+        context: String,
+        /// The last lines of the program's output.
         output: String,
     },
     /// A file could not be read or written.
-    #[error("{what} {path}: {source}")]
+    #[error("{context} {path}: {source}")]
     Io {
-        /// What was being done.
-        what: &'static str,
-        /// With which file.
+        /// The failed operation.
+        context: &'static str,
+        /// The file.
         path: PathBuf,
-        /// The host's answer.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A container image cannot be taken in.
-    #[error("cannot take in the container image {path}: {why}")]
+    /// A container image cannot be imported.
+    #[error("cannot import container image {path}: {reason}")]
     Container {
-        /// Where it is.
+        /// The image's path.
         path: PathBuf,
-        /// Why not.
-        why: OciError,
+        /// The cause.
+        reason: OciError,
     },
-    /// A package does not contain what it should.
-    #[error("the packages contain no {0}; has Debian changed its layout?")]
+    /// The packages lack an expected file.
+    #[error("no {0} found; Debian's package layout may have changed")]
     Missing(&'static str),
     /// Ownership cannot be set without root.
     #[error(
-        "cannot give the image's files to root: neither `unshare -r` (user namespaces) nor `fakeroot` works here; install fakeroot, or run as root"
+        "cannot make root the owner of the image's files: neither `unshare -r` nor `fakeroot` \
+         works\n\
+         hint: install fakeroot, or run as root"
     )]
     Ownership,
 }
 
-pub(crate) fn io_error<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> ImageError + 'a {
-    move |source| ImageError::Io { what, path: path.into(), source }
+pub(crate) fn io_error<'a>(context: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> ImageError + 'a {
+    move |source| ImageError::Io { context, path: path.into(), source }
 }
 
-/// Builds the image with the fast boot that `options` describe, or finds it in the cache.
+/// Builds a minimal image, or returns it from the cache.
 pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     let cache = options.cache()?;
-    find_or_make(&cache, &key(options), progress, |folder, progress| {
+    find_or_build(&cache, &cache_key(options), progress, |dir, progress| {
         let apt = apt::Apt::prepare(&cache.join("apt"), options, "", ARCHITECTURE)?;
-        progress.step("asking Debian's archive for its packages", 1, 5);
+        progress.step("updating package lists", 1, 5);
         apt.update()?;
         progress.step("downloading packages", 2, 5);
         let debs = apt.download(options, progress)?;
-        assemble::assemble(options, &debs, folder, progress)
+        assemble::assemble(options, &debs, dir, progress)
     })
 }
 
-/// Builds any image; `runner` starts the machine in which packages install themselves.
+/// Builds an image with either init system. `runner` runs the VM that installs the packages.
 pub fn build_with(
     options: &BuildOptions,
-    runner: &mut dyn Runner,
+    runner: &mut dyn VmRunner,
     progress: &mut dyn Progress,
 ) -> Result<Image, ImageError> {
     match &options.init {
-        Init::Minimal => build(options, progress),
-        Init::Systemd(system) => system::build(options, system, runner, progress),
+        InitSystem::Minimal => build(options, progress),
+        InitSystem::Systemd(system) => system::build(options, system, runner, progress),
     }
 }
 
-/// The image that has `key` as its name in the cache; made if it is not there.
-fn find_or_make(
+/// Returns the cached image `key`, building it if necessary.
+fn find_or_build(
     cache: &Path,
-    key: &str,
+    cache_key: &str,
     progress: &mut dyn Progress,
-    make: impl FnOnce(&Path, &mut dyn Progress) -> Result<Image, ImageError>,
+    build_image: impl FnOnce(&Path, &mut dyn Progress) -> Result<Image, ImageError>,
 ) -> Result<Image, ImageError> {
-    let folder = cache.join("images").join(key);
-    if let Ok(image) = Image::open(&folder) {
-        cache::mark_used(&folder.join("manifest.json"));
+    let dir = cache.join("images").join(cache_key);
+    if let Ok(image) = Image::open(&dir) {
+        cache::mark_used(&dir.join("manifest.json"));
         progress.finish();
         return Ok(image);
     }
     tools::check()?;
-    fs::create_dir_all(cache).map_err(io_error("cannot make the cache folder", cache))?;
-    // Somebody else may be building the same image: then it is there afterwards.
+    fs::create_dir_all(cache).map_err(io_error("cannot create the cache directory", cache))?;
+    // Check again under the lock, because another process may have built the image.
     let _lock = lock(cache, progress)?;
-    if let Ok(image) = Image::open(&folder) {
-        cache::mark_used(&folder.join("manifest.json"));
+    if let Ok(image) = Image::open(&dir) {
+        cache::mark_used(&dir.join("manifest.json"));
         progress.finish();
         return Ok(image);
     }
-    let made = make(&folder, progress);
+    let result = build_image(&dir, progress);
     progress.finish();
-    made.map_err(|error| clear_away(&folder, error))
+    result.map_err(|error| clean_up_failed_build(&dir, error))
 }
 
-/// Keeps other builds from the cache until it is dropped.
+/// Locks the cache until the returned file is dropped.
 fn lock(cache: &Path, progress: &mut dyn Progress) -> Result<File, ImageError> {
     let path = cache.join("lock");
     let lock = File::create(&path).map_err(io_error("cannot create", &path))?;
@@ -321,32 +328,32 @@ fn lock(cache: &Path, progress: &mut dyn Progress) -> Result<File, ImageError> {
     if is_interrupted() { Err(ImageError::Interrupted) } else { Ok(lock) }
 }
 
-/// Waits until no other build goes on here, or this process is told to end.
+/// Waits for the cache lock, or until the build is interrupted.
 fn wait_for_lock(lock: &File, progress: &mut dyn Progress) -> rustix::io::Result<()> {
-    const LOOK: std::time::Duration = std::time::Duration::from_millis(200);
-    let mut told = false;
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+    let mut notified = false;
     loop {
         match rustix::fs::flock(lock, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Err(rustix::io::Errno::WOULDBLOCK) if !is_interrupted() => {}
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(()),
             other => return other,
         }
-        if !told {
-            progress.note("another build goes on with this cache; waiting for its end");
-            told = true;
+        if !notified {
+            progress.note("waiting for another build to release the cache");
+            notified = true;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Removes what a failed build has left beside the folder that it was to become, but for the log that `error` names.
-fn clear_away(folder: &Path, mut error: ImageError) -> ImageError {
-    let staging = folder.with_extension("new");
+/// Removes the staging directory of a failed build, but keeps the log that `error` refers to.
+fn clean_up_failed_build(dir: &Path, mut error: ImageError) -> ImageError {
+    let staging = dir.with_extension("new");
     if is_interrupted() {
         error = ImageError::Interrupted;
     }
     if let ImageError::SecondStage { log, .. } = &mut error {
-        let kept = folder.with_extension("log");
+        let kept = dir.with_extension("log");
         if fs::rename(&*log, &kept).is_ok() {
             *log = kept;
         }
@@ -355,60 +362,58 @@ fn clear_away(folder: &Path, mut error: ImageError) -> ImageError {
     error
 }
 
-fn key(options: &BuildOptions) -> String {
+fn cache_key(options: &BuildOptions) -> String {
     let text =
-        format!("{RECIPE} {} {}", serde_json::to_string(options).unwrap_or_default(), assemble::recipe());
-    name_of(&(text + &options.overlay.as_deref().map(fingerprint).unwrap_or_default()))
+        format!("{RECIPE_VERSION} {} {}", serde_json::to_string(options).unwrap_or_default(), assemble::recipe());
+    cache_name(&(text + &options.overlay.as_deref().map(fingerprint).unwrap_or_default()))
 }
 
-/// The name in the cache of an image that `text` describes.
-fn name_of(text: &str) -> String {
-    name_for(ARCHITECTURE, text)
+/// Derives a cache entry name from the image description `text`.
+fn cache_name(text: &str) -> String {
+    cache_name_for(ARCHITECTURE, text)
 }
 
-/// The same for an architecture.
-fn name_for(architecture: &str, text: &str) -> String {
-    let hash =
-        text.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));
+/// Like [`cache_name`], for the given architecture.
+fn cache_name_for(architecture: &str, text: &str) -> String {
+    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));
     format!("trixie-{architecture}-{hash:016x}")
 }
 
-/// What tells one content of a folder from another: names, sizes, modes and times.
-fn fingerprint(folder: &Path) -> String {
+/// Summarises a directory tree by names, sizes, modes and modification times.
+fn fingerprint(dir: &Path) -> String {
     use std::os::unix::fs::MetadataExt;
-    let mut paths: Vec<_> = fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect();
+    let mut paths: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path()).collect();
     paths.sort();
-    let one = |path: PathBuf| {
+    let describe = |path: PathBuf| {
         let Ok(meta) = path.symlink_metadata() else { return String::new() };
         let (size, mode) = (meta.size(), meta.mode());
         let line = format!("{} {size} {mode} {}.{}\n", path.display(), meta.mtime(), meta.mtime_nsec());
         if meta.is_dir() { line + &fingerprint(&path) } else { line }
     };
-    paths.into_iter().map(one).collect()
+    paths.into_iter().map(describe).collect()
 }
 
-/// Where images are kept if nothing else is said: the user's cache folder.
+/// Returns the default cache directory.
 pub fn default_cache() -> PathBuf {
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
     let base = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home);
     base.unwrap_or_else(std::env::temp_dir).join("pollux")
 }
 
-/// Writes an initial RAM disk that holds one static program, which is the guest's init.
+/// Writes an initramfs with the static `program` as init.
 pub fn write_program_initramfs(to: &Path, program: &[u8]) -> Result<(), ImageError> {
     initramfs::write_program(to, program).map_err(io_error("cannot write", to))
 }
 
 impl Image {
-    /// The image in `folder`, if it is whole.
-    pub fn open(folder: &Path) -> Result<Self, ImageError> {
-        let path = folder.join("manifest.json");
+    /// Opens the image in `dir`. Fails if it is incomplete.
+    pub fn open(dir: &Path) -> Result<Self, ImageError> {
+        let path = dir.join("manifest.json");
         let text = fs::read_to_string(&path).map_err(io_error("cannot read", &path))?;
-        let mut image: Self =
-            serde_json::from_str(&text).map_err(|e| io_error("cannot understand", &path)(e.into()))?;
-        // A folder that was moved or copied to another host is still an image.
+        let mut image: Self = serde_json::from_str(&text).map_err(|e| io_error("cannot parse", &path)(e.into()))?;
+        // Resolve the files relative to `dir`, so that an image can be moved or copied.
         for part in [&mut image.kernel, &mut image.initrd, &mut image.disk] {
-            *part = folder.join(part.file_name().unwrap_or_default());
+            *part = dir.join(part.file_name().unwrap_or_default());
         }
         for part in [&image.kernel, &image.initrd, &image.disk] {
             File::open(part).map_err(io_error("cannot open", part))?;
@@ -422,31 +427,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_options_are_another_image_and_a_half_built_one_is_none() {
+    fn options_change_key_and_empty_directory_is_no_image() {
         let other = BuildOptions { size_bytes: 2 << 30, ..BuildOptions::default() };
-        assert_ne!(key(&other), key(&BuildOptions::default()));
-        let folder = tempfile::tempdir().expect("a folder");
-        assert!(Image::open(folder.path()).is_err());
+        assert_ne!(cache_key(&other), cache_key(&BuildOptions::default()));
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        assert!(Image::open(dir.path()).is_err());
     }
 
     #[test]
-    fn a_changed_overlay_is_another_image() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let options = BuildOptions { overlay: Some(folder.path().into()), ..BuildOptions::default() };
-        let before = key(&options);
-        fs::create_dir(folder.path().join("etc")).expect("room");
-        fs::write(folder.path().join("etc/motd"), "hello").expect("room");
-        assert_ne!(key(&options), before);
-        assert_eq!(key(&options), key(&options));
+    fn overlay_changes_cache_key() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let options = BuildOptions { overlay: Some(dir.path().into()), ..BuildOptions::default() };
+        let before = cache_key(&options);
+        fs::create_dir(dir.path().join("etc")).expect("create the directory");
+        fs::write(dir.path().join("etc/motd"), "hello").expect("write the file");
+        assert_ne!(cache_key(&options), before);
+        assert_eq!(cache_key(&options), cache_key(&options));
     }
 
     #[test]
-    fn a_moved_image_is_still_an_image() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (here, there) = (folder.path().join("a"), folder.path().join("b"));
-        fs::create_dir(&here).expect("room");
+    fn moved_image_opens() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let (here, there) = (dir.path().join("a"), dir.path().join("b"));
+        fs::create_dir(&here).expect("create the directory");
         for name in ["kernel", "initrd", "disk.img"] {
-            fs::write(here.join(name), "").expect("room");
+            fs::write(here.join(name), "").expect("write the file");
         }
         let image = Image {
             kernel: here.join("kernel"),
@@ -455,11 +460,12 @@ mod tests {
             command_line: "quiet".into(),
             packages: Vec::new(),
         };
-        fs::write(here.join("manifest.json"), serde_json::to_string(&image).expect("plain")).expect("room");
-        assert_eq!(Image::open(&here).expect("whole"), image);
-        fs::rename(&here, &there).expect("ours");
-        assert_eq!(Image::open(&there).expect("whole").disk, there.join("disk.img"));
-        fs::remove_file(there.join("initrd")).expect("ours");
-        assert!(Image::open(&there).is_err(), "a part is missing");
+        fs::write(here.join("manifest.json"), serde_json::to_string(&image).expect("serialize the manifest"))
+            .expect("write the manifest");
+        assert_eq!(Image::open(&here).expect("open the image"), image);
+        fs::rename(&here, &there).expect("move the image");
+        assert_eq!(Image::open(&there).expect("open the moved image").disk, there.join("disk.img"));
+        fs::remove_file(there.join("initrd")).expect("remove the initrd");
+        assert!(Image::open(&there).is_err(), "the initrd is missing");
     }
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 pub(crate) const DEFAULT_DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu", "/lib64", "/usr/lib64", "/lib", "/usr/lib"];
 /// Bounds the nesting of `include` in `ld.so.conf`, which may form a cycle.
-const INCLUDES_MAX: u32 = 4;
+const MAX_INCLUDE_DEPTH: u32 = 4;
 
 /// A file or directory: where it is read on the host, and the absolute path under which the guest looks for it.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ impl Located {
     }
 }
 
-/// What an ELF file asks of the dynamic linker.
+/// The dynamic linking information of an ELF file.
 #[derive(Default)]
 struct Dynamic {
     interpreter: Option<PathBuf>,
@@ -50,7 +50,7 @@ fn path_of(bytes: &[u8]) -> PathBuf {
     OsStr::from_bytes(bytes).into()
 }
 
-/// `None`: the file is missing, damaged, or not an x86-64 executable or library.
+/// `NotAnImage`: the file is missing, damaged, or not an x86-64 executable or library.
 fn read_dynamic(path: &Path) -> Option<Dynamic> {
     let data = &ReadCache::new(path.is_file().then(|| File::open(path))?.ok()?);
     let header = FileHeader64::<LE>::parse(data).ok()?;
@@ -66,18 +66,12 @@ fn read_dynamic(path: &Path) -> Option<Dynamic> {
         return Some(dynamic);
     };
     // Section headers may be stripped, so the string table is found by its address, as the dynamic linker does.
-    let strings =
-        segments.iter().filter(|segment| segment.p_type(LE) == elf::PT_LOAD).find_map(|segment| {
-            let within =
-                table.d_val(LE).checked_sub(segment.p_vaddr(LE)).filter(|&at| at < segment.p_filesz(LE))?;
-            Some(
-                segment.p_offset(LE).checked_add(within)?
-                    ..segment.p_offset(LE).checked_add(segment.p_filesz(LE))?,
-            )
-        })?;
+    let strings = segments.iter().filter(|segment| segment.p_type(LE) == elf::PT_LOAD).find_map(|segment| {
+        let within = table.d_val(LE).checked_sub(segment.p_vaddr(LE)).filter(|&at| at < segment.p_filesz(LE))?;
+        Some(segment.p_offset(LE).checked_add(within)?..segment.p_offset(LE).checked_add(segment.p_filesz(LE))?)
+    })?;
     for entry in entries {
-        let string =
-            || data.read_bytes_at_until(strings.start.checked_add(entry.d_val(LE))?..strings.end, 0).ok();
+        let string = || data.read_bytes_at_until(strings.start.checked_add(entry.d_val(LE))?..strings.end, 0).ok();
         let list = || Some(string()?.split(|&byte| byte == b':').map(path_of).collect());
         match entry.d_tag(LE) {
             elf::DT_NEEDED => dynamic.needed.push(path_of(string()?)),
@@ -89,12 +83,10 @@ fn read_dynamic(path: &Path) -> Option<Dynamic> {
     Some(dynamic)
 }
 
-/// Expands `$ORIGIN`, the directory of `file`. Relative paths depend on the working directory and give `None`.
+/// Expands `$ORIGIN`, the directory of `file`. Relative paths depend on the working directory and give `NotAnImage`.
 fn expand(root: &Path, file: &Located, path: &Path) -> Option<Located> {
     match path.strip_prefix("$ORIGIN").or_else(|_| path.strip_prefix("${ORIGIN}")) {
-        Ok(rest) => {
-            Some(Located { host: file.host.parent()?.join(rest), guest: file.guest.parent()?.join(rest) })
-        }
+        Ok(rest) => Some(Located { host: file.host.parent()?.join(rest), guest: file.guest.parent()?.join(rest) }),
         Err(_) => path.is_absolute().then(|| Located::in_root(root, path)),
     }
 }
@@ -110,13 +102,12 @@ pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) ->
     let mut seen: BTreeSet<PathBuf> =
         interpreter.and_then(|path| path.file_name()).map(Into::into).into_iter().collect();
     let interpreter = interpreter.map(|path| Located::in_root(root, path));
-    let mut found: Vec<_> =
-        interpreter.filter(|file| read_dynamic(&file.host).is_some()).into_iter().collect();
+    let mut found: Vec<_> = interpreter.filter(|file| read_dynamic(&file.host).is_some()).into_iter().collect();
     let mut queue = VecDeque::from([(program, dynamic, Vec::new())]);
     while let Some((file, dynamic, inherited)) = queue.pop_front() {
         let expanded =
             |paths: &[PathBuf]| paths.iter().filter_map(|path| expand(root, &file, path)).collect::<Vec<_>>();
-        // `DT_RPATH` also holds for the libraries' own needs. `DT_RUNPATH` does not, and overrides it.
+        // `DT_RPATH` also applies to transitive dependencies. `DT_RUNPATH` does not, and overrides it.
         let (rpath, mut search) = if dynamic.runpath.is_empty() {
             let rpath = [expanded(&dynamic.rpath), inherited].concat();
             (rpath.clone(), rpath)
@@ -142,7 +133,7 @@ pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) ->
 
 /// The directories of the host's `/etc/ld.so.conf`, then the default ones.
 pub(crate) fn host_directories() -> Vec<PathBuf> {
-    let mut directories = configured(Path::new("/etc/ld.so.conf"), INCLUDES_MAX);
+    let mut directories = configured(Path::new("/etc/ld.so.conf"), MAX_INCLUDE_DEPTH);
     directories.extend(DEFAULT_DIRECTORIES.map(PathBuf::from));
     directories
 }
@@ -170,10 +161,7 @@ fn matching(pattern: &Path) -> BTreeSet<PathBuf> {
     };
     let entries = fs::read_dir(pattern.with_file_name("")).into_iter().flatten().flatten();
     let matches = |name: &str| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end));
-    entries
-        .filter(|entry| entry.file_name().to_str().is_some_and(matches))
-        .map(|entry| entry.path())
-        .collect()
+    entries.filter(|entry| entry.file_name().to_str().is_some_and(matches)).map(|entry| entry.path()).collect()
 }
 
 #[cfg(test)]
@@ -182,17 +170,17 @@ mod tests {
 
     #[test]
     fn ld_so_conf_is_read_with_its_includes_in_order() {
-        let directory = tempfile::tempdir().expect("a directory");
-        fs::create_dir(directory.path().join("d")).expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        fs::create_dir(directory.path().join("d")).expect("create the directory");
         for (name, text) in [
             ("conf", "/first # comment\ninclude d/*.conf\n\n/last\n"),
             ("d/b.conf", "/b"),
             ("d/a.conf", "/a"),
             ("d/c.old", "/c"),
         ] {
-            fs::write(directory.path().join(name), text).expect("a file");
+            fs::write(directory.path().join(name), text).expect("write the file");
         }
-        let found = configured(&directory.path().join("conf"), INCLUDES_MAX);
+        let found = configured(&directory.path().join("conf"), MAX_INCLUDE_DEPTH);
         assert_eq!(found, ["/first", "/a", "/b", "/last"].map(PathBuf::from));
     }
 }

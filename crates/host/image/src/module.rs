@@ -1,53 +1,51 @@
-//! Kernel modules without the labels that nobody refers to.
+//! Strips unreferenced local labels and signatures from kernel modules.
 //!
-//! RISC-V's assembler keeps a symbol for every label, because linker relaxation may move it: Debian's ext4 has 215,000,
-//! of 5 MiB, and the kernel walks all of them several times when it loads the module. That were 1.8 of the 3.5 thousand
-//! million instructions of a whole boot. `strip --discard-locals` would do the same, but a host seldom has one for
-//! RISC-V.
+//! The RISC-V assembler keeps a symbol for every label, for linker relaxation. Debian's ext4 has 215,000 (5
+//! MiB), and the kernel scans them several times on load: 1.8 of a boot's 3.5 billion instructions. `strip
+//! --discard-locals` would work too, but hosts rarely have it for RISC-V.
 //!
-//! Debian's modules are signed. A signature would not fit any more and is taken off, of the others too (a check is 28 million
-//! instructions), so the kernel says of itself that it has loaded a module without one (taint flag E). Nothing that boots from
-//! here enforces signatures; `/lib/modules`
-//! keeps Debian's files.
+//! Stripping invalidates the signature, and verifying one takes 28 million instructions, so all signatures
+//! are removed. This taints the kernel (flag E). These guests do not enforce signatures, and `/lib/modules`
+//! keeps Debian's originals.
 //!
-//! Invariant: code, data, and every symbol that has a type, is not local, or is referred to stay as they are. A module that
-//! is not understood is left whole. Format: System V ABI, chapter 4 (ELF-64).
+//! Code, data and all typed, non-local or referenced symbols are preserved. Unsupported modules keep all
+//! their symbols. Format: System V ABI, chapter 4 (ELF-64).
 
 use object::LittleEndian as LE;
 use object::elf::{self, FileHeader64, Rela64, SectionHeader64, SectionType, Sym64};
 use object::pod::{bytes_of_slice, from_bytes_mut, slice_from_all_bytes_mut, slice_from_bytes_mut};
 use object::read::elf::{FileHeader, SectionHeader};
 
-/// Kinds of sections that number symbols in ways that are not rewritten here.
-const FOREIGN: [SectionType; 3] = [elf::SHT_REL, elf::SHT_GROUP, elf::SHT_SYMTAB_SHNDX];
-/// What follows moves by whole pages, so that alignments are kept.
-const MOVE_BYTES: usize = 4096;
-/// The end of a module that is signed, and bytes of what is before it: the signature's kind and, last, its length.
-const SIGNED: &[u8] = b"~Module signature appended~\n";
-const SIGNATURE_BYTES: usize = 12;
+/// Section types with symbol indices that this module does not rewrite.
+const UNSUPPORTED_SECTIONS: [SectionType; 3] = [elf::SHT_REL, elf::SHT_GROUP, elf::SHT_SYMTAB_SHNDX];
+/// Later sections move by multiples of this, which preserves their alignment.
+const SHIFT_ALIGNMENT: usize = 4096;
+/// The trailer of a signed module, and the size of the preceding descriptor, which ends with the signature's
+/// length.
+const SIGNATURE_MAGIC: &[u8] = b"~Module signature appended~\n";
+const SIGNATURE_INFO_BYTES: usize = 12;
 
-/// The module without its signature, whose check takes the kernel longer than all else, and smaller if it can be.
-pub(crate) fn without_labels(module: Vec<u8>) -> Vec<u8> {
+/// Removes the module's signature and, if possible, its unreferenced labels.
+pub(crate) fn strip_module(module: Vec<u8>) -> Vec<u8> {
     let Some(unsigned) = unsigned(&module) else { return module };
-    shorten(unsigned).unwrap_or_else(|| unsigned.to_vec())
+    strip_labels(unsigned).unwrap_or_else(|| unsigned.to_vec())
 }
 
-/// The module before its signature.
+/// Returns the module without its signature.
 fn unsigned(module: &[u8]) -> Option<&[u8]> {
-    let Some(signed) = module.strip_suffix(SIGNED) else { return Some(module) };
+    let Some(signed) = module.strip_suffix(SIGNATURE_MAGIC) else { return Some(module) };
     let length = signed.last_chunk().map(|bytes| u32::from_be_bytes(*bytes))?;
-    signed.get(..signed.len().checked_sub(SIGNATURE_BYTES)?.checked_sub(length as usize)?)
+    signed.get(..signed.len().checked_sub(SIGNATURE_INFO_BYTES)?.checked_sub(length as usize)?)
 }
 
-fn shorten(module: &[u8]) -> Option<Vec<u8>> {
+fn strip_labels(module: &[u8]) -> Option<Vec<u8>> {
     let header = FileHeader64::<LE>::parse(module).ok()?;
     let sections = header.section_headers(LE, module).ok()?;
-    let understood = header.is_little_endian() && header.e_type(LE) == elf::ET_REL;
-    if !understood || sections.iter().any(|section| FOREIGN.contains(&section.sh_type(LE))) {
+    let supported = header.is_little_endian() && header.e_type(LE) == elf::ET_REL;
+    if !supported || sections.iter().any(|section| UNSUPPORTED_SECTIONS.contains(&section.sh_type(LE))) {
         return None;
     }
-    let mut tables =
-        sections.iter().enumerate().filter(|(_, section)| section.sh_type(LE) == elf::SHT_SYMTAB);
+    let mut tables = sections.iter().enumerate().filter(|(_, section)| section.sh_type(LE) == elf::SHT_SYMTAB);
     let ((at, table), None) = (tables.next()?, tables.next()) else { return None };
     let symbols: &[Sym64<LE>] = table.data_as_array(LE, module).ok()?;
     let mut keep: Vec<_> = symbols.iter().map(|symbol| symbol.st_info.0 != 0).collect();
@@ -62,44 +60,36 @@ fn shorten(module: &[u8]) -> Option<Vec<u8>> {
             *keep.get_mut(entry.r_sym(LE, false) as usize)? = true;
         }
     }
-    let kept: Vec<_> =
-        symbols.iter().zip(&keep).filter(|(_, keep)| **keep).map(|(symbol, _)| *symbol).collect();
+    let kept: Vec<_> = symbols.iter().zip(&keep).filter(|(_, keep)| **keep).map(|(symbol, _)| *symbol).collect();
     let locals = kept.iter().filter(|symbol| symbol.st_bind() == elf::STB_LOCAL).count();
     let kept = bytes_of_slice(&kept);
-    let gone = (size_of_val(symbols) - kept.len()) / MOVE_BYTES * MOVE_BYTES;
-    if gone == 0 {
+    let removed_bytes = (size_of_val(symbols) - kept.len()) / SHIFT_ALIGNMENT * SHIFT_ALIGNMENT;
+    if removed_bytes == 0 {
         return None;
     }
     let start = table.sh_offset(LE) as usize;
     let end = start + size_of_val(symbols);
-    let moved = |offset: u64| if offset >= end as u64 { offset - gone as u64 } else { offset };
+    let moved = |offset: u64| if offset >= end as u64 { offset - removed_bytes as u64 } else { offset };
     let mut out = [&module[..start], kept].concat();
-    out.resize(end - gone, 0);
+    out.resize(end - removed_bytes, 0);
     out.extend_from_slice(&module[end..]);
-    // The same symbols under their new numbers.
+    // Map old symbol indices to new ones.
     let numbers = keep.iter().scan(0u32, |next, keep| {
         *next += u32::from(*keep);
         Some(next.saturating_sub(1))
     });
     let numbers: Vec<_> = numbers.collect();
     for relocation in relocations {
-        let bytes = out
-            .get_mut(moved(relocation.sh_offset(LE)) as usize..)?
-            .get_mut(..relocation.sh_size(LE) as usize)?;
+        let bytes =
+            out.get_mut(moved(relocation.sh_offset(LE)) as usize..)?.get_mut(..relocation.sh_size(LE) as usize)?;
         for entry in slice_from_all_bytes_mut::<Rela64<LE>>(bytes).ok()? {
-            entry.set_r_info(
-                LE,
-                false,
-                *numbers.get(entry.r_sym(LE, false) as usize)?,
-                entry.r_type(LE, false),
-            );
+            entry.set_r_info(LE, false, *numbers.get(entry.r_sym(LE, false) as usize)?, entry.r_type(LE, false));
         }
     }
     let headers_at = moved(header.e_shoff(LE));
     from_bytes_mut::<FileHeader64<LE>>(&mut out).ok()?.0.e_shoff.set(LE, headers_at);
     let (headers, _) =
-        slice_from_bytes_mut::<SectionHeader64<LE>>(out.get_mut(headers_at as usize..)?, sections.len())
-            .ok()?;
+        slice_from_bytes_mut::<SectionHeader64<LE>>(out.get_mut(headers_at as usize..)?, sections.len()).ok()?;
     for section in headers.iter_mut() {
         section.sh_offset.set(LE, moved(section.sh_offset(LE)));
     }
@@ -117,7 +107,8 @@ mod tests {
     const SYMBOL_BYTES: usize = size_of::<Sym64<LE>>();
     const RELA_BYTES: usize = size_of::<Rela64<LE>>();
 
-    /// A module: labels, of which the relocation refers to the 500th, then a function and a global symbol.
+    /// Builds a module with many labels, a function and a global symbol. Relocations refer to label 500 and
+    /// the global symbol.
     fn module() -> Vec<u8> {
         let symbol = |info: u8, value: u64| {
             let mut symbol = [0; SYMBOL_BYTES];
@@ -140,11 +131,9 @@ mod tests {
         out.extend_from_slice(&relocations);
         let headers = out.len();
         out[0x28..0x30].copy_from_slice(&(headers as u64).to_le_bytes());
-        for (kind, offset, bytes, link) in [
-            (0u32, 0, 0, 0u32),
-            (elf::SHT_SYMTAB.0, 64, symbols.len(), 0),
-            (elf::SHT_RELA.0, at, relocations.len(), 1),
-        ] {
+        for (kind, offset, bytes, link) in
+            [(0u32, 0, 0, 0u32), (elf::SHT_SYMTAB.0, 64, symbols.len(), 0), (elf::SHT_RELA.0, at, relocations.len(), 1)]
+        {
             let mut header = [0; SECTION_BYTES];
             header[4..8].copy_from_slice(&kind.to_le_bytes());
             header[24..32].copy_from_slice(&(offset as u64).to_le_bytes());
@@ -156,42 +145,42 @@ mod tests {
     }
 
     #[test]
-    fn a_module_loses_its_labels_and_its_relocations_mean_what_they_meant() {
-        let short = without_labels(module());
-        assert!(short.len() + MOVE_BYTES * 5 <= module().len(), "{} of {}", short.len(), module().len());
-        let header = FileHeader64::<LE>::parse(&short[..]).expect("a header");
-        let sections = header.section_headers(LE, &short[..]).expect("sections");
-        let symbols: &[Sym64<LE>] = sections[1].data_as_array(LE, &short[..]).expect("symbols");
-        let relocations: &[Rela64<LE>] = sections[2].data_as_array(LE, &short[..]).expect("relocations");
-        assert_eq!(symbols.len(), 4, "none, a label, a function, a global symbol");
-        assert_eq!(sections[1].sh_info(LE), 3, "three of them local");
-        let meant = |entry: usize| symbols[relocations[entry].r_sym(LE, false) as usize].st_value.get(LE);
-        assert_eq!([meant(0), meant(1)], [500, 7002]);
+    fn stripping_preserves_relocations() {
+        let short = strip_module(module());
+        assert!(short.len() + SHIFT_ALIGNMENT * 5 <= module().len(), "{} of {}", short.len(), module().len());
+        let header = FileHeader64::<LE>::parse(&short[..]).expect("parse the header");
+        let sections = header.section_headers(LE, &short[..]).expect("parse the sections");
+        let symbols: &[Sym64<LE>] = sections[1].data_as_array(LE, &short[..]).expect("parse the symbols");
+        let relocations: &[Rela64<LE>] = sections[2].data_as_array(LE, &short[..]).expect("parse the relocations");
+        assert_eq!(symbols.len(), 4, "the null symbol, a label, a function and a global symbol");
+        assert_eq!(sections[1].sh_info(LE), 3, "three symbols are local");
+        let target_of = |entry: usize| symbols[relocations[entry].r_sym(LE, false) as usize].st_value.get(LE);
+        assert_eq!([target_of(0), target_of(1)], [500, 7002]);
     }
 
     #[test]
-    fn a_signature_that_does_not_fit_any_more_is_taken_off() {
-        let signed = [&module()[..], b"signature", &[0; 8], &9u32.to_be_bytes(), SIGNED].concat();
-        assert_eq!(without_labels(signed), without_labels(module()));
+    fn signature_is_removed() {
+        let signed = [&module()[..], b"signature", &[0; 8], &9u32.to_be_bytes(), SIGNATURE_MAGIC].concat();
+        assert_eq!(strip_module(signed), strip_module(module()));
     }
 
     #[test]
-    fn a_module_without_labels_loses_its_signature_too() {
-        let signed = [b"no labels", &b"signature"[..], &[0; 8], &9u32.to_be_bytes(), SIGNED].concat();
-        assert_eq!(without_labels(signed), b"no labels");
+    fn signature_is_removed_without_labels() {
+        let signed = [b"no labels", &b"signature"[..], &[0; 8], &9u32.to_be_bytes(), SIGNATURE_MAGIC].concat();
+        assert_eq!(strip_module(signed), b"no labels");
     }
 
     #[test]
-    fn a_module_that_is_not_understood_is_left_whole() {
-        let whole = module();
-        for cut in 0..whole.len() {
-            assert_eq!(without_labels(whole[..cut].to_vec()), whole[..cut], "cut at {cut}");
+    fn malformed_module_is_unchanged() {
+        let original = module();
+        for cut in 0..original.len() {
+            assert_eq!(strip_module(original[..cut].to_vec()), original[..cut], "truncated at {cut}");
         }
-        let signed = [&[0; 8][..], &9u32.to_be_bytes(), SIGNED].concat();
-        assert_eq!(without_labels(signed.clone()), signed, "its signature begins before it does");
-        let mut wild = whole.clone();
+        let signed = [&[0; 8][..], &9u32.to_be_bytes(), SIGNATURE_MAGIC].concat();
+        assert_eq!(strip_module(signed.clone()), signed, "the signature length exceeds the file");
+        let mut corrupt = original.clone();
         let relocation = 64 + (LABELS + 3) * SYMBOL_BYTES + 12;
-        wild[relocation..relocation + 4].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(without_labels(wild.clone()), wild, "it names a symbol that is not there");
+        corrupt[relocation..relocation + 4].copy_from_slice(&u32::MAX.to_le_bytes());
+        assert_eq!(strip_module(corrupt.clone()), corrupt, "a relocation refers to a missing symbol");
     }
 }

@@ -1,17 +1,19 @@
-//! Takes in container images, as `docker save` and `skopeo copy` write them: OCI layouts and Docker's own archives.
+//! Imports container images from OCI layouts and Docker archives, as written by `skopeo copy` and `docker
+//! save`.
 //!
 //! ```text
-//!   archive ─► manifest ─► configuration ─► program, environment, user, folder ─┐
-//!                     └──► layers ─► unpacked, hashed, laid over each other ────┴─► one tar archive
+//!   archive ─► manifest ─► configuration ─► command, environment, user, workdir ─┐
+//!                     └──► layers ─► decompressed, verified, merged ─────────────┴─► one tar archive
 //! ```
 //!
-//! Invariants: every layer is what the configuration says it is (SHA-256 of its bytes unpacked); what is read is bounded,
-//! whatever the archive says; nothing is written but the result.
+//! Invariants: each decompressed layer matches its SHA-256 digest in the configuration. All reads are
+//! bounded. Only the output and anonymous scratch files are written.
 //!
-//! Source: OCI image specification 1.1 (image layout, manifest, configuration); Docker image specification 1.2.
+//! Source: OCI image specification 1.1 (image layout, manifest, configuration); Docker image specification
+//! 1.2.
 
-use crate::tree::{Tree, TreeError};
-use crate::words::{self, Words};
+use crate::config::{self, ImageConfig};
+use crate::tree::{LayerTree, TreeError};
 use flate2::read::MultiGzDecoder;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -22,75 +24,77 @@ use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use tar::{Archive, EntryType};
 
-/// The longest manifest or configuration.
-const TEXT_MAX: u64 = 8 << 20;
-/// All layers of an image, unpacked.
-const LAYERS_BYTES_MAX: u64 = 64 << 30;
-/// Most layers, as Docker has it.
-const LAYERS_MAX: usize = 127;
-/// Lists of images in lists of images.
-const DEPTH_MAX: usize = 4;
-/// What programs are made for.
+/// Maximum size of a manifest or configuration.
+const MAX_JSON_BYTES: u64 = 8 << 20;
+/// Maximum decompressed size of all layers.
+const MAX_TOTAL_LAYER_BYTES: u64 = 64 << 30;
+/// Docker's limit.
+const MAX_LAYERS: usize = 127;
+/// Maximum nesting of image indexes.
+const MAX_INDEX_DEPTH: usize = 4;
+/// The architecture of native workloads.
 const ARCHITECTURE: &str = "amd64";
 
-/// Why a container image is refused.
+/// An error from importing a container image.
 #[derive(Debug, thiserror::Error)]
 pub enum OciError {
-    /// It cannot be read, or its result not be written.
+    /// Reading the image or writing the output failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is none.
+    /// The input is not a container image.
     #[error(
-        "it is no container image: there is neither manifest.json nor index.json in it; `docker save` and `skopeo copy` write some"
+        "neither manifest.json nor index.json found\n\
+         hint: create the image with `docker save` or `skopeo copy`"
     )]
-    None,
-    /// Something is missing.
-    #[error("{0} is not in it; save it again")]
+    NotAnImage,
+    /// A referenced file is missing.
+    #[error("{0} is missing\nhint: save the image again")]
     Missing(String),
-    /// Something makes no sense.
-    #[error("its {name} cannot be read: {why}")]
-    Text {
-        /// Which part.
+    /// A manifest or configuration is invalid.
+    #[error("invalid {name}: {reason}")]
+    InvalidMetadata {
+        /// The invalid file.
         name: String,
-        /// Why not.
-        why: String,
+        /// The cause.
+        reason: String,
     },
-    /// It has many.
-    #[error("it holds {0} images; save the one that is to run")]
-    Many(usize),
-    /// It is for other machines.
+    /// The archive does not contain exactly one image.
+    #[error("found {0} images\nhint: save only the image to run")]
+    MultipleImages(usize),
+    /// The image is for another platform.
     #[error(
-        "it is for {0}, and native machines run amd64; save that one (docker pull --platform linux/amd64 …)"
+        "the image is for {0}, but native workloads require amd64\n\
+         hint: use `docker pull --platform linux/amd64`"
     )]
     Architecture(String),
-    /// A compression that is not known.
-    #[error("a layer is compressed with zstd; save it with gzip (skopeo copy --dest-compress-format gzip …)")]
+    /// A layer uses zstd compression.
+    #[error("zstd-compressed layers are not supported\nhint: use `skopeo copy --dest-compress-format gzip`")]
     Zstd,
-    /// More than fits.
-    #[error("its layers have more than {LAYERS_BYTES_MAX} bytes, or it has more than {LAYERS_MAX} of them")]
+    /// The image exceeds a limit.
+    #[error("the image exceeds {MAX_TOTAL_LAYER_BYTES} bytes or {MAX_LAYERS} layers")]
     TooLarge,
-    /// A layer is not what it should be.
-    #[error("layer {0} is damaged: its bytes are not those that the image was made of")]
-    Damaged(usize),
-    /// A layer is no good.
-    #[error("layer {number} cannot be used: {why}")]
+    /// A layer does not match its digest.
+    #[error("digest mismatch in layer {0}")]
+    DigestMismatch(usize),
+    /// A layer is invalid.
+    #[error("invalid layer {number}: {reason}")]
     Layer {
-        /// Counted from 1.
+        /// The layer number, starting at 1.
         number: usize,
-        /// Why.
-        why: TreeError,
+        /// The cause.
+        reason: TreeError,
     },
 }
 
-/// An archive, or a folder with the same files in it.
-pub(crate) enum Source<R> {
-    /// By name: where each file begins, and how long it is.
+/// An image archive, or a directory with the same layout.
+pub(crate) enum ImageSource<R> {
+    /// An archive, with the offset and length of each file.
     Archive(R, BTreeMap<String, (u64, u64)>),
-    Folder(PathBuf),
+    Directory(PathBuf),
 }
 
-impl<R: Read + Seek> Source<R> {
-    /// Looks what is in an archive.
+impl<R: Read + Seek> ImageSource<R> {
+    /// Indexes the files in an archive.
     pub(crate) fn archive(mut file: R) -> Result<Self, OciError> {
         let len = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
@@ -113,8 +117,8 @@ impl<R: Read + Seek> Source<R> {
             }
         }
         for (name, target) in links {
-            if let Some(place) = files.get(&target).copied() {
-                files.insert(name, place);
+            if let Some(extent) = files.get(&target).copied() {
+                files.insert(name, extent);
             }
         }
         Ok(Self::Archive(archive.into_inner(), files))
@@ -128,7 +132,7 @@ impl<R: Read + Seek> Source<R> {
                 file.seek(SeekFrom::Start(at))?;
                 Ok(Box::new(file.take(size)))
             }
-            Self::Folder(folder) => match File::open(folder.join(name)) {
+            Self::Directory(dir) => match File::open(dir.join(name)) {
                 Ok(file) => Ok(Box::new(file)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Err(missing()),
                 Err(error) => Err(error.into()),
@@ -136,25 +140,25 @@ impl<R: Read + Seek> Source<R> {
         }
     }
 
-    fn bytes(&mut self, name: &str) -> Result<Vec<u8>, OciError> {
+    fn read_bytes(&mut self, name: &str) -> Result<Vec<u8>, OciError> {
         let mut bytes = Vec::new();
-        self.open(name)?.take(TEXT_MAX).read_to_end(&mut bytes)?;
+        self.open(name)?.take(MAX_JSON_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn text<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, OciError> {
-        read_text(name, &self.bytes(name)?)
+    fn read_json<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, OciError> {
+        parse_json(name, &self.read_bytes(name)?)
     }
 }
 
-fn read_text<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, OciError> {
+fn parse_json<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, OciError> {
     serde_json::from_slice(bytes)
-        .map_err(|error| OciError::Text { name: name.to_owned(), why: error.to_string() })
+        .map_err(|error| OciError::InvalidMetadata { name: name.to_owned(), reason: error.to_string() })
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerManifest {
     config: String,
     layers: Vec<String>,
 }
@@ -172,20 +176,20 @@ struct Descriptor {
 }
 
 impl Descriptor {
-    /// The file that it is of.
+    /// Returns the path of the blob.
     fn file(&self) -> Result<String, OciError> {
         let digits = self.digest.strip_prefix("sha256:").unwrap_or_default();
         if digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Ok(format!("blobs/sha256/{digits}"));
         }
-        Err(OciError::Text {
+        Err(OciError::InvalidMetadata {
             name: "manifest".into(),
-            why: format!("{:?} is no SHA-256 digest", self.digest),
+            reason: format!("{:?} is not a SHA-256 digest", self.digest),
         })
     }
 }
 
-/// A list of images, or an image.
+/// An image index or an image manifest.
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(default)]
@@ -197,7 +201,7 @@ struct Manifest {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Run {
+struct RuntimeConfig {
     user: Option<String>,
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
@@ -207,72 +211,73 @@ struct Run {
 }
 
 #[derive(Deserialize)]
-struct Layers {
+struct RootFs {
     diff_ids: Vec<String>,
 }
 
 #[derive(Deserialize)]
 struct Configuration {
     architecture: String,
-    config: Option<Run>,
-    rootfs: Layers,
+    config: Option<RuntimeConfig>,
+    rootfs: RootFs,
 }
 
-/// An image, by the names of its parts.
-struct Found {
+/// The paths of an image's configuration and layers.
+struct ImageFiles {
     config: String,
     layers: Vec<String>,
 }
 
-/// The one image in `source` that runs here.
-fn find<R: Read + Seek>(source: &mut Source<R>) -> Result<Found, OciError> {
-    match source.text::<Vec<Saved>>("manifest.json") {
+/// Finds the single linux/amd64 image in `source`.
+fn find<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciError> {
+    match source.read_json::<Vec<DockerManifest>>("manifest.json") {
         Ok(mut saved) if saved.len() == 1 => {
-            let Saved { config, layers } = saved.remove(0);
-            return Ok(Found { config, layers });
+            let DockerManifest { config, layers } = saved.remove(0);
+            return Ok(ImageFiles { config, layers });
         }
-        Ok(saved) => return Err(OciError::Many(saved.len())),
+        Ok(saved) => return Err(OciError::MultipleImages(saved.len())),
         Err(OciError::Missing(_)) => {}
         Err(error) => return Err(error),
     }
     let mut name = "index.json".to_owned();
-    for _ in 0..DEPTH_MAX {
-        let manifest: Manifest = match source.text(&name) {
-            Err(OciError::Missing(_)) if name == "index.json" => return Err(OciError::None),
+    for _ in 0..MAX_INDEX_DEPTH {
+        let manifest: Manifest = match source.read_json(&name) {
+            Err(OciError::Missing(_)) if name == "index.json" => return Err(OciError::NotAnImage),
             manifest => manifest?,
         };
         if let Some(config) = manifest.config {
             let layers = manifest.layers.iter().map(Descriptor::file).collect::<Result<_, _>>()?;
-            return Ok(Found { config: config.file()?, layers });
+            return Ok(ImageFiles { config: config.file()?, layers });
         }
         let all = manifest.manifests;
-        let is_ours = |image: &&Descriptor| {
+        let matches_platform = |image: &&Descriptor| {
             image.platform.as_ref().is_none_or(|p| p.os == "linux" && p.architecture == ARCHITECTURE)
         };
-        let ours: Vec<_> = all.iter().filter(is_ours).collect();
-        name = match (&ours[..], &all[..]) {
+        let matching: Vec<_> = all.iter().filter(matches_platform).collect();
+        name = match (&matching[..], &all[..]) {
             ([image], _) => image.file()?,
             ([], [other, ..]) => {
                 let platform = other.platform.as_ref();
                 let name = platform.map_or_else(String::new, |p| format!("{} {}", p.os, p.architecture));
                 return Err(OciError::Architecture(name));
             }
-            _ => return Err(OciError::Many(ours.len())),
+            _ => return Err(OciError::MultipleImages(matching.len())),
         };
     }
-    Err(OciError::Text { name, why: "it is a list of lists without an end".into() })
+    Err(OciError::InvalidMetadata { name, reason: "indexes are nested too deeply".into() })
 }
 
-/// Unpacks a layer to a file without a name. `left`: bytes that all may still have.
-fn unpack(mut layer: Box<dyn Read + '_>, scratch: File, left: &mut u64) -> Result<(File, String), OciError> {
+/// Decompresses a layer into `scratch` and returns it with its digest. `remaining` is the byte budget for all
+/// layers.
+fn unpack(mut layer: Box<dyn Read + '_>, scratch: File, remaining: &mut u64) -> Result<(File, String), OciError> {
     let mut first = Vec::new();
     layer.by_ref().take(4).read_to_end(&mut first)?;
     let kind = (first.starts_with(&[0x1f, 0x8b]), first == [0x28, 0xb5, 0x2f, 0xfd]);
-    let whole = Cursor::new(first).chain(layer);
+    let stream = Cursor::new(first).chain(layer);
     let mut reader: Box<dyn Read + '_> = match kind {
-        (true, _) => Box::new(MultiGzDecoder::new(whole)),
+        (true, _) => Box::new(MultiGzDecoder::new(stream)),
         (_, true) => return Err(OciError::Zstd),
-        _ => Box::new(whole),
+        _ => Box::new(stream),
     };
     let (mut hash, mut scratch, mut buffer) = (Sha256::new(), scratch, vec![0; 256 << 10]);
     loop {
@@ -280,7 +285,7 @@ fn unpack(mut layer: Box<dyn Read + '_>, scratch: File, left: &mut u64) -> Resul
         if read == 0 {
             break;
         }
-        *left = left.checked_sub(read as u64).ok_or(OciError::TooLarge)?;
+        *remaining = remaining.checked_sub(read as u64).ok_or(OciError::TooLarge)?;
         hash.update(&buffer[..read]);
         scratch.write_all(&buffer[..read])?;
     }
@@ -288,32 +293,32 @@ fn unpack(mut layer: Box<dyn Read + '_>, scratch: File, left: &mut u64) -> Resul
     Ok((scratch, digits))
 }
 
-/// Writes the image in `source` to `to` as one archive. `scratch` gives files without a name.
+/// Flattens the image in `source` into one tar archive. `scratch` creates anonymous files.
 pub(crate) fn convert<R: Read + Seek>(
-    source: &mut Source<R>,
+    source: &mut ImageSource<R>,
     mut scratch: impl FnMut() -> io::Result<File>,
     to: impl Write,
-) -> Result<Words, OciError> {
+) -> Result<ImageConfig, OciError> {
     let found = find(source)?;
-    let configuration: Configuration = source.text(&found.config)?;
+    let configuration: Configuration = source.read_json(&found.config)?;
     if configuration.architecture != ARCHITECTURE {
         return Err(OciError::Architecture(configuration.architecture));
     }
-    if found.layers.len() > LAYERS_MAX {
+    if found.layers.len() > MAX_LAYERS {
         return Err(OciError::TooLarge);
     }
     let ids = configuration.rootfs.diff_ids;
-    let (mut tree, mut left) = (Tree::default(), LAYERS_BYTES_MAX);
+    let (mut tree, mut remaining) = (LayerTree::default(), MAX_TOTAL_LAYER_BYTES);
     for (index, layer) in found.layers.iter().enumerate() {
         let number = index + 1;
-        let (unpacked, digest) = unpack(source.open(layer)?, scratch()?, &mut left)?;
+        let (unpacked, digest) = unpack(source.open(layer)?, scratch()?, &mut remaining)?;
         if ids.get(index).and_then(|id| id.strip_prefix("sha256:")) != Some(digest.as_str()) {
-            return Err(OciError::Damaged(number));
+            return Err(OciError::DigestMismatch(number));
         }
-        tree.add_layer(unpacked).map_err(|why| OciError::Layer { number, why })?;
+        tree.add_layer(unpacked).map_err(|reason| OciError::Layer { number, reason })?;
     }
     let run = configuration.config.unwrap_or_default();
-    let words = Words {
+    let image_config = ImageConfig {
         entrypoint: run.entrypoint.unwrap_or_default(),
         command: run.cmd.unwrap_or_default(),
         env: run.env.unwrap_or_default(),
@@ -321,64 +326,61 @@ pub(crate) fn convert<R: Read + Seek>(
         workdir: run.working_dir.unwrap_or_default(),
         ports: run.exposed_ports.unwrap_or_default().into_keys().collect(),
     };
-    let text = serde_json::to_vec(&words).map_err(io::Error::other)?;
-    tree.write((words::NAME, &text), to)?;
-    Ok(words)
+    let text = serde_json::to_vec(&image_config).map_err(io::Error::other)?;
+    tree.write((config::CONFIG_FILE_NAME, &text), to)?;
+    Ok(image_config)
 }
 
-/// What names the image in `source`: its configuration, which has the digests of all else.
-pub(crate) fn identity<R: Read + Seek>(source: &mut Source<R>) -> Result<String, OciError> {
+/// Returns an ID derived from the image's configuration, which contains the digests of all layers.
+pub(crate) fn identity<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<String, OciError> {
     let config = find(source)?.config;
-    let hash = Sha256::digest(source.bytes(&config)?);
+    let hash = Sha256::digest(source.read_bytes(&config)?);
     Ok(hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Opens an archive, compressed or not, or a folder.
-pub(crate) fn open(
-    path: &Path,
-    scratch: impl FnOnce() -> io::Result<File>,
-) -> Result<Source<File>, OciError> {
+/// Opens a directory or an optionally gzipped archive.
+pub(crate) fn open(path: &Path, scratch: impl FnOnce() -> io::Result<File>) -> Result<ImageSource<File>, OciError> {
     if path.is_dir() {
-        return Ok(Source::Folder(path.to_owned()));
+        return Ok(ImageSource::Directory(path.to_owned()));
     }
     let mut file = File::open(path)?;
     let mut first = [0; 2];
     let read = file.read(&mut first)?;
     file.rewind()?;
     if read < 2 || first != [0x1f, 0x8b] {
-        return Source::archive(file);
+        return ImageSource::archive(file);
     }
     let mut unpacked = scratch()?;
-    let copied = io::copy(&mut MultiGzDecoder::new(file).take(LAYERS_BYTES_MAX), &mut unpacked)?;
-    if copied == LAYERS_BYTES_MAX { Err(OciError::TooLarge) } else { Source::archive(unpacked) }
+    let copied = io::copy(&mut MultiGzDecoder::new(file).take(MAX_TOTAL_LAYER_BYTES), &mut unpacked)?;
+    if copied == MAX_TOTAL_LAYER_BYTES { Err(OciError::TooLarge) } else { ImageSource::archive(unpacked) }
 }
 
-/// Takes any bytes for a container image, and says whether they are one: for fuzzing.
+/// Fuzzing entry point. Returns whether `bytes` is a valid image.
 #[doc(hidden)]
-pub fn read_any_image(bytes: &[u8]) -> bool {
-    let Ok(mut source) = Source::archive(Cursor::new(bytes)) else { return false };
+pub fn fuzz_image(bytes: &[u8]) -> bool {
+    let Ok(mut source) = ImageSource::archive(Cursor::new(bytes)) else { return false };
     let memory = || {
         let file = rustix::fs::memfd_create("layer", rustix::fs::MemfdFlags::CLOEXEC)?;
         Ok(File::from(file))
     };
     let mut written = Vec::new();
-    let is_one = convert(&mut source, memory, &mut written).is_ok();
-    if is_one {
-        Tree::default().add_layer(Cursor::new(&written[..])).expect("what was written can be read");
+    let is_valid = convert(&mut source, memory, &mut written).is_ok();
+    if is_valid {
+        LayerTree::default().add_layer(Cursor::new(&written[..])).expect("the output is a valid layer");
     }
-    is_one
+    is_valid
 }
 
-/// Takes any bytes for a layer over itself: for fuzzing.
+/// Fuzzing entry point. Splits `bytes` into two layers and merges them.
 #[doc(hidden)]
-pub fn read_any_layer(bytes: &[u8]) {
+pub fn fuzz_layer(bytes: &[u8]) {
     let (lower, upper) = bytes.split_at(bytes.len() / 1024 * 512);
-    let mut tree = Tree::default();
+    let mut tree = LayerTree::default();
     if tree.add_layer(Cursor::new(lower)).is_err() || tree.add_layer(Cursor::new(upper)).is_err() {
         return;
     }
     let mut written = Vec::new();
-    if tree.write((words::NAME, b"{}"), &mut written).is_ok() {
-        Tree::default().add_layer(Cursor::new(&written[..])).expect("what was written can be read");
+    if tree.write((config::CONFIG_FILE_NAME, b"{}"), &mut written).is_ok() {
+        LayerTree::default().add_layer(Cursor::new(&written[..])).expect("the output is a valid layer");
     }
 }

@@ -1,9 +1,9 @@
-//! In which order the second stage installs: debootstrap's for the base system, apt's own for the rest.
+//! The installation order for the second stage.
 //!
-//! dpkg's scripts cannot run before what dpkg itself consists of is there. debootstrap's answer is a fixed order for a
-//! handful of packages, then everything that Debian calls required at once, with dependencies ignored until all of it
-//! is unpacked (`second_stage_install` in debootstrap's `scripts/debian-common`). What comes after that, apt can order:
-//! a simulated installation names its steps.
+//! Package scripts cannot run until dpkg's own dependencies are present. Like debootstrap, the plan installs
+//! a few core packages in a fixed order, then unpacks all required packages while ignoring dependencies
+//! (`second_stage_install` in debootstrap's `scripts/debian-common`). The remaining order comes from a
+//! simulated apt installation.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 /// Installed one by one before anything else, in this order.
 const CORE: [&str; 7] = ["base-passwd", "base-files", "dpkg", "libc6", "perl-base", "mawk", "debconf"];
 
-/// The plan's text, a step a line: what to do, then files (`core`, `unpack`) or packages (`configure`).
+/// Returns the plan, one step per line: a verb followed by files (`core`, `unpack`) or packages
+/// (`configure`).
 pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simulation: &str) -> String {
     let file = |name: &str| {
         let path = debs.iter().find(|(n, _)| n == name).map(|(_, path)| path.as_path());
@@ -26,7 +27,7 @@ pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simu
         let rest = rest.filter(|name| required.contains(*name) && !CORE.contains(name));
         text += &format!("unpack {}\npending\n", rest.filter_map(file).collect::<Vec<_>>().join(" "));
     }
-    let mut open: Option<&str> = None;
+    let mut current_verb: Option<&str> = None;
     for line in simulation.lines() {
         let mut words = line.split_whitespace();
         let (Some(verb), Some(name)) = (words.next(), words.next()) else { continue };
@@ -34,27 +35,27 @@ pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simu
         if required.contains(name) || CORE.contains(&name) && !required.is_empty() {
             continue;
         }
-        let (verb, word) = match (verb, file(name)) {
+        let (verb, argument) = match (verb, file(name)) {
             ("Inst", Some(file)) => ("unpack", file),
             ("Conf", _) => ("configure", name.to_owned()),
             _ => continue,
         };
-        let begin = if open == Some(verb) {
+        let separator = if current_verb == Some(verb) {
             " "
-        } else if open.is_some() {
+        } else if current_verb.is_some() {
             "\n"
         } else {
             ""
         };
-        text += begin;
-        if open != Some(verb) {
+        text += separator;
+        if current_verb != Some(verb) {
             text += verb;
             text.push(' ');
         }
-        text += &word;
-        open = Some(verb);
+        text += &argument;
+        current_verb = Some(verb);
     }
-    if open.is_some() {
+    if current_verb.is_some() {
         text.push('\n');
     }
     text
@@ -72,7 +73,7 @@ mod tests {
         Inst b:riscv64 (1 x)\nConf a (1 x)\nConf b (1 x)\nInst c (1 x)\nConf c (1 x)\n";
 
     #[test]
-    fn what_dpkg_is_made_of_comes_first_and_each_package_once() {
+    fn core_packages_come_first_without_duplicates() {
         let required = ["libc6", "tar", "dpkg", "base-passwd"].map(str::to_owned).into();
         let all = debs(&["libc6", "tar", "dpkg", "base-passwd", "a", "b", "c"]);
         assert_eq!(
@@ -83,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn on_an_installed_base_apts_order_is_kept() {
+    fn installed_base_keeps_apt_order() {
         let all = debs(&["dpkg", "a", "b", "c"]);
         let text = plan(&BTreeSet::new(), &all, SIMULATION);
         assert_eq!(

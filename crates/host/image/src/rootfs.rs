@@ -34,9 +34,9 @@ pub fn pack_directory(directory: &Path) -> io::Result<Vec<u8>> {
 ///
 /// Fails if `program` is not a regular file, or if a file cannot be read. The message names the file.
 pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
-    let program = std::path::absolute(program).map_err(failed(program))?;
-    if !fs::metadata(&program).map_err(failed(&program))?.is_file() {
-        return Err(failed(&program)(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
+    let program = std::path::absolute(program).map_err(pack_error(program))?;
+    if !fs::metadata(&program).map_err(pack_error(&program))?.is_file() {
+        return Err(pack_error(&program)(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")));
     }
     let root = Path::new("/");
     let mut files = libraries::needed_by(root, &program, &libraries::host_directories());
@@ -59,7 +59,7 @@ pub(crate) fn pack_as_root(root: &Path, names: &BTreeSet<PathBuf>, to: impl Writ
     archive.finish()?.flush()
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> io::Error {
+fn pack_error(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot pack {}: {error}", path.display()))
 }
 
@@ -76,20 +76,15 @@ struct Archive<W: Write> {
 impl<W: Write> Archive<W> {
     fn new(to: W) -> Self {
         let (names, hard_links) = Default::default();
-        Self {
-            builder: tar::Builder::new(to),
-            follows_symlinks: false,
-            keeps_owners: true,
-            names,
-            hard_links,
-        }
+        Self { builder: tar::Builder::new(to), follows_symlinks: false, keeps_owners: true, names, hard_links }
     }
 
     fn finish(self) -> io::Result<W> {
         self.builder.into_inner()
     }
 
-    /// The entry name for an absolute path. Each directory that the path leaves with `..` is added, for the guest walks it.
+    /// Returns the entry name for an absolute path. Adds each directory that the path leaves with `..`,
+    /// because the guest traverses it.
     fn resolve_dots(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut name = PathBuf::new();
         for component in path.components() {
@@ -112,16 +107,16 @@ impl<W: Write> Archive<W> {
     /// Adds the file or tree at `path` as `name`, unless that name is in the archive.
     fn add(&mut self, path: &Path, name: &Path) -> io::Result<()> {
         let metadata = if self.follows_symlinks { path.metadata() } else { path.symlink_metadata() };
-        let metadata = metadata.map_err(failed(path))?;
+        let metadata = metadata.map_err(pack_error(path))?;
         if metadata.file_type().is_socket() || !self.names.insert(name.to_owned()) {
             return Ok(());
         }
-        self.add_entry(path, name, &metadata).map_err(failed(path))?;
+        self.add_entry(path, name, &metadata).map_err(pack_error(path))?;
         if metadata.is_dir() {
             let children: io::Result<BTreeSet<_>> =
                 fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
             let name = name.strip_prefix(".").unwrap_or(name);
-            for child in children.map_err(failed(path))? {
+            for child in children.map_err(pack_error(path))? {
                 self.add(&path.join(&child), &name.join(&child))?;
             }
         }
@@ -138,8 +133,7 @@ impl<W: Write> Archive<W> {
             header.set_gid(0);
         }
         if !metadata.is_dir() && metadata.nlink() > 1 {
-            let first =
-                self.hard_links.entry((metadata.dev(), metadata.ino())).or_insert_with(|| name.into());
+            let first = self.hard_links.entry((metadata.dev(), metadata.ino())).or_insert_with(|| name.into());
             if first != name {
                 header.set_entry_type(EntryType::Link);
                 return self.builder.append_link(&mut header, name, first);
@@ -165,31 +159,28 @@ mod tests {
 
     fn entries(archive: &[u8]) -> BTreeMap<PathBuf, (Header, Option<PathBuf>)> {
         let describe = |entry: io::Result<tar::Entry<'_, &[u8]>>| {
-            let entry = entry.expect("an entry");
-            let link = entry.link_name().expect("a link name").map(Into::into);
-            (entry.path().expect("a path").into(), (entry.header().clone(), link))
+            let entry = entry.expect("read the entry");
+            let link = entry.link_name().expect("read the link name").map(Into::into);
+            (entry.path().expect("read the path").into(), (entry.header().clone(), link))
         };
-        tar::Archive::new(archive).entries().expect("an archive").map(describe).collect()
+        tar::Archive::new(archive).entries().expect("read the archive").map(describe).collect()
     }
 
     #[test]
     fn directory_keeps_links_modes_and_owners_and_skips_sockets() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let (at, long) = (|name: &str| directory.path().join(name), "x".repeat(150));
-        fs::write(at("a"), "data").expect("a file");
-        fs::set_permissions(at("a"), fs::Permissions::from_mode(0o4750)).expect("a mode");
-        fs::hard_link(at("a"), at(&long)).expect("a hard link");
-        fs::create_dir(at("d")).expect("a directory");
-        symlink(format!("../{long}"), at("d/link")).expect("a symlink");
-        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).expect("a socket");
+        fs::write(at("a"), "data").expect("write the file");
+        fs::set_permissions(at("a"), fs::Permissions::from_mode(0o4750)).expect("set the mode");
+        fs::hard_link(at("a"), at(&long)).expect("create the hard link");
+        fs::create_dir(at("d")).expect("create the directory");
+        symlink(format!("../{long}"), at("d/link")).expect("create the symlink");
+        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).expect("bind the socket");
 
-        let found = entries(&pack_directory(directory.path()).expect("an archive"));
+        let found = entries(&pack_directory(directory.path()).expect("pack the directory"));
         assert!(found.keys().eq([".", "a", "d", "d/link", &long].map(Path::new)), "{found:?}");
-        let (file, uid) = (&found[Path::new("a")].0, at("a").metadata().expect("a file").uid());
-        assert_eq!(
-            (file.mode().ok(), file.size().ok(), file.uid().ok()),
-            (Some(0o4750), Some(4), Some(uid.into()))
-        );
+        let (file, uid) = (&found[Path::new("a")].0, at("a").metadata().expect("stat the file").uid());
+        assert_eq!((file.mode().ok(), file.size().ok(), file.uid().ok()), (Some(0o4750), Some(4), Some(uid.into())));
         let link = |name: &str| (found[Path::new(name)].0.entry_type(), found[Path::new(name)].1.clone());
         assert_eq!(link(&long), (EntryType::Link, Some("a".into())));
         assert_eq!(link("d/link"), (EntryType::Symlink, Some(format!("../{long}").into())));
@@ -200,8 +191,8 @@ mod tests {
     #[test]
     #[cfg(target_arch = "x86_64")]
     fn program_comes_with_its_libraries_and_no_other_host_files() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let base = directory.path().canonicalize().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let base = directory.path().canonicalize().expect("canonicalize the path");
         let script = r#"set -e; mkdir bin lib
             echo 'int inner(void) { return 0; }' | cc -xc - -shared -o lib/libinner.so
             echo 'int inner(); int outer(void) { return inner(); }' |
@@ -211,14 +202,14 @@ mod tests {
                 cc -xc - -xnone -o bin/main -Llib -louter -Wl,--no-as-needed bait.so -Wl,-rpath,'$ORIGIN/../lib'
             ln -s bin/main link"#;
         let status = Command::new("sh").args(["-c", script]).current_dir(&base).status();
-        assert!(status.expect("a shell").success());
+        assert!(status.expect("run the shell").success());
 
         // Through the symlink, the guest's `$ORIGIN` is one level higher than the host's.
         for (program, lib) in [("bin/main", base.join("lib")), ("link", base.with_file_name("lib"))] {
-            let found = entries(&pack_program(&base.join(program)).expect("an archive"));
+            let found = entries(&pack_program(&base.join(program)).expect("pack the program"));
             let has = |path: &Path| {
                 found
-                    .get(path.strip_prefix("/").expect("absolute"))
+                    .get(path.strip_prefix("/").expect("the path is absolute"))
                     .is_some_and(|entry| entry.0.entry_type().is_file())
             };
             for path in [

@@ -1,6 +1,6 @@
-//! How a Debian with systemd is set up for this board: what a boot would do in vain is left out (`docs/operations-image.md`).
+//! systemd configuration for guests, which skips boot work that this machine does not need.
 
-/// Files of ours in the base system that are the same in every image.
+/// Paths and contents of the files added to every base system.
 pub(crate) const FILES: [(&str, &str); 11] = [
     ("etc/fstab", "/dev/vda / ext4 errors=remount-ro 0 1\n"),
     ("etc/systemd/network/80-dhcp.network", include_str!("guest/systemd/network")),
@@ -10,14 +10,8 @@ pub(crate) const FILES: [(&str, &str); 11] = [
         "etc/systemd/system/systemd-networkd-wait-online.service.d/bounded.conf",
         include_str!("guest/systemd/wait-online.conf"),
     ),
-    (
-        "etc/systemd/system/systemd-udev-trigger.service.d/pollux.conf",
-        include_str!("guest/systemd/coldplug.conf"),
-    ),
-    (
-        "etc/systemd/system/systemd-networkd.service.d/pollux.conf",
-        include_str!("guest/systemd/networkd.conf"),
-    ),
+    ("etc/systemd/system/systemd-udev-trigger.service.d/pollux.conf", include_str!("guest/systemd/coldplug.conf")),
+    ("etc/systemd/system/systemd-networkd.service.d/pollux.conf", include_str!("guest/systemd/networkd.conf")),
     ("etc/systemd/system/modprobe@.service.d/pollux.conf", include_str!("guest/systemd/loaded.conf")),
     (
         "etc/systemd/system/systemd-network-generator.service.d/pollux.conf",

@@ -1,7 +1,8 @@
-//! A Debian as its installer makes it: systemd, udev, modules, updates, and packages that have installed themselves.
+//! Builds a standard Debian system with systemd, udev, modules, updates and fully installed packages.
 //!
-//! An image is made in layers, each a second stage (`stage2`) on a copy of the one below, each cached under its own
-//! name, so that the base system is installed once and other access to the same packages costs one short boot:
+//! An image has up to three layers. Each runs a second stage (`stage2`) on a copy of the previous layer and
+//! is cached separately. The base system is thus installed once, and changing the access options costs one
+//! short boot:
 //!
 //! ```text
 //!   base: Debian's required packages, systemd, kernel      ─► images/BASE
@@ -9,14 +10,14 @@
 //!       access: --hostname, --ssh-key, --root-password, …  ─► images/ACCESS
 //! ```
 
-use crate::apt::{Apt, KERNEL, Selection, guest_sources};
-use crate::assemble::{COMMAND_LINE, make_disk, merge_usr, store, take_kernel};
+use crate::apt::{Apt, KERNEL_METAPACKAGE, Selection, guest_sources};
+use crate::assemble::{COMMAND_LINE, commit_image, create_disk, extract_kernel, merge_usr};
 use crate::settings;
-use crate::stage2::{self, Runner, Work};
+use crate::stage2::{self, InstallJob, VmRunner};
 use crate::tools::{command, run};
 use crate::{
-    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, find_or_make, fingerprint, fresh_disk_copy,
-    initramfs, io_error, name_of, plan,
+    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, find_or_build, fingerprint, fresh_disk_copy,
+    initramfs, io_error, plan,
 };
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -26,12 +27,12 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Changes whenever the same options give another image.
-const RECIPE: u32 = 2;
-/// Size of the base system's disk in bytes; the smallest root disk that there is.
-pub(crate) const BASE_BYTES: u64 = 2 << 30;
-/// What dpkg and its scripts need before dpkg can run: unpacked on the host, as debootstrap does.
-const REQUIRED: [&str; 31] = [
+/// Increment this whenever the same options produce a different image.
+const RECIPE_VERSION: u32 = 2;
+/// Size of the base system's disk, and the minimum root disk size.
+pub(crate) const BASE_DISK_BYTES: u64 = 2 << 30;
+/// Packages that dpkg and its scripts need. They are unpacked on the host, as in debootstrap.
+const REQUIRED_PACKAGES: [&str; 31] = [
     "base-files",
     "base-passwd",
     "bash",
@@ -64,8 +65,8 @@ const REQUIRED: [&str; 31] = [
     "util-linux",
     "tzdata",
 ];
-/// The rest of every guest.
-const SYSTEM: [&str; 20] = [
+/// The remaining packages of the base system.
+const SYSTEM_PACKAGES: [&str; 20] = [
     "apt",
     "ca-certificates",
     "dbus",
@@ -85,38 +86,39 @@ const SYSTEM: [&str; 20] = [
     "systemd-resolved",
     "systemd-sysv",
     "udev",
-    KERNEL,
+    KERNEL_METAPACKAGE,
 ];
-/// Debian's kernel wants somebody who makes its initial RAM disk. Here that comes from outside, with the kernel.
+/// An empty package that satisfies the kernel's dependency on an initramfs tool. Pollux supplies the
+/// initramfs itself.
 const INITRD_PACKAGE: &str = "Package: pollux-initrd\nVersion: 1\nArchitecture: all\nMaintainer: Pollux <pollux@localhost>\n\
     Provides: linux-initramfs-tool\nDescription: the initial RAM disk of this machine comes from outside\n \
     Kernel and initial RAM disk are given to the machine by Pollux. This package has no files.\n";
 const INIT: &str = include_str!("guest/systemd/init");
 const AUTOLOGIN: &str = include_str!("guest/systemd/autologin.conf");
-/// Longest host name that Linux takes, in bytes.
-const HOSTNAME_BYTES_MAX: usize = 64;
+/// The limit in Linux.
+const MAX_HOSTNAME_BYTES: usize = 64;
 
-/// What such a guest has beside its packages.
+/// Options for a systemd guest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct System {
-    /// Take `trixie-updates` and `trixie-security`, too.
+pub struct SystemdOptions {
+    /// Also use `trixie-updates` and `trixie-security`.
     pub updates: bool,
-    /// Install what packages recommend.
+    /// Install recommended packages.
     pub recommends: bool,
-    /// Who gets in, and how.
+    /// Login and host name settings.
     #[serde(skip)]
-    pub access: Access,
+    pub access: AccessOptions,
 }
 
-impl Default for System {
+impl Default for SystemdOptions {
     fn default() -> Self {
-        Self { updates: true, recommends: false, access: Access::default() }
+        Self { updates: true, recommends: false, access: AccessOptions::default() }
     }
 }
 
-/// Who gets into a guest, and under which name it is known. Nobody does by default: root is locked.
+/// A guest's login and host name settings. By default, root is locked and no login is possible.
 #[derive(Clone, PartialEq, Eq, Default, Serialize)]
-pub struct Access {
+pub struct AccessOptions {
     /// `/etc/hostname`.
     pub hostname: Option<String>,
     /// Lines of root's `authorized_keys`.
@@ -131,44 +133,42 @@ pub struct Access {
     pub meta_data: Option<String>,
 }
 
-/// A password is not shown.
-impl std::fmt::Debug for Access {
+/// Omits the credentials.
+impl std::fmt::Debug for AccessOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Access").field("hostname", &self.hostname).finish_non_exhaustive()
     }
 }
 
-impl Access {
+impl AccessOptions {
     fn wants_cloud_init(&self) -> bool {
         self.user_data.is_some() || self.meta_data.is_some()
     }
 
-    /// Refuses what would go wrong in the guest, where nobody sees it.
+    /// Rejects values that would fail silently inside the guest.
     fn check(&self) -> Result<(), ImageError> {
-        let unusable = |text: String| Err(ImageError::Unusable(text));
+        let invalid = |text: String| Err(ImageError::InvalidInput(text));
         if let Some(name) = &self.hostname {
             let legal = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
             let edge = name.starts_with(['-', '.']) || name.ends_with(['-', '.']);
-            if name.is_empty() || name.len() > HOSTNAME_BYTES_MAX || edge || !name.chars().all(legal) {
-                return unusable(format!(
-                    "{name:?} is no host name: 1 to {HOSTNAME_BYTES_MAX} letters, digits, hyphens and dots"
+            if name.is_empty() || name.len() > MAX_HOSTNAME_BYTES || edge || !name.chars().all(legal) {
+                return invalid(format!(
+                    "invalid host name {name:?}: expected 1 to {MAX_HOSTNAME_BYTES} letters, \
+                     digits, hyphens and dots"
                 ));
             }
         }
         if let Some(keys) = &self.ssh_keys {
             let is_key = |line: &str| {
-                let kind =
-                    line.split_whitespace().find(|word| word.contains("ssh-") || word.contains("ecdsa-"));
+                let kind = line.split_whitespace().find(|word| word.contains("ssh-") || word.contains("ecdsa-"));
                 line.trim().is_empty() || line.starts_with('#') || kind.is_some()
             };
             if keys.trim().is_empty() || keys.contains("PRIVATE KEY") || !keys.lines().all(is_key) {
-                return unusable(
-                    "--ssh-key wants a file with public keys (id_ed25519.pub and the like)".into(),
-                );
+                return invalid("--ssh-key requires a file with public keys, such as id_ed25519.pub".into());
             }
         }
         if self.root_password.as_ref().is_some_and(|p| p.is_empty() || p.contains(['\n', '\0'])) {
-            return unusable("--root-password wants one line that is not empty".into());
+            return invalid("--root-password requires a single non-empty line".into());
         }
         Ok(())
     }
@@ -177,52 +177,48 @@ impl Access {
 /// Builds the image, or finds it in the cache.
 pub(crate) fn build(
     options: &BuildOptions,
-    system: &System,
-    runner: &mut dyn Runner,
+    system: &SystemdOptions,
+    runner: &mut dyn VmRunner,
     progress: &mut dyn Progress,
 ) -> Result<Image, ImageError> {
     system.access.check()?;
-    if options.size_bytes < BASE_BYTES {
-        return Err(ImageError::Unusable(format!(
-            "a root disk with systemd needs --size {}G",
-            BASE_BYTES >> 30
+    if options.size_bytes < BASE_DISK_BYTES {
+        return Err(ImageError::InvalidInput(format!(
+            "a systemd image requires at least --size {}G",
+            BASE_DISK_BYTES >> 30
         )));
     }
     let mut options = options.clone();
-    for (name, wanted) in [
-        ("openssh-server", system.access.ssh_keys.is_some()),
-        ("cloud-init", system.access.wants_cloud_init()),
-    ] {
+    for (name, wanted) in
+        [("openssh-server", system.access.ssh_keys.is_some()), ("cloud-init", system.access.wants_cloud_init())]
+    {
         if wanted && !options.packages.iter().any(|package| package == name) {
             options.packages.push(name.into());
         }
     }
     let cache = options.cache()?;
     let builder = Builder { options: &options, system, cache: &cache };
-    let base_name = builder.name(&[RECIPE.to_string(), recipe()]);
-    let base = find_or_make(&cache, &base_name, progress, |folder, progress| {
-        builder.base(folder, runner, progress)
-    })?;
+    let base_name = builder.name(&[RECIPE_VERSION.to_string(), recipe()]);
+    let base = find_or_build(&cache, &base_name, progress, |dir, progress| builder.base(dir, runner, progress))?;
     let overlay = options.overlay.as_deref();
     let description = serde_json::to_string(&options).unwrap_or_default();
-    let name = name_of(&format!("{base_name} {description}{}", overlay.map(fingerprint).unwrap_or_default()));
-    let plain = options.packages.is_empty() && overlay.is_none() && options.size_bytes == BASE_BYTES;
-    let image = if plain {
+    let name = cache_name(&format!("{base_name} {description}{}", overlay.map(fingerprint).unwrap_or_default()));
+    let is_base_only = options.packages.is_empty() && overlay.is_none() && options.size_bytes == BASE_DISK_BYTES;
+    let image = if is_base_only {
         base
     } else {
-        find_or_make(&cache, &name, progress, |folder, progress| {
-            builder.packages(&base, folder, runner, progress)
-        })?
+        find_or_build(&cache, &name, progress, |dir, progress| builder.packages(&base, dir, runner, progress))?
     };
-    if system.access == Access::default() {
+    if system.access == AccessOptions::default() {
         return Ok(image);
     }
-    // A name in the cache is no place for a guess at a password: such an image is made anew each time.
+    // A cache key derived from the password would allow offline guessing, so use a random key and always
+    // rebuild.
     let salt = if system.access.root_password.is_some() { random_text()? } else { String::new() };
     let access = serde_json::to_string(&system.access).unwrap_or_default();
     let description = if salt.is_empty() { access } else { salt };
-    let name = name_of(&format!("{name} {description}"));
-    find_or_make(&cache, &name, progress, |folder, progress| builder.access(&image, folder, runner, progress))
+    let name = cache_name(&format!("{name} {description}"));
+    find_or_build(&cache, &name, progress, |dir, progress| builder.access(&image, dir, runner, progress))
 }
 
 fn random_text() -> Result<String, ImageError> {
@@ -232,98 +228,89 @@ fn random_text() -> Result<String, ImageError> {
     Ok(format!("{bytes:x?}"))
 }
 
-/// Everything of ours that goes into a base system, for the cache's key.
+/// Returns all built-in content of the base system, for the cache key.
 fn recipe() -> String {
-    let lists = [&REQUIRED[..], &SYSTEM, &initramfs::OF_SYSTEMD].map(|list| list.join(" ")).concat();
+    let lists =
+        [&REQUIRED_PACKAGES[..], &SYSTEM_PACKAGES, &initramfs::SYSTEMD_MODULES].map(|list| list.join(" ")).concat();
     let files = settings::FILES.map(|(path, text)| [path, text].concat()).concat();
     [lists, stage2::recipe(), files, [INITRD_PACKAGE, COMMAND_LINE, INIT, AUTOLOGIN].concat()].concat()
 }
 
 struct Builder<'a> {
     options: &'a BuildOptions,
-    system: &'a System,
+    system: &'a SystemdOptions,
     cache: &'a Path,
 }
 
 impl Builder<'_> {
     fn name(&self, parts: &[String]) -> String {
         let options = (&self.options.mirror, &self.options.keyring, self.system);
-        name_of(&format!(
-            "systemd {} {}",
-            parts.join(" "),
-            serde_json::to_string(&options).unwrap_or_default()
-        ))
+        cache_name(&format!("systemd {} {}", parts.join(" "), serde_json::to_string(&options).unwrap_or_default()))
     }
 
     fn apt(&self, status: &str, total: usize, progress: &mut dyn Progress) -> Result<Apt, ImageError> {
-        let status = format!("{status}{}", installed(INITRD_PACKAGE));
+        let status = format!("{status}{}", status_entry(INITRD_PACKAGE));
         let apt = Apt::prepare(&self.cache.join("apt"), self.options, &status, ARCHITECTURE)?;
-        progress.step("asking Debian's archive for its packages", 1, total);
+        progress.step("updating package lists", 1, total);
         apt.update()?;
         progress.step("downloading packages", 2, total);
         Ok(apt)
     }
 
-    /// The base system.
-    fn base(
-        &self,
-        folder: &Path,
-        runner: &mut dyn Runner,
-        progress: &mut dyn Progress,
-    ) -> Result<Image, ImageError> {
+    /// Builds the base layer.
+    fn base(&self, dir: &Path, runner: &mut dyn VmRunner, progress: &mut dyn Progress) -> Result<Image, ImageError> {
         const STEPS: usize = 5;
         let apt = self.apt("", STEPS, progress)?;
         let tools = apt.select(&["busybox-static"], false, progress)?;
         let required: BTreeSet<_> =
-            apt.select(&REQUIRED, false, progress)?.debs.into_iter().map(|(name, _)| name).collect();
-        let wanted: Vec<_> = REQUIRED.iter().chain(&SYSTEM).copied().collect();
+            apt.select(&REQUIRED_PACKAGES, false, progress)?.debs.into_iter().map(|(name, _)| name).collect();
+        let wanted: Vec<_> = REQUIRED_PACKAGES.iter().chain(&SYSTEM_PACKAGES).copied().collect();
         let all = apt.select(&wanted, false, progress)?;
-        let staging = fresh_staging(folder)?;
-        let (root, kernel, busybox) =
-            (staging.join("root"), staging.join("kernel-package"), staging.join("tools"));
+        let staging = fresh_staging(dir)?;
+        let (root, kernel, busybox) = (staging.join("root"), staging.join("kernel-package"), staging.join("tools"));
         progress.step("unpacking the base system", 3, STEPS);
         for path in [&root, &kernel, &busybox] {
-            fs::create_dir_all(path).map_err(io_error("cannot make", path))?;
+            fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
         }
         first_stage(&root, &required, &all, progress)?;
-        let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != KERNEL;
+        let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != KERNEL_METAPACKAGE;
         let kernel_deb = &all.debs.iter().find(image).ok_or(ImageError::Missing("kernel package"))?.1;
         unpack(kernel_deb, &kernel)?;
         let tool = |(name, _): &&(String, PathBuf)| name == "busybox-static";
         unpack(&tools.debs.iter().find(tool).ok_or(ImageError::Missing("busybox"))?.1, &busybox)?;
-        take_kernel(&kernel, &staging.join("kernel"))?;
-        initramfs::write(&staging.join("initrd"), &busybox, &kernel, INIT, &initramfs::OF_SYSTEMD)?;
+        extract_kernel(&kernel, &staging.join("kernel"))?;
+        initramfs::write(&staging.join("initrd"), &busybox, &kernel, INIT, &initramfs::SYSTEMD_MODULES)?;
         let bytes = fs::read(initramfs::busybox(&busybox)?).map_err(io_error("cannot read", &busybox))?;
-        // Kept for the layers above.
+        // The upper layers need busybox too.
         let kept = staging.join("busybox");
         fs::write(&kept, bytes).map_err(io_error("cannot write", &kept))?;
-        make_disk(&staging.join("disk.img"), &root, BASE_BYTES)?;
+        create_disk(&staging.join("disk.img"), &root, BASE_DISK_BYTES)?;
         for path in [&root, &kernel, &busybox] {
             fs::remove_dir_all(path).map_err(io_error("cannot remove", path))?;
         }
         self.base_files(&staging.join("files"))?;
-        let stand_in = stand_in(&staging)?;
+        let initrd_placeholder = initrd_placeholder(&staging)?;
         let mut debs = all.debs.clone();
-        debs.push(("pollux-initrd".into(), stand_in.clone()));
-        // Before what depends on it: right behind the required packages.
+        debs.push(("pollux-initrd".into(), initrd_placeholder.clone()));
+        // Install the placeholder right after the required packages, before its dependents.
         let simulation = format!("Inst pollux-initrd (1)\nConf pollux-initrd (1)\n{}", all.simulation);
-        let work = Work {
+        let job = InstallJob {
             plan: plan::plan(&required, &debs, &simulation),
             debs: &debs,
             files: &staging.join("files"),
-            notes: vec![("base", String::new()), ("hostname", "pollux\n".into())],
+            extra_files: vec![("base", String::new()), ("hostname", "pollux\n".into())],
             busybox: &kept,
         };
-        progress.step("installing the base system, inside the machine", 4, STEPS);
-        stage2::install(&work, &staging, runner, progress)?;
-        fs::remove_file(&stand_in).map_err(io_error("cannot remove", &stand_in))?;
+        progress.step("installing the base system in a VM", 4, STEPS);
+        stage2::install(&job, &staging, runner, progress)?;
+        fs::remove_file(&initrd_placeholder).map_err(io_error("cannot remove", &initrd_placeholder))?;
         progress.step("storing the image", 5, STEPS);
         let status = staging.join("status");
-        fs::write(&status, statuses(&all)?).map_err(io_error("cannot write", &status))?;
-        finish(&staging, folder, &[], &all)
+        fs::write(&status, dpkg_status(&all)?).map_err(io_error("cannot write", &status))?;
+        finish(&staging, dir, &[], &all)
     }
 
-    /// Files of ours in the base system.
+    /// Writes Pollux's configuration files for the base system.
     fn base_files(&self, files: &Path) -> Result<(), ImageError> {
         for (path, text) in settings::FILES {
             write(files, path, text)?;
@@ -331,60 +318,60 @@ impl Builder<'_> {
         write(files, "etc/apt/sources.list.d/debian.sources", &guest_sources(self.options)?)
     }
 
-    /// A base system with packages.
+    /// Builds the packages layer.
     fn packages(
         &self,
         base: &Image,
-        folder: &Path,
-        runner: &mut dyn Runner,
+        dir: &Path,
+        runner: &mut dyn VmRunner,
         progress: &mut dyn Progress,
     ) -> Result<Image, ImageError> {
         const STEPS: usize = 4;
-        let below = base.disk.parent().unwrap_or(Path::new("."));
-        let status = below.join("status");
+        let lower = base.disk.parent().unwrap_or(Path::new("."));
+        let status = lower.join("status");
         let status = fs::read_to_string(&status).map_err(io_error("cannot read", &status))?;
         let apt = self.apt(&status, STEPS, progress)?;
         let wanted: Vec<_> = self.options.packages.iter().map(String::as_str).collect();
         let chosen = apt.select(&wanted, self.system.recommends, progress)?;
-        let staging = fresh_staging(folder)?;
-        copy_below(below, &staging, self.options.size_bytes)?;
+        let staging = fresh_staging(dir)?;
+        copy_lower_layer(lower, &staging, self.options.size_bytes)?;
         let files = staging.join("files");
-        fs::create_dir_all(&files).map_err(io_error("cannot make", &files))?;
+        fs::create_dir_all(&files).map_err(io_error("cannot create", &files))?;
         if let Some(overlay) = &self.options.overlay {
-            // Whoever made the overlay, in the guest it is root's.
+            // Overlay files belong to root in the guest.
             let copy = ["-a", "--no-preserve=ownership"];
             let from = overlay.join(".");
             run("copying the overlay", Command::new("cp").args(copy).arg(from).arg(&files))?;
         }
-        let work = Work {
+        let job = InstallJob {
             plan: plan::plan(&BTreeSet::new(), &chosen.debs, &chosen.simulation),
             debs: &chosen.debs,
             files: &files,
-            notes: Vec::new(),
+            extra_files: Vec::new(),
             busybox: &staging.join("busybox"),
         };
-        progress.step("installing packages, inside the machine", 3, STEPS);
-        stage2::install(&work, &staging, runner, progress)?;
+        progress.step("installing packages in a VM", 3, STEPS);
+        stage2::install(&job, &staging, runner, progress)?;
         progress.step("storing the image", 4, STEPS);
-        finish(&staging, folder, &base.packages, &chosen)
+        finish(&staging, dir, &base.packages, &chosen)
     }
 
-    /// An image that lets somebody in.
+    /// Builds the access layer.
     fn access(
         &self,
-        below: &Image,
-        folder: &Path,
-        runner: &mut dyn Runner,
+        lower: &Image,
+        dir: &Path,
+        runner: &mut dyn VmRunner,
         progress: &mut dyn Progress,
     ) -> Result<Image, ImageError> {
         let access = &self.system.access;
-        let staging = fresh_staging(folder)?;
-        // A hash of a password and the like are nobody else's.
+        let staging = fresh_staging(dir)?;
+        // This layer may contain credentials.
         fs::set_permissions(&staging, fs::Permissions::from_mode(0o700))
-            .map_err(io_error("cannot change", &staging))?;
-        copy_below(below.disk.parent().unwrap_or(Path::new(".")), &staging, self.options.size_bytes)?;
+            .map_err(io_error("cannot set permissions on", &staging))?;
+        copy_lower_layer(lower.disk.parent().unwrap_or(Path::new(".")), &staging, self.options.size_bytes)?;
         let files = staging.join("files");
-        fs::create_dir_all(&files).map_err(io_error("cannot make", &files))?;
+        fs::create_dir_all(&files).map_err(io_error("cannot create", &files))?;
         if let Some(keys) = &access.ssh_keys {
             write(&files, "root/.ssh/authorized_keys", &format!("{}\n", keys.trim_end()))?;
         }
@@ -393,41 +380,34 @@ impl Builder<'_> {
         }
         if access.wants_cloud_init() {
             let seed = "var/lib/cloud/seed/nocloud";
-            let own = || {
-                let id = name_of(&serde_json::to_string(access).unwrap_or_default());
-                format!(
-                    "instance-id: {id}\nlocal-hostname: {}\n",
-                    access.hostname.as_deref().unwrap_or("pollux")
-                )
+            let default_meta_data = || {
+                let id = cache_name(&serde_json::to_string(access).unwrap_or_default());
+                format!("instance-id: {id}\nlocal-hostname: {}\n", access.hostname.as_deref().unwrap_or("pollux"))
             };
-            write(
-                &files,
-                &format!("{seed}/user-data"),
-                access.user_data.as_deref().unwrap_or("#cloud-config\n"),
-            )?;
-            write(&files, &format!("{seed}/meta-data"), &access.meta_data.clone().unwrap_or_else(own))?;
+            write(&files, &format!("{seed}/user-data"), access.user_data.as_deref().unwrap_or("#cloud-config\n"))?;
+            write(&files, &format!("{seed}/meta-data"), &access.meta_data.clone().unwrap_or_else(default_meta_data))?;
         }
-        let mut notes = Vec::new();
+        let mut extra_files = Vec::new();
         if let Some(name) = &access.hostname {
-            notes.push(("hostname", format!("{name}\n")));
+            extra_files.push(("hostname", format!("{name}\n")));
         }
         if let Some(password) = &access.root_password {
-            notes.push(("root-password", format!("root:{password}\n")));
+            extra_files.push(("root-password", format!("root:{password}\n")));
         }
         let busybox = staging.join("busybox");
-        let work = Work { plan: String::new(), debs: &[], files: &files, notes, busybox: &busybox };
-        progress.step("letting you in, inside the machine", 1, 2);
-        stage2::install(&work, &staging, runner, progress)?;
+        let job = InstallJob { plan: String::new(), debs: &[], files: &files, extra_files, busybox: &busybox };
+        progress.step("configuring access in a VM", 1, 2);
+        stage2::install(&job, &staging, runner, progress)?;
         progress.step("storing the image", 2, 2);
-        let nothing = Selection { debs: Vec::new(), simulation: String::new() };
-        finish(&staging, folder, &below.packages, &nothing)
+        let empty = Selection { debs: Vec::new(), simulation: String::new() };
+        finish(&staging, dir, &lower.packages, &empty)
     }
 }
 
-fn write(folder: &Path, name: &str, text: &str) -> Result<(), ImageError> {
-    let path = folder.join(name);
-    let parent = path.parent().unwrap_or(folder);
-    fs::create_dir_all(parent).map_err(io_error("cannot make", parent))?;
+fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
+    let path = dir.join(name);
+    let parent = path.parent().unwrap_or(dir);
+    fs::create_dir_all(parent).map_err(io_error("cannot create", parent))?;
     fs::write(&path, text).map_err(io_error("cannot write", &path))
 }
 
@@ -435,17 +415,17 @@ fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
     run(&format!("unpacking {}", deb.display()), command("dpkg-deb").arg("-x").arg(deb).arg(to)).map(drop)
 }
 
-/// An empty folder beside the one that it will become.
-fn fresh_staging(folder: &Path) -> Result<PathBuf, ImageError> {
-    let staging = folder.with_extension("new");
+/// Creates an empty staging directory next to `dir`.
+fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
+    let staging = dir.with_extension("new");
     if staging.exists() {
         fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
     }
-    fs::create_dir_all(&staging).map_err(io_error("cannot make", &staging))?;
+    fs::create_dir_all(&staging).map_err(io_error("cannot create", &staging))?;
     Ok(staging)
 }
 
-/// What is needed for dpkg to run: files of the required packages, and a database that knows of nothing but itself.
+/// Unpacks the required packages and creates a dpkg database that lists only dpkg.
 fn first_stage(
     root: &Path,
     required: &BTreeSet<String>,
@@ -460,14 +440,14 @@ fn first_stage(
     }
     for name in ["dev", "proc", "sys", "run", "tmp", "mnt", "var/lib/dpkg/info", "var/lib/dpkg/updates"] {
         let path = root.join(name);
-        fs::create_dir_all(&path).map_err(io_error("cannot make", &path))?;
+        fs::create_dir_all(&path).map_err(io_error("cannot create", &path))?;
     }
     let dpkg = control_of(&find(all, "dpkg")?)?;
-    write(root, "var/lib/dpkg/status", &installed(&dpkg))?;
+    write(root, "var/lib/dpkg/status", &status_entry(&dpkg))?;
     for name in ["var/lib/dpkg/available", "var/lib/dpkg/info/dpkg.list", "etc/fstab"] {
         write(root, name, "")?;
     }
-    // debootstrap's stand-in until the package registers its alternative.
+    // A temporary link, as in debootstrap, until the package registers its alternative.
     let awk = root.join("usr/bin/awk");
     if !awk.exists() {
         symlink("mawk", &awk).map_err(io_error("cannot link", &awk))?;
@@ -479,39 +459,39 @@ fn find(all: &Selection, name: &str) -> Result<PathBuf, ImageError> {
     all.debs.iter().find(|(n, _)| n == name).map(|(_, p)| p.clone()).ok_or(ImageError::Missing("dpkg"))
 }
 
-/// A package's control fields.
+/// Returns a package's control fields.
 fn control_of(deb: &Path) -> Result<String, ImageError> {
     let output = run(&format!("reading {}", deb.display()), command("dpkg-deb").arg("-f").arg(deb))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Control fields as they are in dpkg's database when the package is installed.
-fn installed(control: &str) -> String {
+/// Converts control fields to the dpkg status entry of an installed package.
+fn status_entry(control: &str) -> String {
     control.trim_end().replacen('\n', "\nStatus: install ok installed\n", 1) + "\n\n"
 }
 
-/// What dpkg's database says when all of `all` is installed, for apt.
-fn statuses(all: &Selection) -> Result<String, ImageError> {
-    all.debs.iter().map(|(_, deb)| Ok(installed(&control_of(deb)?))).collect()
+/// Returns a dpkg status file in which all selected packages are installed.
+fn dpkg_status(all: &Selection) -> Result<String, ImageError> {
+    all.debs.iter().map(|(_, deb)| Ok(status_entry(&control_of(deb)?))).collect()
 }
 
-/// Builds the package that stands for the initial RAM disk.
-fn stand_in(staging: &Path) -> Result<PathBuf, ImageError> {
+/// Builds the placeholder package from [`INITRD_PACKAGE`].
+fn initrd_placeholder(staging: &Path) -> Result<PathBuf, ImageError> {
     let tree = staging.join("stand-in");
     write(&tree, "DEBIAN/control", INITRD_PACKAGE)?;
     let deb = staging.join("pollux-initrd_1_all.deb");
     run(
-        "dpkg-deb --build of a package of our own",
+        "dpkg-deb --build pollux-initrd",
         command("dpkg-deb").args(["--root-owner-group", "--build"]).arg(&tree).arg(&deb),
     )?;
     fs::remove_dir_all(&tree).map_err(io_error("cannot remove", &tree))?;
     Ok(deb)
 }
 
-/// The parts of an image that a layer starts with; its disk as large as asked, if it is not larger already.
-fn copy_below(below: &Path, staging: &Path, bytes: u64) -> Result<(), ImageError> {
+/// Copies the lower layer's files to `staging` and grows the disk to at least `bytes`.
+fn copy_lower_layer(lower: &Path, staging: &Path, bytes: u64) -> Result<(), ImageError> {
     for name in ["kernel", "initrd", "busybox", "disk.img"] {
-        let (from, to) = (below.join(name), staging.join(name));
+        let (from, to) = (lower.join(name), staging.join(name));
         let shared = name != "disk.img" && fs::hard_link(&from, &to).is_ok();
         if !shared {
             fresh_disk_copy(&from, &to).map_err(io_error("cannot copy to", &to))?;
@@ -519,22 +499,21 @@ fn copy_below(below: &Path, staging: &Path, bytes: u64) -> Result<(), ImageError
     }
     let path = staging.join("disk.img");
     let disk = fs::File::options().write(true).open(&path).map_err(io_error("cannot open", &path))?;
-    let now = disk.metadata().map_err(io_error("cannot read", &path))?.len();
-    disk.set_len(bytes.max(now)).map_err(io_error("cannot enlarge", &path))
+    let current_bytes = disk.metadata().map_err(io_error("cannot read", &path))?.len();
+    disk.set_len(bytes.max(current_bytes)).map_err(io_error("cannot enlarge", &path))
 }
 
-/// Writes down what the image is, and gives it its name.
-fn finish(staging: &Path, folder: &Path, below: &[String], chosen: &Selection) -> Result<Image, ImageError> {
-    let name =
-        |path: &PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
+/// Writes the manifest and moves the image to its final name.
+fn finish(staging: &Path, dir: &Path, lower: &[String], chosen: &Selection) -> Result<Image, ImageError> {
+    let name = |path: &PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
     let image = Image {
-        kernel: folder.join("kernel"),
-        initrd: folder.join("initrd"),
-        disk: folder.join("disk.img"),
+        kernel: dir.join("kernel"),
+        initrd: dir.join("initrd"),
+        disk: dir.join("disk.img"),
         command_line: COMMAND_LINE.into(),
-        packages: below.iter().cloned().chain(chosen.debs.iter().map(|(_, path)| name(path))).collect(),
+        packages: lower.iter().cloned().chain(chosen.debs.iter().map(|(_, path)| name(path))).collect(),
     };
-    store(&image, staging, folder)?;
+    commit_image(&image, staging, dir)?;
     Ok(image)
 }
 
@@ -543,31 +522,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_lock_its_owner_out_is_refused_before_anything_is_built() {
-        let check = |access: Access| access.check();
-        let named = |name: &str| check(Access { hostname: Some(name.into()), ..Access::default() });
+    fn invalid_access_options_are_rejected() {
+        let check = |access: AccessOptions| access.check();
+        let named = |name: &str| check(AccessOptions { hostname: Some(name.into()), ..AccessOptions::default() });
         assert!(named("db-1.example").is_ok());
         for bad in ["", "-a", "a b", "a_b", &"x".repeat(65)] {
             assert!(named(bad).is_err(), "{bad:?}");
         }
-        let keyed = |keys: &str| check(Access { ssh_keys: Some(keys.into()), ..Access::default() });
+        let keyed = |keys: &str| check(AccessOptions { ssh_keys: Some(keys.into()), ..AccessOptions::default() });
         assert!(keyed("# mine\nssh-ed25519 AAAA me\n").is_ok());
         for bad in ["", "hello", "-----BEGIN OPENSSH PRIVATE KEY-----\nssh-"] {
             assert!(keyed(bad).is_err(), "{bad:?}");
         }
-        let password = |p: &str| check(Access { root_password: Some(p.into()), ..Access::default() });
+        let password = |p: &str| check(AccessOptions { root_password: Some(p.into()), ..AccessOptions::default() });
         assert!(password("open sesame").is_ok() && password("").is_err() && password("a\nroot2:b").is_err());
     }
 
     #[test]
-    fn a_password_is_in_no_debug_output() {
-        let access = Access { root_password: Some("open sesame".into()), ..Access::default() };
+    fn debug_output_omits_password() {
+        let access = AccessOptions { root_password: Some("open sesame".into()), ..AccessOptions::default() };
         assert!(!format!("{access:?}").contains("sesame"));
     }
 
     #[test]
-    fn an_installed_package_is_told_to_apt_as_dpkg_tells_it() {
-        let text = installed("Package: a\nVersion: 1\nDescription: x\n y\n");
+    fn status_entry_matches_dpkg_format() {
+        let text = status_entry("Package: a\nVersion: 1\nDescription: x\n y\n");
         assert_eq!(text, "Package: a\nStatus: install ok installed\nVersion: 1\nDescription: x\n y\n\n");
     }
 }

@@ -1,4 +1,4 @@
-//! The host's programs that a build needs, and running them.
+//! Finds and runs the host tools that a build needs.
 
 use crate::ImageError;
 use std::io::{self, Read};
@@ -8,17 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Lines of a failed program's output that are shown.
-const SHOWN_LINES: usize = 12;
+/// Output lines included in an error.
+const ERROR_TAIL_LINES: usize = 12;
 
-/// How often a running program is looked at, at most.
-const POLL: Duration = Duration::from_millis(20);
+/// Longest interval between checks on a child process.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Whether this process has been told to end.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Ends what this process builds or copies: programs and the machine are killed, what was half made is removed, and
-/// the caller gets [`ImageError::Interrupted`]. For signals: there is no way back.
+/// Aborts all builds and copies in this process, for use on a signal. Child processes and the VM are killed,
+/// partial results are removed, and callers get [`ImageError::Interrupted`]. This cannot be undone.
 pub fn interrupt() {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
@@ -28,66 +27,58 @@ pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Every program, and Debian's package that has it.
+/// The required tools and their Debian packages.
 const TOOLS: [(&str, &str); 4] =
     [("apt-get", "apt"), ("apt-cache", "apt"), ("dpkg-deb", "dpkg"), ("mke2fs", "e2fsprogs")];
 
 /// Fails with the name of the first program that is missing.
 pub(crate) fn check() -> Result<(), ImageError> {
-    check_in(&folders())
+    check_in(&search_dirs())
 }
 
-fn check_in(folders: &[PathBuf]) -> Result<(), ImageError> {
-    match TOOLS.iter().find(|(tool, _)| find_in(tool, folders).is_none()) {
-        Some((tool, package)) => Err(ImageError::Tool { tool, package }),
+fn check_in(search_dirs: &[PathBuf]) -> Result<(), ImageError> {
+    match TOOLS.iter().find(|(tool, _)| find_in(tool, search_dirs).is_none()) {
+        Some((tool, package)) => Err(ImageError::MissingTool { tool, package }),
         None => Ok(()),
     }
 }
 
-/// A program on PATH, or where administrators' programs are.
+/// Finds a tool in `PATH`, `/usr/sbin` or `/sbin`.
 pub(crate) fn find(tool: &str) -> Option<PathBuf> {
-    find_in(tool, &folders())
+    find_in(tool, &search_dirs())
 }
 
-/// Where programs are: an ordinary user's PATH on Debian lacks the folders that mke2fs is in.
-fn folders() -> Vec<PathBuf> {
+/// Returns `PATH` plus the sbin directories, which hold mke2fs and are not in a Debian user's `PATH`.
+fn search_dirs() -> Vec<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from)).collect()
 }
 
-fn find_in(tool: &str, folders: &[PathBuf]) -> Option<PathBuf> {
-    folders
-        .iter()
-        .filter(|folder| folder.is_absolute())
-        .map(|folder| folder.join(tool))
-        .find(|file| is_program(file))
+fn find_in(tool: &str, search_dirs: &[PathBuf]) -> Option<PathBuf> {
+    search_dirs.iter().filter(|dir| dir.is_absolute()).map(|dir| dir.join(tool)).find(|file| is_executable(file))
 }
 
-fn is_program(file: &Path) -> bool {
+fn is_executable(file: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt;
     file.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
 
-/// A command for a program that [`check`] has found.
+/// Creates a command for a tool that [`check`] has found.
 pub(crate) fn command(tool: &'static str) -> Command {
     let mut command = Command::new(find(tool).unwrap_or_else(|| tool.into()));
     command.env("LC_ALL", "C").stdin(std::process::Stdio::null());
     command
 }
 
-/// Runs a command; its output if it went well, what it said if not.
-pub(crate) fn run(what: &str, command: &mut Command) -> Result<Output, ImageError> {
-    let output = output(what, command, &mut || ())?;
-    if output.status.success() { Ok(output) } else { Err(explain(what, said(&output))) }
+/// Runs a command and returns its output. Fails on a non-zero exit status.
+pub(crate) fn run(operation: &str, command: &mut Command) -> Result<Output, ImageError> {
+    let output = output(operation, command, &mut || ())?;
+    if output.status.success() { Ok(output) } else { Err(classify_error(operation, output_tail(&output))) }
 }
 
-/// Runs a command to its end, or kills it when this process is told to end; `meanwhile` is called now and then.
-pub(crate) fn output(
-    what: &str,
-    command: &mut Command,
-    meanwhile: &mut dyn FnMut(),
-) -> Result<Output, ImageError> {
-    let failed = |error: io::Error| explain(what, error.to_string());
+/// Runs a command until it exits or the build is interrupted, calling `on_poll` periodically.
+pub(crate) fn output(operation: &str, command: &mut Command, on_poll: &mut dyn FnMut()) -> Result<Output, ImageError> {
+    let failed = |error: io::Error| classify_error(operation, error.to_string());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
     let (stdout, stderr) = (child.stdout.take().map(collect), child.stderr.take().map(collect));
     let mut pause = Duration::from_millis(1);
@@ -100,12 +91,12 @@ pub(crate) fn output(
         if let Some(status) = child.try_wait().map_err(failed)? {
             break status;
         }
-        meanwhile();
+        on_poll();
         std::thread::sleep(pause);
-        pause = (pause * 2).min(POLL);
+        pause = (pause * 2).min(MAX_POLL_INTERVAL);
     };
-    let end = |reader: Option<JoinHandle<Vec<u8>>>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
-    Ok(Output { status, stdout: end(stdout), stderr: end(stderr) })
+    let join_reader = |reader: Option<JoinHandle<Vec<u8>>>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
+    Ok(Output { status, stdout: join_reader(stdout), stderr: join_reader(stderr) })
 }
 
 fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
@@ -116,9 +107,9 @@ fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     })
 }
 
-/// Whether apt complains about a signature.
-pub(crate) fn is_about_signatures(text: &str) -> bool {
-    const SIGNS: [&str; 7] = [
+/// Returns whether apt's output reports a signature problem.
+pub(crate) fn is_signature_error(text: &str) -> bool {
+    const PATTERNS: [&str; 7] = [
         "NO_PUBKEY",
         "EXPKEYSIG",
         "REVKEYSIG",
@@ -127,12 +118,12 @@ pub(crate) fn is_about_signatures(text: &str) -> bool {
         "could not be verified",
         "couldn't be verified",
     ];
-    SIGNS.iter().any(|sign| text.contains(sign))
+    PATTERNS.iter().any(|pattern| text.contains(pattern))
 }
 
-/// The error that a program's words amount to.
-pub(crate) fn explain(what: &str, output: String) -> ImageError {
-    let (what, text) = (what.to_owned(), &output);
+/// Maps a failed tool's output to a specific error.
+pub(crate) fn classify_error(operation: &str, output: String) -> ImageError {
+    let (operation, text) = (operation.to_owned(), &output);
     let package = text.lines().find_map(|line| {
         let unknown = line.strip_prefix("E: Unable to locate package ");
         let virtual_only = || line.strip_prefix("E: Package ")?.split_once(" has no installation candidate");
@@ -141,25 +132,25 @@ pub(crate) fn explain(what: &str, output: String) -> ImageError {
     if let Some(name) = package {
         return ImageError::NoPackage { name: name.trim_matches('\'').to_owned() };
     }
-    if is_about_signatures(text) {
+    if is_signature_error(text) {
         return ImageError::Signature { output };
     }
-    // What mke2fs says when the image, and not the host's disk, is too small.
+    // mke2fs prints this when the image, not the host's disk, is too small.
     if text.contains("Could not allocate block") || text.contains("Could not allocate inode") {
-        return ImageError::TooSmall;
+        return ImageError::DiskTooSmall;
     }
     if text.contains("No space left on device") || text.contains("enough free space") {
-        return ImageError::HostFull { what };
+        return ImageError::HostDiskFull { context: operation };
     }
-    ImageError::Failed { what, output }
+    ImageError::CommandFailed { context: operation, output }
 }
 
-/// The last lines of what a program said.
-pub(crate) fn said(output: &Output) -> String {
+/// Returns the last lines of a command's output.
+pub(crate) fn output_tail(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<_> = text.lines().filter(|line| !line.trim().is_empty()).collect();
-    lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
+    lines[lines.len().saturating_sub(ERROR_TAIL_LINES)..].join("\n")
 }
 
 #[cfg(test)]
@@ -169,40 +160,40 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn each_missing_program_is_named_with_its_package_and_the_way_out() {
+    fn missing_tool_error_names_package() {
         for (missing, package) in TOOLS {
-            let folder = tempfile::tempdir().expect("a folder");
+            let dir = tempfile::tempdir().expect("create a temporary directory");
             for (tool, _) in TOOLS.iter().filter(|(tool, _)| *tool != missing) {
-                let file = folder.path().join(tool);
-                fs::write(&file, "").expect("room");
-                fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("ours");
+                let file = dir.path().join(tool);
+                fs::write(&file, "").expect("write the tool");
+                fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("set the mode");
             }
-            let error = check_in(&[folder.path().into()]).expect_err("one is missing").to_string();
+            let error = check_in(&[dir.path().into()]).expect_err("a tool is missing").to_string();
             assert!(error.contains(missing) && error.contains(package), "{error}");
             assert!(error.contains("--kernel") && error.contains("--disk"), "{error}");
-            fs::write(folder.path().join(missing), "").expect("room");
-            assert!(check_in(&[folder.path().into()]).is_err(), "a file that is no program is not enough");
+            fs::write(dir.path().join(missing), "").expect("write the tool");
+            assert!(check_in(&[dir.path().into()]).is_err(), "a non-executable file does not count");
         }
     }
 
     #[test]
-    fn a_relative_folder_on_the_path_is_not_searched() {
+    fn relative_path_entries_are_ignored() {
         assert_eq!(find_in("sh", &["bin".into(), "".into()]), None);
     }
 
     #[test]
-    fn what_programs_say_becomes_an_error_that_says_what_to_do() {
-        let of = |text: &str| explain("x", text.into());
-        let unknown = of("Reading lists\nE: Unable to locate package nosuch");
+    fn tool_output_is_classified() {
+        let classify = |text: &str| classify_error("x", text.into());
+        let unknown = classify("Reading lists\nE: Unable to locate package nosuch");
         assert!(matches!(unknown, ImageError::NoPackage { name } if name == "nosuch"));
-        let empty = of("E: Package 'awk' has no installation candidate");
+        let empty = classify("E: Package 'awk' has no installation candidate");
         assert!(matches!(empty, ImageError::NoPackage { name } if name == "awk"));
-        assert!(matches!(of("W: GPG error: x: NO_PUBKEY 6ED0E7B82643E131"), ImageError::Signature { .. }));
-        assert!(matches!(of("mke2fs: Could not allocate block in ext2 filesystem"), ImageError::TooSmall));
+        assert!(matches!(classify("W: GPG error: x: NO_PUBKEY 6ED0E7B82643E131"), ImageError::Signature { .. }));
+        assert!(matches!(classify("mke2fs: Could not allocate block in ext2 filesystem"), ImageError::DiskTooSmall));
         assert!(matches!(
-            of("E: Write error - write (28: No space left on device)"),
-            ImageError::HostFull { .. }
+            classify("E: Write error - write (28: No space left on device)"),
+            ImageError::HostDiskFull { .. }
         ));
-        assert!(matches!(of("Segmentation fault"), ImageError::Failed { .. }));
+        assert!(matches!(classify("Segmentation fault"), ImageError::CommandFailed { .. }));
     }
 }

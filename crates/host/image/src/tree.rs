@@ -1,8 +1,8 @@
-//! A root file system that is put together of archives, one laid over the other, as container images have it.
+//! Merges container image layers into one root file system.
 //!
-//! Nothing is unpacked: a file is a place in an archive, and the tree a map in memory, so that no name in an archive leads
-//! anywhere on the host. Invariants: what is written has no name that goes up or begins with a slash; a layer hides only what
-//! lies below it, whatever the order of its entries.
+//! Nothing is extracted. The tree is an in-memory map to offsets in the archives, so entry names can never
+//! refer to host paths. Output names are relative and contain no `..`. Whiteouts hide only lower layers,
+//! regardless of entry order.
 //!
 //! Source: OCI image specification 1.1, "Image Layer Filesystem Changeset".
 
@@ -14,29 +14,29 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use tar::{Archive, Builder, EntryType, Header};
 
-/// Links that a name may lead through.
-const LINKS_MAX: usize = 40;
+/// Maximum number of symlinks followed in one path.
+const MAX_SYMLINKS: usize = 40;
 /// The longest path, as on Linux.
 const PATH_MAX: usize = 4096;
-/// Most entries of all layers together: no machine takes more files.
-const ENTRIES_MAX: usize = 1 << 22;
-/// What hides a file that lies below, and what hides all that a folder has there.
+/// Maximum number of entries in all layers.
+const MAX_ENTRIES: usize = 1 << 22;
+/// Whiteout markers: for one lower file, and for a directory's entire lower content.
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// Why a layer is refused.
+/// An error from adding a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum TreeError {
-    /// It cannot be read, or is no archive.
+    /// The layer is unreadable or is not a tar archive.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// An entry that cannot be.
-    #[error("its entry {name:?} {what}")]
+    /// An entry is invalid.
+    #[error("entry {name:?} {problem}")]
     Entry {
-        /// Its name.
+        /// The entry's name.
         name: String,
-        /// What is wrong with it.
-        what: &'static str,
+        /// The problem, as a predicate such as "has too long a name".
+        problem: &'static str,
     },
 }
 
@@ -50,8 +50,8 @@ struct Inode {
     device: [u32; 2],
     /// A symbolic link's target.
     link: Vec<u8>,
-    /// Which layer has its bytes, where, and how many.
-    bytes: (usize, u64, u64),
+    /// The layer, offset and length of the content.
+    extent: (usize, u64, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,43 +60,43 @@ struct Entry {
     layer: usize,
 }
 
-/// The tree, over archives that can be read in any order.
+/// The merged file tree over seekable layer archives.
 #[derive(Debug)]
-pub struct Tree<R> {
+pub struct LayerTree<R> {
     layers: Vec<R>,
     inodes: Vec<Inode>,
-    /// By path, without a slash at the beginning.
+    /// Keyed by path, without a leading slash.
     paths: BTreeMap<Vec<u8>, Entry>,
 }
 
-impl<R> Default for Tree<R> {
+impl<R> Default for LayerTree<R> {
     fn default() -> Self {
         Self { layers: Vec::new(), inodes: Vec::new(), paths: BTreeMap::new() }
     }
 }
 
-/// The parts of a name in an archive.
-fn parts(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
-    let parts: Vec<_> = name.split(|&b| b == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
-    if parts.contains(&&b".."[..]) { Err("goes up with \"..\"") } else { Ok(parts) }
+/// Splits an entry name into components, rejecting `..`.
+fn components(name: &[u8]) -> Result<Vec<&[u8]>, &'static str> {
+    let components: Vec<_> = name.split(|&b| b == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
+    if components.contains(&&b".."[..]) { Err("contains \"..\"") } else { Ok(components) }
 }
 
-fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() }
+fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
 }
 
-/// Somebody's number in a header. Some tools leave the field blank, which stands for the superuser.
+/// Returns a header's UID or GID. Some tools leave the field blank, which means root.
 fn owner(field: [u8; 8], read: io::Result<u64>) -> io::Result<u64> {
     if field.iter().all(|byte| matches!(byte, 0 | b' ')) { Ok(0) } else { read }
 }
 
-fn folder_inode() -> Inode {
+fn directory_inode() -> Inode {
     let (link, bytes) = (Vec::new(), (0, 0, 0));
-    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, bytes }
+    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent: bytes }
 }
 
-impl<R: Read + Seek> Tree<R> {
-    /// Lays an archive over what is there.
+impl<R: Read + Seek> LayerTree<R> {
+    /// Adds an archive as the top layer.
     pub fn add_layer(&mut self, mut archive: R) -> Result<(), TreeError> {
         let layer = self.layers.len();
         let len = archive.seek(SeekFrom::End(0))?;
@@ -106,23 +106,23 @@ impl<R: Read + Seek> Tree<R> {
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let name = entry.path_bytes().into_owned();
-            let refused = |what| TreeError::Entry { name: String::from_utf8_lossy(&name).into_owned(), what };
+            let invalid_entry =
+                |problem| TreeError::Entry { name: String::from_utf8_lossy(&name).into_owned(), problem };
             let (kind, header) = (entry.header().entry_type(), entry.header());
             let (at, size) = (entry.raw_file_position(), entry.size());
             if matches!(kind, EntryType::XGlobalHeader) {
                 continue;
             }
             if at.checked_add(size).is_none_or(|end| end > len) {
-                return Err(refused("goes on behind the archive's end"));
+                return Err(invalid_entry("extends past the end of the archive"));
             }
-            if self.inodes.len() >= ENTRIES_MAX {
-                return Err(refused("is one too many"));
+            if self.inodes.len() >= MAX_ENTRIES {
+                return Err(invalid_entry("exceeds the entry limit"));
             }
-            let device =
-                [header.device_major(), header.device_minor()].map(|n| n.ok().flatten().unwrap_or(0));
+            let device = [header.device_major(), header.device_minor()].map(|n| n.ok().flatten().unwrap_or(0));
             let inode = Inode {
                 kind: match kind {
-                    // As archives from before there were folders have them.
+                    // Old tar formats mark directories with a trailing slash.
                     EntryType::Regular if name.ends_with(b"/") => EntryType::Directory,
                     EntryType::Continuous => EntryType::Regular,
                     kind => kind,
@@ -133,29 +133,29 @@ impl<R: Read + Seek> Tree<R> {
                 mtime: header.mtime().unwrap_or(0),
                 device,
                 link: entry.link_name_bytes().unwrap_or_default().into_owned(),
-                bytes: (layer, at, size),
+                extent: (layer, at, size),
             };
-            self.add(&name, inode, &mut hidden).map_err(refused)?;
+            self.add(&name, inode, &mut hidden).map_err(invalid_entry)?;
         }
         self.layers.push(archive.into_inner());
         Ok(())
     }
 
     fn add(&mut self, name: &[u8], inode: Inode, hidden: &mut BTreeSet<Vec<u8>>) -> Result<(), &'static str> {
-        let layer = inode.bytes.0;
-        let parts = parts(name)?;
+        let layer = inode.extent.0;
+        let components = components(name)?;
         // The root itself.
-        let Some((last, above)) = parts.split_last() else { return Ok(()) };
-        let folder = self.folder(above, Some(layer))?;
+        let Some((last, parents)) = components.split_last() else { return Ok(()) };
+        let dir = self.resolve_directory(parents, Some(layer))?;
         if *last == OPAQUE {
-            if hidden.insert(folder.clone()) {
-                self.hide(&folder, Some(layer));
+            if hidden.insert(dir.clone()) {
+                self.hide(&dir, Some(layer));
             }
             return Ok(());
         }
-        if let Some(gone) = last.strip_prefix(WHITEOUT) {
-            let path = join(&folder, gone);
-            if !gone.is_empty() && hidden.insert(path.clone()) {
+        if let Some(removed) = last.strip_prefix(WHITEOUT) {
+            let path = join(&dir, removed);
+            if !removed.is_empty() && hidden.insert(path.clone()) {
                 self.hide(&path, Some(layer));
                 if self.paths.get(&path).is_some_and(|entry| entry.layer < layer) {
                     self.paths.remove(&path);
@@ -163,17 +163,17 @@ impl<R: Read + Seek> Tree<R> {
             }
             return Ok(());
         }
-        let path = join(&folder, last);
+        let path = join(&dir, last);
         if path.len() > PATH_MAX {
             return Err("has too long a name");
         }
         let number = match inode.kind {
             EntryType::Link => {
-                let target = self::parts(&inode.link)?;
-                let (name, above) = target.split_last().ok_or("is a link to nothing")?;
-                let target = join(&self.folder(above, None)?, name);
-                let found = self.paths.get(&target).filter(|found| !self.is_folder(**found));
-                let number = found.ok_or("is a link to a file that is not there")?.inode;
+                let target = self::components(&inode.link)?;
+                let (name, parents) = target.split_last().ok_or("is a hard link with an empty target")?;
+                let target = join(&self.resolve_directory(parents, None)?, name);
+                let found = self.paths.get(&target).filter(|found| !self.is_directory(**found));
+                let number = found.ok_or("is a hard link to a missing file")?.inode;
                 if target == path {
                     return Ok(());
                 }
@@ -188,34 +188,35 @@ impl<R: Read + Seek> Tree<R> {
                 self.inodes.push(inode);
                 self.inodes.len() - 1
             }
-            _ => return Err("is of a kind that no root file system has"),
+            _ => return Err("has an unsupported file type"),
         };
-        let is_folder = self.inodes[number].kind == EntryType::Directory;
-        if !is_folder || self.paths.get(&path).is_some_and(|old| !self.is_folder(*old)) {
+        let is_directory = self.inodes[number].kind == EntryType::Directory;
+        if !is_directory || self.paths.get(&path).is_some_and(|old| !self.is_directory(*old)) {
             self.hide(&path, None);
         }
         self.paths.insert(path, Entry { inode: number, layer });
         Ok(())
     }
 
-    fn is_folder(&self, entry: Entry) -> bool {
+    fn is_directory(&self, entry: Entry) -> bool {
         self.inodes[entry.inode].kind == EntryType::Directory
     }
 
-    /// Removes what is in a folder; of layers below one, if it is named.
-    fn hide(&mut self, folder: &[u8], below: Option<usize>) {
-        let prefix = if folder.is_empty() { Vec::new() } else { join(folder, b"") };
+    /// Removes a directory's content, or only the content from layers lower than `below`.
+    fn hide(&mut self, dir: &[u8], below: Option<usize>) {
+        let prefix = if dir.is_empty() { Vec::new() } else { join(dir, b"") };
         let inside = self.paths.range(prefix.clone()..).take_while(|(path, _)| path.starts_with(&prefix));
-        let gone = inside.filter(|(_, entry)| below.is_none_or(|layer| entry.layer < layer));
-        let gone: Vec<_> = gone.map(|(path, _)| path.clone()).collect();
-        gone.iter().for_each(|path| {
+        let removed = inside.filter(|(_, entry)| below.is_none_or(|layer| entry.layer < layer));
+        let removed: Vec<_> = removed.map(|(path, _)| path.clone()).collect();
+        removed.iter().for_each(|path| {
             self.paths.remove(path);
         });
     }
 
-    /// Where a folder's path leads, through links; for a layer that names it, folders are made where they are missing.
-    fn folder(&mut self, parts: &[&[u8]], layer: Option<usize>) -> Result<Vec<u8>, &'static str> {
-        let mut rest: Vec<Vec<u8>> = parts.iter().rev().map(|part| part.to_vec()).collect();
+    /// Resolves a directory path through symlinks. If `layer` is given, creates missing directories in that
+    /// layer.
+    fn resolve_directory(&mut self, components: &[&[u8]], layer: Option<usize>) -> Result<Vec<u8>, &'static str> {
+        let mut rest: Vec<Vec<u8>> = components.iter().rev().map(|part| part.to_vec()).collect();
         let (mut at, mut links) = (Vec::new(), 0);
         while let Some(part) = rest.pop() {
             match &part[..] {
@@ -232,38 +233,38 @@ impl<R: Read + Seek> Tree<R> {
             }
             let found = match (self.paths.entry(path.clone()), layer) {
                 (Place::Occupied(mut found), _) => {
-                    // A folder that a layer has something in is the layer's, too.
+                    // A layer also owns the parents of its entries.
                     found.get_mut().layer = layer.unwrap_or(found.get().layer);
                     &self.inodes[found.get().inode]
                 }
-                (Place::Vacant(place), Some(layer)) => {
-                    self.inodes.push(folder_inode());
-                    place.insert(Entry { inode: self.inodes.len() - 1, layer });
+                (Place::Vacant(slot), Some(layer)) => {
+                    self.inodes.push(directory_inode());
+                    slot.insert(Entry { inode: self.inodes.len() - 1, layer });
                     at = path;
                     continue;
                 }
-                (Place::Vacant(_), None) => return Err("is in a folder that is not there"),
+                (Place::Vacant(_), None) => return Err("is in a missing directory"),
             };
             match found.kind {
                 EntryType::Directory => at = path,
-                EntryType::Symlink if links < LINKS_MAX => {
+                EntryType::Symlink if links < MAX_SYMLINKS => {
                     links += 1;
                     if found.link.starts_with(b"/") {
                         at.clear();
                     }
                     rest.extend(found.link.split(|&byte| byte == b'/').rev().map(<[u8]>::to_vec));
                 }
-                EntryType::Symlink => return Err("leads through too many links"),
-                _ => return Err("is in a file, and not in a folder"),
+                EntryType::Symlink => return Err("has too many levels of symbolic links"),
+                _ => return Err("has a parent that is not a directory"),
             }
         }
         Ok(at)
     }
 
-    /// The bytes of a file, at most `max`, through links. `None`: there is no such file.
+    /// Reads up to `max` bytes of a file, following symlinks. Returns `NotAnImage` if it does not exist.
     pub fn read(&mut self, path: &[u8], max: u64) -> Option<Vec<u8>> {
         let path = self.real_path(path)?;
-        let (layer, at, size) = self.inodes[self.paths.get(&path)?.inode].bytes;
+        let (layer, at, size) = self.inodes[self.paths.get(&path)?.inode].extent;
         let layer = self.layers.get_mut(layer)?;
         let mut bytes = Vec::new();
         layer.seek(SeekFrom::Start(at)).ok()?;
@@ -271,25 +272,25 @@ impl<R: Read + Seek> Tree<R> {
         Some(bytes)
     }
 
-    /// Where a file of this name is, whatever the folder; the one nearest to the root, if there are several.
+    /// Returns the shortest path whose last component is `name`.
     #[must_use]
     pub fn find(&self, name: &[u8]) -> Option<Vec<u8>> {
-        let is_it = |path: &&Vec<u8>| path.rsplit(|&byte| byte == b'/').next() == Some(name);
-        self.paths.keys().filter(is_it).min_by_key(|path| path.len()).cloned()
+        let has_name = |path: &&Vec<u8>| path.rsplit(|&byte| byte == b'/').next() == Some(name);
+        self.paths.keys().filter(has_name).min_by_key(|path| path.len()).cloned()
     }
 
-    /// Where a file really is, without a slash at the beginning.
+    /// Resolves a regular file's path through symlinks. The result has no leading slash.
     pub fn real_path(&mut self, path: &[u8]) -> Option<Vec<u8>> {
         let mut path = path.to_vec();
-        for _ in 0..LINKS_MAX {
-            let parts: Vec<_> = path.split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect();
-            let (name, above) = parts.split_last()?;
-            let folder = self.folder(above, None).ok()?;
-            let found = join(&folder, name);
+        for _ in 0..MAX_SYMLINKS {
+            let components: Vec<_> = path.split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect();
+            let (name, parents) = components.split_last()?;
+            let dir = self.resolve_directory(parents, None).ok()?;
+            let found = join(&dir, name);
             let inode = &self.inodes[self.paths.get(&found)?.inode];
             match inode.kind {
                 EntryType::Symlink if inode.link.starts_with(b"/") => path.clone_from(&inode.link),
-                EntryType::Symlink => path = join(&folder, &inode.link),
+                EntryType::Symlink => path = join(&dir, &inode.link),
                 EntryType::Regular => return Some(found),
                 _ => return None,
             }
@@ -297,7 +298,7 @@ impl<R: Read + Seek> Tree<R> {
         None
     }
 
-    /// Writes it all as one archive that begins with a file of these bytes.
+    /// Writes the tree as one archive whose first entry is the given file.
     pub fn write(&mut self, (name, bytes): (&str, &[u8]), to: impl Write) -> io::Result<()> {
         let Self { layers, inodes, paths } = self;
         let mut builder = Builder::new(to);
@@ -328,7 +329,7 @@ impl<R: Read + Seek> Tree<R> {
                     builder.append_link(&mut header, name, Path::new(OsStr::from_bytes(&inode.link)))?;
                 }
                 EntryType::Regular => {
-                    let (layer, at, size) = inode.bytes;
+                    let (layer, at, size) = inode.extent;
                     let layer = &mut layers[layer];
                     layer.seek(SeekFrom::Start(at))?;
                     header.set_size(size);
@@ -358,21 +359,21 @@ mod tests {
             let mut header = Header::new_gnu();
             header.set_size(0);
             header.set_mode(0o755);
-            builder.append_data(&mut header, name, io::empty()).expect("room");
+            builder.append_data(&mut header, name, io::empty()).expect("append the entry");
         }
-        Cursor::new(builder.into_inner().expect("room"))
+        Cursor::new(builder.into_inner().expect("finish the archive"))
     }
 
     #[test]
-    fn a_layer_hides_what_lies_below_it_and_nothing_of_its_own_whatever_the_order() {
+    fn whiteouts_hide_only_lower_layers() {
         for upper in [
             ["a/new", ".wh.a", "b/new", "b/.wh..wh..opq"],
             [".wh.a", "a/new", "b/.wh..wh..opq", "b/new"],
             ["b/new", "a/new", "b/.wh..wh..opq", ".wh.a"],
         ] {
-            let mut tree = Tree::default();
-            tree.add_layer(layer(&["a/old", "b/in/old", "c"])).expect("good");
-            tree.add_layer(layer(&upper)).expect("good");
+            let mut tree = LayerTree::default();
+            tree.add_layer(layer(&["a/old", "b/in/old", "c"])).expect("add the lower layer");
+            tree.add_layer(layer(&upper)).expect("add the upper layer");
             let names: Vec<_> = tree.paths.keys().map(|path| String::from_utf8_lossy(path)).collect();
             assert_eq!(names, ["a", "a/new", "b", "b/new", "c"], "{upper:?}");
         }

@@ -1,12 +1,12 @@
-//! The host's clock. The only place that reads it for the node.
+//! The host's clock. The replication loop gets its time only from this module.
 //!
-//! It goes on while the host is suspended, so that a side that was away with its host notices, and asks the arbiter
-//! before it lets anything out.
+//! The clock keeps running while the host is suspended. A replica therefore notices the gap after a resume,
+//! and consults the arbiter before it releases any output.
 
 use pollux_replica::HostTime;
 use rustix::time::{ClockId, clock_gettime};
 
-/// When `at` was, or will be, on the calendar: milliseconds since 1970, as the host's wall clock has it now.
+/// Converts `at` to milliseconds since the Unix epoch, using the current setting of the host's wall clock.
 #[must_use]
 pub fn wall_ms(at: HostTime) -> u64 {
     let t = clock_gettime(ClockId::Realtime);
@@ -15,15 +15,15 @@ pub fn wall_ms(at: HostTime) -> u64 {
     u64::try_from(then_ns / 1_000_000).unwrap_or(0)
 }
 
-/// `CLOCK_BOOTTIME` in nanoseconds: comparable between processes of one host.
+/// Returns `CLOCK_BOOTTIME` in nanoseconds. Values are comparable between processes on one host.
 #[must_use]
 pub fn now() -> HostTime {
     let t = clock_gettime(ClockId::Boottime);
     HostTime((t.tv_sec as u64) * 1_000_000_000 + t.tv_nsec as u64)
 }
 
-/// How long the calling thread has worked, in nanoseconds: what other processes did meanwhile does not count.
-pub fn worked_ns() -> u64 {
+/// Returns the CPU time of the calling thread, in nanoseconds.
+pub fn thread_cpu_time_ns() -> u64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     (t.tv_sec as u64) * 1_000_000_000 + t.tv_nsec as u64
 }

@@ -1,7 +1,7 @@
-//! Consoles: the process's own terminal, a unix socket that anybody may attach to, a file, or nowhere.
+//! Guest consoles, connected to the process's terminal, a Unix socket, a file, or nothing.
 //!
-//! The terminal is put into raw mode while it is the guest's, and given back on every way out ([`RawTerminal`]'s
-//! `Drop`, [`restore_terminal`] where nothing is dropped). `Ctrl-A x` leaves, as in QEMU; `Ctrl-A Ctrl-A` sends one
+//! The terminal is in raw mode while the guest uses it. Dropping [`RawTerminal`] restores it; exit paths that
+//! skip destructors call [`restore_terminal`]. As in QEMU, `Ctrl-A x` quits and `Ctrl-A Ctrl-A` sends one
 //! `Ctrl-A`.
 
 use crate::events::EventSender;
@@ -18,11 +18,10 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// The name of a thread that writes what a guest said.
-const THREAD: &str = "console-out";
+const OUTPUT_THREAD_NAME: &str = "console-out";
 const ESCAPE: u8 = 1;
 
-/// Where a console goes.
+/// The host endpoint of a console.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConsoleTarget {
     /// The process's own standard input and output.
@@ -31,12 +30,12 @@ pub enum ConsoleTarget {
     Socket(PathBuf),
     /// Output to this file, no input.
     File(PathBuf),
-    /// Nowhere.
+    /// Output is discarded, and there is no input.
     None,
 }
 
-/// The host's end of one guest console. What the guest writes leaves through a thread of its own: a terminal may
-/// stand still for any time (a laptop sleeps, a pager waits), and the VM must not stand still with it.
+/// The host side of one guest console. A separate thread writes the output, because a terminal can block
+/// indefinitely (a suspended laptop, a pager) and the VM must keep running.
 #[derive(Debug)]
 pub struct Console {
     /// Declared before `terminal`, so that the last output is written before the terminal is restored.
@@ -48,7 +47,7 @@ pub struct Console {
 impl Console {
     /// Opens the guest's main console. Output also goes to `viewers`, and input goes to `events`.
     ///
-    /// `on_eof` is sent when the standard input ends, if that is the target.
+    /// If the target is [`ConsoleTarget::Stdio`], `on_eof` is sent when standard input reaches end of file.
     pub fn open(
         target: &ConsoleTarget,
         viewers: Viewers,
@@ -63,16 +62,16 @@ impl Console {
                 let read = move || read_stdin(ConsoleId::Uart, &events, on_eof);
                 std::thread::Builder::new().name("console".into()).spawn(read)?;
                 // Not `io::Stdout`: a write that blocks on the terminal must not hold its lock.
-                Some(write_to(File::from(io::stdout().as_fd().try_clone_to_owned()?))?)
+                Some(spawn_writer(File::from(io::stdout().as_fd().try_clone_to_owned()?))?)
             }
             ConsoleTarget::Socket(path) => viewers.serve(path, ConsoleId::Uart, events).map(|()| None)?,
             ConsoleTarget::File(path) => {
                 let file = outfile::open(path, Content::Text).map_err(io::Error::other)?;
                 // Truncated at the first output, so that a failed start keeps the output of the previous run.
-                let mut is_old = true;
-                Some(OutputQueue::spawn(THREAD.into(), Unit::Bytes, move |batch| {
-                    if std::mem::take(&mut is_old) {
-                        let _ = outfile::empty(&file);
+                let mut needs_truncation = true;
+                Some(OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), Unit::Bytes, move |batch| {
+                    if std::mem::take(&mut needs_truncation) {
+                        let _ = outfile::truncate(&file);
                     }
                     let _ = (&file).write_all(&batch.concat());
                     true
@@ -83,21 +82,21 @@ impl Console {
         Ok(Self { queue, viewers: Some(viewers), _terminal: terminal })
     }
 
-    /// A console without input whose output goes to `queue`.
+    /// Creates a console without input whose output goes to `queue`.
     #[must_use]
-    pub fn through(queue: OutputQueue) -> Self {
+    pub fn from_queue(queue: OutputQueue) -> Self {
         Self { queue: Some(queue), viewers: None, _terminal: None }
     }
 
     /// Queues the guest's output, or drops it if the queue is full.
     pub fn write(&self, bytes: Vec<u8>) {
-        self.viewers.iter().for_each(|viewers| viewers.show(&bytes));
+        self.viewers.iter().for_each(|viewers| viewers.broadcast(&bytes));
         if let Some(queue) = &self.queue {
-            queue.offer(bytes);
+            queue.try_push(bytes);
         }
     }
 
-    /// Announces that no more output follows.
+    /// Closes the output queues. Queued output is still written.
     pub fn close(&mut self) {
         self.viewers.iter().for_each(Viewers::close);
         self.queue.iter_mut().for_each(OutputQueue::close);
@@ -110,9 +109,10 @@ impl Console {
     }
 }
 
-/// A terminal that is gone is no reason to stop a VM, so errors are dropped.
-fn write_to(mut file: File) -> io::Result<OutputQueue> {
-    OutputQueue::spawn(THREAD.into(), Unit::Bytes, move |batch| {
+/// Spawns a queue that writes to `file`. Write errors are ignored, because a closed terminal must not stop
+/// the VM.
+fn spawn_writer(mut file: File) -> io::Result<OutputQueue> {
+    OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), Unit::Bytes, move |batch| {
         let _ = file.write_all(&batch.concat());
         true
     })
@@ -149,15 +149,15 @@ fn read_stdin(id: ConsoleId, events: &EventSender, on_eof: Option<Event>) {
     }
 }
 
-/// The terminal's settings from before raw mode, while it is in raw mode.
-static COOKED: Mutex<Option<Termios>> = Mutex::new(None);
+/// The terminal settings to restore. `Some` while the terminal is in raw mode.
+static SAVED_TERMIOS: Mutex<Option<Termios>> = Mutex::new(None);
 
-/// The terminal in raw mode, given back when dropped.
+/// A guard that keeps the terminal in raw mode until it is dropped.
 #[derive(Debug)]
 pub struct RawTerminal(());
 
 impl RawTerminal {
-    /// Raw mode, if standard input is a terminal.
+    /// Switches to raw mode. Returns `None` if standard input is not a terminal.
     #[must_use]
     pub fn enter() -> Option<Self> {
         let saved = tcgetattr(rustix::stdio::stdin()).ok()?;
@@ -165,7 +165,7 @@ impl RawTerminal {
         raw.make_raw();
         // Newlines from Pollux's own messages still need their carriage return.
         raw.output_modes |= rustix::termios::OutputModes::OPOST | rustix::termios::OutputModes::ONLCR;
-        *COOKED.lock().unwrap_or_else(PoisonError::into_inner) = Some(saved);
+        *SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner) = Some(saved);
         let this = Self(());
         tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &raw).ok()?;
         Some(this)
@@ -178,9 +178,9 @@ impl Drop for RawTerminal {
     }
 }
 
-/// Gives the terminal back if it is in raw mode: for whoever ends the process without dropping anything.
+/// Restores the terminal if it is in raw mode. Call this before exiting without running destructors.
 pub fn restore_terminal() {
-    if let Some(cooked) = COOKED.lock().unwrap_or_else(PoisonError::into_inner).take() {
+    if let Some(cooked) = SAVED_TERMIOS.lock().unwrap_or_else(PoisonError::into_inner).take() {
         let _ = tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &cooked);
     }
 }
@@ -192,29 +192,30 @@ mod tests {
     use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     #[test]
-    fn a_reader_that_stands_still_does_not_hold_the_guest_up() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("pipe");
-        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a pipe");
-        let reader = File::options().read(true).write(true).open(&path).expect("open");
-        let console = Console::open(&ConsoleTarget::File(path), Viewers::default(), &inbox().0, None)
-            .expect("a console");
+    fn stalled_reader_does_not_block_writes() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("pipe");
+        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create the FIFO");
+        let reader = File::options().read(true).write(true).open(&path).expect("open the file");
+        let console =
+            Console::open(&ConsoleTarget::File(path), Viewers::default(), &inbox().0, None).expect("open the console");
         for _ in 0..64 {
             console.write(vec![b'x'; 64 * 1024]);
         }
-        // 4 MiB into a pipe of 64 KiB that nobody reads: whoever gets here has not waited for the reader.
+        // The writes put 4 MiB into an unread pipe of 64 KiB, so reaching this line shows that they did not
+        // block.
         drop(reader);
     }
 
     #[test]
-    fn the_last_words_are_shown_before_the_console_goes() {
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    fn drop_flushes_pending_output() {
+        let file = tempfile::NamedTempFile::new().expect("create a temporary file");
         let target = ConsoleTarget::File(file.path().into());
-        let console = Console::open(&target, Viewers::default(), &inbox().0, None).expect("a console");
-        for word in ["reboot: ", "Power ", "down\n"] {
-            console.write(word.into());
+        let console = Console::open(&target, Viewers::default(), &inbox().0, None).expect("open the console");
+        for chunk in ["reboot: ", "Power ", "down\n"] {
+            console.write(chunk.into());
         }
         drop(console);
-        assert_eq!(std::fs::read_to_string(file.path()).expect("there"), "reboot: Power down\n");
+        assert_eq!(std::fs::read_to_string(file.path()).expect("read the file"), "reboot: Power down\n");
     }
 }

@@ -1,194 +1,196 @@
-//! The node's one inbox: every thread that waits for the world sends here, and the node waits for nothing else.
+//! The event channel of the replication loop. Every input thread sends into it, and the loop blocks on
+//! nothing else.
 //!
-//! Invariant: packets that wait are bounded, and the newest is lost when there is no room, as on any network. What the
-//! other replica says is bounded in bytes, and whoever reads the link waits when there is no room: TCP tells the peer.
-//! Everything else (completions, verdicts, an operator's orders) is never lost, and its number is bounded by what the
-//! node itself has asked for.
+//! Invariant: the channel is bounded.
+//! - Packets are limited in number. When the limit is reached, new packets are dropped, as on any network.
+//! - Messages from the other replica are limited in bytes. When the limit is reached, the link's reader
+//!   blocks and TCP flow control slows the peer.
+//! - Other events (completions, verdicts, operator requests) are never dropped. The loop's own requests bound
+//!   their number.
 
-use pollux_protocol::{Message, part_weight, weight};
+use pollux_protocol::{Message, part_weight, record_weight};
 use pollux_replica::{Event, HandoverCause};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Packets that wait for the node; as many as wait in the node for the guest.
-pub const PACKETS_WAITING_MAX: usize = 1024;
+/// Maximum number of queued packets. The replication loop's own queue for the guest has the same limit.
+pub const MAX_QUEUED_PACKETS: usize = 1024;
 
-/// What has been received from the other replica and the node has not taken in, in bytes as
-/// [`pollux_protocol::weight`] counts them; a message that is longer by itself may wait alone.
-pub const LINK_BYTES_WAITING_MAX: u64 = 8 << 20;
-/// What a message counts besides its records.
-const MESSAGE_BYTES: u64 = 64;
+/// Maximum size of the queued messages from the other replica, in bytes as counted by
+/// [`pollux_protocol::record_weight`]. A larger message is accepted when no other is queued.
+pub const MAX_QUEUED_LINK_BYTES: u64 = 8 << 20;
+/// Bytes charged for each message in addition to its records.
+const MESSAGE_OVERHEAD_BYTES: u64 = 64;
 
-/// The node has ended; nobody listens.
+/// The replication loop has exited and dropped its [`Inbox`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the node has ended")]
-pub struct NodeEnded;
+#[error("the replication loop has exited")]
+pub struct InboxClosed;
 
 #[derive(Debug, Default)]
-struct Packets {
-    waiting: AtomicUsize,
-    lost: AtomicU64,
+struct PacketQuota {
+    queued: AtomicUsize,
+    dropped: AtomicU64,
 }
 
-/// What has been received from the other replica, and waits for the node.
+/// Accounts for the queued messages from the other replica.
 #[derive(Debug, Default)]
-struct Unread {
-    waiting: Mutex<Waiting>,
+struct LinkQuota {
+    usage: Mutex<LinkUsage>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct LinkUsage {
     bytes: u64,
-    /// Nobody takes anything out any more.
-    ended: bool,
+    /// The [`Inbox`] has been dropped.
+    closed: bool,
 }
 
-/// Where events go in. Cheap to clone.
+/// The sending half of the event channel. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct EventSender {
     events: Sender<Event>,
-    packets: Arc<Packets>,
-    unread: Arc<Unread>,
-    /// Somebody wants this process to stop: for those who work before there is a node that takes events.
+    packets: Arc<PacketQuota>,
+    link_quota: Arc<LinkQuota>,
+    /// Set by a stop request. Code that runs before the replication loop exists polls this flag.
     stopping: Arc<AtomicBool>,
-    /// The work that this is for is not wanted any more.
-    over: Option<Arc<AtomicBool>>,
+    /// The cancellation flag of the operation that uses this sender.
+    cancelled: Option<Arc<AtomicBool>>,
 }
 
-/// Where events come out.
+/// The receiving half of the event channel.
 #[derive(Debug)]
 pub struct Inbox {
     events: Receiver<Event>,
-    packets: Arc<Packets>,
-    unread: Arc<Unread>,
+    packets: Arc<PacketQuota>,
+    link_quota: Arc<LinkQuota>,
 }
 
-/// Makes an inbox and the way into it.
+/// Creates an event channel.
 #[must_use]
 pub fn inbox() -> (EventSender, Inbox) {
     let (sender, events) = channel();
-    let packets = Arc::<Packets>::default();
-    let (unread, stopping) = (Arc::<Unread>::default(), Arc::default());
-    let inbox = Inbox { events, packets: packets.clone(), unread: unread.clone() };
-    (EventSender { events: sender, packets, unread, stopping, over: None }, inbox)
+    let packets = Arc::<PacketQuota>::default();
+    let (link_quota, stopping) = (Arc::<LinkQuota>::default(), Arc::default());
+    let inbox = Inbox { events, packets: packets.clone(), link_quota: link_quota.clone() };
+    (EventSender { events: sender, packets, link_quota, stopping, cancelled: None }, inbox)
 }
 
 impl EventSender {
-    /// Tells the node. A packet for which there is no room is lost, and counted; with what was received from the other
-    /// replica the caller waits for room.
-    pub fn send(&self, event: Event) -> Result<(), NodeEnded> {
-        if matches!(event, Event::Packet { .. }) && !self.packets.take_place() {
+    /// Sends an event. If the quota is exhausted, a packet is dropped and counted, and a message from the
+    /// other replica blocks the caller.
+    pub fn send(&self, event: Event) -> Result<(), InboxClosed> {
+        if matches!(event, Event::Packet { .. }) && !self.packets.reserve() {
             return Ok(());
         }
         if matches!(event, Event::Stop | Event::HandOver(HandoverCause::Terminate)) {
             self.stopping.store(true, Ordering::Release);
         }
-        if let Some(bytes) = unread_bytes(&event) {
-            self.unread.take_place(bytes)?;
+        if let Some(bytes) = link_bytes(&event) {
+            self.link_quota.reserve(bytes)?;
         }
-        self.events.send(event).map_err(|_| NodeEnded)
+        self.events.send(event).map_err(|_| InboxClosed)
     }
 
-    /// The same way in, for work that is to stop when `over` is set, too.
-    pub fn unless(&self, over: &Arc<AtomicBool>) -> Self {
-        Self { over: Some(over.clone()), ..self.clone() }
+    /// Returns a clone whose [`Self::is_stopping`] is also true once `cancelled` is set.
+    pub fn with_cancellation(&self, cancelled: &Arc<AtomicBool>) -> Self {
+        Self { cancelled: Some(cancelled.clone()), ..self.clone() }
     }
 
-    /// Whether anybody has sent [`Event::Stop`], taken in or not, or the work that this is for is to stop.
+    /// Returns whether a stop has been requested, even if the loop has not received it yet, or the operation
+    /// is cancelled.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         let is_set = |flag: &Arc<AtomicBool>| flag.load(Ordering::Acquire);
-        is_set(&self.stopping) || self.over.as_ref().is_some_and(is_set)
+        is_set(&self.stopping) || self.cancelled.as_ref().is_some_and(is_set)
     }
 
-    /// A way in for one who never sends packets.
+    /// Returns a sender that bypasses the quotas. It must not be used for packets.
     pub fn unbounded(&self) -> Sender<Event> {
         self.events.clone()
     }
 }
 
-/// What an event counts, if the other replica has caused it.
-fn unread_bytes(event: &Event) -> Option<u64> {
+/// Returns the size that `event` counts against the link quota, or `None` if it is not from the other
+/// replica.
+fn link_bytes(event: &Event) -> Option<u64> {
     match event {
         Event::Message(_, Message::Records { records, .. }) => {
-            Some(records.iter().map(weight).fold(MESSAGE_BYTES, u64::saturating_add))
+            Some(records.iter().map(record_weight).fold(MESSAGE_OVERHEAD_BYTES, u64::saturating_add))
         }
         Event::Message(_, Message::Checkpoint { part, .. }) => Some(part_weight(part)),
-        Event::Message(..) | Event::LinkBytes(_) => Some(MESSAGE_BYTES),
+        Event::Message(..) | Event::LinkBytes(_) => Some(MESSAGE_OVERHEAD_BYTES),
         _ => None,
     }
 }
 
-impl Unread {
-    /// Waits until there is room.
-    fn take_place(&self, bytes: u64) -> Result<(), NodeEnded> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        while !waiting.ended
-            && waiting.bytes > 0
-            && waiting.bytes.saturating_add(bytes) > LINK_BYTES_WAITING_MAX
-        {
+impl LinkQuota {
+    /// Reserves `bytes`, blocking until they fit or the inbox is closed.
+    fn reserve(&self, bytes: u64) -> Result<(), InboxClosed> {
+        let mut waiting = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        while !waiting.closed && waiting.bytes > 0 && waiting.bytes.saturating_add(bytes) > MAX_QUEUED_LINK_BYTES {
             waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
         }
-        if waiting.ended {
-            return Err(NodeEnded);
+        if waiting.closed {
+            return Err(InboxClosed);
         }
         waiting.bytes = waiting.bytes.saturating_add(bytes);
         Ok(())
     }
 
-    fn change(&self, change: impl FnOnce(&mut Waiting)) {
-        change(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
+    fn update(&self, change: impl FnOnce(&mut LinkUsage)) {
+        change(&mut self.usage.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_all();
     }
 }
 
 impl Drop for Inbox {
-    /// Whoever waits for room need not any more.
+    /// Wakes the senders that are blocked on the link quota.
     fn drop(&mut self) {
-        self.unread.change(|unread| unread.ended = true);
+        self.link_quota.update(|link_quota| link_quota.closed = true);
     }
 }
 
-impl Packets {
-    fn take_place(&self) -> bool {
-        let place = |waiting| (waiting < PACKETS_WAITING_MAX).then_some(waiting + 1);
-        let taken = self.waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, place).is_ok();
-        if !taken {
-            self.lost.fetch_add(1, Ordering::Relaxed);
+impl PacketQuota {
+    fn reserve(&self) -> bool {
+        let increment = |waiting| (waiting < MAX_QUEUED_PACKETS).then_some(waiting + 1);
+        let reserved = self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).is_ok();
+        if !reserved {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
-        taken
+        reserved
     }
 }
 
 impl Inbox {
-    /// The next event, if there is one.
+    /// Returns the next event without blocking.
     pub fn try_next(&self) -> Option<Event> {
-        self.events.try_recv().ok().map(|event| self.count_out(event))
+        self.events.try_recv().ok().map(|event| self.release_quota(event))
     }
 
-    /// The next event; waits for it at most so long.
-    pub fn wait(&self, patience: Duration) -> Option<Event> {
-        match self.events.recv_timeout(patience) {
-            Ok(event) => Some(self.count_out(event)),
+    /// Waits up to `timeout` for the next event.
+    pub fn wait(&self, timeout: Duration) -> Option<Event> {
+        match self.events.recv_timeout(timeout) {
+            Ok(event) => Some(self.release_quota(event)),
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => None,
         }
     }
 
-    /// Packets lost because too many waited.
+    /// Returns the number of packets dropped because the queue was full.
     #[must_use]
-    pub fn packets_lost(&self) -> u64 {
-        self.packets.lost.load(Ordering::Relaxed)
+    pub fn packets_dropped(&self) -> u64 {
+        self.packets.dropped.load(Ordering::Relaxed)
     }
 
-    fn count_out(&self, event: Event) -> Event {
+    fn release_quota(&self, event: Event) -> Event {
         if matches!(event, Event::Packet { .. }) {
-            self.packets.waiting.fetch_sub(1, Ordering::Relaxed);
+            self.packets.queued.fetch_sub(1, Ordering::Relaxed);
         }
-        if let Some(bytes) = unread_bytes(&event) {
-            self.unread.change(|unread| unread.bytes = unread.bytes.saturating_sub(bytes));
+        if let Some(bytes) = link_bytes(&event) {
+            self.link_quota.update(|link_quota| link_quota.bytes = link_quota.bytes.saturating_sub(bytes));
         }
         event
     }
@@ -207,49 +209,49 @@ mod tests {
     }
 
     #[test]
-    fn what_the_other_replica_says_waits_outside_when_the_node_takes_nothing_in() {
-        const EACH: usize = 1 << 20;
+    fn link_sender_blocks_when_inbox_is_full() {
+        const RECORD_BYTES: usize = 1 << 20;
         let (sender, inbox) = inbox();
-        let (told, tells) = channel();
+        let (progress_sender, progress) = channel();
         let reader = std::thread::spawn(move || {
             for lsn in 1..=40 {
-                sender.send(records(lsn, EACH)).expect("the node lives");
-                told.send(lsn).expect("counted");
+                sender.send(records(lsn, RECORD_BYTES)).expect("send the message");
+                progress_sender.send(lsn).expect("report progress");
             }
-            sender.send(records(41, 100 * EACH)).expect("alone it may be longer");
-            while sender.send(records(42, EACH)).is_ok() {}
+            sender.send(records(41, 100 * RECORD_BYTES)).expect("an oversized message is accepted into an empty queue");
+            while sender.send(records(42, RECORD_BYTES)).is_ok() {}
         });
-        let least = LINK_BYTES_WAITING_MAX as usize / EACH - 1;
-        for _ in 0..least {
-            tells.recv_timeout(Duration::from_secs(20)).expect("there is room");
+        let min_accepted = MAX_QUEUED_LINK_BYTES as usize / RECORD_BYTES - 1;
+        for _ in 0..min_accepted {
+            progress.recv_timeout(Duration::from_secs(20)).expect("sends within the quota do not block");
         }
         std::thread::sleep(Duration::from_millis(200));
-        let waiting = least + tells.try_iter().count();
-        assert!(waiting <= LINK_BYTES_WAITING_MAX as usize / EACH, "{waiting} MiB wait");
+        let waiting = min_accepted + progress.try_iter().count();
+        assert!(waiting <= MAX_QUEUED_LINK_BYTES as usize / RECORD_BYTES, "{waiting} MiB are queued");
         for lsn in 1..=40 {
             let event = inbox.wait(Duration::from_secs(5));
-            assert_eq!(event, Some(records(lsn, EACH)), "nothing is lost, and all in order");
+            assert_eq!(event, Some(records(lsn, RECORD_BYTES)), "all messages must arrive in order");
         }
         assert!(inbox.wait(Duration::from_secs(5)).is_some());
         std::thread::sleep(Duration::from_millis(50));
         drop(inbox);
-        reader.join().expect("it waits for nobody who is gone");
+        reader.join().expect("the blocked sender exits when the inbox is dropped");
     }
 
     #[test]
-    fn a_flood_of_packets_is_bounded_and_loses_nothing_else() {
+    fn packet_flood_drops_only_packets() {
         let (sender, inbox) = inbox();
-        for _ in 0..PACKETS_WAITING_MAX + 10 {
-            sender.send(Event::Packet { slot: 0, frame: vec![0; 60] }).expect("the node lives");
+        for _ in 0..MAX_QUEUED_PACKETS + 10 {
+            sender.send(Event::Packet { slot: 0, frame: vec![0; 60] }).expect("send the message");
         }
         for _ in 0..10 {
-            sender.send(Event::PowerButton).expect("the node lives");
+            sender.send(Event::PowerButton).expect("send the message");
         }
-        assert_eq!(inbox.packets_lost(), 10);
+        assert_eq!(inbox.packets_dropped(), 10);
         let out: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
-        assert_eq!(out.len(), PACKETS_WAITING_MAX + 10);
+        assert_eq!(out.len(), MAX_QUEUED_PACKETS + 10);
         assert_eq!(out.last(), Some(&Event::PowerButton));
-        sender.send(Event::Packet { slot: 0, frame: vec![1; 60] }).expect("the node lives");
-        assert!(matches!(inbox.try_next(), Some(Event::Packet { .. })), "there is room again");
+        sender.send(Event::Packet { slot: 0, frame: vec![1; 60] }).expect("send the message");
+        assert!(matches!(inbox.try_next(), Some(Event::Packet { .. })), "packets must be accepted again");
     }
 }

@@ -1,72 +1,75 @@
-//! The fence for threads: the node's state machine (`pollux_replica::fence`) behind a lock, asked by this host's clock. A
-//! writer thread asks it before each piece of work, and waits until that may be begun.
+//! A thread-safe fence: the state machine of `pollux_replica::fence` behind a mutex, driven by the host's
+//! clock.
 //!
-//! Not here: what passes and when (`pollux_replica::fence`); who works behind a fence (`disk`, `net`).
+//! Threads that write to shared disks or networks call [`Fence::wait_until_open`] before each operation.
 
 use crate::clock;
 use pollux_replica::HostTime;
-use pollux_replica::fence::{self, Passage};
+use pollux_replica::fence::{self, FenceStatus};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often a thread looks whether the lease has been renewed. Nobody is woken for that: it happens every turn.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// How often a blocked thread checks for a renewed lease. Renewals happen in every iteration of the
+/// replication loop, so they do not signal the condition variable.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Stands between a queue and the world.
+/// Blocks output to a shared resource while the other replica may have taken over.
 #[derive(Debug, Default)]
 pub struct Fence {
-    core: Mutex<fence::Fence>,
+    state: Mutex<fence::Fence>,
     changed: Condvar,
 }
 
 impl Fence {
-    /// Another side may be given the right to run from here on: nothing more is begun until this one has won.
+    /// Blocks new operations until [`Fence::open`], because the other replica may now win the arbiter.
     pub fn hold(&self) {
-        self.core().hold();
+        self.state().hold();
         self.changed.notify_all();
     }
 
-    /// This side has the right to run.
+    /// Allows operations again, after this replica has won the right to run.
     pub fn open(&self) {
-        self.core().open();
+        self.state().open();
         self.changed.notify_all();
     }
 
-    /// Nothing is begun ever again.
-    pub fn end(&self) {
-        self.core().end();
+    /// Closes the fence permanently.
+    pub fn close(&self) {
+        self.state().close();
         self.changed.notify_all();
     }
 
-    /// The node has taken a turn, what it found out has been told to this fence, and its lease runs until then.
+    /// Extends the lease to `until`. The replication loop calls this after each iteration, once it has
+    /// updated the fence.
     pub fn set_lease(&self, until: HostTime) {
-        self.core().set_lease(until);
+        self.state().set_lease(until);
     }
 
-    /// The node takes no more turns, in good order: its silence means nothing from here on.
-    pub fn set_lease_for_ever(&self) {
-        self.core().set_lease_for_ever();
+    /// Makes the lease permanent. Called on an orderly exit, after which the replication loop renews no
+    /// lease.
+    pub fn set_lease_forever(&self) {
+        self.state().set_unlimited_lease();
     }
 
-    /// Waits until a piece of work may be begun. False: never again.
-    pub fn pass(&self) -> bool {
-        let mut core = self.core();
+    /// Blocks until an operation may start. Returns false if the fence is closed permanently.
+    pub fn wait_until_open(&self) -> bool {
+        let mut state = self.state();
         loop {
-            core = match core.passage(clock::now()) {
-                Passage::Free => return true,
-                Passage::Ended => return false,
-                Passage::Held => self.changed.wait(core).unwrap_or_else(PoisonError::into_inner),
-                Passage::Lapsed => {
-                    let waited = self.changed.wait_timeout(core, LOOK_EVERY);
-                    waited.unwrap_or_else(PoisonError::into_inner).0
+            state = match state.status(clock::now()) {
+                FenceStatus::Open => return true,
+                FenceStatus::Closed => return false,
+                FenceStatus::Held => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
+                FenceStatus::LeaseExpired => {
+                    let result = self.changed.wait_timeout(state, LEASE_POLL_INTERVAL);
+                    result.unwrap_or_else(PoisonError::into_inner).0
                 }
             }
         }
     }
 
-    /// Held for as long as it takes to look or to change: nobody works with it.
-    fn core(&self) -> MutexGuard<'_, fence::Fence> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the state. The lock is never held during I/O.
+    fn state(&self) -> MutexGuard<'_, fence::Fence> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -76,45 +79,45 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn what_has_ended_stays_ended() {
+    fn closed_fence_cannot_be_reopened() {
         let fence = Fence::default();
-        assert!(fence.pass());
-        fence.end();
+        assert!(fence.wait_until_open());
+        fence.close();
         fence.open();
-        assert!(!fence.pass());
+        assert!(!fence.wait_until_open());
     }
 
-    /// A thread that waits at the fence, and whether it got through.
-    fn waiting(fence: &Arc<Fence>) -> std::thread::JoinHandle<bool> {
+    /// Spawns a thread that waits at the fence and returns whether it passed.
+    fn spawn_waiter(fence: &Arc<Fence>) -> std::thread::JoinHandle<bool> {
         let fence = fence.clone();
-        std::thread::spawn(move || fence.pass())
+        std::thread::spawn(move || fence.wait_until_open())
     }
 
     #[test]
-    fn a_node_that_slept_holds_its_threads_until_it_has_taken_a_turn() {
+    fn expired_lease_blocks_until_renewed() {
         let fence = Arc::new(Fence::default());
         fence.set_lease(HostTime(0));
-        let thread = waiting(&fence);
-        std::thread::sleep(4 * LOOK_EVERY);
-        assert!(!thread.is_finished(), "the lease has run out");
-        fence.set_lease_for_ever();
-        assert!(thread.join().expect("no panic"), "it has been renewed");
+        let thread = spawn_waiter(&fence);
+        std::thread::sleep(4 * LEASE_POLL_INTERVAL);
+        assert!(!thread.is_finished(), "an expired lease must block");
+        fence.set_lease_forever();
+        assert!(thread.join().expect("join the thread"), "a renewed lease must unblock");
     }
 
     #[test]
-    fn a_thread_that_waits_at_a_held_fence_goes_on_when_that_opens_and_leaves_when_it_ends() {
+    fn held_fence_blocks_until_opened_or_closed() {
         for (opens, passes) in [(true, true), (false, false)] {
             let fence = Arc::new(Fence::default());
             fence.hold();
-            let thread = waiting(&fence);
-            std::thread::sleep(2 * LOOK_EVERY);
-            assert!(!thread.is_finished(), "held");
+            let thread = spawn_waiter(&fence);
+            std::thread::sleep(2 * LEASE_POLL_INTERVAL);
+            assert!(!thread.is_finished(), "a held fence must block");
             if opens {
                 fence.open()
             } else {
-                fence.end()
+                fence.close()
             }
-            assert_eq!(thread.join().expect("no panic"), passes);
+            assert_eq!(thread.join().expect("join the thread"), passes);
         }
     }
 }

@@ -1,60 +1,64 @@
-//! Reading files that a person names: they may be missing, endless, or larger than this host.
+//! Size-limited reading of user-supplied files, which may be missing, endless, or larger than the host's
+//! memory.
 
 use anyhow::{Context, Result, bail};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-/// Bytes read at a time.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Reads a regular file of at most `max` bytes. Anything else (a device, a pipe) may have no end.
-pub fn read_file(path: &Path, what: &str, max: u64) -> Result<Vec<u8>> {
-    read_and_keep_open(path, what, max).map(|(bytes, _)| bytes)
+/// Reads a regular file of at most `max_bytes`. Rejects devices and pipes, which may be endless.
+/// `description` names the file in errors.
+pub fn read_file(path: &Path, description: &str, max_bytes: u64) -> Result<Vec<u8>> {
+    read_and_keep_open(path, description, max_bytes).map(|(bytes, _)| bytes)
 }
 
-/// The same, without holding it: gives `take` one piece after the other.
-pub fn read_pieces(
+/// Like [`read_file`], but passes the content to `consume` in chunks instead of buffering it.
+pub fn read_chunks(
     path: &Path,
-    what: &str,
-    max: u64,
-    mut take: impl FnMut(&[u8]) -> Result<()>,
+    description: &str,
+    max_bytes: u64,
+    mut consume: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
-    let cannot = || format!("cannot read the {what} {}", path.display());
-    let (file, length) = open(path, what, max)?;
-    let (mut file, mut piece) = (file.take(length), vec![0; PIECE_BYTES]);
+    let error_context = || format!("cannot read the {description} {}", path.display());
+    let (file, length) = open(path, description, max_bytes)?;
+    let (mut file, mut chunk) = (file.take(length), vec![0; CHUNK_BYTES]);
     loop {
-        let got = file.read(&mut piece).with_context(cannot)?;
-        if got == 0 {
+        let count = file.read(&mut chunk).with_context(error_context)?;
+        if count == 0 {
             return Ok(());
         }
-        take(&piece[..got])?;
+        consume(&chunk[..count])?;
     }
 }
 
-/// Opens a regular file of at most `max` bytes; also says how many it has. One that grows meanwhile is cut off, not
-/// followed.
-fn open(path: &Path, what: &str, max: u64) -> Result<(File, u64)> {
-    let cannot = || format!("cannot read the {what} {}", path.display());
-    let found = std::fs::metadata(path).with_context(cannot)?;
-    if !found.is_file() {
-        bail!("the {what} {} is no regular file", path.display());
+/// Opens a regular file of at most `max_bytes` and returns it with its length. Callers read only that length,
+/// even if the file grows.
+fn open(path: &Path, description: &str, max_bytes: u64) -> Result<(File, u64)> {
+    let error_context = || format!("cannot read the {description} {}", path.display());
+    let metadata = std::fs::metadata(path).with_context(error_context)?;
+    if !metadata.is_file() {
+        bail!("cannot read the {description} {}: not a regular file", path.display());
     }
-    let length = found.len();
-    if length > max {
-        bail!("the {what} {} has {length} bytes; that is no {what}, {max} are the most", path.display());
+    let length = metadata.len();
+    if length > max_bytes {
+        bail!(
+            "cannot read the {description} {}: its size of {length} bytes exceeds the limit of {max_bytes}",
+            path.display()
+        );
     }
-    Ok((File::open(path).with_context(cannot)?, length))
+    Ok((File::open(path).with_context(error_context)?, length))
 }
 
-/// The same as [`read_file`]; also gives the file that was read, for whoever locks it.
-pub fn read_and_keep_open(path: &Path, what: &str, max: u64) -> Result<(Vec<u8>, File)> {
-    let (file, length) = open(path, what, max)?;
+/// Like [`read_file`], but also returns the open file so that the caller can lock it.
+pub fn read_and_keep_open(path: &Path, description: &str, max_bytes: u64) -> Result<(Vec<u8>, File)> {
+    let (file, length) = open(path, description, max_bytes)?;
     let mut bytes = Vec::new();
-    bytes.try_reserve_exact(length as usize).with_context(|| {
-        format!("the {what} {} has {length} bytes, which this host has not got to give", path.display())
-    })?;
+    bytes
+        .try_reserve_exact(length as usize)
+        .with_context(|| format!("cannot allocate memory for the {description} {} ({length} bytes)", path.display()))?;
     let read = (&file).take(length).read_to_end(&mut bytes);
-    read.with_context(|| format!("cannot read the {what} {}", path.display()))?;
+    read.with_context(|| format!("cannot read the {description} {}", path.display()))?;
     Ok((bytes, file))
 }

@@ -1,7 +1,8 @@
-//! The host's side of a replica's I/O: the link to the peer, network interfaces, consoles, the clock and signals.
+//! Host I/O for a replica: the link to the peer, network interfaces, consoles, the clock and signals.
 //!
-//! Each source of input is a thread that sends into one channel ([`events`]), and each output leaves through a bounded
-//! [`queue`], so the thread that runs the guest never blocks on a descriptor. `unsafe` is confined to `sys`.
+//! Each input source has a thread that sends into one channel ([`events`]), and each output goes through a
+//! bounded [`queue`], so the thread that runs the guest never blocks on a descriptor. `unsafe` is confined to
+//! `sys`.
 
 mod backlog;
 pub mod clock;

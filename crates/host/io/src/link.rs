@@ -1,10 +1,12 @@
-//! The channel between two replicas: messages over one connection ([`stream`]; TCP, or memory in tests).
+//! The link between two replicas: framed messages over one connection ([`stream`]; TCP, or memory in tests).
 //!
-//! Sending never blocks the VM: what the kernel does not take at once waits in a backlog, whose size the protocol
-//! bounds by the window of unacknowledged log. The log travels in short frames, and a heartbeat does not wait behind it.
-//! Received frames are decoded by a thread of their own; bytes that are no whole message yet are told of as well, and
-//! what the node has not taken in is bounded ([`crate::events`]): beyond that the peer's TCP waits. Damage, end of file
-//! and every error become [`Event::LinkLost`], once.
+//! Sending never blocks the VM. Bytes that the kernel does not accept wait in a backlog, which the protocol
+//! bounds through its window of unacknowledged log. The log is sent in short frames, so heartbeats can
+//! overtake it.
+//!
+//! A separate thread decodes received frames, and also reports progress on incomplete messages. It blocks
+//! when the event channel is full ([`crate::events`]), which applies TCP back pressure to the peer.
+//! Corruption, end of file and I/O errors all produce a single [`Event::LinkLost`].
 
 pub mod memory;
 pub mod stream;
@@ -13,125 +15,128 @@ mod trusted;
 use crate::backlog::Backlog;
 use crate::events::EventSender;
 use pollux_codec::frame::FrameDecoder;
-use pollux_codec::message::Wire;
+use pollux_codec::message::WireMessage;
 use pollux_replica::{Event, PeerId};
 use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
-use stream::{Incoming, Outgoing, Stream};
+use stream::{ReadHalf, Stream, WriteHalf};
 
 /// Bytes read from the socket at a time.
 const READ_BYTES: usize = 256 * 1024;
-/// A peer that does not take this much is as good as gone.
-const BACKLOG_BYTES_MAX: usize = 512 * 1024 * 1024;
+/// The link is aborted when the backlog exceeds this size.
+const MAX_BACKLOG_BYTES: usize = 512 * 1024 * 1024;
 
-/// Bytes of a message that is not whole are told of at most this often: a peer that drips must not flood the node.
-const TELL_BYTES_EVERY: Duration = Duration::from_millis(5);
+/// Minimum interval between [`Event::LinkBytes`] events, so that a peer that trickles bytes cannot flood the
+/// replication loop.
+const PROGRESS_EVENT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How often a step of the handshake looks whether it is to end before its time.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often a handshake step checks for a stop request.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a whole step of the handshake may take, however many bytes it has, and who may end it before.
+/// The deadline for one complete handshake step, regardless of its size. A stop request can end the step
+/// earlier.
 #[derive(Clone, Debug)]
-pub struct Patience {
+pub struct Deadline {
     until: Instant,
     stop: Option<EventSender>,
 }
 
-impl Patience {
-    /// From now on so long, or until `stop` is told to stop.
+impl Deadline {
+    /// Creates a deadline that expires after `timeout`, or as soon as `stop` reports a stop request.
     #[must_use]
-    pub fn new(patience: Duration, stop: Option<&EventSender>) -> Self {
-        Self { until: Instant::now() + patience, stop: stop.cloned() }
+    pub fn new(timeout: Duration, stop: Option<&EventSender>) -> Self {
+        Self { until: Instant::now() + timeout, stop: stop.cloned() }
     }
 
-    /// How long to wait before asking again.
-    fn slice(&self) -> Result<Duration, LinkError> {
+    /// Returns the timeout for the next blocking call. Fails if the deadline has passed or a stop was
+    /// requested.
+    fn next_timeout(&self) -> Result<Duration, LinkError> {
         if self.stop.as_ref().is_some_and(EventSender::is_stopping) {
             return Err(LinkError::Stopped);
         }
         match self.until.saturating_duration_since(Instant::now()) {
-            Duration::ZERO => Err(LinkError::TooLate),
-            left => Ok(left.min(LOOK_EVERY)),
+            Duration::ZERO => Err(LinkError::TimedOut),
+            remaining => Ok(remaining.min(STOP_POLL_INTERVAL)),
         }
     }
 }
 
-/// How long a last word may take, a piece of it.
-const LAST_WORDS_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of each write that flushes the backlog when the sender is dropped.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a peer begins that wanted TLS and got something else (RFC 8446, section 6). No frame begins like this.
+/// The first bytes of a TLS alert (RFC 8446, section 6), which a TLS peer sends in response to plain text. No
+/// frame starts with them.
 const TLS_ALERT: [u8; 2] = [21, 3];
 
-/// A wait on a socket that ended without an answer.
-fn is_pause(error: &io::Error) -> bool {
+/// Returns whether `error` only means that a socket call timed out or was interrupted.
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// Why the link is of no use.
+/// A failure of the link.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// The socket failed.
-    #[error("the link failed: {0}")]
+    #[error("link I/O failed: {0}")]
     Io(#[from] io::Error),
-    /// The peer closed it.
     #[error("the peer closed the link")]
     Closed,
-    /// The peer took longer over one step than that may take.
-    #[error("the peer took too long over one step of the handshake")]
-    TooLate,
-    /// The peer speaks TLS, and this side does not.
+    /// A handshake step missed its deadline.
+    #[error("handshake with the peer timed out")]
+    TimedOut,
+    /// The peer requires TLS, and this side uses plain text.
     #[error(
-        "the peer wants to know who calls, and this side speaks plain text: give both a trust folder (--trust), or neither; see `pollux cluster trust --help`"
+        "the peer requires authentication, but this side uses plain text\n\
+         hint: give both sides a trust directory (--trust), or neither; see `pollux cluster trust \
+         --help`"
     )]
-    Plain,
-    /// Somebody has told this process to stop.
-    #[error("told to stop during the handshake")]
+    TlsRequired,
+    /// This process received a stop request.
+    #[error("handshake interrupted by a stop request")]
     Stopped,
-    /// What came is not the protocol.
-    #[error("the peer does not speak Pollux's protocol: {0}")]
-    Garbage(String),
+    /// The received bytes violate the protocol.
+    #[error("invalid message from the peer: {0}")]
+    Protocol(String),
 }
 
-/// The receiving half.
+/// The receiving half of a link.
 #[derive(Debug)]
 pub struct LinkReader {
-    stream: Box<dyn Incoming>,
+    stream: Box<dyn ReadHalf>,
     decoder: FrameDecoder,
     buffer: Vec<u8>,
-    /// Whether anything was read yet.
-    begun: bool,
-    /// When the node was last told of bytes that are no whole message yet.
-    told_bytes: Option<Instant>,
+    has_received: bool,
+    /// When the last [`Event::LinkBytes`] was sent.
+    last_progress_event: Option<Instant>,
 }
 
-/// The sending half.
+/// The sending half of a link.
 #[derive(Debug)]
 pub struct LinkSender {
-    stream: Box<dyn Outgoing>,
+    stream: Box<dyn WriteHalf>,
     backlog: Backlog,
     broken: bool,
     sent_bytes: u64,
-    binding: [u8; 32],
+    channel_binding: [u8; 32],
 }
 
-/// Makes the two halves of a connected link.
+/// Splits a connected stream into the two halves of a link.
 pub fn split(stream: impl Stream) -> io::Result<(LinkSender, LinkReader)> {
-    let binding = stream.binding();
-    let (stream, incoming) = stream.halves()?;
+    let channel_binding = stream.channel_binding();
+    let (stream, incoming) = stream.into_halves()?;
     let reader = LinkReader {
         stream: incoming,
         decoder: FrameDecoder::new(),
         buffer: vec![0; READ_BYTES],
-        begun: false,
-        told_bytes: None,
+        has_received: false,
+        last_progress_event: None,
     };
-    Ok((LinkSender { stream, backlog: Backlog::default(), broken: false, sent_bytes: 0, binding }, reader))
+    Ok((LinkSender { stream, backlog: Backlog::default(), broken: false, sent_bytes: 0, channel_binding }, reader))
 }
 
 impl LinkReader {
-    /// The next message; waits for it.
-    pub fn receive(&mut self) -> Result<Wire, LinkError> {
+    /// Blocks until the next message arrives.
+    pub fn receive(&mut self) -> Result<WireMessage, LinkError> {
         loop {
             if let Some(wire) = self.poll()? {
                 return Ok(wire);
@@ -140,80 +145,82 @@ impl LinkReader {
         }
     }
 
-    fn poll(&mut self) -> Result<Option<Wire>, LinkError> {
-        self.decoder.poll().map_err(|error| LinkError::Garbage(error.to_string()))
+    fn poll(&mut self) -> Result<Option<WireMessage>, LinkError> {
+        self.decoder.poll().map_err(|error| LinkError::Protocol(error.to_string()))
     }
 
-    /// Waits for bytes, so long or for ever. False: none have come.
-    fn read(&mut self, patience: Option<Duration>) -> Result<bool, LinkError> {
-        match self.stream.read(&mut self.buffer, patience) {
+    /// Reads into the decoder, waiting up to `timeout` (`None`: forever). Returns false if no bytes arrived.
+    fn read(&mut self, timeout: Option<Duration>) -> Result<bool, LinkError> {
+        match self.stream.read(&mut self.buffer, timeout) {
             Ok(0) => Err(LinkError::Closed),
             Ok(n) => {
-                if !std::mem::replace(&mut self.begun, true) && self.buffer[..n].starts_with(&TLS_ALERT) {
-                    return Err(LinkError::Plain);
+                if !std::mem::replace(&mut self.has_received, true) && self.buffer[..n].starts_with(&TLS_ALERT) {
+                    return Err(LinkError::TlsRequired);
                 }
                 self.decoder.push(&self.buffer[..n]);
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(true),
-            Err(error) if is_pause(&error) => Ok(false),
+            Err(error) if is_retryable(&error) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// The next message, the whole of it within `patience`: for the handshake.
-    pub fn receive_within(&mut self, patience: &Patience) -> Result<Wire, LinkError> {
+    /// Receives one complete message before `deadline`. Used during the handshake.
+    pub fn receive_within(&mut self, deadline: &Deadline) -> Result<WireMessage, LinkError> {
         loop {
             if let Some(wire) = self.poll()? {
                 return Ok(wire);
             }
-            self.read(Some(patience.slice()?))?;
+            self.read(Some(deadline.next_timeout()?))?;
         }
     }
 
-    /// Whether to notice within seconds that the peer's host is gone: see [`Incoming::watch_closely`].
-    pub fn watch_closely(&mut self, closely: bool) {
-        if let Err(error) = self.stream.watch_closely(closely) {
-            tracing::debug!(%error, "a dead host is noticed when its step is overdue");
+    /// Enables or disables detection of a dead peer host within seconds. See
+    /// [`ReadHalf::set_fast_keepalive`].
+    pub fn set_fast_keepalive(&mut self, enabled: bool) {
+        if let Err(error) = self.stream.set_fast_keepalive(enabled) {
+            tracing::debug!(%error, "cannot configure keepalive; relying on the handshake timeout");
         }
     }
 
-    /// The next message; waits for it, and tells `events` of bytes that are none yet.
-    fn receive_telling(&mut self, peer: PeerId, events: &EventSender) -> Result<Wire, LinkError> {
+    /// Blocks until the next message arrives, and sends [`Event::LinkBytes`] while it is incomplete.
+    fn receive_with_progress(&mut self, peer: PeerId, events: &EventSender) -> Result<WireMessage, LinkError> {
         let mut has_read = false;
         loop {
             if let Some(wire) = self.poll()? {
                 return Ok(wire);
             }
-            if has_read && self.told_bytes.is_none_or(|told| told.elapsed() >= TELL_BYTES_EVERY) {
-                self.told_bytes = Some(Instant::now());
-                // A node that has ended shows when a message comes.
+            if has_read && self.last_progress_event.is_none_or(|sent_at| sent_at.elapsed() >= PROGRESS_EVENT_INTERVAL) {
+                self.last_progress_event = Some(Instant::now());
+                // A closed inbox is detected when the complete message is sent.
                 let _ = events.send(Event::LinkBytes(peer));
             }
             has_read = self.read(None)?;
         }
     }
 
-    /// Turns this half into a thread that feeds the node with what `peer` sends.
+    /// Spawns a thread that forwards the messages of `peer` to the replication loop.
     ///
-    /// Messages that are not part of the replication protocol (disk checksums, Orbit results) go to `out_of_band`.
+    /// Messages that are not part of the replication protocol (disk checksums, Orbit results) go to
+    /// `out_of_band`.
     pub fn spawn(
         mut self,
         peer: PeerId,
         events: EventSender,
-        out_of_band: impl Fn(Wire) + Send + 'static,
+        out_of_band: impl Fn(WireMessage) + Send + 'static,
     ) -> io::Result<()> {
         std::thread::Builder::new().name("link".into()).spawn(move || {
             loop {
-                let event = match self.receive_telling(peer, &events) {
-                    Ok(wire @ (Wire::DiskSums { .. } | Wire::Orbit { .. })) => {
+                let event = match self.receive_with_progress(peer, &events) {
+                    Ok(wire @ (WireMessage::DiskChecksums { .. } | WireMessage::Orbit { .. })) => {
                         out_of_band(wire);
                         continue;
                     }
                     Ok(wire) => match pollux_replica::wire::from_wire(wire) {
                         Some(message) => Event::Message(peer, message),
                         None => {
-                            tracing::error!("the peer repeats its handshake; the link is given up");
+                            tracing::error!("unexpected handshake message from the peer; closing the link");
                             Event::LinkLost(peer)
                         }
                     },
@@ -234,13 +241,13 @@ impl LinkReader {
 }
 
 impl LinkSender {
-    /// Sends or queues a message. Errors show up at the reading half.
-    pub fn send(&mut self, wire: &Wire) {
+    /// Sends or queues a message. Errors are reported by the receiving half.
+    pub fn send(&mut self, wire: &WireMessage) {
         if self.broken {
             return;
         }
-        let bytes = wire.encode_in_pieces();
-        if matches!(wire, Wire::Heartbeat { .. }) && !self.backlog.is_empty() {
+        let bytes = wire.encode_chunked();
+        if matches!(wire, WireMessage::Heartbeat { .. }) && !self.backlog.is_empty() {
             self.sent_bytes += bytes.len() as u64;
             self.backlog.push_ahead(&bytes);
             return;
@@ -248,113 +255,115 @@ impl LinkSender {
         self.send_bytes(&bytes);
     }
 
-    /// The same with a message that is encoded: whole frames.
+    /// Like [`LinkSender::send`], for complete frames that are already encoded.
     pub fn send_bytes(&mut self, bytes: &[u8]) {
         if self.broken {
             return;
         }
         self.sent_bytes += bytes.len() as u64;
-        // While something waits the kernel is full: it is asked again by `pump`, once a turn, not once a message.
-        let taken = if self.backlog.is_empty() { self.offer(bytes) } else { 0 };
-        self.backlog.push(bytes, taken);
-        if self.backlog.len() > BACKLOG_BYTES_MAX {
-            tracing::error!("the peer takes nothing; the link is given up");
-            self.give_up();
+        // A non-empty backlog means that the socket buffer is full. `pump` retries once per iteration instead
+        // of once per message.
+        let written = if self.backlog.is_empty() { self.try_write(bytes) } else { 0 };
+        self.backlog.push(bytes, written);
+        if self.backlog.len() > MAX_BACKLOG_BYTES {
+            tracing::error!("send backlog exceeds its limit; closing the link");
+            self.abort();
         }
     }
 
-    /// Offers the backlog to the kernel again. True if some is left.
+    /// Writes as much of the backlog as the kernel accepts. Returns true if unsent data remains.
     pub fn pump(&mut self) -> bool {
         if !self.broken {
             let stream = &mut self.stream;
-            if self.backlog.drain(|bytes| stream.offer(bytes)).is_err() {
-                self.give_up();
+            if self.backlog.drain(|bytes| stream.try_write(bytes)).is_err() {
+                self.abort();
             }
         }
-        !self.backlog.is_empty() || !self.is_flushed()
+        !self.backlog.is_empty() || !self.try_flush()
     }
 
-    /// Moves on what the stream has taken and still holds. True: nothing waits there.
-    fn is_flushed(&mut self) -> bool {
+    /// Flushes the stream's own buffer without blocking. Returns true if that buffer is empty.
+    fn try_flush(&mut self) -> bool {
         if self.broken {
             return true;
         }
         let flushed = self.stream.flush();
         if flushed.is_err() {
-            self.give_up();
+            self.abort();
         }
         flushed.unwrap_or(true)
     }
 
-    /// Sends a message and waits until the kernel has taken it, within `patience`: for the handshake.
-    pub fn send_within(&mut self, wire: &Wire, patience: &Patience) -> Result<(), LinkError> {
+    /// Sends a message and waits until the kernel has accepted it or `deadline` expires. Used during the
+    /// handshake.
+    pub fn send_within(&mut self, wire: &WireMessage, deadline: &Deadline) -> Result<(), LinkError> {
         let bytes = wire.encode();
         self.sent_bytes += bytes.len() as u64;
-        let mut left = &bytes[..];
-        while !left.is_empty() {
-            match self.stream.write(left, patience.slice()?) {
+        let mut remaining = &bytes[..];
+        while !remaining.is_empty() {
+            match self.stream.write(remaining, deadline.next_timeout()?) {
                 Ok(0) => return Err(LinkError::Closed),
-                Ok(taken) => left = &left[taken..],
-                Err(error) if is_pause(&error) => {}
+                Ok(written) => remaining = &remaining[written..],
+                Err(error) if is_retryable(&error) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        self.flush_within(patience)
+        self.flush_within(deadline)
     }
 
-    fn flush_within(&mut self, patience: &Patience) -> Result<(), LinkError> {
+    fn flush_within(&mut self, deadline: &Deadline) -> Result<(), LinkError> {
         while !self.stream.flush()? {
-            // A write of nothing waits for room.
-            match self.stream.write(&[], patience.slice()?) {
-                Err(error) if !is_pause(&error) => return Err(error.into()),
+            // An empty write waits for buffer space.
+            match self.stream.write(&[], deadline.next_timeout()?) {
+                Err(error) if !is_retryable(&error) => return Err(error.into()),
                 _ => {}
             }
         }
         Ok(())
     }
 
-    /// What a proof on this link is bound to ([`Stream::binding`]).
+    /// Returns the channel binding that ties authentication to this connection ([`Stream::channel_binding`]).
     #[must_use]
-    pub fn binding(&self) -> [u8; 32] {
-        self.binding
+    pub fn channel_binding(&self) -> [u8; 32] {
+        self.channel_binding
     }
 
-    /// Sends no more, and gives the peer so long to read what was sent: an end that comes with unread bytes of the
-    /// peer's would take the last message back.
-    pub fn end(mut self, reader: &mut LinkReader, patience: Duration) {
+    /// Shuts down the sending direction and discards input until end of file or `timeout`. Closing a socket
+    /// with unread input would reset the connection and could destroy the last message.
+    pub fn close(mut self, reader: &mut LinkReader, timeout: Duration) {
         self.stream.shut_down(Shutdown::Write);
-        let patience = Patience::new(patience, None);
-        while let Ok(slice) = patience.slice() {
-            match reader.stream.read(&mut reader.buffer, Some(slice)) {
+        let timeout = Deadline::new(timeout, None);
+        while let Ok(remaining) = timeout.next_timeout() {
+            match reader.stream.read(&mut reader.buffer, Some(remaining)) {
                 Ok(1..) => {}
-                Err(error) if is_pause(&error) => {}
+                Err(error) if is_retryable(&error) => {}
                 Ok(0) | Err(_) => return,
             }
         }
     }
 
-    /// Counts anew: what the handshake sent is no log.
-    pub fn forget_sent(&mut self) {
+    /// Resets the byte counter, so that the handshake does not count as log traffic.
+    pub fn reset_sent_bytes(&mut self) {
         self.sent_bytes = 0;
     }
 
-    /// Bytes sent since the link was made, or since [`LinkSender::forget_sent`].
+    /// Returns the bytes sent since the link was created, or since [`LinkSender::reset_sent_bytes`].
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
 
-    fn offer(&mut self, bytes: &[u8]) -> usize {
-        match self.stream.offer(bytes) {
-            Ok(taken) => taken,
+    fn try_write(&mut self, bytes: &[u8]) -> usize {
+        match self.stream.try_write(bytes) {
+            Ok(written) => written,
             Err(_) => {
-                self.give_up();
+                self.abort();
                 bytes.len()
             }
         }
     }
 
-    fn give_up(&mut self) {
+    fn abort(&mut self) {
         self.broken = true;
         self.backlog.clear();
         self.stream.shut_down(Shutdown::Both);
@@ -362,22 +371,22 @@ impl LinkSender {
 }
 
 impl Drop for LinkSender {
-    /// Last words (a goodbye) are still delivered, within reason.
+    /// Flushes the backlog on a best-effort basis, so that a final message still reaches the peer.
     fn drop(&mut self) {
         if self.broken {
             return;
         }
         let (head, tail) = self.backlog.as_slices();
-        for mut left in [head, tail] {
-            while !left.is_empty() {
-                match self.stream.write(left, LAST_WORDS_PATIENCE) {
-                    Ok(taken @ 1..) => left = &left[taken..],
+        for mut remaining in [head, tail] {
+            while !remaining.is_empty() {
+                match self.stream.write(remaining, LINGER_TIMEOUT) {
+                    Ok(written @ 1..) => remaining = &remaining[written..],
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                     Ok(0) | Err(_) => return,
                 }
             }
         }
-        let _ = self.flush_within(&Patience::new(LAST_WORDS_PATIENCE, None));
+        let _ = self.flush_within(&Deadline::new(LINGER_TIMEOUT, None));
     }
 }
 
@@ -386,94 +395,104 @@ mod tests {
     use super::*;
     use std::net::TcpStream;
 
-    /// An authenticated connection between two processes of one host.
-    fn trusted() -> [pollux_trust::Channel; 2] {
-        let folder = tempfile::tempdir().expect("a directory");
-        let policy = pollux_trust::Policy::new(Some(folder.path().join("trust")), false);
-        let (service, patience) = (pollux_trust::Service::Link, Duration::from_secs(60));
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound");
+    /// Returns both ends of an authenticated loopback connection.
+    fn authenticated_pair() -> [pollux_trust::Channel; 2] {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let policy = pollux_trust::Policy::new(Some(directory.path().join("trust")), false);
+        let (service, timeout) = (pollux_trust::Service::Replication, Duration::from_secs(60));
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let address = listener.local_addr().expect("get the local address");
         std::thread::scope(|scope| {
-            let far = scope.spawn(|| {
-                let (stream, _) = listener.accept().expect("connecting");
-                policy.accept(stream, service, patience).expect("the same host").expect("it joins nobody")
+            let server = scope.spawn(|| {
+                let (stream, _) = listener.accept().expect("accept the connection");
+                policy
+                    .accept(stream, service, timeout)
+                    .expect("authenticate the client")
+                    .expect("the connection is not a join request")
             });
-            let near = policy.connect(address, service, patience).expect("the same host");
-            [near, far.join().expect("no panic")]
+            let client = policy.connect(address, service, timeout).expect("connect to the listener");
+            [client, server.join().expect("join the thread")]
         })
     }
 
-    /// A link of each kind: its two ends.
+    /// Returns both ends of a link for each transport.
     fn links() -> [[(LinkSender, LinkReader); 2]; 3] {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let near = TcpStream::connect(listener.local_addr().expect("bound")).expect("listening");
-        let far = listener.accept().expect("connecting").0;
-        [[near, far].map(split), memory::connected().map(split), trusted().map(split)]
-            .map(|ends| ends.map(|end| end.expect("a link")))
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let client =
+            TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
+        let server = listener.accept().expect("accept the connection").0;
+        [[client, server].map(split), memory::pair().map(split), authenticated_pair().map(split)]
+            .map(|ends| ends.map(|end| end.expect("split the link")))
     }
 
     #[test]
-    fn a_link_keeps_its_deadlines_and_tells_its_end_whatever_carries_it() {
-        let brief = || Patience::new(Duration::from_millis(30), None);
-        let heartbeat = Wire::Heartbeat { generation: pollux_types::Generation(1) };
-        for [(mut near, mut near_reader), (mut far, mut far_reader)] in links() {
+    fn every_transport_honors_deadlines_and_reports_eof() {
+        let short_deadline = || Deadline::new(Duration::from_millis(30), None);
+        let heartbeat = WireMessage::Heartbeat { generation: pollux_types::Generation(1) };
+        for [(mut client, mut client_reader), (mut server, mut server_reader)] in links() {
             assert!(
-                matches!(far_reader.receive_within(&brief()), Err(LinkError::TooLate)),
-                "nothing is said"
+                matches!(server_reader.receive_within(&short_deadline()), Err(LinkError::TimedOut)),
+                "receive must time out on an idle link"
             );
-            near.send(&heartbeat);
-            assert_eq!(far_reader.receive_within(&brief()).expect("said"), heartbeat);
+            client.send(&heartbeat);
+            assert_eq!(server_reader.receive_within(&short_deadline()).expect("receive the message"), heartbeat);
             let bytes = (0..2 << 20).flat_map(|i: u64| i.wrapping_pow(7).to_le_bytes()).collect();
-            let long = Wire::State { offset: 0, bytes };
-            let sent = near.send_within(&long, &Patience::new(Duration::from_secs(1), None));
-            assert!(matches!(sent, Err(LinkError::TooLate)), "nobody reads: {sent:?}");
-            far.send_within(&heartbeat, &brief()).expect("the other way is free");
-            far.end(&mut far_reader, Duration::from_millis(30));
-            assert_eq!(near_reader.receive().expect("the last word"), heartbeat);
-            assert!(matches!(near_reader.receive(), Err(LinkError::Closed)), "and then an end");
-            drop(far_reader);
-            let sent = (0..100_000).try_for_each(|_| near.send_within(&heartbeat, &brief()));
-            assert!(matches!(sent, Err(LinkError::Io(_))), "nobody will ever read: {sent:?}");
+            let long = WireMessage::State { offset: 0, bytes };
+            let sent = client.send_within(&long, &Deadline::new(Duration::from_secs(1), None));
+            assert!(
+                matches!(sent, Err(LinkError::TimedOut)),
+                "send must time out while the peer does not read: {sent:?}"
+            );
+            server.send_within(&heartbeat, &short_deadline()).expect("send in the opposite direction");
+            server.close(&mut server_reader, Duration::from_millis(30));
+            assert_eq!(client_reader.receive().expect("receive the message"), heartbeat);
+            assert!(
+                matches!(client_reader.receive(), Err(LinkError::Closed)),
+                "end of file must follow the last message"
+            );
+            drop(server_reader);
+            let sent = (0..100_000).try_for_each(|_| client.send_within(&heartbeat, &short_deadline()));
+            assert!(matches!(sent, Err(LinkError::Io(_))), "send must fail after the reader is dropped: {sent:?}");
         }
     }
 
     #[test]
-    fn a_heartbeat_does_not_wait_behind_a_long_log() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let stream = TcpStream::connect(listener.local_addr().expect("bound")).expect("listening");
-        let (mut sender, _) = split(stream).expect("connected");
-        let (_, mut reader) = split(listener.accept().expect("connecting").0).expect("connected");
+    fn heartbeat_overtakes_queued_log() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let stream =
+            TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
+        let (mut sender, _) = split(stream).expect("split the link");
+        let (_, mut reader) = split(listener.accept().expect("accept the connection").0).expect("split the link");
         let generation = pollux_types::Generation(1);
         let data = (0..4_000_000).flat_map(|i: u64| i.wrapping_pow(7).to_le_bytes()).collect();
         let body = pollux_types::RecordBody::Input(pollux_types::Input::Packet { slot: 0, frame: data });
-        let record =
-            pollux_types::Record { lsn: pollux_types::Lsn(1), icount: pollux_types::Icount(1), body };
+        let record = pollux_types::Record { lsn: pollux_types::Lsn(1), icount: pollux_types::Icount(1), body };
         let released = pollux_types::Lsn(0);
-        sender.send(&Wire::Records { generation, released, records: vec![record] });
-        sender.send(&Wire::Heartbeat { generation });
+        sender.send(&WireMessage::Records { generation, released, records: vec![record] });
+        sender.send(&WireMessage::Heartbeat { generation });
         let reading = std::thread::spawn(move || [reader.receive(), reader.receive()]);
         while sender.pump() {
             std::thread::yield_now();
         }
-        let heard = reading.join().expect("no panic").map(|wire| wire.expect("whole").name());
-        assert_eq!(heard, ["Heartbeat", "Records"]);
+        let names = reading.join().expect("join the thread").map(|wire| wire.expect("receive the message").name());
+        assert_eq!(names, ["Heartbeat", "Records"]);
     }
 
     #[test]
-    fn what_the_kernel_does_not_take_at_once_arrives_whole_and_in_order() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let stream = TcpStream::connect(listener.local_addr().expect("bound")).expect("listening");
-        let (mut sender, _) = split(stream).expect("connected");
-        let (_, mut reader) = split(listener.accept().expect("connecting").0).expect("connected");
+    fn backlog_arrives_complete_and_in_order() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let stream =
+            TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
+        let (mut sender, _) = split(stream).expect("split the link");
+        let (_, mut reader) = split(listener.accept().expect("accept the connection").0).expect("split the link");
         let message = |n: u64| {
             let body = pollux_types::RecordBody::Input(pollux_types::Input::Packet {
                 slot: 0,
-                // Hard to compress: packets may be.
+                // Incompressible data, as in real packets.
                 frame: (0..8192).flat_map(|i: u64| (n * 8192 + i).wrapping_pow(7).to_le_bytes()).collect(),
             });
-            let record =
-                pollux_types::Record { lsn: pollux_types::Lsn(n), icount: pollux_types::Icount(n), body };
-            Wire::Records {
+            let record = pollux_types::Record { lsn: pollux_types::Lsn(n), icount: pollux_types::Icount(n), body };
+            WireMessage::Records {
                 generation: pollux_types::Generation(1),
                 released: pollux_types::Lsn(0),
                 records: vec![record],
@@ -482,13 +501,13 @@ mod tests {
         for n in 1..=200 {
             sender.send(&message(n));
         }
-        assert!(sender.pump(), "more than a kernel holds");
+        assert!(sender.pump(), "the data must exceed the socket buffer");
         let reading = std::thread::spawn(move || (1..=200).map(|_| reader.receive()).collect::<Vec<_>>());
         while sender.pump() {
             std::thread::yield_now();
         }
-        for (n, wire) in (1..).zip(reading.join().expect("no panic")) {
-            assert_eq!(wire.expect("whole"), message(n));
+        for (n, wire) in (1..).zip(reading.join().expect("join the thread")) {
+            assert_eq!(wire.expect("receive the message"), message(n));
         }
     }
 }

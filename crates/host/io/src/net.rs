@@ -1,7 +1,7 @@
-//! The guest's network card meets the host's network: a port of the user-space switch, or a TAP device.
+//! Connects a guest NIC to a port of the user-space switch or to a TAP device.
 //!
-//! Sending never waits: a network may lose packets, a VM must not stand still for them. A switch that has gone is
-//! waited for, and learns anew where the guest is when it is back.
+//! Sending never blocks: frames are dropped instead of stalling the VM. If the switch disappears, the port
+//! reconnects, and the caller announces the guest's address again.
 
 use crate::events::EventSender;
 use crate::fence::Fence;
@@ -17,180 +17,175 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long to try to reach the switch at the start.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
-/// How long one attempt to reach a switch that has gone may take, and how long to wait before the next.
-const RECONNECT_PATIENCE: Duration = Duration::from_secs(1);
-const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// The longest frame a TAP device hands over.
-const FRAME_BYTES_MAX: usize = 65_536;
+/// Timeout of the initial connection to the switch.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of one reconnection attempt, and the delay between attempts.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum size of a frame read from a TAP device.
+const MAX_FRAME_BYTES: usize = 65_536;
 
-/// Where a network card is plugged in.
+/// The host endpoint of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NetTarget {
-    /// A port of `pollux serve switch`, and how to speak to one on another host.
+    /// A port of `pollux serve switch`, with the authentication policy for a remote switch.
     Switch(SwitchAddr, Policy),
-    /// A TAP device of this name.
+    /// The TAP device with this name.
     Tap(String),
-    /// Nowhere: what the guest sends is dropped.
+    /// Unconnected: frames from the guest are dropped.
     None,
 }
 
-/// Why a network card cannot be plugged in.
+/// A failure to connect a NIC.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// No switch there.
-    #[error("cannot reach the switch at {addr}: {why}; start one with `pollux serve switch --listen {addr}`")]
-    Switch {
-        /// Where it should be.
-        addr: String,
-        /// What happened.
-        why: String,
-    },
-    /// No TAP device.
+    /// The switch is unreachable.
     #[error(
-        "cannot open the TAP device {name}: {source}; it needs CAP_NET_ADMIN, or a device made for you: ip tuntap add {name} mode tap user YOU"
+        "cannot connect to the switch at {addr}: {reason}\n\
+         hint: start one with `pollux serve switch --listen {addr}`"
     )]
-    Tap {
-        /// Its name.
-        name: String,
-        /// The host's answer.
-        source: std::io::Error,
-    },
-    /// No thread.
-    #[error("cannot start a thread for the network: {0}")]
+    Switch { addr: String, reason: String },
+    /// The TAP device cannot be opened.
+    #[error(
+        "cannot open the TAP device {name}: {source}\n\
+         hint: run with CAP_NET_ADMIN, or create the device with `ip tuntap add {name} mode tap user \
+         USER`"
+    )]
+    Tap { name: String, source: std::io::Error },
+    /// A thread cannot be spawned.
+    #[error("cannot spawn a network thread: {0}")]
     Thread(std::io::Error),
 }
 
-/// A plugged-in card. Frames leave through a thread of their own and come in through another one, which also
-/// reconnects a port whose switch has gone:
+/// A connected NIC. One thread sends frames. Another receives them, and reconnects when the switch connection
+/// fails:
 ///
 /// ```text
-///  connected ── the stream fails, in either direction ──► gone ── the switch is back ──► connected, announce
+///  connected ── send or receive fails ──► disconnected ── switch is back ──► connected, announce
 /// ```
 #[derive(Debug)]
 pub struct NetPort {
-    outlet: Option<OutputQueue>,
-    line: Arc<Line>,
+    queue: Option<OutputQueue>,
+    connection: Arc<Connection>,
 }
 
-/// What a card's threads share with the node.
+/// State shared between a port's threads and the replication loop.
 #[derive(Debug, Default)]
-struct Line {
+struct Connection {
     fence: Fence,
-    /// The stream to the switch, while there is one.
+    /// The sender to the switch, while connected.
     stream: Mutex<Option<PortSender>>,
-    /// Ends the stream that there was last.
+    /// Closes the most recent stream.
     closer: Mutex<Option<PortCloser>>,
     closed: AtomicBool,
     connected: AtomicBool,
-    /// Whose MAC speaks here, as the switch is told before the next frame; and whether it has been told.
+    /// The claim on the MAC address, and whether it has been sent on the current stream. It is sent before
+    /// the next frame.
     claim: Mutex<(Option<Claim>, bool)>,
-    /// Set by a reconnection until somebody asks.
+    /// Set on reconnection, and cleared by [`NetPort::take_reconnected`].
     reconnected: AtomicBool,
-    /// Frames lost because they could not be sent.
-    lost: AtomicU64,
+    /// Number of frames that could not be sent.
+    dropped: AtomicU64,
 }
 
 impl NetPort {
-    /// Plugs the card in `slot` in; received frames go to `events`.
+    /// Connects the NIC in `slot` to `target`. Received frames go to `events`.
     pub fn open(target: &NetTarget, slot: SlotId, events: &EventSender) -> Result<Self, NetError> {
         let thread = std::thread::Builder::new().name(format!("net{slot}"));
-        let line = Arc::<Line>::default();
-        let (shared, events) = (line.clone(), events.clone());
-        let outlet_name = format!("net{slot}-out");
-        let outlet = match target {
+        let connection = Arc::<Connection>::default();
+        let (shared, events) = (connection.clone(), events.clone());
+        let queue_name = format!("net{slot}-out");
+        let queue = match target {
             NetTarget::Switch(addr, policy) => {
-                let client = PortClient::connect_under(addr, policy, CONNECT_PATIENCE)
-                    .map_err(|e| NetError::Switch { addr: addr.to_string(), why: e.to_string() })?;
-                let receiver = line.connect(client);
-                let to = (addr.clone(), policy.clone());
+                let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)
+                    .map_err(|e| NetError::Switch { addr: addr.to_string(), reason: e.to_string() })?;
+                let receiver = connection.connect(client);
+                let endpoint = (addr.clone(), policy.clone());
                 thread
-                    .spawn(move || keep_receiving(&to, slot, receiver, &shared, &events))
+                    .spawn(move || receive_from_switch(&endpoint, slot, receiver, &shared, &events))
                     .map_err(NetError::Thread)?;
-                let line = line.clone();
+                let connection = connection.clone();
                 Some(
-                    OutputQueue::spawn(outlet_name, Unit::Frames, move |frames| line.send(&frames))
+                    OutputQueue::spawn(queue_name, Unit::Frames, move |frames| connection.send(&frames))
                         .map_err(NetError::Thread)?,
                 )
             }
             NetTarget::Tap(name) => {
-                let fault = |source| NetError::Tap { name: name.clone(), source };
-                let sender = tap::open(name).map_err(fault)?;
-                let receiver = sender.try_clone().map_err(fault)?;
+                let tap_error = |source| NetError::Tap { name: name.clone(), source };
+                let sender = tap::open(name).map_err(tap_error)?;
+                let receiver = sender.try_clone().map_err(tap_error)?;
                 let name = name.clone();
-                line.connected.store(true, Ordering::Relaxed);
-                thread
-                    .spawn(move || receive_tap(receiver, &name, slot, &shared, &events))
-                    .map_err(NetError::Thread)?;
-                let line = line.clone();
-                let write = move |frames: Vec<Vec<u8>>| line.send_tap(&sender, &frames);
-                Some(OutputQueue::spawn(outlet_name, Unit::Frames, write).map_err(NetError::Thread)?)
+                connection.connected.store(true, Ordering::Relaxed);
+                thread.spawn(move || receive_tap(receiver, &name, slot, &shared, &events)).map_err(NetError::Thread)?;
+                let connection = connection.clone();
+                let write = move |frames: Vec<Vec<u8>>| connection.send_tap(&sender, &frames);
+                Some(OutputQueue::spawn(queue_name, Unit::Frames, write).map_err(NetError::Thread)?)
             }
             NetTarget::None => None,
         };
-        Ok(Self { outlet, line })
+        Ok(Self { queue, connection })
     }
 
-    /// Sends a frame, or loses it; never waits. False: there was no room for it.
+    /// Queues a frame without blocking. Returns false if the queue is full and the frame was dropped.
     pub fn send(&self, frame: Vec<u8>) -> bool {
-        self.outlet.as_ref().is_none_or(|outlet| outlet.offer(frame))
+        self.queue.as_ref().is_none_or(|queue| queue.try_push(frame))
     }
 
-    /// What frames do not pass while this side may have been replaced: after the other side's announcement they
-    /// would lead the switch back to this one.
+    /// Returns the fence that blocks outgoing frames while the peer may have taken over. A frame sent after
+    /// the peer's announcement would make the switch forward to this replica again.
     #[must_use]
     pub fn fence(&self) -> &Fence {
-        &self.line.fence
+        &self.connection.fence
     }
 
-    /// From the next frame on this side speaks as `claim` says. The switch gives it the MAC if that is newer than what
-    /// it knows.
+    /// Sets the claim that is sent before the next frame. The switch assigns the MAC address to this port if
+    /// the claim is newer than the one it knows.
     pub fn claim(&self, claim: Claim) {
-        *lock(&self.line.claim) = (Some(claim), false);
+        *lock(&self.connection.claim) = (Some(claim), false);
     }
 
-    /// Frames that were taken and could not be sent.
+    /// Returns the number of frames that were queued but could not be sent.
     #[must_use]
-    pub fn lost(&self) -> u64 {
-        self.line.lost.load(Ordering::Relaxed)
+    pub fn dropped(&self) -> u64 {
+        self.connection.dropped.load(Ordering::Relaxed)
     }
 
-    /// Whether the card is plugged into something that is gone.
+    /// Returns whether the connection to the switch or TAP device is lost.
     #[must_use]
     pub fn is_down(&self) -> bool {
-        self.outlet.is_some() && !self.line.connected.load(Ordering::Relaxed)
+        self.queue.is_some() && !self.connection.connected.load(Ordering::Relaxed)
     }
 
-    /// True once after every reconnection: the switch has to learn anew where the guest is.
+    /// Returns true once after each reconnection. The caller must then announce the guest to the switch
+    /// again.
     pub fn take_reconnected(&self) -> bool {
-        self.line.reconnected.swap(false, Ordering::AcqRel)
+        self.connection.reconnected.swap(false, Ordering::AcqRel)
     }
 
-    /// The guest will send nothing more.
+    /// Closes the send queue. Queued frames are still sent.
     pub fn close(&mut self) {
-        if let Some(outlet) = &mut self.outlet {
-            outlet.close();
+        if let Some(queue) = &mut self.queue {
+            queue.close();
         }
     }
 
-    /// After [`NetPort::close`], waits for the last frames to leave, at most until `deadline`.
+    /// After [`NetPort::close`], waits until the queued frames are sent, at most until `deadline`.
     pub fn wait_closed(&self, deadline: Instant) {
-        if let Some(outlet) = &self.outlet {
-            outlet.wait_closed(deadline);
+        if let Some(queue) = &self.queue {
+            queue.wait_closed(deadline);
         }
     }
 }
 
 impl Drop for NetPort {
     fn drop(&mut self) {
-        // What was taken leaves first, within the outlet's time.
-        drop(self.outlet.take());
-        self.line.close();
+        // Send the queued frames first, within the queue's drain timeout.
+        drop(self.queue.take());
+        self.connection.close();
     }
 }
 
-impl Line {
+impl Connection {
     fn connect(&self, client: PortClient) -> PortReceiver {
         *lock(&self.closer) = Some(client.closer());
         let (sender, receiver) = client.split();
@@ -199,7 +194,7 @@ impl Line {
         *stream = Some(sender);
         drop(stream);
         self.connected.store(true, Ordering::Relaxed);
-        // Closed meanwhile: then nobody else ends this stream.
+        // If the port was closed concurrently, no other thread will close this stream.
         if self.closed.load(Ordering::SeqCst) {
             self.close();
         }
@@ -213,57 +208,58 @@ impl Line {
 
     fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
-        self.fence.end();
+        self.fence.close();
         if let Some(closer) = &*lock(&self.closer) {
             closer.close();
         }
     }
 
-    /// Sends frames in one go, or loses them. False: never again.
+    /// Sends a batch of frames, or drops it while disconnected. Returns false if the fence is closed
+    /// permanently.
     fn send(&self, frames: &[Vec<u8>]) -> bool {
-        if !self.fence.pass() {
+        if !self.fence.wait_until_open() {
             return false;
         }
         let mut stream = lock(&self.stream);
         let Some(sender) = stream.as_mut() else {
-            self.lose(frames.len());
+            self.count_dropped(frames.len());
             return true;
         };
         let mut claim = lock(&self.claim);
-        if let (Some(said), false) = &*claim {
-            sender.claim(said);
+        if let (Some(pending_claim), false) = &*claim {
+            sender.claim(pending_claim);
             claim.1 = true;
         }
         drop(claim);
         for frame in frames {
             match sender.send(frame) {
                 Ok(()) => {}
-                Err(PortError::FrameLength(_)) => self.lose(1),
+                Err(PortError::FrameLength(_)) => self.count_dropped(1),
                 Err(_) => break,
             }
         }
-        // After an error the stream is dead, and the receiving thread hears of it and reconnects.
+        // The stream is unusable after an error. The receiving thread sees the error too, and reconnects.
         if sender.flush().is_err() {
-            self.lose(frames.len());
+            self.count_dropped(frames.len());
             *stream = None;
         }
         true
     }
 
     fn send_tap(&self, mut device: &File, frames: &[Vec<u8>]) -> bool {
-        if !self.fence.pass() {
+        if !self.fence.wait_until_open() {
             return false;
         }
         for frame in frames {
             if device.write_all(frame).is_err() {
-                self.lose(1);
+                self.count_dropped(1);
             }
         }
         true
     }
 
-    fn lose(&self, frames: usize) {
-        self.lost.fetch_add(frames as u64, Ordering::Relaxed);
+    fn count_dropped(&self, frames: usize) {
+        self.dropped.fetch_add(frames as u64, Ordering::Relaxed);
     }
 }
 
@@ -271,12 +267,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Receives until the node or the card is gone; a switch that goes is waited for.
-fn keep_receiving(
+/// Receives frames until the inbox or the port is closed, reconnecting to the switch as needed.
+fn receive_from_switch(
     (addr, policy): &(SwitchAddr, Policy),
     slot: SlotId,
     mut receiver: PortReceiver,
-    line: &Line,
+    connection: &Connection,
     events: &EventSender,
 ) {
     loop {
@@ -291,36 +287,34 @@ fn keep_receiving(
                 Err(error) => break error,
             }
         };
-        line.disconnect();
-        if line.closed.load(Ordering::SeqCst) {
+        connection.disconnect();
+        if connection.closed.load(Ordering::SeqCst) {
             return;
         }
-        tracing::error!(slot, %addr, %error, "the switch is gone; the guest has no network until it is back");
-        let mut told = false;
+        tracing::error!(slot, %addr, %error, "lost the connection to the switch; the guest has no network until it is restored");
+        let mut logged = false;
         let client = loop {
-            match PortClient::connect_under(addr, policy, RECONNECT_PATIENCE) {
-                _ if line.closed.load(Ordering::SeqCst) => return,
+            match PortClient::connect_with_policy(addr, policy, RECONNECT_TIMEOUT) {
+                _ if connection.closed.load(Ordering::SeqCst) => return,
                 Ok(client) => break client,
-                // One that answers but does not speak the protocol is not asked without end, either.
+                // Also sleep after a protocol error, which would otherwise cause a busy loop.
                 Err(error) => {
                     let is_refused = matches!(&error, PortError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied);
-                    if (is_refused || matches!(error, PortError::Wire(_)))
-                        && !std::mem::replace(&mut told, true)
-                    {
-                        tracing::error!(slot, %addr, %error, "what answers there is no switch that this side can use; trying on");
+                    if (is_refused || matches!(error, PortError::Wire(_))) && !std::mem::replace(&mut logged, true) {
+                        tracing::error!(slot, %addr, %error, "the switch refused the connection or is incompatible; retrying");
                     }
-                    std::thread::sleep(RECONNECT_PAUSE);
+                    std::thread::sleep(RECONNECT_INTERVAL);
                 }
             }
         };
-        receiver = line.connect(client);
-        line.reconnected.store(true, Ordering::Release);
-        tracing::warn!(slot, %addr, "the switch is back");
+        receiver = connection.connect(client);
+        connection.reconnected.store(true, Ordering::Release);
+        tracing::warn!(slot, %addr, "reconnected to the switch");
     }
 }
 
-fn receive_tap(mut device: File, name: &str, slot: SlotId, line: &Line, events: &EventSender) {
-    let mut buffer = vec![0; FRAME_BYTES_MAX];
+fn receive_tap(mut device: File, name: &str, slot: SlotId, connection: &Connection, events: &EventSender) {
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
     loop {
         let error = match device.read(&mut buffer) {
             Ok(n @ 1..) => match events.send(Event::Packet { slot, frame: buffer[..n].to_vec() }) {
@@ -331,14 +325,14 @@ fn receive_tap(mut device: File, name: &str, slot: SlotId, line: &Line, events: 
             Ok(_) => std::io::ErrorKind::UnexpectedEof.into(),
             Err(error) => error,
         };
-        line.connected.store(false, Ordering::Relaxed);
-        tracing::error!(slot, name, %error, "the TAP device is gone; the guest has no network until the VM is restarted");
+        connection.connected.store(false, Ordering::Relaxed);
+        tracing::error!(slot, name, %error, "cannot read from the TAP device; the guest has no network until the VM is restarted");
         return;
     }
 }
 
-/// A reverse-ARP request from `mac`: makes every switch on the way learn where it is now. RFC 903; the guest's IP
-/// address is not needed, and no host takes anything else from it.
+/// Builds a reverse ARP request (RFC 903) from `mac`, which makes switches learn the guest's new location. It
+/// needs no IP address and has no other effect on hosts.
 #[must_use]
 pub fn announcement(mac: [u8; 6]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(60);

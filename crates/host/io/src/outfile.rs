@@ -1,27 +1,25 @@
-//! Files that Pollux writes over: opened only when they are what they should be, so that a wrong word on a command
-//! line destroys nothing.
+//! Output files, with checks that keep a mistyped path from destroying data.
 //!
-//! Invariant: an existing file keeps every byte until it has been shown to be empty or a former one of the same kind,
-//! to be none of the files that this process reads, and to be in no other process's use.
+//! Invariant: an existing file is overwritten only if it is empty or has the same type of content, is not an
+//! input of this process, and is not locked by another process.
 
-use crate::lock::lock_soon;
+use crate::lock::lock_with_retry;
 use rustix::fs::FlockOperation;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Bytes of a former file that are looked at.
-const LOOKED_AT_BYTES: usize = 4096;
+/// Number of leading bytes that are examined to identify an existing file.
+const HEADER_BYTES: usize = 4096;
 
-/// What a file holds, and what it must hold already to be written over.
+/// The type of content of an output file. An existing file must have the same type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// What a console said: no file whose beginning has zero bytes, as disks, kernels and programs do.
+    /// Console output. A file with NUL bytes in its header, such as a disk image, kernel or executable, is
+    /// not text.
     Text,
-    /// A recording.
     Recording,
-    /// A snapshot.
     Snapshot,
 }
 
@@ -34,128 +32,106 @@ impl Content {
         }
     }
 
-    fn fits(self, beginning: &[u8]) -> bool {
+    fn matches(self, header: &[u8]) -> bool {
         match self {
-            _ if beginning.is_empty() => true,
-            Self::Text => !beginning.contains(&0) && !is_binary(beginning),
-            Self::Recording => beginning.starts_with(&pollux_codec::logfile::MAGIC),
-            Self::Snapshot => beginning.starts_with(&pollux_codec::snapshot::MAGIC),
+            _ if header.is_empty() => true,
+            Self::Text => !header.contains(&0) && !is_binary(header),
+            Self::Recording => header.starts_with(&pollux_codec::logfile::MAGIC),
+            Self::Snapshot => header.starts_with(&pollux_codec::snapshot::MAGIC),
         }
     }
 }
 
-/// Short files of a known kind may have no zero byte in them.
-fn is_binary(beginning: &[u8]) -> bool {
+/// Detects known binary formats by their magic number, because a short file may contain no NUL byte.
+fn is_binary(header: &[u8]) -> bool {
     const MAGICS: [&[u8]; 4] = [b"\x7fELF", b"QFI\xfb", &[0x1f, 0x8b], b"\xfd7zXZ"];
-    MAGICS.iter().any(|magic| beginning.starts_with(magic))
-        || beginning.starts_with(&pollux_codec::snapshot::MAGIC)
-        || beginning.starts_with(&pollux_codec::logfile::MAGIC)
+    MAGICS.iter().any(|magic| header.starts_with(magic))
+        || header.starts_with(&pollux_codec::snapshot::MAGIC)
+        || header.starts_with(&pollux_codec::logfile::MAGIC)
 }
 
-/// Why a file is not written.
+/// A failure to open an output file.
 #[derive(Debug, thiserror::Error)]
 pub enum OutFileError {
-    /// The host will not.
+    /// An I/O error.
     #[error("cannot write {path}: {source}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The host's answer.
-        source: io::Error,
-    },
-    /// No file to write over.
-    #[error("{path} is {what}; it is left as it is. Name another file")]
-    Kind {
-        /// The file.
-        path: PathBuf,
-        /// What it is.
-        what: &'static str,
-    },
-    /// It holds something else.
+    Io { path: PathBuf, source: io::Error },
+    /// The path is not a regular file, pipe or character device.
+    #[error("cannot overwrite {path}: it is {description}\nhint: choose another path")]
+    FileType { path: PathBuf, description: &'static str },
+    /// The file has a different type of content.
     #[error(
-        "{path} exists and is not {wanted}; it is left as it is. Name another file, or remove this one first"
+        "cannot overwrite {path}: it is not {expected}\n\
+         hint: choose another path, or remove the file first"
     )]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// What it should be.
-        wanted: &'static str,
-    },
-    /// It is read by this very process.
-    #[error("{path} is also the {what}; it is left as it is. Name another file")]
-    Input {
-        /// The file.
-        path: PathBuf,
-        /// What it is read as.
-        what: String,
-    },
-    /// Another process writes it.
-    #[error("{path} is in use by another process; it is left as it is. Name another file")]
-    InUse {
-        /// The file.
-        path: PathBuf,
-    },
+    Content { path: PathBuf, expected: &'static str },
+    /// The file is an input of this process.
+    #[error("cannot overwrite {path}: it is also the {description}\nhint: choose another path")]
+    Input { path: PathBuf, description: String },
+    /// Another process has locked the file.
+    #[error("cannot overwrite {path}: it is in use by another process\nhint: choose another path")]
+    InUse { path: PathBuf },
 }
 
-/// The files that a process reads, by what they are and not by how they are named.
+/// The input files of a process, identified by device and inode number.
 #[derive(Clone, Debug, Default)]
-pub struct Inputs(Vec<(String, u64, u64)>);
+pub struct InputFiles(Vec<(String, u64, u64)>);
 
-impl Inputs {
-    /// Adds a file that is read as `what`. One that is not there is nothing that could be lost.
-    pub fn add(&mut self, what: &str, path: &Path) {
-        if let Ok(found) = std::fs::metadata(path) {
-            self.0.push((what.into(), found.dev(), found.ino()));
+impl InputFiles {
+    /// Registers an input file. `description` names it in errors. A missing file is ignored.
+    pub fn add(&mut self, description: &str, path: &Path) {
+        if let Ok(metadata) = std::fs::metadata(path) {
+            self.0.push((description.into(), metadata.dev(), metadata.ino()));
         }
     }
 
-    /// Refuses `path` if it is one of them.
-    pub fn refuse(&self, path: &Path) -> Result<(), OutFileError> {
-        let Ok(found) = std::fs::metadata(path) else { return Ok(()) };
-        match self.0.iter().find(|(_, dev, ino)| (*dev, *ino) == (found.dev(), found.ino())) {
-            Some((what, ..)) => Err(OutFileError::Input { path: path.into(), what: what.clone() }),
+    /// Fails if `path` is one of the input files.
+    pub fn check_output(&self, path: &Path) -> Result<(), OutFileError> {
+        let Ok(metadata) = std::fs::metadata(path) else { return Ok(()) };
+        match self.0.iter().find(|(_, dev, ino)| (*dev, *ino) == (metadata.dev(), metadata.ino())) {
+            Some((description, ..)) => Err(OutFileError::Input { path: path.into(), description: description.clone() }),
             None => Ok(()),
         }
     }
 }
 
-/// Opens `path`, empty, for writing `content` over it. Call it last, when nothing else can fail.
+/// Opens and truncates `path`. Call this after all other fallible setup, because it destroys the old content.
 pub fn create(path: &Path, content: Content) -> Result<File, OutFileError> {
     let file = open(path, content)?;
-    empty(&file).map_err(|source| OutFileError::Io { path: path.into(), source })?;
+    truncate(&file).map_err(|source| OutFileError::Io { path: path.into(), source })?;
     Ok(file)
 }
 
-/// Forgets what an open file held.
-pub fn empty(file: &File) -> io::Result<()> {
+/// Truncates `file` if it is a regular file.
+pub fn truncate(file: &File) -> io::Result<()> {
     if file.metadata()?.is_file() { file.set_len(0) } else { Ok(()) }
 }
 
-/// Opens `path` for writing `content` over it, and leaves it as it is until [`empty`].
+/// Checks and opens `path` for writing. The old content remains until [`truncate`] is called.
 pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
-    let fault = |source| OutFileError::Io { path: path.into(), source };
-    let kind = |what| OutFileError::Kind { path: path.into(), what };
+    let io_error = |source| OutFileError::Io { path: path.into(), source };
+    let wrong_type = |description| OutFileError::FileType { path: path.into(), description };
     match std::fs::metadata(path) {
-        Ok(found) if found.is_dir() => return Err(kind("a folder")),
-        Ok(found) if found.file_type().is_block_device() => return Err(kind("a block device")),
-        Ok(found) if found.file_type().is_socket() => return Err(kind("a socket")),
-        // A pipe or a terminal has nothing that could be lost.
-        Ok(found) if !found.is_file() => return OpenOptions::new().write(true).open(path).map_err(fault),
+        Ok(metadata) if metadata.is_dir() => return Err(wrong_type("a directory")),
+        Ok(metadata) if metadata.file_type().is_block_device() => return Err(wrong_type("a block device")),
+        Ok(metadata) if metadata.file_type().is_socket() => return Err(wrong_type("a socket")),
+        // A pipe or terminal has no content to destroy.
+        Ok(metadata) if !metadata.is_file() => return OpenOptions::new().write(true).open(path).map_err(io_error),
         _ => {}
     }
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-    let file = opened.map_err(fault)?;
-    if !file.metadata().map_err(fault)?.is_file() {
-        return Err(kind("no regular file"));
+    let file = opened.map_err(io_error)?;
+    if !file.metadata().map_err(io_error)?.is_file() {
+        return Err(wrong_type("not a regular file"));
     }
-    // A file system without locks is no reason to refuse.
-    if lock_soon(&file, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
+    // Ignore other errors: the file system may not support locks.
+    if lock_with_retry(&file, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
         return Err(OutFileError::InUse { path: path.into() });
     }
-    let mut beginning = [0; LOOKED_AT_BYTES];
-    let found = file.read_at(&mut beginning, 0).map_err(fault)?;
-    if !content.fits(&beginning[..found]) {
-        return Err(OutFileError::Content { path: path.into(), wanted: content.name() });
+    let mut header = [0; HEADER_BYTES];
+    let metadata = file.read_at(&mut header, 0).map_err(io_error)?;
+    if !content.matches(&header[..metadata]) {
+        return Err(OutFileError::Content { path: path.into(), expected: content.name() });
     }
     Ok(file)
 }
@@ -165,63 +141,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_something_else_keeps_every_byte() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("x");
+    fn other_content_is_not_overwritten() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("x");
         let all = [Content::Text, Content::Recording, Content::Snapshot];
         let disk = [&[0; 1024][..], b"a file system"].concat();
         for bytes in [&b"\x7fELF\x02\x01"[..], b"QFI\xfb", b"MZ\0\0", &disk] {
             for content in all {
-                std::fs::write(&path, bytes).expect("room");
-                let refused = create(&path, content).expect_err("something else").to_string();
-                assert!(refused.contains("left as it is"), "{refused}");
-                assert_eq!(std::fs::read(&path).expect("there"), bytes);
+                std::fs::write(&path, bytes).expect("write the test file");
+                let error = create(&path, content).expect_err("overwriting other content must fail").to_string();
+                assert!(error.contains("cannot overwrite"), "{error}");
+                assert_eq!(std::fs::read(&path).expect("read the file"), bytes);
             }
         }
-        std::fs::write(&path, "notes\n").expect("room");
+        std::fs::write(&path, "notes\n").expect("write the test file");
         for content in [Content::Recording, Content::Snapshot] {
             assert!(create(&path, content).is_err(), "{content:?}");
         }
-        assert_eq!(std::fs::read(&path).expect("there"), b"notes\n");
-        assert!(create(folder.path(), Content::Text).is_err());
+        assert_eq!(std::fs::read(&path).expect("read the file"), b"notes\n");
+        assert!(create(directory.path(), Content::Text).is_err());
     }
 
     #[test]
-    fn a_former_file_of_the_same_kind_is_written_over() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("x");
+    fn same_content_type_is_overwritten() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("x");
         let recording = pollux_codec::logfile::encode_header(0);
         let mut snapshot = pollux_codec::snapshot::MAGIC.to_vec();
         snapshot.extend([0; 20]);
         let cases: [(Content, &[u8]); 3] =
             [(Content::Text, b"login: "), (Content::Recording, &recording), (Content::Snapshot, &snapshot)];
         for (content, bytes) in cases {
-            std::fs::write(&path, bytes).expect("room");
-            create(&path, content).expect("the same kind");
-            assert_eq!(std::fs::metadata(&path).expect("there").len(), 0, "{content:?}");
+            std::fs::write(&path, bytes).expect("write the test file");
+            create(&path, content).expect("overwrite the same type of content");
+            assert_eq!(std::fs::metadata(&path).expect("stat the file").len(), 0, "{content:?}");
         }
     }
 
     #[test]
-    fn a_file_that_somebody_writes_is_not_written_over() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("x");
-        let _first = create(&path, Content::Text).expect("free");
-        std::fs::write(&path, "what the first has written").expect("room");
+    fn locked_file_is_not_overwritten() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("x");
+        let _first = create(&path, Content::Text).expect("create the output file");
+        std::fs::write(&path, "what the first has written").expect("write the test file");
         assert!(matches!(create(&path, Content::Text), Err(OutFileError::InUse { .. })));
-        assert!(std::fs::metadata(&path).expect("there").len() > 0);
+        assert!(std::fs::metadata(&path).expect("stat the file").len() > 0);
     }
 
     #[test]
-    fn an_input_is_known_by_whatever_name_it_is_given() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let (disk, other) = (folder.path().join("disk"), folder.path().join("other"));
-        std::fs::write(&disk, "text").expect("room");
-        std::fs::hard_link(&disk, &other).expect("a link");
-        let mut inputs = Inputs::default();
+    fn input_is_detected_through_hard_link() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let (disk, other) = (directory.path().join("disk"), directory.path().join("other"));
+        std::fs::write(&disk, "text").expect("write the test file");
+        std::fs::hard_link(&disk, &other).expect("create the hard link");
+        let mut inputs = InputFiles::default();
         inputs.add("disk", &disk);
-        let refused = inputs.refuse(&other).expect_err("the same file").to_string();
-        assert!(refused.contains("is also the disk"), "{refused}");
-        assert!(inputs.refuse(&folder.path().join("new")).is_ok());
+        let error = inputs.check_output(&other).expect_err("a hard link to an input must be rejected").to_string();
+        assert!(error.contains("is also the disk"), "{error}");
+        assert!(inputs.check_output(&directory.path().join("new")).is_ok());
     }
 }

@@ -1,12 +1,11 @@
-//! Where released output leaves: a thread that writes to something that may stand still (a terminal, a pipe, a
-//! switch), behind a bounded queue, so that the node never stands still with it.
+//! A bounded output queue with a writer thread, so that a stalled terminal, pipe or switch cannot block the
+//! replication loop.
 //!
-//! Invariants: [`OutputQueue::offer`] never waits for whoever reads; what is taken is written whole and in order; what
-//! finds no room is lost whole and counted. The thread says so, not the node, when its reader reads again.
-//!
-//! Not here: what is written to (`console`, `net`, `pollux`'s own log).
+//! Invariants: [`OutputQueue::try_push`] never waits for the reader. Accepted chunks are written completely
+//! and in order. A chunk that does not fit is dropped entirely and counted; the writer thread logs the count
+//! when it makes progress again.
 
-use crate::rate::Rate;
+use crate::rate::RateLimiter;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,23 +13,21 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Frames that may wait.
-const FRAMES_WAITING_MAX: usize = 65_536;
-/// Bytes that may wait.
-pub(crate) const BYTES_WAITING_MAX: usize = 4 << 20;
-/// Bytes written at a time, if so many wait.
+const MAX_QUEUED_FRAMES: usize = 65_536;
+pub(crate) const MAX_QUEUED_BYTES: usize = 4 << 20;
+/// Target size of one write, in bytes.
 const BATCH_BYTES: usize = 64 * 1024;
-/// How long what was taken may still be written when everything ends.
+/// How long queued output may still be written at shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What an outlet is offered, and what it counts when it loses some.
+/// The type of item in a queue, which is also the unit in which drops are counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unit {
-    /// Pieces of a stream: they may be joined.
+    /// Chunks of a byte stream, which may be merged.
     Bytes,
-    /// Whole lines of a stream: they may be joined.
+    /// Complete lines, which may be merged.
     Lines,
-    /// Whole frames: each stays for itself.
+    /// Frames, which are never merged.
     Frames,
 }
 
@@ -45,8 +42,8 @@ impl Unit {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    pieces: VecDeque<Vec<u8>>,
+struct QueueState {
+    chunks: VecDeque<Vec<u8>>,
     bytes: usize,
     closed: bool,
 }
@@ -54,69 +51,70 @@ struct Waiting {
 #[derive(Debug)]
 struct Queue {
     unit: Unit,
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
     changed: Condvar,
-    lost: AtomicU64,
+    dropped: AtomicU64,
 }
 
-/// A bounded queue and the thread that empties it. Dropping it gives the thread [`DRAIN_TIMEOUT`].
+/// A bounded queue and its writer thread. Dropping it waits up to [`DRAIN_TIMEOUT`] for the thread.
 #[derive(Debug)]
 pub struct OutputQueue {
     queue: Arc<Queue>,
-    /// Says nothing; closed when the thread ends.
-    ended: Receiver<()>,
+    /// Carries no messages. It disconnects when the thread exits.
+    exited: Receiver<()>,
 }
 
 impl OutputQueue {
-    /// Starts the thread `name`. `write` gets what waits, oldest first, and may take its time; it says whether it
-    /// is to be called again.
+    /// Spawns the writer thread `name`. `write` receives batches of chunks, oldest first, and may block. The
+    /// queue closes when `write` returns false.
     pub fn spawn(
         name: String,
         unit: Unit,
         mut write: impl FnMut(Vec<Vec<u8>>) -> bool + Send + 'static,
     ) -> io::Result<Self> {
-        let (end, ended) = sync_channel(0);
-        let (waiting, changed, lost) = Default::default();
-        let queue = Arc::new(Queue { unit, waiting, changed, lost });
+        let (exit_guard, exited) = sync_channel(0);
+        let (state, changed, dropped) = Default::default();
+        let queue = Arc::new(Queue { unit, state, changed, dropped });
         let shared = queue.clone();
         std::thread::Builder::new().name(name.clone()).spawn(move || {
-            let _end = end;
-            let (mut told, mut rate) = (0, Rate::default());
+            let _exit_guard = exit_guard;
+            let (mut reported, mut limiter) = (0, RateLimiter::default());
             while let Some(batch) = shared.next_batch() {
                 if !write(batch) {
                     shared.close();
                     return;
                 }
-                let lost = shared.lost.load(Ordering::Relaxed);
-                // What is not said now is in the next number.
-                if lost > told && rate.take().is_some() {
-                    tracing::warn!("{name} stood still: {} {} for it were lost", lost - told, unit.name());
-                    told = lost;
+                let dropped = shared.dropped.load(Ordering::Relaxed);
+                // Drops whose warning is rate-limited are included in the next warning.
+                if dropped > reported && limiter.try_acquire().is_some() {
+                    tracing::warn!("{name} stalled: dropped {} {}", dropped - reported, unit.name());
+                    reported = dropped;
                 }
             }
         })?;
-        Ok(Self { queue, ended })
+        Ok(Self { queue, exited })
     }
 
-    /// Takes `piece` if there is room. False: lost.
-    pub fn offer(&self, piece: Vec<u8>) -> bool {
-        let size = if self.queue.unit == Unit::Bytes { piece.len() as u64 } else { 1 };
-        let taken = self.queue.take(piece);
-        if !taken {
-            self.queue.lost.fetch_add(size, Ordering::Relaxed);
+    /// Queues `chunk`. Returns false if it was dropped because the queue is full or closed.
+    pub fn try_push(&self, chunk: Vec<u8>) -> bool {
+        let size = if self.queue.unit == Unit::Bytes { chunk.len() as u64 } else { 1 };
+        let accepted = self.queue.push(chunk);
+        if !accepted {
+            self.queue.dropped.fetch_add(size, Ordering::Relaxed);
         }
-        taken
+        accepted
     }
 
-    /// Nothing more will be offered: the thread ends when it has written what waits.
+    /// Closes the queue. The thread exits after writing the queued chunks.
     pub fn close(&mut self) {
         self.queue.close();
     }
 
-    /// After [`OutputQueue::close`], waits for the thread's end, at most until `deadline`. True: all is written.
+    /// After [`OutputQueue::close`], waits for the thread to exit, at most until `deadline`. Returns true if
+    /// it has exited.
     pub fn wait_closed(&self, deadline: Instant) -> bool {
-        let left = deadline.saturating_duration_since(Instant::now());
-        self.ended.recv_timeout(left) == Err(RecvTimeoutError::Disconnected)
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        self.exited.recv_timeout(remaining) == Err(RecvTimeoutError::Disconnected)
     }
 }
 
@@ -129,63 +127,65 @@ impl Drop for OutputQueue {
 }
 
 impl Queue {
-    /// Held for as long as it takes to move a piece: nobody waits for a reader with it.
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the state. The lock is never held during a write.
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, piece: Vec<u8>) -> bool {
-        let mut waiting = self.waiting();
-        let has_room = waiting.bytes + piece.len() <= BYTES_WAITING_MAX
-            && (self.unit != Unit::Frames || waiting.pieces.len() < FRAMES_WAITING_MAX);
-        if waiting.closed || !has_room {
+    fn push(&self, chunk: Vec<u8>) -> bool {
+        let mut state = self.state();
+        let fits = state.bytes + chunk.len() <= MAX_QUEUED_BYTES
+            && (self.unit != Unit::Frames || state.chunks.len() < MAX_QUEUED_FRAMES);
+        if state.closed || !fits {
             return false;
         }
-        // Only then may the thread sleep, and to wake it is a system call.
-        let was_empty = waiting.pieces.is_empty();
-        waiting.bytes += piece.len();
-        // A serial port makes a piece of every character: alone, each would cost many times its size.
-        let joined = match waiting.pieces.back_mut() {
-            Some(last) if self.unit != Unit::Frames && last.len() + piece.len() <= BATCH_BYTES => {
-                last.extend_from_slice(&piece);
+        // The writer sleeps only on an empty queue, and waking it costs a syscall.
+        let was_empty = state.chunks.is_empty();
+        state.bytes += chunk.len();
+        // A serial port produces one chunk per character. Without merging, the allocation overhead would be
+        // many times the data.
+        let merged = match state.chunks.back_mut() {
+            Some(last) if self.unit != Unit::Frames && last.len() + chunk.len() <= BATCH_BYTES => {
+                last.extend_from_slice(&chunk);
                 true
             }
             _ => false,
         };
-        if !joined {
-            waiting.pieces.push_back(piece);
+        if !merged {
+            state.chunks.push_back(chunk);
         }
-        drop(waiting);
+        drop(state);
         if was_empty {
             self.changed.notify_one();
         }
         true
     }
 
-    /// True if it was open.
+    /// Closes the queue. Returns true if it was open.
     fn close(&self) -> bool {
-        let was_closed = std::mem::replace(&mut self.waiting().closed, true);
+        let was_closed = std::mem::replace(&mut self.state().closed, true);
         self.changed.notify_one();
         !was_closed
     }
 
-    /// What waits, as far as it makes one batch; waits for the first piece. `None` when there will be no more.
+    /// Blocks until a chunk is queued, and returns one batch. Returns `None` once the queue is closed and
+    /// empty.
     fn next_batch(&self) -> Option<Vec<Vec<u8>>> {
-        let mut waiting = self.waiting();
-        while waiting.pieces.is_empty() {
-            if waiting.closed {
+        let mut state = self.state();
+        while state.chunks.is_empty() {
+            if state.closed {
                 return None;
             }
-            waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
+            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES
-            && let Some(piece) = waiting.pieces.pop_front()
+            && let Some(chunk) = state.chunks.pop_front()
         {
-            bytes += piece.len();
-            batch.push(piece);
+            bytes += chunk.len();
+            batch.push(chunk);
         }
-        waiting.bytes -= bytes;
+        state.bytes -= bytes;
         Some(batch)
     }
 }
@@ -195,42 +195,40 @@ mod tests {
     use super::*;
     use std::sync::mpsc::{Sender, channel};
 
-    /// An outlet that writes nothing until the sender is dropped, and what it has written then.
-    fn held_up(unit: Unit) -> (OutputQueue, Sender<()>, Receiver<Vec<Vec<u8>>>) {
-        let (go, gate) = channel::<()>();
-        let (written, seen) = channel();
-        let outlet = OutputQueue::spawn("outlet".into(), unit, move |batch| {
+    /// Returns a queue whose writer blocks until the returned sender is dropped, and a receiver for the
+    /// written batches.
+    fn blocked_queue(unit: Unit) -> (OutputQueue, Sender<()>, Receiver<Vec<Vec<u8>>>) {
+        let (unblock, gate) = channel::<()>();
+        let (written, batches) = channel();
+        let queue = OutputQueue::spawn("test-out".into(), unit, move |batch| {
             let _ = gate.recv();
             written.send(batch).is_ok()
         });
-        (outlet.expect("a thread"), go, seen)
+        (queue.expect("spawn the queue thread"), unblock, batches)
     }
 
     #[test]
-    fn an_outlet_that_stands_still_loses_whole_pieces_and_waits_for_nobody() {
-        let (outlet, go, seen) = held_up(Unit::Frames);
-        let piece = |n: usize| (n as u64).to_le_bytes().repeat(128);
-        let taken: Vec<usize> = (0..8000).filter(|n| outlet.offer(piece(*n))).collect();
-        assert!((4096..8000).contains(&taken.len()), "{} of 8000 KiB", taken.len());
-        drop(go);
-        drop(outlet);
-        let got: Vec<Vec<u8>> = seen.into_iter().flatten().collect();
-        assert_eq!(got, taken.into_iter().map(piece).collect::<Vec<_>>());
+    fn stalled_queue_drops_entire_frames_without_blocking() {
+        let (queue, unblock, batches) = blocked_queue(Unit::Frames);
+        let chunk = |n: usize| (n as u64).to_le_bytes().repeat(128);
+        let accepted: Vec<usize> = (0..8000).filter(|n| queue.try_push(chunk(*n))).collect();
+        assert!((4096..8000).contains(&accepted.len()), "{} of 8000 KiB", accepted.len());
+        drop(unblock);
+        drop(queue);
+        let received: Vec<Vec<u8>> = batches.into_iter().flatten().collect();
+        assert_eq!(received, accepted.into_iter().map(chunk).collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_waits_for_a_console_is_bounded_in_bytes_however_small_its_pieces_are() {
-        let (outlet, go, seen) = held_up(Unit::Bytes);
-        let taken = (0..BYTES_WAITING_MAX + 3 * BATCH_BYTES).filter(|n| outlet.offer(vec![*n as u8])).count();
-        assert!(taken >= BYTES_WAITING_MAX, "{taken} characters");
-        assert_eq!(
-            outlet.queue.lost.load(Ordering::Relaxed),
-            (BYTES_WAITING_MAX + 3 * BATCH_BYTES - taken) as u64
-        );
-        assert!(outlet.queue.waiting().pieces.len() <= BYTES_WAITING_MAX / BATCH_BYTES + 1, "joined");
-        drop(go);
-        drop(outlet);
-        let got: Vec<u8> = seen.into_iter().flatten().flatten().collect();
-        assert!(got.iter().enumerate().all(|(n, byte)| *byte == n as u8) && got.len() == taken);
+    fn small_chunks_are_merged_and_bounded_in_bytes() {
+        let (queue, unblock, batches) = blocked_queue(Unit::Bytes);
+        let accepted = (0..MAX_QUEUED_BYTES + 3 * BATCH_BYTES).filter(|n| queue.try_push(vec![*n as u8])).count();
+        assert!(accepted >= MAX_QUEUED_BYTES, "{accepted} characters");
+        assert_eq!(queue.queue.dropped.load(Ordering::Relaxed), (MAX_QUEUED_BYTES + 3 * BATCH_BYTES - accepted) as u64);
+        assert!(queue.queue.state().chunks.len() <= MAX_QUEUED_BYTES / BATCH_BYTES + 1, "chunks must be merged");
+        drop(unblock);
+        drop(queue);
+        let received: Vec<u8> = batches.into_iter().flatten().flatten().collect();
+        assert!(received.iter().enumerate().all(|(n, byte)| *byte == n as u8) && received.len() == accepted);
     }
 }

@@ -1,38 +1,37 @@
-//! How often a line of the log may be said that a guest can cause as often as it likes.
+//! Rate limiting for log messages that a guest can trigger at will.
 
 use crate::clock;
 use pollux_replica::HostTime;
 
-/// Lines that one source says within [`WINDOW_NS`].
-const LINES_MAX: u32 = 10;
-/// Host nanoseconds that they count for.
+const MAX_LINES_PER_WINDOW: u32 = 10;
 const WINDOW_NS: u64 = 10_000_000_000;
 
-/// The lines of one source.
+/// Limits one source of log messages to [`MAX_LINES_PER_WINDOW`] lines per [`WINDOW_NS`].
 #[derive(Debug, Default)]
-pub struct Rate {
-    window_from: HostTime,
-    said: u32,
-    left_out: u64,
+pub struct RateLimiter {
+    window_start: HostTime,
+    logged: u32,
+    suppressed: u64,
 }
 
-impl Rate {
-    /// Whether a line may be said now, and how many were left out since the last that was.
-    pub fn take(&mut self) -> Option<u64> {
-        self.take_at(clock::now())
+impl RateLimiter {
+    /// Returns `None` if the message must be suppressed, and otherwise the number of messages suppressed
+    /// since the last one logged.
+    pub fn try_acquire(&mut self) -> Option<u64> {
+        self.try_acquire_at(clock::now())
     }
 
-    fn take_at(&mut self, now: HostTime) -> Option<u64> {
-        if now.since(self.window_from) >= WINDOW_NS {
-            self.window_from = now;
-            self.said = 0;
+    fn try_acquire_at(&mut self, now: HostTime) -> Option<u64> {
+        if now.since(self.window_start) >= WINDOW_NS {
+            self.window_start = now;
+            self.logged = 0;
         }
-        if self.said >= LINES_MAX {
-            self.left_out += 1;
+        if self.logged >= MAX_LINES_PER_WINDOW {
+            self.suppressed += 1;
             return None;
         }
-        self.said += 1;
-        Some(std::mem::take(&mut self.left_out))
+        self.logged += 1;
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -41,12 +40,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_said_a_few_times_and_counted() {
-        let mut rate = Rate::default();
-        let begin = HostTime(WINDOW_NS);
-        let said = (0..1000).filter(|_| rate.take_at(begin).is_some()).count();
-        assert_eq!(said, LINES_MAX as usize);
-        assert_eq!(rate.take_at(HostTime(2 * WINDOW_NS)), Some(1000 - u64::from(LINES_MAX)));
-        assert_eq!(rate.take_at(HostTime(2 * WINDOW_NS + 1)), Some(0));
+    fn flood_is_limited_and_counted() {
+        let mut rate = RateLimiter::default();
+        let start = HostTime(WINDOW_NS);
+        let logged = (0..1000).filter(|_| rate.try_acquire_at(start).is_some()).count();
+        assert_eq!(logged, MAX_LINES_PER_WINDOW as usize);
+        assert_eq!(rate.try_acquire_at(HostTime(2 * WINDOW_NS)), Some(1000 - u64::from(MAX_LINES_PER_WINDOW)));
+        assert_eq!(rate.try_acquire_at(HostTime(2 * WINDOW_NS + 1)), Some(0));
     }
 }

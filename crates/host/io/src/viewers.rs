@@ -18,8 +18,7 @@ use std::time::Instant;
 
 /// Bytes of output that are kept for clients that attach later.
 const BACKLOG_BYTES: usize = 64 * 1024;
-/// Clients that may be attached at once.
-const VIEWERS_MAX: usize = 8;
+const MAX_VIEWERS: usize = 8;
 
 /// The clients of one console. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -49,26 +48,23 @@ impl Viewers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last 64 KiB of output.
+    /// Returns the last 64 KiB of output.
     #[must_use]
     pub fn backlog(&self) -> Vec<u8> {
         self.lock().backlog.iter().copied().collect()
     }
 
-    /// Passes the backlog and all further output to `write`, on a thread of its own, until `write` returns false.
+    /// Passes the backlog and all further output to `write`, on a separate thread, until `write` returns
+    /// false.
     ///
-    /// Fails if eight clients are attached.
-    pub fn subscribe(
-        &self,
-        mut write: impl FnMut(&[u8]) -> bool + Send + 'static,
-    ) -> io::Result<Subscription> {
+    /// Fails if eight clients are already attached.
+    pub fn subscribe(&self, mut write: impl FnMut(&[u8]) -> bool + Send + 'static) -> io::Result<Subscription> {
         let mut state = self.lock();
-        if state.queues.len() >= VIEWERS_MAX {
-            return Err(io::Error::other(format!("{VIEWERS_MAX} clients are attached already")));
+        if state.queues.len() >= MAX_VIEWERS {
+            return Err(io::Error::other(format!("{MAX_VIEWERS} clients are attached already")));
         }
-        let queue =
-            OutputQueue::spawn("viewer-out".into(), Unit::Bytes, move |batch| write(&batch.concat()))?;
-        queue.offer(state.backlog.iter().copied().collect());
+        let queue = OutputQueue::spawn("viewer-out".into(), Unit::Bytes, move |batch| write(&batch.concat()))?;
+        queue.try_push(state.backlog.iter().copied().collect());
         state.last_id += 1;
         let id = state.last_id;
         state.queues.insert(id, queue);
@@ -96,10 +92,8 @@ impl Viewers {
         std::thread::Builder::new().name("viewer".into()).spawn(move || {
             forward_input(&reader, id, &events);
             // A client that has closed only its writing half still reads.
-            while poll(&mut [PollFd::new(&reader, PollFlags::empty())], None) == Err(rustix::io::Errno::INTR)
-            {
-            }
-            // Ends a write that the queue's thread may be blocked in.
+            while poll(&mut [PollFd::new(&reader, PollFlags::empty())], None) == Err(rustix::io::Errno::INTR) {}
+            // Interrupts a write that the queue's thread may be blocked in.
             let _ = reader.shutdown(Shutdown::Both);
             drop(subscription);
         })?;
@@ -107,15 +101,15 @@ impl Viewers {
     }
 
     /// Queues output for every client. Never blocks on a client.
-    pub(crate) fn show(&self, bytes: &[u8]) {
+    pub(crate) fn broadcast(&self, bytes: &[u8]) {
         let mut state = self.lock();
-        state.queues.values().for_each(|queue| _ = queue.offer(bytes.to_vec()));
+        state.queues.values().for_each(|queue| _ = queue.try_push(bytes.to_vec()));
         state.backlog.extend(&bytes[bytes.len().saturating_sub(BACKLOG_BYTES)..]);
         let excess = state.backlog.len().saturating_sub(BACKLOG_BYTES);
         state.backlog.drain(..excess);
     }
 
-    /// Announces that no more output follows.
+    /// Closes the queues of all clients. Queued output is still written.
     pub(crate) fn close(&self) {
         self.lock().queues.values_mut().for_each(OutputQueue::close);
     }
@@ -130,8 +124,7 @@ fn forward_input(mut reader: &UnixStream, id: ConsoleId, events: &EventSender) {
     let mut buffer = [0u8; 1024];
     loop {
         match reader.read(&mut buffer) {
-            Ok(n @ 1..)
-                if events.send(Event::Console { console: id, bytes: buffer[..n].to_vec() }).is_ok() => {}
+            Ok(n @ 1..) if events.send(Event::Console { console: id, bytes: buffer[..n].to_vec() }).is_ok() => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Ok(_) | Err(_) => return,
         }
@@ -145,102 +138,102 @@ mod tests {
     use std::time::Duration;
 
     struct Socket {
-        attached: Viewers,
+        viewers: Viewers,
         path: std::path::PathBuf,
         inbox: crate::events::Inbox,
         _directory: tempfile::TempDir,
     }
 
     fn socket() -> Socket {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let path = directory.path().join("console");
         let (events, inbox) = inbox();
         let attached = Viewers::default();
-        attached.serve(&path, ConsoleId::Uart, &events).expect("free");
-        Socket { attached, path, inbox, _directory: directory }
+        attached.serve(&path, ConsoleId::Uart, &events).expect("serve the console socket");
+        Socket { viewers: attached, path, inbox, _directory: directory }
     }
 
     impl Socket {
         fn attach(&self) -> UnixStream {
-            let stream = UnixStream::connect(&self.path).expect("it listens");
-            stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+            let stream = UnixStream::connect(&self.path).expect("connect to the socket");
+            stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set the read timeout");
             stream
         }
-        fn wait_for(&self, people: usize) {
-            let begun = Instant::now();
-            while self.attached.lock().queues.len() != people {
-                assert!(begun.elapsed() < Duration::from_secs(20), "not {people} attached");
+        fn wait_for(&self, count: usize) {
+            let started = Instant::now();
+            while self.viewers.lock().queues.len() != count {
+                assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting for {count} attached clients");
                 std::thread::sleep(Duration::from_millis(2));
             }
         }
     }
 
-    fn hears(stream: &mut UnixStream, wanted: &[u8]) {
-        let mut got = Vec::new();
+    fn read_until(stream: &mut UnixStream, expected: &[u8]) {
+        let mut received = Vec::new();
         let mut buffer = [0; 65536];
-        while !got.windows(wanted.len()).any(|bytes| bytes == wanted) {
-            let n = stream.read(&mut buffer).expect("within the timeout");
-            assert!(n > 0, "hung up after {:?}", String::from_utf8_lossy(&got));
-            got.extend_from_slice(&buffer[..n]);
+        while !received.windows(expected.len()).any(|bytes| bytes == expected) {
+            let n = stream.read(&mut buffer).expect("read before the timeout");
+            assert!(n > 0, "connection closed after {:?}", String::from_utf8_lossy(&received));
+            received.extend_from_slice(&buffer[..n]);
         }
     }
 
     #[test]
-    fn a_silent_client_that_disconnects_frees_its_slot() {
+    fn idle_client_frees_slot_on_disconnect() {
         let socket = socket();
-        for _ in 0..3 * VIEWERS_MAX {
+        for _ in 0..3 * MAX_VIEWERS {
             let stream = socket.attach();
             socket.wait_for(1);
             drop(stream);
             socket.wait_for(0);
         }
-        let all: Vec<_> = (0..VIEWERS_MAX).map(|_| socket.attach()).collect();
-        socket.wait_for(VIEWERS_MAX);
-        hears(&mut socket.attach(), b"attached already");
+        let all: Vec<_> = (0..MAX_VIEWERS).map(|_| socket.attach()).collect();
+        socket.wait_for(MAX_VIEWERS);
+        read_until(&mut socket.attach(), b"attached already");
         drop(all);
         socket.wait_for(0);
         let mut stream = socket.attach();
         socket.wait_for(1);
-        socket.attached.show(b"login: ");
-        hears(&mut stream, b"login: ");
+        socket.viewers.broadcast(b"login: ");
+        read_until(&mut stream, b"login: ");
     }
 
     #[test]
-    fn a_stalled_client_blocks_no_other_and_resumes() {
+    fn stalled_client_does_not_block_others() {
         let socket = socket();
-        let (mut asleep, mut awake) = (socket.attach(), socket.attach());
+        let (mut stalled, mut active) = (socket.attach(), socket.attach());
         socket.wait_for(2);
         for _ in 0..256 {
-            socket.attached.show(&[b'.'; 65536]);
+            socket.viewers.broadcast(&[b'.'; 65536]);
         }
-        let listening = std::thread::spawn(move || hears(&mut awake, b"still here"));
-        while !listening.is_finished() {
-            socket.attached.show(b"still here");
+        let reader = std::thread::spawn(move || read_until(&mut active, b"still here"));
+        while !reader.is_finished() {
+            socket.viewers.broadcast(b"still here");
             std::thread::sleep(Duration::from_millis(5));
         }
-        listening.join().expect("the other one hears all the time");
-        let begun = Instant::now();
-        // Reads what was kept for it, then what is said from now on.
-        asleep.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        reader.join().expect("the active client keeps receiving");
+        let started = Instant::now();
+        // The stalled client drains its queued output, and then receives new output.
+        stalled.set_read_timeout(Some(Duration::from_millis(100))).expect("set the read timeout");
         let mut buffer = [0; 65536];
-        while asleep.read(&mut buffer).is_ok_and(|n| n > 0) {
-            assert!(begun.elapsed() < Duration::from_secs(20));
+        while stalled.read(&mut buffer).is_ok_and(|n| n > 0) {
+            assert!(started.elapsed() < Duration::from_secs(20));
         }
-        asleep.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        socket.attached.show(b"good morning");
-        hears(&mut asleep, b"good morning");
+        stalled.set_read_timeout(Some(Duration::from_secs(20))).expect("set the read timeout");
+        socket.viewers.broadcast(b"good morning");
+        read_until(&mut stalled, b"good morning");
     }
 
     #[test]
-    fn one_who_types_nothing_more_reads_on() {
+    fn half_closed_client_still_receives_output() {
         let socket = socket();
         let mut stream = socket.attach();
-        stream.write_all(b"reboot\n").expect("sent");
-        stream.shutdown(Shutdown::Write).expect("half closed");
-        let typed = socket.inbox.wait(Duration::from_secs(20));
-        assert!(matches!(typed, Some(Event::Console { bytes, .. }) if bytes == b"reboot\n"));
+        stream.write_all(b"reboot\n").expect("write the data");
+        stream.shutdown(Shutdown::Write).expect("shut down the write half");
+        let event = socket.inbox.wait(Duration::from_secs(20));
+        assert!(matches!(event, Some(Event::Console { bytes, .. }) if bytes == b"reboot\n"));
         std::thread::sleep(Duration::from_millis(50));
-        socket.attached.show(b"bye");
-        hears(&mut stream, b"bye");
+        socket.viewers.broadcast(b"bye");
+        read_until(&mut stream, b"bye");
     }
 }

@@ -1,19 +1,19 @@
-//! The map of changes beside a disk image (`IMAGE.pollux-changes`): which part was last written when, so that a host that
-//! was away gets only what differs.
+//! The dirty map of a disk image (`IMAGE.pollux-changes`). It records when each extent was last written, so
+//! that a returning host receives only the differences.
 //!
-//! It is written before the image is, in the thread that writes the image, and kept by the page cache: a killed process
-//! loses none of it. A host that loses its power does; so the map names the boot in which it was kept, and after another
-//! one it is believed only if it was closed, with image and map on stable storage. Whoever else has written to the image
-//! is found out by its time of modification.
+//! The disk thread updates the map before it writes to the image, without syncing. The map therefore survives
+//! a killed process but not a power loss. It stores the boot ID, and after a reboot it is trusted only if it
+//! was closed cleanly, with image and map on stable storage. Writes by other programs are detected through
+//! the image's modification time.
 //!
-//! Invariant: a map that may be wrong is thrown away, and then everything is compared. What it names may have changed;
-//! what it does not name has not.
+//! Invariant: an extent that the map does not list is unchanged. A map that may be wrong is discarded, and
+//! the entire disk is compared.
 //!
-//! Bytes: `docs/wire.md`, "Map of changes". Block devices have no place for a map.
+//! The file format is in `docs/internals/wire.md`. Block devices have no dirty map.
 
-use crate::label::beside;
-use pollux_codec::changes::{HEAD_BYTES, Head, Map, stamps};
-use pollux_codec::mirror::{EXTENT_BYTES, Point};
+use crate::label::sidecar_path;
+use pollux_codec::dirty_map::{DirtyMap, DirtyMapHeader, HEADER_BYTES, decode_eras};
+use pollux_codec::resync::{EXTENT_BYTES, SyncPoint};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -21,271 +21,284 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// What comes behind an image's name.
+/// Appended to the image's file name.
 const SUFFIX: &str = ".pollux-changes";
-/// How often it is written down that the image is being written, in time.
-const ALIVE_EVERY: Duration = Duration::from_secs(1);
-/// How much later than that it may have been written last.
-const ALIVE_SLACK_NS: u64 = 3_000_000_000;
-/// And how much earlier: file systems keep coarse time.
-const COARSE_NS: u64 = 50_000_000;
+/// How often the header's timestamp is refreshed while the image is being written.
+const TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
+/// How far the image's modification time may be ahead of the header's timestamp.
+const TIMESTAMP_SLACK_NS: u64 = 3_000_000_000;
+/// How far it may be behind, because file system timestamps are coarse.
+const MTIME_GRANULARITY_NS: u64 = 50_000_000;
 
-/// An image's map, while it is kept.
+/// The open dirty map of an image.
 #[derive(Debug)]
-pub(crate) struct Changes {
+pub(crate) struct DirtyMapFile {
     file: File,
-    map: Map,
-    alive: Option<Instant>,
+    map: DirtyMap,
+    last_timestamp: Option<Instant>,
 }
 
-/// When a file was last written, in nanoseconds since 1970.
-fn written_ns(of: &std::fs::Metadata) -> u64 {
-    (of.mtime().max(0) as u64).saturating_mul(1_000_000_000).saturating_add(of.mtime_nsec().max(0) as u64)
+/// Returns a file's modification time in nanoseconds since the Unix epoch.
+fn mtime_ns(metadata: &std::fs::Metadata) -> u64 {
+    (metadata.mtime().max(0) as u64).saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec().max(0) as u64)
 }
 
 fn now_ns() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
 }
 
-/// Which boot of this host this is.
-fn boot() -> io::Result<[u8; 16]> {
+/// Returns the kernel's ID of the current boot.
+fn boot_id() -> io::Result<[u8; 16]> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
     let number = u128::from_str_radix(&digits, 16).map_err(io::Error::other)?;
     Ok(number.to_le_bytes())
 }
 
-/// Whether an image is as its map last saw it.
-fn is_believed(head: &Head, image: &std::fs::Metadata, boot: &[u8; 16]) -> bool {
-    let written = written_ns(image);
-    let is_same = head.image_bytes == image.len() && head.inode == image.ino();
-    let about = head.written_ns.saturating_sub(COARSE_NS)..=head.written_ns.saturating_add(ALIVE_SLACK_NS);
+/// Returns whether the map with this header still describes the image.
+fn is_valid(header: &DirtyMapHeader, image: &std::fs::Metadata, boot_id: &[u8; 16]) -> bool {
+    let mtime = mtime_ns(image);
+    let is_same = header.image_bytes == image.len() && header.inode == image.ino();
+    let expected_mtime =
+        header.written_ns.saturating_sub(MTIME_GRANULARITY_NS)..=header.written_ns.saturating_add(TIMESTAMP_SLACK_NS);
     is_same
-        && if head.closed {
-            written == head.written_ns
+        && if header.closed {
+            mtime == header.written_ns
         } else {
-            head.boot == *boot && about.contains(&written)
+            header.boot_id == *boot_id && expected_mtime.contains(&mtime)
         }
 }
 
-impl Changes {
-    /// Goes on with the map of this image, or begins a new one. `None`: there is no place for one.
+impl DirtyMapFile {
+    /// Opens the image's map, or creates one if it is missing or invalid. Returns `None` for a block device.
     pub(crate) fn open(path: &Path, image: &File) -> io::Result<Option<Self>> {
-        let (Some(place), found, boot) = (beside(path, SUFFIX)?, image.metadata()?, boot()?) else {
+        let (Some(map_path), metadata, boot_id) = (sidecar_path(path, SUFFIX)?, image.metadata()?, boot_id()?) else {
             return Ok(None);
         };
-        let extents = found.len().div_ceil(EXTENT_BYTES) as usize;
+        let extents = metadata.len().div_ceil(EXTENT_BYTES) as usize;
         let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(place)?;
-        let kept = read(&file, extents).filter(|(head, _)| is_believed(head, &found, &boot));
-        let is_new = kept.is_none();
-        let (head, stamps) = kept.unwrap_or_else(|| (Head::default(), vec![0; extents]));
-        let head = Head {
-            image_bytes: found.len(),
-            inode: found.ino(),
-            boot,
+        let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(map_path)?;
+        let existing = read(&file, extents).filter(|(header, _)| is_valid(header, &metadata, &boot_id));
+        let is_new = existing.is_none();
+        let (header, stamps) = existing.unwrap_or_else(|| (DirtyMapHeader::default(), vec![0; extents]));
+        let header = DirtyMapHeader {
+            image_bytes: metadata.len(),
+            inode: metadata.ino(),
+            boot_id,
             closed: false,
-            written_ns: written_ns(&found),
-            ..head
+            written_ns: mtime_ns(&metadata),
+            ..header
         };
-        let mut changes = Self { file, map: Map { head, stamps }, alive: None };
+        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras: stamps }, last_timestamp: None };
         if is_new {
-            // No old stamp may be read with the new head, whatever happens in between.
-            changes.file.set_len(0)?;
-            changes.file.write_all_at(&vec![0; extents * 2], HEAD_BYTES as u64)?;
+            // Clear the old stamps first, so that a crash cannot leave them under the new header.
+            dirty_map.file.set_len(0)?;
+            dirty_map.file.write_all_at(&vec![0; extents * 2], HEADER_BYTES as u64)?;
         }
-        changes.write_head()?;
-        // Before the image is written: a host that loses its power must not find the map closed.
-        changes.file.sync_data()?;
-        Ok(Some(changes))
+        dirty_map.write_header()?;
+        // Sync before the first write to the image: after a power loss, the map must not appear cleanly
+        // closed.
+        dirty_map.file.sync_data()?;
+        Ok(Some(dirty_map))
     }
 
-    fn write_head(&mut self) -> io::Result<()> {
-        self.file.write_all_at(&self.map.head.encode(), 0)
+    fn write_header(&mut self) -> io::Result<()> {
+        self.file.write_all_at(&self.map.header.encode(), 0)
     }
 
-    /// The points since which changes are known, newest first.
-    pub(crate) fn points(&self) -> &[Point] {
-        &self.map.head.points
+    /// Returns the sync points since which changes are known, newest first.
+    pub(crate) fn sync_points(&self) -> &[SyncPoint] {
+        &self.map.header.sync_points
     }
 
-    /// The image is equal to another host's now, and both call that instant so.
-    pub(crate) fn begin(&mut self, point: Point) -> io::Result<()> {
-        if self.map.recount() {
-            // The head first: until the stamps have followed, the map is worthless.
-            self.write_head()?;
-            self.write_stamps(0..self.map.stamps.len())?;
+    /// Records that the image now equals another host's image. Both hosts name this instant `point`.
+    pub(crate) fn add_sync_point(&mut self, point: SyncPoint) -> io::Result<()> {
+        if self.map.reset_if_exhausted() {
+            // Write the header first, which invalidates the map until the renumbered stamps are written.
+            self.write_header()?;
+            self.write_stamps(0..self.map.extent_eras.len())?;
         }
-        self.map.begin(point);
-        self.write_head()
+        self.map.begin_era(point);
+        self.write_header()
     }
 
     fn write_stamps(&self, extents: Range<usize>) -> io::Result<()> {
-        let at = HEAD_BYTES + 2 * extents.start;
-        let bytes: Vec<u8> = self.map.stamps[extents].iter().flat_map(|stamp| stamp.to_le_bytes()).collect();
-        self.file.write_all_at(&bytes, at as u64)
+        let offset = HEADER_BYTES + 2 * extents.start;
+        let bytes: Vec<u8> = self.map.extent_eras[extents].iter().flat_map(|stamp| stamp.to_le_bytes()).collect();
+        self.file.write_all_at(&bytes, offset as u64)
     }
 
-    /// These bytes are about to be written.
-    pub(crate) fn mark(&mut self, bytes: &Range<u64>) -> io::Result<()> {
-        if self.alive.is_none_or(|alive| alive.elapsed() >= ALIVE_EVERY) {
-            self.alive = Some(Instant::now());
-            self.map.head.written_ns = now_ns();
-            self.write_head()?;
+    /// Marks a byte range as dirty. Call this before writing to the range.
+    pub(crate) fn mark_dirty(&mut self, bytes: &Range<u64>) -> io::Result<()> {
+        if self.last_timestamp.is_none_or(|last_timestamp| last_timestamp.elapsed() >= TIMESTAMP_INTERVAL) {
+            self.last_timestamp = Some(Instant::now());
+            self.map.header.written_ns = now_ns();
+            self.write_header()?;
         }
         let extents = (bytes.start / EXTENT_BYTES) as usize..bytes.end.div_ceil(EXTENT_BYTES) as usize;
-        self.map.mark(extents).map_or(Ok(()), |changed| self.write_stamps(changed))
+        self.map.mark_dirty(extents).map_or(Ok(()), |changed| self.write_stamps(changed))
     }
 
-    /// Runs of extents (first, number) that may have been written since a point; `None` if it is not known.
-    pub(crate) fn since(&self, point: &Point) -> Option<Vec<(u64, u64)>> {
-        self.map.since(point)
+    /// Returns the runs of extents, as (first, count), that may have been written since `point`, or `None` if
+    /// the sync point is unknown.
+    pub(crate) fn dirty_since(&self, point: &SyncPoint) -> Option<Vec<(u64, u64)>> {
+        self.map.dirty_since(point)
     }
 
-    /// Nobody writes to the image any more, and all of it is on stable storage.
+    /// Marks the map as cleanly closed. The image must be synced and must not be written again.
     pub(crate) fn close(&mut self, image: &File) -> io::Result<()> {
         self.file.sync_data()?;
-        self.map.head.written_ns = written_ns(&image.metadata()?);
-        self.map.head.closed = true;
-        self.write_head()?;
+        self.map.header.written_ns = mtime_ns(&image.metadata()?);
+        self.map.header.closed = true;
+        self.write_header()?;
         self.file.sync_data()
     }
 }
 
-/// Throws the map of an image away: it may be wrong.
+/// Deletes the map of an image.
 pub(crate) fn remove(image: &Path) {
-    if let Ok(Some(place)) = beside(image, SUFFIX)
-        && std::fs::remove_file(&place).is_err()
+    if let Ok(Some(map_path)) = sidecar_path(image, SUFFIX)
+        && std::fs::remove_file(&map_path).is_err()
     {
-        // Emptied it is none, either.
-        let _ = File::create(&place);
+        // An empty file is not a valid map either.
+        let _ = File::create(&map_path);
     }
 }
 
-/// The map in this file, if it is one of an image with so many extents.
-fn read(file: &File, extents: usize) -> Option<(Head, Vec<u16>)> {
-    if file.metadata().ok()?.len() != (HEAD_BYTES + 2 * extents) as u64 {
+/// Reads the header and stamps. Returns `None` if the file is not a valid map for `extents` extents.
+fn read(file: &File, extents: usize) -> Option<(DirtyMapHeader, Vec<u16>)> {
+    if file.metadata().ok()?.len() != (HEADER_BYTES + 2 * extents) as u64 {
         return None;
     }
-    let (mut head, mut rest) = ([0; HEAD_BYTES], vec![0; 2 * extents]);
-    file.read_exact_at(&mut head, 0).ok()?;
-    file.read_exact_at(&mut rest, HEAD_BYTES as u64).ok()?;
-    let head = Head::decode(&head)?;
-    let stamps = stamps(&rest, head.era)?;
-    Some((head, stamps))
+    let (mut header, mut rest) = ([0; HEADER_BYTES], vec![0; 2 * extents]);
+    file.read_exact_at(&mut header, 0).ok()?;
+    file.read_exact_at(&mut rest, HEADER_BYTES as u64).ok()?;
+    let header = DirtyMapHeader::decode(&header)?;
+    let stamps = decode_eras(&rest, header.era)?;
+    Some((header, stamps))
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::image::Image;
+    use crate::image::DiskImage;
     use pollux_types::DiskOp;
 
-    const AT: Point = [7; 16];
+    const SYNC_POINT: SyncPoint = [7; 16];
 
-    /// As if the host had lost its power: the map is of another boot.
-    pub(crate) fn lose_power(image: &Path) {
-        let place = beside(image, SUFFIX).expect("there").expect("a file");
-        let file = OpenOptions::new().read(true).write(true).open(place).expect("a map");
-        let mut head = [0; HEAD_BYTES];
-        file.read_exact_at(&mut head, 0).expect("a head");
-        let head = Head { boot: [0; 16], closed: false, ..Head::decode(&head).expect("whole") };
-        file.write_all_at(&head.encode(), 0).expect("room");
+    /// Simulates a power loss by making the map look like an unclosed one from another boot.
+    pub(crate) fn simulate_power_loss(image: &Path) {
+        let map_path =
+            sidecar_path(image, SUFFIX).expect("resolve the dirty map path").expect("the image is a regular file");
+        let file = OpenOptions::new().read(true).write(true).open(map_path).expect("open the file");
+        let mut header = [0; HEADER_BYTES];
+        file.read_exact_at(&mut header, 0).expect("read the header");
+        let header = DirtyMapHeader {
+            boot_id: [0; 16],
+            closed: false,
+            ..DirtyMapHeader::decode(&header).expect("decode the header")
+        };
+        file.write_all_at(&header.encode(), 0).expect("write the data");
     }
 
-    fn open(path: &Path) -> Image {
-        let image = Image::open(path, false, true).expect("fine");
-        image.keep_changes();
+    fn open(path: &Path) -> DiskImage {
+        let image = DiskImage::open(path, false, true).expect("open the image");
+        image.enable_dirty_map();
         image
     }
 
-    fn since(image: &Image) -> Option<Vec<(u64, u64)>> {
-        image.with_changes(|changes| Ok(changes.since(&AT))).expect("a map is kept")
+    fn since(image: &DiskImage) -> Option<Vec<(u64, u64)>> {
+        image.with_dirty_map(|dirty_map| Ok(dirty_map.dirty_since(&SYNC_POINT))).expect("access the dirty map")
     }
 
-    fn write(image: &Image, extent: u64, bytes: usize) {
+    fn write(image: &DiskImage, extent: u64, bytes: usize) {
         let write = DiskOp::Write { offset: extent * EXTENT_BYTES + 512, data: vec![1; bytes] };
-        image.perform(&write).expect("room");
+        image.perform(&write).expect("perform the disk request");
     }
 
     #[test]
-    fn a_map_names_what_was_written_since_a_point_also_after_a_kill_and_after_an_end() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("disk.img");
-        File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("room");
+    fn map_survives_kill_and_clean_close() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("disk.img");
+        File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("write the test file");
         let image = open(&path);
         write(&image, 3, 512);
-        assert_eq!(since(&image), None, "nobody was equal to it");
-        image.with_changes(|changes| changes.begin(AT)).expect("room");
+        assert_eq!(since(&image), None, "the sync point does not exist yet");
+        image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
         assert_eq!(since(&image), Some(vec![]));
         write(&image, 5, 512);
         write(&image, 6, EXTENT_BYTES as usize);
-        // Killed: nothing is said at the end.
+        // Simulate a kill: the map is not closed.
         drop(image);
         let image = open(&path);
         assert_eq!(since(&image), Some(vec![(5, 3)]));
-        image.with_changes(|changes| changes.begin([8; 16])).expect("room");
+        image.with_dirty_map(|dirty_map| dirty_map.add_sync_point([8; 16])).expect("access the dirty map");
         write(&image, 20, 512);
-        image.close().expect("room");
+        image.close().expect("close the image");
         drop(image);
-        // Closed: another boot changes nothing.
+        // A cleanly closed map stays valid across a reboot.
         let image = open(&path);
-        assert_eq!(since(&image), Some(vec![(5, 3), (20, 1)]), "an older point is remembered");
+        assert_eq!(since(&image), Some(vec![(5, 3), (20, 1)]), "an older sync point must still be known");
     }
 
     #[test]
-    fn a_map_is_not_believed_after_a_loss_of_power_nor_if_somebody_else_has_written() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let begin = |name: &str| {
-            let path = folder.path().join(name);
-            File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("room");
+    fn map_is_discarded_after_power_loss_or_external_change() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let create = |name: &str| {
+            let path = directory.path().join(name);
+            File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("write the test file");
             let image = open(&path);
-            image.with_changes(|changes| changes.begin(AT)).expect("room");
+            image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
             write(&image, 5, 512);
             (path, image)
         };
-        let (path, image) = begin("power");
+        let (path, image) = create("power");
         drop(image);
-        lose_power(&path);
+        simulate_power_loss(&path);
         assert_eq!(since(&open(&path)), None);
 
-        let (path, image) = begin("written");
-        image.close().expect("room");
+        let (path, image) = create("written");
+        image.close().expect("close the image");
         drop(image);
-        let other = OpenOptions::new().write(true).open(&path).expect("ours");
-        other.write_all_at(&[9; 512], 0).expect("room");
-        other.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("ours");
+        let other = OpenOptions::new().write(true).open(&path).expect("open the file");
+        other.write_all_at(&[9; 512], 0).expect("write the data");
+        other.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("set the modification time");
         assert_eq!(since(&open(&path)), None);
 
-        let (path, image) = begin("copied");
-        image.close().expect("room");
+        let (path, image) = create("copied");
+        image.close().expect("close the image");
         drop(image);
-        let copy = folder.path().join("copy");
-        std::fs::copy(&path, &copy).and_then(|_| std::fs::rename(&copy, &path)).expect("room");
-        assert_eq!(since(&open(&path)), None, "it is another file");
+        let copy = directory.path().join("copy");
+        std::fs::copy(&path, &copy).and_then(|_| std::fs::rename(&copy, &path)).expect("write the test file");
+        assert_eq!(since(&open(&path)), None, "a different inode must invalidate the map");
 
-        let (path, image) = begin("damaged");
+        let (path, image) = create("damaged");
         drop(image);
-        let place = beside(&path, SUFFIX).expect("there").expect("a file");
-        File::options().write(true).open(place).and_then(|map| map.write_all_at(&[9], 5000)).expect("ours");
+        let map_path =
+            sidecar_path(&path, SUFFIX).expect("resolve the dirty map path").expect("the image is a regular file");
+        File::options()
+            .write(true)
+            .open(map_path)
+            .and_then(|map| map.write_all_at(&[9], 5000))
+            .expect("write the test file");
         assert_eq!(since(&open(&path)), None);
     }
 
     #[test]
-    fn eras_that_run_out_name_more_and_never_less() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("disk.img");
-        File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("room");
+    fn era_overflow_loses_no_dirty_extent() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("disk.img");
+        File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("write the test file");
         let image = open(&path);
-        image.with_changes(|changes| changes.begin([1; 16])).expect("room");
+        image.with_dirty_map(|dirty_map| dirty_map.add_sync_point([1; 16])).expect("access the dirty map");
         write(&image, 5, 512);
-        let last = |changes: &mut Changes| {
-            changes.map.head.era = u16::MAX;
+        let exhaust_eras = |dirty_map: &mut DirtyMapFile| {
+            dirty_map.map.header.era = u16::MAX;
             Ok(())
         };
-        image.with_changes(last).expect("a map");
+        image.with_dirty_map(exhaust_eras).expect("access the dirty map");
         write(&image, 6, 512);
-        image.with_changes(|changes| changes.begin(AT)).expect("room");
+        image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
         assert_eq!(since(&image), Some(vec![]));
         write(&image, 7, 512);
         drop(image);

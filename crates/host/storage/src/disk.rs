@@ -1,28 +1,26 @@
-//! Disks being served.
+//! The threads that serve disk requests.
 //!
-//! One thread a disk performs requests in the order in which the machine made them, so overlapping requests are
-//! serialised alike on both hosts (DESIGN 2.6) whatever the kernel does. A flush is `fdatasync`; it is complete
-//! only when that has returned (DESIGN 6).
+//! One thread per disk performs requests in submission order, so both hosts serialize overlapping requests
+//! identically, whatever the kernel does. A flush completes only after `fdatasync` has returned.
 //!
-//! A shared image is written by whoever may run, and by nobody else: its thread works behind a [`Fence`], and what a
-//! side that has lost had not begun is dropped. A replicated image is this host's own, and requests to it are
-//! performed to the last, and flushed, before this side leaves: so two replicas that end together leave equal images.
+//! Only the replica that holds the right to run may write to a shared image. Its thread waits at a [`Fence`],
+//! and a replica that loses drops the requests that it has not started. A replicated image is private to this
+//! host. All its requests are performed and flushed before the replica exits, so two replicas that exit
+//! together leave identical images.
 //!
-//! A short read or write, or any error of the host's, is reported to the guest as an I/O error and logged with
-//! its cause. A request that does not come back at all is a hang: it is told of, and nobody waits for it to leave.
-//!
-//! Not here: what a request does to an image (`image`).
+//! A short transfer or host error is logged, and reported to the guest as an I/O error. A request that does
+//! not return is reported as a hang and does not delay shutdown.
 
 #[cfg(any(test, feature = "fault-injection"))]
 use crate::fault::DiskFaults;
-use crate::image::written;
-pub use crate::image::{DiskError, Image};
-use crate::resync::Watch;
-use crate::resync::summing::Answer;
+use crate::image::written_range;
+pub use crate::image::{DiskError, DiskImage};
+use crate::resync::WriteTracker;
+use crate::resync::checksum::ChecksumCallback;
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::fence::Fence;
-use pollux_io::rate::Rate;
+use pollux_io::rate::RateLimiter;
 use pollux_replica::{DiskCompletion, Event, HostTime};
 use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, SlotId};
 use std::io;
@@ -31,44 +29,44 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
-/// How long a disk may take over one request before it counts as hung, unless something else is set.
-pub const HANG_AFTER: Duration = Duration::from_secs(5);
-/// How often one who leaves looks whether the disk that it waits for still works.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Default time after which an unfinished request counts as a hang.
+pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often shutdown checks whether the disk that it waits for has hung.
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the thread is doing.
+/// Tracks the duration of the disk thread's current operation.
 #[derive(Debug, Default)]
-struct Work {
-    /// When what is in progress was begun, in host nanoseconds; 0 for nothing.
-    begun_ns: AtomicU64,
-    /// The hang that has been told of, by its beginning.
-    told_ns: AtomicU64,
+struct HangMonitor {
+    /// Start of the current operation, in host nanoseconds; 0 if idle.
+    started_ns: AtomicU64,
+    /// Start of the last operation that was reported as hung.
+    reported_ns: AtomicU64,
 }
 
-impl Work {
-    /// Does a piece of work that may hang.
-    fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
-        let begun = clock::now().0.max(1);
-        self.begun_ns.store(begun, Ordering::Release);
-        let done = work();
-        self.begun_ns.store(0, Ordering::Release);
-        if self.told_ns.load(Ordering::Acquire) == begun {
-            let ms = (clock::now().0 - begun) / 1_000_000;
-            tracing::warn!(ms, "a disk that was hung has answered");
+impl HangMonitor {
+    /// Runs `operation` with hang detection.
+    fn timed<T>(&self, operation: impl FnOnce() -> T) -> T {
+        let started = clock::now().0.max(1);
+        self.started_ns.store(started, Ordering::Release);
+        let result = operation();
+        self.started_ns.store(0, Ordering::Release);
+        if self.reported_ns.load(Ordering::Acquire) == started {
+            let ms = (clock::now().0 - started) / 1_000_000;
+            tracing::warn!(ms, "hung disk request has completed");
         }
-        done
+        result
     }
 
-    /// When the work that is in progress was begun, if it has taken longer than this.
-    fn hung_since(&self, now: HostTime, hang_after: Duration) -> Option<u64> {
-        let begun = self.begun_ns.load(Ordering::Acquire);
-        let hangs = begun > 0 && u128::from(now.0.saturating_sub(begun)) >= hang_after.as_nanos();
-        hangs.then_some(begun)
+    /// Returns the start of the current operation if it has run for at least `hang_timeout`.
+    fn hung_since(&self, now: HostTime, hang_timeout: Duration) -> Option<u64> {
+        let started = self.started_ns.load(Ordering::Acquire);
+        let is_hung = started > 0 && u128::from(now.0.saturating_sub(started)) >= hang_timeout.as_nanos();
+        is_hung.then_some(started)
     }
 }
 
-impl Image {
-    /// Starts the thread that serves the image in `slot`; completions go to `events`.
+impl DiskImage {
+    /// Starts the thread that serves the image in `slot`. Completions go to `events`.
     pub fn serve(self, slot: SlotId, events: EventSender) -> io::Result<DiskServer> {
         self.serve_with(slot, events, |_| {})
     }
@@ -77,184 +75,195 @@ impl Image {
         self,
         slot: SlotId,
         events: EventSender,
-        adjust: impl FnOnce(&mut Server),
+        configure: impl FnOnce(&mut Worker),
     ) -> io::Result<DiskServer> {
         let (requests, inbox) = channel();
-        let (end, ended) = sync_channel(0);
+        let (exit_guard, exited) = sync_channel(0);
         let fence = self.is_shared().then(|| Arc::new(Fence::default()));
-        let work = Arc::<Work>::default();
+        let monitor = Arc::<HangMonitor>::default();
         let path = self.path().display().to_string();
         let image = Arc::new(self);
-        let watch = Watch::new(slot, &image);
-        let (front, busy) = (fence.clone(), work.clone());
-        let mut server = Server {
+        let tracker = WriteTracker::new(slot, &image);
+        let (worker_fence, worker_monitor) = (fence.clone(), monitor.clone());
+        let mut server = Worker {
             image,
-            watch: watch.clone(),
-            fence: front,
-            work: busy,
+            tracker: tracker.clone(),
+            fence: worker_fence,
+            monitor: worker_monitor,
             events,
             #[cfg(any(test, feature = "fault-injection"))]
-            faults: DiskFaults::of_process(),
-            _end: end,
+            faults: DiskFaults::from_env(),
+            _exit_guard: exit_guard,
         };
-        adjust(&mut server);
+        configure(&mut server);
         std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || server.serve(&inbox))?;
-        Ok(DiskServer { requests: Some(requests), watch, fence, work, ended, hang_after: HANG_AFTER, path })
+        Ok(DiskServer {
+            requests: Some(requests),
+            tracker,
+            fence,
+            monitor,
+            exited,
+            hang_timeout: DEFAULT_HANG_TIMEOUT,
+            path,
+        })
     }
 }
 
-/// What the thread is asked for, in order.
-enum Ask {
+/// A command for the disk thread. Commands are executed in order.
+enum Command {
     Request(DiskRequest),
-    /// All that was asked before this is the content of an instant that is copied.
+    /// Marks the instant that a resync copies: it includes exactly the earlier requests.
     Freeze,
-    /// And of one of which a part is summed.
-    Sum(DiskRange, Answer),
+    /// Computes the checksums of a range as the earlier requests leave it.
+    Checksum(DiskRange, ChecksumCallback),
 }
 
-/// What the thread has.
-struct Server {
-    image: Arc<Image>,
-    watch: Watch,
+/// The state of the disk thread.
+struct Worker {
+    image: Arc<DiskImage>,
+    tracker: WriteTracker,
     fence: Option<Arc<Fence>>,
-    work: Arc<Work>,
+    monitor: Arc<HangMonitor>,
     events: EventSender,
     #[cfg(any(test, feature = "fault-injection"))]
     faults: Option<DiskFaults>,
-    /// Says nothing; closed when the thread ends. The last field: by then the image is closed.
-    _end: SyncSender<()>,
+    /// Disconnects when the thread exits. It must be the last field, so that the image is closed first.
+    _exit_guard: SyncSender<()>,
 }
 
-impl Server {
-    fn serve(self, inbox: &Receiver<Ask>) {
-        let mut rate = Rate::default();
-        while let Ok(ask) = inbox.recv() {
-            let DiskRequest { slot, request, op } = match ask {
-                Ask::Request(request) => request,
-                Ask::Freeze => {
-                    self.watch.freeze();
+impl Worker {
+    fn serve(self, inbox: &Receiver<Command>) {
+        let mut limiter = RateLimiter::default();
+        while let Ok(command) = inbox.recv() {
+            let DiskRequest { slot, request, op } = match command {
+                Command::Request(request) => request,
+                Command::Freeze => {
+                    self.tracker.freeze();
                     continue;
                 }
-                Ask::Sum(part, answer) => {
-                    self.watch.sum(part, answer);
+                Command::Checksum(range, callback) => {
+                    self.tracker.start_checksum(range, callback);
                     continue;
                 }
             };
-            if self.fence.as_deref().is_some_and(|fence| !fence.pass()) {
+            if self.fence.as_deref().is_some_and(|fence| !fence.wait_until_open()) {
                 return;
             }
-            let (status, data) = match self.work.timed(|| self.perform(&op)) {
+            let (status, data) = match self.monitor.timed(|| self.perform(&op)) {
                 Ok(data) => (DiskStatus::Ok, data),
                 Err(error) => {
-                    if let Some(left_out) = rate.take() {
-                        self.complain(&op, &error, left_out);
+                    if let Some(suppressed) = limiter.try_acquire() {
+                        self.log_error(&op, &error, suppressed);
                     }
                     (DiskStatus::IoError, Vec::new())
                 }
             };
-            // A node that has ended hears no more, but what the machine asked for is done all the same.
+            // Keep performing the guest's requests even if the replication loop has exited.
             let _ = self.events.send(Event::DiskDone(DiskCompletion { slot, request, status, data }));
         }
         if !self.image.is_shared()
-            && let Err(error) = self.work.timed(|| self.image.close())
+            && let Err(error) = self.monitor.timed(|| self.image.close())
         {
-            tracing::error!(path = %self.image.path().display(), %error, "the last flush failed");
+            tracing::error!(path = %self.image.path().display(), %error, "final disk flush failed");
         }
     }
 
     fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
         #[cfg(any(test, feature = "fault-injection"))]
         if let Some(faults) = &self.faults {
-            faults.strike(op)?;
+            faults.inject(op)?;
         }
-        let Some(written) = written(op) else { return self.image.perform(op) };
-        self.watch.before(&written);
-        let done = self.image.perform(op);
-        self.watch.after(&written);
-        done
+        let Some(written) = written_range(op) else { return self.image.perform(op) };
+        self.tracker.before_write(&written);
+        let result = self.image.perform(op);
+        self.tracker.after_write(&written);
+        result
     }
 
-    fn complain(&self, op: &DiskOp, error: &io::Error, left_out: u64) {
-        let (what, at) = match op {
+    fn log_error(&self, op: &DiskOp, error: &io::Error, suppressed: u64) {
+        let (operation, offset) = match op {
             DiskOp::Read { offset, .. } => ("read", *offset),
             DiskOp::Write { offset, .. } => ("write", *offset),
             DiskOp::Zero { offset, .. } => ("discard", *offset),
             DiskOp::Flush => ("flush", 0),
         };
-        tracing::error!(path = %self.image.path().display(), at, %error, left_out, "disk {what} failed; the guest sees an I/O error");
+        tracing::error!(path = %self.image.path().display(), offset, %error, suppressed, "disk {operation} failed; reporting an I/O error to the guest");
     }
 }
 
-/// A disk being served. Dropping it finishes the requests already made of a replicated disk, and flushes them; of a
-/// shared one only the request in progress is finished: by then somebody else may be writing. A disk that hangs is not
-/// waited for.
+/// A handle to a disk thread.
+///
+/// Dropping it completes and flushes all submitted requests of a replicated disk. For a shared disk it
+/// completes only the current request, because the peer may already be writing. It does not wait for a hung
+/// disk.
 #[derive(Debug)]
 pub struct DiskServer {
-    requests: Option<Sender<Ask>>,
-    watch: Watch,
+    requests: Option<Sender<Command>>,
+    tracker: WriteTracker,
     fence: Option<Arc<Fence>>,
-    work: Arc<Work>,
-    ended: Receiver<()>,
-    hang_after: Duration,
+    monitor: Arc<HangMonitor>,
+    exited: Receiver<()>,
+    hang_timeout: Duration,
     path: String,
 }
 
 impl DiskServer {
-    /// Begins a request.
+    /// Queues a request.
     pub fn submit(&self, request: DiskRequest) {
-        self.ask(Ask::Request(request));
+        self.send(Command::Request(request));
     }
 
-    /// What has been submitted by now, and nothing later, is in the copy that is being made.
+    /// Fixes the content of the running resync: it includes all requests submitted so far, and no later ones.
     pub fn freeze(&self) {
-        self.ask(Ask::Freeze);
+        self.send(Command::Freeze);
     }
 
-    /// Sums a part of the disk as what has been submitted by now leaves it.
-    pub fn sum(&self, part: DiskRange, answer: Answer) {
-        self.ask(Ask::Sum(part, answer));
+    /// Computes the checksums of `range` as the requests submitted so far leave it, and passes them to
+    /// `callback`.
+    pub fn checksum(&self, range: DiskRange, callback: ChecksumCallback) {
+        self.send(Command::Checksum(range, callback));
     }
 
-    fn ask(&self, ask: Ask) {
+    fn send(&self, command: Command) {
         if let Some(requests) = &self.requests {
-            // The thread only ends when this end of the channel is dropped.
-            let _ = requests.send(ask);
+            // The thread runs until this sender is dropped.
+            let _ = requests.send(command);
         }
     }
 
-    /// For whoever copies the disk; none of a shared one, which needs no copy.
+    /// Returns the write tracker for a resync, or `None` for a shared disk, which is never copied.
     #[must_use]
-    pub fn watch(&self) -> Option<&Watch> {
-        Some(&self.watch).filter(|_| self.fence.is_none())
+    pub fn tracker(&self) -> Option<&WriteTracker> {
+        Some(&self.tracker).filter(|_| self.fence.is_none())
     }
 
-    /// What stands before a shared disk; none before a replicated one.
+    /// Returns the fence of a shared disk, or `None` for a replicated disk.
     #[must_use]
     pub fn fence(&self) -> Option<&Fence> {
         self.fence.as_deref()
     }
 
-    /// How long a request may take.
-    pub fn set_hang_after(&mut self, hang_after: Duration) {
-        self.hang_after = hang_after;
+    /// Sets the time after which an unfinished request counts as a hang.
+    pub fn set_hang_timeout(&mut self, hang_timeout: Duration) {
+        self.hang_timeout = hang_timeout;
     }
 
-    /// Whether the request in progress has taken longer than it may.
+    /// Returns whether the current request has exceeded the hang timeout.
     #[must_use]
     pub fn is_hung(&self, now: HostTime) -> bool {
-        self.work.hung_since(now, self.hang_after).is_some()
+        self.monitor.hung_since(now, self.hang_timeout).is_some()
     }
 
-    /// The same, once a hang: for how long.
+    /// Logs a hang and returns its duration so far. Each hang is returned only once.
     #[must_use]
     pub fn take_hang(&self, now: HostTime) -> Option<Duration> {
-        let begun = self.work.hung_since(now, self.hang_after)?;
-        let news = self.work.told_ns.swap(begun, Ordering::AcqRel) != begun;
-        let hung = Duration::from_nanos(now.0.saturating_sub(begun));
-        if news {
-            tracing::error!(path = self.path, ms = hung.as_millis() as u64, "the disk does not answer");
+        let started = self.monitor.hung_since(now, self.hang_timeout)?;
+        let is_new = self.monitor.reported_ns.swap(started, Ordering::AcqRel) != started;
+        let hung = Duration::from_nanos(now.0.saturating_sub(started));
+        if is_new {
+            tracing::error!(path = self.path, ms = hung.as_millis() as u64, "disk is not responding");
         }
-        news.then_some(hung)
+        is_new.then_some(hung)
     }
 }
 
@@ -262,12 +271,12 @@ impl Drop for DiskServer {
     fn drop(&mut self) {
         self.requests = None;
         if let Some(fence) = &self.fence {
-            fence.end();
+            fence.close();
         }
-        while self.ended.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+        while self.exited.recv_timeout(HANG_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if self.is_hung(clock::now()) {
                 let path = &self.path;
-                tracing::error!(path, "the disk hangs; what was still asked of it may be lost");
+                tracing::error!(path, "disk is hung; pending requests may be lost");
                 return;
             }
         }
@@ -286,7 +295,10 @@ mod tests {
     fn requests_are_served_in_order_and_failures_reported() {
         let file = image(8192);
         let (events, inbox) = inbox();
-        let server = Image::open(file.path(), false, true).expect("fine").serve(3, events).expect("a thread");
+        let server = DiskImage::open(file.path(), false, true)
+            .expect("open the image")
+            .serve(3, events)
+            .expect("start the disk thread");
         let ops = [
             DiskOp::Write { offset: 512, data: vec![7; 512] },
             DiskOp::Write { offset: 512, data: vec![8; 512] },
@@ -299,9 +311,9 @@ mod tests {
         }
         drop(server);
         let done: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
-        let Event::DiskDone(read) = &done[2] else { panic!("a completion") };
+        let Event::DiskDone(read) = &done[2] else { panic!("expected a disk completion") };
         assert_eq!((read.status, read.data.clone()), (DiskStatus::Ok, vec![8; 512]));
-        let Event::DiskDone(beyond) = &done[4] else { panic!("a completion") };
+        let Event::DiskDone(beyond) = &done[4] else { panic!("expected a disk completion") };
         assert_eq!(beyond.status, DiskStatus::IoError);
     }
 
@@ -310,67 +322,71 @@ mod tests {
     }
 
     #[test]
-    fn a_side_that_has_lost_writes_nothing_more_to_a_shared_disk() {
+    fn held_fence_blocks_writes_to_shared_disk() {
         let file = image(4096);
         let (events, inbox) = inbox();
-        let server =
-            Image::open(file.path(), false, false).expect("fine").serve(0, events).expect("a thread");
+        let server = DiskImage::open(file.path(), false, false)
+            .expect("open the image")
+            .serve(0, events)
+            .expect("start the disk thread");
         server.submit(write(1, 1));
-        inbox.wait(Duration::from_secs(60)).expect("done");
-        server.fence().expect("a shared disk has one").hold();
+        inbox.wait(Duration::from_secs(60)).expect("the request completes");
+        server.fence().expect("a shared disk has a fence").hold();
         for request in 2..100 {
             server.submit(write(request, 2));
         }
         drop(server);
-        assert_eq!(inbox.try_next(), None, "none was performed");
-        assert_eq!(std::fs::read(file.path()).expect("there")[..512], [1; 512]);
+        assert_eq!(inbox.try_next(), None, "no held request may be performed");
+        assert_eq!(std::fs::read(file.path()).expect("read the file")[..512], [1; 512]);
     }
 
     #[test]
-    fn a_side_that_has_won_performs_what_was_held() {
+    fn opening_fence_performs_held_requests() {
         let file = image(4096);
         let (events, inbox) = inbox();
-        let server =
-            Image::open(file.path(), false, false).expect("fine").serve(0, events).expect("a thread");
-        server.fence().expect("a shared disk has one").hold();
+        let server = DiskImage::open(file.path(), false, false)
+            .expect("open the image")
+            .serve(0, events)
+            .expect("start the disk thread");
+        server.fence().expect("a shared disk has a fence").hold();
         server.submit(write(1, 3));
         server.submit(write(2, 4));
-        server.fence().expect("a shared disk has one").open();
+        server.fence().expect("a shared disk has a fence").open();
         for request in 1..=2 {
-            let Event::DiskDone(done) = inbox.wait(Duration::from_secs(60)).expect("done") else {
-                panic!("a completion")
+            let Event::DiskDone(done) = inbox.wait(Duration::from_secs(60)).expect("the request completes") else {
+                panic!("expected a disk completion")
             };
             assert_eq!((done.request, done.status), (request, DiskStatus::Ok));
         }
-        assert_eq!(std::fs::read(file.path()).expect("there")[..512], [4; 512]);
+        assert_eq!(std::fs::read(file.path()).expect("read the file")[..512], [4; 512]);
     }
 
-    fn faulty(file: &tempfile::NamedTempFile) -> (DiskFaults, std::path::PathBuf) {
-        let what = file.path().with_extension("fault");
-        (DiskFaults::of(what.clone()), what)
+    fn fault_injector(file: &tempfile::NamedTempFile) -> (DiskFaults, std::path::PathBuf) {
+        let control_file = file.path().with_extension("fault");
+        (DiskFaults::new(control_file.clone()), control_file)
     }
 
     #[test]
-    fn a_request_that_takes_too_long_is_told_of_once_and_its_end_is_no_news() {
+    fn hang_is_reported_once() {
         let file = image(4096);
-        let (faults, what) = faulty(&file);
-        std::fs::write(&what, "hang").expect("room");
+        let (faults, control_file) = fault_injector(&file);
+        std::fs::write(&control_file, "hang").expect("write the test file");
         let (events, inbox) = inbox();
-        let image = Image::open(file.path(), false, true).expect("fine");
+        let image = DiskImage::open(file.path(), false, true).expect("open the image");
         let mut server =
-            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("a thread");
-        server.set_hang_after(Duration::from_millis(50));
-        assert_eq!(server.take_hang(clock::now()), None, "nothing has been asked of it");
+            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("start the disk thread");
+        server.set_hang_timeout(Duration::from_millis(50));
+        assert_eq!(server.take_hang(clock::now()), None, "an idle disk must not count as hung");
         server.submit(write(1, 7));
         server.submit(write(2, 8));
-        let mut told = 0;
+        let mut reports = 0;
         for _ in 0..40 {
             std::thread::sleep(Duration::from_millis(10));
-            told += usize::from(server.take_hang(clock::now()).is_some());
+            reports += usize::from(server.take_hang(clock::now()).is_some());
         }
-        assert_eq!((told, inbox.try_next()), (1, None));
+        assert_eq!((reports, inbox.try_next()), (1, None));
         assert!(server.is_hung(clock::now()));
-        std::fs::remove_file(&what).expect("there");
+        std::fs::remove_file(&control_file).expect("remove the file");
         for _ in 0..2 {
             assert!(matches!(inbox.wait(Duration::from_secs(60)), Some(Event::DiskDone(_))));
         }
@@ -378,53 +394,57 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_waits_for_a_disk_that_works_and_not_for_one_that_hangs() {
+    fn drop_waits_for_slow_disk_but_not_hung_disk() {
         let file = image(4096);
-        let (faults, what) = faulty(&file);
+        let (faults, control_file) = fault_injector(&file);
         let (events, _inbox) = inbox();
-        let image = Image::open(file.path(), false, true).expect("fine");
+        let image = DiskImage::open(file.path(), false, true).expect("open the image");
         let mut server =
-            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("a thread");
-        server.set_hang_after(Duration::from_millis(500));
-        std::fs::write(&what, "slow").expect("room");
+            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("start the disk thread");
+        server.set_hang_timeout(Duration::from_millis(500));
+        std::fs::write(&control_file, "slow").expect("write the test file");
         (1..=10).for_each(|request| server.submit(write(request, request as u8)));
         drop(server);
-        assert_eq!(std::fs::read(file.path()).expect("there")[..512], [10; 512], "slow, but to the last");
+        assert_eq!(
+            std::fs::read(file.path()).expect("read the file")[..512],
+            [10; 512],
+            "a slow disk must complete all requests"
+        );
 
-        let (faults, what) = faulty(&file);
-        std::fs::write(&what, "hang").expect("room");
+        let (faults, control_file) = fault_injector(&file);
+        std::fs::write(&control_file, "hang").expect("write the test file");
         let (events, _inbox) = pollux_io::events::inbox();
-        let image = Image::open(file.path(), false, true).expect("the lock is free again");
+        let image = DiskImage::open(file.path(), false, true).expect("reopen the unlocked image");
         let mut server =
-            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("a thread");
-        server.set_hang_after(Duration::from_millis(200));
+            image.serve_with(0, events, |server| server.faults = Some(faults)).expect("start the disk thread");
+        server.set_hang_timeout(Duration::from_millis(200));
         server.submit(write(1, 1));
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         drop(server);
-        assert!(begun.elapsed() < Duration::from_secs(10));
-        std::fs::remove_file(&what).expect("there");
+        assert!(started.elapsed() < Duration::from_secs(10));
+        std::fs::remove_file(&control_file).expect("remove the file");
     }
 
     #[test]
-    fn a_full_disk_takes_no_write_and_a_broken_one_nothing() {
+    fn injected_faults_cause_io_errors() {
         let file = image(4096);
-        let (faults, what) = faulty(&file);
+        let (faults, control_file) = fault_injector(&file);
         let (events, inbox) = inbox();
-        let image = Image::open(file.path(), false, true).expect("fine");
-        let server = image.serve_with(0, events, |server| server.faults = Some(faults)).expect("a thread");
+        let image = DiskImage::open(file.path(), false, true).expect("open the image");
+        let server = image.serve_with(0, events, |server| server.faults = Some(faults)).expect("start the disk thread");
         let read = || DiskRequest { slot: 0, request: 9, op: DiskOp::Read { offset: 0, len: 512 } };
-        let ask = |state: &str, request: DiskRequest| {
-            std::fs::write(&what, state).expect("room");
+        let submit = |state: &str, request: DiskRequest| {
+            std::fs::write(&control_file, state).expect("write the test file");
             server.submit(request);
             match inbox.wait(Duration::from_secs(60)) {
                 Some(Event::DiskDone(done)) => done.status,
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(ask("full", write(1, 1)), DiskStatus::IoError);
-        assert_eq!(ask("full", read()), DiskStatus::Ok);
-        assert_eq!(ask("fail", read()), DiskStatus::IoError);
-        assert_eq!(ask("", write(1, 1)), DiskStatus::Ok);
-        std::fs::remove_file(&what).expect("there");
+        assert_eq!(submit("full", write(1, 1)), DiskStatus::IoError);
+        assert_eq!(submit("full", read()), DiskStatus::Ok);
+        assert_eq!(submit("fail", read()), DiskStatus::IoError);
+        assert_eq!(submit("", write(1, 1)), DiskStatus::Ok);
+        std::fs::remove_file(&control_file).expect("remove the file");
     }
 }

@@ -1,7 +1,8 @@
-//! Faults of disks, for tests and `pollux-lab chaos`: a file says what every disk of this process does at the moment.
+//! Disk fault injection for tests and `pollux-lab chaos`. A control file selects the current fault for all
+//! disks of the process.
 //!
-//! Only a process that is started with [`VARIABLE`] in its environment has them. The fault strikes in front of the
-//! image, in the thread that serves it: to everything else it looks like a disk that hangs, is full, or is broken.
+//! Injection is active only if [`ENV_VAR`] is set. Faults are injected in the disk thread, just before the
+//! image is accessed, so all other code sees a hung, full or broken disk.
 
 use pollux_types::DiskOp;
 use rustix::io::Errno;
@@ -9,36 +10,36 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The environment variable that names the file. It holds one of `hang`, `slow`, `full` and `fail`; if it is not
-/// there, or holds anything else, disks work.
-pub const VARIABLE: &str = "POLLUX_DISK_FAULT";
-/// How often a hung disk looks whether it works again.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// What each request takes longer on a slow disk.
-const SLOW: Duration = Duration::from_millis(20);
+/// The environment variable with the path of the control file. The file contains `hang`, `slow`, `full` or
+/// `fail`. If it is missing or contains anything else, disks work normally.
+pub const ENV_VAR: &str = "POLLUX_DISK_FAULT";
+/// How often a hung request reads the control file again.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Delay added to each request on a slow disk.
+const SLOW_DELAY: Duration = Duration::from_millis(20);
 
-/// What strikes the disks of a process.
+/// A fault injector, identified by the path of its control file.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskFaults(PathBuf);
 
 impl DiskFaults {
-    /// As the environment says.
-    pub(crate) fn of_process() -> Option<Self> {
-        std::env::var_os(VARIABLE).map(|path| Self(path.into()))
+    /// Returns the injector that [`ENV_VAR`] names, if it is set.
+    pub(crate) fn from_env() -> Option<Self> {
+        std::env::var_os(ENV_VAR).map(|path| Self(path.into()))
     }
 
     #[cfg(test)]
-    pub(crate) fn of(path: PathBuf) -> Self {
+    pub(crate) fn new(path: PathBuf) -> Self {
         Self(path)
     }
 
-    /// Call before a request is performed; it may take as long as the fault lasts.
-    pub(crate) fn strike(&self, op: &DiskOp) -> io::Result<()> {
+    /// Applies the current fault before `op` is performed. Blocks for as long as a hang lasts.
+    pub(crate) fn inject(&self, op: &DiskOp) -> io::Result<()> {
         loop {
             match std::fs::read_to_string(&self.0).unwrap_or_default().trim() {
-                "hang" => std::thread::sleep(LOOK_EVERY),
+                "hang" => std::thread::sleep(POLL_INTERVAL),
                 "slow" => {
-                    std::thread::sleep(SLOW);
+                    std::thread::sleep(SLOW_DELAY);
                     return Ok(());
                 }
                 "full" if !matches!(op, DiskOp::Read { .. } | DiskOp::Flush) => {

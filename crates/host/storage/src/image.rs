@@ -1,17 +1,15 @@
-//! Disk images as raw files: what may be one, and what a request does to it.
+//! Raw disk images: validation, and the execution of disk requests.
 //!
-//! Invariant: a write to a *shared* image that has completed is in the image, for whoever reads it, on whichever host,
-//! also after this host has lost its power: the VM goes on over there, and never learns that a cache was lost. Hence
-//! direct I/O and `O_DSYNC`, and no page of the image is ever in this host's cache. A replicated image is this host's
-//! own, which is out of the pair with the host: what is not flushed may stay in the cache.
+//! Invariant: a completed write to a *shared* image is visible to every host, even if this host then loses
+//! power. The VM continues on the other host and would never learn that cached data was lost. Shared images
+//! therefore use direct I/O and `O_DSYNC`. A replicated image fails together with its host, so unflushed data
+//! may stay in the page cache.
 //!
-//! Invariant: what was discarded or zeroed reads back as zeros, on every file system and device, so that two replicas
-//! read the same. Giving room back is what a file system does for that if it can.
-//!
-//! Not here: the thread that serves an image, the order of requests (`disk`).
+//! Invariant: a discarded or zeroed range reads as zeros on every file system and device, so that both
+//! replicas read the same data. Space is freed where the file system supports it.
 
-use crate::dirty_map::{self, Changes};
-use pollux_io::lock::lock_soon;
+use crate::dirty_map::{self, DirtyMapFile};
+use pollux_io::lock::lock_with_retry;
 use pollux_types::{DiskOp, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, SeekFrom, fallocate};
 use rustix::io::Errno;
@@ -23,104 +21,79 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Where in memory direct I/O may begin, in bytes: no device asks for more.
+/// Buffer alignment for direct I/O, in bytes. No device requires more.
 const MEMORY_ALIGN: usize = 4096;
-/// Units that direct I/O may have, in bytes, smallest first.
-const BLOCKS: [u64; 2] = [512, 4096];
-/// Bytes read at a time for a hash, and written at a time where a file system cannot zero.
-const CHUNK: usize = 1 << 20;
+/// Supported block sizes for direct I/O, in bytes, smallest first.
+const DIRECT_IO_BLOCK_SIZES: [u64; 2] = [512, 4096];
+/// Transfer size for hashing, and for writing zeros where `fallocate` is unsupported.
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Why an image cannot be used.
+/// A failure to open or read a disk image.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// It cannot be opened.
-    #[error("cannot open disk image {path}: {source}; check that it exists and that you may {}", if *.read_only { "read it" } else { "read and write it" })]
-    Open {
-        /// The image.
-        path: PathBuf,
-        /// Whether writing was asked for.
-        read_only: bool,
-        /// The host's answer.
-        source: io::Error,
-    },
-    /// Its size makes no disk.
+    /// The image cannot be opened.
+    #[error("cannot open disk image {path}: {source}\n\
+         hint: check that it exists and that you have permission to {}", if *.read_only { "read it" } else { "read and write it" })]
+    Open { path: PathBuf, read_only: bool, source: io::Error },
+    /// The size is not a positive multiple of the sector size.
     #[error(
-        "disk image {path} has {bytes} bytes, which is not a positive multiple of {SECTOR_BYTES}; is it truncated, or not a raw image? (qemu-img convert -O raw makes one)"
+        "cannot open disk image {path}: its size of {bytes} bytes is not a positive multiple of \
+         {SECTOR_BYTES}\n\
+         hint: check that it is a complete raw image; `qemu-img convert -O raw` creates one"
     )]
-    Size {
-        /// The image.
-        path: PathBuf,
-        /// Its size.
-        bytes: u64,
-    },
-    /// Somebody else uses it.
+    Size { path: PathBuf, bytes: u64 },
+    /// Another process has locked the image.
     #[error(
-        "disk image {path} is in use by another process; two writers would destroy it. Give each replica an image of its own, or share it with mode = \"shared\""
+        "cannot open disk image {path}: it is in use by another process\n\
+         hint: give each replica its own image, or share it with mode = \"shared\""
     )]
-    InUse {
-        /// The image.
-        path: PathBuf,
-    },
-    /// It looks like something other than a raw image.
+    InUse { path: PathBuf },
+    /// The image is not in raw format.
     #[error(
-        "disk image {path} is in {format} format; Pollux takes raw images: qemu-img convert -O raw {path} NEW"
+        "cannot open disk image {path}: it is in {format} format, but only raw images are \
+         supported\n\
+         hint: convert it with `qemu-img convert -O raw {path} NEW`"
     )]
-    Format {
-        /// The image.
-        path: PathBuf,
-        /// What it is.
-        format: &'static str,
-    },
-    /// It cannot be read.
+    Format { path: PathBuf, format: &'static str },
+    /// A read failed.
     #[error("cannot read disk image {path} at byte {offset}: {source}")]
-    Read {
-        /// The image.
-        path: PathBuf,
-        /// Where.
-        offset: u64,
-        /// The host's answer.
-        source: io::Error,
-    },
-    /// Its file system caches what it is told to write through.
+    Read { path: PathBuf, offset: u64, source: io::Error },
+    /// The file system of a shared image does not support direct I/O.
     #[error(
-        "disk image {path} cannot be shared: its file system takes no direct I/O ({source}), and what one host has cached the other would miss. Put it on a file system that does (ext4, XFS, NFS) or on a block device, or give each replica an image of its own"
+        "cannot share disk image {path}: its file system does not support direct I/O ({source})\n\
+         hint: move it to ext4, XFS, NFS or a block device, or give each replica its own image"
     )]
-    NotDirect {
-        /// The image.
-        path: PathBuf,
-        /// The host's answer.
-        source: io::Error,
-    },
-    /// Its last block is not whole.
+    NoDirectIo { path: PathBuf, source: io::Error },
+    /// The size of a shared image is not a multiple of the direct I/O block size.
     #[error(
-        "disk image {path} cannot be shared: its size is {bytes} bytes, and its file system transfers blocks of {block}; grow it to a multiple (truncate -s %{block} {path})"
+        "cannot share disk image {path}: its size of {bytes} bytes is not a multiple of the block \
+         size {block_size}\n\
+         hint: extend it with `truncate -s %{block_size} {path}`"
     )]
-    Blocks {
-        /// The image.
+    UnalignedSize {
         path: PathBuf,
-        /// Its size.
         bytes: u64,
-        /// Bytes transferred at a time.
-        block: u64,
+        /// The direct I/O block size, in bytes.
+        block_size: u64,
     },
 }
 
-/// An open image that no thread serves yet.
+/// An open raw disk image.
 #[derive(Debug)]
-pub struct Image {
+pub struct DiskImage {
     file: File,
     path: PathBuf,
     bytes: u64,
     shared: bool,
     read_only: bool,
-    /// The unit of direct I/O; `None` goes through the page cache.
-    block: Option<u64>,
-    /// Which part was last written when, if that is kept.
-    changes: Mutex<Option<Changes>>,
+    /// The block size for direct I/O; `None` if I/O goes through the page cache.
+    block_size: Option<u64>,
+    /// `Some` after [`DiskImage::enable_dirty_map`], unless the map has failed.
+    dirty_map: Mutex<Option<DirtyMapFile>>,
 }
 
-/// The bytes that a request changes.
-pub(crate) fn written(op: &DiskOp) -> Option<Range<u64>> {
+/// Returns the byte range that `op` modifies.
+pub(crate) fn written_range(op: &DiskOp) -> Option<Range<u64>> {
     match op {
         DiskOp::Write { offset, data } => Some(*offset..offset.saturating_add(data.len() as u64)),
         DiskOp::Zero { offset, len, .. } => Some(*offset..offset.saturating_add(*len)),
@@ -128,90 +101,90 @@ pub(crate) fn written(op: &DiskOp) -> Option<Range<u64>> {
     }
 }
 
-/// Memory that direct I/O takes.
-struct Aligned {
+/// A buffer that is aligned for direct I/O.
+struct AlignedBuffer {
     bytes: Vec<u8>,
-    from: usize,
+    start: usize,
     len: usize,
 }
 
-impl Aligned {
+impl AlignedBuffer {
     fn new(len: usize) -> Self {
         let bytes = vec![0; len + MEMORY_ALIGN];
         let from = bytes.as_ptr().align_offset(MEMORY_ALIGN).min(MEMORY_ALIGN);
-        Self { bytes, from, len }
+        Self { bytes, start: from, len }
     }
 
     fn slice(&mut self) -> &mut [u8] {
-        &mut self.bytes[self.from..][..self.len]
+        &mut self.bytes[self.start..][..self.len]
     }
 }
 
-impl Image {
-    /// Opens a raw image. `exclusive` refuses an image that another exclusive user has open;
-    /// without it, the image is one that both hosts reach: served behind a fence, and written through.
+impl DiskImage {
+    /// Opens a raw image. With `exclusive`, the image is locked against other writers. Without it, the image
+    /// is shared between hosts: it is served behind a fence and bypasses the page cache when writable.
     pub fn open(path: &Path, read_only: bool, exclusive: bool) -> Result<Self, DiskError> {
-        let through = !exclusive && !read_only;
-        let fault = |source| DiskError::Open { path: path.into(), read_only, source };
-        let file = match open(path, read_only, through) {
-            Err(source) if through && source.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                return Err(DiskError::NotDirect { path: path.into(), source });
+        let write_through = !exclusive && !read_only;
+        let open_error = |source| DiskError::Open { path: path.into(), read_only, source };
+        let file = match open(path, read_only, write_through) {
+            Err(source) if write_through && source.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
+                return Err(DiskError::NoDirectIo { path: path.into(), source });
             }
-            opened => opened.map_err(fault)?,
+            opened => opened.map_err(open_error)?,
         };
         let length = |file: &File| {
             let end = rustix::fs::seek(file, SeekFrom::End(0))?;
             rustix::fs::seek(file, SeekFrom::Start(0))?;
             Ok::<u64, io::Error>(end)
         };
-        let bytes = length(&file).map_err(fault)?;
+        let bytes = length(&file).map_err(open_error)?;
         let mut image = Self {
             file,
             path: path.into(),
             bytes,
             shared: !exclusive,
             read_only,
-            block: None,
-            changes: Mutex::default(),
+            block_size: None,
+            dirty_map: Mutex::default(),
         };
-        if through {
-            image.block = Some(image.find_block()?);
+        if write_through {
+            image.block_size = Some(image.probe_block_size()?);
         }
-        image.refuse_formats()?;
+        image.reject_non_raw_formats()?;
         if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(DiskError::Size { path: path.into(), bytes });
         }
-        if let Some(block) = image.block.filter(|block| !bytes.is_multiple_of(*block)) {
-            return Err(DiskError::Blocks { path: path.into(), bytes, block });
+        if let Some(block_size) = image.block_size.filter(|block_size| !bytes.is_multiple_of(*block_size)) {
+            return Err(DiskError::UnalignedSize { path: path.into(), bytes, block_size });
         }
         let lock = match (exclusive, read_only) {
             (true, false) => FlockOperation::NonBlockingLockExclusive,
             _ => FlockOperation::NonBlockingLockShared,
         };
-        match lock_soon(&image.file, lock) {
+        match lock_with_retry(&image.file, lock) {
             Err(Errno::WOULDBLOCK) => Err(DiskError::InUse { path: path.into() }),
-            // A file system without locks is no reason to refuse.
+            // Ignore other errors: the file system may not support locks.
             _ => Ok(image),
         }
     }
 
-    /// The unit of direct I/O, found out by trying.
-    fn find_block(&self) -> Result<u64, DiskError> {
-        let mut refusal = io::Error::from(Errno::INVAL);
-        for block in BLOCKS {
-            match self.file.read_at(Aligned::new(block as usize).slice(), 0) {
-                Ok(_) => return Ok(block),
-                Err(error) => refusal = error,
+    /// Finds the smallest block size for which a direct read succeeds.
+    fn probe_block_size(&self) -> Result<u64, DiskError> {
+        let mut last_error = io::Error::from(Errno::INVAL);
+        for block_size in DIRECT_IO_BLOCK_SIZES {
+            match self.file.read_at(AlignedBuffer::new(block_size as usize).slice(), 0) {
+                Ok(_) => return Ok(block_size),
+                Err(error) => last_error = error,
             }
         }
-        Err(DiskError::NotDirect { path: self.path.clone(), source: refusal })
+        Err(DiskError::NoDirectIo { path: self.path.clone(), source: last_error })
     }
 
-    fn refuse_formats(&self) -> Result<(), DiskError> {
-        let mut start = Aligned::new(MEMORY_ALIGN);
+    fn reject_non_raw_formats(&self) -> Result<(), DiskError> {
+        let mut start = AlignedBuffer::new(MEMORY_ALIGN);
         let magic = start.slice();
-        let got = self.file.read_at(magic, 0).unwrap_or(0);
-        let format = match &magic[..got.min(8)] {
+        let count = self.file.read_at(magic, 0).unwrap_or(0);
+        let format = match &magic[..count.min(8)] {
             [b'Q', b'F', b'I', 0xfb, ..] => "qcow2",
             [b'K', b'D', b'M', b'V', ..] => "VMDK",
             b"conectix" => "VHD",
@@ -221,51 +194,49 @@ impl Image {
         Err(DiskError::Format { path: self.path.clone(), format })
     }
 
-    /// Size in bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether another host reaches it, too.
+    /// Returns whether the image is shared with another host.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.shared
     }
 
-    /// Whether it may only be read.
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only
     }
 
-    /// A hash of the content, holes skipped, so that a pair can see that it starts from equal images.
+    /// Hashes the content, skipping holes, so that two hosts can check that their images are equal.
     pub fn content_hash(&self) -> Result<u64, DiskError> {
         let mut hash = Xxh3::new();
         let mut offset = 0u64;
         while offset < self.bytes {
             let Some(data) = self.next_data_start(offset) else { break };
-            // Whole chunks, so that where the file system puts its holes does not matter.
-            offset = data / CHUNK as u64 * CHUNK as u64;
-            let want = CHUNK.min((self.bytes - offset) as usize);
-            let fault = |source| DiskError::Read { path: self.path.clone(), offset, source };
-            let chunk = self.read(offset, want).map_err(fault)?;
+            // Align to chunks, so that the hash does not depend on where the file system has holes.
+            offset = data / CHUNK_BYTES as u64 * CHUNK_BYTES as u64;
+            let len = CHUNK_BYTES.min((self.bytes - offset) as usize);
+            let read_error = |source| DiskError::Read { path: self.path.clone(), offset, source };
+            let chunk = self.read(offset, len).map_err(read_error)?;
             if chunk.iter().any(|b| *b != 0) {
                 hash.update(&offset.to_le_bytes());
                 hash.update(&chunk);
             }
-            offset += want as u64;
+            offset += len as u64;
         }
         Ok(hash.digest())
     }
 
-    /// Where the first bytes at or behind `from` are that are no hole. Costs less than [`Self::next_data`], where file systems
-    /// look at every page up to the next hole.
+    /// Returns the offset of the first data at or after `from`. Cheaper than [`Self::next_data`], for which
+    /// file systems scan every page up to the next hole.
     pub(crate) fn next_data_start(&self, from: u64) -> Option<u64> {
         match rustix::fs::seek(&self.file, SeekFrom::Data(from)) {
             Ok(start) => Some(start),
@@ -274,70 +245,70 @@ impl Image {
         }
     }
 
-    /// The first bytes at or behind `from` that are no hole, as far as the file system tells; a block device has none.
+    /// Returns the first data range at or after `from`, as reported by the file system. A block device has no
+    /// holes.
     pub(crate) fn next_data(&self, from: u64) -> Option<Range<u64>> {
         let start = self.next_data_start(from)?;
         let end = rustix::fs::seek(&self.file, SeekFrom::Hole(start)).unwrap_or(self.bytes).min(self.bytes);
         (start < end).then_some(start..end)
     }
 
-    /// Bytes that the image takes on its file system; a block device has all of its own.
-    pub(crate) fn data_bytes(&self) -> u64 {
+    /// Returns the space that the image occupies, in bytes. For a block device this is its size.
+    pub(crate) fn allocated_bytes(&self) -> u64 {
         match self.file.metadata() {
-            Ok(found) if found.is_file() => found.blocks().saturating_mul(512).min(self.bytes),
+            Ok(metadata) if metadata.is_file() => metadata.blocks().saturating_mul(512).min(self.bytes),
             _ => self.bytes,
         }
     }
 
-    /// Bytes that its file system still has.
+    /// Returns the free space of the image's file system, in bytes.
     pub(crate) fn free_bytes(&self) -> u64 {
         rustix::fs::fstatvfs(&self.file).map_or(u64::MAX, |fs| fs.f_bavail.saturating_mul(fs.f_frsize))
     }
 
-    /// Keeps a map of what is written from here on ([`crate::resync`]), or goes on with the one that is there. Without
-    /// one the image is used all the same.
-    pub(crate) fn keep_changes(&self) {
-        let mut changes = self.changes();
-        if changes.is_none() && !self.shared && !self.read_only {
-            let opened = Changes::open(&self.path, &self.file);
-            *changes = opened.unwrap_or_else(|error| self.without_changes(&error));
+    /// Opens or creates the dirty map for [`crate::resync`]. The image remains usable if this fails.
+    pub(crate) fn enable_dirty_map(&self) {
+        let mut dirty_map = self.dirty_map();
+        if dirty_map.is_none() && !self.shared && !self.read_only {
+            let opened = DirtyMapFile::open(&self.path, &self.file);
+            *dirty_map = opened.unwrap_or_else(|error| self.discard_dirty_map(&error));
         }
     }
 
-    fn without_changes(&self, error: &io::Error) -> Option<Changes> {
+    fn discard_dirty_map(&self, error: &io::Error) -> Option<DirtyMapFile> {
         let path = self.path.display();
-        tracing::warn!(%path, %error, "no map of changes is kept of the disk image: a host that was away compares all of it");
+        tracing::warn!(%path, %error, "cannot maintain the dirty map; the next resync will compare the entire disk image");
         dirty_map::remove(&self.path);
         None
     }
 
-    fn changes(&self) -> MutexGuard<'_, Option<Changes>> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn dirty_map(&self) -> MutexGuard<'_, Option<DirtyMapFile>> {
+        self.dirty_map.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does something with the map of changes, if one is kept.
-    pub(crate) fn with_changes<T>(&self, work: impl FnOnce(&mut Changes) -> io::Result<T>) -> Option<T> {
-        let mut changes = self.changes();
-        match work(changes.as_mut()?) {
-            Ok(done) => Some(done),
+    /// Runs `operation` on the dirty map, if there is one. An error discards the map.
+    pub(crate) fn with_dirty_map<T>(&self, operation: impl FnOnce(&mut DirtyMapFile) -> io::Result<T>) -> Option<T> {
+        let mut dirty_map = self.dirty_map();
+        match operation(dirty_map.as_mut()?) {
+            Ok(value) => Some(value),
             Err(error) => {
-                *changes = self.without_changes(&error);
+                *dirty_map = self.discard_dirty_map(&error);
                 None
             }
         }
     }
 
-    /// Nobody writes to the image any more: puts all of it on stable storage, and closes the map of changes.
+    /// Syncs the image and closes the dirty map. The image must not be written afterwards.
     pub(crate) fn close(&self) -> io::Result<()> {
         self.sync()?;
-        self.with_changes(|changes| changes.close(&self.file));
+        self.with_dirty_map(|dirty_map| dirty_map.close(&self.file));
         Ok(())
     }
 
-    /// Does what a request asks for; returns what was read.
+    /// Performs a request. Returns the data of a read, and an empty vector otherwise.
     pub fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
-        if let Some(written) = written(op) {
-            self.with_changes(|changes| changes.mark(&written));
+        if let Some(range) = written_range(op) {
+            self.with_dirty_map(|dirty_map| dirty_map.mark_dirty(&range));
         }
         match op {
             DiskOp::Read { offset, len } => return self.read(*offset, *len as usize),
@@ -348,50 +319,51 @@ impl Image {
         Ok(Vec::new())
     }
 
-    /// Everything that has completed is on stable storage when this returns.
+    /// Flushes all completed writes to stable storage.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
-    /// Whole blocks around some bytes: where they start, and memory for them.
-    fn around(&self, offset: u64, len: usize, block: u64) -> (u64, Aligned) {
-        let start = offset / block * block;
-        let end = (offset + len as u64).next_multiple_of(block);
-        (start, Aligned::new((end - start) as usize))
+    /// Extends a byte range to block boundaries. Returns the new start offset and a buffer of the new length.
+    fn aligned_buffer_for(&self, offset: u64, len: usize, block_size: u64) -> (u64, AlignedBuffer) {
+        let start = offset / block_size * block_size;
+        let end = (offset + len as u64).next_multiple_of(block_size);
+        (start, AlignedBuffer::new((end - start) as usize))
     }
 
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let Some(block) = self.block else {
+        let Some(block_size) = self.block_size else {
             let mut data = vec![0; len];
             self.file.read_exact_at(&mut data, offset)?;
             return Ok(data);
         };
-        let (start, mut blocks) = self.around(offset, len, block);
+        let (start, mut blocks) = self.aligned_buffer_for(offset, len, block_size);
         self.file.read_exact_at(blocks.slice(), start)?;
         Ok(blocks.slice()[(offset - start) as usize..][..len].to_vec())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let Some(block) = self.block else { return self.file.write_all_at(data, offset) };
-        let (start, mut blocks) = self.around(offset, data.len(), block);
+        let Some(block_size) = self.block_size else { return self.file.write_all_at(data, offset) };
+        let (start, mut blocks) = self.aligned_buffer_for(offset, data.len(), block_size);
         if blocks.len > data.len() {
-            // Parts of blocks. Nobody else writes to them: requests are served one by one, by whoever may run.
+            // Read-modify-write of partial blocks. It cannot race, because only the running replica writes,
+            // one request at a time.
             self.file.read_exact_at(blocks.slice(), start)?;
         }
         blocks.slice()[(offset - start) as usize..][..data.len()].copy_from_slice(data);
         self.file.write_all_at(blocks.slice(), start)
     }
 
-    /// Makes zeros of a range. `unmap`: its room may be given back.
+    /// Zeroes a range. With `unmap`, its space may be freed.
     ///
-    /// For a block device Linux discards only where zeros are promised (`blkdev_fallocate`), and else says so; then, and
-    /// on a file system that cannot do it, zeros are written.
+    /// On a block device, Linux discards only if the device guarantees zeros (`blkdev_fallocate`), and fails
+    /// otherwise. If `fallocate` is unsupported, zeros are written.
     fn zero(&self, offset: u64, len: u64, unmap: bool) -> io::Result<()> {
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let zero = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
         for flags in [Some(punch).filter(|_| unmap), Some(zero)].into_iter().flatten() {
             match fallocate(&self.file, flags, offset, len) {
-                Ok(()) if self.block.is_some() => return self.sync(),
+                Ok(()) if self.block_size.is_some() => return self.sync(),
                 Ok(()) => return Ok(()),
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::NODEV | Errno::PERM) => {}
                 Err(error) => return Err(error.into()),
@@ -401,21 +373,21 @@ impl Image {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        let zeros = vec![0; CHUNK.min(len as usize)];
-        let (mut at, end) = (offset, offset + len);
-        while at < end {
-            let now = (end - at).min(CHUNK as u64);
-            self.write(at, &zeros[..now as usize])?;
-            at += now;
+        let zeros = vec![0; CHUNK_BYTES.min(len as usize)];
+        let (mut position, end) = (offset, offset + len);
+        while position < end {
+            let count = (end - position).min(CHUNK_BYTES as u64);
+            self.write(position, &zeros[..count as usize])?;
+            position += count;
         }
         Ok(())
     }
 }
 
-fn open(path: &Path, read_only: bool, through: bool) -> io::Result<File> {
+fn open(path: &Path, read_only: bool, write_through: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(!read_only);
-    if through {
+    if write_through {
         options.custom_flags((OFlags::DIRECT | OFlags::DSYNC).bits() as i32);
     }
     options.open(path)
@@ -427,64 +399,64 @@ pub(crate) mod tests {
     use std::io::Write;
 
     pub(crate) fn image(bytes: usize) -> tempfile::NamedTempFile {
-        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
-        file.write_all(&vec![0u8; bytes]).expect("room for it");
+        let mut file = tempfile::NamedTempFile::new().expect("create a temporary file");
+        file.write_all(&vec![0u8; bytes]).expect("write the data");
         file
     }
 
     #[test]
-    fn a_truncated_image_is_refused_with_its_size() {
+    fn truncated_image_is_rejected() {
         let file = image(1000);
-        let error = Image::open(file.path(), false, true).expect_err("1000 bytes are no disk");
+        let error = DiskImage::open(file.path(), false, true).expect_err("a size of 1000 bytes must be rejected");
         assert!(error.to_string().contains("1000 bytes"), "{error}");
     }
 
     #[test]
-    fn an_image_in_another_format_is_named() {
+    fn qcow2_image_is_rejected() {
         let mut file = image(0);
-        file.write_all(b"QFI\xfb").expect("room");
-        file.write_all(&[0; 1020]).expect("room");
-        let error = Image::open(file.path(), false, true).expect_err("qcow2");
+        file.write_all(b"QFI\xfb").expect("write the data");
+        file.write_all(&[0; 1020]).expect("write the data");
+        let error = DiskImage::open(file.path(), false, true).expect_err("a qcow2 image must be rejected");
         assert!(error.to_string().contains("qcow2"), "{error}");
     }
 
     #[test]
-    fn a_second_writer_is_refused() {
+    fn second_writer_is_rejected() {
         let file = image(4096);
-        let _first = Image::open(file.path(), false, true).expect("free");
-        let error = Image::open(file.path(), false, true).expect_err("taken");
+        let _first = DiskImage::open(file.path(), false, true).expect("open the image");
+        let error = DiskImage::open(file.path(), false, true).expect_err("a second writer must be rejected");
         assert!(error.to_string().contains("in use"), "{error}");
     }
 
     #[test]
-    fn equal_contents_hash_alike_wherever_the_holes_are() {
-        let written = image(4 << 20);
-        let sparse = tempfile::NamedTempFile::new().expect("a temporary file");
-        sparse.as_file().set_len(4 << 20).expect("a hole");
-        for file in [&written, &sparse] {
-            file.as_file().write_all_at(b"something", 3 << 20).expect("room");
+    fn content_hash_ignores_holes() {
+        let dense = image(4 << 20);
+        let sparse = tempfile::NamedTempFile::new().expect("create a temporary file");
+        sparse.as_file().set_len(4 << 20).expect("set the file size");
+        for file in [&dense, &sparse] {
+            file.as_file().write_all_at(b"something", 3 << 20).expect("write the data");
         }
         let hash = |f: &tempfile::NamedTempFile| {
-            Image::open(f.path(), true, false).expect("fine").content_hash().expect("readable")
+            DiskImage::open(f.path(), true, false).expect("open the image").content_hash().expect("hash the image")
         };
-        assert_eq!(hash(&written), hash(&sparse));
-        written.as_file().write_all_at(b"else", 1 << 20).expect("room");
-        assert_ne!(hash(&written), hash(&sparse));
+        assert_eq!(hash(&dense), hash(&sparse));
+        dense.as_file().write_all_at(b"else", 1 << 20).expect("write the data");
+        assert_ne!(hash(&dense), hash(&sparse));
     }
 
-    /// A loop device over a file: the same bytes behind a page cache of its own, as on another host.
-    struct Loop(std::path::PathBuf);
+    /// A loop device over a file. It has its own page cache, like a second host.
+    struct LoopDevice(std::path::PathBuf);
 
-    impl Loop {
-        fn over(file: &std::path::Path) -> Self {
-            let made = std::process::Command::new("losetup").args(["--find", "--show"]).arg(file).output();
-            let made = made.expect("cannot run losetup");
-            assert!(made.status.success(), "cannot create a loop device, which needs root: {made:?}");
-            Self(String::from_utf8_lossy(&made.stdout).trim().into())
+    impl LoopDevice {
+        fn attach(file: &std::path::Path) -> Self {
+            let output = std::process::Command::new("losetup").args(["--find", "--show"]).arg(file).output();
+            let output = output.expect("run losetup");
+            assert!(output.status.success(), "cannot create a loop device, which needs root: {output:?}");
+            Self(String::from_utf8_lossy(&output.stdout).trim().into())
         }
     }
 
-    impl Drop for Loop {
+    impl Drop for LoopDevice {
         fn drop(&mut self) {
             let _ = std::process::Command::new("losetup").arg("--detach").arg(&self.0).status();
         }
@@ -492,54 +464,62 @@ pub(crate) mod tests {
 
     #[test]
     #[ignore = "needs root and a loop device"]
-    fn a_survivor_reads_what_the_other_host_has_written_whatever_it_had_read_before() {
+    fn shared_image_is_coherent_between_hosts() {
         let file = image(1 << 20);
-        let device = Loop::over(file.path());
-        // Two hosts, each with its own page cache, and one disk: the survivor has looked at it before.
-        let survivor = Image::open(&device.0, false, false).expect("fine");
+        let device = LoopDevice::attach(file.path());
+        // Simulate two hosts with separate page caches and one disk. The survivor reads the sector before the
+        // primary writes it.
+        let survivor = DiskImage::open(&device.0, false, false).expect("open the image");
         let first = DiskOp::Read { offset: 4096, len: 512 };
-        assert_eq!(survivor.perform(&first).expect("readable"), [0; 512]);
-        let primary = Image::open(file.path(), false, false).expect("fine");
+        assert_eq!(survivor.perform(&first).expect("perform the disk request"), [0; 512]);
+        let primary = DiskImage::open(file.path(), false, false).expect("open the image");
         for sector in 0..64 {
             let op = DiskOp::Write { offset: sector * 512, data: vec![sector as u8 + 1; 512] };
-            primary.perform(&op).expect("writable");
+            primary.perform(&op).expect("perform the disk request");
         }
-        // The primary's host loses its power here: nothing is flushed, no cache is written back.
+        // Simulate a power loss of the primary's host: nothing is flushed.
         for sector in 0..64 {
             let op = DiskOp::Read { offset: sector * 512, len: 512 };
-            assert_eq!(survivor.perform(&op).expect("readable"), [sector as u8 + 1; 512], "sector {sector}");
+            assert_eq!(
+                survivor.perform(&op).expect("perform the disk request"),
+                [sector as u8 + 1; 512],
+                "sector {sector}"
+            );
         }
-        // And back: what the survivor completes is in the image, not in its cache.
-        survivor.perform(&DiskOp::Write { offset: 512, data: vec![99; 512] }).expect("writable");
-        assert_eq!(primary.perform(&DiskOp::Read { offset: 512, len: 512 }).expect("readable"), [99; 512]);
+        // In the other direction, the survivor's writes must also bypass its cache.
+        survivor.perform(&DiskOp::Write { offset: 512, data: vec![99; 512] }).expect("perform the disk request");
+        assert_eq!(
+            primary.perform(&DiskOp::Read { offset: 512, len: 512 }).expect("perform the disk request"),
+            [99; 512]
+        );
     }
 
     #[test]
-    fn a_shared_disk_is_opened_so_that_the_host_keeps_nothing_of_it_to_itself() {
+    fn shared_image_uses_direct_sync_io() {
         let file = image(4096);
         let flags = |read_only, exclusive| {
-            let image = Image::open(file.path(), read_only, exclusive).expect("fine");
-            rustix::fs::fcntl_getfl(&image.file).expect("open")
+            let image = DiskImage::open(file.path(), read_only, exclusive).expect("open the image");
+            rustix::fs::fcntl_getfl(&image.file).expect("read the file flags")
         };
-        let through = OFlags::DIRECT | OFlags::DSYNC;
-        assert!(flags(false, false).contains(through), "what completes is on stable storage");
-        assert!(!flags(false, true).intersects(OFlags::DIRECT), "a replicated disk has a cache");
+        let write_through = OFlags::DIRECT | OFlags::DSYNC;
+        assert!(flags(false, false).contains(write_through), "a shared image must be written through");
+        assert!(!flags(false, true).intersects(OFlags::DIRECT), "a replicated image must use the page cache");
     }
 
     #[test]
-    fn direct_requests_may_begin_and_end_within_a_block() {
+    fn direct_io_handles_unaligned_requests() {
         let file = image(64 << 10);
-        let mut shared = Image::open(file.path(), false, false).expect("fine");
-        for block in BLOCKS {
-            shared.block = Some(block);
+        let mut shared = DiskImage::open(file.path(), false, false).expect("open the image");
+        for block_size in DIRECT_IO_BLOCK_SIZES {
+            shared.block_size = Some(block_size);
             let (offset, len) = (3 * 512, 9 * 512);
-            shared.perform(&DiskOp::Write { offset: 0, data: vec![1; 64 << 10] }).expect("writable");
-            shared.perform(&DiskOp::Write { offset, data: vec![2; len as usize] }).expect("writable");
-            let all = shared.perform(&DiskOp::Read { offset: 0, len: 64 << 10 }).expect("readable");
-            let wanted = |at: usize| 1 + u8::from((3 * 512..12 * 512).contains(&at));
-            assert!(all.iter().enumerate().all(|(at, byte)| *byte == wanted(at)), "blocks of {block}");
+            shared.perform(&DiskOp::Write { offset: 0, data: vec![1; 64 << 10] }).expect("perform the disk request");
+            shared.perform(&DiskOp::Write { offset, data: vec![2; len as usize] }).expect("perform the disk request");
+            let all = shared.perform(&DiskOp::Read { offset: 0, len: 64 << 10 }).expect("perform the disk request");
+            let expected = |at: usize| 1 + u8::from((3 * 512..12 * 512).contains(&at));
+            assert!(all.iter().enumerate().all(|(at, byte)| *byte == expected(at)), "blocks of {block_size}");
             assert_eq!(
-                shared.perform(&DiskOp::Read { offset, len }).expect("readable"),
+                shared.perform(&DiskOp::Read { offset, len }).expect("perform the disk request"),
                 vec![2; len as usize]
             );
         }
@@ -547,39 +527,39 @@ pub(crate) mod tests {
 
     fn blocks(file: &tempfile::NamedTempFile) -> u64 {
         use std::os::unix::fs::MetadataExt;
-        file.as_file().sync_all().expect("room");
-        file.as_file().metadata().expect("there").blocks()
+        file.as_file().sync_all().expect("sync the file");
+        file.as_file().metadata().expect("stat the file").blocks()
     }
 
     #[test]
-    fn what_is_discarded_reads_as_zeros_and_its_room_is_given_back() {
+    fn discard_zeroes_range_and_frees_space() {
         for exclusive in [true, false] {
             let file = image(0);
-            file.as_file().set_len(4 << 20).expect("a hole");
-            let disk = Image::open(file.path(), false, exclusive).expect("fine");
-            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("writable");
+            file.as_file().set_len(4 << 20).expect("set the file size");
+            let disk = DiskImage::open(file.path(), false, exclusive).expect("open the image");
+            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
             let full = blocks(&file);
             let (offset, len) = (512, 3 << 20);
-            disk.perform(&DiskOp::Zero { offset, len, unmap: true }).expect("zeroed");
-            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("readable");
-            let wanted = |at: usize| if (512..512 + (3 << 20)).contains(&at) { 0 } else { 7 };
-            assert!(read.iter().enumerate().all(|(at, byte)| *byte == wanted(at)));
+            disk.perform(&DiskOp::Zero { offset, len, unmap: true }).expect("perform the disk request");
+            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
+            let expected = |at: usize| if (512..512 + (3 << 20)).contains(&at) { 0 } else { 7 };
+            assert!(read.iter().enumerate().all(|(at, byte)| *byte == expected(at)));
             assert!(blocks(&file) < full / 2, "{} of {full} blocks", blocks(&file));
         }
     }
 
     #[test]
-    fn zeros_are_zeros_where_they_must_be_written_too() {
+    fn zeroing_works_with_and_without_fallocate() {
         let file = image(4 << 20);
-        let disk = Image::open(file.path(), false, true).expect("fine");
-        for by in [0, 1] {
-            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("writable");
-            match by {
+        let disk = DiskImage::open(file.path(), false, true).expect("open the image");
+        for method in [0, 1] {
+            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
+            match method {
                 0 => disk.perform(&DiskOp::Zero { offset: 512, len: 3 << 20, unmap: false }).map(drop),
                 _ => disk.write_zeros(512, 3 << 20),
             }
-            .expect("zeroed");
-            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("readable");
+            .expect("zero the range");
+            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
             assert_eq!(read.iter().filter(|byte| **byte == 0).count(), 3 << 20);
             assert_eq!((read[511], read[512], read[(3 << 20) + 512]), (7, 0, 7));
         }
@@ -587,13 +567,13 @@ pub(crate) mod tests {
 
     #[test]
     #[ignore = "needs root and a loop device"]
-    fn a_block_device_is_discarded_to_zeros() {
+    fn discard_zeroes_block_device() {
         let file = image(4 << 20);
-        let device = Loop::over(file.path());
-        let disk = Image::open(&device.0, false, true).expect("fine");
-        disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("writable");
-        disk.perform(&DiskOp::Zero { offset: 4096, len: 1 << 20, unmap: true }).expect("zeroed");
-        let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("readable");
+        let device = LoopDevice::attach(file.path());
+        let disk = DiskImage::open(&device.0, false, true).expect("open the image");
+        disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
+        disk.perform(&DiskOp::Zero { offset: 4096, len: 1 << 20, unmap: true }).expect("perform the disk request");
+        let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
         assert_eq!(read.iter().filter(|byte| **byte == 0).count(), 1 << 20);
     }
 }

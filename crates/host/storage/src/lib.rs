@@ -1,6 +1,10 @@
-//! Disks on the host: raw [`image`]s and the threads that serve them ([`disk`]), the [`label`] that says which workload
-//! wrote an image last, the copy to a joining backup ([`resync`]), the comparison between replicas ([`verify`]), and the
-//! images of native workloads' [`volume`]s.
+//! Host-side disks:
+//!
+//! - [`image`]: raw disk images, served by the threads of [`disk`].
+//! - [`label`]: records which workload last wrote to an image.
+//! - [`resync`]: copies disks to a joining backup.
+//! - [`verify`]: compares the disks of two replicas.
+//! - [`volume`]: volume images of native workloads.
 #![forbid(unsafe_code)]
 
 mod dirty_map;

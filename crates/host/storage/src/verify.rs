@@ -1,14 +1,14 @@
-//! Whether both sides of a pair have the same disks, while the VM runs (`pollux volume verify`).
+//! Online comparison of the primary's and the backup's disks (`pollux volume verify`).
 //!
-//! A record of the log names a part of a disk, and each side sums it as it is there ([`crate::resync::summing`]). The sums
-//! meet here: this host's own, and the other's, which come over the pair's link. The first piece that differs becomes the
-//! part that is asked for next, until it is one block.
+//! A log record names a disk range, and each replica checksums the range at that record
+//! ([`crate::resync::checksum`]). The backup sends its checksums over the link. The first differing chunk
+//! becomes the next range, until the difference is narrowed down to one block.
 //!
-//! Invariant: nothing depends on this. A side that does not answer is told of, and no VM waits.
+//! Invariant: replication does not depend on a comparison, and the VM never waits for one.
 
-use crate::resync::summing::piece_bytes;
+use crate::resync::checksum::chunk_bytes;
 use pollux_api::DiskReport;
-use pollux_codec::mirror::BLOCK_BYTES;
+use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::events::EventSender;
 use pollux_replica::Event;
 use pollux_types::{DiskRange, SlotId};
@@ -16,142 +16,137 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often one who waits for sums looks whether the pair is still one.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How often a wait for checksums checks that this replica is still the primary.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the sums of both sides meet. Cheap to clone.
+/// Collects and compares the checksums of both replicas. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Verifier(Arc<(Mutex<Sums>, Condvar)>);
+pub struct Verifier(Arc<(Mutex<State>, Condvar)>);
 
 #[derive(Debug, Default)]
-struct Sums {
-    /// Replicated disks: slot, image, size in bytes.
+struct State {
+    /// The replicated disks: slot, image path, size in bytes.
     disks: Vec<(SlotId, PathBuf, u64)>,
-    /// Somebody compares; what was asked last.
-    asked: Option<u64>,
-    ours: Option<Vec<u64>>,
-    theirs: Option<Vec<u64>>,
+    /// The ID of the latest request, while a comparison is running.
+    request_id: Option<u64>,
+    local: Option<Vec<u64>>,
+    remote: Option<Vec<u64>>,
 }
 
-/// Whose sums they are.
+/// The replica that computed a set of checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whose {
-    /// This host's.
-    Ours,
-    /// The other replica's.
-    Theirs,
+pub enum ChecksumOrigin {
+    /// This replica.
+    Local,
+    /// The peer.
+    Remote,
 }
 
-/// Why disks cannot be compared.
+/// A failure to compare the disks.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// There is nothing to compare with.
-    #[error("this side is no primary: only a pair has two images to compare, and its primary is asked")]
-    NoPair,
-    /// Somebody else does it.
-    #[error("the disks are being compared already")]
+    /// This replica is not a primary with a backup.
+    #[error("this replica is not a primary with a backup")]
+    NotPrimary,
+    /// Another comparison is running.
+    #[error("a disk comparison is already running")]
     Busy,
-    /// One side cannot read.
-    #[error("{} cannot read disk {slot}; its log says why", if *.here { "this host" } else { "the backup's host" })]
-    Unread {
-        /// The disk.
+    /// One replica cannot read its disk.
+    #[error("{} cannot read disk {slot}; see its log for the cause", if *.is_local { "this host" } else { "the backup's host" })]
+    ReadFailed {
         slot: SlotId,
-        /// Which side.
-        here: bool,
+        /// True if the read failed on this host.
+        is_local: bool,
     },
 }
 
 impl Verifier {
-    fn lock(&self) -> MutexGuard<'_, Sums> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is a replicated disk.
+    /// Registers a replicated disk.
     pub fn add_disk(&self, slot: SlotId, image: PathBuf, bytes: u64) {
         self.lock().disks.push((slot, image, bytes));
     }
 
-    /// One side has summed what was asked with this number.
-    pub fn take_sums(&self, whose: Whose, id: u64, sums: Vec<u64>) {
+    /// Delivers one replica's checksums for request `id`. Results of other requests are ignored.
+    pub fn submit_checksums(&self, origin: ChecksumOrigin, id: u64, checksums: Vec<u64>) {
         let mut state = self.lock();
-        if state.asked == Some(id) {
-            *(if whose == Whose::Ours { &mut state.ours } else { &mut state.theirs }) = Some(sums);
+        if state.request_id == Some(id) {
+            *(if origin == ChecksumOrigin::Local { &mut state.local } else { &mut state.remote }) = Some(checksums);
             self.0.1.notify_all();
         }
     }
 
-    /// Compares all replicated disks. `is_pair`: whether this side is a primary.
-    pub fn verify(
-        &self,
-        events: &EventSender,
-        is_pair: impl Fn() -> bool,
-    ) -> Result<Vec<DiskReport>, VerifyError> {
+    /// Compares all replicated disks. Fails once `is_primary` returns false.
+    pub fn verify(&self, events: &EventSender, is_primary: impl Fn() -> bool) -> Result<Vec<DiskReport>, VerifyError> {
         let disks = {
             let mut state = self.lock();
-            if state.asked.is_some() {
+            if state.request_id.is_some() {
                 return Err(VerifyError::Busy);
             }
-            state.asked = Some(0);
+            state.request_id = Some(0);
             state.disks.clone()
         };
         let compare = |(slot, image, bytes)| {
-            let differs_at = self.first_difference(events, &is_pair, slot, bytes)?;
+            let differs_at = self.first_difference(events, &is_primary, slot, bytes)?;
             Ok(DiskReport { slot, image, bytes, differs_at })
         };
         let reports = disks.into_iter().map(compare).collect();
-        self.lock().asked = None;
+        self.lock().request_id = None;
         reports
     }
 
     fn first_difference(
         &self,
         events: &EventSender,
-        is_pair: &impl Fn() -> bool,
+        is_primary: &impl Fn() -> bool,
         slot: SlotId,
         bytes: u64,
     ) -> Result<Option<u64>, VerifyError> {
         let (mut offset, mut len) = (0, bytes);
         loop {
             let id = pollux_store::random::random_bytes().map_or(1, u64::from_le_bytes).max(1);
-            let (ours, theirs) = self.sums(events, is_pair, DiskRange { id, slot, offset, len })?;
-            let differing = ours.iter().zip(&theirs).position(|(ours, theirs)| ours != theirs);
-            // A difference that is gone when one looks closer was written over meanwhile.
-            let Some(number) = differing else { return Ok(None) };
-            let piece = piece_bytes(len);
-            let start = number as u64 * piece;
-            (offset, len) = (offset + start, piece.min(len - start));
+            let (local, remote) = self.fetch_checksums(events, is_primary, DiskRange { id, slot, offset, len })?;
+            let differing = local.iter().zip(&remote).position(|(local, remote)| local != remote);
+            // If a difference disappears while it is narrowed down, the guest has overwritten it.
+            let Some(index) = differing else { return Ok(None) };
+            let chunk = chunk_bytes(len);
+            let start = index as u64 * chunk;
+            (offset, len) = (offset + start, chunk.min(len - start));
             if len <= BLOCK_BYTES {
                 return Ok(Some(offset));
             }
         }
     }
 
-    /// The sums of a part on both sides.
-    fn sums(
+    /// Requests the checksums of `range` and waits for both replicas. Returns (local, remote).
+    fn fetch_checksums(
         &self,
         events: &EventSender,
-        is_pair: &impl Fn() -> bool,
-        part: DiskRange,
+        is_primary: &impl Fn() -> bool,
+        range: DiskRange,
     ) -> Result<(Vec<u64>, Vec<u64>), VerifyError> {
         let mut state = self.lock();
-        (state.asked, state.ours, state.theirs) = (Some(part.id), None, None);
-        if events.send(Event::SumDisk(part)).is_err() {
-            return Err(VerifyError::NoPair);
+        (state.request_id, state.local, state.remote) = (Some(range.id), None, None);
+        if events.send(Event::ChecksumDisk(range)).is_err() {
+            return Err(VerifyError::NotPrimary);
         }
         loop {
-            if let (Some(ours), Some(theirs)) = (&state.ours, &state.theirs) {
-                let unread = |here| Err(VerifyError::Unread { slot: part.slot, here });
-                return match (ours.is_empty(), theirs.is_empty()) {
-                    (true, _) => unread(true),
-                    (_, true) => unread(false),
-                    _ => Ok((ours.clone(), theirs.clone())),
+            if let (Some(local), Some(remote)) = (&state.local, &state.remote) {
+                let read_failed = |is_local| Err(VerifyError::ReadFailed { slot: range.slot, is_local });
+                return match (local.is_empty(), remote.is_empty()) {
+                    (true, _) => read_failed(true),
+                    (_, true) => read_failed(false),
+                    _ => Ok((local.clone(), remote.clone())),
                 };
             }
-            if !is_pair() {
-                return Err(VerifyError::NoPair);
+            if !is_primary() {
+                return Err(VerifyError::NotPrimary);
             }
-            let waited = self.0.1.wait_timeout(state, LOOK_EVERY);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let result = self.0.1.wait_timeout(state, POLL_INTERVAL);
+            state = result.unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Volumes of programs (`pollux-volume`) as files of this host: made from a directory, looked into, and copied out again.
+//! Volume images (`pollux-volume`) as host files: creation from a directory, reading, and export.
 //!
-//! Invariants: a new image is under its name when it is whole; what is copied out lands in the directory that was named, for
-//! names in a volume are names and no paths. A volume may be looked into while a machine writes to it: what is read is
-//! what it was at one instant.
+//! Invariants: a new image gets its final name only when it is complete. An export stays inside the
+//! destination directory, because names in a volume cannot be paths. A volume can be read while a machine
+//! writes to it; the result is its state at one instant.
 
 use pollux_types::DiskOp;
 use pollux_volume::{
-    Damage, Meta, Node, Payload, Place, ROOT, Reader, Record, Tree, Writer, capacity, image_bytes, new_heads,
+    Corruption, FileMetadata, LogPosition, ROOT, Record, Transaction, VolumeInode, VolumeReader, VolumeTree,
+    VolumeWriter, capacity, image_bytes, initial_superblocks,
 };
 use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::BTreeMap;
@@ -17,288 +18,278 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, lchown, sym
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// Bytes of one transaction of a new volume, about, and of one record.
-const PIECE: usize = 1 << 20;
-const RECORD: usize = 256 << 10;
-/// How often a volume that seems damaged is read again: a machine may be writing to it.
-const TRIES: usize = 5;
+/// Approximate size of one transaction, and of one record, when a volume is created.
+const TRANSACTION_BYTES: usize = 1 << 20;
+const RECORD_BYTES: usize = 256 << 10;
+/// Number of times a seemingly damaged volume is read, because a machine may be writing to it.
+const READ_ATTEMPTS: usize = 5;
 
-/// Why a volume cannot be used.
+/// A failure to create, read or export a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// It, or what it is made from or copied to, cannot be read or written.
+    /// An I/O error on the image, the source or the destination.
     #[error("{path}: {source}")]
-    File {
-        /// What.
-        path: PathBuf,
-        /// The host's answer.
-        source: io::Error,
-    },
-    /// It is no volume, or a damaged one.
+    File { path: PathBuf, source: io::Error },
+    /// The image is damaged or is not a volume.
     #[error(
-        "{path} cannot be used as a volume: {damage}. What it held before that can be copied out: pollux volume cp --damaged {path}:/ FOLDER"
+        "cannot read volume {path}: {cause}\n\
+         hint: recover the undamaged data with `pollux volume cp --damaged {path}:/ DIRECTORY`"
     )]
-    Damaged {
-        /// The image.
-        path: PathBuf,
-        /// What is wrong with it.
-        damage: Damage,
-    },
-    /// It is too small.
+    Damaged { path: PathBuf, cause: Corruption },
+    /// The source directory does not fit into the volume.
     #[error(
-        "{path} holds {bytes} bytes, and the new volume could hold {capacity}: give it more, with size=SIZE"
+        "cannot create a volume from {path}: it has {bytes} bytes, but the capacity is \
+         {capacity}\n\
+         hint: increase size=SIZE"
     )]
     Full {
-        /// The directory.
+        /// The source directory.
         path: PathBuf,
-        /// What it has.
+        /// The size of its content.
         bytes: u64,
-        /// What there is room for.
+        /// The volume's capacity in bytes.
         capacity: u64,
     },
 }
 
 type Result<T> = std::result::Result<T, VolumeError>;
 
-fn at(path: &Path) -> impl Fn(io::Error) -> VolumeError + '_ {
+fn file_error(path: &Path) -> impl Fn(io::Error) -> VolumeError + '_ {
     move |source| VolumeError::File { path: path.into(), source }
 }
 
-/// Reads a file as a volume.
-fn scan(file: &File) -> io::Result<(Reader, std::result::Result<(), Damage>)> {
+/// Parses `file` as a volume. Returns the reader, with everything before any damage, and the damage.
+fn scan(file: &File) -> io::Result<(VolumeReader, std::result::Result<(), Corruption>)> {
     let bytes = file.metadata()?.len();
-    let mut reader = Reader::new(bytes, u64::MAX / 2);
-    while let Some((offset, len)) = reader.wants() {
-        let mut piece = vec![0; len as usize];
-        let found = file.read_exact_at(&mut piece, offset);
-        if found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
-            return Ok((reader, Err(Damage { at: offset, what: "it is too short to be a volume" })));
+    let mut reader = VolumeReader::new(bytes, u64::MAX / 2);
+    while let Some((offset, len)) = reader.next_read() {
+        let mut chunk = vec![0; len as usize];
+        let result = file.read_exact_at(&mut chunk, offset);
+        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) {
+            return Ok((reader, Err(Corruption { offset, reason: "file is too short to be a volume" })));
         }
-        found?;
-        if let Err(damage) = reader.take(&piece) {
+        result?;
+        if let Err(damage) = reader.feed(&chunk) {
             return Ok((reader, Err(damage)));
         }
     }
     Ok((reader, Ok(())))
 }
 
-/// What a volume holds; of one that nobody has used, nothing.
-pub fn read(image: &Path) -> Result<Tree> {
-    let file = File::open(image).map_err(at(image))?;
-    let mut tries = 1;
+/// Reads the file tree of a volume. An unused volume yields an empty tree.
+pub fn read(image: &Path) -> Result<VolumeTree> {
+    let file = File::open(image).map_err(file_error(image))?;
+    let mut attempts = 1;
     loop {
-        match scan(&file).map_err(at(image))? {
+        match scan(&file).map_err(file_error(image))? {
             (reader, Ok(())) => return Ok(reader.into_parts().0),
-            (_, Err(damage)) if tries == TRIES => {
-                return Err(VolumeError::Damaged { path: image.into(), damage });
+            (_, Err(damage)) if attempts == READ_ATTEMPTS => {
+                return Err(VolumeError::Damaged { path: image.into(), cause: damage });
             }
-            _ => tries += 1,
+            _ => attempts += 1,
         }
     }
 }
 
-/// What a damaged volume held before the damage.
-pub fn salvage(image: &Path) -> Result<Tree> {
-    let file = File::open(image).map_err(at(image))?;
-    Ok(scan(&file).map_err(at(image))?.0.into_parts().0)
+/// Reads the file tree of a damaged volume as it was before the damage.
+pub fn salvage(image: &Path) -> Result<VolumeTree> {
+    let file = File::open(image).map_err(file_error(image))?;
+    Ok(scan(&file).map_err(file_error(image))?.0.into_parts().0)
 }
 
-/// Makes an image for a volume that holds `room` bytes, with what is in a directory of this host's.
-pub fn create(image: &Path, room: u64, from: Option<&Path>) -> Result<()> {
+/// Creates a volume image with the given capacity, optionally filled from the host directory `from`.
+pub fn create(image: &Path, capacity_bytes: u64, from: Option<&Path>) -> Result<()> {
     let mut filled = Ok(());
     let replaced = pollux_fs::replace_with(image, 0o666, |file| {
-        filled = fill(file, image, image_bytes(room), from);
+        filled = fill(file, image, image_bytes(capacity_bytes), from);
         filled.as_ref().map_err(|_| io::ErrorKind::Other.into()).copied()
     });
-    filled.and(replaced.map_err(at(image)))
+    filled.and(replaced.map_err(file_error(image)))
 }
 
 fn fill(file: &File, path: &Path, bytes: u64, from: Option<&Path>) -> Result<()> {
-    let made = file.set_len(bytes).and_then(|()| file.write_all_at(&new_heads(bytes), 0));
-    made.map_err(at(path))?;
-    if let Some(folder) = from {
-        let place = scan(file).map_err(at(path))?.0.into_parts().1;
-        let place = place.ok_or_else(|| at(path)(io::Error::other("what was written cannot be read")))?;
-        let mut copy = Copy::new(file, place);
-        copy.take(folder, None, ROOT)?;
-        copy.commit(true).map_err(at(path))?;
-        let room = capacity(bytes);
-        if copy.bytes > room {
-            return Err(VolumeError::Full { path: folder.into(), bytes: copy.bytes, capacity: room });
+    let result = file.set_len(bytes).and_then(|()| file.write_all_at(&initial_superblocks(bytes), 0));
+    result.map_err(file_error(path))?;
+    if let Some(directory) = from {
+        let position = scan(file).map_err(file_error(path))?.0.into_parts().1;
+        let position =
+            position.ok_or_else(|| file_error(path)(io::Error::other("cannot read back the new volume header")))?;
+        let mut importer = Importer::new(file, position);
+        importer.import(directory, None, ROOT)?;
+        importer.commit(true).map_err(file_error(path))?;
+        let capacity_bytes = capacity(bytes);
+        if importer.bytes > capacity_bytes {
+            return Err(VolumeError::Full { path: directory.into(), bytes: importer.bytes, capacity: capacity_bytes });
         }
     }
     Ok(())
 }
 
-/// A directory on its way into a new volume.
-struct Copy<'a> {
+/// Copies a host directory into a new volume.
+struct Importer<'a> {
     file: &'a File,
-    writer: Writer,
-    payload: Payload,
-    next: u64,
+    writer: VolumeWriter,
+    payload: Transaction,
+    next_id: u64,
     bytes: u64,
-    /// Files with more than one name, by device and number.
+    /// The volume IDs of files with several hard links, by device and inode number.
     links: BTreeMap<(u64, u64), u64>,
 }
 
-impl<'a> Copy<'a> {
-    fn new(file: &'a File, place: Place) -> Self {
-        let mut id = [0; 8];
-        // Any name will do that others do not have.
-        let _ = rustix::rand::getrandom(&mut id, rustix::rand::GetRandomFlags::empty());
-        let writer = Writer::new(place, 0, u64::from_le_bytes(id).max(1));
-        Self { file, writer, payload: Payload::default(), next: ROOT + 1, bytes: 0, links: BTreeMap::new() }
+impl<'a> Importer<'a> {
+    fn new(file: &'a File, position: LogPosition) -> Self {
+        let mut writer_id = [0; 8];
+        // The ID only has to differ from those of other writers.
+        let _ = rustix::rand::getrandom(&mut writer_id, rustix::rand::GetRandomFlags::empty());
+        let writer = VolumeWriter::new(position, 0, u64::from_le_bytes(writer_id).max(1));
+        Self { file, writer, payload: Transaction::default(), next_id: ROOT + 1, bytes: 0, links: BTreeMap::new() }
     }
 
-    /// Adds what is at `path`: the volume's own directory, or something with a name in another.
-    fn take(&mut self, path: &Path, name: Option<(u64, &[u8])>, id: u64) -> Result<()> {
-        let found = path.symlink_metadata().map_err(at(path))?;
+    /// Imports `path` recursively as `id`. `name` is the parent's ID and the entry name, or `None` for the
+    /// root.
+    fn import(&mut self, path: &Path, name: Option<(u64, &[u8])>, id: u64) -> Result<()> {
+        let metadata = path.symlink_metadata().map_err(file_error(path))?;
         let target =
-            if found.is_symlink() { std::fs::read_link(path).map_err(at(path))? } else { PathBuf::new() };
-        self.payload.push(&Record::File { id, kept: 0, meta: meta(&found, target) });
-        if let Some((folder, name)) = name {
-            self.payload.push(&Record::Name { folder, name, id });
+            if metadata.is_symlink() { std::fs::read_link(path).map_err(file_error(path))? } else { PathBuf::new() };
+        self.payload.push(&Record::File { id, kept: 0, meta: meta(&metadata, target) });
+        if let Some((directory, name)) = name {
+            self.payload.push(&Record::Link { directory, name, id });
         }
         self.bytes += 4096;
-        if found.is_file() {
-            self.bytes += found.len();
-            self.read(path, id).map_err(at(path))?;
+        if metadata.is_file() {
+            self.bytes += metadata.len();
+            self.import_data(path, id).map_err(file_error(path))?;
         }
-        self.commit(false).map_err(at(path))?;
-        if !found.is_dir() {
+        self.commit(false).map_err(file_error(path))?;
+        if !metadata.is_dir() {
             return Ok(());
         }
         let entries = std::fs::read_dir(path).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
-        let mut names: Vec<_> = entries.map_err(at(path))?.iter().map(std::fs::DirEntry::file_name).collect();
+        let mut names: Vec<_> = entries.map_err(file_error(path))?.iter().map(std::fs::DirEntry::file_name).collect();
         names.sort();
         for name in names {
             let path = path.join(&name);
-            let found = path.symlink_metadata().map_err(at(&path))?;
-            let new = self.next;
-            let key = (found.dev(), found.ino());
+            let metadata = path.symlink_metadata().map_err(file_error(&path))?;
+            let new_id = self.next_id;
+            let key = (metadata.dev(), metadata.ino());
             match self.links.get(&key) {
-                Some(&known) if !found.is_dir() => {
-                    self.payload.push(&Record::Name { folder: id, name: name.as_bytes(), id: known });
+                Some(&existing_id) if !metadata.is_dir() => {
+                    self.payload.push(&Record::Link { directory: id, name: name.as_bytes(), id: existing_id });
                 }
                 _ => {
-                    self.next += 1;
-                    self.links.extend((found.nlink() > 1 && !found.is_dir()).then_some((key, new)));
-                    self.take(&path, Some((id, name.as_bytes())), new)?;
+                    self.next_id += 1;
+                    self.links.extend((metadata.nlink() > 1 && !metadata.is_dir()).then_some((key, new_id)));
+                    self.import(&path, Some((id, name.as_bytes())), new_id)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, path: &Path, id: u64) -> io::Result<()> {
+    fn import_data(&mut self, path: &Path, id: u64) -> io::Result<()> {
         let file = File::open(path)?;
-        let (mut offset, mut piece) = (0, vec![0; RECORD]);
+        let (mut offset, mut chunk) = (0, vec![0; RECORD_BYTES]);
         loop {
-            let read = file.read_at(&mut piece, offset)?;
+            let read = file.read_at(&mut chunk, offset)?;
             if read == 0 {
                 return Ok(());
             }
-            if piece[..read].iter().any(|&byte| byte != 0) {
-                self.payload.push(&Record::Data { id, offset, bytes: &piece[..read] });
+            if chunk[..read].iter().any(|&byte| byte != 0) {
+                self.payload.push(&Record::Data { id, offset, bytes: &chunk[..read] });
             }
             offset += read as u64;
             self.commit(false)?;
         }
     }
 
-    /// Writes what has gathered, if that is enough or all.
-    fn commit(&mut self, is_all: bool) -> io::Result<()> {
-        if self.payload.len() < PIECE && !is_all || self.payload.is_empty() {
+    /// Writes the pending records as a transaction if there are enough of them, or if `force` is set.
+    fn commit(&mut self, force: bool) -> io::Result<()> {
+        if self.payload.len() < TRANSACTION_BYTES && !force || self.payload.is_empty() {
             return Ok(());
         }
         if !self.writer.commit(std::mem::take(&mut self.payload)) {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "the volume is too small: give it more, with size=SIZE",
+                "the volume is too small\nhint: increase size=SIZE",
             ));
         }
         while let Some((request, op)) = self.writer.poll_request() {
             match op {
                 DiskOp::Write { offset, data } => self.file.write_all_at(&data, offset)?,
                 DiskOp::Zero { offset, len, .. } => {
-                    fallocate(
-                        self.file,
-                        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-                        offset,
-                        len,
-                    )?;
+                    fallocate(self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?;
                 }
-                // All of it is flushed before it has its name.
+                // The image is synced once, before it is renamed into place.
                 DiskOp::Flush | DiskOp::Read { .. } => {}
             }
-            self.writer.handle_done(request, true);
+            self.writer.handle_completion(request, true);
         }
-        self.writer.poll_ended();
+        self.writer.poll_result();
         Ok(())
     }
 }
 
-fn meta(found: &Metadata, target: PathBuf) -> Meta {
+fn meta(metadata: &Metadata, target: PathBuf) -> FileMetadata {
     let ns = |seconds: i64, ns: i64| (seconds.max(0) as u64).saturating_mul(1_000_000_000) + ns.max(0) as u64;
     let times = [
-        ns(found.atime(), found.atime_nsec()),
-        ns(found.mtime(), found.mtime_nsec()),
-        ns(found.ctime(), found.ctime_nsec()),
+        ns(metadata.atime(), metadata.atime_nsec()),
+        ns(metadata.mtime(), metadata.mtime_nsec()),
+        ns(metadata.ctime(), metadata.ctime_nsec()),
     ];
     let device =
-        u64::from(rustix::fs::major(found.rdev())) << 8 | u64::from(rustix::fs::minor(found.rdev()) & 0xff);
-    let size = if found.is_file() { found.len() } else { device };
+        u64::from(rustix::fs::major(metadata.rdev())) << 8 | u64::from(rustix::fs::minor(metadata.rdev()) & 0xff);
+    let size = if metadata.is_file() { metadata.len() } else { device };
     let target = target.into_os_string().into_vec();
-    Meta { mode: found.mode(), uid: found.uid(), gid: found.gid(), times, size, target }
+    FileMetadata { mode: metadata.mode(), uid: metadata.uid(), gid: metadata.gid(), times, size, target }
 }
 
-/// Copies what has this number in a volume to a path of this host that is free; a directory may be there already. How many
-/// things were left out, for they are neither files, directories nor links.
-pub fn export(tree: &Tree, id: u64, to: &Path) -> Result<u64> {
-    let mut known = BTreeMap::new();
-    put(tree, id, to, &mut known)
+/// Copies node `id` of a volume to the host path `to`, which must not exist unless both are directories.
+/// Returns the number of skipped special files.
+pub fn export(tree: &VolumeTree, id: u64, to: &Path) -> Result<u64> {
+    let mut exported = BTreeMap::new();
+    export_node(tree, id, to, &mut exported)
 }
 
-fn put(tree: &Tree, id: u64, to: &Path, known: &mut BTreeMap<u64, PathBuf>) -> Result<u64> {
+fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u64, PathBuf>) -> Result<u64> {
     let Some(node) = tree.nodes.get(&id) else { return Ok(0) };
-    let mut left_out = 0;
-    let was_there = node.is_folder() && to.is_dir();
-    if node.is_folder() {
-        if !was_there {
-            std::fs::create_dir(to).map_err(at(to))?;
+    let mut skipped = 0;
+    let existed = node.is_directory() && to.is_dir();
+    if node.is_directory() {
+        if !existed {
+            std::fs::create_dir(to).map_err(file_error(to))?;
         }
         for (name, &id) in &node.entries {
-            left_out += put(tree, id, &to.join(std::ffi::OsStr::from_bytes(name)), known)?;
+            skipped += export_node(tree, id, &to.join(std::ffi::OsStr::from_bytes(name)), exported)?;
         }
-    } else if let Some(first) = known.get(&id) {
-        return std::fs::hard_link(first, to).map_err(at(to)).map(|()| 0);
+    } else if let Some(first) = exported.get(&id) {
+        return std::fs::hard_link(first, to).map_err(file_error(to)).map(|()| 0);
     } else if node.meta.mode >> 12 == 10 {
-        let Meta { target, uid, gid, .. } = &node.meta;
-        symlink(std::ffi::OsStr::from_bytes(target), to).map_err(at(to))?;
-        // As with `cp`: whose it is, is kept where that is allowed.
+        let FileMetadata { target, uid, gid, .. } = &node.meta;
+        symlink(std::ffi::OsStr::from_bytes(target), to).map_err(file_error(to))?;
+        // As with `cp`, ownership is preserved only where permitted.
         let _ = lchown(to, Some(*uid), Some(*gid));
         return Ok(0);
     } else if node.is_file() {
-        write(node, to).map_err(at(to))?;
-        known.insert(id, to.into());
+        write(node, to).map_err(file_error(to))?;
+        exported.insert(id, to.into());
     } else {
         return Ok(1);
     }
-    if was_there {
-        // It is this host's, `/tmp` say, and stays as it is.
-        return Ok(left_out);
+    if existed {
+        // An existing host directory, such as `/tmp`, keeps its metadata.
+        return Ok(skipped);
     }
     let _ = chown(to, Some(node.meta.uid), Some(node.meta.gid));
     let time = |ns| SystemTime::UNIX_EPOCH + Duration::from_nanos(ns);
-    let times =
-        FileTimes::new().set_accessed(time(node.meta.times[0])).set_modified(time(node.meta.times[1]));
-    let set = File::open(to).and_then(|file| file.set_times(times));
-    set.and_then(|()| std::fs::set_permissions(to, Permissions::from_mode(node.meta.mode & 0o7777)))
-        .map_err(at(to))?;
-    Ok(left_out)
+    let times = FileTimes::new().set_accessed(time(node.meta.times[0])).set_modified(time(node.meta.times[1]));
+    let result = File::open(to).and_then(|file| file.set_times(times));
+    result
+        .and_then(|()| std::fs::set_permissions(to, Permissions::from_mode(node.meta.mode & 0o7777)))
+        .map_err(file_error(to))?;
+    Ok(skipped)
 }
 
-fn write(node: &Node, to: &Path) -> io::Result<()> {
+fn write(node: &VolumeInode, to: &Path) -> io::Result<()> {
     let file = File::create_new(to)?;
     for (number, page) in &node.pages {
         let offset = number * 4096;
@@ -313,60 +304,58 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_comes_out_of_a_volume_as_it_went_in() {
-        let keep = tempfile::tempdir().expect("a directory");
-        let (folder, image, out) =
-            (keep.path().join("in"), keep.path().join("image"), keep.path().join("out"));
-        std::fs::create_dir_all(folder.join("x/y")).expect("folders");
+    fn directory_round_trips_through_volume() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        std::fs::create_dir_all(directory.join("x/y")).expect("create the directories");
         let large: Vec<u8> = (0..3_000_000u32).map(|i| (i / 4096 % 3 * i) as u8).collect();
-        std::fs::write(folder.join("x/large"), &large).expect("room");
-        std::fs::write(folder.join("empty"), "").expect("room");
-        std::fs::hard_link(folder.join("x/large"), folder.join("also")).expect("a link");
-        symlink("x/large", folder.join("link")).expect("a link");
-        std::fs::set_permissions(folder.join("x"), Permissions::from_mode(0o750)).expect("ours");
-        create(&image, 16 << 20, Some(&folder)).expect("room");
-        let tree = read(&image).expect("whole");
-        assert_eq!(export(&tree, ROOT, &out).expect("room"), 0);
-        let same = std::process::Command::new("diff")
-            .args(["-r", "--no-dereference"])
-            .args([&folder, &out])
-            .status();
-        assert!(same.expect("diff").success());
-        let [large, also] = ["x/large", "also"].map(|name| out.join(name).metadata().expect("there").ino());
+        std::fs::write(directory.join("x/large"), &large).expect("write the test file");
+        std::fs::write(directory.join("empty"), "").expect("write the test file");
+        std::fs::hard_link(directory.join("x/large"), directory.join("also")).expect("create the hard link");
+        symlink("x/large", directory.join("link")).expect("create the symlink");
+        std::fs::set_permissions(directory.join("x"), Permissions::from_mode(0o750)).expect("set the permissions");
+        create(&image, 16 << 20, Some(&directory)).expect("create the volume");
+        let tree = read(&image).expect("read the volume");
+        assert_eq!(export(&tree, ROOT, &out).expect("export the volume"), 0);
+        let same =
+            std::process::Command::new("diff").args(["-r", "--no-dereference"]).args([&directory, &out]).status();
+        assert!(same.expect("run diff").success());
+        let [large, also] = ["x/large", "also"].map(|name| out.join(name).metadata().expect("stat the file").ino());
         assert_eq!(large, also);
-        assert_eq!(out.join("x").metadata().expect("there").mode() & 0o7777, 0o750);
-        let time =
-            |folder: &Path| folder.join("empty").metadata().expect("there").modified().expect("a time");
-        assert_eq!(time(&folder), time(&out));
-        let refused = create(&keep.path().join("small"), 1 << 20, Some(&folder)).expect_err("too small");
-        assert!(refused.to_string().contains("size=SIZE"), "{refused}");
-        assert!(!keep.path().join("small").exists() && !keep.path().join("small.part").exists());
+        assert_eq!(out.join("x").metadata().expect("stat the file").mode() & 0o7777, 0o750);
+        let time = |directory: &Path| {
+            directory.join("empty").metadata().expect("stat the file").modified().expect("read the modification time")
+        };
+        assert_eq!(time(&directory), time(&out));
+        let error = create(&temp.path().join("small"), 1 << 20, Some(&directory))
+            .expect_err("a volume that is too small must be rejected");
+        assert!(error.to_string().contains("size=SIZE"), "{error}");
+        assert!(!temp.path().join("small").exists() && !temp.path().join("small.part").exists());
     }
 
     #[test]
-    fn a_folder_that_is_there_stays_as_it_is_when_something_is_copied_into_it() {
-        let keep = tempfile::tempdir().expect("a directory");
-        let (folder, image, out) =
-            (keep.path().join("in"), keep.path().join("image"), keep.path().join("out"));
-        for (path, mode) in [(&folder, 0o700), (&out, 0o1777)] {
-            std::fs::create_dir(path).expect("a directory");
-            std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("ours");
+    fn export_keeps_mode_of_existing_directory() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        for (path, mode) in [(&directory, 0o700), (&out, 0o1777)] {
+            std::fs::create_dir(path).expect("create the directory");
+            std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("set the permissions");
         }
-        std::fs::write(folder.join("file"), "here").expect("room");
-        create(&image, 1 << 20, Some(&folder)).expect("room");
-        export(&read(&image).expect("whole"), ROOT, &out).expect("room");
-        assert_eq!(std::fs::read(out.join("file")).expect("copied"), b"here");
-        assert_eq!(out.metadata().expect("there").mode() & 0o7777, 0o1777);
+        std::fs::write(directory.join("file"), "here").expect("write the test file");
+        create(&image, 1 << 20, Some(&directory)).expect("create the volume");
+        export(&read(&image).expect("read the volume"), ROOT, &out).expect("export the volume");
+        assert_eq!(std::fs::read(out.join("file")).expect("read the file"), b"here");
+        assert_eq!(out.metadata().expect("stat the file").mode() & 0o7777, 0o1777);
     }
 
     #[test]
-    fn what_is_no_volume_is_refused_with_a_reason() {
-        let keep = tempfile::tempdir().expect("a directory");
-        let image = keep.path().join("image");
-        for (bytes, why) in [(0, "too short"), (2 << 20, "it holds no volume")] {
-            std::fs::write(&image, vec![0; bytes]).expect("room");
-            let refused = read(&image).expect_err("no volume").to_string();
-            assert!(refused.contains(why), "{refused}");
+    fn invalid_volume_is_rejected() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let image = temp.path().join("image");
+        for (bytes, expected) in [(0, "too short"), (2 << 20, "not a volume image")] {
+            std::fs::write(&image, vec![0; bytes]).expect("write the test file");
+            let error = read(&image).expect_err("an invalid volume must be rejected").to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

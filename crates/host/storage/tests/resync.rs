@@ -1,10 +1,10 @@
-//! Copies of disks between two processes, either of which is killed at random points. The other side of each test is this
-//! program again, as a process of its own.
+//! Resync between two processes, one of which is killed at varying points. Each test re-executes the test
+//! binary as the peer.
 
 use pollux_io::events::{Inbox, inbox};
-use pollux_storage::disk::{DiskServer, Image};
+use pollux_storage::disk::{DiskImage, DiskServer};
 use pollux_storage::label::{self, DiskLabel};
-use pollux_storage::resync::{Next, Source, Target};
+use pollux_storage::resync::{ResyncSource, ResyncTarget, SourceAction};
 use pollux_types::{DiskOp, DiskRequest, Generation};
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,10 +13,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const BYTES: u64 = 8 << 20;
-/// Names the socket and the image of a process that plays a part.
-const PART: &str = "POLLUX_TEST_MIRROR_PART";
+/// Set in the child process to `ROLE DIRECTORY`. The directory contains the socket and the images.
+const CHILD_ENV_VAR: &str = "POLLUX_TEST_MIRROR_PART";
 
 fn send(stream: &mut UnixStream, frame: &[u8]) -> io::Result<()> {
     stream.write_all(&(frame.len() as u32).to_le_bytes())?;
@@ -31,8 +31,8 @@ fn receive(stream: &mut UnixStream) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// What the other side says, until it hangs up.
-fn hear(mut stream: UnixStream) -> Receiver<Vec<u8>> {
+/// Spawns a thread that receives frames until the peer disconnects.
+fn spawn_receiver(mut stream: UnixStream) -> Receiver<Vec<u8>> {
     let (sender, frames) = channel();
     std::thread::spawn(move || {
         while let Ok(frame) = receive(&mut stream) {
@@ -44,71 +44,70 @@ fn hear(mut stream: UnixStream) -> Receiver<Vec<u8>> {
     frames
 }
 
-/// A disk, and a guest that writes to it.
+/// A served disk with a generator of random writes.
 struct Guest {
     server: DiskServer,
     inbox: Inbox,
-    random: u64,
+    rng_state: u64,
 }
 
 impl Guest {
     fn new(image: &Path, seed: u64) -> Self {
         let (events, inbox) = inbox();
-        let image = Image::open(image, false, true).expect("fine");
-        Self { server: image.serve(0, events).expect("a thread"), inbox, random: seed }
+        let image = DiskImage::open(image, false, true).expect("open the image");
+        Self { server: image.serve(0, events).expect("start the disk thread"), inbox, rng_state: seed }
     }
 
-    fn draw(&mut self, below: u64) -> u64 {
-        self.random =
-            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) % below
+    fn random_below(&mut self, below: u64) -> u64 {
+        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.rng_state >> 33) % below
     }
 
     fn write(&mut self) {
-        let (offset, fill) = (self.draw(BYTES / 512 - 64) * 512, self.draw(256) as u8);
-        let data = vec![fill; 512 * (1 + self.draw(64) as usize)];
+        let (offset, fill) = (self.random_below(BYTES / 512 - 64) * 512, self.random_below(256) as u8);
+        let data = vec![fill; 512 * (1 + self.random_below(64) as usize)];
         self.server.submit(DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset, data } });
-        assert!(self.inbox.wait(PATIENCE).is_some());
+        assert!(self.inbox.wait(TIMEOUT).is_some());
     }
 }
 
-/// Copies the guest's disk to whoever is at the other end. The guest writes until the instant that is copied, and not
-/// later, so that both images can be compared. False: the other end is gone.
-fn copy(guest: &mut Guest, mut stream: UnixStream) -> bool {
-    let said = hear(stream.try_clone().expect("a descriptor"));
-    let watches = vec![guest.server.watch().expect("replicated").clone()];
-    let mut source = Source::new(watches).expect("random bytes");
-    let (begun, mut is_frozen) = (Instant::now(), false);
+/// Runs the source side. The guest stops writing at the freeze, so that the images can be compared. Returns
+/// false if the peer disconnects.
+fn run_source(guest: &mut Guest, mut stream: UnixStream) -> bool {
+    let responses = spawn_receiver(stream.try_clone().expect("clone the socket"));
+    let trackers = vec![guest.server.tracker().expect("the disk is replicated").clone()];
+    let mut source = ResyncSource::new(trackers).expect("start the resync");
+    let (started, mut is_frozen) = (Instant::now(), false);
     loop {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", source.progress());
+        assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
         if !is_frozen {
             guest.write();
-            if source.is_settled() {
+            if source.has_converged() {
                 guest.server.freeze();
                 is_frozen = true;
             }
         }
-        match source.poll().expect("this side is well") {
-            Next::Send(frame) if send(&mut stream, &frame).is_err() => return false,
-            Next::Send(_) => {}
-            Next::Wait(time) => match said.recv_timeout(time) {
-                Ok(frame) => source.handle_frame(&frame).expect("a right answer"),
+        match source.poll().expect("poll the source") {
+            SourceAction::Send(frame) if send(&mut stream, &frame).is_err() => return false,
+            SourceAction::Send(_) => {}
+            SourceAction::Wait(time) => match responses.recv_timeout(time) {
+                Ok(frame) => source.handle_frame(&frame).expect("handle the frame"),
                 Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => return false,
                 Err(_) => {}
             },
-            Next::Done => return true,
+            SourceAction::Done => return true,
         }
     }
 }
 
-/// Takes a copy in. False: the other end is gone.
-fn take(image: &Path, mut stream: UnixStream) -> bool {
-    let image = Image::open(image, false, true).expect("fine");
-    let mark = DiskLabel::new("vm", Generation(1), "a1", &"/".parse().expect("a folder"));
-    let mut target = Target::new(vec![(0, image)], mark);
-    while !target.is_whole() {
+/// Runs the target side. Returns false if the peer disconnects.
+fn run_target(image: &Path, mut stream: UnixStream) -> bool {
+    let image = DiskImage::open(image, false, true).expect("open the image");
+    let label = DiskLabel::new("vm", Generation(1), "a1", &"/".parse().expect("parse the text"));
+    let mut target = ResyncTarget::new(vec![(0, image)], label);
+    while !target.is_complete() {
         let Ok(frame) = receive(&mut stream) else { return false };
-        target.handle_frame(&frame).expect("this side is well");
+        target.handle_frame(&frame).expect("handle the frame");
         while let Some(frame) = target.poll_frame() {
             if send(&mut stream, &frame).is_err() {
                 return false;
@@ -118,56 +117,53 @@ fn take(image: &Path, mut stream: UnixStream) -> bool {
     true
 }
 
-/// The work of a child process that the test kills.
-fn run_child(part: std::ffi::OsString) {
-    let part = part.into_string().expect("plain");
-    let [role, folder] = part.split(' ').collect::<Vec<_>>()[..] else { panic!("{part}") };
-    let folder = Path::new(folder);
-    let stream = UnixStream::connect(folder.join("socket")).expect("it listens");
+/// The entry point of the child process.
+fn run_child(child_args: std::ffi::OsString) {
+    let child_args = child_args.into_string().expect("the variable is UTF-8");
+    let [role, directory] = child_args.split(' ').collect::<Vec<_>>()[..] else { panic!("{child_args}") };
+    let directory = Path::new(directory);
+    let stream = UnixStream::connect(directory.join("socket")).expect("connect to the socket");
     let done = match role {
-        "target" => take(&folder.join("to"), stream),
-        _ => copy(&mut Guest::new(&folder.join("from"), u64::from(std::process::id())), stream),
+        "target" => run_target(&directory.join("to"), stream),
+        _ => run_source(&mut Guest::new(&directory.join("from"), u64::from(std::process::id())), stream),
     };
-    assert!(done, "the other side is gone");
+    assert!(done, "the parent disconnected");
 }
 
-struct Stage {
-    folder: tempfile::TempDir,
+struct Fixture {
+    directory: tempfile::TempDir,
     listener: UnixListener,
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let listener = UnixListener::bind(folder.path().join("socket")).expect("free");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let listener = UnixListener::bind(directory.path().join("socket")).expect("bind the socket");
         for name in ["from", "to"] {
-            std::fs::File::create(folder.path().join(name))
+            std::fs::File::create(directory.path().join(name))
                 .and_then(|file| file.set_len(BYTES))
-                .expect("room");
+                .expect("write the test file");
         }
-        Self { folder, listener }
+        Self { directory, listener }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    /// Another process, and the way to it.
+    /// Spawns a child in `role`, and returns it with its connection.
     fn start(&self, role: &str) -> (Child, UnixStream) {
-        let child = Command::new(std::env::current_exe().expect("this program"))
-            .args([
-                "--exact",
-                "a_target_that_is_killed_at_any_point_is_copied_to_again_and_the_guest_never_notices",
-            ])
-            .env(PART, format!("{role} {}", self.folder.path().display()))
+        let child = Command::new(std::env::current_exe().expect("find the test executable"))
+            .args(["--exact", "resync_recovers_from_killed_target"])
+            .env(CHILD_ENV_VAR, format!("{role} {}", self.directory.path().display()))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .expect("it starts");
-        (child, self.listener.accept().expect("it connects").0)
+            .expect("spawn the child");
+        (child, self.listener.accept().expect("accept the connection").0)
     }
 
-    /// Kills a process after a while that grows with `round`.
+    /// Kills `child` after a delay that grows with `round`.
     fn kill_later(mut child: Child, round: u64) -> std::thread::JoinHandle<()> {
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(round * round * 2));
@@ -177,50 +173,50 @@ impl Stage {
     }
 
     fn assert_equal(&self) {
-        let [from, to] = ["from", "to"].map(|name| std::fs::read(self.path(name)).expect("there"));
+        let [from, to] = ["from", "to"].map(|name| std::fs::read(self.path(name)).expect("read the file"));
         assert!(from == to, "the images differ");
         assert!(from.iter().any(|byte| *byte != 0), "nothing was written");
-        let mark = label::read(&self.path("to")).expect("whole").expect("it is marked");
-        assert!(!mark.unfinished);
+        let label = label::read(&self.path("to")).expect("read the label").expect("the image has a label");
+        assert!(!label.unfinished);
     }
 }
 
 #[test]
-fn a_target_that_is_killed_at_any_point_is_copied_to_again_and_the_guest_never_notices() {
-    if let Some(part) = std::env::var_os(PART) {
-        return run_child(part);
+fn resync_recovers_from_killed_target() {
+    if let Some(child_args) = std::env::var_os(CHILD_ENV_VAR) {
+        return run_child(child_args);
     }
-    let stage = Stage::new();
-    let mut guest = Guest::new(&stage.path("from"), 7);
+    let fixture = Fixture::new();
+    let mut guest = Guest::new(&fixture.path("from"), 7);
     (0..200).for_each(|_| guest.write());
     for round in 0..8 {
-        let (child, stream) = stage.start("target");
-        let killing = Stage::kill_later(child, round);
-        // Fast ones may be done by then.
-        copy(&mut guest, stream);
-        killing.join().expect("no panic");
+        let (child, stream) = fixture.start("target");
+        let killer = Fixture::kill_later(child, round);
+        // The resync may finish before the kill.
+        run_source(&mut guest, stream);
+        killer.join().expect("join the thread");
         (0..20).for_each(|_| guest.write());
     }
-    let (mut child, stream) = stage.start("target");
-    assert!(copy(&mut guest, stream), "nobody kills it");
-    assert!(child.wait().expect("ours").success());
-    stage.assert_equal();
+    let (mut child, stream) = fixture.start("target");
+    assert!(run_source(&mut guest, stream), "the undisturbed resync must complete");
+    assert!(child.wait().expect("wait for the child").success());
+    fixture.assert_equal();
 }
 
 #[test]
-fn a_source_that_is_killed_at_any_point_leaves_a_target_that_the_next_one_makes_whole() {
-    let stage = Stage::new();
+fn resync_recovers_from_killed_source() {
+    let fixture = Fixture::new();
     for round in 0..8 {
-        let (child, stream) = stage.start("source");
-        let killing = Stage::kill_later(child, round);
-        let whole = take(&stage.path("to"), stream);
-        killing.join().expect("no panic");
-        let mark = label::read(&stage.path("to")).expect("whole");
-        // One that was killed before it had sent anything has changed nothing.
-        assert!(!whole || mark.is_some_and(|mark| !mark.unfinished), "round {round}");
+        let (child, stream) = fixture.start("source");
+        let killer = Fixture::kill_later(child, round);
+        let complete = run_target(&fixture.path("to"), stream);
+        killer.join().expect("join the thread");
+        let label = label::read(&fixture.path("to")).expect("read the label");
+        // If the source was killed before it sent data, the image is unchanged and may have no label.
+        assert!(!complete || label.is_some_and(|label| !label.unfinished), "round {round}");
     }
-    let (mut child, stream) = stage.start("source");
-    assert!(take(&stage.path("to"), stream), "nobody kills it");
-    assert!(child.wait().expect("ours").success());
-    stage.assert_equal();
+    let (mut child, stream) = fixture.start("source");
+    assert!(run_target(&fixture.path("to"), stream), "the undisturbed resync must complete");
+    assert!(child.wait().expect("wait for the child").success());
+    fixture.assert_equal();
 }

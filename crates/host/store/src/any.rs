@@ -1,119 +1,115 @@
-//! An arbiter and registry of any kind.
+//! An enum that dispatches to any store back end.
 
-use crate::etcd::{EtcdArbiter, EtcdError};
-use crate::folder::{ArbiterError, FileArbiter};
-use crate::witness::{WitnessArbiter, WitnessError};
-use pollux_arbiter::registry::{Change, Entry, Mark, Registry};
+use crate::directory::{DirectoryError, DirectoryStore};
+use crate::etcd::{EtcdError, EtcdStore};
+use crate::witness::{WitnessClient, WitnessError};
+use pollux_arbiter::kv::{Entry, KvStore, StoreRevision, WriteOutcome};
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision};
 use pollux_types::Generation;
 use std::time::Duration;
 
-/// An arbiter of any kind, and the registry beside its claims. Clones ask the same one; each thread has its own.
+/// An arbiter and key-value store with any back end. Clones refer to the same store; each thread uses its own
+/// clone.
 #[derive(Clone, Debug)]
-pub enum AnyArbiter {
-    /// A folder on storage that all hosts reach.
-    Folder(FileArbiter),
-    /// A witness.
-    Witness(WitnessArbiter),
-    /// An etcd.
-    Etcd(Box<EtcdArbiter>),
+pub enum AnyStore {
+    /// A directory on storage that all hosts share.
+    Directory(DirectoryStore),
+    Witness(WitnessClient),
+    Etcd(Box<EtcdStore>),
 }
 
-/// Why nothing is known of a claim or an entry, or an arbiter cannot be used.
+/// An error from any back end. After a failed write, the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
-pub enum AnyArbiterError {
-    /// The folder's reason.
+pub enum StoreError {
     #[error(transparent)]
-    Folder(#[from] ArbiterError),
-    /// The witness's reason.
+    Directory(#[from] DirectoryError),
     #[error(transparent)]
     Witness(#[from] WitnessError),
-    /// The etcd's reason.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
 }
 
-/// Asks whichever it is.
-macro_rules! ask {
+/// Forwards a call to the back end and converts its error.
+macro_rules! dispatch {
     ($any:expr, $one:ident => $ask:expr) => {
         match $any {
-            AnyArbiter::Folder($one) => Ok($ask?),
-            AnyArbiter::Witness($one) => Ok($ask?),
-            AnyArbiter::Etcd($one) => Ok($ask?),
+            AnyStore::Directory($one) => Ok($ask?),
+            AnyStore::Witness($one) => Ok($ask?),
+            AnyStore::Etcd($one) => Ok($ask?),
         }
     };
 }
 
-impl AnyArbiter {
-    /// Forgets every generation of `vm`, and says how many there were. Only for a VM that runs nowhere: the caller asks
-    /// a person first.
-    pub fn forget(&mut self, vm: &str) -> Result<usize, AnyArbiterError> {
-        ask!(self, one => one.forget(vm))
+impl AnyStore {
+    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
+    /// must get the operator's confirmation.
+    pub fn forget(&mut self, vm: &str) -> Result<usize, StoreError> {
+        dispatch!(self, one => one.forget(vm))
     }
 
-    /// Removes what dead claimants left, where they leave anything. Safe at any time.
-    pub fn sweep(&mut self) -> Result<usize, AnyArbiterError> {
+    /// Removes files left by crashed claimants and returns their number. Safe to call at any time.
+    pub fn sweep(&mut self) -> Result<usize, StoreError> {
         match self {
-            Self::Folder(folder) => Ok(folder.sweep()?),
-            // A witness sweeps its own folder; nothing is left in an etcd.
+            Self::Directory(directory) => Ok(directory.sweep()?),
+            // A witness sweeps its own directory, and etcd has no leftovers.
             Self::Witness(_) | Self::Etcd(_) => Ok(0),
         }
     }
 }
 
-impl Arbiter for AnyArbiter {
-    type Error = AnyArbiterError;
+impl Arbiter for AnyStore {
+    type Error = StoreError;
 
     fn id(&self) -> ArbiterId {
         match self {
-            Self::Folder(folder) => folder.id(),
+            Self::Directory(directory) => directory.id(),
             Self::Witness(witness) => witness.id(),
             Self::Etcd(etcd) => etcd.id(),
         }
     }
 
-    fn claim(&mut self, wanted: &Claim) -> Result<Decision, AnyArbiterError> {
-        ask!(self, one => one.claim(wanted))
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, StoreError> {
+        dispatch!(self, one => one.claim(requested))
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, AnyArbiterError> {
-        ask!(self, one => one.newest(vm))
+    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, StoreError> {
+        dispatch!(self, one => one.newest(vm))
     }
 
-    fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, AnyArbiterError> {
-        ask!(self, one => one.standing(vm, generation))
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, StoreError> {
+        dispatch!(self, one => one.get_claim(vm, generation))
     }
 }
 
-impl Registry for AnyArbiter {
-    type Error = AnyArbiterError;
+impl KvStore for AnyStore {
+    type Error = StoreError;
 
-    fn get(&mut self, key: &str) -> Result<Option<Entry>, AnyArbiterError> {
-        ask!(self, one => one.get(key))
+    fn get(&mut self, key: &str) -> Result<Option<Entry>, StoreError> {
+        dispatch!(self, one => one.get(key))
     }
 
-    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Mark), AnyArbiterError> {
-        ask!(self, one => one.list(prefix))
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), StoreError> {
+        dispatch!(self, one => one.list(prefix))
     }
 
-    fn change(
+    fn compare_and_swap(
         &mut self,
         key: &str,
         before: Option<&Entry>,
         after: Option<&[u8]>,
-    ) -> Result<Change, AnyArbiterError> {
-        ask!(self, one => one.change(key, before, after))
+    ) -> Result<WriteOutcome, StoreError> {
+        dispatch!(self, one => one.compare_and_swap(key, before, after))
     }
 
-    fn wait(&mut self, prefix: &str, seen: Mark, patience: Duration) -> Result<(), AnyArbiterError> {
-        ask!(self, one => one.wait(prefix, seen, patience))
+    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), StoreError> {
+        dispatch!(self, one => one.wait(prefix, seen, timeout))
     }
 
-    fn beat(&mut self, who: &str, says: &[u8]) -> Result<(), AnyArbiterError> {
-        ask!(self, one => one.beat(who, says))
+    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), StoreError> {
+        dispatch!(self, one => one.heartbeat(host, payload))
     }
 
-    fn beats(&mut self) -> Result<Vec<(String, Vec<u8>)>, AnyArbiterError> {
-        ask!(self, one => one.beats())
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
+        dispatch!(self, one => one.heartbeats())
     }
 }

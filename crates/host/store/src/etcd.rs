@@ -1,122 +1,117 @@
-//! An etcd as arbiter and registry: a cluster of its own that goes on while most of its members do.
+//! The etcd back end. It stays available while a majority of etcd's members is running.
 //!
-//! A claim is one transaction that makes the generation's key if there is none, if the claim before it is the one that was
-//! read, and if the arbiter's marker is. That is the folder's `link(2)`, decided by etcd's consensus.
+//! A claim is one transaction that creates the generation's key if the key does not exist, the previous claim
+//! is unchanged, and the store's marker matches. This is the equivalent of the directory back end's
+//! `link(2)`.
 //!
-//! Invariant: no exclusion by lease. A lease ends by clocks, and a leader that was stuck ends them all at once; here one
-//! only clears away what somebody said long ago. And a question without an answer is *unknown*: the key is read again, and
-//! whose claim stands there has won. An etcd that was restored from a copy may have forgotten who has won: every answer
-//! says which cluster has given it, and one of another cluster is none.
+//! Invariants:
+//! - Mutual exclusion never relies on etcd leases, which depend on clocks and can all expire at once after a
+//!   leader stalls. Leases only delete old heartbeats.
+//! - A request without a response has an *unknown* outcome. The key is read again, and the stored claim
+//!   decides the winner.
+//! - A cluster that was restored from a backup may have lost claims, so responses with an unexpected cluster
+//!   ID are rejected.
 //!
-//! Keys, under the prefix: `arbiter` (the marker), `cluster` (the etcd in which it was made), `claims/VM/GENERATION`,
-//! `entries/KEY`, `beats/WHO`. Claims and entries are the same bytes as a folder's files.
+//! Keys under the prefix: `arbiter` (the marker), `cluster` (the cluster ID at initialization),
+//! `claims/VM/GENERATION`, `entries/KEY` and `beats/HOST`. Claims and entries have the same encoding as in
+//! the directory back end.
 //!
-//! Not here: members, time limits, TLS ([`gateway`]).
+//! [`gateway`] handles member selection, timeouts and TLS.
 
 mod gateway;
-mod place;
+mod url;
 mod versions;
 
 pub use gateway::GatewayError;
-pub use place::{EtcdPlace, EtcdPlaceError};
+pub use url::{EtcdUrl, ParseEtcdUrlError};
 
 use crate::random::random_bytes;
-use gateway::{Gateway, Header, KeyValue, Told, Txn, text};
-use pollux_arbiter::registry::{
-    Change, Entry, EntryError, Mark, Registry, Revision, Version, validate_entry,
+use gateway::{Gateway, Header, KeyValue, Reply, Txn, text};
+use pollux_arbiter::kv::{
+    Entry, EntryError, EntryVersion, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry,
 };
 use pollux_arbiter::{
-    Arbiter, ArbiterId, Claim, ClaimError, Decision, GENERATION_MAX, decide, decode, decode_marker, encode,
-    encode_marker, follows, validate_name,
+    Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
+    encode_marker, has_predecessor, validate_name,
 };
 use pollux_types::Generation;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// How long etcd keeps what somebody said last.
-const BEAT_KEPT: Duration = Duration::from_secs(600);
+/// How long etcd keeps a heartbeat.
+const HEARTBEAT_TTL: Duration = Duration::from_secs(600);
 
-/// An etcd that holds an arbiter.
+/// An arbiter and key-value store in etcd.
 #[derive(Clone, Debug)]
-pub struct EtcdArbiter {
-    place: EtcdPlace,
+pub struct EtcdStore {
+    url: EtcdUrl,
     gateway: Gateway,
     id: ArbiterId,
-    /// The etcd in which it was made, or in which a person has said that it lives on.
-    cluster: u64,
-    /// What clears beats away, and since when there is one.
+    /// The ID of the etcd cluster in which the store was last initialized.
+    cluster_id: u64,
+    /// The ID of the lease that expires heartbeats, and when it was granted.
     lease: Option<(u64, Instant)>,
 }
 
-/// Why nothing is known of an etcd's claims or entries.
+/// An error of the etcd back end.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
-    /// No member has answered, or none could be asked.
-    #[error("cannot reach the arbiter etcd:{place}: {source}")]
-    Reach {
-        /// The etcd.
-        place: EtcdPlace,
-        /// What each member did.
-        source: GatewayError,
-    },
-    /// It is no arbiter.
+    /// No member responded, or the client could not be configured.
+    #[error("cannot reach the store etcd:{url}: {source}")]
+    Unreachable { url: EtcdUrl, source: GatewayError },
+    /// The store's marker is missing.
     #[error(
-        "etcd:{0} is no arbiter: it has no marker. If it is new, run \"pollux cluster store init etcd:{0}\", once"
+        "store etcd:{0} is not initialized\n\
+         hint: if it is new, run `pollux cluster store init etcd:{0}` once"
     )]
-    NoMarker(EtcdPlace),
-    /// It has become another one.
-    #[error("etcd:{place} is no longer the arbiter that it was: its marker says {found}, not {wanted}")]
-    AnotherArbiter {
-        /// The etcd.
-        place: EtcdPlace,
-        /// What the marker says.
+    NotInitialized(EtcdUrl),
+    /// The store's ID has changed since it was opened.
+    #[error("store etcd:{url} was replaced: its ID is {found}, expected {expected}")]
+    IdMismatch {
+        url: EtcdUrl,
+        /// The ID in the marker.
         found: ArbiterId,
-        /// What it said.
-        wanted: ArbiterId,
+        /// The ID when the store was opened.
+        expected: ArbiterId,
     },
-    /// The store lives in another cluster than the one that it was made in.
+    /// The etcd cluster is not the one in which the store was initialized.
     #[error(
-        "etcd:{0} was restored from a copy into a new cluster, and may not know who runs what. Stop every VM that uses it (`pollux cluster store show` names the holders it knows), then run \"pollux cluster store init etcd:{0}\""
+        "store etcd:{0} was restored into a new etcd cluster and may have lost claims\n\
+         hint: stop every VM that uses it (`pollux cluster store show` lists the known holders), \
+         then run `pollux cluster store init etcd:{0}`"
     )]
-    Restored(EtcdPlace),
-    /// A key holds something else than Pollux writes.
-    #[error("the key {key} in etcd:{place} is damaged ({what}); nothing will run while it is")]
-    Damaged {
-        /// The etcd.
-        place: EtcdPlace,
-        /// The key.
-        key: String,
-        /// What is wrong.
-        what: ClaimError,
-    },
-    /// What is to be written will not do.
+    Restored(EtcdUrl),
+    /// A key has an invalid value.
+    #[error("key {key} in etcd:{url} is damaged ({reason}); workloads cannot run until it is repaired")]
+    Damaged { url: EtcdUrl, key: String, reason: ClaimError },
+    /// The key or value to write is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
-    /// Others were at it at the same time.
+    /// A concurrent update made the outcome of a write unknown.
     #[error(
-        "{key} in etcd:{place} was changed while it was written; whether it was is not known: read it again"
+        "{key} in etcd:{url} was updated concurrently, so the outcome of the write is unknown\n\
+         hint: read it again"
     )]
-    Overtaken {
-        /// The etcd.
-        place: EtcdPlace,
-        /// The entry, or the VM.
+    ConcurrentUpdate {
+        url: EtcdUrl,
+        /// The entry's key, or the VM's name.
         key: String,
     },
-    /// The host gives no random bytes.
-    #[error("cannot get random bytes: {0}")]
+    /// The host cannot supply random bytes.
+    #[error("cannot read random bytes: {0}")]
     Random(#[from] std::io::Error),
 }
 
-fn generation_name(generation: Generation) -> String {
-    // As long as every other one, so that the last key is the newest claim.
+fn format_generation(generation: Generation) -> String {
+    // Zero-padded, so that the last key in sort order is the newest claim.
     format!("{:020}", generation.0)
 }
 
-/// What a range of all keys that begin like this ends with.
-fn end_of(prefix: &str) -> Vec<u8> {
+/// Returns the exclusive end of the range of keys that start with `prefix`.
+fn range_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    // No key has a last byte of 255: they are ASCII.
+    // Keys are ASCII, so the increment cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -128,7 +123,7 @@ fn get(key: &str) -> Value {
 }
 
 fn get_all(prefix: &str) -> Value {
-    json!({ "request_range": { "key": text(prefix), "range_end": text(end_of(prefix)) } })
+    json!({ "request_range": { "key": text(prefix), "range_end": text(range_end(prefix)) } })
 }
 
 fn put(key: &str, value: &[u8]) -> Value {
@@ -136,218 +131,220 @@ fn put(key: &str, value: &[u8]) -> Value {
 }
 
 fn delete_all(prefix: &str) -> Value {
-    json!({ "request_delete_range": { "key": text(prefix), "range_end": text(end_of(prefix)) } })
+    json!({ "request_delete_range": { "key": text(prefix), "range_end": text(range_end(prefix)) } })
 }
 
-/// A condition: `key` is as it was read, `None`: not there.
+/// Returns the conditions that `key` still has the state `read`. `None` means that the key does not exist.
 fn unchanged(key: &str, read: Option<&KeyValue>) -> Vec<Value> {
     let Some(read) = read else {
-        return vec![
-            json!({ "key": text(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0" }),
-        ];
+        return vec![json!({ "key": text(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0" })];
     };
-    // By its value, too: a store that was restored may count the same revision again.
+    // Also compare the value, because a restored cluster may reuse a revision number.
     vec![
         json!({ "key": text(key), "target": "MOD", "result": "EQUAL", "mod_revision": read.mod_revision.to_string() }),
         json!({ "key": text(key), "target": "VALUE", "result": "EQUAL", "value": text(&read.value) }),
     ]
 }
 
-impl EtcdArbiter {
-    /// Makes an arbiter there, once; one that is one already stays the one that it is. A person who calls this on an
-    /// etcd that was restored says that no VM runs of which it does not know.
-    pub fn init(place: &EtcdPlace) -> Result<ArbiterId, EtcdError> {
+impl EtcdStore {
+    /// Initializes the store and returns its ID. An existing store keeps its ID.
+    ///
+    /// On a restored cluster, this call is the operator's confirmation that no VM runs under a lost claim.
+    pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
         let id = ArbiterId(random_bytes()?);
-        let mut new = Self::reach(place, id)?;
+        let mut new = Self::with_gateway(url, id)?;
         let (marker, cluster) = (new.key("arbiter"), new.key("cluster"));
         let absent = unchanged(&marker, None);
-        let told = new.gateway.txn(&absent, &[put(&marker, &encode_marker(id))], &[]);
-        let header = told.map_err(|source| new.unreached(source))?.answer.header;
-        let told = new.gateway.txn(&[], &[put(&cluster, &header.cluster_id.to_be_bytes())], &[]);
-        told.map_err(|source| new.unreached(source))?;
-        Ok(Self::open(place)?.id)
+        let reply = new.gateway.txn(&absent, &[put(&marker, &encode_marker(id))], &[]);
+        let header = reply.map_err(|source| new.unreachable_error(source))?.response.header;
+        let reply = new.gateway.txn(&[], &[put(&cluster, &header.cluster_id.to_be_bytes())], &[]);
+        reply.map_err(|source| new.unreachable_error(source))?;
+        Ok(Self::open(url)?.id)
     }
 
-    /// Uses what [`EtcdArbiter::init`] has made an arbiter.
-    pub fn open(place: &EtcdPlace) -> Result<Self, EtcdError> {
-        let mut arbiter = Self::reach(place, ArbiterId::default())?;
+    /// Opens a store that [`EtcdStore::init`] has initialized.
+    pub fn open(url: &EtcdUrl) -> Result<Self, EtcdError> {
+        let mut arbiter = Self::with_gateway(url, ArbiterId::default())?;
         let (marker, cluster) = (arbiter.key("arbiter"), arbiter.key("cluster"));
-        let told = arbiter.gateway.txn(&[], &[get(&marker), get(&cluster)], &[]);
-        let Txn { header, found, .. } = told.map_err(|source| arbiter.unreached(source))?.answer;
-        arbiter.id = arbiter.marker_in(found.first())?;
-        arbiter.cluster = arbiter.cluster_in(header, found.get(1))?;
+        let reply = arbiter.gateway.txn(&[], &[get(&marker), get(&cluster)], &[]);
+        let Txn { header, results, .. } = reply.map_err(|source| arbiter.unreachable_error(source))?.response;
+        arbiter.id = arbiter.parse_marker(results.first())?;
+        arbiter.cluster_id = arbiter.verify_cluster_id(header, results.get(1))?;
         Ok(arbiter)
     }
 
-    /// Which etcd answers, if it is the one in which the arbiter lives.
-    fn cluster_in(&self, header: Header, found: Option<&Vec<KeyValue>>) -> Result<u64, EtcdError> {
+    /// Returns the responding cluster's ID if it matches the stored one.
+    fn verify_cluster_id(&self, header: Header, found: Option<&Vec<KeyValue>>) -> Result<u64, EtcdError> {
         let cluster = found.and_then(|found| found.first());
         if cluster.is_none_or(|cluster| cluster.value != header.cluster_id.to_be_bytes()) {
-            return Err(EtcdError::Restored(self.place.clone()));
+            return Err(EtcdError::Restored(self.url.clone()));
         }
         Ok(header.cluster_id)
     }
 
-    /// What another etcd says than the one that was opened counts only if a person has said so since.
+    /// Accepts a changed cluster ID only if the operator has initialized the store again.
     fn check_cluster(&mut self, header: Header) -> Result<(), EtcdError> {
-        if header.cluster_id != self.cluster {
+        if header.cluster_id != self.cluster_id {
             let cluster = self.key("cluster");
-            let told = self.gateway.txn(&[], &[get(&cluster)], &[]);
-            let Txn { header, found, .. } = told.map_err(|source| self.unreached(source))?.answer;
-            self.cluster = self.cluster_in(header, found.first())?;
+            let reply = self.gateway.txn(&[], &[get(&cluster)], &[]);
+            let Txn { header, results, .. } = reply.map_err(|source| self.unreachable_error(source))?.response;
+            self.cluster_id = self.verify_cluster_id(header, results.first())?;
         }
         Ok(())
     }
 
-    fn reach(place: &EtcdPlace, id: ArbiterId) -> Result<Self, EtcdError> {
-        let gateway =
-            Gateway::new(place).map_err(|source| EtcdError::Reach { place: place.clone(), source })?;
-        Ok(Self { place: place.clone(), gateway, id, cluster: 0, lease: None })
+    fn with_gateway(url: &EtcdUrl, id: ArbiterId) -> Result<Self, EtcdError> {
+        let gateway = Gateway::new(url).map_err(|source| EtcdError::Unreachable { url: url.clone(), source })?;
+        Ok(Self { url: url.clone(), gateway, id, cluster_id: 0, lease: None })
     }
 
-    fn unreached(&self, source: GatewayError) -> EtcdError {
-        EtcdError::Reach { place: self.place.clone(), source }
+    fn unreachable_error(&self, source: GatewayError) -> EtcdError {
+        EtcdError::Unreachable { url: self.url.clone(), source }
     }
 
-    fn overtaken(&self, key: &str) -> EtcdError {
-        EtcdError::Overtaken { place: self.place.clone(), key: key.into() }
+    fn conflict_error(&self, key: &str) -> EtcdError {
+        EtcdError::ConcurrentUpdate { url: self.url.clone(), key: key.into() }
     }
 
-    fn damaged(&self, key: &str, what: ClaimError) -> EtcdError {
-        EtcdError::Damaged { place: self.place.clone(), key: key.into(), what }
+    fn damaged_error(&self, key: &str, reason: ClaimError) -> EtcdError {
+        EtcdError::Damaged { url: self.url.clone(), key: key.into(), reason }
     }
 
     fn key(&self, name: &str) -> String {
-        format!("{}/{name}", self.place.prefix)
+        format!("{}/{name}", self.url.prefix)
     }
 
-    fn marker_in(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
+    fn parse_marker(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
         let marker = found.and_then(|found| found.first());
-        let marker = marker.ok_or_else(|| EtcdError::NoMarker(self.place.clone()))?;
-        decode_marker(&marker.value).map_err(|what| self.damaged(&self.key("arbiter"), what))
+        let marker = marker.ok_or_else(|| EtcdError::NotInitialized(self.url.clone()))?;
+        decode_marker(&marker.value).map_err(|reason| self.damaged_error(&self.key("arbiter"), reason))
     }
 
-    /// Does `then` where `compare` holds and the marker is this arbiter's, and reads `otherwise` where not.
-    fn ask(
+    /// Runs `then` if `compare` holds and the marker matches, and `otherwise` if `compare` fails. A marker
+    /// mismatch is an error.
+    fn transact(
         &mut self,
         compare: Vec<Value>,
         then: Vec<Value>,
         otherwise: Vec<Value>,
-    ) -> Result<Told<Txn>, EtcdError> {
-        crate::fault::strike().map_err(|error| self.unreached(GatewayError::Silent(error.to_string())))?;
+    ) -> Result<Reply<Txn>, EtcdError> {
+        crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
         let marker = self.key("arbiter");
         let mut conditions = compare;
         conditions.push(json!({
             "key": text(&marker), "target": "VALUE", "result": "EQUAL", "value": text(encode_marker(self.id))
         }));
         let otherwise: Vec<_> = [get(&marker)].into_iter().chain(otherwise).collect();
-        let told = self.gateway.txn(&conditions, &then, &otherwise);
-        let mut told = told.map_err(|source| self.unreached(source))?;
-        self.check_cluster(told.answer.header)?;
-        if !told.answer.succeeded {
-            let found = self.marker_in(told.answer.found.first())?;
+        let reply = self.gateway.txn(&conditions, &then, &otherwise);
+        let mut reply = reply.map_err(|source| self.unreachable_error(source))?;
+        self.check_cluster(reply.response.header)?;
+        if !reply.response.succeeded {
+            let found = self.parse_marker(reply.response.results.first())?;
             if found != self.id {
-                let (place, wanted) = (self.place.clone(), self.id);
-                return Err(EtcdError::AnotherArbiter { place, found, wanted });
+                let (url, expected) = (self.url.clone(), self.id);
+                return Err(EtcdError::IdMismatch { url, found, expected });
             }
-            told.answer.found.remove(0);
+            reply.response.results.remove(0);
         }
-        Ok(told)
+        Ok(reply)
     }
 
-    /// Reads several things at one instant.
-    fn read(&mut self, what: Vec<Value>) -> Result<(Header, Vec<Vec<KeyValue>>), EtcdError> {
-        let Txn { header, succeeded, found } = self.ask(Vec::new(), what, Vec::new())?.answer;
-        // Nothing but the marker was compared: it came back between the two halves of the answer.
-        if succeeded { Ok((header, found)) } else { Err(self.overtaken("arbiter")) }
+    /// Runs `operations` atomically and returns their results.
+    fn read(&mut self, operations: Vec<Value>) -> Result<(Header, Vec<Vec<KeyValue>>), EtcdError> {
+        let Txn { header, succeeded, results } = self.transact(Vec::new(), operations, Vec::new())?.response;
+        // The only condition was the marker, so a failure means that the marker changed and changed back.
+        if succeeded { Ok((header, results)) } else { Err(self.conflict_error("arbiter")) }
     }
 
     fn claim_key(&self, vm: &str, generation: Generation) -> String {
-        self.key(&format!("claims/{vm}/{}", generation_name(generation)))
+        self.key(&format!("claims/{vm}/{}", format_generation(generation)))
     }
 
-    fn claim_in(&self, found: Option<&KeyValue>) -> Result<Option<Claim>, EtcdError> {
+    fn parse_claim(&self, found: Option<&KeyValue>) -> Result<Option<Claim>, EtcdError> {
         let Some(found) = found else { return Ok(None) };
         let key = String::from_utf8_lossy(&found.key).into_owned();
-        let claim = decode(&found.value).map_err(|what| self.damaged(&key, what))?;
+        let claim = decode(&found.value).map_err(|reason| self.damaged_error(&key, reason))?;
         if self.claim_key(&claim.vm, claim.generation) != key {
-            return Err(self.damaged(&key, ClaimError::NotAClaim("it is another one's")));
+            return Err(self.damaged_error(&key, ClaimError::Malformed("claim does not match its key")));
         }
         Ok(Some(claim))
     }
 
-    /// Forgets every generation of `vm`. Only for a VM that runs nowhere: the caller asks a person first.
+    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
+    /// must get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, EtcdError> {
         let claims = self.key(&format!("claims/{vm}/"));
         let (_, found) = self.read(vec![get_all(&claims), delete_all(&claims)])?;
         Ok(found.first().map_or(0, Vec::len))
     }
 
-    fn entry_in(&self, found: &KeyValue) -> Result<(Entry, Version), EtcdError> {
+    fn parse_entry(&self, found: &KeyValue) -> Result<(Entry, EntryVersion), EtcdError> {
         let key = String::from_utf8_lossy(&found.key).into_owned();
-        let version = Version::decode(&found.value).map_err(|what| self.damaged(&key, what))?;
+        let version = EntryVersion::decode(&found.value).map_err(|reason| self.damaged_error(&key, reason))?;
         let entry = version.entry().filter(|entry| self.key(&format!("entries/{}", entry.key)) == key);
-        let entry = entry.ok_or_else(|| self.damaged(&key, ClaimError::NotAClaim("it is another one's")))?;
+        let entry =
+            entry.ok_or_else(|| self.damaged_error(&key, ClaimError::Malformed("entry does not match its key")))?;
         Ok((Entry { revision: Revision(found.mod_revision), ..entry }, version))
     }
 
-    fn grant(&mut self) -> Result<u64, EtcdError> {
+    fn heartbeat_lease(&mut self) -> Result<u64, EtcdError> {
         #[derive(Deserialize)]
         struct Lease {
             #[serde(rename = "ID")]
             id: String,
         }
-        let usable = self.lease.filter(|(_, since)| since.elapsed() < BEAT_KEPT / 2);
+        let usable = self.lease.filter(|(_, since)| since.elapsed() < HEARTBEAT_TTL / 2);
         if let Some((lease, _)) = usable {
             return Ok(lease);
         }
-        let question = json!({ "TTL": BEAT_KEPT.as_secs().to_string() });
-        let told = self.gateway.ask::<Lease>("lease/grant", &question);
-        let lease = told.map_err(|source| self.unreached(source))?.answer;
-        let nonsense = |_| self.unreached(GatewayError::Silent("it grants a lease without a number".into()));
-        let lease = lease.id.parse().map_err(nonsense)?;
+        let request = json!({ "TTL": HEARTBEAT_TTL.as_secs().to_string() });
+        let reply = self.gateway.call::<Lease>("lease/grant", &request);
+        let lease = reply.map_err(|source| self.unreachable_error(source))?.response;
+        let invalid_lease = |_| self.unreachable_error(GatewayError::NoResponse("invalid lease ID".into()));
+        let lease = lease.id.parse().map_err(invalid_lease)?;
         self.lease = Some((lease, Instant::now()));
         Ok(lease)
     }
 }
 
-impl Arbiter for EtcdArbiter {
+impl Arbiter for EtcdStore {
     type Error = EtcdError;
 
     fn id(&self) -> ArbiterId {
         self.id
     }
 
-    fn claim(&mut self, wanted: &Claim) -> Result<Decision, EtcdError> {
-        let key = self.claim_key(&wanted.vm, wanted.generation);
-        let before = wanted.generation.0.checked_sub(1).map(Generation);
-        let before = self.claim_key(&wanted.vm, before.unwrap_or(GENERATION_MAX));
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, EtcdError> {
+        let key = self.claim_key(&requested.vm, requested.generation);
+        let before = requested.generation.0.checked_sub(1).map(Generation);
+        let before = self.claim_key(&requested.vm, before.unwrap_or(MAX_GENERATION));
         let (_, found) = self.read(vec![get(&before), get(&key)])?;
-        let first = |at: usize| found.get(at).and_then(|found| found.first());
-        if !follows(self.claim_in(first(0))?.as_ref(), wanted) {
+        let first = |index: usize| found.get(index).and_then(|found| found.first());
+        if !has_predecessor(self.parse_claim(first(0))?.as_ref(), requested) {
             tracing::warn!(
-                "etcd:{} does not hold the claim that generation {} of {} stands on: it is another one, or an old copy, or was emptied",
-                self.place,
-                wanted.generation,
-                wanted.vm
+                "etcd:{} lacks the claim that precedes generation {} of {}; the store was replaced, \
+                 restored or emptied",
+                self.url,
+                requested.generation,
+                requested.vm
             );
-            return Ok(Decision::Elsewhere);
+            return Ok(Decision::WrongStore);
         }
-        if let Some(standing) = self.claim_in(first(1))? {
-            return Ok(decide(&standing, wanted));
+        if let Some(existing) = self.parse_claim(first(1))? {
+            return Ok(decide(&existing, requested));
         }
         let mut conditions = unchanged(&key, None);
         conditions.extend(unchanged(&before, first(0)));
-        match self.ask(conditions, vec![put(&key, &encode(wanted))], vec![get(&key)]) {
-            Ok(Told { answer: Txn { succeeded: true, .. }, .. }) => Ok(Decision::Won),
-            Ok(Told { answer, .. }) => match self.claim_in(answer.found.first().and_then(|f| f.first()))? {
-                // Perhaps this very claim: a member may have made it and not said so.
-                Some(standing) => Ok(decide(&standing, wanted)),
-                None => Err(self.overtaken(&wanted.vm)),
+        match self.transact(conditions, vec![put(&key, &encode(requested))], vec![get(&key)]) {
+            Ok(Reply { response: Txn { succeeded: true, .. }, .. }) => Ok(Decision::Won),
+            Ok(Reply { response, .. }) => match self.parse_claim(response.results.first().and_then(|f| f.first()))? {
+                // This may be the requested claim, if a member applied it and its response was lost.
+                Some(existing) => Ok(decide(&existing, requested)),
+                None => Err(self.conflict_error(&requested.vm)),
             },
-            // It may have been made all the same: then it stands there.
-            Err(error) => match self.standing(&wanted.vm, wanted.generation) {
-                Ok(Some(standing)) => Ok(decide(&standing, wanted)),
+            // The transaction may have been applied despite the error, so read the claim back.
+            Err(error) => match self.get_claim(&requested.vm, requested.generation) {
+                Ok(Some(existing)) => Ok(decide(&existing, requested)),
                 _ => Err(error),
             },
         }
@@ -356,106 +353,106 @@ impl Arbiter for EtcdArbiter {
     fn newest(&mut self, vm: &str) -> Result<Option<Claim>, EtcdError> {
         let claims = self.key(&format!("claims/{vm}/"));
         let newest = json!({ "request_range": {
-            "key": text(&claims), "range_end": text(end_of(&claims)),
+            "key": text(&claims), "range_end": text(range_end(&claims)),
             "sort_order": "DESCEND", "sort_target": "KEY", "limit": "1",
         } });
         let (_, found) = self.read(vec![newest])?;
-        let newest = self.claim_in(found.first().and_then(|found| found.first()))?;
+        let newest = self.parse_claim(found.first().and_then(|found| found.first()))?;
         match &newest {
-            Some(claim) if claim.generation > GENERATION_MAX => {
+            Some(claim) if claim.generation > MAX_GENERATION => {
                 let key = self.claim_key(vm, claim.generation);
-                Err(self.damaged(&key, ClaimError::NotAClaim("no VM has come to that generation")))
+                Err(self.damaged_error(&key, ClaimError::Malformed("generation is out of range")))
             }
             _ => Ok(newest),
         }
     }
 
-    fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, EtcdError> {
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, EtcdError> {
         let (_, found) = self.read(vec![get(&self.claim_key(vm, generation))])?;
-        self.claim_in(found.first().and_then(|found| found.first()))
+        self.parse_claim(found.first().and_then(|found| found.first()))
     }
 }
 
-impl Registry for EtcdArbiter {
+impl KvStore for EtcdStore {
     type Error = EtcdError;
 
     fn get(&mut self, key: &str) -> Result<Option<Entry>, EtcdError> {
         let (_, found) = self.read(vec![get(&self.key(&format!("entries/{key}")))])?;
         let found = found.first().and_then(|found| found.first());
-        found.map(|found| Ok(self.entry_in(found)?.0)).transpose()
+        found.map(|found| Ok(self.parse_entry(found)?.0)).transpose()
     }
 
-    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Mark), EtcdError> {
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), EtcdError> {
         let (header, found) = self.read(vec![get_all(&self.key(&format!("entries/{prefix}")))])?;
-        let entries = found.iter().flatten().filter_map(|found| match self.entry_in(found) {
+        let entries = found.iter().flatten().filter_map(|found| match self.parse_entry(found) {
             Ok((entry, _)) => Some(entry),
-            // The others are as good as they were.
+            // One damaged entry must not hide the others.
             Err(error) => {
-                tracing::warn!(%error, "an entry is left out");
+                tracing::warn!(%error, "skipping a damaged entry");
                 None
             }
         });
-        Ok((entries.collect(), Mark(header.revision)))
+        Ok((entries.collect(), StoreRevision(header.revision)))
     }
 
-    fn change(
+    fn compare_and_swap(
         &mut self,
         key: &str,
         before: Option<&Entry>,
         after: Option<&[u8]>,
-    ) -> Result<Change, EtcdError> {
+    ) -> Result<WriteOutcome, EtcdError> {
         validate_entry(key, after.unwrap_or_default())?;
         let writer = random_bytes()?;
         let name = self.key(&format!("entries/{key}"));
         let (_, found) = self.read(vec![get(&name)])?;
         let found = found.first().and_then(|found| found.first());
-        if found.map(|found| Ok::<_, EtcdError>(self.entry_in(found)?.0)).transpose()?.as_ref() != before {
-            return Ok(Change::Refused);
+        if found.map(|found| Ok::<_, EtcdError>(self.parse_entry(found)?.0)).transpose()?.as_ref() != before {
+            return Ok(WriteOutcome::Conflict);
         }
         let value = after.map(Into::into);
-        let version = Version { key: key.into(), revision: Revision::default(), writer, value };
+        let version = EntryVersion { key: key.into(), revision: Revision::default(), writer, value };
         let write = match after {
             Some(_) => put(&name, &version.encode()),
             None => json!({ "request_delete_range": { "key": text(&name) } }),
         };
-        let Told { answer, in_doubt } = self.ask(unchanged(&name, found), vec![write], vec![get(&name)])?;
-        if answer.succeeded {
-            return Ok(Change::Made(Revision(answer.header.revision)));
+        let Reply { response, maybe_applied } =
+            self.transact(unchanged(&name, found), vec![write], vec![get(&name)])?;
+        if response.succeeded {
+            return Ok(WriteOutcome::Committed(Revision(response.header.revision)));
         }
-        let now = answer.found.first().and_then(|found| found.first());
-        match now.map(|now| self.entry_in(now)).transpose()? {
-            // A member has made it and not said so.
-            Some((entry, now)) if now == version => Ok(Change::Made(entry.revision)),
-            _ if in_doubt => Err(self.overtaken(key)),
-            _ => Ok(Change::Refused),
+        let current = response.results.first().and_then(|found| found.first());
+        match current.map(|current| self.parse_entry(current)).transpose()? {
+            // A member applied this write, and its response was lost.
+            Some((entry, current)) if current == version => Ok(WriteOutcome::Committed(entry.revision)),
+            _ if maybe_applied => Err(self.conflict_error(key)),
+            _ => Ok(WriteOutcome::Conflict),
         }
     }
 
-    fn wait(&mut self, prefix: &str, seen: Mark, patience: Duration) -> Result<(), EtcdError> {
-        crate::fault::strike().map_err(|error| self.unreached(GatewayError::Silent(error.to_string())))?;
+    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), EtcdError> {
+        crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
         let prefix = self.key(&format!("entries/{prefix}"));
-        let range = (prefix.as_bytes(), &end_of(&prefix)[..]);
-        self.gateway.wait(range, seen.0, patience).map_err(|source| self.unreached(source))
+        let range = (prefix.as_bytes(), &range_end(&prefix)[..]);
+        self.gateway.wait(range, seen.0, timeout).map_err(|source| self.unreachable_error(source))
     }
 
-    fn beat(&mut self, who: &str, says: &[u8]) -> Result<(), EtcdError> {
-        validate_name(who).map_err(EntryError::from)?;
-        validate_entry(who, says)?;
-        let lease = self.grant()?;
-        let key = self.key(&format!("beats/{who}"));
-        let put = json!({ "request_put": {
-            "key": text(key), "value": text(says), "lease": lease.to_string(),
+    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), EtcdError> {
+        validate_name(host).map_err(EntryError::from)?;
+        validate_entry(host, payload)?;
+        let lease = self.heartbeat_lease()?;
+        let key = self.key(&format!("beats/{host}"));
+        let put_request = json!({ "request_put": {
+            "key": text(key), "value": text(payload), "lease": lease.to_string(),
         } });
-        // A lease may be gone for many reasons, none of which is that somebody is dead: the next beat gets another.
-        let told = self.ask(Vec::new(), vec![put], Vec::new()).inspect_err(|_| self.lease = None)?;
-        if told.answer.succeeded { Ok(()) } else { Err(self.overtaken(who)) }
+        // A lost lease does not mean that a host has failed. The next heartbeat requests a new one.
+        let reply = self.transact(Vec::new(), vec![put_request], Vec::new()).inspect_err(|_| self.lease = None)?;
+        if reply.response.succeeded { Ok(()) } else { Err(self.conflict_error(host)) }
     }
 
-    fn beats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EtcdError> {
-        let beats = self.key("beats/");
-        let (_, found) = self.read(vec![get_all(&beats)])?;
-        let name =
-            |key: &[u8]| String::from_utf8_lossy(key.get(beats.len()..).unwrap_or_default()).into_owned();
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EtcdError> {
+        let heartbeats = self.key("beats/");
+        let (_, found) = self.read(vec![get_all(&heartbeats)])?;
+        let name = |key: &[u8]| String::from_utf8_lossy(key.get(heartbeats.len()..).unwrap_or_default()).into_owned();
         Ok(found.into_iter().flatten().map(|beat| (name(&beat.key), beat.value)).collect())
     }
 }

@@ -1,21 +1,21 @@
-//! The loss of the arbiter for one process, for tests and `pollux-lab chaos`: what a host sees whose mount or network does not
-//! answer while the other host's does.
+//! Fault injection for tests and `pollux-lab chaos`: makes the store unreachable for one process, as a failed
+//! mount or network on one host would.
 //!
-//! The hook needs the cargo feature `fault-injection`, and [`VARIABLE`] in the environment of the process.
+//! It requires the cargo feature `fault-injection`, and [`ENV_VAR`] in the environment.
 
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
 
-/// The environment variable that names a file. While that is there, the arbiter cannot be reached.
-pub const VARIABLE: &str = "POLLUX_ARBITER_FAULT";
+/// The environment variable with the path of a control file. The store is unreachable while that file exists.
+pub const ENV_VAR: &str = "POLLUX_ARBITER_FAULT";
 
-/// Call before an arbiter is asked, whatever its kind.
-pub(crate) fn strike() -> io::Result<()> {
-    std::env::var_os(VARIABLE).map_or(Ok(()), |path| strike_of(path.as_ref()))
+/// Fails while the fault is active. Every back end calls this before a request.
+pub(crate) fn inject() -> io::Result<()> {
+    std::env::var_os(ENV_VAR).map_or(Ok(()), |path| fail_if_exists(path.as_ref()))
 }
 
-fn strike_of(path: &Path) -> io::Result<()> {
+fn fail_if_exists(path: &Path) -> io::Result<()> {
     if path.exists() { Err(Errno::TIMEDOUT.into()) } else { Ok(()) }
 }
 
@@ -24,11 +24,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arbiter_is_away_while_the_file_is_there() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("away");
-        assert!(strike_of(&file).is_ok() && strike().is_ok());
-        std::fs::write(&file, "").expect("room");
-        assert_eq!(strike_of(&file).expect_err("away").kind(), io::ErrorKind::TimedOut);
+    fn store_is_unreachable_while_file_exists() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let file = directory.path().join("away");
+        assert!(fail_if_exists(&file).is_ok() && inject().is_ok());
+        std::fs::write(&file, "").expect("write the test file");
+        assert_eq!(fail_if_exists(&file).expect_err("the fault must be injected").kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -1,16 +1,14 @@
-//! Where claims and entries are kept: a folder, a witness, an etcd. One text says which, and everything behind it is the
-//! same.
+//! Store back ends for claims and key-value entries: a shared directory, a witness, or etcd. A [`StoreUrl`]
+//! selects the back end.
 //!
-//! To add a kind: implement `pollux_arbiter::Arbiter` and `registry::Registry` for it in a file of its own, run both
-//! conformance tests on it, and add a variant to [`ArbiterPlace`] and to [`AnyArbiter`]; the compiler then names every place
-//! that must know it.
+//! To add a back end, implement `pollux_arbiter::Arbiter` and `kv::KvStore` in a new module, run both
+//! conformance suites on it, and add a variant to [`StoreUrl`] and [`AnyStore`].
 //!
-//! Invariant: [`ArbiterPlace::from_str`] alone says what such a text means, for the command line and for VM files.
+//! Invariant: [`StoreUrl::from_str`] is the only parser of store URLs, for both the command line and
+//! specification files.
 //!
-//! Everything here is synchronous and waits no longer than it says, but for a folder on a mount that hangs: whoever must
-//! not hang asks from a thread of its own.
-//!
-//! Not here: the rules (`pollux_arbiter`); who asks, and when (`pollux_vmm::arbiter`, `pollux-daemon`).
+//! All calls are synchronous and have timeouts, except on a directory whose mount hangs. Callers that must
+//! not block use a separate thread. The arbitration rules are in `pollux_arbiter`.
 #![forbid(unsafe_code)]
 
 mod any;
@@ -19,22 +17,22 @@ pub mod etcd;
 pub mod fault;
 #[cfg(not(any(test, feature = "fault-injection")))]
 mod fault {
-    pub(crate) fn strike() -> std::io::Result<()> {
+    pub(crate) fn inject() -> std::io::Result<()> {
         Ok(())
     }
 }
-pub mod folder;
+pub mod directory;
 pub mod random;
 #[cfg(any(test, feature = "fault-injection"))]
-pub mod trial;
+pub mod test_cluster;
 pub mod witness;
 
-pub use any::{AnyArbiter, AnyArbiterError};
-pub use etcd::EtcdArbiter;
-pub use folder::FileArbiter;
-pub use witness::WitnessArbiter;
+pub use any::{AnyStore, StoreError};
+pub use directory::DirectoryStore;
+pub use etcd::EtcdStore;
+pub use witness::WitnessClient;
 
-use etcd::EtcdPlace;
+use etcd::EtcdUrl;
 use pollux_arbiter::ArbiterId;
 use pollux_trust::Policy;
 use serde::Deserialize;
@@ -43,103 +41,100 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// What the text of a witness begins with.
-const WITNESS: &str = "witness:";
-/// What the text of an etcd begins with.
-const ETCD: &str = "etcd:";
+const WITNESS_PREFIX: &str = "witness:";
+const ETCD_PREFIX: &str = "etcd:";
 
-/// Where an arbiter is, as `--store` names it.
+/// The location of a store, as given to `--store`.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(try_from = "String")]
-pub enum ArbiterPlace {
-    /// A folder on storage that all hosts reach.
-    Folder(PathBuf),
-    /// A witness, at `HOST:PORT`.
+pub enum StoreUrl {
+    /// A directory on storage that all hosts share.
+    Directory(PathBuf),
+    /// A witness at `HOST:PORT`.
     Witness(String),
-    /// An etcd.
-    Etcd(EtcdPlace),
+    /// An etcd cluster.
+    Etcd(EtcdUrl),
 }
 
-/// Why a text names no arbiter.
+/// An invalid store URL.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{text:?} names no arbiter{why}; it is the path of a folder that all hosts reach, witness:HOST:PORT, or etcd:HOST:PORT,HOST:PORT"
+    "invalid store {text:?}{reason}: expected the path of a shared directory, witness:HOST:PORT, or \
+     etcd:HOST:PORT,HOST:PORT"
 )]
-pub struct NoPlaceError {
+pub struct ParseStoreUrlError {
     text: String,
-    why: String,
+    reason: String,
 }
 
-impl FromStr for ArbiterPlace {
-    type Err = NoPlaceError;
+impl FromStr for StoreUrl {
+    type Err = ParseStoreUrlError;
 
-    fn from_str(text: &str) -> Result<Self, NoPlaceError> {
-        let fault = |why: String| NoPlaceError { text: text.into(), why };
-        if let Some(etcd) = text.strip_prefix(ETCD) {
-            return etcd.parse().map(Self::Etcd).map_err(|error| fault(format!(" ({error})")));
+    fn from_str(text: &str) -> Result<Self, ParseStoreUrlError> {
+        let parse_error = |reason: String| ParseStoreUrlError { text: text.into(), reason };
+        if let Some(etcd) = text.strip_prefix(ETCD_PREFIX) {
+            return etcd.parse().map(Self::Etcd).map_err(|error| parse_error(format!(" ({error})")));
         }
-        if let Some(address) = text.strip_prefix(WITNESS) {
+        if let Some(address) = text.strip_prefix(WITNESS_PREFIX) {
             let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
             return match port.map(|(_, port)| port.parse::<u16>()) {
                 Some(Ok(1..)) => Ok(Self::Witness(address.into())),
-                _ => Err(fault(String::new())),
+                _ => Err(parse_error(String::new())),
             };
         }
-        if text.is_empty() { Err(fault(String::new())) } else { Ok(Self::Folder(text.into())) }
+        if text.is_empty() { Err(parse_error(String::new())) } else { Ok(Self::Directory(text.into())) }
     }
 }
 
-impl TryFrom<String> for ArbiterPlace {
-    type Error = NoPlaceError;
+impl TryFrom<String> for StoreUrl {
+    type Error = ParseStoreUrlError;
 
-    fn try_from(text: String) -> Result<Self, NoPlaceError> {
+    fn try_from(text: String) -> Result<Self, ParseStoreUrlError> {
         text.parse()
     }
 }
 
-impl fmt::Display for ArbiterPlace {
+impl fmt::Display for StoreUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(path) => path.display().fmt(f),
-            Self::Witness(address) => write!(f, "{WITNESS}{address}"),
-            Self::Etcd(place) => write!(f, "{ETCD}{place}"),
+            Self::Directory(path) => path.display().fmt(f),
+            Self::Witness(address) => write!(f, "{WITNESS_PREFIX}{address}"),
+            Self::Etcd(url) => write!(f, "{ETCD_PREFIX}{url}"),
         }
     }
 }
 
-impl ArbiterPlace {
-    /// The same place, said so that it is understood wherever this host's processes are.
+impl StoreUrl {
+    /// Returns the URL with canonical paths, so that it is valid in any working directory.
     #[must_use]
     pub fn absolute(&self) -> Self {
-        self.clone().with_paths(|path| std::fs::canonicalize(path).unwrap_or_else(|_| path.into()))
+        self.clone().map_paths(|path| std::fs::canonicalize(path).unwrap_or_else(|_| path.into()))
     }
 
-    fn with_paths(self, change: impl Fn(&Path) -> PathBuf) -> Self {
+    fn map_paths(self, map: impl Fn(&Path) -> PathBuf) -> Self {
         match self {
-            Self::Folder(path) => Self::Folder(change(&path)),
+            Self::Directory(path) => Self::Directory(map(&path)),
             Self::Witness(address) => Self::Witness(address),
-            Self::Etcd(place) => Self::Etcd(place.with_files(change)),
+            Self::Etcd(url) => Self::Etcd(url.map_files(map)),
         }
     }
 
-    /// Makes an arbiter there, once; one that is there already stays the one that it is. A witness has made its own.
-    /// `policy`: how a witness is spoken to.
-    pub fn init(&self, policy: &Policy) -> Result<ArbiterId, AnyArbiterError> {
+    /// Initializes the store and returns its ID. An existing store keeps its ID, and a witness initializes
+    /// itself. `policy` authenticates the connection to a witness.
+    pub fn init(&self, policy: &Policy) -> Result<ArbiterId, StoreError> {
         match self {
-            Self::Folder(path) => Ok(FileArbiter::init(path)?),
+            Self::Directory(path) => Ok(DirectoryStore::init(path)?),
             Self::Witness(_) => Ok(pollux_arbiter::Arbiter::id(&self.open(policy)?)),
-            Self::Etcd(place) => Ok(EtcdArbiter::init(place)?),
+            Self::Etcd(url) => Ok(EtcdStore::init(url)?),
         }
     }
 
-    /// Reaches the arbiter that is there; a witness as `policy` says.
-    pub fn open(&self, policy: &Policy) -> Result<AnyArbiter, AnyArbiterError> {
+    /// Opens an initialized store. `policy` authenticates the connection to a witness.
+    pub fn open(&self, policy: &Policy) -> Result<AnyStore, StoreError> {
         match self {
-            Self::Folder(path) => Ok(AnyArbiter::Folder(FileArbiter::open(path)?)),
-            Self::Witness(address) => {
-                Ok(AnyArbiter::Witness(WitnessArbiter::open(address, Arc::new(policy.clone()))?))
-            }
-            Self::Etcd(place) => Ok(AnyArbiter::Etcd(Box::new(EtcdArbiter::open(place)?))),
+            Self::Directory(path) => Ok(AnyStore::Directory(DirectoryStore::open(path)?)),
+            Self::Witness(address) => Ok(AnyStore::Witness(WitnessClient::open(address, Arc::new(policy.clone()))?)),
+            Self::Etcd(url) => Ok(AnyStore::Etcd(Box::new(EtcdStore::open(url)?))),
         }
     }
 }
@@ -149,28 +144,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_names_an_arbiter_and_is_said_again_as_it_was() {
-        let kind = |text: &str| match text.parse::<ArbiterPlace>().expect("a place") {
-            ArbiterPlace::Folder(_) => "folder",
-            ArbiterPlace::Witness(_) => "witness",
-            ArbiterPlace::Etcd(_) => "etcd",
+    fn store_url_round_trips() {
+        let kind = |text: &str| match text.parse::<StoreUrl>().expect("parse the text") {
+            StoreUrl::Directory(_) => "directory",
+            StoreUrl::Witness(_) => "witness",
+            StoreUrl::Etcd(_) => "etcd",
         };
-        for (text, wanted) in [
-            ("claims", "folder"),
-            ("/srv/pollux", "folder"),
-            ("../a b", "folder"),
-            ("./witness:x", "folder"),
+        for (text, expected) in [
+            ("claims", "directory"),
+            ("/srv/pollux", "directory"),
+            ("../a b", "directory"),
+            ("./witness:x", "directory"),
             ("witness:10.0.0.3:7777", "witness"),
             ("witness:[::1]:7777", "witness"),
             ("etcd:a:2379,b:2379/pollux", "etcd"),
             ("etcd:a:2379/pollux?ca=/etc/ca.pem", "etcd"),
         ] {
-            assert_eq!(text.parse::<ArbiterPlace>().expect("a place").to_string(), text);
-            assert_eq!(kind(text), wanted, "{text}");
+            assert_eq!(text.parse::<StoreUrl>().expect("parse the text").to_string(), text);
+            assert_eq!(kind(text), expected, "{text}");
         }
         for text in ["", "witness:", "witness:host", "witness::7", "witness:a:0", "etcd:", "etcd:a"] {
-            let refused = text.parse::<ArbiterPlace>().expect_err("nothing").to_string();
-            assert!(refused.contains("names no arbiter"), "{refused}");
+            let error = text.parse::<StoreUrl>().expect_err("an invalid URL must be rejected").to_string();
+            assert!(error.contains("invalid store"), "{error}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Random bytes from the host's kernel, for what must be unique or secret. Never for the guest, whose randomness is an
-//! event of the log.
+//! Random bytes from the host kernel, for unique IDs and secrets. They must not reach the guest directly,
+//! because its randomness is logged as input.
 
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 
-/// Random bytes for a marker, a secret or a file name.
+/// Returns `N` bytes from `getrandom(2)`.
 pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let mut filled = 0;

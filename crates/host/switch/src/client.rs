@@ -1,122 +1,125 @@
-//! The VM's end of a port: connect, then send frames from one thread and receive them on another.
+//! The VM's end of a port. One thread sends frames while another receives.
 //!
-//! Invariant: a frame is either whole in the stream or not in it at all; after any error the port is dead and
-//! the caller connects again (the switch keeps the guest's connections meanwhile). A switch that is silent for
-//! [`SILENCE_MAX`] is such an error; whoever waits in [`PortReceiver::recv`] gives this side's signs of life.
+//! After any error the port is unusable and the caller must reconnect; the switch keeps the guest's
+//! connections meanwhile. Receiving nothing for [`HEARTBEAT_TIMEOUT`] is an error. [`PortReceiver::recv`]
+//! sends this side's heartbeats.
 //!
-//! Not here: when to reconnect, and the announcement of the MAC after a failover: the host decides both.
+//! The caller decides when to reconnect and announces the MAC address after a failover.
 
 use crate::config::SwitchAddr;
 use crate::stream::Stream;
 use crate::wire::{
-    self, BEAT, BEAT_EVERY, Claim, FRAME_BYTES_MAX, FRAME_BYTES_MIN, FrameBuffer, HELLO, SILENCE_MAX,
-    WireError,
+    self, Claim, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MAX_FRAME_BYTES,
+    MIN_FRAME_BYTES, WireError,
 };
 use pollux_trust::Policy;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long to wait between two attempts to reach a switch that is not there yet.
-const RETRY_EVERY: Duration = Duration::from_millis(20);
-/// A switch that takes nothing for this long is considered gone; it never stops reading while it lives.
+/// Delay between connection attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// A running switch always reads, so a write that blocks this long means that it has failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Frames waiting for `flush` are written out beyond this many bytes.
+/// Pending frames are flushed automatically at this size.
 const SEND_BUFFER_BYTES: usize = 256 * 1024;
-/// How much is read from the stream at a time, in bytes.
+/// Maximum size of one read.
 const RECV_BUFFER_BYTES: usize = 256 * 1024;
 
-/// Why a port could not be opened or used.
+/// An error from opening or using a port.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
-    /// cannot connect to the switch
-    #[error("cannot connect to the switch at {addr}: {source}; is `pollux serve switch` running there?")]
+    /// The connection attempt failed.
+    #[error(
+        "cannot connect to the switch at {addr}: {source}\n\
+         hint: check that `pollux serve switch` is running there"
+    )]
     Connect {
-        /// Where it was expected.
+        /// The switch's address.
         addr: SwitchAddr,
-        /// What the system said last.
+        /// The error from the last attempt.
         source: io::Error,
     },
-    /// the peer does not speak the port protocol
-    #[error("the peer at the switch's address: {0}")]
+    /// The peer violated the port protocol.
+    #[error("protocol error from the switch: {0}")]
     Wire(#[from] WireError),
-    /// the switch closed the port
+    /// The switch closed the port.
     #[error("the switch closed the port")]
     Closed,
-    /// nothing was heard of the switch for too long
-    #[error("nothing was heard of the switch for {} s: the network between, or its host, is down", SILENCE_MAX.as_secs())]
-    Silent,
-    /// a frame outside the limits was to be sent
-    #[error("a frame of {0} bytes cannot be sent: the limits are {FRAME_BYTES_MIN} and {FRAME_BYTES_MAX}")]
+    /// The switch stopped sending heartbeats.
+    #[error("no data from the switch for {} s: its host or the network is down", HEARTBEAT_TIMEOUT.as_secs())]
+    HeartbeatTimeout,
+    /// The frame length is out of range.
+    #[error("cannot send a frame of {0} bytes: the length must be {MIN_FRAME_BYTES} to {MAX_FRAME_BYTES}")]
     FrameLength(usize),
-    /// the stream failed
-    #[error("the stream to the switch failed: {0}")]
+    /// An I/O error on the stream.
+    #[error("connection to the switch failed: {0}")]
     Io(#[from] io::Error),
 }
 
-/// An open port, hellos exchanged.
+/// A connected port that has completed the hello exchange.
 #[derive(Debug)]
 pub struct PortClient {
     stream: Arc<Stream>,
 }
 
 impl PortClient {
-    /// Connects to the switch at `addr`, trying again until `timeout` has passed if nobody listens there
-    /// yet, and exchanges hellos. Over TCP as it is done if nothing is said: plain within a host, else authenticated.
+    /// Connects to the switch at `addr`, retrying until `timeout`. TCP uses the default policy: plaintext on
+    /// loopback, otherwise TLS.
     pub fn connect(addr: &SwitchAddr, timeout: Duration) -> Result<Self, PortError> {
-        Self::connect_under(addr, &Policy::default(), timeout)
+        Self::connect_with_policy(addr, &Policy::default(), timeout)
     }
 
-    /// The same, speaking over TCP as `policy` says.
-    pub fn connect_under(addr: &SwitchAddr, policy: &Policy, timeout: Duration) -> Result<Self, PortError> {
+    /// Like [`PortClient::connect`], with an explicit TCP security policy.
+    pub fn connect_with_policy(addr: &SwitchAddr, policy: &Policy, timeout: Duration) -> Result<Self, PortError> {
         let deadline = Instant::now() + timeout;
         let stream = loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match Stream::connect(addr, policy, left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match Stream::connect(addr, policy, remaining) {
                 Ok(stream) => break stream,
-                Err(source) if left <= RETRY_EVERY || source.kind() == io::ErrorKind::PermissionDenied => {
+                Err(source) if remaining <= RETRY_INTERVAL || source.kind() == io::ErrorKind::PermissionDenied => {
                     return Err(PortError::Connect { addr: addr.clone(), source });
                 }
-                Err(_) => std::thread::sleep(RETRY_EVERY),
+                Err(_) => std::thread::sleep(RETRY_INTERVAL),
             }
         };
-        let left = deadline.saturating_duration_since(Instant::now()).max(RETRY_EVERY);
+        let remaining = deadline.saturating_duration_since(Instant::now()).max(RETRY_INTERVAL);
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        stream.set_read_timeout(Some(left))?;
+        stream.set_read_timeout(Some(remaining))?;
         (&stream).write_all(&HELLO)?;
         (&stream).flush()?;
         let mut hello = [0; HELLO.len()];
         (&stream).read_exact(&mut hello).map_err(closed_or_io)?;
         wire::check_hello(hello)?;
-        stream.set_read_timeout(Some(BEAT_EVERY))?;
+        stream.set_read_timeout(Some(HEARTBEAT_INTERVAL))?;
         Ok(Self { stream: Arc::new(stream) })
     }
 
-    /// A handle that ends the port from any thread: a blocked [`PortReceiver::recv`] returns.
+    /// Returns a handle that closes the port from any thread and wakes [`PortReceiver::recv`].
     #[must_use]
     pub fn closer(&self) -> PortCloser {
         PortCloser { stream: Arc::clone(&self.stream) }
     }
 
-    /// The sending and the receiving half, each for a thread of its own.
+    /// Splits the port into halves for use by separate threads.
     #[must_use]
     pub fn split(self) -> (PortSender, PortReceiver) {
-        let sent = Arc::new(Mutex::new(Instant::now()));
+        let last_sent = Arc::new(Mutex::new(Instant::now()));
         let sender =
-            PortSender { stream: Arc::clone(&self.stream), waiting: Vec::new(), sent: Arc::clone(&sent) };
+            PortSender { stream: Arc::clone(&self.stream), pending: Vec::new(), last_sent: Arc::clone(&last_sent) };
         let buffer = FrameBuffer::new(RECV_BUFFER_BYTES);
-        (sender, PortReceiver { stream: self.stream, buffer, sent, quiet: 0 })
+        (sender, PortReceiver { stream: self.stream, buffer, last_sent, idle_intervals: 0 })
     }
 }
 
-/// Ends a port. Cheap to clone.
+/// Closes a port. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PortCloser {
     stream: Arc<Stream>,
 }
 
 impl PortCloser {
-    /// Shuts the stream down in both directions; harmless if it is already.
+    /// Shuts the stream down in both directions. Idempotent.
     pub fn close(&self) {
         self.stream.shutdown();
     }
@@ -126,39 +129,39 @@ impl PortCloser {
 #[derive(Debug)]
 pub struct PortSender {
     stream: Arc<Stream>,
-    waiting: Vec<u8>,
-    /// When something was sent last; held while something is being sent.
-    sent: Arc<Mutex<Instant>>,
+    pending: Vec<u8>,
+    /// Time of the last write. The lock is held during each write.
+    last_sent: Arc<Mutex<Instant>>,
 }
 
 impl PortSender {
-    /// Takes `frame` (destination address first, no FCS); it leaves at the next [`PortSender::flush`], or
-    /// earlier if much is waiting.
+    /// Queues `frame` (destination address first, no FCS) until [`PortSender::flush`] or until the buffer is
+    /// full.
     pub fn send(&mut self, frame: &[u8]) -> Result<(), PortError> {
-        if !(FRAME_BYTES_MIN..=FRAME_BYTES_MAX).contains(&frame.len()) {
+        if !(MIN_FRAME_BYTES..=MAX_FRAME_BYTES).contains(&frame.len()) {
             return Err(PortError::FrameLength(frame.len()));
         }
-        wire::push_frame(&mut self.waiting, frame);
-        if self.waiting.len() >= SEND_BUFFER_BYTES { self.flush() } else { Ok(()) }
+        wire::push_frame(&mut self.pending, frame);
+        if self.pending.len() >= SEND_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Says whose MAC speaks here; it leaves before the frames that are sent after it.
+    /// Queues a claim to a MAC address, ahead of all later frames.
     pub fn claim(&mut self, claim: &Claim) {
-        claim.push(&mut self.waiting);
+        claim.encode(&mut self.pending);
     }
 
-    /// Writes out what is waiting. Blocks while the socket is full, at most two seconds: then the port is dead.
+    /// Writes the queued data. If the socket stays full for two seconds, the port fails.
     pub fn flush(&mut self) -> Result<(), PortError> {
-        if self.waiting.is_empty() {
+        if self.pending.is_empty() {
             return Ok(());
         }
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = (&*self.stream).write_all(&self.waiting).and_then(|()| (&*self.stream).flush());
-        *sent = Instant::now();
-        drop(sent);
-        self.waiting.clear();
+        let mut last_sent = self.last_sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = (&*self.stream).write_all(&self.pending).and_then(|()| (&*self.stream).flush());
+        *last_sent = Instant::now();
+        drop(last_sent);
+        self.pending.clear();
         if written.is_err() {
-            // Part of a frame may be out: nothing sent after it would be understood.
+            // A partial frame may have been sent, which breaks the framing.
             self.stream.shutdown();
         }
         written.map_err(closed_or_io)
@@ -170,14 +173,14 @@ impl PortSender {
 pub struct PortReceiver {
     stream: Arc<Stream>,
     buffer: FrameBuffer,
-    sent: Arc<Mutex<Instant>>,
-    /// For how many times [`BEAT_EVERY`] nothing has come. Counted, not timed: a process that stood still listens
-    /// before it judges.
-    quiet: u32,
+    last_sent: Arc<Mutex<Instant>>,
+    /// Number of [`HEARTBEAT_INTERVAL`]s without data. Counting instead of timing avoids a false timeout
+    /// after this process stalls.
+    idle_intervals: u32,
 }
 
 impl PortReceiver {
-    /// Waits for the next frame and puts it into `frame`, whose old content is lost. Gives signs of life meanwhile.
+    /// Replaces the content of `frame` with the next frame. Sends heartbeats while it waits.
     pub fn recv(&mut self, frame: &mut Vec<u8>) -> Result<(), PortError> {
         loop {
             if let Some(next) = self.buffer.next_frame()? {
@@ -186,19 +189,19 @@ impl PortReceiver {
                 return Ok(());
             }
             let read = (&*self.stream).read(self.buffer.space());
-            self.beat()?;
+            self.send_heartbeat()?;
             match read {
                 Ok(0) => return Err(PortError::Closed),
                 Ok(n) => {
-                    self.quiet = 0;
+                    self.idle_intervals = 0;
                     self.buffer.filled(n);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                    self.quiet += 1;
-                    if BEAT_EVERY * self.quiet >= SILENCE_MAX {
+                    self.idle_intervals += 1;
+                    if HEARTBEAT_INTERVAL * self.idle_intervals >= HEARTBEAT_TIMEOUT {
                         self.stream.shutdown();
-                        return Err(PortError::Silent);
+                        return Err(PortError::HeartbeatTimeout);
                     }
                 }
                 Err(error) => return Err(closed_or_io(error)),
@@ -206,14 +209,14 @@ impl PortReceiver {
         }
     }
 
-    /// Says that this side lives, if it has said nothing for long. Not while the other half is sending: then it does.
-    fn beat(&self) -> Result<(), PortError> {
-        let Ok(mut sent) = self.sent.try_lock() else { return Ok(()) };
-        if sent.elapsed() < BEAT_EVERY {
+    /// Sends a heartbeat if one is due and the sending half is idle.
+    fn send_heartbeat(&self) -> Result<(), PortError> {
+        let Ok(mut last_sent) = self.last_sent.try_lock() else { return Ok(()) };
+        if last_sent.elapsed() < HEARTBEAT_INTERVAL {
             return Ok(());
         }
-        *sent = Instant::now();
-        let written = (&*self.stream).write_all(&BEAT).and_then(|()| (&*self.stream).flush());
+        *last_sent = Instant::now();
+        let written = (&*self.stream).write_all(&HEARTBEAT).and_then(|()| (&*self.stream).flush());
         if written.is_err() {
             self.stream.shutdown();
         }
@@ -221,12 +224,10 @@ impl PortReceiver {
     }
 }
 
-/// The ways in which a stream says that its peer has gone are one error.
+/// Maps all disconnection errors to [`PortError::Closed`].
 fn closed_or_io(error: io::Error) -> PortError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
-            PortError::Closed
-        }
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => PortError::Closed,
         _ => PortError::Io(error),
     }
 }

@@ -1,8 +1,7 @@
-//! What to run: where ports connect, which addresses the gateway has, which host ports lead to a guest.
+//! Switch configuration: listening address, gateway addresses and port forwards.
 //!
-//! Invariant: a [`Config`] that passed `check` has all its addresses inside its subnet and none twice.
-//! The defaults are those of QEMU's user network (10.0.2.0/24, gateway .2, DNS .3, first guest .15), so that
-//! an image that ran there runs here.
+//! A [`Config`] that passes `check` has distinct addresses inside its subnet. The defaults match QEMU's user
+//! network (10.0.2.0/24, gateway .2, DNS .3, first guest .15), so that images built for it work unchanged.
 
 use pollux_trust::Policy;
 use std::fmt;
@@ -11,59 +10,60 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The most TCP connections that [`Config::tcp_flows_max`] may allow: fewer than the gateway has ports.
-const TCP_FLOWS_MAX: usize = 32_768;
+/// Upper bound for [`Config::max_tcp_flows`]. It is below the number of the gateway's source ports.
+const MAX_TCP_FLOWS: usize = 32_768;
 
 /// An Ethernet address.
 pub type MacAddr = [u8; 6];
 
-/// What a switch does. [`Config::new`] gives the defaults.
+/// The switch's configuration. [`Config::new`] returns the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where ports connect to.
+    /// The address that ports connect to.
     pub listen: SwitchAddr,
-    /// How ports over TCP show who they are.
+    /// The security policy for TCP ports.
     pub policy: Policy,
-    /// The network that the gateway and the guests are in.
+    /// The subnet of the gateway and the guests.
     pub subnet: Subnet,
-    /// The gateway's address; with `host_loopback` a guest that connects to it reaches the host's loopback.
+    /// The gateway's address. With `host_loopback`, it maps to the host's loopback.
     pub gateway: Ipv4Addr,
-    /// The address at which guests find a resolver; `None`: guests are told of no resolver.
+    /// The resolver address offered to guests, if any.
     pub dns: Option<Ipv4Addr>,
-    /// Where DNS goes; `None`: the first `nameserver` of the host's `/etc/resolv.conf`.
+    /// The upstream resolver. `None` selects the first `nameserver` in `/etc/resolv.conf`.
     pub dns_upstream: Option<SocketAddr>,
-    /// The first address that DHCP gives out, and where forwards without a guest address lead; the rest
-    /// follow upwards to the end of the subnet. `None`: no DHCP.
+    /// Start of the DHCP pool, which extends to the end of the subnet, and the default target of forwards.
+    /// `None` disables DHCP.
     pub dhcp_first: Option<Ipv4Addr>,
-    /// Addresses that DHCP keeps for certain guests.
+    /// Static DHCP reservations.
     pub reservations: Vec<(MacAddr, Ipv4Addr)>,
-    /// Host ports that lead to guests.
+    /// Host ports forwarded to guests.
     pub forwards: Vec<Forward>,
-    /// Whether guests may connect to the outside at all.
+    /// Whether guests may open outbound connections.
     pub nat: bool,
-    /// Whether the gateway's address leads a guest to the host's loopback (needs `nat`). Off unless asked for: what
-    /// listens there trusts whoever reaches it.
+    /// Whether guests can reach the host's loopback through the gateway's address (requires `nat`). Off by
+    /// default, because loopback services often trust every client.
     pub host_loopback: bool,
     /// How long a forwarded connection waits for the guest to accept it before its client is reset.
     pub connect_timeout: Duration,
-    /// Ports at a time; more are turned away.
-    pub ports_max: usize,
-    /// Ports at a time from one host's address (all Unix sockets count as one host).
-    pub ports_per_peer_max: usize,
-    /// TCP connections at a time through the gateway; more clients wait in the backlog, a guest's SYN is dropped.
-    pub tcp_flows_max: usize,
-    /// Of these, how many one guest may open outward.
-    pub tcp_flows_per_guest_max: usize,
-    /// UDP mappings at a time, each way; the longest idle one makes room for a new one.
-    pub udp_flows_max: usize,
-    /// Bytes that wait for a slow port; frames beyond are dropped and counted.
+    /// Maximum number of connected ports.
+    pub max_ports: usize,
+    /// Maximum number of ports per host address. All Unix sockets count as one host.
+    pub max_ports_per_peer: usize,
+    /// Maximum number of TCP connections. At the limit, clients wait in the backlog and guests' SYNs are
+    /// dropped.
+    pub max_tcp_flows: usize,
+    /// Maximum number of outbound TCP connections per guest.
+    pub max_tcp_flows_per_guest: usize,
+    /// Maximum number of UDP mappings per direction. The least recently used one is evicted.
+    pub max_udp_flows: usize,
+    /// Size of each port's output queue. Frames that do not fit are dropped and counted.
     pub port_queue_bytes: usize,
     /// Bytes of buffer in the gateway per TCP connection and direction.
     pub tcp_buffer_bytes: usize,
 }
 
 impl Config {
-    /// The default network behind `listen`, with no forwards.
+    /// Returns the default configuration, without forwards.
     #[must_use]
     pub fn new(listen: SwitchAddr) -> Self {
         Self {
@@ -79,22 +79,22 @@ impl Config {
             nat: true,
             host_loopback: false,
             connect_timeout: Duration::from_secs(5),
-            ports_max: 256,
-            ports_per_peer_max: 64,
-            tcp_flows_max: 4096,
-            tcp_flows_per_guest_max: 1024,
-            udp_flows_max: 1024,
+            max_ports: 256,
+            max_ports_per_peer: 64,
+            max_tcp_flows: 4096,
+            max_tcp_flows_per_guest: 1024,
+            max_udp_flows: 1024,
             port_queue_bytes: 4 * 1024 * 1024,
             tcp_buffer_bytes: 128 * 1024,
         }
     }
 
-    /// Puts gateway and guests into `subnet`. The usual addresses stay if they lie in it; else they are its second, third
-    /// and fifteenth, or fourth where there are so few.
+    /// Sets the subnet. If the gateway, DNS and first DHCP addresses are not all inside it, they become hosts
+    /// 2, 3 and 15 (4 in a small subnet).
     pub fn set_subnet(&mut self, subnet: Subnet) {
         self.subnet = subnet;
-        let usual = [Some(self.gateway), self.dns, self.dhcp_first];
-        if usual.into_iter().flatten().all(|address| subnet.has_host(address)) {
+        let current = [Some(self.gateway), self.dns, self.dhcp_first];
+        if current.into_iter().flatten().all(|address| subnet.has_host(address)) {
             return;
         }
         let first = subnet.network.to_bits() & subnet.mask().to_bits();
@@ -104,12 +104,12 @@ impl Config {
         self.dhcp_first = self.dhcp_first.map(|_| if subnet.has_host(at(15)) { at(15) } else { at(4) });
     }
 
-    /// The guest that a forward without a guest address leads to.
+    /// Returns the target of forwards that have no guest address.
     pub(crate) fn default_guest(&self) -> Option<Ipv4Addr> {
         self.dhcp_first
     }
 
-    /// Says what is wrong with the configuration, if anything.
+    /// Validates the configuration.
     pub(crate) fn check(&self) -> Result<(), String> {
         if !(8..=30).contains(&self.subnet.prefix) {
             return Err(format!("the subnet {} must have a prefix of 8 to 30 bits", self.subnet));
@@ -118,7 +118,7 @@ impl Config {
         let named = own.into_iter().chain([self.dhcp_first]).flatten();
         for address in named.chain(self.reservations.iter().map(|&(_, address)| address)) {
             if !self.subnet.has_host(address) {
-                return Err(format!("{address} is no host address of the subnet {}", self.subnet));
+                return Err(format!("{address} is not a host address in subnet {}", self.subnet));
             }
         }
         if self.dns == Some(self.gateway) {
@@ -126,22 +126,23 @@ impl Config {
         }
         let taken = |address: Ipv4Addr| own.contains(&Some(address));
         if self.dhcp_first.is_some_and(taken) || self.reservations.iter().any(|&(_, a)| taken(a)) {
-            return Err("DHCP may not give out the gateway's or the resolver's address".to_owned());
+            return Err("the first DHCP address and reservations must differ from the gateway and resolver addresses"
+                .to_owned());
         }
         for forward in &self.forwards {
             match forward.guest.or(self.default_guest()) {
-                None => return Err(format!("forward {forward}: name a guest address, DHCP being off")),
+                None => return Err(format!("forward {forward}: a guest address is required when DHCP is disabled")),
                 Some(guest) if !self.subnet.has_host(guest) || taken(guest) => {
-                    return Err(format!("forward {forward}: {guest} is no guest of {}", self.subnet));
+                    return Err(format!("forward {forward}: {guest} is not a guest address in {}", self.subnet));
                 }
                 Some(_) if forward.guest_port == 0 => {
-                    return Err(format!("forward {forward}: the guest's port may not be 0"));
+                    return Err(format!("forward {forward}: the guest port must not be 0"));
                 }
                 Some(_) => {}
             }
         }
-        if self.tcp_flows_max > TCP_FLOWS_MAX {
-            return Err(format!("at most {TCP_FLOWS_MAX} TCP connections are possible"));
+        if self.max_tcp_flows > MAX_TCP_FLOWS {
+            return Err(format!("the TCP connection limit must not exceed {MAX_TCP_FLOWS}"));
         }
         if !(4096..=1 << 20).contains(&self.tcp_buffer_bytes) {
             return Err("the TCP buffer must have 4096 to 1048576 bytes".to_owned());
@@ -171,12 +172,10 @@ impl fmt::Display for SwitchAddr {
 impl FromStr for SwitchAddr {
     type Err = ParseError;
 
-    /// `unix:PATH`, `tcp:HOST:PORT`; without a scheme, what contains a `/` is a path.
+    /// Parses `unix:PATH` or `tcp:HOST:PORT`. Without a scheme, text that contains `/` is a path.
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let tcp = |name: &str| match name.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Self::Tcp(name.to_owned()))
-            }
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(Self::Tcp(name.to_owned())),
             _ => Err(ParseError::Address(text.to_owned())),
         };
         match (text.strip_prefix("unix:"), text.strip_prefix("tcp:")) {
@@ -218,7 +217,7 @@ impl Subnet {
         Ipv4Addr::from(self.network.to_bits() | !self.mask().to_bits())
     }
 
-    /// Whether `address` can be a host's: in the network, and neither its first nor its last address.
+    /// Returns whether `address` is in the subnet and is neither its network nor its broadcast address.
     #[must_use]
     pub fn has_host(&self, address: Ipv4Addr) -> bool {
         let first = Ipv4Addr::from(self.network.to_bits() & self.mask().to_bits());
@@ -237,11 +236,11 @@ impl FromStr for Subnet {
 
     /// `ADDRESS/PREFIX`.
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let wrong = || ParseError::Subnet(text.to_owned());
-        let (network, prefix) = text.split_once('/').ok_or_else(wrong)?;
+        let invalid = || ParseError::Subnet(text.to_owned());
+        let (network, prefix) = text.split_once('/').ok_or_else(invalid)?;
         Ok(Self {
-            network: network.parse().map_err(|_| wrong())?,
-            prefix: prefix.parse().ok().filter(|&prefix| prefix <= 32).ok_or_else(wrong)?,
+            network: network.parse().map_err(|_| invalid())?,
+            prefix: prefix.parse().ok().filter(|&prefix| prefix <= 32).ok_or_else(invalid)?,
         })
     }
 }
@@ -255,14 +254,14 @@ pub enum Proto {
     Udp,
 }
 
-/// A host port that leads to a guest.
+/// A host port forwarded to a guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Forward {
     /// The transport protocol.
     pub proto: Proto,
-    /// Where the host listens; port 0 lets the system choose ([`crate::Bound`] tells).
+    /// The host address to listen on. With port 0, the kernel chooses one (see [`crate::BoundAddresses`]).
     pub host: SocketAddr,
-    /// The guest; `None`: the first one that DHCP serves.
+    /// The guest's address. `None` selects the first DHCP address.
     pub guest: Option<Ipv4Addr>,
     /// The port on the guest.
     pub guest_port: u16,
@@ -284,14 +283,14 @@ impl fmt::Display for Forward {
     }
 }
 
-/// A text that is not what it should be.
+/// An error from parsing a configuration value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ParseError {
-    /// not an address of a switch
-    #[error("`{0}` is no address of a switch: write unix:PATH or tcp:HOST:PORT")]
+    /// Invalid switch address.
+    #[error("invalid switch address `{0}`: expected unix:PATH or tcp:HOST:PORT")]
     Address(String),
-    /// not a subnet
-    #[error("`{0}` is no subnet: write ADDRESS/PREFIX, as in 10.0.2.0/24")]
+    /// Invalid subnet.
+    #[error("invalid subnet `{0}`: expected ADDRESS/PREFIX, such as 10.0.2.0/24")]
     Subnet(String),
 }
 
@@ -300,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_says_whether_it_is_a_path_or_a_host() {
+    fn parses_unix_and_tcp_addresses() {
         let unix = |path: &str| SwitchAddr::Unix(path.into());
         assert_eq!("/run/switch".parse(), Ok(unix("/run/switch")));
         assert_eq!("unix:switch".parse(), Ok(unix("switch")));
@@ -312,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn any_network_may_be_the_guests_and_the_usual_one_keeps_its_addresses() {
+    fn set_subnet_assigns_valid_addresses() {
         for (subnet, last) in [
             ("10.0.2.0/24", ["10.0.2.2", "10.0.2.3", "10.0.2.15"]),
             ("10.0.0.0/16", ["10.0.2.2", "10.0.2.3", "10.0.2.15"]),
@@ -328,7 +327,7 @@ mod tests {
         }
         let mut config = Config::new(SwitchAddr::Unix("x".into()));
         config.set_subnet("10.9.9.0/30".parse().unwrap());
-        assert!(config.check().is_err(), "there is no room for a guest");
+        assert!(config.check().is_err(), "the subnet is too small for a guest");
     }
 
     #[test]

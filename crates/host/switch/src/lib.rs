@@ -1,9 +1,8 @@
-//! `pollux serve switch`: an Ethernet switch with a gateway, in user space, in a process of its own.
+//! `pollux serve switch`: a user-space Ethernet switch with a NAT gateway, in its own process.
 //!
-//! Why it exists: on machines without privileges there is no bridge to plug a VM into, and whatever ends a
-//! client's TCP connection must not die with the VM's host process (DESIGN 7). The primary's and the
-//! backup's processes both connect to this one; a failover is then nothing but a MAC address that moves from
-//! one port to another, and every connection that the gateway carries goes on.
+//! Unprivileged hosts have no bridge for a VM, and the endpoint of a client's TCP connection must outlive the
+//! VM's process. The primary and the backup both connect to the switch. A failover only moves a MAC address
+//! between ports, so all connections through the gateway survive.
 //!
 //! ```text
 //!  host sockets          gateway (10.0.2.2)              fabric                 ports
@@ -12,24 +11,24 @@
 //!                                         ┘            learn, move, flood     └─ backup's process
 //! ```
 //!
-//! One thread runs all of it, asleep in `epoll` until a descriptor is ready or a timer is due.
+//! One thread runs the `epoll` event loop.
 //!
-//! Invariants: nothing that a port, a guest or a network peer sends can panic the switch, make it allocate
-//! without bound, or make it wait for one of them; a slow port loses frames (counted), it never delays others.
+//! Invariants: no input from a port, guest or network peer can make the switch panic, block or allocate
+//! without bound. A slow port loses frames, which are counted, and never delays other ports.
 //!
-//! - [`Config`], [`SwitchAddr`], [`Forward`]: what to run.
-//! - [`Switch`], [`Stopper`], [`run`]: running it.
-//! - [`PortClient`]: the other end of a port, for the process that holds a VM.
+//! - [`Config`], [`SwitchAddr`], [`Forward`]: configuration.
+//! - [`Switch`], [`StopHandle`], [`run`]: running the switch.
+//! - [`PortClient`]: the VM's end of a port.
 //!
-//! Not here: tap devices (the host crate's business), IPv6 in the gateway (frames are switched whatever they
-//! carry), who may plug in over TCP and how that is proven (`pollux_trust`; a Unix socket is its user's alone).
+//! The gateway supports only IPv4, but frames of any protocol are switched. `pollux_trust` authenticates TCP
+//! ports; file permissions protect the Unix socket.
 #![forbid(unsafe_code)]
 
+mod auth;
 mod client;
 mod config;
 mod fabric;
 mod gateway;
-mod greeter;
 mod owners;
 mod poller;
 mod port;
@@ -41,5 +40,5 @@ mod wire;
 pub use client::{PortClient, PortCloser, PortError, PortReceiver, PortSender};
 pub use config::{Config, Forward, MacAddr, ParseError, Proto, Subnet, SwitchAddr};
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};
-pub use switch::{Bound, Stopper, Switch, SwitchError, run};
-pub use wire::{BEAT_EVERY, Claim, FRAME_BYTES_MAX, SILENCE_MAX, WireError};
+pub use switch::{BoundAddresses, StopHandle, Switch, SwitchError, run};
+pub use wire::{Claim, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, WireError};

@@ -1,8 +1,7 @@
-//! `epoll` with named things instead of numbers.
+//! An `epoll` wrapper with typed tokens.
 //!
-//! Ports and listeners are watched level-triggered (a listener or a port that was not run dry reports again);
-//! the host sockets of TCP connections are watched edge-triggered, once for both directions: with
-//! back-pressure, a level-triggered hang-up that nobody may consume yet would spin.
+//! Ports and listeners are level-triggered. The host sockets of TCP flows are edge-triggered, because under
+//! back-pressure a level-triggered hang-up that cannot be consumed yet would spin.
 
 use rustix::event::{Timespec, epoll};
 use std::io;
@@ -10,15 +9,14 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-/// Events taken from the kernel at a time.
 const EVENTS_PER_WAIT: usize = 256;
 
-/// What a descriptor stands for.
+/// Identifies a registered descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Token {
-    /// The [`crate::Stopper`].
+    /// The [`crate::StopHandle`].
     Stop,
-    /// Where ports connect.
+    /// The listener for ports.
     Listener,
     /// A port.
     Port(u64),
@@ -30,8 +28,8 @@ pub(crate) enum Token {
     TcpFlow(u64),
     /// The host socket of a UDP mapping.
     UdpFlow(u64),
-    /// Callers that have proven who they are.
-    Greeted,
+    /// A client has completed authentication.
+    Authenticated,
 }
 
 impl Token {
@@ -46,7 +44,7 @@ impl Token {
             Self::UdpForward(index) => (4, index as u64),
             Self::TcpFlow(id) => (5, id),
             Self::UdpFlow(id) => (6, id),
-            Self::Greeted => (7, 0),
+            Self::Authenticated => (7, 0),
         };
         (kind << Self::ID_BITS) | id
     }
@@ -61,51 +59,50 @@ impl Token {
             4 => Self::UdpForward(id as usize),
             5 => Self::TcpFlow(id),
             6 => Self::UdpFlow(id),
-            _ => Self::Greeted,
+            _ => Self::Authenticated,
         }
     }
 }
 
-/// What is known about a descriptor.
+/// The readiness of a descriptor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Event {
     pub(crate) token: Token,
-    /// There is something to read, an end or an error included.
+    /// A read would not block. Includes EOF and errors.
     pub(crate) readable: bool,
-    /// There is room to write, or writing would fail at once.
+    /// A write would not block. Includes errors.
     pub(crate) writable: bool,
-    /// The peer has ended its direction: reading leads to the end.
-    pub(crate) ended: bool,
+    /// The peer has closed its direction.
+    pub(crate) read_closed: bool,
     /// The descriptor has an error.
     pub(crate) error: bool,
 }
 
-/// How a descriptor is watched.
+/// The events to report for a descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Watch {
-    /// Not at all for now.
-    Nothing,
-    /// For input, as long as there is some.
-    Input,
-    /// For input and for room to write, as long as there is some.
-    Both,
-    /// For whatever changes.
-    Edges,
+pub(crate) enum Interest {
+    /// No events.
+    Disabled,
+    /// Readable, level-triggered.
+    Read,
+    /// Readable or writable, level-triggered.
+    ReadWrite,
+    /// All events, edge-triggered.
+    EdgeTriggered,
 }
 
-impl Watch {
+impl Interest {
     fn flags(self) -> epoll::EventFlags {
         use epoll::EventFlags as F;
         match self {
-            Self::Nothing => F::empty(),
-            Self::Input => F::IN,
-            Self::Both => F::IN | F::OUT,
-            Self::Edges => F::IN | F::OUT | F::RDHUP | F::ET,
+            Self::Disabled => F::empty(),
+            Self::Read => F::IN,
+            Self::ReadWrite => F::IN | F::OUT,
+            Self::EdgeTriggered => F::IN | F::OUT | F::RDHUP | F::ET,
         }
     }
 }
 
-/// The set of descriptors that the switch sleeps on.
 #[derive(Debug)]
 pub(crate) struct Poller {
     epoll: OwnedFd,
@@ -117,18 +114,18 @@ impl Poller {
         Ok(Self { epoll })
     }
 
-    /// Watches a descriptor until it is closed.
-    pub(crate) fn add(&self, source: &impl AsFd, token: Token, watch: Watch) -> io::Result<()> {
-        Ok(epoll::add(&self.epoll, source, epoll::EventData::new_u64(token.encode()), watch.flags())?)
+    /// Registers a descriptor until it is closed.
+    pub(crate) fn add(&self, source: &impl AsFd, token: Token, interest: Interest) -> io::Result<()> {
+        Ok(epoll::add(&self.epoll, source, epoll::EventData::new_u64(token.encode()), interest.flags())?)
     }
 
-    /// Watches a descriptor in another way.
-    pub(crate) fn change(&self, source: &impl AsFd, token: Token, watch: Watch) -> io::Result<()> {
-        Ok(epoll::modify(&self.epoll, source, epoll::EventData::new_u64(token.encode()), watch.flags())?)
+    /// Changes a descriptor's interest.
+    pub(crate) fn modify(&self, source: &impl AsFd, token: Token, interest: Interest) -> io::Result<()> {
+        Ok(epoll::modify(&self.epoll, source, epoll::EventData::new_u64(token.encode()), interest.flags())?)
     }
 
-    /// Sleeps until something is ready or `timeout` has passed (`None`: for ever) and puts what is ready
-    /// into `ready`. The kernel rounds a timeout up, never down.
+    /// Waits for events, up to `timeout` if given, and stores them in `ready`. The kernel rounds the timeout
+    /// up.
     pub(crate) fn wait(&self, timeout: Option<Duration>, ready: &mut Vec<Event>) -> io::Result<()> {
         ready.clear();
         let timeout = timeout.map(|timeout| Timespec {
@@ -143,12 +140,12 @@ impl Poller {
         use epoll::EventFlags as F;
         ready.extend(events.iter().map(|event| {
             let flags = event.flags;
-            let over = F::HUP | F::ERR;
+            let closed = F::HUP | F::ERR;
             Event {
                 token: Token::decode(event.data.u64()),
-                readable: flags.intersects(F::IN | F::RDHUP | over),
-                writable: flags.intersects(F::OUT | over),
-                ended: flags.intersects(F::RDHUP | over),
+                readable: flags.intersects(F::IN | F::RDHUP | closed),
+                writable: flags.intersects(F::OUT | closed),
+                read_closed: flags.intersects(F::RDHUP | closed),
                 error: flags.intersects(F::ERR),
             }
         }));
@@ -161,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_survives_the_kernel() {
+    fn token_round_trips() {
         for token in [
             Token::Stop,
             Token::Listener,
@@ -170,7 +167,7 @@ mod tests {
             Token::UdpForward(3),
             Token::TcpFlow((1 << 56) - 1),
             Token::UdpFlow(5),
-            Token::Greeted,
+            Token::Authenticated,
         ] {
             assert_eq!(Token::decode(token.encode()), token);
         }

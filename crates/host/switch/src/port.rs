@@ -1,33 +1,35 @@
-//! One port as the switch sees it: a non-blocking stream with a reader's and a writer's buffer.
+//! The switch's end of a port: a non-blocking stream with input and output buffers.
 //!
-//! Invariants: the queue towards a port is bounded, and what does not fit is dropped frame by frame, so the
-//! stream keeps its meaning; a port is read whether or not it can be written, so it can never block its VM.
+//! The output queue is bounded and drops entire frames, which preserves the framing. The switch keeps reading
+//! a port that it cannot write to, so it never blocks the VM.
 
-use crate::poller::{Poller, Token, Watch};
+use crate::poller::{Interest, Poller, Token};
 use crate::stats::{PortCounters, count};
 use crate::stream::Stream;
-use crate::wire::{self, BEAT, BEAT_EVERY, FrameBuffer, HELLO, PREFIX_BYTES, Piece, SILENCE_MAX, WireError};
+use crate::wire::{
+    self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, PREFIX_BYTES, PortMessage, WireError,
+};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a peer may take to say hello.
+/// How long a new peer has to send its hello.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is said that a port forges frames.
-const TELL_FORGED_EVERY: Duration = Duration::from_secs(10);
-/// What a port may deliver in one turn before the others get theirs, in bytes.
-const TURN_BYTES: usize = 512 * 1024;
-/// How much is read from a port at a time, in bytes.
+/// Minimum time between log messages about a port's forged frames.
+const FORGED_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Bytes read from one port per event loop iteration.
+const READ_BUDGET_BYTES: usize = 512 * 1024;
+/// Maximum size of one read.
 const READ_BYTES: usize = 256 * 1024;
 
 /// Why a port was closed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PortEnd {
-    #[error("it closed the connection")]
+pub(crate) enum CloseReason {
+    #[error("connection closed by the peer")]
     Closed,
-    #[error("nothing was heard of it for {} s: the network between, or its host, is down", SILENCE_MAX.as_secs())]
-    Silent,
-    #[error("it never said hello")]
+    #[error("no data for {} s: the peer's host or the network is down", HEARTBEAT_TIMEOUT.as_secs())]
+    HeartbeatTimeout,
+    #[error("timed out waiting for the hello")]
     NoHello,
     #[error("{0}")]
     Wire(#[from] WireError),
@@ -41,31 +43,29 @@ pub(crate) struct Port {
     token: Token,
     counters: Arc<PortCounters>,
     input: FrameBuffer,
-    /// Whether the peer's hello was seen; before it, nothing is sent to the port but ours.
-    greeted: bool,
-    /// When the port is closed if it has not said hello.
-    hello_due: Instant,
-    /// When something was received from it, and sent to it, last.
-    received: Instant,
-    sent: Instant,
-    /// When it was last said that the port forges frames, and how many were not spoken of since.
-    told_forged: Option<Instant>,
-    untold_forged: u64,
+    /// Until the peer's hello arrives, the switch sends only its own hello.
+    hello_received: bool,
+    hello_deadline: Instant,
+    last_received: Instant,
+    last_sent: Instant,
+    /// When forged frames were last logged, and how many were suppressed since.
+    last_forged_log: Option<Instant>,
+    suppressed_forged: u64,
     output: Vec<u8>,
     /// How much of `output` is already written.
     written: usize,
-    queue_bytes_max: usize,
-    /// Whether the socket is full: the poller tells when it is not.
+    max_queue_bytes: usize,
+    /// Whether the port is waiting for the socket to become writable.
     blocked: bool,
 }
 
 impl Port {
-    /// Takes a fresh connection over and says hello.
+    /// Creates a port for a new connection and queues the hello.
     pub(crate) fn new(
         stream: Stream,
         token: Token,
         counters: Arc<PortCounters>,
-        queue_bytes_max: usize,
+        max_queue_bytes: usize,
         now: Instant,
     ) -> Self {
         Self {
@@ -73,114 +73,117 @@ impl Port {
             token,
             counters,
             input: FrameBuffer::new(READ_BYTES),
-            greeted: false,
-            hello_due: now + HELLO_TIMEOUT,
-            received: now,
-            sent: now,
-            told_forged: None,
-            untold_forged: 0,
+            hello_received: false,
+            hello_deadline: now + HELLO_TIMEOUT,
+            last_received: now,
+            last_sent: now,
+            last_forged_log: None,
+            suppressed_forged: 0,
             output: HELLO.to_vec(),
             written: 0,
-            queue_bytes_max,
+            max_queue_bytes,
             blocked: false,
         }
     }
 
-    pub(crate) fn watch(&self, poller: &Poller) -> io::Result<()> {
-        poller.add(&self.stream, self.token, Watch::Input)
+    pub(crate) fn register(&self, poller: &Poller) -> io::Result<()> {
+        poller.add(&self.stream, self.token, Interest::Read)
     }
 
-    pub(crate) fn greeted(&self) -> bool {
-        self.greeted
+    pub(crate) fn hello_received(&self) -> bool {
+        self.hello_received
     }
 
-    /// When the port has to be looked at though nothing happened.
-    pub(crate) fn due(&self) -> Instant {
-        if self.greeted { (self.sent + BEAT_EVERY).min(self.received + SILENCE_MAX) } else { self.hello_due }
-    }
-
-    /// Gives a sign of life if it is time for one; an error if the peer owes one.
-    pub(crate) fn keep_alive(&mut self, now: Instant) -> Result<(), PortEnd> {
-        if !self.greeted {
-            return if now < self.hello_due { Ok(()) } else { Err(PortEnd::NoHello) };
+    /// Returns when the next heartbeat or timeout is due.
+    pub(crate) fn next_deadline(&self) -> Instant {
+        if self.hello_received {
+            (self.last_sent + HEARTBEAT_INTERVAL).min(self.last_received + HEARTBEAT_TIMEOUT)
+        } else {
+            self.hello_deadline
         }
-        if now >= self.received + SILENCE_MAX {
-            return Err(PortEnd::Silent);
+    }
+
+    /// Queues a heartbeat if one is due. Fails if the peer has timed out.
+    pub(crate) fn keep_alive(&mut self, now: Instant) -> Result<(), CloseReason> {
+        if !self.hello_received {
+            return if now < self.hello_deadline { Ok(()) } else { Err(CloseReason::NoHello) };
         }
-        if now >= self.sent + BEAT_EVERY {
-            self.sent = now;
-            // What waits already says as much when it leaves.
+        if now >= self.last_received + HEARTBEAT_TIMEOUT {
+            return Err(CloseReason::HeartbeatTimeout);
+        }
+        if now >= self.last_sent + HEARTBEAT_INTERVAL {
+            self.last_sent = now;
+            // Queued output serves as a heartbeat.
             if self.output.is_empty() {
-                self.output.extend_from_slice(&BEAT);
+                self.output.extend_from_slice(&HEARTBEAT);
             }
         }
         Ok(())
     }
 
-    /// This process stood still: what the peer has sent meanwhile is read before it is judged.
-    pub(crate) fn listen_first(&mut self, now: Instant) {
-        self.received = now;
-        self.hello_due = self.hello_due.max(now + HELLO_TIMEOUT);
+    /// Restarts the timeouts after this process stalled, so that pending input is read first.
+    pub(crate) fn reset_timeouts(&mut self, now: Instant) {
+        self.last_received = now;
+        self.hello_deadline = self.hello_deadline.max(now + HELLO_TIMEOUT);
     }
 
     pub(crate) fn peer(&self) -> &str {
         &self.counters.peer
     }
 
-    /// Reads what is there, within its turn, and hands every frame and claim to `deliver`.
-    pub(crate) fn read(&mut self, now: Instant, mut deliver: impl FnMut(Piece<'_>)) -> Result<(), PortEnd> {
-        let mut turn = TURN_BYTES;
+    /// Reads up to the budget and passes each frame and claim to `deliver`.
+    pub(crate) fn read(&mut self, now: Instant, mut deliver: impl FnMut(PortMessage<'_>)) -> Result<(), CloseReason> {
+        let mut budget = READ_BUDGET_BYTES;
         loop {
             let space = self.input.space();
-            let room = space.len();
-            // Its turn over, a port still gets what was taken from its socket: no poller would tell of that.
-            let read = if turn > 0 { (&self.stream).read(space) } else { self.stream.read_held(space) };
+            let capacity = space.len();
+            // Drain data buffered by TLS even when the budget is spent, because the poller cannot see it.
+            let read = if budget > 0 { (&self.stream).read(space) } else { self.stream.read_buffered(space) };
             let n = match read {
-                Ok(0) => return Err(PortEnd::Closed),
+                Ok(0) => return Err(CloseReason::Closed),
                 Ok(n) => n,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                    turn = turn.saturating_sub(room);
+                    budget = budget.saturating_sub(capacity);
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
             self.input.filled(n);
-            self.received = now;
-            if !self.greeted {
+            self.last_received = now;
+            if !self.hello_received {
                 let Some(hello) = self.input.take() else { return Ok(()) };
                 wire::check_hello(hello)?;
-                self.greeted = true;
+                self.hello_received = true;
             }
-            while let Some(piece) = self.input.next_piece()? {
-                if let Piece::Frame(frame) = &piece {
+            while let Some(message) = self.input.next_message()? {
+                if let PortMessage::Frame(frame) = &message {
                     count(&self.counters.frames_in, 1);
                     count(&self.counters.bytes_in, frame.len() as u64);
                 }
-                deliver(piece);
+                deliver(message);
             }
-            if n < room {
-                return Ok(()); // The stream is dry; if not, the poller says so.
+            if n < capacity {
+                return Ok(()); // The poller reports any further data.
             }
-            turn = turn.saturating_sub(n);
+            budget = budget.saturating_sub(n);
         }
     }
 
-    /// A frame of the port's was not let through: it spoke for somebody else. How often that was left out of the log
-    /// since it was last said, if it is time to say it.
-    pub(crate) fn forged(&mut self, now: Instant) -> Option<u64> {
+    /// Counts a forged frame. If a log message is due, returns the number suppressed since the last one.
+    pub(crate) fn record_forged(&mut self, now: Instant) -> Option<u64> {
         count(&self.counters.forged, 1);
-        if self.told_forged.is_some_and(|told| now.saturating_duration_since(told) < TELL_FORGED_EVERY) {
-            self.untold_forged += 1;
+        if self.last_forged_log.is_some_and(|logged| now.saturating_duration_since(logged) < FORGED_LOG_INTERVAL) {
+            self.suppressed_forged += 1;
             return None;
         }
-        self.told_forged = Some(now);
-        Some(std::mem::take(&mut self.untold_forged))
+        self.last_forged_log = Some(now);
+        Some(std::mem::take(&mut self.suppressed_forged))
     }
 
     /// Queues a frame for the port, or drops it if the port is too slow.
     pub(crate) fn queue(&mut self, frame: &[u8]) {
-        if self.output.len() - self.written + frame.len() + PREFIX_BYTES > self.queue_bytes_max {
+        if self.output.len() - self.written + frame.len() + PREFIX_BYTES > self.max_queue_bytes {
             count(&self.counters.drops, 1);
             return;
         }
@@ -189,23 +192,23 @@ impl Port {
         count(&self.counters.bytes_out, frame.len() as u64);
     }
 
-    /// The poller says that the socket has room again; that is no longer news.
+    /// Stops waiting for the socket to become writable.
     pub(crate) fn unblock(&mut self, poller: &Poller) {
-        // If the watch cannot be changed, the poller reports room again and again, which is only wasteful.
-        self.blocked = self.blocked && poller.change(&self.stream, self.token, Watch::Input).is_err();
+        // A failure only causes redundant events.
+        self.blocked = self.blocked && poller.modify(&self.stream, self.token, Interest::Read).is_err();
     }
 
-    /// The socket is full: the poller tells when it is not.
+    /// Waits for the socket to become writable before writing again.
     fn block(&mut self, poller: &Poller) -> io::Result<()> {
         self.blocked = true;
-        poller.change(&self.stream, self.token, Watch::Both)
+        poller.modify(&self.stream, self.token, Interest::ReadWrite)
     }
 
-    /// Writes what is queued, as far as the socket takes it.
-    pub(crate) fn flush(&mut self, poller: &Poller) -> Result<(), PortEnd> {
+    /// Writes queued data until the socket would block.
+    pub(crate) fn flush(&mut self, poller: &Poller) -> Result<(), CloseReason> {
         while !self.blocked && self.written < self.output.len() {
             match (&self.stream).write(&self.output[self.written..]) {
-                Ok(0) => return Err(PortEnd::Closed),
+                Ok(0) => return Err(CloseReason::Closed),
                 Ok(n) => self.written += n,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.block(poller)?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

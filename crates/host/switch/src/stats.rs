@@ -1,6 +1,4 @@
-//! Counters that another thread may read while the switch runs.
-//!
-//! Invariant: counting is one relaxed atomic addition; a reader never makes the switch wait.
+//! Counters that other threads can read while the switch runs. Each update is one relaxed atomic addition.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,46 +13,46 @@ pub struct Stats {
 struct Shared {
     ports: Mutex<Vec<Arc<PortCounters>>>,
     gateway: GatewayCounters,
-    turns: AtomicU64,
+    iterations: AtomicU64,
 }
 
-/// What a port did, in frames and bytes since it connected.
+/// A port's counters since it connected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PortSnapshot {
-    /// The port's number; never used again.
+    /// The port number, never reused.
     pub id: u64,
-    /// Where it came from.
+    /// The peer's address.
     pub peer: String,
-    /// Frames that it sent.
+    /// Frames received from the port.
     pub frames_in: u64,
-    /// Their bytes.
+    /// Bytes received from the port.
     pub bytes_in: u64,
-    /// Frames queued for it.
+    /// Frames queued for the port.
     pub frames_out: u64,
-    /// Their bytes.
+    /// Bytes queued for the port.
     pub bytes_out: u64,
-    /// Frames that it lost because it was too slow.
+    /// Frames dropped because the port's queue was full.
     pub drops: u64,
-    /// Frames of its that were not let through, because they spoke for another's MAC or address.
+    /// Frames dropped for a spoofed MAC or IP address.
     pub forged: u64,
 }
 
-/// What the gateway did since the start.
+/// The gateway's counters since startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GatewaySnapshot {
-    /// Frames that came to it.
+    /// Frames received.
     pub frames_in: u64,
-    /// Frames that it sent.
+    /// Frames sent.
     pub frames_out: u64,
-    /// Frames that it could not understand or would not carry.
+    /// Frames rejected as malformed or forbidden.
     pub refused: u64,
     /// TCP connections opened, both ways.
     pub tcp_opened: u64,
     /// TCP connections that ended in a reset or a timeout.
     pub tcp_failed: u64,
-    /// UDP datagrams carried, both ways.
+    /// UDP datagrams forwarded in either direction.
     pub udp_datagrams: u64,
-    /// Times a guest's MAC moved from one port to another: failovers.
+    /// MAC moves between ports, which indicate failovers.
     pub moves: u64,
 }
 
@@ -65,8 +63,8 @@ pub struct Snapshot {
     pub ports: Vec<PortSnapshot>,
     /// The gateway.
     pub gateway: GatewaySnapshot,
-    /// Times the switch woke up. An idle switch sleeps.
-    pub turns: u64,
+    /// Event loop iterations.
+    pub iterations: u64,
 }
 
 #[derive(Debug, Default)]
@@ -102,11 +100,11 @@ impl Stats {
         &self.shared.gateway
     }
 
-    pub(crate) fn turn(&self) {
-        count(&self.shared.turns, 1);
+    pub(crate) fn count_iteration(&self) {
+        count(&self.shared.iterations, 1);
     }
 
-    /// Counters for a new port.
+    /// Registers and returns the counters for a new port.
     pub(crate) fn add_port(&self, id: u64, peer: String) -> Arc<PortCounters> {
         let counters = Arc::new(PortCounters { id, peer, ..PortCounters::default() });
         self.ports().push(Arc::clone(&counters));
@@ -136,7 +134,7 @@ impl Stats {
                 udp_datagrams: gateway.udp_datagrams.load(Relaxed),
                 moves: gateway.moves.load(Relaxed),
             },
-            turns: self.shared.turns.load(Relaxed),
+            iterations: self.shared.iterations.load(Relaxed),
         }
     }
 }

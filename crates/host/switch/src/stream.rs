@@ -1,6 +1,6 @@
-//! One type for the kinds of stream a port may come over: Unix, plain TCP, and authenticated TCP.
+//! The transports for a port: Unix socket, plaintext TCP and authenticated TCP.
 //!
-//! Invariant: a TCP stream has Nagle's algorithm off from the start; a held-back frame is a late frame.
+//! Nagle's algorithm is always disabled, because it would delay frames.
 
 use crate::config::SwitchAddr;
 use pollux_trust::{Channel, ConnectError, Policy, Service};
@@ -13,14 +13,13 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-/// A silent peer is asked after this time, again at these intervals, and given up after so many questions:
-/// 25 s in all.
+/// TCP keepalive settings, which detect a dead peer after 25 s.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
-/// What was sent and is not acknowledged for so long ends the connection, in milliseconds. A port is given up earlier by
-/// its signs of life; this is for the side that is not asked, and for what the kernel still holds of a closed one.
-const UNACKNOWLEDGED_MAX_MS: u32 = 10_000;
+/// Limits how long data may stay unacknowledged. Heartbeats normally detect a failure sooner; this covers an
+/// end that is not being read, and data that the kernel still holds after a close.
+const TCP_USER_TIMEOUT_MS: u32 = 10_000;
 
 /// A connected stream.
 #[derive(Debug)]
@@ -45,31 +44,31 @@ impl Stream {
         match addr {
             SwitchAddr::Unix(path) => Ok(Self::Unix(UnixStream::connect(path)?)),
             SwitchAddr::Tcp(name) => {
-                let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+                let mut last_error = io::Error::new(io::ErrorKind::NotFound, "host name resolves to no address");
                 for address in name.to_socket_addrs()? {
-                    match policy.connect(address, Service::Port, timeout) {
+                    match policy.connect(address, Service::SwitchPort, timeout) {
                         Ok(channel) => {
                             let stream = Self::from(channel);
-                            prepare(&stream)?;
+                            configure_tcp(&stream)?;
                             return Ok(stream);
                         }
-                        Err(ConnectError::Unreached(error)) => last = error,
-                        // It may have been too busy to listen.
-                        Err(error @ ConnectError::Handshake { .. }) => last = io::Error::other(error),
-                        // Somebody is there, and not for us: that is what people have to hear.
+                        Err(ConnectError::Unreachable(error)) => last_error = error,
+                        // The switch may have been too busy, so allow a retry.
+                        Err(error @ ConnectError::Handshake { .. }) => last_error = io::Error::other(error),
+                        // Report an authentication failure immediately.
                         Err(error) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, error)),
                     }
                 }
-                Err(last)
+                Err(last_error)
             }
         }
     }
 
-    /// What has been read from the socket and not been handed over: a poller does not tell of it.
-    pub(crate) fn read_held(&self, buf: &mut [u8]) -> io::Result<usize> {
+    /// Reads data already buffered by TLS, which a poller does not report.
+    pub(crate) fn read_buffered(&self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Unix(_) | Self::Tcp(_) => Err(io::ErrorKind::WouldBlock.into()),
-            Self::Trusted(stream) => stream.read_held(buf),
+            Self::Trusted(stream) => stream.read_buffered(buf),
         }
     }
 
@@ -98,7 +97,7 @@ impl Stream {
     }
 
     pub(crate) fn shutdown(&self) {
-        // An error here says that the peer was faster; either way the stream is over.
+        // An error means that the peer has already closed the stream.
         let _ = match self {
             Self::Unix(stream) => stream.shutdown(Shutdown::Both),
             Self::Tcp(stream) => stream.shutdown(Shutdown::Both),
@@ -126,7 +125,7 @@ impl Write for &Stream {
         }
     }
 
-    /// An authenticated stream holds what the kernel has not taken yet; `WouldBlock`: it still does.
+    /// Flushes the TLS buffer. Fails with `WouldBlock` if data remains.
     fn flush(&mut self) -> io::Result<()> {
         match self {
             Stream::Unix(_) | Stream::Tcp(_) => Ok(()),
@@ -145,18 +144,18 @@ impl AsFd for Stream {
     }
 }
 
-/// Frames leave at once, and a peer whose host is gone is noticed though nothing is sent.
-fn prepare(stream: &impl AsFd) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables dead-peer detection.
+fn configure_tcp(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
-    sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX_MS)?;
+    sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT_MS)?;
     Ok(())
 }
 
-/// Where ports connect to. A Unix socket's file is removed when this is dropped.
+/// The listener for ports. Dropping it removes a Unix socket's file.
 #[derive(Debug)]
 pub(crate) enum Listener {
     Unix { listener: UnixListener, path: std::path::PathBuf },
@@ -164,7 +163,7 @@ pub(crate) enum Listener {
 }
 
 impl Listener {
-    /// Binds, non-blocking. A socket file that nobody listens on any more is replaced.
+    /// Binds a non-blocking listener, replacing a stale socket file.
     pub(crate) fn bind(addr: &SwitchAddr) -> io::Result<Self> {
         match addr {
             SwitchAddr::Unix(path) => {
@@ -180,7 +179,7 @@ impl Listener {
         }
     }
 
-    /// The address that was bound, with the port that the system chose if 0 was asked for.
+    /// Returns the bound address, including a port chosen by the kernel.
     pub(crate) fn bound(&self) -> io::Result<SwitchAddr> {
         Ok(match self {
             Self::Unix { path, .. } => SwitchAddr::Unix(path.clone()),
@@ -188,13 +187,13 @@ impl Listener {
         })
     }
 
-    /// The next connection, non-blocking, with a name for the log.
+    /// Accepts a non-blocking connection and returns it with a peer name for logging.
     pub(crate) fn accept(&self) -> io::Result<(Stream, String)> {
         let (stream, name) = match self {
             Self::Unix { listener, .. } => (Stream::Unix(listener.accept()?.0), "unix".to_owned()),
             Self::Tcp(listener) => {
                 let (stream, peer) = listener.accept()?;
-                prepare(&stream)?;
+                configure_tcp(&stream)?;
                 (Stream::Tcp(stream), peer.to_string())
             }
         };
@@ -220,12 +219,11 @@ impl Drop for Listener {
     }
 }
 
-/// Binds a Unix socket for this user only: whoever may connect may speak as any guest.
+/// Binds a Unix socket with mode 0600, because any client can impersonate any guest.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let listener = match UnixListener::bind(path) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            // A socket left by a switch that was killed refuses connections; a living switch accepts them.
-            // Connecting to a file of another type is refused too, so its type is looked at first.
+            // A stale socket refuses connections. So does a file of another type, so check the type too.
             let is_socket = std::fs::symlink_metadata(path)?.file_type().is_socket();
             match UnixStream::connect(path) {
                 Err(refused) if is_socket && refused.kind() == io::ErrorKind::ConnectionRefused => {
@@ -246,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tcp_port_ends_by_itself_when_nothing_is_acknowledged_at_either_end() {
+    fn both_ends_set_tcp_user_timeout() {
         let listener = Listener::bind(&SwitchAddr::Tcp("127.0.0.1:0".into())).unwrap();
         let (addr, policy) = (listener.bound().unwrap(), Policy::default());
         let near = Stream::connect(&addr, &policy, Duration::from_secs(5)).unwrap();
@@ -256,8 +254,8 @@ mod tests {
             }
         };
         for end in [near, far] {
-            let Stream::Tcp(end) = end else { panic!("a TCP stream") };
-            assert_eq!(sockopt::tcp_user_timeout(&end).unwrap(), UNACKNOWLEDGED_MAX_MS);
+            let Stream::Tcp(end) = end else { panic!("expected a TCP stream") };
+            assert_eq!(sockopt::tcp_user_timeout(&end).unwrap(), TCP_USER_TIMEOUT_MS);
         }
     }
 }

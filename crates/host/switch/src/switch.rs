@@ -1,20 +1,19 @@
-//! The switch itself: binds everything, then one loop that sleeps in `epoll` and moves what is ready.
+//! The switch's event loop.
 //!
-//! Each turn: take what the kernel has (frames from ports, bytes from host sockets), let the gateway work,
-//! hand out the frames that came of it, write every port once. A request that crosses the switch is handled
-//! whole within one turn, with one write at its end.
+//! Each iteration reads ports and host sockets, polls the gateway, switches the resulting frames and flushes
+//! each port once. A request therefore crosses the switch in one iteration, with one write.
 //!
-//! Invariant: no call in the loop blocks but the poller's; every list is worked off within a bounded turn.
+//! Only the poller blocks, and each iteration does a bounded amount of work.
 
+use crate::auth::Authenticator;
 use crate::config::{Config, Proto, SwitchAddr};
 use crate::fabric::{Fabric, Learned, PortId, Verdict, addresses};
 use crate::gateway::{self, Gateway};
-use crate::greeter::Greeter;
-use crate::poller::{Event, Poller, Token, Watch};
+use crate::poller::{Event, Interest, Poller, Token};
 use crate::port::Port;
 use crate::stats::Stats;
 use crate::stream::{Listener, Stream};
-use crate::wire::Piece;
+use crate::wire::PortMessage;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::collections::BTreeMap;
@@ -25,30 +24,30 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// How long nobody is accepted after the system had no descriptor left.
+/// How long to stop accepting after running out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A turn that comes so long after the last one (they come twice a [`BEAT_EVERY`] at least while there are ports) finds a
-/// process that was not scheduled.
-const STANDSTILL: Duration = Duration::from_secs(2);
-/// Connections accepted from a listener before others get their turn.
-const ACCEPTS_PER_TURN: usize = 64;
+/// A gap this long between iterations means that the process stalled: with connected ports, the loop runs at
+/// least once per [`HEARTBEAT_INTERVAL`].
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
+/// Connections accepted from one listener per iteration.
+const MAX_ACCEPT_BATCH: usize = 64;
 
-/// Why a switch could not start or go on.
+/// An error that prevents the switch from starting or running.
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
-    /// the configuration contradicts itself
-    #[error("the switch's configuration: {0}")]
+    /// The configuration is invalid.
+    #[error("invalid switch configuration: {0}")]
     Config(String),
-    /// an address could not be bound
+    /// An address cannot be bound.
     #[error("cannot listen on {addr}: {source}")]
     Bind {
-        /// The address asked for.
+        /// The requested address.
         addr: String,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// the system refused something that the switch cannot do without
-    #[error("the switch cannot go on: {0}")]
+    /// An essential system call failed.
+    #[error("cannot run the switch: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -58,74 +57,73 @@ impl From<rustix::io::Errno> for SwitchError {
     }
 }
 
-/// Ends a running switch, from any thread. Cheap to clone.
+/// Stops a running switch from any thread. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Stopper {
+pub struct StopHandle {
     event: Arc<OwnedFd>,
 }
 
-impl Stopper {
-    /// A stopper that has not been used yet.
+impl StopHandle {
+    /// Creates a handle that is not yet triggered.
     pub fn new() -> io::Result<Self> {
         Ok(Self { event: Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?) })
     }
 
-    /// Makes every switch that runs with this stopper return. It stays used.
+    /// Stops every switch that runs with this handle. The handle stays triggered.
     pub fn stop(&self) {
-        // The only failure is a counter that is full: then it has been said often enough.
+        // Fails only if the counter is full, in which case a wakeup is already pending.
         let _ = rustix::io::write(&*self.event, &1u64.to_ne_bytes());
     }
 }
 
-/// The addresses that a switch has bound: with port 0 in the configuration, the only way to know.
+/// The addresses that a switch has bound, including ports chosen by the kernel.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Bound {
-    /// Where ports connect to.
+pub struct BoundAddresses {
+    /// The address that ports connect to.
     pub listen: SwitchAddr,
     /// The host side of each forward, in the configuration's order.
     pub forwards: Vec<SocketAddr>,
 }
 
-/// A switch that has bound its addresses; [`Switch::run`] makes it work.
+/// A switch with bound addresses. Start it with [`Switch::run`].
 #[derive(Debug)]
 pub struct Switch {
-    bound: Bound,
+    bound: BoundAddresses,
     stats: Stats,
     poller: Poller,
     listener: Listener,
-    greeter: Greeter,
+    authenticator: Authenticator,
     forwards: Vec<TcpForward>,
     fabric: Fabric,
     gateway: Gateway,
     ports: BTreeMap<u64, Port>,
     next_port: u64,
-    ports_max: usize,
+    max_ports: usize,
     port_queue_bytes: usize,
-    ports_per_peer_max: usize,
-    /// When the loop was in its last turn.
-    turned: Instant,
-    /// Whether clients are left in their backlogs, for want of room.
+    max_ports_per_peer: usize,
+    last_iteration: Instant,
+    /// Whether forwards are paused because the connection limit is reached.
     full: bool,
-    /// Set while nobody is accepted, for want of descriptors.
-    accept_again: Option<Instant>,
-    /// Frames read from the port at hand, before they are switched; kept for its room.
-    arrived: Arrived,
+    /// Set while accepting is paused for lack of descriptors.
+    accept_resume_at: Option<Instant>,
+    /// Reusable buffer for the frames read from one port.
+    batch: FrameBatch,
 }
 
-/// A forward has two sockets: one that keeps the address and never listens, so that clients are refused by the kernel,
-/// and one that listens as long as the guest can be reached.
+/// A TCP forward. One socket reserves the address without listening, so that the kernel refuses clients. A
+/// second socket listens while the guest is reachable.
 #[derive(Debug)]
 struct TcpForward {
     index: usize,
-    _kept: OwnedFd,
+    _reservation: OwnedFd,
     host: SocketAddr,
     listener: Option<TcpListener>,
     guest: SocketAddrV4,
 }
 
-/// Frames end to end in one buffer.
+/// Frames stored contiguously in one buffer.
 #[derive(Debug, Default)]
-struct Arrived {
+struct FrameBatch {
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
@@ -139,11 +137,11 @@ impl Switch {
         let poller = Poller::new()?;
         let listener = Listener::bind(&config.listen)
             .map_err(|source| SwitchError::Bind { addr: config.listen.to_string(), source })?;
-        poller.add(&listener, Token::Listener, Watch::Input)?;
-        let greeter = Greeter::new(config.policy.clone())?;
-        poller.add(&greeter, Token::Greeted, Watch::Input)?;
+        poller.add(&listener, Token::Listener, Interest::Read)?;
+        let authenticator = Authenticator::new(config.policy.clone())?;
+        poller.add(&authenticator, Token::Authenticated, Interest::Read)?;
         let mut gateway = Gateway::new(config.clone(), stats.clone(), now);
-        let mut bound = Bound { listen: listener.bound()?, forwards: Vec::new() };
+        let mut bound = BoundAddresses { listen: listener.bound()?, forwards: Vec::new() };
         let mut forwards = Vec::new();
         for (index, forward) in config.forwards.iter().enumerate() {
             let address = forward.guest.or(config.default_guest()).unwrap_or(Ipv4Addr::UNSPECIFIED);
@@ -151,9 +149,9 @@ impl Switch {
             let failed = |source| SwitchError::Bind { addr: forward.to_string(), source };
             let host = match forward.proto {
                 Proto::Tcp => {
-                    let (kept, host) = keep_address(forward.host).map_err(failed)?;
-                    gateway.reach.add(index, guest, now);
-                    forwards.push(TcpForward { index, _kept: kept, host, listener: None, guest });
+                    let (reservation, host) = reserve_address(forward.host).map_err(failed)?;
+                    gateway.prober.add(index, guest, now);
+                    forwards.push(TcpForward { index, _reservation: reservation, host, listener: None, guest });
                     host
                 }
                 Proto::Udp => {
@@ -167,93 +165,93 @@ impl Switch {
             info!(%host, %guest, "forwarding");
             bound.forwards.push(host);
         }
-        info!(listen = %bound.listen, gateway = %config.gateway, "the switch is ready");
+        info!(listen = %bound.listen, gateway = %config.gateway, "switch is ready");
         Ok(Self {
             bound,
             stats,
             poller,
             listener,
-            greeter,
+            authenticator,
             forwards,
             fabric: Fabric::new(gateway::mac_of(config.gateway)),
             gateway,
             ports: BTreeMap::new(),
             next_port: PortId::GATEWAY.0 + 1,
-            ports_max: config.ports_max,
-            ports_per_peer_max: config.ports_per_peer_max,
-            turned: now,
+            max_ports: config.max_ports,
+            max_ports_per_peer: config.max_ports_per_peer,
+            last_iteration: now,
             full: false,
             port_queue_bytes: config.port_queue_bytes,
-            accept_again: None,
-            arrived: Arrived::default(),
+            accept_resume_at: None,
+            batch: FrameBatch::default(),
         })
     }
 
-    /// What was bound.
+    /// Returns the bound addresses.
     #[must_use]
-    pub fn bound(&self) -> &Bound {
+    pub fn bound(&self) -> &BoundAddresses {
         &self.bound
     }
 
-    /// The counters.
+    /// Returns a handle to the counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.stats.clone()
     }
 
-    /// Works until `stopper` is used.
-    pub fn run(mut self, stopper: &Stopper) -> Result<(), SwitchError> {
-        self.poller.add(&*stopper.event, Token::Stop, Watch::Input)?;
+    /// Runs the event loop until `stopper` is triggered.
+    pub fn run(mut self, stopper: &StopHandle) -> Result<(), SwitchError> {
+        self.poller.add(&*stopper.event, Token::Stop, Interest::Read)?;
         let mut events = Vec::new();
         loop {
-            let timeout = self.idle_for(Instant::now());
+            let timeout = self.next_timeout(Instant::now());
             self.wait(timeout, &mut events)?;
-            if !self.turn(&events, Instant::now()) {
-                info!("the switch stops");
+            if !self.run_iteration(&events, Instant::now()) {
+                info!("switch is stopping");
                 return Ok(());
             }
         }
     }
 
-    /// Sleeps until a descriptor is ready, for `timeout` at most.
+    /// Waits for events, up to `timeout`.
     pub(crate) fn wait(&self, timeout: Option<Duration>, events: &mut Vec<Event>) -> io::Result<()> {
         self.poller.wait(timeout, events)
     }
 
-    /// Does everything that these events and the time ask for; `false`: it was told to stop.
-    pub(crate) fn turn(&mut self, events: &[Event], now: Instant) -> bool {
-        self.stats.turn();
+    /// Handles `events` and due timers. Returns `false` if a stop was requested.
+    pub(crate) fn run_iteration(&mut self, events: &[Event], now: Instant) -> bool {
+        self.stats.count_iteration();
         for &event in events {
             if event.token == Token::Stop {
                 return false;
             }
             self.handle_event(event, now);
         }
-        self.keep_deadlines(now);
-        self.gateway.work(now);
-        self.gateway.ask_for_guests(&self.fabric, !self.ports.is_empty(), now);
+        self.run_timers(now);
+        self.gateway.poll(now);
+        self.gateway.probe_guests(&self.fabric, !self.ports.is_empty(), now);
         self.open_and_close_forwards(now);
-        self.take_waiting_clients();
-        self.hand_out(now);
+        self.resume_accepting_clients();
+        self.switch_gateway_frames(now);
         self.flush_ports();
         true
     }
 
-    /// How long nothing will be due.
-    fn idle_for(&mut self, now: Instant) -> Option<Duration> {
-        let port = self.ports.values().map(Port::due).min();
-        let due = [port, self.accept_again].into_iter().flatten().min();
+    /// Returns the time until the next timer.
+    fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
+        let port = self.ports.values().map(Port::next_deadline).min();
+        let due = [port, self.accept_resume_at].into_iter().flatten().min();
         let due = due.map(|due| due.saturating_duration_since(now));
-        [due, self.gateway.idle_for(now)].into_iter().flatten().min()
+        [due, self.gateway.next_timeout(now)].into_iter().flatten().min()
     }
 
     fn handle_event(&mut self, event: Event, now: Instant) {
         match event.token {
             Token::Stop => {}
             Token::Listener => self.accept_ports(now),
-            Token::Greeted => {
-                for (stream, peer) in self.greeter.take() {
-                    if self.has_place(&peer) {
+            Token::Authenticated => {
+                for (stream, peer) in self.authenticator.take_authenticated() {
+                    if self.can_add_port(&peer) {
                         self.add_port(stream, peer, now);
                     }
                 }
@@ -267,30 +265,30 @@ impl Switch {
     }
 
     fn accept_ports(&mut self, now: Instant) {
-        for _ in 0..ACCEPTS_PER_TURN {
+        for _ in 0..MAX_ACCEPT_BATCH {
             let (stream, peer) = match self.listener.accept() {
                 Ok(accepted) => accepted,
                 Err(error) => return self.accept_failed(error, now),
             };
-            if !self.has_place(&peer) {
+            if !self.can_add_port(&peer) {
                 continue;
             }
-            if let Some(stream) = self.greeter.greet(stream, &peer) {
+            if let Some(stream) = self.authenticator.authenticate(stream, &peer) {
                 self.add_port(stream, peer, now);
             }
         }
     }
 
-    /// Whether one more port may come from there.
-    fn has_place(&self, peer: &str) -> bool {
-        if self.ports.len() >= self.ports_max {
-            warn!(%peer, ports_max = self.ports_max, "a port is turned away: there are too many");
+    /// Checks the total and per-host port limits.
+    fn can_add_port(&self, peer: &str) -> bool {
+        if self.ports.len() >= self.max_ports {
+            warn!(%peer, max_ports = self.max_ports, "rejected port: port limit reached");
             return false;
         }
         let host = host_of(peer);
-        let same = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
-        if same >= self.ports_per_peer_max {
-            warn!(%peer, max = self.ports_per_peer_max, "a port is turned away: its host has too many");
+        let from_host = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
+        if from_host >= self.max_ports_per_peer {
+            warn!(%peer, max = self.max_ports_per_peer, "rejected port: per-host port limit reached");
             return false;
         }
         true
@@ -301,93 +299,93 @@ impl Switch {
         self.next_port += 1;
         let counters = self.stats.add_port(id, peer);
         let port = Port::new(stream, Token::Port(id), counters, self.port_queue_bytes, now);
-        let watched = port.watch(&self.poller);
+        let registered = port.register(&self.poller);
         self.ports.insert(id, port);
-        if let Err(error) = watched {
+        if let Err(error) = registered {
             self.close_port(id, &error);
         }
     }
 
     fn accept_clients(&mut self, index: usize, now: Instant) {
-        for _ in 0..ACCEPTS_PER_TURN {
-            if !self.gateway.has_room() {
-                // They wait in the backlog until a connection ends.
+        for _ in 0..MAX_ACCEPT_BATCH {
+            if !self.gateway.has_capacity() {
+                // Clients wait in the backlog until a connection closes.
                 self.full = true;
-                return self.watch_forwards(Watch::Nothing);
+                return self.set_forward_interest(Interest::Disabled);
             }
             let Some(forward) = self.forwards.iter().find(|forward| forward.index == index) else { return };
             let Some(listener) = &forward.listener else { return };
             match listener.accept() {
-                Ok((client, _)) => self.gateway.accepted(&self.poller, client, forward.guest, now),
+                Ok((client, _)) => self.gateway.accept_client(&self.poller, client, forward.guest, now),
                 Err(error) => return self.accept_failed(error, now),
             }
         }
     }
 
-    /// Out of descriptors (or memory) a listener would report again at once, for ever: it gets a rest.
+    /// Pauses accepting when descriptors or memory run out, because the listener would otherwise spin.
     fn accept_failed(&mut self, error: io::Error, now: Instant) {
         use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted, WouldBlock};
         if matches!(error.kind(), WouldBlock | Interrupted | ConnectionAborted | ConnectionReset) {
             return;
         }
-        warn!(%error, "nobody is accepted for {} ms", ACCEPT_PAUSE.as_millis());
-        self.accept_again = Some(now + ACCEPT_PAUSE);
-        self.watch_listeners(Watch::Nothing);
+        warn!(%error, "accept failed; pausing for {} ms", ACCEPT_PAUSE.as_millis());
+        self.accept_resume_at = Some(now + ACCEPT_PAUSE);
+        self.set_listener_interest(Interest::Disabled);
     }
 
-    fn watch_listeners(&self, watch: Watch) {
-        if let Err(error) = self.poller.change(&self.listener, Token::Listener, watch) {
-            warn!(%error, "the listener cannot be watched as it should");
+    fn set_listener_interest(&self, interest: Interest) {
+        if let Err(error) = self.poller.modify(&self.listener, Token::Listener, interest) {
+            warn!(%error, "cannot update the listener's epoll interest");
         }
-        self.watch_forwards(if self.full { Watch::Nothing } else { watch });
+        self.set_forward_interest(if self.full { Interest::Disabled } else { interest });
     }
 
-    fn watch_forwards(&self, watch: Watch) {
+    fn set_forward_interest(&self, interest: Interest) {
         for TcpForward { index, listener, .. } in &self.forwards {
             let Some(listener) = listener else { continue };
-            if let Err(error) = self.poller.change(listener, Token::TcpForward(*index), watch) {
-                warn!(%error, "a forward's listener cannot be watched as it should");
+            if let Err(error) = self.poller.modify(listener, Token::TcpForward(*index), interest) {
+                warn!(%error, "cannot update a forward's epoll interest");
             }
         }
     }
 
-    /// Listens for the clients of forwards whose guests can be reached, and no longer for those of others.
+    /// Opens or closes the listeners of forwards whose guests' reachability changed.
     fn open_and_close_forwards(&mut self, now: Instant) {
-        for (index, open) in self.gateway.reach.take_changes() {
-            let rests = self.full || self.accept_again.is_some();
+        for (index, open) in self.gateway.prober.take_changes() {
+            let is_paused = self.full || self.accept_resume_at.is_some();
             let Some(forward) = self.forwards.iter_mut().find(|forward| forward.index == index) else {
                 continue;
             };
             if !open {
-                info!(host = %forward.host, guest = %forward.guest, "the guest does not answer: clients are refused");
+                info!(host = %forward.host, guest = %forward.guest, "guest is unreachable; refusing clients");
                 forward.listener = None;
                 continue;
             }
-            let watch = if rests { Watch::Nothing } else { Watch::Input };
+            let interest = if is_paused { Interest::Disabled } else { Interest::Read };
             let listener = TcpListener::bind(forward.host).and_then(|listener| {
                 listener.set_nonblocking(true)?;
-                self.poller.add(&listener, Token::TcpForward(index), watch)?;
+                self.poller.add(&listener, Token::TcpForward(index), interest)?;
                 Ok(listener)
             });
             match listener {
                 Ok(listener) => {
-                    info!(host = %forward.host, guest = %forward.guest, "the guest answers: clients are accepted");
+                    info!(host = %forward.host, guest = %forward.guest, "guest is reachable; accepting clients");
                     forward.listener = Some(listener);
                 }
                 Err(error) => {
-                    warn!(host = %forward.host, %error, "cannot listen for a forward's clients; tried again");
-                    self.gateway.reach.not_opened(index, now);
+                    warn!(host = %forward.host, %error, "cannot listen on a forwarded port; will retry");
+                    self.gateway.prober.listen_failed(index, now);
                 }
             }
         }
     }
 
-    /// Clients that waited for room are taken again.
-    fn take_waiting_clients(&mut self) {
-        if self.full && self.gateway.has_room() {
+    /// Resumes the forwards once connections are below the limit.
+    fn resume_accepting_clients(&mut self) {
+        if self.full && self.gateway.has_capacity() {
             self.full = false;
-            if self.accept_again.is_none() {
-                self.watch_forwards(Watch::Input);
+            if self.accept_resume_at.is_none() {
+                self.set_forward_interest(Interest::Read);
             }
         }
     }
@@ -401,26 +399,26 @@ impl Switch {
         if !event.readable {
             return;
         }
-        let was_greeted = port.greeted();
-        let mut arrived = std::mem::take(&mut self.arrived);
+        let had_hello = port.hello_received();
+        let mut batch = std::mem::take(&mut self.batch);
         let mut claimed = None;
-        let read = port.read(now, |piece| match piece {
-            Piece::Frame(frame) => arrived.push(frame),
-            Piece::Claim(claim) => claimed = Some(claim),
+        let read = port.read(now, |message| match message {
+            PortMessage::Frame(frame) => batch.push(frame),
+            PortMessage::Claim(claim) => claimed = Some(claim),
         });
-        if !was_greeted && port.greeted() {
-            info!(port = id, peer = port.peer(), "a port connected");
+        if !had_hello && port.hello_received() {
+            info!(port = id, peer = port.peer(), "port connected");
         }
         if let Some(claim) = claimed {
             self.fabric.claim(PortId(id), claim);
         }
         let mut start = 0;
-        for &end in &arrived.ends {
-            self.switch_frame(PortId(id), &arrived.bytes[start..end], now);
+        for &end in &batch.ends {
+            self.switch_frame(PortId(id), &batch.bytes[start..end], now);
             start = end;
         }
-        arrived.clear();
-        self.arrived = arrived;
+        batch.clear();
+        self.batch = batch;
         if let Err(reason) = read {
             self.close_port(id, &reason);
         }
@@ -435,11 +433,11 @@ impl Switch {
         }
         let admitted = match (from, learned) {
             (PortId::GATEWAY, _) => Ok(()),
-            (_, Learned::Refused) => Err("a MAC that is not its own"),
+            (_, Learned::Refused) => Err("a MAC that the port does not own"),
             _ => self.gateway.owners.admit(&self.fabric, from, frame, now),
         };
-        if let Err(whom) = admitted {
-            return self.refuse(from, whom, frame, now);
+        if let Err(victim) = admitted {
+            return self.drop_forged(from, victim, frame, now);
         }
         match verdict {
             Verdict::To(PortId::GATEWAY) => self.gateway.handle_frame(&self.poller, from, frame, now),
@@ -452,51 +450,45 @@ impl Switch {
                 if gateway {
                     self.gateway.handle_frame(&self.poller, from, frame, now);
                 }
-                let others = self.ports.iter_mut().filter(|(id, port)| **id != from.0 && port.greeted());
+                let others = self.ports.iter_mut().filter(|(id, port)| **id != from.0 && port.hello_received());
                 others.for_each(|(_, port)| port.queue(frame));
             }
             Verdict::Drop => {}
         }
     }
 
-    /// A frame spoke for somebody else: it goes nowhere.
-    fn refuse(&mut self, from: PortId, whom: &'static str, frame: &[u8], now: Instant) {
+    /// Counts a spoofed frame and logs it, with rate limiting.
+    fn drop_forged(&mut self, from: PortId, victim: &'static str, frame: &[u8], now: Instant) {
         let Some(port) = self.ports.get_mut(&from.0) else { return };
-        if let Some(left_out) = port.forged(now) {
+        if let Some(suppressed) = port.record_forged(now) {
             let source = addresses(frame).map(|(_, source)| gateway::MacHex(source));
-            warn!(
-                port = from.0,
-                peer = port.peer(),
-                ?source,
-                left_out,
-                "a frame is dropped: it speaks for {whom}"
-            );
+            warn!(port = from.0, peer = port.peer(), ?source, suppressed, "dropped a frame that impersonates {victim}");
         }
     }
 
-    fn keep_deadlines(&mut self, now: Instant) {
-        if self.accept_again.is_some_and(|at| now >= at) {
-            self.accept_again = None;
-            self.watch_listeners(Watch::Input);
+    fn run_timers(&mut self, now: Instant) {
+        if self.accept_resume_at.is_some_and(|at| now >= at) {
+            self.accept_resume_at = None;
+            self.set_listener_interest(Interest::Read);
         }
-        let stood_still = now.saturating_duration_since(self.turned) >= STANDSTILL;
-        self.turned = now;
-        let mut silent = Vec::new();
+        let stalled = now.saturating_duration_since(self.last_iteration) >= STALL_THRESHOLD;
+        self.last_iteration = now;
+        let mut timed_out = Vec::new();
         for (&id, port) in &mut self.ports {
-            if stood_still {
-                port.listen_first(now);
+            if stalled {
+                port.reset_timeouts(now);
             }
             if let Err(reason) = port.keep_alive(now) {
-                silent.push((id, reason));
+                timed_out.push((id, reason));
             }
         }
-        for (id, reason) in silent {
+        for (id, reason) in timed_out {
             self.close_port(id, &reason);
         }
     }
 
-    /// Switches the frames that the gateway has made.
-    fn hand_out(&mut self, now: Instant) {
+    /// Switches the gateway's outgoing frames.
+    fn switch_gateway_frames(&mut self, now: Instant) {
         while let Some(frame) = self.gateway.next_frame() {
             self.switch_frame(PortId::GATEWAY, &frame, now);
             self.gateway.recycle(frame);
@@ -518,37 +510,37 @@ impl Switch {
     fn close_port(&mut self, id: u64, reason: &dyn std::fmt::Display) {
         if let Some(port) = self.ports.remove(&id) {
             let now = Instant::now();
-            self.fabric.port_gone(PortId(id), now);
+            self.fabric.remove_port(PortId(id), now);
             self.gateway.owners.prune(&self.fabric, now);
             self.stats.remove_port(id);
-            if port.greeted() {
-                info!(port = id, peer = port.peer(), %reason, "a port is gone");
+            if port.hello_received() {
+                info!(port = id, peer = port.peer(), %reason, "port disconnected");
             } else {
-                warn!(peer = port.peer(), %reason, "a connection to the switch was no port");
+                warn!(peer = port.peer(), %reason, "connection closed before the hello");
             }
         }
     }
 }
 
-/// A socket that is bound to an address and does not listen, and the address that it has got. With `SO_REUSEADDR` on both,
-/// another socket may listen there meanwhile.
-fn keep_address(wanted: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
+/// Binds a socket without listening and returns it with its address. `SO_REUSEADDR` lets a second socket
+/// listen there.
+fn reserve_address(wanted: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
     let family = if wanted.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     net::sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &wanted)?;
-    let got = SocketAddr::try_from(net::getsockname(&socket)?)?;
-    // Whether somebody else listens there shows only to who listens.
-    drop(TcpListener::bind(got)?);
-    Ok((socket, got))
+    let bound = SocketAddr::try_from(net::getsockname(&socket)?)?;
+    // Only listening detects a conflict with another listener.
+    drop(TcpListener::bind(bound)?);
+    Ok((socket, bound))
 }
 
-/// Which host a peer's name stands for: its address without the port.
+/// Strips the port from a peer name.
 pub(crate) fn host_of(peer: &str) -> &str {
     peer.rsplit_once(':').map_or(peer, |(host, _)| host)
 }
 
-impl Arrived {
+impl FrameBatch {
     fn push(&mut self, frame: &[u8]) {
         self.bytes.extend_from_slice(frame);
         self.ends.push(self.bytes.len());
@@ -560,7 +552,7 @@ impl Arrived {
     }
 }
 
-/// Binds and runs a switch until `stopper` is used. [`Switch::bind`] for who needs the bound addresses.
-pub fn run(config: Config, stopper: &Stopper) -> Result<(), SwitchError> {
+/// Binds and runs a switch until `stopper` is triggered. Use [`Switch::bind`] to get the bound addresses.
+pub fn run(config: Config, stopper: &StopHandle) -> Result<(), SwitchError> {
     Switch::bind(config)?.run(stopper)
 }

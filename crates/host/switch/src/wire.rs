@@ -1,62 +1,61 @@
-//! The port protocol: how Ethernet frames travel between a VM's process and the switch.
+//! The port protocol, which carries Ethernet frames between a VM's process and the switch.
 //!
-//! Over a stream (Unix or TCP): each side sends an 8-byte hello, then frames, each a little-endian `u32`
-//! length and that many bytes (destination address first, no FCS). A length of 0 is a *sign of life*: each side
-//! sends one when it has sent nothing else for [`BEAT_EVERY`], and gives the port up when it has received nothing for
-//! [`SILENCE_MAX`]. TCP alone would notice a cut cable after minutes. A length with its highest bit set is that of a
-//! [`Claim`], which the VM's side sends before its first frame and when its generation changes. Nothing else; either
-//! side may close.
+//! Each side sends an 8-byte hello and then messages, each prefixed by a little-endian `u32` length:
 //!
-//! Invariant: a reader never holds more than one frame of an unfinished length, and a length out of range
-//! ends the connection, because after it the stream has no meaning.
+//! - A frame has its destination address first and no FCS.
+//! - Length 0 is a heartbeat, sent after [`HEARTBEAT_INTERVAL`] without other output. A side closes the port
+//!   after [`HEARTBEAT_TIMEOUT`] without input; TCP alone would take minutes.
+//! - A length with the top bit set introduces a [`Claim`]. The VM's side sends one before its first frame and
+//!   whenever its generation changes.
 //!
-//! Not here: sockets (`stream`), who gets which frame (`fabric`).
+//! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the
+//! framing is lost.
 
 use crate::config::MacAddr;
 use std::time::Duration;
 
-/// The longest Ethernet frame a port carries, in bytes: a 64 KiB segment (TSO) with its headers.
-pub const FRAME_BYTES_MAX: usize = 65_550;
-/// The shortest, in bytes: an Ethernet header. (No padding to 60: there is no wire to collide on.)
-pub(crate) const FRAME_BYTES_MIN: usize = 14;
+/// Fits a 64 KiB TSO segment with its headers.
+pub const MAX_FRAME_BYTES: usize = 65_550;
+/// The size of an Ethernet header. Frames are not padded to 60 bytes.
+pub(crate) const MIN_FRAME_BYTES: usize = 14;
 /// Bytes of the length that precedes each frame.
 pub(crate) const PREFIX_BYTES: usize = 4;
-/// What both sides send first: magic, version (u16 LE), two reserved zero bytes.
+/// The first bytes from each side: magic, version (u16 LE) and two reserved zero bytes.
 pub(crate) const HELLO: [u8; 8] = *b"PLXP\x03\x00\x00\x00";
-/// The version in it. Version 1 had no signs of life, version 2 no claims.
+/// The protocol version in [`HELLO`].
 const VERSION: u16 = 3;
-/// What the length of a claim has and that of a frame has not.
+/// Marks a length prefix as a claim.
 const CLAIM_FLAG: u32 = 1 << 31;
 /// Bytes of a claim before the VM's name.
-const CLAIM_HEAD_BYTES: usize = 8 + 8 + 6;
-/// The longest name in a claim, in bytes; of a longer one, so much is said.
-const CLAIM_NAME_BYTES_MAX: usize = 255;
-/// A length that no frame has.
-pub(crate) const BEAT: [u8; PREFIX_BYTES] = [0; PREFIX_BYTES];
-/// How long a side sends nothing before it gives a sign of life.
-pub const BEAT_EVERY: Duration = Duration::from_millis(500);
-/// A peer from which nothing is received for so long is gone.
-pub const SILENCE_MAX: Duration = Duration::from_secs(3);
+const CLAIM_HEADER_BYTES: usize = 8 + 8 + 6;
+/// Longer names are truncated.
+const MAX_CLAIM_NAME_BYTES: usize = 255;
+/// A zero length prefix.
+pub(crate) const HEARTBEAT: [u8; PREFIX_BYTES] = [0; PREFIX_BYTES];
+/// Idle time after which a side sends a heartbeat.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without input after which the peer is considered dead.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whose MAC speaks through a port: the VM's process says so, its guest cannot.
+/// A VM process's claim to a MAC address on its port. The guest cannot send one.
 ///
-/// On the wire: generation (u64 LE), instance, MAC, and the name's bytes to the end.
+/// Wire format: generation (u64 LE), instance, MAC, then the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claim {
-    /// In which generation the VM runs there; a newer one takes the MAC from an older one's port.
+    /// The VM's generation. A newer generation takes the MAC from an older one.
     pub generation: u64,
-    /// Drawn by each process: in the same generation only the same process may connect anew.
+    /// A random per-process ID. Within a generation, only the same process may reconnect.
     pub instance: [u8; 8],
-    /// The card's address.
+    /// The NIC's address.
     pub mac: MacAddr,
     /// The VM's name.
     pub vm: Vec<u8>,
 }
 
 impl Claim {
-    pub(crate) fn push(&self, out: &mut Vec<u8>) {
-        let name = &self.vm[..self.vm.len().min(CLAIM_NAME_BYTES_MAX)];
-        out.extend_from_slice(&(CLAIM_FLAG | (CLAIM_HEAD_BYTES + name.len()) as u32).to_le_bytes());
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let name = &self.vm[..self.vm.len().min(MAX_CLAIM_NAME_BYTES)];
+        out.extend_from_slice(&(CLAIM_FLAG | (CLAIM_HEADER_BYTES + name.len()) as u32).to_le_bytes());
         out.extend_from_slice(&self.generation.to_le_bytes());
         out.extend_from_slice(&self.instance);
         out.extend_from_slice(&self.mac);
@@ -71,37 +70,38 @@ impl Claim {
         Some(Self { generation, instance: *instance, mac: *mac, vm: vm.to_vec() })
     }
 
-    /// Whether who says this may have the MAC of whoever said `old`.
+    /// Returns whether this claim may take the MAC from the holder of `old`.
     pub(crate) fn replaces(&self, old: &Self) -> bool {
         let same = self.generation == old.generation && self.instance == old.instance;
         self.vm == old.vm && (self.generation > old.generation || same)
     }
 }
 
-/// What a VM's side says, but for signs of life.
+/// A message from the VM's side, other than a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Piece<'a> {
+pub(crate) enum PortMessage<'a> {
     Frame(&'a [u8]),
     Claim(Claim),
 }
 
-/// Why a peer's bytes are not the port protocol.
+/// A violation of the port protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// not a Pollux port: the hello starts with {0:02x?}, expected "PLXP"
+    /// The hello has the wrong magic number.
     #[error("not a Pollux port: the hello starts with {0:02x?}, expected \"PLXP\"")]
     Magic([u8; 4]),
-    /// port protocol version {0} is not spoken here
+    /// The peer uses another protocol version.
     #[error(
-        "port protocol version {0} is not spoken here, only version {VERSION}: run the same release on both ends"
+        "unsupported port protocol version {0} (expected {VERSION})\n\
+         hint: run the same Pollux release on both ends"
     )]
     Version(u16),
-    /// frame of {0} bytes announced
-    #[error("a frame of {0} bytes was announced; the limits are {FRAME_BYTES_MIN} and {FRAME_BYTES_MAX}")]
+    /// A length prefix is out of range.
+    #[error("invalid frame length {0}: must be {MIN_FRAME_BYTES} to {MAX_FRAME_BYTES}")]
     Length(u32),
 }
 
-/// Whether `hello` is one that we understand. Reserved bytes are ignored: a later minor use may fill them.
+/// Validates a hello. Ignores the reserved bytes, for forward compatibility.
 pub(crate) fn check_hello(hello: [u8; 8]) -> Result<(), WireError> {
     let [m0, m1, m2, m3, v0, v1, _, _] = hello;
     if [m0, m1, m2, m3] != HELLO[..4] {
@@ -119,7 +119,7 @@ pub(crate) fn push_frame(out: &mut Vec<u8>, frame: &[u8]) {
     out.extend_from_slice(frame);
 }
 
-/// Bytes as they came from a stream, cut into frames.
+/// A receive buffer that splits a byte stream into frames.
 #[derive(Debug)]
 pub(crate) struct FrameBuffer {
     bytes: Vec<u8>,
@@ -128,16 +128,16 @@ pub(crate) struct FrameBuffer {
 }
 
 impl FrameBuffer {
-    /// A buffer that takes up to `capacity` bytes per read; at least one longest frame fits.
+    /// Creates a buffer of `capacity` bytes, but large enough for the longest frame.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { bytes: vec![0; capacity.max(FRAME_BYTES_MAX + PREFIX_BYTES)], start: 0, end: 0 }
+        Self { bytes: vec![0; capacity.max(MAX_FRAME_BYTES + PREFIX_BYTES)], start: 0, end: 0 }
     }
 
-    /// The free space to read into. Never empty: [`FrameBuffer::next_frame`] has been run dry before.
+    /// Returns the free space to read into. It is never empty once all complete frames are consumed.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-        } else if self.bytes.len() - self.end < FRAME_BYTES_MAX + PREFIX_BYTES {
+        } else if self.bytes.len() - self.end < MAX_FRAME_BYTES + PREFIX_BYTES {
             self.bytes.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
@@ -149,54 +149,54 @@ impl FrameBuffer {
         self.end = (self.end + n).min(self.bytes.len());
     }
 
-    /// Takes `N` raw bytes off the front (the hello), if they are there.
+    /// Consumes `N` raw bytes (the hello), if available.
     pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let taken: [u8; N] = self.bytes[self.start..self.end].get(..N)?.try_into().ok()?;
         self.start += N;
         Some(taken)
     }
 
-    /// The next whole frame or claim, if there is one. Signs of life are passed over.
-    pub(crate) fn next_piece(&mut self) -> Result<Option<Piece<'_>>, WireError> {
-        self.pass_beats();
-        let held = &self.bytes[self.start..self.end];
-        let Some(prefix) = held.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-        let said = u32::from_le_bytes(*prefix);
-        if said & CLAIM_FLAG == 0 {
-            return Ok(self.next_frame()?.map(Piece::Frame));
+    /// Returns the next complete frame or claim, skipping heartbeats.
+    pub(crate) fn next_message(&mut self) -> Result<Option<PortMessage<'_>>, WireError> {
+        self.skip_heartbeats();
+        let buffered = &self.bytes[self.start..self.end];
+        let Some(prefix) = buffered.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let raw_length = u32::from_le_bytes(*prefix);
+        if raw_length & CLAIM_FLAG == 0 {
+            return Ok(self.next_frame()?.map(PortMessage::Frame));
         }
-        let length = (said & !CLAIM_FLAG) as usize;
-        if !(CLAIM_HEAD_BYTES..=CLAIM_HEAD_BYTES + CLAIM_NAME_BYTES_MAX).contains(&length) {
-            return Err(WireError::Length(said));
+        let length = (raw_length & !CLAIM_FLAG) as usize;
+        if !(CLAIM_HEADER_BYTES..=CLAIM_HEADER_BYTES + MAX_CLAIM_NAME_BYTES).contains(&length) {
+            return Err(WireError::Length(raw_length));
         }
-        let Some(body) = held.get(PREFIX_BYTES..PREFIX_BYTES + length) else { return Ok(None) };
-        let claim = Claim::parse(body).ok_or(WireError::Length(said))?;
+        let Some(body) = buffered.get(PREFIX_BYTES..PREFIX_BYTES + length) else { return Ok(None) };
+        let claim = Claim::parse(body).ok_or(WireError::Length(raw_length))?;
         self.start += PREFIX_BYTES + length;
-        Ok(Some(Piece::Claim(claim)))
+        Ok(Some(PortMessage::Claim(claim)))
     }
 
-    fn pass_beats(&mut self) {
-        while self.bytes[self.start..self.end].starts_with(&BEAT) {
+    fn skip_heartbeats(&mut self) {
+        while self.bytes[self.start..self.end].starts_with(&HEARTBEAT) {
             self.start += PREFIX_BYTES;
         }
     }
 
-    /// The next whole frame, if there is one. Signs of life are passed over; a claim is an error, as a switch makes
-    /// none.
+    /// Returns the next complete frame, skipping heartbeats. A claim is an error, because the switch never
+    /// sends one.
     pub(crate) fn next_frame(&mut self) -> Result<Option<&[u8]>, WireError> {
-        self.pass_beats();
-        let held = &self.bytes[self.start..self.end];
-        let Some(prefix) = held.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        self.skip_heartbeats();
+        let buffered = &self.bytes[self.start..self.end];
+        let Some(prefix) = buffered.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let length = u32::from_le_bytes(*prefix);
-        if !(FRAME_BYTES_MIN..=FRAME_BYTES_MAX).contains(&(length as usize)) {
+        if !(MIN_FRAME_BYTES..=MAX_FRAME_BYTES).contains(&(length as usize)) {
             return Err(WireError::Length(length));
         }
-        let whole = PREFIX_BYTES + length as usize;
-        if held.len() < whole {
+        let total_len = PREFIX_BYTES + length as usize;
+        if buffered.len() < total_len {
             return Ok(None);
         }
         let at = self.start + PREFIX_BYTES;
-        self.start += whole;
+        self.start += total_len;
         Ok(Some(&self.bytes[at..at + length as usize]))
     }
 }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_whole_however_the_stream_was_cut() {
+    fn frames_survive_any_chunking() {
         let frames: Vec<Vec<u8>> = (0..40usize).map(|i| vec![i as u8; 14 + i * 977 % 65_000]).collect();
         let mut stream = Vec::new();
         for frame in &frames {
@@ -232,10 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn signs_of_life_between_frames_are_passed_over() {
-        let mut stream = [BEAT, BEAT].concat();
+    fn heartbeats_are_skipped() {
+        let mut stream = [HEARTBEAT, HEARTBEAT].concat();
         push_frame(&mut stream, &[7; 14]);
-        stream.extend(BEAT);
+        stream.extend(HEARTBEAT);
         let mut buffer = FrameBuffer::new(0);
         buffer.space()[..stream.len()].copy_from_slice(&stream);
         buffer.filled(stream.len());
@@ -245,27 +245,27 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_read_as_it_was_said_and_a_frame_stays_a_frame() {
+    fn claim_and_frame_round_trip() {
         let claim = Claim { generation: 7, instance: [3; 8], mac: [2; 6], vm: b"web".to_vec() };
         let mut stream = Vec::new();
-        claim.push(&mut stream);
+        claim.encode(&mut stream);
         push_frame(&mut stream, &[7; 14]);
         let mut buffer = FrameBuffer::new(0);
         buffer.space()[..stream.len()].copy_from_slice(&stream);
         buffer.filled(10);
-        assert_eq!(buffer.next_piece(), Ok(None), "a part of it");
+        assert_eq!(buffer.next_message(), Ok(None), "the claim is incomplete");
         buffer.filled(stream.len() - 10);
-        assert_eq!(buffer.next_piece(), Ok(Some(Piece::Claim(claim))));
-        assert_eq!(buffer.next_piece(), Ok(Some(Piece::Frame(&[7; 14]))));
+        assert_eq!(buffer.next_message(), Ok(Some(PortMessage::Claim(claim))));
+        assert_eq!(buffer.next_message(), Ok(Some(PortMessage::Frame(&[7; 14]))));
         let mut buffer = FrameBuffer::new(0);
         buffer.space()[..4].copy_from_slice(&(CLAIM_FLAG | 21).to_le_bytes());
         buffer.filled(4);
-        assert_eq!(buffer.next_piece(), Err(WireError::Length(CLAIM_FLAG | 21)));
+        assert_eq!(buffer.next_message(), Err(WireError::Length(CLAIM_FLAG | 21)));
     }
 
     #[test]
-    fn a_length_out_of_range_is_refused_before_its_bytes_arrive() {
-        for length in [1u32, 13, FRAME_BYTES_MAX as u32 + 1, u32::MAX] {
+    fn invalid_length_is_rejected_early() {
+        for length in [1u32, 13, MAX_FRAME_BYTES as u32 + 1, u32::MAX] {
             let mut buffer = FrameBuffer::new(0);
             buffer.space()[..4].copy_from_slice(&length.to_le_bytes());
             buffer.filled(4);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn only_our_own_magic_and_version_are_let_in() {
+    fn hello_checks_magic_and_version() {
         assert_eq!(check_hello(HELLO), Ok(()));
         assert_eq!(check_hello(*b"GET / HT"), Err(WireError::Magic(*b"GET ")));
         assert_eq!(check_hello(*b"PLXP\x01\x00\x00\x00"), Err(WireError::Version(1)));

@@ -1,6 +1,4 @@
-//! The switch, from outside.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Integration tests for the switch, in one binary to save compile time.
 
 mod common;
 mod datagrams;

@@ -1,27 +1,25 @@
-//! Datagrams longer than a guest's frame: there and back through the gateway, in pieces on the guest's side.
+//! Fragmented UDP datagrams through the gateway.
 //!
-//! The guest here speaks in frames of the test's own making, so that it can cut its datagrams as no stack would.
+//! The tests build frames by hand, to produce fragments that a real stack would not.
 
-use crate::common::{
-    ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, Port, Running, gratuitous_arp, port, start,
-};
+use crate::common::{ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, Port, RunningSwitch, gratuitous_arp, port, start};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpAddress, Ipv4Packet, UdpPacket, UdpRepr};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
-/// What of a datagram fits a frame: 1500 bytes less the IPv4 header.
-const ROOM: usize = 1480;
-/// Beyond one frame, many frames, and the longest that there is.
+/// The MTU of 1500 bytes minus the IPv4 header.
+const MAX_FRAGMENT_BYTES: usize = 1480;
+/// Payload lengths from just over one frame up to the maximum.
 const LENGTHS: [usize; 4] = [1473, 4000, 60_000, 65_507];
 
 fn pattern(length: usize) -> Vec<u8> {
     (0..length as u32).map(|i| (i ^ (i >> 8)) as u8 ^ 0x5a).collect()
 }
 
-/// A UDP datagram of the guest's, with its header.
+/// Builds a UDP datagram from the guest, including its header.
 fn datagram(from: u16, to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u8> {
     let repr = UdpRepr { src_port: from, dst_port: to.1 };
     let mut bytes = vec![0; 8 + payload.len()];
@@ -30,14 +28,14 @@ fn datagram(from: u16, to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u8> {
         &IpAddress::Ipv4(GUEST),
         &IpAddress::Ipv4(to.0),
         payload.len(),
-        |room| room.copy_from_slice(payload),
+        |buffer| buffer.copy_from_slice(payload),
         &ChecksumCapabilities::default(),
     );
     bytes
 }
 
-/// A frame with bytes `range` of a datagram.
-fn piece(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<usize>) -> Vec<u8> {
+/// Builds a fragment with the bytes `range` of `datagram`.
+fn fragment(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<usize>) -> Vec<u8> {
     let more = range.end < datagram.len();
     let mut frame = [&GATEWAY_MAC[..], &MAC, &[8, 0], &[0; 20]].concat();
     frame.extend_from_slice(&datagram[range.clone()]);
@@ -56,13 +54,13 @@ fn piece(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<usize
     frame
 }
 
-fn pieces(to: Ipv4Addr, ident: u16, datagram: &[u8]) -> Vec<Vec<u8>> {
-    let starts = (0..datagram.len()).step_by(ROOM);
-    starts.map(|at| piece(to, ident, datagram, at..datagram.len().min(at + ROOM))).collect()
+fn fragments(to: Ipv4Addr, ident: u16, datagram: &[u8]) -> Vec<Vec<u8>> {
+    let starts = (0..datagram.len()).step_by(MAX_FRAGMENT_BYTES);
+    starts.map(|at| fragment(to, ident, datagram, at..datagram.len().min(at + MAX_FRAGMENT_BYTES))).collect()
 }
 
-/// A guest that has its address, and speaks by hand from now on.
-fn guest(switch: &Running) -> Port {
+/// Obtains a DHCP lease and returns the port for sending raw frames.
+fn guest(switch: &RunningSwitch) -> Port {
     let mut port = Guest::up(1, port(switch.connect())).detach().unwrap();
     send(&mut port, &[gratuitous_arp(MAC, GUEST)]);
     port
@@ -75,22 +73,22 @@ fn send(port: &mut Port, frames: &[Vec<u8>]) {
     port.sender.flush().unwrap();
 }
 
-/// The next datagram for the guest, however many frames it comes in: its sender, ports, identification, and payload.
-fn hear(port: &Port) -> ((Ipv4Addr, u16), u16, u16, Vec<u8>) {
+/// Reassembles the guest's next datagram. Returns its source, destination port, identification and payload.
+fn receive_on_port(port: &Port) -> ((Ipv4Addr, u16), u16, u16, Vec<u8>) {
     let mut bytes = Vec::new();
     let mut first = None;
     loop {
-        let frame = port.frames.recv_timeout(SOON).expect("a frame of the datagram");
+        let frame = port.frames.recv_timeout(TIMEOUT).expect("receive a fragment");
         assert!(frame.len() <= 1514, "a frame of {} bytes", frame.len());
         if frame[..6] != MAC || frame[12..14] != [8, 0] {
             continue;
         }
         let packet = Ipv4Packet::new_checked(&frame[14..]).unwrap();
         assert!(packet.verify_checksum());
-        assert_eq!(usize::from(packet.frag_offset()), bytes.len(), "the pieces come in order");
-        let is_whole = !packet.more_frags() && packet.frag_offset() == 0;
-        assert_eq!(packet.dont_frag(), is_whole);
-        assert_eq!(*first.get_or_insert(packet.ident()), packet.ident(), "one identification for all pieces");
+        assert_eq!(usize::from(packet.frag_offset()), bytes.len(), "fragments arrive in order");
+        let is_unfragmented = !packet.more_frags() && packet.frag_offset() == 0;
+        assert_eq!(packet.dont_frag(), is_unfragmented);
+        assert_eq!(*first.get_or_insert(packet.ident()), packet.ident(), "all fragments share one identification");
         bytes.extend_from_slice(packet.payload());
         if packet.more_frags() {
             assert_eq!(packet.payload().len() % 8, 0);
@@ -105,7 +103,7 @@ fn hear(port: &Port) -> ((Ipv4Addr, u16), u16, u16, Vec<u8>) {
 
 fn host_socket() -> (UdpSocket, u16) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let port = socket.local_addr().unwrap().port();
     (socket, port)
 }
@@ -118,18 +116,18 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 #[test]
-fn a_datagram_beyond_one_frame_goes_from_a_guest_to_a_host_and_back() {
+fn large_datagram_round_trips_through_nat() {
     let switch = start(|_| {});
     let mut port = guest(&switch);
     let (server, at) = host_socket();
     let mut idents = Vec::new();
     for (ident, length) in LENGTHS.into_iter().enumerate() {
         let sent = pattern(length);
-        send(&mut port, &pieces(GATEWAY, ident as u16, &datagram(5000, (GATEWAY, at), &sent)));
+        send(&mut port, &fragments(GATEWAY, ident as u16, &datagram(5000, (GATEWAY, at), &sent)));
         let (arrived, from) = receive(&server);
         assert!(arrived == sent, "{} of {length} bytes", arrived.len());
         server.send_to(&sent, from).unwrap();
-        let (sender, to, ident, back) = hear(&port);
+        let (sender, to, ident, back) = receive_on_port(&port);
         assert_eq!((sender, to), ((GATEWAY, at), 5000));
         assert!(back == sent, "{} of {length} bytes came back", back.len());
         assert!(!idents.contains(&ident), "an identification is used once");
@@ -140,7 +138,7 @@ fn a_datagram_beyond_one_frame_goes_from_a_guest_to_a_host_and_back() {
 }
 
 #[test]
-fn a_datagram_beyond_one_frame_goes_through_a_forward_and_back() {
+fn large_datagram_round_trips_through_forward() {
     let forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
     let switch = start(|config| config.forwards = vec![forward]);
     let mut port = guest(&switch);
@@ -148,10 +146,10 @@ fn a_datagram_beyond_one_frame_goes_through_a_forward_and_back() {
     for (ident, length) in LENGTHS.into_iter().enumerate() {
         let sent = pattern(length);
         client.send_to(&sent, switch.bound.forwards[0]).unwrap();
-        let (from, to, _, arrived) = hear(&port);
+        let (from, to, _, arrived) = receive_on_port(&port);
         assert_eq!(to, ECHO_PORT);
         assert!(arrived == sent, "{} of {length} bytes", arrived.len());
-        send(&mut port, &pieces(GATEWAY, ident as u16, &datagram(ECHO_PORT, from, &sent)));
+        send(&mut port, &fragments(GATEWAY, ident as u16, &datagram(ECHO_PORT, from, &sent)));
         let (back, by) = receive(&client);
         assert_eq!(by, switch.bound.forwards[0]);
         assert!(back == sent, "{} of {length} bytes came back", back.len());
@@ -159,12 +157,12 @@ fn a_datagram_beyond_one_frame_goes_through_a_forward_and_back() {
 }
 
 #[test]
-fn pieces_arrive_in_any_order_and_twice() {
+fn reordered_and_duplicate_fragments_are_reassembled() {
     let switch = start(|_| {});
     let mut port = guest(&switch);
     let (server, at) = host_socket();
     let sent = pattern(10_000);
-    let mut frames = pieces(GATEWAY, 7, &datagram(5000, (GATEWAY, at), &sent));
+    let mut frames = fragments(GATEWAY, 7, &datagram(5000, (GATEWAY, at), &sent));
     frames.reverse();
     frames.swap(1, 4);
     let last = frames.pop().unwrap();
@@ -175,53 +173,53 @@ fn pieces_arrive_in_any_order_and_twice() {
 }
 
 #[test]
-fn a_datagram_whose_pieces_overlap_is_dropped_whole_and_the_next_one_arrives() {
+fn overlapping_fragments_drop_only_their_datagram() {
     let switch = start(|_| {});
     let mut port = guest(&switch);
     let (server, at) = host_socket();
     let bad = datagram(5000, (GATEWAY, at), &pattern(4000));
-    let range = |from, to| piece(GATEWAY, 1, &bad, from..to);
+    let range = |from, to| fragment(GATEWAY, 1, &bad, from..to);
     send(&mut port, &[range(0, 1480), range(1472, 2960), range(1480, 2960), range(2960, 4008)]);
     let good = pattern(3000);
-    send(&mut port, &pieces(GATEWAY, 2, &datagram(5000, (GATEWAY, at), &good)));
+    send(&mut port, &fragments(GATEWAY, 2, &datagram(5000, (GATEWAY, at), &good)));
     assert!(receive(&server).0 == good);
-    assert_eq!(switch.stats.snapshot().gateway.refused, 3, "each piece from the contradiction on");
+    assert_eq!(switch.stats.snapshot().gateway.refused, 3, "the overlapping fragment and all later ones are refused");
 }
 
 #[test]
-fn a_flood_of_first_pieces_stops_nobodys_datagrams() {
+fn fragment_flood_does_not_block_datagrams() {
     let switch = start(|_| {});
     let mut port = guest(&switch);
     let (server, at) = host_socket();
     let long = datagram(5000, (GATEWAY, at), &pattern(4000));
     for ident in 0..5000 {
-        send(&mut port, &[piece(GATEWAY, ident, &long, 0..1480)]);
+        send(&mut port, &[fragment(GATEWAY, ident, &long, 0..1480)]);
     }
     let sent = pattern(3000);
-    send(&mut port, &pieces(GATEWAY, 6000, &datagram(5000, (GATEWAY, at), &sent)));
+    send(&mut port, &fragments(GATEWAY, 6000, &datagram(5000, (GATEWAY, at), &sent)));
     assert!(receive(&server).0 == sent);
 }
 
 #[test]
-fn pieces_between_two_guests_pass_untouched_whatever_bytes_they_begin_with() {
+fn fragments_between_guests_pass_unchanged() {
     let switch = start(|_| {});
     let mut one = guest(&switch);
     let other = Guest::up(2, port(switch.connect())).detach().unwrap();
     other.frames.try_iter().for_each(drop);
-    // The bytes where a whole datagram names its sender's port: here data, and not the DHCP server's port.
+    // The second fragment starts with bytes that look like the DHCP ports but are payload.
     let long = [&datagram(5000, (GATEWAY, 9), &[0; 1472])[..], &[0, 67, 0, 68], &[9; 100]].concat();
-    let mut frames = pieces(Ipv4Addr::new(10, 0, 2, 16), 1, &long);
+    let mut frames = fragments(Ipv4Addr::new(10, 0, 2, 16), 1, &long);
     frames.iter_mut().for_each(|frame| frame[..6].copy_from_slice(&[0x52, 0x54, 0, 0, 0, 2]));
     send(&mut one, &frames);
     for frame in &frames {
-        assert!(other.frames.recv_timeout(SOON).expect("it passes") == *frame);
+        assert!(other.frames.recv_timeout(TIMEOUT).expect("receive the fragment") == *frame);
     }
     let mut forged = datagram(5000, (GATEWAY, 9), &[0; 1472]);
     forged[..2].copy_from_slice(&[0, 67]);
-    send(&mut one, &[piece(GATEWAY, 2, &[forged, vec![0; 100]].concat(), 0..1480)]);
+    send(&mut one, &[fragment(GATEWAY, 2, &[forged, vec![0; 100]].concat(), 0..1480)]);
     let forged = || switch.stats.snapshot().ports[0].forged;
     while forged() == 0 {
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(forged(), 1, "a first piece names its sender");
+    assert_eq!(forged(), 1, "the first fragment's source port is checked");
 }

@@ -10,13 +10,13 @@ use std::sync::mpsc::channel;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn forward(config: &mut pollux_switch::Config) {
     config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, ECHO_PORT)];
 }
 
-/// Runs `guest` until the thread is done, and gives what it returned.
+/// Runs `guest` until the `host` thread finishes, and returns the thread's result.
 fn run_with<T>(guest: &mut Guest, host: JoinHandle<T>) -> T {
     assert!(guest.run_until(Duration::from_secs(10), |_| host.is_finished()), "the host side hangs");
     host.join().unwrap()
@@ -24,21 +24,21 @@ fn run_with<T>(guest: &mut Guest, host: JoinHandle<T>) -> T {
 
 /// Connects as soon as the forward is open.
 fn client(address: SocketAddr) -> TcpStream {
-    let begun = Instant::now();
+    let started = Instant::now();
     let stream = loop {
         match TcpStream::connect(address) {
             Ok(stream) => break stream,
-            Err(error) => assert!(begun.elapsed() < SOON, "{error}"),
+            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
         thread::sleep(Duration::from_millis(10));
     };
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
 #[test]
-fn the_first_guest_gets_its_address_its_router_and_its_resolver_by_dhcp() {
+fn dhcp_configures_guests() {
     let switch = start(|config| config.dns_upstream = Some("127.0.0.1:9".parse().unwrap()));
     let first = Guest::up(1, port(switch.connect()));
     assert_eq!((first.address, first.dns), (Some(GUEST), Some(Ipv4Addr::new(10, 0, 2, 3))));
@@ -50,7 +50,7 @@ fn the_first_guest_gets_its_address_its_router_and_its_resolver_by_dhcp() {
 }
 
 #[test]
-fn a_guest_in_another_network_is_served_as_in_the_usual_one() {
+fn custom_subnet_works() {
     let switch = start(|config| {
         forward(config);
         config.set_subnet("192.168.7.0/24".parse().unwrap());
@@ -70,7 +70,7 @@ fn a_guest_in_another_network_is_served_as_in_the_usual_one() {
 }
 
 #[test]
-fn a_guest_can_ping_the_gateway_but_nothing_beyond_it() {
+fn only_gateway_answers_ping() {
     let switch = start(|_| {});
     let mut guest = Guest::up(1, port(switch.connect()));
     let handle = guest.add_icmp(77);
@@ -79,16 +79,15 @@ fn a_guest_can_ping_the_gateway_but_nothing_beyond_it() {
         let repr = Icmpv4Repr::EchoRequest { ident: 77, seq_no: 1, data: b"pollux" };
         let payload = socket.send(repr.buffer_len(), target.into()).unwrap();
         repr.emit(&mut Icmpv4Packet::new_unchecked(payload), &ChecksumCapabilities::default());
-        let limit = if answers { SOON } else { Duration::from_millis(100) };
-        let answered =
-            guest.run_until(limit, |guest| guest.sockets.get_mut::<icmp::Socket>(handle).can_recv());
+        let limit = if answers { TIMEOUT } else { Duration::from_millis(100) };
+        let answered = guest.run_until(limit, |guest| guest.sockets.get_mut::<icmp::Socket>(handle).can_recv());
         assert_eq!(answered, answers, "{target}");
         let _ = guest.sockets.get_mut::<icmp::Socket>(handle).recv();
     }
 }
 
 #[test]
-fn bytes_cross_a_forward_both_ways_and_an_end_follows_an_end() {
+fn forward_propagates_data_and_eof() {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
@@ -112,7 +111,7 @@ fn bytes_cross_a_forward_both_ways_and_an_end_follows_an_end() {
 }
 
 #[test]
-fn many_connections_at_once_do_not_mix() {
+fn concurrent_connections_are_isolated() {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
@@ -135,12 +134,12 @@ fn many_connections_at_once_do_not_mix() {
 }
 
 #[test]
-fn a_reset_is_passed_on_in_both_directions() {
+fn reset_propagates_both_ways() {
     let switch = start(|config| {
         config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, 9000)];
     });
     let mut guest = Guest::up(1, port(switch.connect()));
-    let handle = guest.connect((GATEWAY, 1), 1); // Any socket: it is put to another use.
+    let handle = guest.connect((GATEWAY, 1), 1); // Creates a socket that is reused as a listener below.
     let address = switch.bound.forwards[0];
     for guest_resets in [true, false] {
         guest.tcp(handle).abort();
@@ -157,7 +156,7 @@ fn a_reset_is_passed_on_in_both_directions() {
             rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).unwrap();
             Ok(0)
         });
-        assert!(guest.run_until(SOON, |guest| guest.tcp(handle).can_recv()));
+        assert!(guest.run_until(TIMEOUT, |guest| guest.tcp(handle).can_recv()));
         if guest_resets {
             guest.tcp(handle).abort();
         } else {
@@ -167,15 +166,15 @@ fn a_reset_is_passed_on_in_both_directions() {
         if guest_resets {
             assert_eq!(read, Err(ErrorKind::ConnectionReset));
         } else {
-            // Back to listening, or closed: in either case the connection is no more.
-            let reset = guest.run_until(SOON, |guest| !guest.tcp(handle).is_active());
+            // The socket is either listening again or closed.
+            let reset = guest.run_until(TIMEOUT, |guest| !guest.tcp(handle).is_active());
             assert!(reset, "{}", guest.tcp(handle).state());
         }
     }
 }
 
 #[test]
-fn a_client_of_a_guest_that_answers_no_more_is_reset_in_time_and_the_next_one_is_refused() {
+fn unresponsive_guest_closes_forward() {
     let switch = start(|config| {
         forward(config);
         config.connect_timeout = Duration::from_millis(300);
@@ -183,30 +182,30 @@ fn a_client_of_a_guest_that_answers_no_more_is_reset_in_time_and_the_next_one_is
     let address = switch.bound.forwards[0];
     let mut guest = Guest::up(1, port(switch.connect()));
     let open = || TcpStream::connect(address).is_ok();
-    assert!(guest.run_until(SOON, |_| open()));
-    // From here on the guest's port is there, and the guest stands still.
+    assert!(guest.run_until(TIMEOUT, |_| open()));
+    // From here on, the guest is stalled but its port stays connected.
     let started = Instant::now();
     let mut stream = client(address);
     let error = stream.read(&mut [0; 8]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!((250..2000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
-    // It is asked once more, and has a second for its answer.
+    // The gateway probes again and waits one second.
     thread::sleep(Duration::from_millis(1500));
     assert!(!open(), "the forward is closed until the guest answers again");
-    assert!(guest.run_until(SOON, |_| open()));
+    assert!(guest.run_until(TIMEOUT, |_| open()));
 }
 
 #[test]
-fn a_guest_that_refuses_one_client_is_still_there_for_the_next_one() {
+fn one_refused_client_keeps_forward_open() {
     let switch = start(forward);
     let address = switch.bound.forwards[0];
     let mut guest = Guest::up(1, port(switch.connect()));
-    assert!(guest.run_until(SOON, |_| TcpStream::connect(address).is_ok()));
+    assert!(guest.run_until(TIMEOUT, |_| TcpStream::connect(address).is_ok()));
     guest.run_until(Duration::from_millis(100), |_| false);
     let mut refused = client(address);
     let host = thread::spawn(move || refused.read(&mut [0; 8]).unwrap_err().kind());
     while !host.is_finished() {
-        guest.refuse_what_has_come();
+        guest.refuse_pending_connections();
         thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(host.join().unwrap(), ErrorKind::ConnectionReset);
@@ -217,20 +216,20 @@ fn a_guest_that_refuses_one_client_is_still_there_for_the_next_one() {
 }
 
 #[test]
-fn a_client_is_refused_while_nobody_answers_behind_the_forward() {
+fn forward_refuses_clients_without_guest() {
     let switch = start(|config| {
         forward(config);
         config.connect_timeout = Duration::from_millis(700);
     });
     let address = switch.bound.forwards[0];
     let refused = || TcpStream::connect(address).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
-    assert!(refused(), "there is no guest");
+    assert!(refused(), "no guest is connected");
     let mut guest = Guest::new(1, port(switch.connect()));
     thread::sleep(Duration::from_millis(300));
-    assert!(refused(), "the guest boots");
-    assert!(guest.run_until(SOON, |guest| guest.address.is_some()));
-    assert!(guest.run_until(SOON, |_| !refused()), "it serves");
-    // The call that was just tried has ended; from here on nobody calls.
+    assert!(refused(), "the guest is still booting");
+    assert!(guest.run_until(TIMEOUT, |guest| guest.address.is_some()));
+    assert!(guest.run_until(TIMEOUT, |_| !refused()), "the guest is serving");
+    // Let the last connection close.
     guest.run_until(Duration::from_millis(100), |_| false);
     let host = thread::spawn(move || {
         let mut stream = client(address);
@@ -241,36 +240,40 @@ fn a_client_is_refused_while_nobody_answers_behind_the_forward() {
     });
     assert_eq!(&run_with(&mut guest, host), b"early");
     drop(guest.detach());
-    let begun = Instant::now();
+    let started = Instant::now();
     while !refused() {
-        assert!(begun.elapsed() < SOON, "the guest is gone and clients are still accepted");
+        assert!(started.elapsed() < TIMEOUT, "the guest is gone and clients are still accepted");
         thread::sleep(Duration::from_millis(50));
     }
-    assert!(begun.elapsed() >= Duration::from_millis(600), "a failover has its time: {:?}", begun.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_millis(600),
+        "the forward must stay open during a failover: {:?}",
+        started.elapsed()
+    );
 }
 
 #[test]
-fn what_asks_for_a_guests_server_is_no_connection_to_it() {
+fn probe_is_invisible_to_guest_server() {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let frames = || switch.stats.snapshot().gateway.frames_out;
     let before = frames();
     guest.run_until(Duration::from_millis(500), |_| false);
-    // Asked once, answered, and reset; and no more after that.
+    // One probe and its reset, then no more traffic.
     let asked = frames() - before;
     assert!((1..=4).contains(&asked), "{asked} frames");
-    assert!(!guest.was_called, "the server has seen a connection");
+    assert!(!guest.had_connection, "the probe must not establish a connection");
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
         let mut stream = client(address);
         stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).unwrap();
     });
     run_with(&mut guest, host);
-    assert!(guest.was_called, "a client is one");
+    assert!(guest.had_connection, "a client establishes a connection");
 }
 
 #[test]
-fn a_guest_reaches_a_server_of_the_hosts_and_learns_when_there_is_none() {
+fn outbound_tcp_connects_or_is_refused() {
     let switch = start(|_| {});
     let mut guest = Guest::up(1, port(switch.connect()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -283,22 +286,22 @@ fn a_guest_reaches_a_server_of_the_hosts_and_learns_when_there_is_none() {
         asked
     });
     let handle = guest.connect((GATEWAY, to), 40_000);
-    assert!(guest.run_until(SOON, |guest| guest.tcp(handle).may_send()));
+    assert!(guest.run_until(TIMEOUT, |guest| guest.tcp(handle).may_send()));
     guest.tcp(handle).send_slice(b"a question").unwrap();
     guest.tcp(handle).close();
     assert_eq!(run_with(&mut guest, host), b"a question");
-    assert!(guest.run_until(SOON, |guest| guest.tcp(handle).recv_queue() == 13));
-    // The listener is gone with its thread: the next call is refused, at once.
+    assert!(guest.run_until(TIMEOUT, |guest| guest.tcp(handle).recv_queue() == 13));
+    // The listener closed with its thread, so the next connection is refused immediately.
     let started = Instant::now();
     let refused = guest.connect((GATEWAY, to), 40_001);
     let forbidden = guest.connect((Ipv4Addr::new(10, 0, 2, 99), 80), 40_002);
-    assert!(guest.run_until(SOON, |guest| guest.tcp(refused).state() == tcp::State::Closed));
+    assert!(guest.run_until(TIMEOUT, |guest| guest.tcp(refused).state() == tcp::State::Closed));
     assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
     assert!(!guest.run_until(Duration::from_millis(50), |guest| guest.tcp(forbidden).may_send()));
 }
 
 #[test]
-fn datagrams_find_their_way_out_and_back() {
+fn outbound_udp_and_dns_round_trip() {
     let upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
     let dns_at = upstream.local_addr().unwrap();
@@ -312,21 +315,21 @@ fn datagrams_find_their_way_out_and_back() {
         guest.udp(handle).send_slice(b"ping", to).unwrap();
         let mut bytes = [0; 64];
         let mut received = None;
-        assert!(guest.run_until(SOON, |_| {
+        assert!(guest.run_until(TIMEOUT, |_| {
             received = socket.recv_from(&mut bytes).ok();
             received.is_some()
         }));
         let (n, from_switch) = received.unwrap();
         assert_eq!(&bytes[..n], b"ping");
         socket.send_to(b"pong", from_switch).unwrap();
-        assert!(guest.run_until(SOON, |guest| guest.udp(handle).can_recv()));
+        assert!(guest.run_until(TIMEOUT, |guest| guest.udp(handle).can_recv()));
         let (payload, from): (&[u8], udp::UdpMetadata) = guest.udp(handle).recv().unwrap();
         assert_eq!((payload, from.endpoint), (&b"pong"[..], to));
     }
 }
 
 #[test]
-fn datagrams_to_a_forward_reach_the_guest_and_its_answers_the_right_client() {
+fn udp_forward_routes_replies_to_clients() {
     let switch = start(|config| {
         config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT)];
     });
@@ -335,7 +338,7 @@ fn datagrams_to_a_forward_reach_the_guest_and_its_answers_the_right_client() {
     let host = thread::spawn(move || {
         let clients: Vec<UdpSocket> = (0..3).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         for (i, client) in clients.iter().enumerate() {
-            client.set_read_timeout(Some(SOON)).unwrap();
+            client.set_read_timeout(Some(TIMEOUT)).unwrap();
             client.send_to(&[i as u8; 9], address).unwrap();
         }
         for (i, client) in clients.iter().enumerate() {
@@ -347,27 +350,27 @@ fn datagrams_to_a_forward_reach_the_guest_and_its_answers_the_right_client() {
     run_with(&mut guest, host);
 }
 
-/// How the guest comes back after the outage.
+/// How the guest resumes after the outage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Return {
-    /// At another port, with an announcement, while the old process still holds its port.
-    Elsewhere,
-    /// The same, but the old process died and its port was closed.
-    AfterDeath,
-    /// At another port, where it speaks without having been announced.
+enum Recovery {
+    /// On another port, with an announcement, while the old port is still open.
+    OtherPort,
+    /// On another port, after the old port was closed.
+    AfterCrash,
+    /// On another port, without an announcement.
     Unannounced,
-    /// Where it was: the network had failed, not the host.
-    Here,
+    /// On the same port, as after a network failure.
+    SamePort,
 }
 
-/// A client that asks and waits for each answer, while the guest is away for `outage`.
-/// Returns the longest wait, and how long the first answer took after the guest's return.
-fn outage_felt(how: Return, outage: Duration) -> (Duration, Duration) {
+/// Runs a request-response client across an `outage`. Returns the longest latency, and the time from recovery
+/// to the first response.
+fn measure_outage(recovery: Recovery, outage: Duration) -> (Duration, Duration) {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let mut backup = port(switch.connect());
     let address = switch.bound.forwards[0];
-    let (tell, answers) = channel();
+    let (tx, answers) = channel();
     let host = thread::spawn(move || {
         let mut stream = client(address);
         let mut longest = Duration::ZERO;
@@ -379,7 +382,7 @@ fn outage_felt(how: Return, outage: Duration) -> (Duration, Duration) {
             stream.read_exact(&mut back).unwrap();
             assert_eq!(back, round.to_le_bytes());
             longest = longest.max(asked.elapsed());
-            let _ = tell.send(Instant::now());
+            let _ = tx.send(Instant::now());
             if started.elapsed() > outage + Duration::from_millis(500) {
                 break;
             }
@@ -388,58 +391,59 @@ fn outage_felt(how: Return, outage: Duration) -> (Duration, Duration) {
     });
     guest.run_until(Duration::from_millis(200), |_| false);
     let old = guest.detach().unwrap();
-    let old = if how == Return::AfterDeath { None } else { Some(old) };
+    let old = if recovery == Recovery::AfterCrash { None } else { Some(old) };
     thread::sleep(outage);
     answers.try_iter().for_each(drop);
     let back = Instant::now();
-    match (how, old) {
-        (Return::Here, Some(old)) => guest.resume(old),
-        (Return::Unannounced, _) => {
+    match (recovery, old) {
+        (Recovery::SamePort, Some(old)) => guest.resume(old),
+        (Recovery::Unannounced, _) => {
             backup.sender.claim(&guest.claim(2));
             guest.resume(backup);
-            // Any frame does: the guest asks for something of its own.
+            // Any frame from the guest moves its MAC.
             guest.connect((GATEWAY, 1), 33_333);
         }
         _ => guest.attach(backup),
     }
     let mut first = None;
-    guest.run_until(SOON, |_| {
+    guest.run_until(TIMEOUT, |_| {
         first = first.or_else(|| answers.try_recv().ok());
         host.is_finished()
     });
     let longest = host.join().expect("the connection survives");
-    (longest, first.expect("an answer after the failover") - back)
+    (longest, first.expect("a response after the failover") - back)
 }
 
 #[test]
-fn a_connection_outlives_a_failover_and_goes_on_at_once() {
-    for how in [Return::Elsewhere, Return::AfterDeath, Return::Unannounced] {
+fn connection_resumes_promptly_after_failover() {
+    for recovery in [Recovery::OtherPort, Recovery::AfterCrash, Recovery::Unannounced] {
         // Retransmissions at 200 ms and 600 ms are lost; the next would come 750 ms after the outage.
         let outage = Duration::from_millis(650);
-        let (longest, after) = outage_felt(how, outage);
+        let (longest, after) = measure_outage(recovery, outage);
         println!(
-            "{how:?}: outage {outage:?}: longest wait {longest:?}, first answer {after:?} after its end"
+            "{recovery:?}: outage {outage:?}: longest wait {longest:?}, first response {after:?} \
+             after recovery"
         );
-        assert!(longest >= outage / 2, "the outage was felt: {longest:?}");
+        assert!(longest >= outage / 2, "the outage must delay a request: {longest:?}");
         assert!(longest < Duration::from_secs(2), "{longest:?}");
         assert!(after < Duration::from_millis(400), "{after:?}");
     }
 }
 
 #[test]
-fn an_outage_without_a_failover_ends_with_the_next_retransmission() {
+fn outage_without_failover_ends_at_retransmission() {
     let outage = Duration::from_millis(300);
-    let (longest, after) = outage_felt(Return::Here, outage);
-    println!("outage {outage:?}: longest wait {longest:?}, first answer {after:?} after its end");
-    // The timeout is 200 ms at first, then 400 ms: what is repeated at 200 ms is lost, at 600 ms it arrives.
+    let (longest, after) = measure_outage(Recovery::SamePort, outage);
+    println!("outage {outage:?}: longest wait {longest:?}, first response {after:?} after recovery");
+    // The retransmission at 200 ms is lost, and the one at 600 ms arrives.
     assert!(longest < Duration::from_millis(1500), "{longest:?}");
 }
 
 #[test]
-fn clients_beyond_the_bound_wait_in_the_backlog_and_are_served_when_a_place_is_free() {
+fn excess_clients_wait_in_backlog() {
     let switch = start(|config| {
         forward(config);
-        config.tcp_flows_max = 1;
+        config.max_tcp_flows = 1;
     });
     let mut guest = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
@@ -451,9 +455,9 @@ fn clients_beyond_the_bound_wait_in_the_backlog_and_are_served_when_a_place_is_f
         second.write_all(b"2").unwrap();
         second.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         let waits = second.read_exact(&mut byte).unwrap_err().kind();
-        assert!(matches!(waits, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{waits}: not reset");
+        assert!(matches!(waits, ErrorKind::WouldBlock | ErrorKind::TimedOut), "expected a timeout, got {waits}");
         drop(first);
-        second.set_read_timeout(Some(SOON)).unwrap();
+        second.set_read_timeout(Some(TIMEOUT)).unwrap();
         second.read_exact(&mut byte).unwrap();
         byte
     });
@@ -461,7 +465,7 @@ fn clients_beyond_the_bound_wait_in_the_backlog_and_are_served_when_a_place_is_f
 }
 
 #[test]
-fn another_machine_at_an_address_is_found_by_the_first_call_that_nobody_answers() {
+fn unanswered_syn_refreshes_arp() {
     let switch = start(forward);
     let mut old = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
@@ -472,16 +476,16 @@ fn another_machine_at_an_address_is_found_by_the_first_call_that_nobody_answers(
     };
     run_with(&mut old, thread::spawn(echo));
     drop(old.detach());
-    // A static address, and not a word before somebody asks.
+    // The new guest has a static address and sends nothing until it gets an ARP request.
     let mut new = Guest::new(9, port(switch.connect()));
-    new.adopt(GUEST, GATEWAY);
+    new.set_static_address(GUEST, GATEWAY);
     let started = Instant::now();
     run_with(&mut new, thread::spawn(echo));
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
 }
 
 #[test]
-fn a_guest_that_speaks_for_another_or_for_the_gateway_takes_nobodys_traffic() {
+fn spoofing_guest_receives_no_traffic() {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let mut attacker = port(switch.connect());
@@ -506,19 +510,19 @@ fn a_guest_that_speaks_for_another_or_for_the_gateway_takes_nobodys_traffic() {
         run_with(&mut guest, host);
     }
     let to_attacker = |frame: &Vec<u8>| frame[..6] != [0xff; 6];
-    assert_eq!(attacker.frames.try_iter().filter(to_attacker).count(), 0, "it heard what was not its own");
+    assert_eq!(attacker.frames.try_iter().filter(to_attacker).count(), 0, "the attacker received unicast frames");
     let ports = switch.stats.snapshot().ports;
     assert_eq!(ports.iter().map(|port| port.forged).collect::<Vec<_>>(), [0, forgeries.len() as u64]);
 }
 
 #[test]
-fn an_idle_switch_sleeps_whatever_state_its_connections_are_in() {
+fn idle_switch_does_not_spin() {
     let switch = start(forward);
     let mut guest = Guest::up(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
         let idle = client(address);
-        // One whose client sends without reading until no buffer between it and itself has room.
+        // This client writes without reading until all buffers are full.
         let full = client(address);
         full.set_nonblocking(true).unwrap();
         let started = Instant::now();
@@ -533,15 +537,15 @@ fn an_idle_switch_sleeps_whatever_state_its_connections_are_in() {
         (idle, full, half_closed)
     });
     let streams = run_with(&mut guest, host);
-    let turns = || switch.stats.snapshot().turns;
+    let iterations = || switch.stats.snapshot().iterations;
     guest.run_until(Duration::from_millis(200), |_| false);
-    let before = turns();
+    let before = iterations();
     guest.run_until(Duration::from_millis(500), |_| false);
-    let with_guest = turns() - before;
-    // The guest freezes: what is unacknowledged is repeated, but not in a hurry.
+    let with_guest = iterations() - before;
+    // While the guest is stalled, retransmissions back off.
     thread::sleep(Duration::from_millis(500));
-    let without_guest = turns() - before - with_guest;
-    println!("turns in 500 ms: {with_guest} with a guest that polls, {without_guest} with a frozen one");
+    let without_guest = iterations() - before - with_guest;
+    println!("iterations in 500 ms: {with_guest} with a running guest, {without_guest} with a stalled one");
     assert!(with_guest < 200 && without_guest < 50, "{with_guest} {without_guest}");
     drop(streams);
 }

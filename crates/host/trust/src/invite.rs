@@ -1,14 +1,15 @@
-//! Tokens that this host has given out, and what became of them.
+//! Issuing and redeeming join tokens.
 //!
-//! Invariants: a token lets one key in; whoever shows it again with that key before its end is told the same (its answer
-//! may have been lost), but not who has been forgotten since. Only hashes of secrets are kept, in a file that is this
-//! user's alone.
+//! A token admits one key. That key may present it again until it expires, because the response may have been
+//! lost, unless the peer has been removed since. Only hashes of secrets are stored, in a file that only the
+//! owner can read.
 //!
-//! A line of the file: hash, end in seconds since 1970, the joiner's name or `-`, its role, and who has used it or `-`.
+//! Each line of the file has: hash, expiry (Unix seconds), assigned name or `-`, role, and the redeeming key
+//! or `-`.
 
-use crate::greeting::{Join, Refusal};
+use crate::handshake::{JoinRequest, TokenRejection};
 use crate::key::{KeyError, PublicKey, random};
-use crate::known::{ADDRESSES_MAX, KnownError, Peer, Role, check_address, check_name};
+use crate::known::{KnownPeersError, MAX_ADDRESSES, Peer, Role, check_address, check_name};
 use crate::token::Token;
 use crate::trust::{Trust, TrustError};
 use base64::Engine;
@@ -16,65 +17,64 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long a token that is of no use any more is remembered, so that who tries it hears why it is refused.
-const REMEMBERED_S: u64 = 7 * 24 * 3600;
-/// The most tokens that are remembered; the oldest go first.
-const ISSUED_MAX: usize = 256;
+/// How long an expired token is kept, so that a client gets an accurate rejection reason.
+const RETENTION_S: u64 = 7 * 24 * 3600;
+/// The oldest tokens are dropped beyond this count.
+const MAX_ISSUED_TOKENS: usize = 256;
 
-/// Whom a token is to let in, and where.
+/// Parameters for a new join token.
 #[derive(Clone, Debug)]
 pub struct Invitation {
-    /// The name that the joiner gets; `None`: the one that it gives itself.
+    /// The name assigned to the joining host. With `None`, it chooses its own.
     pub name: Option<String>,
-    /// What it will be to this host.
+    /// The role of the joining host.
     pub joiner: Role,
-    /// What this host will be to it.
-    pub own: Role,
-    /// Where to call: `HOST:PORT`.
+    /// This host's role, as the joining host will record it.
+    pub issuer: Role,
+    /// This host's addresses, as `HOST:PORT`.
     pub addresses: Vec<String>,
-    /// For how long.
+    /// The token's lifetime.
     pub valid: Duration,
 }
 
 impl Invitation {
-    /// How long a token is good if nothing else is said.
-    pub const VALID: Duration = Duration::from_secs(3600);
+    /// The default token lifetime.
+    pub const DEFAULT_VALIDITY: Duration = Duration::from_secs(3600);
 }
 
-/// A token that was given out.
+/// The stored record of an issued token.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Issued {
+pub struct IssuedToken {
     hash: String,
-    /// When it ends, or ended, in seconds since 1970.
+    /// Expiry in Unix seconds.
     pub expires_s: u64,
-    /// For whom, if that was said.
+    /// The name assigned to the joining host, if any.
     pub name: Option<String>,
-    /// What its joiner is to be.
+    /// The role of the joining host.
     pub joiner: Role,
-    /// Who has used it.
+    /// The key that redeemed the token.
     pub used_by: Option<PublicKey>,
 }
 
-impl Issued {
+impl IssuedToken {
     fn parse(line: &str) -> Option<Self> {
-        let [hash, expires, name, joiner, used] = line.split_ascii_whitespace().collect::<Vec<_>>()[..]
-        else {
+        let [hash, expires, name, joiner, used] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
-        let given = |word: &str| (word != "-").then(|| word.to_owned());
-        let used_by = given(used).map(|key| key.parse()).transpose().ok()?;
+        let optional = |word: &str| (word != "-").then(|| word.to_owned());
+        let used_by = optional(used).map(|key| key.parse()).transpose().ok()?;
         let (expires_s, joiner) = (expires.parse().ok()?, joiner.parse().ok()?);
-        Some(Self { hash: hash.into(), expires_s, name: given(name), joiner, used_by })
+        Some(Self { hash: hash.into(), expires_s, name: optional(name), joiner, used_by })
     }
 
-    /// Whether it still lets somebody in.
+    /// Returns whether the token is unused and has not expired.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn is_redeemable(&self) -> bool {
         self.used_by.is_none() && now_s() < self.expires_s
     }
 }
 
-impl fmt::Display for Issued {
+impl fmt::Display for IssuedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name.as_deref().unwrap_or("-");
         let used = self.used_by.map_or_else(|| "-".into(), |key| key.to_string());
@@ -82,7 +82,7 @@ impl fmt::Display for Issued {
     }
 }
 
-/// The host's wall clock. It judges tokens, and nothing else here.
+/// Returns the wall-clock time in Unix seconds. Only token expiry depends on it.
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
@@ -92,41 +92,41 @@ fn hash(secret: &[u8; 32]) -> String {
 }
 
 impl Trust {
-    /// Gives a token out. Whatever of this host accepts connections for a [`crate::Service`] at its addresses lets its
-    /// holder in.
+    /// Issues a token. Any of this host's [`crate::Service`] listeners at the given addresses can redeem it.
     pub fn invite(&self, invitation: &Invitation) -> Result<Token, TrustError> {
-        let Invitation { name, joiner, own, addresses, valid } = invitation.clone();
+        let Invitation { name, joiner, issuer, addresses, valid } = invitation.clone();
         name.as_deref().map_or(Ok(()), check_name)?;
         addresses.iter().try_for_each(|address| check_address(address))?;
-        let no_random = |source: KeyError| TrustError::Key { path: self.folder().into(), source };
-        let secret = random().map_err(no_random)?;
+        let rng_error = |source: KeyError| TrustError::Key { path: self.directory().into(), source };
+        let secret = random().map_err(rng_error)?;
         let (key, cluster) = (self.key()?, self.cluster()?);
         let expires_s = now_s().saturating_add(valid.as_secs());
-        let issued = Issued { hash: hash(&secret), expires_s, name, joiner, used_by: None };
+        let issued = IssuedToken { hash: hash(&secret), expires_s, name, joiner, used_by: None };
         self.locked(|| {
-            let mut all = self.issued()?;
-            all.retain(|issued| issued.expires_s.saturating_add(REMEMBERED_S) > now_s());
-            all.push(issued);
-            let first = all.len().saturating_sub(ISSUED_MAX);
-            self.write_issued(&all[first..])
+            let mut tokens = self.issued()?;
+            tokens.retain(|issued| issued.expires_s.saturating_add(RETENTION_S) > now_s());
+            tokens.push(issued);
+            let first = tokens.len().saturating_sub(MAX_ISSUED_TOKENS);
+            self.write_issued(&tokens[first..])
         })?;
-        let addresses = addresses.into_iter().take(ADDRESSES_MAX).collect();
-        Ok(Token { name: self.name(), role: own, key, addresses, cluster, expires_s, secret })
+        let addresses = addresses.into_iter().take(MAX_ADDRESSES).collect();
+        Ok(Token { name: self.name(), role: issuer, key, addresses, cluster, expires_s, secret })
     }
 
-    /// The tokens that were given out and are remembered.
-    pub fn issued(&self) -> Result<Vec<Issued>, TrustError> {
-        Ok(self.read("tokens")?.unwrap_or_default().lines().filter_map(Issued::parse).collect())
+    /// Returns the stored records of issued tokens.
+    pub fn issued(&self) -> Result<Vec<IssuedToken>, TrustError> {
+        Ok(self.read("tokens")?.unwrap_or_default().lines().filter_map(IssuedToken::parse).collect())
     }
 
-    fn write_issued(&self, all: &[Issued]) -> Result<(), TrustError> {
-        self.write("tokens", &all.iter().map(|issued| format!("{issued}\n")).collect::<String>())
+    fn write_issued(&self, tokens: &[IssuedToken]) -> Result<(), TrustError> {
+        self.write("tokens", &tokens.iter().map(|issued| format!("{issued}\n")).collect::<String>())
     }
 
-    /// The tokens that `old` has used are `new`'s from now on; `None`: they let nobody in any more. Call it under the lock.
-    pub(crate) fn pass_tokens(&self, old: &PublicKey, new: Option<PublicKey>) -> Result<(), TrustError> {
-        let mut all = self.issued()?;
-        let used: Vec<_> = all.iter_mut().filter(|issued| issued.used_by == Some(*old)).collect();
+    /// Reassigns the tokens that `old` redeemed to `new`, or expires them if `new` is `None`. Call it under
+    /// the lock.
+    pub(crate) fn reassign_tokens(&self, old: &PublicKey, new: Option<PublicKey>) -> Result<(), TrustError> {
+        let mut tokens = self.issued()?;
+        let used: Vec<_> = tokens.iter_mut().filter(|issued| issued.used_by == Some(*old)).collect();
         if used.is_empty() {
             return Ok(());
         }
@@ -136,45 +136,45 @@ impl Trust {
                 None => issued.expires_s = issued.expires_s.min(now_s()),
             }
         }
-        self.write_issued(&all)
+        self.write_issued(&tokens)
     }
 
-    /// Lets in who has proven to have `key` and shows a token, or says why not.
-    pub(crate) fn redeem(&self, key: PublicKey, join: Join) -> Result<Result<Peer, Refusal>, TrustError> {
-        let shown = hash(&join.secret);
+    /// Redeems a token for the client authenticated as `key`. The inner error is the reason for a rejection.
+    pub(crate) fn redeem(&self, key: PublicKey, join: JoinRequest) -> Result<Result<Peer, TokenRejection>, TrustError> {
+        let presented_hash = hash(&join.secret);
         let found = self.locked(|| {
-            let mut all = self.issued()?;
-            // What is compared is a hash: the time that this takes tells nothing of a secret.
-            let Some(issued) = all.iter_mut().find(|issued| issued.hash == shown) else {
-                return Ok(Err(Refusal::Unknown));
+            let mut tokens = self.issued()?;
+            // Comparing hashes leaks no timing information about the secret.
+            let Some(issued) = tokens.iter_mut().find(|issued| issued.hash == presented_hash) else {
+                return Ok(Err(TokenRejection::Unknown));
             };
             match issued.used_by {
-                Some(by) if by != key => return Ok(Err(Refusal::Used)),
+                Some(by) if by != key => return Ok(Err(TokenRejection::Used)),
                 _ if now_s() >= issued.expires_s => {
-                    return Ok(Err(Refusal::Expired { ago_s: now_s() - issued.expires_s }));
+                    return Ok(Err(TokenRejection::Expired { ago_s: now_s() - issued.expires_s }));
                 }
                 _ => issued.used_by = Some(key),
             }
-            // Which cluster this is hears only who has a token of it.
-            if let (Some(ours), Some(theirs)) = (self.cluster()?, &join.cluster)
-                && ours != *theirs
+            // Reveal the cluster name only to holders of a valid token.
+            if let (Some(local), Some(remote)) = (self.cluster()?, &join.cluster)
+                && local != *remote
             {
-                return Ok(Err(Refusal::Cluster { ours }));
+                return Ok(Err(TokenRejection::ClusterMismatch { local }));
             }
             let mut known = self.known()?;
-            // A name that was given to it is its alone; one that it gives itself may be another host's, too.
-            let name = issued.name.clone().unwrap_or_else(|| known.free_name(&join.name, &key));
+            // An assigned name must be unique. A self-chosen name gets a suffix if it is taken.
+            let name = issued.name.clone().unwrap_or_else(|| known.unique_name(&join.name, &key));
             let peer = Peer { name, roles: vec![issued.joiner], key, addresses: join.addresses };
             match known.add(peer) {
                 Ok(()) => {}
-                Err(KnownError::KeyChanged { name, .. }) => return Ok(Err(Refusal::Name { name })),
-                Err(error) => return Ok(Err(Refusal::Said(error.to_string()))),
+                Err(KnownPeersError::KeyChanged { name, .. }) => return Ok(Err(TokenRejection::NameTaken { name })),
+                Err(error) => return Ok(Err(TokenRejection::Other(error.to_string()))),
             }
-            // The token first: if this is cut off in between, the same key may come again.
-            self.write_issued(&all)?;
+            // Write the token first: after a crash between the writes, the same key can retry.
+            self.write_issued(&tokens)?;
             self.write("known", &known.to_string())?;
             Ok(Ok(known.by_key(&key).cloned()))
         })?;
-        Ok(found.and_then(|peer| peer.ok_or(Refusal::Unknown)))
+        Ok(found.and_then(|peer| peer.ok_or(TokenRejection::Unknown)))
     }
 }

@@ -1,9 +1,8 @@
-//! Ed25519 keys: a host is whoever can prove that it has the private half.
+//! Ed25519 host keys.
 //!
-//! Invariant: a private key is never shown, and stands in no file that others may read (`trust` sees to that).
+//! A private key is never printed. The `trust` module ensures that only the owner can read its file.
 //!
-//! The file is the usual one (PKCS #8 in PEM, RFC 5958 and 7468), so that `openssl genpkey -algorithm ed25519` makes one
-//! as well.
+//! The file format is PKCS #8 in PEM (RFC 5958 and 7468), as written by `openssl genpkey -algorithm ed25519`.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -14,43 +13,43 @@ use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::fmt;
 use std::str::FromStr;
 
-/// What the text of a public key begins with.
+/// Prefix of a public key's text form.
 const PREFIX: &str = "ed25519:";
-/// What precedes the 32 bytes in a `SubjectPublicKeyInfo` (RFC 8410, section 4).
-const PUBLIC_HEAD: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
-/// What precedes the 32 bytes in a private key without attributes (RFC 8410, section 7).
-const PRIVATE_HEAD: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+/// DER prefix of the 32 key bytes in a `SubjectPublicKeyInfo` (RFC 8410, section 4).
+const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
+/// DER prefix of the 32 key bytes in a private key without attributes (RFC 8410, section 7).
+const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// Why a text or a file is no key.
+/// An error from parsing or generating a key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeyError {
-    /// not a public key
-    #[error("{0:?} is no key: one looks like {PREFIX}, and 43 letters and digits")]
+    /// Invalid public key.
+    #[error("invalid public key {0:?}: expected {PREFIX} followed by 43 base64url characters")]
     Public(String),
-    /// not a private key
-    #[error("there is no Ed25519 key in it (PEM, PKCS #8): {0}")]
+    /// Invalid private key.
+    #[error("not an Ed25519 private key (PEM, PKCS #8): {0}")]
     Private(String),
-    /// no random numbers
-    #[error("this host gives no random numbers")]
+    /// The system's random number generator failed.
+    #[error("cannot get random bytes from the system")]
     Random,
 }
 
-/// The public half: what a peer is known by.
+/// The public key that identifies a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
-    /// The key in a `SubjectPublicKeyInfo`, if it is of this kind.
+    /// Extracts an Ed25519 key from a `SubjectPublicKeyInfo`.
     pub(crate) fn from_spki(spki: &[u8]) -> Option<Self> {
-        Some(Self(spki.strip_prefix(&PUBLIC_HEAD)?.try_into().ok()?))
+        Some(Self(spki.strip_prefix(&SPKI_PREFIX)?.try_into().ok()?))
     }
 
     pub(crate) fn to_spki(self) -> Vec<u8> {
-        [&PUBLIC_HEAD[..], &self.0].concat()
+        [&SPKI_PREFIX[..], &self.0].concat()
     }
 
-    /// Whether the private half has signed `message`.
-    pub(crate) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    /// Returns whether `signature` is a valid signature of `message` by this key.
+    pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }
 }
@@ -77,7 +76,7 @@ impl FromStr for PublicKey {
     }
 }
 
-/// Both halves.
+/// This host's key pair.
 pub(crate) struct HostKey {
     pair: Ed25519KeyPair,
     der: PrivatePkcs8KeyDer<'static>,
@@ -90,15 +89,15 @@ impl fmt::Debug for HostKey {
 }
 
 impl HostKey {
-    /// A new key, and the text of its file.
+    /// Generates a key and returns it with its PEM encoding.
     pub(crate) fn generate() -> Result<(Self, String), KeyError> {
-        let der = [&PRIVATE_HEAD[..], &random::<32>()?].concat();
+        let der = [&PKCS8_PREFIX[..], &random::<32>()?].concat();
         let body = STANDARD.encode(&der);
         let text = format!("-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n");
         Ok((Self::from_der(der.into())?, text))
     }
 
-    /// The key in a file.
+    /// Parses a PEM-encoded key.
     pub(crate) fn parse(text: &str) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes());
         Self::from_der(der.map_err(|error| KeyError::Private(error.to_string()))?)
@@ -125,7 +124,7 @@ impl HostKey {
     }
 }
 
-/// Random bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], KeyError> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| KeyError::Random)?;
@@ -137,35 +136,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_as_it_prints_and_nothing_else_is_one() {
-        let (key, text) = HostKey::generate().expect("random numbers");
-        assert_eq!(HostKey::parse(&text).expect("its own text").public(), key.public());
+    fn key_round_trips_and_invalid_text_is_rejected() {
+        let (key, text) = HostKey::generate().expect("generate a key");
+        assert_eq!(HostKey::parse(&text).expect("parse the key").public(), key.public());
         let public = key.public().to_string();
         assert_eq!(public.parse(), Ok(key.public()));
         assert_eq!(PublicKey::from_spki(&key.public().to_spki()), Some(key.public()));
-        for wrong in ["", "ed25519:", &public[1..], &public[..50], &format!("{public}A"), "ed25519:*"] {
-            assert!(wrong.parse::<PublicKey>().is_err(), "{wrong}");
+        for invalid in ["", "ed25519:", &public[1..], &public[..50], &format!("{public}A"), "ed25519:*"] {
+            assert!(invalid.parse::<PublicKey>().is_err(), "{invalid}");
         }
         assert!(HostKey::parse("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n").is_err());
-        assert!(!format!("{key:?}").contains(&text[28..60]), "a private key is not shown");
+        assert!(!format!("{key:?}").contains(&text[28..60]), "the private key must not be printed");
     }
 
     #[test]
-    fn a_key_that_openssl_has_made_is_one() {
+    fn openssl_key_is_accepted() {
         // `openssl genpkey -algorithm ed25519`, and its public half by `openssl pkey -pubout`: RFC 8410, section 10.3.
         let text = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n-----END PRIVATE KEY-----\n";
-        let key = HostKey::parse(text).expect("a key").public();
-        assert_eq!(
-            STANDARD.encode(key.to_spki()),
-            "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="
-        );
+        let key = HostKey::parse(text).expect("parse the key").public();
+        assert_eq!(STANDARD.encode(key.to_spki()), "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=");
     }
 
     #[test]
-    fn a_signature_is_good_for_one_key_and_one_message() {
-        let [(a, _), (b, _)] = [(); 2].map(|()| HostKey::generate().expect("random numbers"));
+    fn signature_binds_key_and_message() {
+        let [(a, _), (b, _)] = [(); 2].map(|()| HostKey::generate().expect("generate a key"));
         let signature = a.sign(b"this");
-        assert!(a.public().has_signed(b"this", &signature));
-        assert!(!a.public().has_signed(b"that", &signature) && !b.public().has_signed(b"this", &signature));
+        assert!(a.public().verify(b"this", &signature));
+        assert!(!a.public().verify(b"that", &signature) && !b.public().verify(b"this", &signature));
     }
 }

@@ -1,40 +1,39 @@
-//! Whom a host knows: a text file, one peer a line, that people may read and edit.
+//! The known-peers file: an editable text file with one peer per line.
 //!
 //! ```text
 //! # name     roles   key                                                    addresses
 //! host-b     host    ed25519:Gb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE    10.1.0.2:7878
 //! ```
 //!
-//! Invariants: a name stands for one key, a key for one name; a file with a line that cannot be read is refused whole,
-//! with that line's number, so that a typing error lets nobody in and forgets nobody.
+//! Names and keys map one to one. An invalid line rejects the entire file, so a typo cannot silently add or
+//! drop a peer.
 
 use crate::key::PublicKey;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-/// The longest name, in bytes.
-const NAME_BYTES_MAX: usize = 64;
-/// The most addresses that a peer may have.
-pub(crate) const ADDRESSES_MAX: usize = 16;
-/// The longest address, in bytes: a host name and a port.
-pub(crate) const ADDRESS_BYTES_MAX: usize = 260;
+const MAX_NAME_BYTES: usize = 64;
+/// Maximum number of addresses per peer.
+pub(crate) const MAX_ADDRESSES: usize = 16;
+/// Maximum length of `HOST:PORT`.
+pub(crate) const MAX_ADDRESS_BYTES: usize = 260;
 
-/// What a peer is, and so what it may do.
+/// A peer's role, which determines the services it may use or provide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Runs VMs: may send and take logs, and plug VMs into switches.
+    /// Runs VMs: may send and receive logs and connect VMs to switches.
     Host,
     /// Runs `pollux serve switch`.
     Switch,
-    /// Gives orders, and runs nothing.
+    /// Sends requests but runs no workloads.
     Operator,
     /// Runs `pollux serve witness`.
     Witness,
 }
 
 impl Role {
-    /// All of them.
+    /// Every role.
     pub const ALL: [Self; 4] = [Self::Host, Self::Switch, Self::Operator, Self::Witness];
 }
 
@@ -50,36 +49,36 @@ impl fmt::Display for Role {
 }
 
 impl FromStr for Role {
-    type Err = KnownError;
+    type Err = KnownPeersError;
 
-    fn from_str(text: &str) -> Result<Self, KnownError> {
+    fn from_str(text: &str) -> Result<Self, KnownPeersError> {
         let role = Self::ALL.into_iter().find(|role| role.to_string() == text);
-        role.ok_or_else(|| KnownError::Role(text.chars().take(80).collect()))
+        role.ok_or_else(|| KnownPeersError::Role(text.chars().take(80).collect()))
     }
 }
 
-/// Somebody with a key.
+/// A known peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// What people call it.
+    /// Display name, unique among the known peers.
     pub name: String,
-    /// What it is.
+    /// The roles granted to the peer.
     pub roles: Vec<Role>,
-    /// What it proves itself by.
+    /// The pinned public key.
     pub key: PublicKey,
-    /// Where it has been told to listen: `HOST:PORT`. None for who only calls.
+    /// Listening addresses as `HOST:PORT`. Empty for a peer that is only a client.
     pub addresses: Vec<String>,
 }
 
 impl Peer {
-    /// Whether it is one of `roles`.
+    /// Returns whether the peer has one of `roles`.
     #[must_use]
-    pub fn is_any_of(&self, roles: &[Role]) -> bool {
+    pub fn has_any_role(&self, roles: &[Role]) -> bool {
         self.roles.iter().any(|role| roles.contains(role))
     }
 
-    /// Whether it is known to be at that host, at whatever port.
-    pub(crate) fn is_at(&self, ip: IpAddr) -> bool {
+    /// Returns whether one of the peer's addresses has this IP address.
+    pub(crate) fn has_ip(&self, ip: IpAddr) -> bool {
         let at = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| at.ip() == ip);
         self.addresses.iter().any(at)
     }
@@ -93,94 +92,92 @@ impl fmt::Display for Peer {
     }
 }
 
-/// Why a file of peers, or a change to one, is refused.
+/// An error from parsing or modifying the known peers.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum KnownError {
-    /// not a role
-    #[error("{0:?} is no role: there are host, switch, operator and witness")]
+pub enum KnownPeersError {
+    /// Invalid role.
+    #[error("invalid role {0:?}: expected host, switch, operator or witness")]
     Role(String),
-    /// not a name
-    #[error("{0:?} is no name: take letters, digits, `.`, `-` and `_`, at most {NAME_BYTES_MAX}")]
+    /// Invalid name.
+    #[error("invalid name {0:?}: expected 1 to {MAX_NAME_BYTES} letters, digits, `.`, `-` or `_`")]
     Name(String),
-    /// not an address
-    #[error("{0:?} is no HOST:PORT")]
+    /// Invalid address.
+    #[error("invalid address {0:?}: expected HOST:PORT")]
     Address(String),
-    /// a line that cannot be read
-    #[error("line {line}: {why}")]
+    /// Invalid line in the file.
+    #[error("line {line}: {reason}")]
     Line {
-        /// Which.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong.
-        why: String,
+        /// The cause.
+        reason: String,
     },
-    /// a name that another key has
+    /// The name is registered with another key.
     #[error(
-        "{name} is known by another key (old: {old}, new: {new}). If it is the same host with a new key, forget the old one: pollux cluster trust forget {name}. If there are two of that name, give one another: pollux cluster trust name NEW"
+        "{name} is already registered with another key (old: {old}, new: {new})\n\
+         hint: if the host has a new key, run `pollux cluster trust forget {name}`; if two hosts \
+         share the name, rename one with `pollux cluster trust name NEW`"
     )]
     KeyChanged {
-        /// Of whom.
+        /// The conflicting name.
         name: String,
-        /// The key that is known.
+        /// The pinned key.
         old: Box<PublicKey>,
-        /// The key that was to be added.
+        /// The rejected key.
         new: Box<PublicKey>,
     },
 }
 
-/// A name that may stand in the file.
-pub(crate) fn check_name(name: &str) -> Result<(), KnownError> {
+/// Validates a peer name.
+pub(crate) fn check_name(name: &str) -> Result<(), KnownPeersError> {
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    let fits = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(good);
-    if fits { Ok(()) } else { Err(KnownError::Name(name.chars().take(80).collect())) }
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(good);
+    if is_valid { Ok(()) } else { Err(KnownPeersError::Name(name.chars().take(80).collect())) }
 }
 
-/// An address that may stand in the file.
-pub(crate) fn check_address(address: &str) -> Result<(), KnownError> {
+/// Validates a `HOST:PORT` address.
+pub(crate) fn check_address(address: &str) -> Result<(), KnownPeersError> {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b',' && byte != b'#';
     let parts = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     let has_port = parts.is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if has_port && address.len() <= ADDRESS_BYTES_MAX && address.bytes().all(is_plain) {
+    if has_port && address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(is_plain) {
         return Ok(());
     }
-    Err(KnownError::Address(address.chars().take(80).collect()))
+    Err(KnownPeersError::Address(address.chars().take(80).collect()))
 }
 
-/// The peers of one host.
+/// The peers that a host knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Known {
+pub struct KnownPeers {
     peers: Vec<Peer>,
 }
 
-impl Known {
-    /// Everybody.
+impl KnownPeers {
+    /// Returns all peers.
     #[must_use]
     pub fn peers(&self) -> &[Peer] {
         &self.peers
     }
 
-    /// Who has that key.
+    /// Looks up a peer by key.
     #[must_use]
     pub fn by_key(&self, key: &PublicKey) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.key == *key)
     }
 
-    /// Who has that name.
+    /// Looks up a peer by name.
     #[must_use]
     pub fn by_name(&self, name: &str) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.name == name)
     }
 
-    /// Adds a peer. If its key is known already, that peer keeps its name, and has the roles of both; its addresses are the
-    /// new ones, if there are any, and nobody else's.
-    pub fn add(&mut self, peer: Peer) -> Result<(), KnownError> {
+    /// Adds a peer. If the key is already known, keeps the existing name and merges roles and addresses.
+    /// Removes the new addresses from all other peers.
+    pub fn add(&mut self, peer: Peer) -> Result<(), KnownPeersError> {
         check_name(&peer.name)?;
         peer.addresses.iter().try_for_each(|address| check_address(address))?;
         if let Some(other) = self.by_name(&peer.name).filter(|other| other.key != peer.key) {
-            return Err(KnownError::KeyChanged {
-                name: peer.name,
-                old: other.key.into(),
-                new: peer.key.into(),
-            });
+            return Err(KnownPeersError::KeyChanged { name: peer.name, old: other.key.into(), new: peer.key.into() });
         }
         for other in &mut self.peers {
             other.addresses.retain(|address| !peer.addresses.contains(address));
@@ -194,42 +191,42 @@ impl Known {
         known.roles.dedup();
         let old = std::mem::replace(&mut known.addresses, peer.addresses);
         known.addresses.extend(old);
-        known.addresses.truncate(ADDRESSES_MAX);
+        known.addresses.truncate(MAX_ADDRESSES);
         Ok(())
     }
 
-    /// `wanted`, or, if another key than `key` has that name, one with a number.
+    /// Returns `wanted`, with a numeric suffix if a different key already has that name.
     #[must_use]
-    pub fn free_name(&self, wanted: &str, key: &PublicKey) -> String {
-        let short: String = wanted.chars().take(NAME_BYTES_MAX - 12).collect();
+    pub fn unique_name(&self, wanted: &str, key: &PublicKey) -> String {
+        let short: String = wanted.chars().take(MAX_NAME_BYTES - 12).collect();
         let numbered = (2..).map(|n: u64| format!("{short}-{n}"));
         let is_free = |name: &String| self.by_name(name).is_none_or(|peer| peer.key == *key);
         std::iter::once(wanted.to_owned()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
-    /// Forgets who has that name; it was there. [`crate::Trust::forget`] does so for good.
+    /// Removes and returns the named peer. [`crate::Trust::forget`] also persists the removal.
     pub(crate) fn forget(&mut self, name: &str) -> Option<Peer> {
         let at = self.peers.iter().position(|peer| peer.name == name)?;
         Some(self.peers.remove(at))
     }
 
-    /// Somebody's key is another one from now on.
-    pub(crate) fn follow(&mut self, old: &PublicKey, new: PublicKey) {
+    /// Replaces a peer's key after a rotation.
+    pub(crate) fn replace_key(&mut self, old: &PublicKey, new: PublicKey) {
         self.peers.iter_mut().filter(|peer| peer.key == *old).for_each(|peer| peer.key = new);
     }
 
     fn parse_line(text: &str) -> Result<Peer, String> {
-        let words: Vec<_> = text.split_ascii_whitespace().collect();
-        let [name, roles, key, addresses] = words[..] else {
-            return Err("expected a name, roles, a key, and addresses or `-`".into());
+        let fields: Vec<_> = text.split_ascii_whitespace().collect();
+        let [name, roles, key, addresses] = fields[..] else {
+            return Err("expected four fields: name, roles, key, and addresses or `-`".into());
         };
-        let roles: Result<Vec<Role>, KnownError> = roles.split(',').map(str::parse).collect();
+        let roles: Result<Vec<Role>, KnownPeersError> = roles.split(',').map(str::parse).collect();
         let addresses: Vec<_> = match addresses {
             "-" => Vec::new(),
             list => list.split(',').map(str::to_owned).collect(),
         };
-        if addresses.len() > ADDRESSES_MAX {
-            return Err(format!("more than {ADDRESSES_MAX} addresses"));
+        if addresses.len() > MAX_ADDRESSES {
+            return Err(format!("more than {MAX_ADDRESSES} addresses"));
         }
         let (name, roles) = (name.into(), roles.map_err(|error| error.to_string())?);
         let key = key.parse().map_err(|error: crate::KeyError| error.to_string())?;
@@ -237,32 +234,33 @@ impl Known {
     }
 }
 
-impl FromStr for Known {
-    type Err = KnownError;
+impl FromStr for KnownPeers {
+    type Err = KnownPeersError;
 
-    fn from_str(text: &str) -> Result<Self, KnownError> {
+    fn from_str(text: &str) -> Result<Self, KnownPeersError> {
         let mut known = Self::default();
         for (number, text) in (1..).zip(text.lines()) {
             let text = text.split('#').next().unwrap_or_default().trim();
             if text.is_empty() {
                 continue;
             }
-            let wrong = |why: String| KnownError::Line { line: number, why };
-            let peer = Self::parse_line(text).map_err(wrong)?;
+            let invalid = |reason: String| KnownPeersError::Line { line: number, reason };
+            let peer = Self::parse_line(text).map_err(invalid)?;
             if known.by_key(&peer.key).is_some() {
-                return Err(wrong("this key stands in an earlier line".into()));
+                return Err(invalid("duplicate key".into()));
             }
-            known.add(peer).map_err(|error| wrong(error.to_string()))?;
+            known.add(peer).map_err(|error| invalid(error.to_string()))?;
         }
         Ok(known)
     }
 }
 
-impl fmt::Display for Known {
+impl fmt::Display for KnownPeers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "# Whom this host knows: name, roles, key, addresses. `pollux cluster trust forget NAME` removes one."
+            "# Known peers: name, roles, key, addresses. Remove one with `pollux cluster trust \
+             forget NAME`."
         )?;
         self.peers.iter().try_for_each(|peer| writeln!(f, "{peer}"))
     }
@@ -278,39 +276,37 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_peers_reads_as_it_prints() {
-        let mut known = Known::default();
-        known.add(peer("a", 1, "10.1.0.2:7878")).expect("new");
-        known.add(peer("b", 2, "")).expect("new");
-        known.add(Peer { roles: vec![Role::Switch], ..peer("c", 1, "[::1]:7") }).expect("the same key as a");
-        assert_eq!(known.free_name("a", &PublicKey([1; 32])), "a", "it is its own");
-        assert_eq!(known.free_name("a", &PublicKey([3; 32])), "a-2");
+    fn known_peers_round_trip() {
+        let mut known = KnownPeers::default();
+        known.add(peer("a", 1, "10.1.0.2:7878")).expect("add a");
+        known.add(peer("b", 2, "")).expect("add b");
+        known.add(Peer { roles: vec![Role::Switch], ..peer("c", 1, "[::1]:7") }).expect("merge into a");
+        assert_eq!(known.unique_name("a", &PublicKey([1; 32])), "a", "a key keeps its own name");
+        assert_eq!(known.unique_name("a", &PublicKey([3; 32])), "a-2");
         let text = known.to_string();
-        assert_eq!(text.parse::<Known>(), Ok(known.clone()), "{text}");
-        let a = known.by_name("a").expect("keeps its name");
-        assert!(
-            a.is_any_of(&[Role::Host]) && a.is_any_of(&[Role::Switch]) && !a.is_any_of(&[Role::Operator])
-        );
-        assert_eq!(a.addresses, ["[::1]:7", "10.1.0.2:7878"], "the newest first");
+        assert_eq!(text.parse::<KnownPeers>(), Ok(known.clone()), "{text}");
+        let a = known.by_name("a").expect("a keeps its name");
+        assert!(a.has_any_role(&[Role::Host]) && a.has_any_role(&[Role::Switch]) && !a.has_any_role(&[Role::Operator]));
+        assert_eq!(a.addresses, ["[::1]:7", "10.1.0.2:7878"], "the newest address comes first");
     }
 
     #[test]
-    fn a_name_stands_for_one_key_until_it_is_forgotten_and_an_address_for_its_newest_peer() {
-        let mut known = Known::default();
-        known.add(peer("a", 1, "h:1")).expect("new");
-        let error = known.add(peer("a", 2, "h:1")).expect_err("another key");
-        assert!(matches!(&error, KnownError::KeyChanged { old, new, .. } if (old.0[0], new.0[0]) == (1, 2)));
+    fn names_are_unique_and_addresses_move_to_newest_peer() {
+        let mut known = KnownPeers::default();
+        known.add(peer("a", 1, "h:1")).expect("add a");
+        let error = known.add(peer("a", 2, "h:1")).expect_err("the name has another key");
+        assert!(matches!(&error, KnownPeersError::KeyChanged { old, new, .. } if (old.0[0], new.0[0]) == (1, 2)));
         assert!(error.to_string().contains("pollux cluster trust forget a"), "{error}");
-        known.add(peer("b", 2, "h:1")).expect("another name");
-        assert!(known.by_name("a").expect("there").addresses.is_empty(), "somebody else is there now");
+        known.add(peer("b", 2, "h:1")).expect("add b");
+        assert!(known.by_name("a").expect("find a").addresses.is_empty(), "the address moved to b");
         assert!(known.forget("a").is_some() && known.forget("a").is_none());
-        known.add(peer("a", 3, "")).expect("forgotten");
+        known.add(peer("a", 3, "")).expect("reuse the removed name");
     }
 
     #[test]
-    fn a_line_that_cannot_be_read_is_named_and_lets_nobody_in() {
+    fn invalid_line_rejects_file_with_line_number() {
         let good = peer("a", 1, "h:1").to_string();
-        for wrong in [
+        for invalid in [
             "a".to_owned(),
             good.replace("host", "king"),
             good.replace("h:1", "h"),
@@ -318,10 +314,10 @@ mod tests {
             good.replace("ed25519:", "rsa:"),
             format!("{good} more"),
         ] {
-            let error = format!("# first\n{}\n{wrong}\n", peer("z", 9, "")).parse::<Known>();
-            assert!(matches!(error, Err(KnownError::Line { line: 3, .. })), "{wrong}: {error:?}");
+            let error = format!("# first\n{}\n{invalid}\n", peer("z", 9, "")).parse::<KnownPeers>();
+            assert!(matches!(error, Err(KnownPeersError::Line { line: 3, .. })), "{invalid}: {error:?}");
         }
         let twice = format!("{good}\n{}", good.replace("a host", "b host"));
-        assert!(twice.parse::<Known>().is_err(), "one key, two names");
+        assert!(twice.parse::<KnownPeers>().is_err(), "a duplicate key is rejected");
     }
 }

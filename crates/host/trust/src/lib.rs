@@ -1,48 +1,48 @@
-//! Who speaks to whom: the keys of hosts, whom a host knows, how it gets to know others, and streams that only both of
-//! them can read.
+//! Host authentication: host keys, known peers, join tokens and mutually authenticated TLS streams.
 //!
 //! ```text
-//!  pollux backup ── invite() ──► Token ──(a person copies one line)──► pollux run ── join() ──► both know each other
+//!  host A ── invite() ──► Token ──(copied by an operator)──► host B ── join() ──► both keys are pinned
 //!
-//!  TcpStream ── TLS 1.3: each side proves its key ── the keys are looked up: who is it, may it do this? ──► Stream
+//!  TcpStream ── mutual TLS 1.3 ── look up the peer's key and role ──► Stream
 //! ```
 //!
-//! - [`Trust`]: a folder with this host's key, the peers that it knows, and the tokens that it has given out.
-//! - [`Token`]: one line of text that lets one host in, once, within an hour.
-//! - [`Trust::connect`], [`Trust::accept`]: an authenticated [`Stream`] for a [`Service`], from a TCP connection.
-//! - [`Policy`]: whether a connection is authenticated or plain, decided by its address in one place.
+//! - [`Trust`]: a directory with this host's key, its known peers and its issued tokens.
+//! - [`Token`]: a single-use join token, valid for one hour by default.
+//! - [`Trust::connect`], [`Trust::accept`]: turn a TCP connection into an authenticated [`Stream`] for a
+//!   [`Service`].
+//! - [`Policy`]: decides from the address whether a connection uses TLS or plaintext.
 //!
-//! Invariant: nobody gets a [`Stream`] whose key this host does not know in a [`Role`] that the service is for; and what a
-//! stranger says costs a bounded time and a bounded number of bytes.
+//! Invariants: a peer gets a [`Stream`] only if its key is known in a [`Role`] that the service allows. An
+//! unauthenticated peer can consume only bounded time and memory.
 //!
-//! No clock decides whether two hosts trust each other: keys are pinned as they are (RFC 7250), without certificates or
-//! dates. Only a token has an end, and the host that gave it out judges that.
+//! Authentication does not depend on clocks: raw public keys are pinned (RFC 7250), without certificates or
+//! expiry dates. Only tokens expire, by the issuer's clock.
 //!
-//! Not here: what is said over a stream, and who may run a VM (that is the arbiter's). `docs/trust.md` has the threats.
+//! See docs/explanation/threat-model.md.
 #![forbid(unsafe_code)]
 
 mod file;
 #[doc(hidden)]
-pub mod greeting;
+pub mod handshake;
 mod invite;
 mod key;
 mod known;
-mod places;
+mod limit;
 mod policy;
 mod stream;
 mod tls;
 mod token;
 mod trust;
 
-pub use greeting::{AcceptError, Accepted, ConnectError, JoinError, Refusal, Service};
-pub use invite::{Invitation, Issued};
+pub use handshake::{AcceptError, Accepted, ConnectError, JoinError, Service, TokenRejection};
+pub use invite::{Invitation, IssuedToken};
 pub use key::{KeyError, PublicKey};
-pub use known::{Known, KnownError, Peer, Role};
-pub use places::{Place, Places};
+pub use known::{KnownPeers, KnownPeersError, Peer, Role};
+pub use limit::{ConnectionLimit, ConnectionPermit};
 pub use policy::{Channel, Plain, Policy};
 pub use stream::Stream;
 pub use token::{Token, TokenError};
 pub use trust::{Trust, TrustError};
 
-/// How long whoever is not known yet may take over all that it takes to be known or sent away.
-pub const STRANGER_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+/// Time limit for an unauthenticated peer to complete the handshake.
+pub const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);

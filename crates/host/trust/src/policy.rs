@@ -1,14 +1,12 @@
-//! Whether a TCP connection is authenticated or plain: one rule, the same on both sides.
-//!
-//! Invariant: nothing but a connection within one host is plain, unless somebody has said `--insecure`.
+//! Decides whether a TCP connection uses TLS or plaintext. Client and server apply the same rule.
 //!
 //! ```text
-//!  --insecure                                      plain
-//!  the loopback interface, and no folder named     plain: this host's users trust each other, as ever
-//!  everything else                                 authenticated
+//!  --insecure                                  plaintext
+//!  loopback, and no trust directory given      plaintext: local users trust each other
+//!  everything else                             authenticated
 //! ```
 
-use crate::greeting::{AcceptError, Accepted, ConnectError, Service};
+use crate::handshake::{AcceptError, Accepted, ConnectError, Service};
 use crate::stream::Stream;
 use crate::trust::Trust;
 use std::io;
@@ -16,23 +14,23 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Where plain text is spoken.
+/// Which connections use plaintext.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Plain {
-    /// Within this host.
+    /// Loopback connections only.
     #[default]
     Loopback,
-    /// Nowhere.
+    /// No connections.
     Never,
-    /// Everywhere: somebody has said so.
+    /// All connections (`--insecure`).
     Always,
 }
 
-/// How this process speaks over TCP.
+/// This process's TCP security policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
     trust: Trust,
-    plain: Plain,
+    plaintext: Plain,
 }
 
 impl Default for Policy {
@@ -41,101 +39,90 @@ impl Default for Policy {
     }
 }
 
-/// A connection, authenticated if it has to be.
+/// A connection established under a [`Policy`].
 #[derive(Debug)]
 pub enum Channel {
-    /// Whoever is on the way reads it and may change it.
+    /// Neither authenticated nor encrypted.
     Plain(TcpStream),
-    /// Nobody does.
+    /// Authenticated and encrypted.
     Trusted(Stream),
 }
 
 impl Policy {
-    /// What this process's environment says: `POLLUX_TRUST` names a trust folder.
+    /// Creates the policy from the environment: `POLLUX_TRUST` names the trust directory.
     #[must_use]
     pub fn from_environment() -> Self {
         Self::new(std::env::var_os("POLLUX_TRUST").map(PathBuf::from), false)
     }
 
-    /// What was said on the command line: a trust folder, if one was named, and whether everything is to be plain.
+    /// Creates the policy from command-line options: an optional trust directory and `--insecure`.
     #[must_use]
-    pub fn new(folder: Option<PathBuf>, insecure: bool) -> Self {
-        let plain = match (insecure, &folder) {
+    pub fn new(directory: Option<PathBuf>, insecure: bool) -> Self {
+        let plain = match (insecure, &directory) {
             (true, _) => Plain::Always,
             (false, Some(_)) => Plain::Never,
             (false, None) => Plain::Loopback,
         };
-        Self { trust: Trust::at(folder.unwrap_or_else(Trust::default_folder)), plain }
+        Self { trust: Trust::at(directory.unwrap_or_else(Trust::default_directory)), plaintext: plain }
     }
 
-    /// Whom this process trusts.
+    /// Returns the trust directory.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// Whether a connection with that address at either end is plain. A connection within a host has a loopback address at
-    /// both.
+    /// Returns whether a connection with `ip` at either end uses plaintext.
     #[must_use]
-    pub fn is_plain(&self, ip: IpAddr) -> bool {
-        match self.plain {
+    pub fn is_plaintext(&self, ip: IpAddr) -> bool {
+        match self.plaintext {
             Plain::Always => true,
             Plain::Never => false,
             Plain::Loopback => ip.to_canonical().is_loopback(),
         }
     }
 
-    /// Calls a peer. A caller whose own trust is broken, or whom nobody lets in, hears which.
-    pub fn connect(
-        &self,
-        address: SocketAddr,
-        service: Service,
-        patience: Duration,
-    ) -> Result<Channel, ConnectError> {
-        if self.is_plain(address.ip()) {
-            let socket = TcpStream::connect_timeout(&address, patience.max(Duration::from_millis(1)));
-            return socket.map(Channel::Plain).map_err(ConnectError::Unreached);
+    /// Connects to a peer, with TLS if the policy requires it.
+    pub fn connect(&self, address: SocketAddr, service: Service, timeout: Duration) -> Result<Channel, ConnectError> {
+        if self.is_plaintext(address.ip()) {
+            let socket = TcpStream::connect_timeout(&address, timeout.max(Duration::from_millis(1)));
+            return socket.map(Channel::Plain).map_err(ConnectError::Unreachable);
         }
-        self.trust.connect(address, service, patience).map(Channel::Trusted)
+        self.trust.connect(address, service, timeout).map(Channel::Trusted)
     }
 
-    /// The same over a connection that there is already.
-    pub fn greet(
-        &self,
-        socket: TcpStream,
-        service: Service,
-        patience: Duration,
-    ) -> Result<Channel, ConnectError> {
-        let to = socket.peer_addr().map_err(ConnectError::Unreached)?;
-        if self.is_plain(to.ip()) {
+    /// Like [`Policy::connect`], but on a connected socket.
+    pub fn connect_on(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Channel, ConnectError> {
+        let to = socket.peer_addr().map_err(ConnectError::Unreachable)?;
+        if self.is_plaintext(to.ip()) {
             return Ok(Channel::Plain(socket));
         }
-        self.trust.greet(socket, service, patience).map(Channel::Trusted)
+        self.trust.connect_on(socket, service, timeout).map(Channel::Trusted)
     }
 
-    /// Takes a caller. `None`: it has joined by a token, and calls again.
+    /// Accepts a client. Returns `None` if the client only redeemed a token and will reconnect.
     pub fn accept(
         &self,
         socket: TcpStream,
         service: Service,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Channel>, AcceptError> {
         let from = socket.peer_addr().map_err(|error| AcceptError::Handshake(error.to_string()))?;
-        if self.is_plain(from.ip()) {
+        if self.is_plaintext(from.ip()) {
             return Ok(Some(Channel::Plain(socket)));
         }
-        match self.trust.accept(socket, service, patience)? {
+        match self.trust.accept(socket, service, timeout)? {
             Accepted::Stream(stream) => Ok(Some(Channel::Trusted(stream))),
             Accepted::Joined(peer) => {
-                tracing::info!(peer = peer.name, key = %peer.key, "a peer has joined by a token");
+                tracing::info!(peer = peer.name, key = %peer.key, "peer joined with a token");
                 Ok(None)
             }
         }
     }
 
-    /// Where peers on other hosts reach what listens at `bound`: itself, or, if it is every address, each that this
-    /// host has.
-    pub fn reachable(bound: SocketAddr) -> io::Result<Vec<String>> {
+    /// Returns the addresses at which remote peers can reach a listener on `bound`. A wildcard expands to the
+    /// host's interface addresses.
+    pub fn reachable_addresses(bound: SocketAddr) -> io::Result<Vec<String>> {
         if !bound.ip().is_unspecified() {
             return Ok(vec![bound.to_string()]);
         }
@@ -153,26 +140,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_text_is_spoken_within_a_host_alone_unless_somebody_says_insecure() {
+    fn plaintext_is_loopback_only_unless_insecure() {
         let [loopback, mapped, other]: [IpAddr; 3] =
-            ["127.0.0.1", "::ffff:127.9.9.9", "10.1.0.2"].map(|ip| ip.parse().expect("an address"));
-        let plain = |policy: Policy| [loopback, mapped, other].map(|ip| policy.is_plain(ip));
+            ["127.0.0.1", "::ffff:127.9.9.9", "10.1.0.2"].map(|ip| ip.parse().expect("parse the address"));
+        let plain = |policy: Policy| [loopback, mapped, other].map(|ip| policy.is_plaintext(ip));
         assert_eq!(plain(Policy::default()), [true, true, false]);
         assert_eq!(
-            plain(Policy::new(Some("folder".into()), false)),
+            plain(Policy::new(Some("trust".into()), false)),
             [false; 3],
-            "a folder was named: it counts"
+            "an explicit trust directory forces TLS"
         );
         assert_eq!(plain(Policy::new(None, true)), [true; 3]);
     }
 
     #[test]
-    fn who_listens_everywhere_is_reached_at_the_addresses_that_the_host_has() {
-        let one: SocketAddr = "10.1.0.2:7878".parse().expect("an address");
-        assert_eq!(Policy::reachable(one).expect("itself"), ["10.1.0.2:7878"]);
-        let all = Policy::reachable("0.0.0.0:7878".parse().expect("an address")).expect("interfaces");
-        assert!(
-            all.iter().all(|at| at.ends_with(":7878") && !at.starts_with("127.") && !at.starts_with("0."))
-        );
+    fn wildcard_listener_expands_to_interface_addresses() {
+        let one: SocketAddr = "10.1.0.2:7878".parse().expect("parse the address");
+        assert_eq!(Policy::reachable_addresses(one).expect("resolve a specific address"), ["10.1.0.2:7878"]);
+        let all = Policy::reachable_addresses("0.0.0.0:7878".parse().expect("parse the address"))
+            .expect("list the interfaces");
+        assert!(all.iter().all(|at| at.ends_with(":7878") && !at.starts_with("127.") && !at.starts_with("0.")));
     }
 }

@@ -1,18 +1,16 @@
-//! An authenticated stream, used like a socket: by one thread that reads and one that writes.
+//! An authenticated stream that one thread can read while another writes, like a socket.
 //!
-//! Both directions need the same TLS session (a change of keys that is read is answered by a write), so it stands
-//! behind a lock.
+//! Both directions share one TLS session behind a lock, because reading a key update requires writing a
+//! reply.
 //!
-//! Invariant: nobody who holds the session's lock waits for the network. Who reads waits for bytes first, without it;
-//! who writes hands over what the kernel takes at once, and waits for room without it. So neither direction can stop
-//! the other.
+//! Invariant: no thread blocks on the network while it holds the session lock, so neither direction can stall
+//! the other. The reader waits for data before locking. The writer sends what the kernel accepts immediately
+//! and waits after unlocking.
 //!
 //! ```text
 //!  read():   socket ── wait ──► `incoming` ── session: decrypt ──► buffer
-//!  write():  bytes ── session: encrypt, offer to the kernel ──► left over: kept in the session, offered again
+//!  write():  bytes ── session: encrypt, send without blocking ──► the rest stays in the session
 //! ```
-//!
-//! Not here: who the peer is, and how it has shown that (`greeting`).
 
 use crate::known::Peer;
 use crate::tls::peer_key;
@@ -28,24 +26,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Bytes taken from the socket at a time.
+/// Maximum size of one socket read.
 const READ_BYTES: usize = 64 * 1024;
-/// What a proof is bound to a session by: a label of our own (RFC 8446, section 7.5).
+/// Exporter label for channel binding (RFC 8446, section 7.5).
 const BINDING_LABEL: &[u8] = b"EXPORTER-pollux-binding";
 
-/// An authenticated stream to a peer that this host knows.
+/// An authenticated stream to a known peer.
 pub struct Stream {
     socket: TcpStream,
     peer: Box<Peer>,
     binding: [u8; 32],
     is_nonblocking: AtomicBool,
-    /// Held by who reads, also while it waits.
+    /// The reader holds this lock, even while blocked.
     incoming: Mutex<Incoming>,
-    /// Held by nobody who waits.
+    /// Never held while blocking.
     session: Mutex<Box<Connection>>,
 }
 
-/// What has come and has not been decrypted.
+/// Received bytes that are not yet decrypted.
 struct Incoming {
     buffer: Vec<u8>,
     start: usize,
@@ -54,10 +52,7 @@ struct Incoming {
 
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stream")
-            .field("socket", &self.socket)
-            .field("peer", &self.peer)
-            .finish_non_exhaustive()
+        f.debug_struct("Stream").field("socket", &self.socket).field("peer", &self.peer).finish_non_exhaustive()
     }
 }
 
@@ -65,10 +60,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The socket, which is never waited for.
-struct AtOnce<'a>(&'a TcpStream);
+/// Writes to the socket without blocking.
+struct NonBlockingWriter<'a>(&'a TcpStream);
 
-impl Write for AtOnce<'_> {
+impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }
@@ -89,16 +84,14 @@ impl Write for AtOnce<'_> {
 }
 
 impl Stream {
-    /// Takes over a session that has begun, with `peer`, whose key it has proven. `timeouts`: how long reads and writes
-    /// wait.
+    /// Wraps an established session with `peer`. `timeouts` are the read and write timeouts.
     pub(crate) fn new(
         socket: TcpStream,
         session: Connection,
         peer: Peer,
         timeouts: [Option<Duration>; 2],
     ) -> io::Result<Self> {
-        let binding =
-            session.export_keying_material([0; 32], BINDING_LABEL, None).map_err(io::Error::other)?;
+        let binding = session.export_keying_material([0; 32], BINDING_LABEL, None).map_err(io::Error::other)?;
         debug_assert_eq!(peer_key(&session), Some(peer.key));
         socket.set_read_timeout(timeouts[0])?;
         socket.set_write_timeout(timeouts[1])?;
@@ -108,69 +101,71 @@ impl Stream {
         Ok(Self { socket, peer, binding, is_nonblocking: AtomicBool::new(false), incoming, session })
     }
 
-    /// Who is at the other end.
+    /// Returns the authenticated peer.
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// From where.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.socket.peer_addr()
     }
 
-    /// The same on both sides of this connection, and on no other: what is proved with it in it cannot be passed on.
+    /// Returns the channel binding, which is unique to this connection and equal at both ends. A signature
+    /// that includes it cannot be relayed to another connection.
     #[must_use]
     pub fn binding(&self) -> [u8; 32] {
         self.binding
     }
 
-    /// How long a read waits; as with a socket.
-    pub fn set_read_timeout(&self, patience: Option<Duration>) -> io::Result<()> {
-        self.socket.set_read_timeout(patience)
+    /// Sets the read timeout.
+    pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        self.socket.set_read_timeout(timeout)
     }
 
-    /// How long a write waits for room; as with a socket.
-    pub fn set_write_timeout(&self, patience: Option<Duration>) -> io::Result<()> {
-        self.socket.set_write_timeout(patience)
+    /// Sets the write timeout.
+    pub fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        self.socket.set_write_timeout(timeout)
     }
 
-    /// Whether reads and writes wait at all; as with a socket.
+    /// Enables or disables non-blocking mode.
     pub fn set_nonblocking(&self, on: bool) -> io::Result<()> {
         self.is_nonblocking.store(on, Ordering::Relaxed);
         self.socket.set_nonblocking(on)
     }
 
-    /// Ends this direction (`Write`: the peer reads what was sent, and then an end), or all of it. Who waits is told.
+    /// Shuts the stream down and wakes blocked threads. With `Write`, the peer reads the data sent so far and
+    /// then EOF.
     pub fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         if how != Shutdown::Read {
             let mut session = lock(&self.session);
             session.send_close_notify();
-            // Without it the end of the socket says the same.
-            let _ = self.push(&mut session);
+            // If `close_notify` cannot be sent, the peer still sees the socket's EOF.
+            let _ = self.write_pending(&mut session);
         }
         self.socket.shutdown(how)
     }
 
-    /// Hands over as much as the kernel takes at once: perhaps nothing. What was taken may still wait in the session:
-    /// [`Stream::flush_now`] moves it on.
-    pub fn offer(&self, bytes: &[u8]) -> io::Result<usize> {
+    /// Writes without blocking and returns the number of bytes accepted, possibly 0. Accepted bytes may stay
+    /// buffered until [`Stream::try_flush`].
+    pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let mut session = lock(&self.session);
-        let mut taken = 0;
-        while self.push(&mut session)? && taken < bytes.len() {
-            taken += session.writer().write(&bytes[taken..])?;
+        let mut count = 0;
+        while self.write_pending(&mut session)? && count < bytes.len() {
+            count += session.writer().write(&bytes[count..])?;
         }
-        Ok(taken)
+        Ok(count)
     }
 
-    /// Offers the kernel what still waits in the session. True: nothing does any more.
-    pub fn flush_now(&self) -> io::Result<bool> {
-        self.push(&mut lock(&self.session))
+    /// Sends buffered data without blocking. Returns whether the buffer is now empty.
+    pub fn try_flush(&self) -> io::Result<bool> {
+        self.write_pending(&mut lock(&self.session))
     }
 
-    fn push(&self, session: &mut Connection) -> io::Result<bool> {
+    fn write_pending(&self, session: &mut Connection) -> io::Result<bool> {
         while session.wants_write() {
-            match session.write_tls(&mut AtOnce(&self.socket)) {
+            match session.write_tls(&mut NonBlockingWriter(&self.socket)) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
@@ -179,86 +174,81 @@ impl Stream {
         Ok(true)
     }
 
-    /// Waits until the kernel has room, as long as a write may wait.
-    fn wait_for_room(&self) -> io::Result<()> {
+    /// Waits until the socket is writable, up to its write timeout.
+    fn wait_writable(&self) -> io::Result<()> {
         if self.is_nonblocking.load(Ordering::Relaxed) {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let patience = self.socket.write_timeout()?;
-        self.wait_for_room_within(patience)
+        let timeout = self.socket.write_timeout()?;
+        self.wait_writable_timeout(timeout)
     }
 
-    fn wait_for_room_within(&self, patience: Option<Duration>) -> io::Result<()> {
-        let patience = patience.and_then(|patience| Timespec::try_from(patience).ok());
-        match poll(&mut [PollFd::new(&self.socket, PollFlags::OUT)], patience.as_ref()) {
+    fn wait_writable_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        match poll(&mut [PollFd::new(&self.socket, PollFlags::OUT)], timeout.as_ref()) {
             Ok(0) => Err(ErrorKind::WouldBlock.into()),
             Ok(_) | Err(Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// As `write`, but waits so long for room, whatever was set. Without bytes it waits until nothing waits in the
-    /// session.
-    pub fn write_within(&self, bytes: &[u8], patience: Duration) -> io::Result<usize> {
+    /// Like `write`, but with an explicit timeout. With empty `bytes`, waits until the session is flushed.
+    pub fn write_with_timeout(&self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
         loop {
-            let taken = self.offer(bytes)?;
-            if taken > 0 || (bytes.is_empty() && self.flush_now()?) {
-                return Ok(taken);
+            let count = self.try_write(bytes)?;
+            if count > 0 || (bytes.is_empty() && self.try_flush()?) {
+                return Ok(count);
             }
-            self.wait_for_room_within(Some(patience))?;
+            self.wait_writable_timeout(Some(timeout))?;
         }
     }
 
-    /// What has been read from the socket already, without asking it for more. `WouldBlock`: there is nothing. For who
-    /// is told by a poller when to read: the poller does not know of this.
-    pub fn read_held(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    /// Reads already received data without touching the socket, or fails with `WouldBlock`. Callers that use
+    /// a poller need this, because the poller cannot see buffered data.
+    pub fn read_buffered(&self, buffer: &mut [u8]) -> io::Result<usize> {
         self.decrypt(&mut lock(&self.incoming), buffer)?.ok_or_else(|| ErrorKind::WouldBlock.into())
     }
 
-    /// Decrypts what is there. `None`: that is nothing whole yet.
+    /// Decrypts buffered data. Returns `None` if no complete record is available.
     fn decrypt(&self, incoming: &mut Incoming, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let mut session = lock(&self.session);
-        let mut taken = 0;
-        while taken < buffer.len() {
-            match session.reader().read(&mut buffer[taken..]) {
-                // The peer has said that it sends no more.
-                Ok(0) => return Ok(Some(taken)),
+        let mut count = 0;
+        while count < buffer.len() {
+            match session.reader().read(&mut buffer[count..]) {
+                // The peer sent `close_notify`.
+                Ok(0) => return Ok(Some(count)),
                 Ok(n) => {
-                    taken += n;
+                    count += n;
                     continue;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return if taken > 0 { Ok(Some(taken)) } else { Err(error) },
+                Err(error) => return if count > 0 { Ok(Some(count)) } else { Err(error) },
             }
             if incoming.start == incoming.end {
                 break;
             }
             incoming.start += session.read_tls(&mut &incoming.buffer[incoming.start..incoming.end])?;
             if let Err(error) = session.process_new_packets() {
-                // The peer is told why, if there is room for that; the next read fails again.
-                let _ = self.push(&mut session);
-                return if taken > 0 {
-                    Ok(Some(taken))
-                } else {
-                    Err(io::Error::new(ErrorKind::InvalidData, error))
-                };
+                // Send the alert if possible. The next read fails again.
+                let _ = self.write_pending(&mut session);
+                return if count > 0 { Ok(Some(count)) } else { Err(io::Error::new(ErrorKind::InvalidData, error)) };
             }
         }
-        // If nobody takes the answer to a change of keys, the next read or write says so.
-        let _ = self.push(&mut session);
-        Ok((taken > 0 || buffer.is_empty()).then_some(taken))
+        // If the reply to a key update cannot be sent, the next read or write reports the error.
+        let _ = self.write_pending(&mut session);
+        Ok((count > 0 || buffer.is_empty()).then_some(count))
     }
 }
 
 impl Read for &Stream {
-    /// As from a socket. `Interrupted`: bytes have come, of which none can be handed over yet. An end that the peer has
-    /// not announced is an end like any other: what a link carries says itself whether it is whole.
+    /// Fails with `Interrupted` if only part of a record arrived. EOF without `close_notify` counts as a
+    /// normal EOF, because the protocols above detect truncation.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut incoming = lock(&self.incoming);
-        if let Some(taken) = self.decrypt(&mut incoming, buffer)? {
-            return Ok(taken);
+        if let Some(count) = self.decrypt(&mut incoming, buffer)? {
+            return Ok(count);
         }
-        // Nothing whole is there: all of it is in the session.
+        // The session has consumed all buffered bytes.
         (incoming.start, incoming.end) = (0, 0);
         incoming.end = match (&self.socket).read(&mut incoming.buffer) {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(ErrorKind::WouldBlock.into()),
@@ -272,19 +262,18 @@ impl Read for &Stream {
 impl Write for &Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         loop {
-            let taken = self.offer(bytes)?;
-            if taken > 0 || bytes.is_empty() {
-                return Ok(taken);
+            let count = self.try_write(bytes)?;
+            if count > 0 || bytes.is_empty() {
+                return Ok(count);
             }
-            self.wait_for_room()?;
+            self.wait_writable()?;
         }
     }
 
-    /// Until all that was written has left the process. With a stream that does not wait, `WouldBlock`: some of it has
-    /// not.
+    /// Sends all buffered data. In non-blocking mode, fails with `WouldBlock` if some remains.
     fn flush(&mut self) -> io::Result<()> {
-        while !self.flush_now()? {
-            self.wait_for_room()?;
+        while !self.try_flush()? {
+            self.wait_writable()?;
         }
         Ok(())
     }

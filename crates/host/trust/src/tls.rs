@@ -1,9 +1,9 @@
-//! TLS as it is spoken here: version 1.3 alone, each side with a raw Ed25519 key (RFC 7250), no resumption, no tickets.
+//! TLS configuration: TLS 1.3 only, raw Ed25519 keys on both sides (RFC 7250), no resumption or tickets.
 //!
-//! Invariant: a handshake that succeeds proves which key the other side has, and nothing else; whether that key is known is
-//! for `greeting` to say, before anybody gets a stream.
+//! A successful TLS handshake proves only which key the peer holds. The `handshake` module then checks
+//! whether that key is known.
 //!
-//! The provider of cryptography is chosen in [`provider`], and nowhere else.
+//! [`provider`] is the only place that selects the crypto provider.
 
 use crate::key::{HostKey, PublicKey};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -16,18 +16,18 @@ use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, DistinguishedName,
-    Error, ServerConfig, ServerConnection, SignatureScheme,
+    CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, DistinguishedName, Error,
+    ServerConfig, ServerConnection, SignatureScheme,
 };
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-/// Where the algorithms come from. AES-128 comes first: it is the fastest, and strong enough.
+/// Returns the crypto provider. AES-128 is preferred because it is fastest and strong enough.
 #[expect(
     deprecated,
-    reason = "ring has no post-quantum key exchange; docs/decisions/0009-pinned-keys.md says why it is taken"
+    reason = "ring has no post-quantum key exchange; see docs/internals/decisions/0009-pinned-keys.md"
 )]
 fn provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
@@ -41,7 +41,7 @@ fn provider() -> &'static Arc<CryptoProvider> {
     &PROVIDER
 }
 
-/// Takes every Ed25519 key whose owner proves to have it.
+/// A verifier that accepts any Ed25519 key whose possession the peer proves.
 #[derive(Debug)]
 struct AnyKey;
 
@@ -52,7 +52,7 @@ impl AnyKey {
     }
 }
 
-/// How a verifier looks at signatures: the same on both sides, as both have the same kind of key.
+/// Signature verification methods shared by the client and server verifiers.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -61,8 +61,8 @@ macro_rules! verify_signatures {
             _: &CertificateDer<'_>,
             _: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            // Anything older than TLS 1.3 is never offered.
-            Err(Error::General("only TLS 1.3 is spoken here".into()))
+            // Unreachable in practice: only TLS 1.3 is offered.
+            Err(Error::General("only TLS 1.3 is supported".into()))
         }
 
         fn verify_tls13_signature(
@@ -123,7 +123,7 @@ fn certified(key: &HostKey) -> Result<Arc<CertifiedKey>, Error> {
     Ok(Arc::new(CertifiedKey::new(vec![CertificateDer::from(key.public().to_spki())], signing)))
 }
 
-/// The calling side of a connection for what `alpn` names.
+/// Creates a client session for the protocol `alpn`.
 pub(crate) fn client(key: &HostKey, alpn: &[u8], ip: IpAddr) -> Result<Connection, Error> {
     let mut config = ClientConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&TLS13])?
@@ -136,7 +136,7 @@ pub(crate) fn client(key: &HostKey, alpn: &[u8], ip: IpAddr) -> Result<Connectio
     Ok(ClientConnection::new(Arc::new(config), ServerName::IpAddress(ip.into()))?.into())
 }
 
-/// The side that is called, for any of `alpn`.
+/// Creates a server session that accepts any protocol in `alpn`.
 pub(crate) fn server(key: &HostKey, alpn: &[&[u8]]) -> Result<Connection, Error> {
     let mut config = ServerConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&TLS13])?
@@ -148,42 +148,42 @@ pub(crate) fn server(key: &HostKey, alpn: &[&[u8]]) -> Result<Connection, Error>
     Ok(ServerConnection::new(Arc::new(config))?.into())
 }
 
-/// The key that the other side has proven to have.
+/// Returns the peer's authenticated key.
 pub(crate) fn peer_key(tls: &Connection) -> Option<PublicKey> {
     PublicKey::from_spki(tls.peer_certificates()?.first()?)
 }
 
-/// A socket until an instant: whatever is read and written by then, all of it together takes no longer.
+/// A socket whose reads and writes share one deadline.
 #[derive(Debug)]
-pub(crate) struct Until<'a> {
+pub(crate) struct DeadlineSocket<'a> {
     pub(crate) socket: &'a TcpStream,
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
 }
 
-impl Until<'_> {
-    fn left(&self) -> io::Result<Option<Duration>> {
-        match self.until.saturating_duration_since(Instant::now()) {
+impl DeadlineSocket<'_> {
+    fn remaining(&self) -> io::Result<Option<Duration>> {
+        match self.deadline.saturating_duration_since(Instant::now()) {
             Duration::ZERO => Err(io::ErrorKind::TimedOut.into()),
-            left => Ok(Some(left)),
+            remaining => Ok(Some(remaining)),
         }
     }
 }
 
-/// A wait that is over is an error, and not a pause: nobody asks again.
+/// Maps `WouldBlock` to `TimedOut`, so that callers do not retry after the deadline.
 fn timed_out(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { error }
 }
 
-impl Read for Until<'_> {
+impl Read for DeadlineSocket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.socket.set_read_timeout(self.left()?)?;
+        self.socket.set_read_timeout(self.remaining()?)?;
         self.socket.read(buffer).map_err(timed_out)
     }
 }
 
-impl Write for Until<'_> {
+impl Write for DeadlineSocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.socket.set_write_timeout(self.left()?)?;
+        self.socket.set_write_timeout(self.remaining()?)?;
         self.socket.write(bytes).map_err(timed_out)
     }
 

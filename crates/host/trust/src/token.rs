@@ -1,59 +1,58 @@
-//! A token: one line of text that a person carries from a host that waits to one that is to join it.
+//! Join tokens: one line of text that an operator copies from the issuer to the joining host.
 //!
-//! Invariant: whoever reads a token knows where to call and which key must answer, so nobody between can take the
-//! secret: it is shown to that key alone.
+//! A token contains the issuer's addresses and key. The secret is sent only to that key, so a man in the
+//! middle cannot capture it.
 //!
-//! Not here: which tokens are still good; only who gave them out knows (`invite`).
+//! The issuer tracks validity (see `invite`).
 
 use crate::key::PublicKey;
-use crate::known::{self, KnownError, Role};
+use crate::known::{self, KnownPeersError, Role};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// What a token begins with. The digit is the version of what follows.
+/// Token prefix. The digit is the format version.
 const PREFIX: &str = "pollux1-";
-/// The longest token that is looked at, in bytes.
-const TOKEN_BYTES_MAX: usize = 8192;
-/// Bytes of the checksum at the end: a line that was cut off when it was copied is told from a wrong one.
-const SUM_BYTES: usize = 4;
+const MAX_TOKEN_BYTES: usize = 8192;
+/// Length of the trailing checksum, which distinguishes a truncated token from an unknown one.
+const CHECKSUM_BYTES: usize = 4;
 
-/// Why a text is no token.
+/// An error from parsing a token.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
-    /// not a token at all
-    #[error("this is no token: one begins with {PREFIX}")]
+    /// The prefix is missing.
+    #[error("invalid token: expected the prefix {PREFIX}")]
     Prefix,
-    /// incomplete
-    #[error("the token is damaged or not whole: copy the whole line, without a break in it")]
+    /// The token is truncated or corrupt.
+    #[error("token is truncated or corrupt\nhint: copy the entire line without line breaks")]
     Damaged,
-    /// made by another version
-    #[error("the token is of another version of Pollux: {0}")]
+    /// The content is invalid despite a correct checksum.
+    #[error("token is from an incompatible Pollux version: {0}")]
     Content(String),
 }
 
-/// What a token says.
+/// A decoded join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Who gave it out.
+    /// The issuer's name.
     pub name: String,
-    /// What that peer is.
+    /// The issuer's role.
     pub role: Role,
-    /// The key that will answer.
+    /// The issuer's key.
     pub key: PublicKey,
-    /// Where: `HOST:PORT`, the likeliest first.
+    /// The issuer's addresses as `HOST:PORT`, most likely first.
     pub addresses: Vec<String>,
-    /// The cluster that one joins with it, if it is one.
+    /// The issuer's cluster, if any.
     pub cluster: Option<String>,
-    /// Until when it is good, in seconds since 1970, by the clock of who gave it out.
+    /// Expiry in Unix seconds, by the issuer's clock.
     pub expires_s: u64,
-    /// What lets its holder in, once.
+    /// The single-use secret.
     pub(crate) secret: [u8; 32],
 }
 
-/// What stands in the text.
+/// The serialized form of a token.
 #[derive(Serialize, Deserialize)]
 struct Content<'a> {
     name: &'a str,
@@ -68,14 +67,14 @@ struct Content<'a> {
 }
 
 impl Token {
-    /// Whether a text is meant to be one. An address never is.
+    /// Returns whether `text` looks like a token rather than an address.
     #[must_use]
-    pub fn is_meant(text: &str) -> bool {
+    pub fn looks_like_token(text: &str) -> bool {
         text.trim().starts_with("pollux") && !text.contains(':')
     }
 }
 
-/// A secret is not for logs.
+/// Omits the secret.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Token of {} at {}", self.name, self.addresses.join(","))
@@ -94,7 +93,7 @@ impl fmt::Display for Token {
             secret: self.secret,
         };
         let mut bytes = postcard::to_allocvec(&content).map_err(|_| fmt::Error)?;
-        bytes.extend(sum(&bytes));
+        bytes.extend(checksum(&bytes));
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -105,27 +104,27 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         let body = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
-        if text.len() > TOKEN_BYTES_MAX {
+        if text.len() > MAX_TOKEN_BYTES {
             return Err(TokenError::Damaged);
         }
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Damaged)?;
-        let (bytes, said) = bytes.split_last_chunk::<SUM_BYTES>().ok_or(TokenError::Damaged)?;
-        if *said != sum(bytes) {
+        let (bytes, stored_checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(TokenError::Damaged)?;
+        if *stored_checksum != checksum(bytes) {
             return Err(TokenError::Damaged);
         }
-        let wrong = |error: &dyn fmt::Display| TokenError::Content(error.to_string());
-        let content: Content<'_> = postcard::from_bytes(bytes).map_err(|error| wrong(&error))?;
+        let invalid = |error: &dyn fmt::Display| TokenError::Content(error.to_string());
+        let content: Content<'_> = postcard::from_bytes(bytes).map_err(|error| invalid(&error))?;
         let role = Role::ALL.into_iter().find(|role| *role as u8 == content.role);
-        known::check_name(content.name).map_err(|error| wrong(&error))?;
+        known::check_name(content.name).map_err(|error| invalid(&error))?;
         let addresses = content.addresses;
-        let checked: Result<(), KnownError> = addresses.iter().try_for_each(|at| known::check_address(at));
-        checked.map_err(|error| wrong(&error))?;
-        if addresses.len() > known::ADDRESSES_MAX {
-            return Err(wrong(&"it has too many addresses"));
+        let checked: Result<(), KnownPeersError> = addresses.iter().try_for_each(|at| known::check_address(at));
+        checked.map_err(|error| invalid(&error))?;
+        if addresses.len() > known::MAX_ADDRESSES {
+            return Err(invalid(&"too many addresses"));
         }
         Ok(Self {
             name: content.name.into(),
-            role: role.ok_or_else(|| wrong(&"an unknown role"))?,
+            role: role.ok_or_else(|| invalid(&"unknown role"))?,
             key: PublicKey(content.key),
             addresses: addresses.into_iter().map(str::to_owned).collect(),
             cluster: content.cluster.map(str::to_owned),
@@ -135,7 +134,7 @@ impl FromStr for Token {
     }
 }
 
-fn sum(bytes: &[u8]) -> [u8; SUM_BYTES] {
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().first_chunk().copied().unwrap_or_default()
 }
@@ -157,13 +156,17 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_as_it_prints_and_one_that_was_cut_or_changed_says_so() {
+    fn token_round_trips_and_detects_corruption() {
         let text = token().to_string();
         assert_eq!(text.parse(), Ok(token()));
-        assert_eq!(format!(" {text}\n").parse(), Ok(token()), "spaces come along when a line is copied");
-        assert!(Token::is_meant(&text) && !Token::is_meant("pollux-host:7878") && !Token::is_meant("h:1"));
+        assert_eq!(format!(" {text}\n").parse(), Ok(token()), "surrounding whitespace is ignored");
+        assert!(
+            Token::looks_like_token(&text)
+                && !Token::looks_like_token("pollux-host:7878")
+                && !Token::looks_like_token("h:1")
+        );
         for end in PREFIX.len()..text.len() {
-            assert_eq!(text[..end].parse::<Token>(), Err(TokenError::Damaged), "cut off at {end}");
+            assert_eq!(text[..end].parse::<Token>(), Err(TokenError::Damaged), "truncated at {end}");
         }
         for at in PREFIX.len()..text.len() {
             let mut changed = text.clone().into_bytes();
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_never_shows_its_secret_in_a_log() {
+    fn debug_output_omits_secret() {
         let text = token().to_string();
         assert!(!text.contains(&format!("{:?}", token())) && !format!("{:?}", token()).contains('9'));
     }

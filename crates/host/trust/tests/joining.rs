@@ -1,182 +1,187 @@
-//! How hosts get to know each other, and what is said when they do not: expired, used, of another cluster, another key.
+//! Joining with tokens, and the errors for expired, used or foreign tokens and changed keys.
 
 mod common;
 
-use common::{PATIENCE, connected, host, invitation, join, listener, meet};
-use pollux_trust::{
-    AcceptError, Accepted, ConnectError, Invitation, JoinError, Refusal, Role, Service, Token,
-};
+use common::{TIMEOUT, accept_during, connected, host, invitation, join, listener};
+use pollux_trust::{AcceptError, Accepted, ConnectError, Invitation, JoinError, Role, Service, Token, TokenRejection};
 use std::time::Duration;
 
 #[test]
-fn a_token_lets_one_host_in_once_and_from_then_on_an_address_is_enough() {
+fn token_admits_one_host() {
     let [a, b, c] = ["a", "b", "c"].map(host);
     let (listener, address) = listener();
-    let token = b.trust.invite(&invitation(address)).expect("a token");
-    let token: Token = token.to_string().parse().expect("as a person copies it");
-    let try_it = |who: &common::Host| {
+    let token = b.trust.invite(&invitation(address)).expect("issue a token");
+    let token: Token = token.to_string().parse().expect("parse the token");
+    let try_join = |joining: &common::Host| {
         let (accepted, joined) =
-            meet(&b.trust, &listener, Service::Link, || who.trust.join(&token, &[], PATIENCE));
+            accept_during(&b.trust, &listener, Service::Replication, || joining.trust.join(&token, &[], TIMEOUT));
         (accepted.map(drop), joined)
     };
-    let (_, peer) = try_it(&a);
-    assert_eq!(peer.expect("let in").name, "b");
-    assert_eq!(b.trust.known().expect("readable").peers()[0].name, "a");
-    let (_, again) = try_it(&a);
-    again.expect("the same host may show it again: its answer may have been lost");
-    let (said, refused) = try_it(&c);
-    assert!(matches!(refused, Err(JoinError::Refused { why: Refusal::Used, .. })), "{refused:?}");
-    assert!(matches!(said, Err(AcceptError::Token(Refusal::Used))), "{said:?}");
-    let [near, far] = connected(&a.trust, &b.trust, &listener).expect("known to each other");
+    let (_, peer) = try_join(&a);
+    assert_eq!(peer.expect("join").name, "b");
+    assert_eq!(b.trust.known().expect("read the peers").peers()[0].name, "a");
+    let (_, again) = try_join(&a);
+    again.expect("the same host may retry");
+    let (result, refused) = try_join(&c);
+    assert!(matches!(refused, Err(JoinError::Refused { reason: TokenRejection::Used, .. })), "{refused:?}");
+    assert!(matches!(result, Err(AcceptError::Token(TokenRejection::Used))), "{result:?}");
+    let [near, far] = connected(&a.trust, &b.trust, &listener).expect("connect");
     assert_eq!((near.peer().name.as_str(), far.peer().name.as_str()), ("b", "a"));
-    assert_eq!(near.binding(), far.binding(), "one session");
-    let [other, _] = connected(&a.trust, &b.trust, &listener).expect("known to each other");
-    assert_ne!(near.binding(), other.binding(), "and no other");
+    assert_eq!(near.binding(), far.binding(), "both ends share the binding");
+    let [other, _] = connected(&a.trust, &b.trust, &listener).expect("connect");
+    assert_ne!(near.binding(), other.binding(), "each session has its own binding");
 }
 
 #[test]
-fn who_was_forgotten_does_not_come_back_with_the_token_that_has_let_it_in() {
+fn removed_peer_cannot_reuse_token() {
     let [a, b] = ["a", "b"].map(host);
     let (listener, address) = listener();
     for has_new_key in [false, true] {
-        let token = b.trust.invite(&invitation(address)).expect("a token");
-        let show = || meet(&b.trust, &listener, Service::Link, || a.trust.join(&token, &[], PATIENCE)).1;
-        show().expect("let in");
+        let token = b.trust.invite(&invitation(address)).expect("issue a token");
+        let try_join =
+            || accept_during(&b.trust, &listener, Service::Replication, || a.trust.join(&token, &[], TIMEOUT)).1;
+        try_join().expect("join");
         if has_new_key {
-            a.trust.rotate().expect("a new key");
-            connected(&a.trust, &b.trust, &listener).expect("b follows it");
+            a.trust.rotate().expect("rotate the key");
+            connected(&a.trust, &b.trust, &listener).expect("connect with the new key");
         }
-        b.trust.forget("a").expect("readable").expect("known");
-        let again = show();
-        let is_refused = matches!(again, Err(JoinError::Refused { why: Refusal::Expired { .. }, .. }));
-        assert!(is_refused, "a new key: {has_new_key}: {again:?}");
-        assert!(b.trust.known().expect("readable").peers().is_empty());
+        b.trust.forget("a").expect("remove the peer").expect("the peer was known");
+        let again = try_join();
+        let is_refused = matches!(again, Err(JoinError::Refused { reason: TokenRejection::Expired { .. }, .. }));
+        assert!(is_refused, "rotated: {has_new_key}: {again:?}");
+        assert!(b.trust.known().expect("read the peers").peers().is_empty());
     }
 }
 
 #[test]
-fn who_shows_a_token_that_it_has_made_up_does_not_hear_which_cluster_this_is() {
+fn unknown_token_does_not_reveal_cluster() {
     let [a, b] = ["a", "b"].map(host);
     let (listener, address) = listener();
-    b.trust.set_cluster(Some("north")).expect("a name");
-    a.trust.set_cluster(Some("south")).expect("a name");
-    let mut token = b.trust.invite(&invitation(address)).expect("a token");
+    b.trust.set_cluster(Some("north")).expect("set the cluster");
+    a.trust.set_cluster(Some("south")).expect("set the cluster");
+    let mut token = b.trust.invite(&invitation(address)).expect("issue a token");
     token.cluster = None;
-    let show = || meet(&b.trust, &listener, Service::Link, || a.trust.join(&token, &[], PATIENCE)).1;
-    assert!(show().expect_err("another cluster's").to_string().contains("north"), "a good one");
-    std::fs::remove_file(b.trust.folder().join("tokens")).expect("there");
-    let error = show().expect_err("made up").to_string();
+    let try_join = || accept_during(&b.trust, &listener, Service::Replication, || a.trust.join(&token, &[], TIMEOUT)).1;
+    assert!(
+        try_join().expect_err("the clusters differ").to_string().contains("north"),
+        "a valid token reveals the cluster"
+    );
+    std::fs::remove_file(b.trust.directory().join("tokens")).expect("remove the tokens file");
+    let error = try_join().expect_err("the token is unknown").to_string();
     assert!(error.contains("no such token") && !error.contains("north"), "{error}");
 }
 
 #[test]
-fn a_token_that_lets_nobody_in_says_why() {
+fn rejected_token_reports_reason() {
     let [a, b] = ["a", "b"].map(host);
     let (listener, address) = listener();
     let refused = |token: &Token| {
-        let (_, joined) = meet(&b.trust, &listener, Service::Link, || a.trust.join(token, &[], PATIENCE));
-        joined.expect_err("refused").to_string()
+        let (_, joined) =
+            accept_during(&b.trust, &listener, Service::Replication, || a.trust.join(token, &[], TIMEOUT));
+        joined.expect_err("the token is rejected").to_string()
     };
     let old = Invitation { valid: Duration::ZERO, ..invitation(address) };
-    assert!(refused(&b.trust.invite(&old).expect("a token")).contains("expired"));
-    let good = b.trust.invite(&invitation(address)).expect("a token");
-    std::fs::remove_file(b.trust.folder().join("tokens")).expect("there");
+    assert!(refused(&b.trust.invite(&old).expect("issue a token")).contains("expired"));
+    let good = b.trust.invite(&invitation(address)).expect("issue a token");
+    std::fs::remove_file(b.trust.directory().join("tokens")).expect("remove the tokens file");
     assert!(refused(&good).contains("no such token"));
-    // Of a cluster that this host does not belong to: nobody has to be asked for that.
-    b.trust.set_cluster(Some("north")).expect("a name");
-    a.trust.set_cluster(Some("south")).expect("a name");
-    let other = b.trust.invite(&invitation(address)).expect("a token");
-    let error = a.trust.join(&other, &[], PATIENCE).expect_err("of another cluster").to_string();
+    // The client detects a cluster mismatch without connecting.
+    b.trust.set_cluster(Some("north")).expect("set the cluster");
+    a.trust.set_cluster(Some("south")).expect("set the cluster");
+    let other = b.trust.invite(&invitation(address)).expect("issue a token");
+    let error = a.trust.join(&other, &[], TIMEOUT).expect_err("the clusters differ").to_string();
     assert!(error.contains("north") && error.contains("south"), "{error}");
-    a.trust.set_cluster(None).expect("left");
-    let (_, joined) = meet(&b.trust, &listener, Service::Link, || a.trust.join(&other, &[], PATIENCE));
-    joined.expect("it belongs to none");
-    assert_eq!(a.trust.cluster().expect("readable").as_deref(), Some("north"), "now it does");
+    a.trust.set_cluster(None).expect("leave the cluster");
+    let (_, joined) = accept_during(&b.trust, &listener, Service::Replication, || a.trust.join(&other, &[], TIMEOUT));
+    joined.expect("join without a cluster");
+    assert_eq!(a.trust.cluster().expect("read the cluster").as_deref(), Some("north"), "joining sets the cluster");
     drop(listener);
-    let error = a.trust.join(&good, &[], PATIENCE).expect_err("nobody is there").to_string();
-    assert!(error.contains(&address.to_string()), "each address that was tried is named: {error}");
+    let error = a.trust.join(&good, &[], TIMEOUT).expect_err("the listener is closed").to_string();
+    assert!(error.contains(&address.to_string()), "the error must list the address: {error}");
 }
 
 #[test]
-fn another_key_at_a_known_address_is_named_with_the_command_that_forgets_the_old_one() {
+fn changed_key_error_suggests_forget() {
     let [a, b, new] = ["a", "b", "b"].map(host);
     let (listener, address) = listener();
     join(&a.trust, &b.trust, &listener);
-    let connect = || a.trust.connect(address, Service::Link, PATIENCE);
-    let (_, error) = meet(&new.trust, &listener, Service::Link, connect);
-    let error = error.expect_err("not b any more");
-    let [old_key, new_key] = [&b, &new].map(|host| host.trust.key().expect("there").to_string());
+    let connect = || a.trust.connect(address, Service::Replication, TIMEOUT);
+    let (_, error) = accept_during(&new.trust, &listener, Service::Replication, connect);
+    let error = error.expect_err("the key has changed");
+    let [old_key, new_key] = [&b, &new].map(|host| host.trust.key().expect("read the key").to_string());
     assert!(matches!(error, ConnectError::KeyChanged { .. }), "{error}");
     let text = error.to_string();
     assert!(
         [old_key, new_key, "pollux cluster trust forget b".into()].iter().all(|part| text.contains(part)),
         "{text}"
     );
-    // A token of the new one does not silently take the old one's name, and stays good until that is cleared up.
-    let token = new.trust.invite(&invitation(address)).expect("a token");
-    let error = a.trust.join(&token, &[], PATIENCE).expect_err("the name is another key's");
+    // The new host's token does not silently replace the old key, and stays valid until the conflict is
+    // resolved.
+    let token = new.trust.invite(&invitation(address)).expect("issue a token");
+    let error = a.trust.join(&token, &[], TIMEOUT).expect_err("the name has another key");
     assert!(error.to_string().contains("pollux cluster trust forget b"), "{error}");
-    a.trust.forget("b").expect("readable").expect("known");
-    let (_, joined) = meet(&new.trust, &listener, Service::Link, || a.trust.join(&token, &[], PATIENCE));
-    joined.expect("forgotten");
-    connected(&a.trust, &new.trust, &listener).expect("known to each other");
+    a.trust.forget("b").expect("remove the peer").expect("the peer was known");
+    let (_, joined) = accept_during(&new.trust, &listener, Service::Replication, || a.trust.join(&token, &[], TIMEOUT));
+    joined.expect("join after the removal");
+    connected(&a.trust, &new.trust, &listener).expect("connect");
 }
 
 #[test]
-fn a_key_is_changed_and_a_host_removed_while_streams_stand() {
+fn streams_survive_rotation_and_removal() {
     let [a, b] = ["a", "b"].map(host);
     let (listener, address) = listener();
     join(&a.trust, &b.trust, &listener);
-    let [near, far] = connected(&a.trust, &b.trust, &listener).expect("known to each other");
-    let says = |text: &[u8]| {
-        assert_eq!(near.offer(text).expect("open"), text.len());
-        let mut heard = vec![0; text.len()];
-        std::io::Read::read_exact(&mut &far, &mut heard).expect("open");
-        assert_eq!(heard, text);
+    let [near, far] = connected(&a.trust, &b.trust, &listener).expect("connect");
+    let assert_delivers = |text: &[u8]| {
+        assert_eq!(near.try_write(text).expect("write"), text.len());
+        let mut received = vec![0; text.len()];
+        std::io::Read::read_exact(&mut &far, &mut received).expect("read");
+        assert_eq!(received, text);
     };
-    says(b"before");
+    assert_delivers(b"before");
     for host in [&a, &b, &a] {
-        host.trust.rotate().expect("a new key");
+        host.trust.rotate().expect("rotate the key");
     }
-    says(b"after");
-    let [again, _] = connected(&a.trust, &b.trust, &listener).expect("each follows the other's keys");
-    assert_eq!(again.peer().key, b.trust.key().expect("there"));
-    b.trust.forget("a").expect("readable").expect("known");
-    says(b"what stands is not cut");
-    let (said, error) =
-        meet(&b.trust, &listener, Service::Link, || a.trust.connect(address, Service::Link, PATIENCE));
-    assert!(matches!(said, Err(AcceptError::Unknown(_))), "{said:?}");
-    assert!(matches!(error, Err(ConnectError::NotLetIn { .. })), "{error:?}");
+    assert_delivers(b"after");
+    let [again, _] = connected(&a.trust, &b.trust, &listener).expect("connect after the rotations");
+    assert_eq!(again.peer().key, b.trust.key().expect("read the key"));
+    b.trust.forget("a").expect("remove the peer").expect("the peer was known");
+    assert_delivers(b"what stands is not cut");
+    let (result, error) = accept_during(&b.trust, &listener, Service::Replication, || {
+        a.trust.connect(address, Service::Replication, TIMEOUT)
+    });
+    assert!(matches!(result, Err(AcceptError::Unknown(_))), "{result:?}");
+    assert!(matches!(error, Err(ConnectError::Rejected { .. })), "{error:?}");
 }
 
 #[test]
-fn what_a_key_may_do_is_decided_by_what_it_is() {
+fn roles_restrict_services() {
     let [switch, host_, operator, witness] = ["switch", "host", "operator", "witness"].map(host);
     let (listener, address) = listener();
-    let let_in = |(own, joiner), caller: &common::Host, called: &common::Host| {
-        let token = called.trust.invite(&common::invitation_as(own, joiner, address)).expect("a token");
-        let join = || caller.trust.join(&token, &[], PATIENCE);
-        meet(&called.trust, &listener, Service::Claims, join).1.expect("let in");
+    let admit = |(own, joiner), client: &common::Host, server: &common::Host| {
+        let token = server.trust.invite(&common::invitation_as(own, joiner, address)).expect("issue a token");
+        let join = || client.trust.join(&token, &[], TIMEOUT);
+        accept_during(&server.trust, &listener, Service::Witness, join).1.expect("join");
     };
-    for (own, joiner, service, caller, called) in [
-        (Role::Switch, Role::Host, Service::Port, &host_, &switch),
-        (Role::Witness, Role::Operator, Service::Claims, &operator, &witness),
+    for (own, joiner, service, client, server) in [
+        (Role::Switch, Role::Host, Service::SwitchPort, &host_, &switch),
+        (Role::Witness, Role::Operator, Service::Witness, &operator, &witness),
     ] {
-        let_in((own, joiner), caller, called);
-        let connect = || caller.trust.connect(address, service, PATIENCE);
-        let (accepted, _) = meet(&called.trust, &listener, service, connect);
+        admit((own, joiner), client, server);
+        let connect = || client.trust.connect(address, service, TIMEOUT);
+        let (accepted, _) = accept_during(&server.trust, &listener, service, connect);
         assert!(matches!(accepted, Ok(Accepted::Stream(_))), "{accepted:?}");
     }
-    let_in((Role::Host, Role::Operator), &operator, &host_);
-    // A switch takes no logs, and an operator sends none, and asks no host's daemon for a VM's files.
-    let connect = || host_.trust.connect(address, Service::Link, PATIENCE);
-    let (_, error) = meet(&switch.trust, &listener, Service::Link, connect);
+    admit((Role::Host, Role::Operator), &operator, &host_);
+    // A switch cannot receive logs. An operator can neither send logs nor use the daemon API.
+    let connect = || host_.trust.connect(address, Service::Replication, TIMEOUT);
+    let (_, error) = accept_during(&switch.trust, &listener, Service::Replication, connect);
     assert!(matches!(error, Err(ConnectError::Role { .. })), "{error:?}");
-    for service in [Service::Link, Service::Orders] {
-        let connect = || operator.trust.connect(address, service, PATIENCE);
-        let (said, error) = meet(&host_.trust, &listener, service, connect);
-        let said = said.expect_err("no host").to_string();
-        assert!(said.contains("operator is known as operator"), "{said}");
-        assert!(matches!(error, Err(ConnectError::NotLetIn { .. })), "it hears nothing of that: {error:?}");
+    for service in [Service::Replication, Service::Daemon] {
+        let connect = || operator.trust.connect(address, service, TIMEOUT);
+        let (result, error) = accept_during(&host_.trust, &listener, service, connect);
+        let result = result.expect_err("an operator lacks the host role").to_string();
+        assert!(result.contains("operator is known as operator"), "{result}");
+        assert!(matches!(error, Err(ConnectError::Rejected { .. })), "the client must not learn the reason: {error:?}");
     }
 }

@@ -1,10 +1,10 @@
-//! Who asks the arbiter while a VM runs: a thread of its own, for any arbiter.
+//! The thread that sends claims to the arbiter while a VM runs.
 //!
-//! Every call may hang on a dead server. The thread therefore answers through an event, and the protocol takes no answer
-//! for "unreachable: wait".
+//! Any call may hang on a dead server, so the thread reports verdicts as events. The protocol treats a
+//! missing verdict as "unreachable", and waits.
 
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
-use pollux_protocol::Verdict;
+use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
 use pollux_types::Generation;
 use std::fmt::{self, Debug, Display};
@@ -12,30 +12,32 @@ use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Who claims, and what it knows of who held the VM before.
+/// The identity with which this replica claims generations, and the earlier holders that it knows.
 #[derive(Clone, Debug)]
 pub(crate) struct Claimant {
-    /// The VM.
+    /// The name of the VM.
     pub vm: String,
-    /// Who.
+    /// The name of this process.
     pub holder: String,
-    /// What its claims hold.
+    /// The secret that is stored in each claim.
     pub secret: Secret,
-    /// Generations whose holders it knows.
-    pub known: Vec<(Generation, String)>,
+    /// Generations and their holders, in ascending order.
+    pub known_holders: Vec<(Generation, String)>,
 }
 
 impl Claimant {
-    /// The claim on `generation`; `None` if it does not know who holds the one before. Whoever was last known to hold the VM
-    /// may have won further ones: the arbiter compares.
+    /// Builds the claim on `generation`, or returns `None` if no earlier holder is known. The last known
+    /// holder is named as the predecessor, because it may have won later generations too; the arbiter
+    /// verifies this.
     fn claim(&self, generation: Generation) -> Option<Claim> {
-        let (_, before) = self.known.iter().rfind(|(known, _)| *known < generation)?;
-        let (vm, holder, after) = (self.vm.clone(), self.holder.clone(), Some(before.clone()));
-        Some(Claim { vm, generation, holder, after, secret: self.secret })
+        let (_, predecessor) =
+            self.known_holders.iter().rfind(|(known_generation, _)| *known_generation < generation)?;
+        let (vm, holder, after) = (self.vm.clone(), self.holder.clone(), Some(predecessor.clone()));
+        Some(Claim { vm, generation, holder, predecessor: after, secret: self.secret })
     }
 
-    /// A thread that claims what it is sent, and answers through `events`, so that an arbiter that hangs does not hang
-    /// the VM.
+    /// Spawns a thread that claims each generation sent to the returned channel, and reports the verdict to
+    /// `events`.
     pub(crate) fn spawn<A>(mut self, mut arbiter: A, events: Sender<Event>) -> io::Result<Sender<Generation>>
     where
         A: Arbiter<Error: Display> + Send + 'static,
@@ -43,12 +45,12 @@ impl Claimant {
         let (claims, inbox) = channel::<Generation>();
         std::thread::Builder::new().name("arbiter".into()).spawn(move || {
             while let Ok(generation) = inbox.recv() {
-                let verdict = self.ask(&mut arbiter, generation);
-                if verdict == Verdict::Won {
-                    self.known.push((generation, self.holder.clone()));
+                let verdict = self.try_claim(&mut arbiter, generation);
+                if verdict == ClaimResult::Won {
+                    self.known_holders.push((generation, self.holder.clone()));
                 }
-                tracing::info!(%generation, ?verdict, "the arbiter has answered");
-                if events.send(Event::Verdict(generation, verdict)).is_err() {
+                tracing::info!(%generation, ?verdict, "arbiter responded");
+                if events.send(Event::ClaimResult(generation, verdict)).is_err() {
                     return;
                 }
             }
@@ -56,76 +58,77 @@ impl Claimant {
         Ok(claims)
     }
 
-    fn ask(&self, arbiter: &mut impl Arbiter<Error: Display>, generation: Generation) -> Verdict {
+    fn try_claim(&self, arbiter: &mut impl Arbiter<Error: Display>, generation: Generation) -> ClaimResult {
         let Some(claim) = self.claim(generation) else {
-            tracing::error!(%generation, "nothing is known of who holds the generation before: not claimed");
-            return Verdict::Unreachable;
+            tracing::error!(%generation, "cannot claim the generation: the previous holder is unknown");
+            return ClaimResult::Unreachable;
         };
         match arbiter.claim(&claim) {
-            Ok(Decision::Won) => Verdict::Won,
-            Ok(Decision::Lost { .. }) => Verdict::Lost,
-            Ok(Decision::Elsewhere) => Verdict::Unreachable,
+            Ok(Decision::Won) => ClaimResult::Won,
+            Ok(Decision::Lost { .. }) => ClaimResult::Lost,
+            Ok(Decision::WrongStore) => ClaimResult::Unreachable,
             Err(error) => {
-                tracing::warn!(%error, "the arbiter cannot be reached: waiting");
-                Verdict::Unreachable
+                tracing::warn!(%error, "arbiter is unreachable; waiting");
+                ClaimResult::Unreachable
             }
         }
     }
 }
 
-/// Finds out whether the arbiter answers, before somebody makes the VM hang on that.
-pub(crate) struct Probe(pub(crate) Box<dyn FnMut() -> Result<(), String> + Send>);
+/// Checks that the arbiter responds, before an operation that would block the VM's output if it does not.
+pub(crate) struct ArbiterProbe(pub(crate) Box<dyn FnMut() -> Result<(), String> + Send>);
 
-impl Probe {
-    /// By asking for the newest claim on this VM.
-    pub(crate) fn of<A>(mut arbiter: A, vm: String) -> Self
+impl ArbiterProbe {
+    /// Creates a probe that reads the newest claim of `vm`.
+    pub(crate) fn new<A>(mut arbiter: A, vm: String) -> Self
     where
         A: Arbiter<Error: Display> + Send + 'static,
     {
         Self(Box::new(move || arbiter.newest(&vm).map(drop).map_err(|error| error.to_string())))
     }
 
-    /// It has to answer within `patience`; a call that hangs holds the caller all the same.
-    pub(crate) fn ask(&mut self, patience: Duration) -> Result<(), String> {
-        let begun = Instant::now();
-        let answered = (self.0)();
-        if begun.elapsed() > patience { Err(format!("it took more than {patience:?}")) } else { answered }
+    /// Fails if the arbiter returns an error or takes longer than `timeout`. A hung call still blocks the
+    /// caller.
+    pub(crate) fn check(&mut self, timeout: Duration) -> Result<(), String> {
+        let started = Instant::now();
+        let result = (self.0)();
+        if started.elapsed() > timeout { Err(format!("response took longer than {timeout:?}")) } else { result }
     }
 }
 
-impl Debug for Probe {
+impl Debug for ArbiterProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Probe")
+        f.write_str("ArbiterProbe")
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_arbiter::Ledger;
+    use pollux_arbiter::MemoryArbiter;
 
     #[test]
-    fn a_claimant_wins_what_follows_its_own_and_is_told_whatever_keeps_the_claims() {
-        let mut ledger = Ledger::default();
+    fn claimant_wins_only_consecutive_generations() {
+        let mut ledger = MemoryArbiter::default();
         let (vm, holder, secret) = ("vm".to_owned(), "a".to_owned(), Secret([1; 32]));
         let first =
-            Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), after: None, secret };
+            Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
         assert_eq!(ledger.claim(&first), Ok(Decision::Won));
-        let known = vec![(Generation(1), holder.clone())];
-        let (events, answers) = channel();
-        let claims = Claimant { vm, holder, secret, known }.spawn(ledger, events).expect("a thread");
-        let ask = |generation| {
-            claims.send(Generation(generation)).expect("it listens");
-            answers.recv().expect("it answers")
+        let known_holders = vec![(Generation(1), holder.clone())];
+        let (events, verdicts) = channel();
+        let claims = Claimant { vm, holder, secret, known_holders }.spawn(ledger, events).expect("spawn the thread");
+        let request = |generation| {
+            claims.send(Generation(generation)).expect("send the message");
+            verdicts.recv().expect("receive from the channel")
         };
-        assert!(matches!(ask(2), Event::Verdict(Generation(2), Verdict::Won)));
+        assert!(matches!(request(2), Event::ClaimResult(Generation(2), ClaimResult::Won)));
         assert!(
-            matches!(ask(3), Event::Verdict(Generation(3), Verdict::Won)),
-            "it knows who holds the second"
+            matches!(request(3), Event::ClaimResult(Generation(3), ClaimResult::Won)),
+            "the holder of generation 2 is known"
         );
         assert!(
-            matches!(ask(7), Event::Verdict(Generation(7), Verdict::Unreachable)),
-            "it does not know the sixth"
+            matches!(request(7), Event::ClaimResult(Generation(7), ClaimResult::Unreachable)),
+            "generation 6 was never claimed"
         );
     }
 }

@@ -1,13 +1,12 @@
-//! `--strategy auto`: lockstep for as long as the backup keeps up, checkpoints while it does not.
+//! `--strategy auto`: uses lockstep while the backup keeps up, and checkpoints while it does not.
 //!
-//! In lockstep the backup's host computes a second time whatever the VM does. Where it has no processor for that, the VM is
-//! slowed until both are as fast; that is seen here, once a second. A backup that lives on checkpoints computes nothing, so
-//! nobody knows whether it would keep up by now: lockstep is tried again after a minute, and later each time that it was in
-//! vain. What is measured of both is in `docs/papers/strategies.md`.
+//! In lockstep the backup repeats all of the VM's computation. If its host lacks the CPU time, the primary is
+//! throttled to the backup's speed; this module samples the throttling once per second. With checkpoints the
+//! backup executes nothing, so its speed is unknown. Lockstep is therefore retried after a minute, with
+//! exponential backoff. Measurements are in `docs/explanation/strategies.md`.
 //!
-//! That it is chosen stands in the VM's log, so whoever takes the VM over goes on choosing.
-//!
-//! Not here: what a strategy is, and how the VM changes it while it runs (`pollux_protocol::strategy`).
+//! The `auto` setting is recorded in the VM's log, so it survives a takeover. The strategies themselves are
+//! in `pollux_protocol::strategy`.
 
 use crate::status::SharedStatus;
 use pollux_api::spec::StrategyKind;
@@ -15,88 +14,90 @@ use pollux_api::{ReplicaStatus, Role};
 use pollux_io::events::EventSender;
 use pollux_protocol::Strategy;
 use pollux_replica::Event;
-use pollux_types::Checkpoints;
+use pollux_types::CheckpointConfig;
 use std::collections::VecDeque;
 use std::io;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// Looks that are remembered, and how many of them must have found the VM slowed.
-const LOOKS: usize = 15;
-const SLOWED_LOOKS: usize = 10;
-/// A VM that may run for less of the time is slowed, in 1/1000.
-const SLOWED_BELOW: u16 = 900;
-/// Looks before lockstep is tried again: at first, and at most.
-const REST: [u32; 2] = [60, 3600];
-/// Lockstep that has lasted for so many looks was not in vain.
-const LASTING: u32 = 600;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const CHECKPOINTS: Checkpoints = Checkpoints { every_ms: NonZeroU32::new(50).unwrap(), cold: false };
+/// The size of the sliding window, and the number of throttled samples in it that triggers checkpoints.
+const WINDOW_SAMPLES: usize = 15;
+const THROTTLED_SAMPLES: usize = 10;
+/// A VM whose CPU share is below this value counts as throttled.
+const THROTTLED_BELOW_PERMILLE: u16 = 900;
+/// Initial and maximum number of samples before lockstep is retried.
+const BACKOFF_SAMPLES: [u32; 2] = [60, 3600];
+/// The backoff is reset after lockstep has lasted this many samples.
+const STABLE_SAMPLES: u32 = 600;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKPOINTS: CheckpointConfig = CheckpointConfig { every_ms: NonZeroU32::new(50).unwrap(), cold: false };
 
-/// What a look finds.
+/// One observation of the replica's status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Seen {
-    /// The VM runs here, and has a backup.
+pub(crate) struct Sample {
+    /// This replica is the primary and has a backup.
     pub is_protected: bool,
-    /// The backup executes what the VM does.
-    pub executes: bool,
-    /// For how much of the time the VM may run so that its backup keeps up, in 1/1000.
+    /// The backup executes the log, instead of applying checkpoints.
+    pub backup_executes: bool,
+    /// The VM's CPU share after throttling for the backup, in 1/1000.
     pub share_permille: u16,
 }
 
-/// What has been seen, and what follows from it.
+/// Chooses the strategy from recent samples.
 #[derive(Debug, Default)]
-pub(crate) struct Policy {
-    slowed: VecDeque<bool>,
-    /// Looks that this strategy has lasted.
-    lasted: u32,
-    /// How long checkpoints last.
-    rest: u32,
+pub(crate) struct StrategySelector {
+    throttled: VecDeque<bool>,
+    samples_since_switch: u32,
+    /// Number of samples for which checkpoints are used before lockstep is retried.
+    backoff: u32,
 }
 
-impl Policy {
-    /// Another second has passed: what the VM is to change to, if it is: checkpoints, or lockstep.
-    pub(crate) fn look(&mut self, seen: Seen) -> Option<Option<Checkpoints>> {
-        if !seen.is_protected {
-            self.slowed.clear();
+impl StrategySelector {
+    /// Adds a sample. Returns `Some(Some(_))` to switch to checkpoints, `Some(None)` to switch to lockstep,
+    /// and `None` to keep the strategy.
+    pub(crate) fn update(&mut self, sample: Sample) -> Option<Option<CheckpointConfig>> {
+        if !sample.is_protected {
+            self.throttled.clear();
             return None;
         }
-        self.lasted = self.lasted.saturating_add(1);
-        let next = if seen.executes {
-            self.slowed.push_back(seen.share_permille < SLOWED_BELOW);
-            self.slowed.drain(..self.slowed.len().saturating_sub(LOOKS));
-            let slowed = self.slowed.iter().filter(|slowed| **slowed).count();
-            (slowed >= SLOWED_LOOKS).then_some(Some(CHECKPOINTS))
+        self.samples_since_switch = self.samples_since_switch.saturating_add(1);
+        let next = if sample.backup_executes {
+            self.throttled.push_back(sample.share_permille < THROTTLED_BELOW_PERMILLE);
+            self.throttled.drain(..self.throttled.len().saturating_sub(WINDOW_SAMPLES));
+            let throttled = self.throttled.iter().filter(|throttled| **throttled).count();
+            (throttled >= THROTTLED_SAMPLES).then_some(Some(CHECKPOINTS))
         } else {
-            (self.lasted >= self.rest.max(REST[0])).then_some(None)
+            (self.samples_since_switch >= self.backoff.max(BACKOFF_SAMPLES[0])).then_some(None)
         };
         if next.is_some() {
-            if seen.executes {
-                let again = if self.lasted >= LASTING { 0 } else { self.rest.saturating_mul(2) };
-                self.rest = again.clamp(REST[0], REST[1]);
+            if sample.backup_executes {
+                let next_backoff =
+                    if self.samples_since_switch >= STABLE_SAMPLES { 0 } else { self.backoff.saturating_mul(2) };
+                self.backoff = next_backoff.clamp(BACKOFF_SAMPLES[0], BACKOFF_SAMPLES[1]);
             }
-            self.slowed.clear();
-            self.lasted = 0;
+            self.throttled.clear();
+            self.samples_since_switch = 0;
         }
         next
     }
 }
 
-/// Chooses whenever the VM's log says that Pollux does, in a thread of its own, until the process ends.
+/// Spawns a thread that selects the strategy whenever it is set to `auto`. The thread runs until the process
+/// exits.
 pub(crate) fn spawn(status: SharedStatus, events: EventSender) -> io::Result<()> {
     let serve = move || {
-        let mut policy = Policy::default();
+        let mut selector = StrategySelector::default();
         loop {
-            std::thread::sleep(LOOK_EVERY);
-            let look = look(&status.lock());
-            let Some(seen) = look else {
-                policy = Policy::default();
+            std::thread::sleep(SAMPLE_INTERVAL);
+            let current = current(&status.lock());
+            let Some(sample) = current else {
+                selector = StrategySelector::default();
                 continue;
             };
-            if let Some(chosen) = policy.look(seen) {
-                let why = if seen.executes { "does not keep up" } else { "may keep up again" };
-                tracing::info!("the backup {why}: from now on {}", Strategy::Chosen(chosen));
-                if events.send(Event::Choose(chosen)).is_err() {
+            if let Some(chosen) = selector.update(sample) {
+                let reason = if sample.backup_executes { "cannot keep up" } else { "may keep up again" };
+                tracing::info!("the backup {reason}; switching to {}", Strategy::Auto(chosen));
+                if events.send(Event::AutoSelect(chosen)).is_err() {
                     return;
                 }
             }
@@ -105,43 +106,53 @@ pub(crate) fn spawn(status: SharedStatus, events: EventSender) -> io::Result<()>
     std::thread::Builder::new().name("strategy".into()).spawn(serve).map(drop)
 }
 
-/// `None`: an operator has chosen.
-fn look(status: &ReplicaStatus) -> Option<Seen> {
+/// Samples the status. Returns `None` if the operator has chosen a fixed strategy.
+fn current(status: &ReplicaStatus) -> Option<Sample> {
     let (is_protected, share_permille) = (status.role == Role::Primary, status.log.share_permille);
-    let seen = Seen { is_protected, executes: !status.checkpointing, share_permille };
-    (status.strategy.kind == StrategyKind::Auto).then_some(seen)
+    let sample = Sample { is_protected, backup_executes: !status.checkpointing, share_permille };
+    (status.strategy.kind == StrategyKind::Auto).then_some(sample)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Looks until something changes, and says after how many.
-    fn changes(policy: &mut Policy, executes: bool, share_permille: u16, most: u32) -> Option<u32> {
-        (1..=most).find(|_| policy.look(Seen { is_protected: true, executes, share_permille }).is_some())
+    /// Feeds identical samples until the strategy changes, and returns their number.
+    fn samples_until_switch(
+        selector: &mut StrategySelector,
+        backup_executes: bool,
+        share_permille: u16,
+        max_samples: u32,
+    ) -> Option<u32> {
+        (1..=max_samples)
+            .find(|_| selector.update(Sample { is_protected: true, backup_executes, share_permille }).is_some())
     }
 
     #[test]
-    fn a_backup_that_does_not_keep_up_gets_checkpoints_and_is_tried_again_less_and_less_often() {
-        let mut policy = Policy::default();
-        assert_eq!(changes(&mut policy, true, 1000, 5000), None, "it keeps up");
-        for rest in [60, 120, 240, 480, 960, 1920, 3600, 3600] {
-            assert_eq!(changes(&mut policy, true, 500, 100), Some(10));
-            assert_eq!(changes(&mut policy, false, 1000, 10_000), Some(rest));
+    fn slow_backup_switches_to_checkpoints_with_backoff() {
+        let mut selector = StrategySelector::default();
+        assert_eq!(samples_until_switch(&mut selector, true, 1000, 5000), None, "a fast backup must stay in lockstep");
+        for backoff in [60, 120, 240, 480, 960, 1920, 3600, 3600] {
+            assert_eq!(samples_until_switch(&mut selector, true, 500, 100), Some(10));
+            assert_eq!(samples_until_switch(&mut selector, false, 1000, 10_000), Some(backoff));
         }
-        assert_eq!(changes(&mut policy, true, 1000, 700), None);
-        assert_eq!(changes(&mut policy, true, 500, 100), Some(10));
-        assert_eq!(changes(&mut policy, false, 1000, 10_000), Some(60), "lockstep had lasted");
+        assert_eq!(samples_until_switch(&mut selector, true, 1000, 700), None);
+        assert_eq!(samples_until_switch(&mut selector, true, 500, 100), Some(10));
+        assert_eq!(
+            samples_until_switch(&mut selector, false, 1000, 10_000),
+            Some(60),
+            "a long lockstep phase must reset the backoff"
+        );
     }
 
     #[test]
-    fn a_short_burst_and_a_vm_without_a_backup_change_nothing() {
-        let mut policy = Policy::default();
+    fn short_burst_or_missing_backup_keeps_strategy() {
+        let mut selector = StrategySelector::default();
         for _ in 0..50 {
-            assert_eq!(changes(&mut policy, true, 300, 8), None);
-            assert_eq!(changes(&mut policy, true, 1000, 8), None);
+            assert_eq!(samples_until_switch(&mut selector, true, 300, 8), None);
+            assert_eq!(samples_until_switch(&mut selector, true, 1000, 8), None);
         }
-        let alone = Seen { is_protected: false, executes: true, share_permille: 100 };
-        assert!((0..100).all(|_| policy.look(alone).is_none()));
+        let unprotected = Sample { is_protected: false, backup_executes: true, share_permille: 100 };
+        assert!((0..100).all(|_| selector.update(unprotected).is_none()));
     }
 }

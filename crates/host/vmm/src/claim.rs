@@ -1,64 +1,61 @@
-//! The generation in which this process runs or backs up a workload, and the labels that record it on the disks.
+//! The generation in which this process runs or backs up a workload, and the disk labels that record it.
 //!
-//! Invariant: with a store, a workload runs only in a generation that this process has won. A process ends only a
-//! generation that it holds, so its exit never stops a workload that runs elsewhere.
+//! Invariant: with a store, a workload runs only in a generation that this process has won. A process retires
+//! only a generation that it holds, so its exit never stops a workload that runs elsewhere.
 
 use crate::arbiter::Claimant;
 use anyhow::{Context, Result};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::{Arbiter, Decision, Secret};
 use pollux_codec::message::Greet;
-use pollux_protocol::ending::{Part, to_spend};
+use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
-use pollux_storage::label::{self, DiskLabel, LabelError, LabelName, Labeler, Start};
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabelName, Labeler};
 use pollux_store::random::random_bytes;
-use pollux_store::{AnyArbiter, ArbiterPlace};
+use pollux_store::{AnyStore, StoreUrl};
 use pollux_trust::Policy;
 use pollux_types::Generation;
 use std::path::PathBuf;
 
-/// This process's standing with the arbiter for one workload.
+/// This process's arbitration state for one workload.
 #[derive(Clone, Debug)]
 pub(crate) struct Claim {
-    pub(crate) arbiter: AnyArbiter,
+    pub(crate) arbiter: AnyStore,
     /// The generation that this process starts in, or joins.
     pub(crate) generation: Generation,
     pub(crate) secret: Secret,
     name: String,
-    store: ArbiterPlace,
+    store: StoreUrl,
     /// The name of this process.
     holder: String,
     /// The holder of `generation`.
     primary: String,
-    /// The holder of the generation before, if this process is to claim `generation`.
+    /// The holder of the previous generation, if this process is going to claim `generation`.
     predecessor: Option<String>,
 }
 
 impl Claim {
     /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
-    pub(crate) fn find(store: &ArbiterPlace, policy: &Policy, name: &str, holder: String) -> Result<Self> {
+    pub(crate) fn find(store: &StoreUrl, policy: &Policy, name: &str, holder: String) -> Result<Self> {
         let mut arbiter = store.open(policy)?;
         if let Err(error) = arbiter.sweep() {
             tracing::warn!(%error, "cannot remove the temporary files of earlier claims");
         }
         let newest = arbiter.newest(name)?;
         let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held| {
-            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held}"))
-                .hint(format!("if it runs on no host: pollux cluster store forget {name} --store {store}"))
+            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held}")).hint(format!(
+                "if it is not running on any host, run `pollux cluster store forget {name} --store \
+                     {store}`"
+            ))
         })?;
         let (primary, predecessor) = (holder.clone(), newest.map(|claim| claim.holder));
         let (name, store) = (name.into(), store.clone());
         Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor })
     }
 
-    /// The standing of a backup whose primary has authenticated itself as `greet`.
-    pub(crate) fn of_backup(
-        arbiter: AnyArbiter,
-        store: &ArbiterPlace,
-        holder: String,
-        greet: &Greet,
-    ) -> Result<Self> {
-        let (name, primary, generation) = (greet.vm.clone(), greet.holder.clone(), greet.generation);
+    /// Creates the state for a backup whose primary has authenticated as `claim_info`.
+    pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, claim_info: &Greet) -> Result<Self> {
+        let (name, primary, generation) = (claim_info.vm.clone(), claim_info.holder.clone(), claim_info.generation);
         let store = store.clone();
         Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor: None })
     }
@@ -67,71 +64,70 @@ impl Claim {
     pub(crate) fn acquire(&mut self) -> Result<Decision> {
         let (vm, holder, after) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
         let claim =
-            pollux_arbiter::Claim { vm, generation: self.generation, holder, after, secret: self.secret };
+            pollux_arbiter::Claim { vm, generation: self.generation, holder, predecessor: after, secret: self.secret };
         Ok(self.arbiter.claim(&claim)?)
     }
 
-    /// The first message of a handshake with this process as the primary.
-    pub(crate) fn greet(&self) -> Greet {
+    /// Returns the first handshake message for this process as the primary.
+    pub(crate) fn claim_info(&self) -> Greet {
         let (vm, holder) = (self.name.clone(), self.holder.clone());
         Greet { vm, generation: self.generation, arbiter: self.arbiter.id().0, holder, nonce: [0; 32] }
     }
 
-    /// What the thread that claims later generations needs.
+    /// Returns the state for the thread that claims later generations.
     pub(crate) fn claimant(&self) -> Claimant {
         let (vm, holder) = (self.name.clone(), self.holder.clone());
-        Claimant { vm, holder, secret: self.secret, known: vec![(self.generation, self.primary.clone())] }
+        Claimant { vm, holder, secret: self.secret, known_holders: vec![(self.generation, self.primary.clone())] }
     }
 
-    /// Records that the workload has stopped, if this process holds generation `own`.
-    pub(crate) fn end(&mut self, own: Generation) {
+    /// Records that the workload has stopped, if this process holds `generation`.
+    pub(crate) fn end(&mut self, generation: Generation) {
         let Self { name, store, .. } = self;
-        if let Err(error) = self.arbiter.end(name, own, &self.holder) {
+        if let Err(error) = self.arbiter.retire(name, generation, &self.holder) {
             tracing::warn!(
                 %error,
-                "the store still lists {name} as running; `pollux cluster store forget {name} --store {store}` corrects that"
+                "the store still lists {name} as running; run `pollux cluster store forget {name} \
+                 --store {store}` to correct this"
             );
         }
     }
 
     /// Calls [`Claim::end`] if `outcome` means that the workload has stopped on this replica and runs nowhere else.
-    pub(crate) fn end_after(&mut self, part: Part, outcome: &Outcome, own: Generation) {
-        if let Some(own) = to_spend(part, outcome.ended(), own) {
-            self.end(own);
+    pub(crate) fn end_after(&mut self, role: ReplicaRole, outcome: &Outcome, generation: Generation) {
+        if let Some(generation) = generation_to_retire(role, outcome.exit_kind(), generation) {
+            self.end(generation);
         }
     }
 
     /// Refuses images that were not written in the workload's last generation.
     pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelName]) -> Result<()> {
         let arbiter = &self.arbiter.id().to_string();
-        check_labels(spec, Start::Under { vm: &self.name, generation: self.generation, arbiter }, allowed)
+        check_labels(spec, ImageUse::Primary { vm: &self.name, generation: self.generation, arbiter }, allowed)
     }
 
     /// Starts the thread that labels the images whenever the generation changes.
     pub(crate) fn labeler(&self, spec: &Spec) -> Result<Labeler> {
         let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
-        Labeler::start(writable_images(spec), label).context("cannot start a thread")
+        Labeler::usage(writable_images(spec), label).context("cannot spawn the labeler thread")
     }
 }
 
-/// A read-only image cannot become stale, and has no label.
+/// Returns the images that need a label. A read-only image cannot become stale.
 fn writable_images(spec: &Spec) -> Vec<PathBuf> {
     spec.machine.disks().into_iter().filter(|disk| !disk.readonly).map(|disk| disk.path).collect()
 }
 
 /// Refuses images whose labels forbid this use, unless they are `allowed`. Fails with `HeldElsewhere`.
-pub(crate) fn check_labels(spec: &Spec, start: Start<'_>, allowed: &[LabelName]) -> Result<()> {
+pub(crate) fn check_labels(spec: &Spec, start: ImageUse<'_>, allowed: &[LabelName]) -> Result<()> {
     writable_images(spec).iter().try_for_each(|image| match label::check(image, start, allowed) {
-        Err(error @ LabelError::Refused { .. }) => {
-            Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into())
-        }
+        Err(error @ LabelError::Refused { .. }) => Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into()),
         checked => Ok(checked?),
     })
 }
 
-/// Before a start without a store: refuses labelled images, and removes the labels that are `allowed`.
+/// Prepares a start without a store: rejects labeled images, and removes the labels that are `allowed`.
 pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelName]) -> Result<()> {
-    check_labels(spec, Start::Alone, allowed)?;
+    check_labels(spec, ImageUse::Standalone, allowed)?;
     Ok(writable_images(spec).iter().try_for_each(|image| label::remove(image))?)
 }
 
@@ -144,18 +140,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_holder_ends_a_generation() {
+    fn only_holder_retires_generation() {
         let directory = tempfile::tempdir().unwrap();
-        let store = ArbiterPlace::Folder(directory.path().into());
+        let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
         let find = |holder: &str| Claim::find(&store, &Policy::default(), "vm", holder.into());
         let (mut first, mut second) = (find("a").unwrap(), find("b").unwrap());
         assert_eq!(first.acquire().unwrap(), Decision::Won);
         assert_ne!(second.acquire().unwrap(), Decision::Won);
         let exited = Outcome::PoweredOff { status: 0 };
-        second.end_after(Part::Live, &exited, Generation(1));
+        second.end_after(ReplicaRole::Active, &exited, Generation(1));
         assert_eq!(find("b").unwrap_err().downcast::<Error>().unwrap().code, ErrorCode::HeldElsewhere);
-        first.end_after(Part::Live, &exited, Generation(1));
+        first.end_after(ReplicaRole::Active, &exited, Generation(1));
         assert_eq!(find("b").unwrap().generation, Generation(3));
     }
 }

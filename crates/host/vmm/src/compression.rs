@@ -1,42 +1,43 @@
-//! Parts of checkpoints are packed by a thread of their own: that takes longer than copying them, and the VM would wait.
+//! Compresses checkpoint chunks on a separate thread, because compression takes longer than copying and would
+//! stall the VM.
 //!
-//! Invariant: parts stay in order; and whatever of the log was sent before a part is still before it.
+//! Invariant: chunks stay in order, and never overtake log records that were sent before them.
 
-use pollux_codec::message::Wire;
+use pollux_codec::message::WireMessage;
 use pollux_io::events::EventSender;
 use pollux_replica::{Event, PeerId};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// The thread, as the one that runs the VM sees it. It ends with this value.
+/// A handle to the compression thread. The thread exits when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct Compressor {
-    parts: Sender<(PeerId, Wire)>,
-    packed: Receiver<(PeerId, Vec<u8>)>,
+    input: Sender<(PeerId, WireMessage)>,
+    output: Receiver<(PeerId, Vec<u8>)>,
 }
 
 impl Compressor {
     pub(crate) fn start(events: EventSender) -> std::io::Result<Self> {
-        let (parts, inbox) = channel::<(PeerId, Wire)>();
-        let (done, packed) = channel();
-        std::thread::Builder::new().name("packer".into()).spawn(move || {
-            for (to, wire) in inbox {
-                // Whoever waits for events hears that there is something to send.
-                if done.send((to, wire.encode())).is_err() || events.send(Event::Turn).is_err() {
+        let (input, inbox) = channel::<(PeerId, WireMessage)>();
+        let (output_sender, output) = channel();
+        std::thread::Builder::new().name("compressor".into()).spawn(move || {
+            for (to, message) in inbox {
+                // Wake the replication loop, so that it sends the result.
+                if output_sender.send((to, message.encode())).is_err() || events.send(Event::Wakeup).is_err() {
                     return;
                 }
             }
         })?;
-        Ok(Self { parts, packed })
+        Ok(Self { input, output })
     }
 
-    /// Packs this part.
-    pub(crate) fn push(&self, to: PeerId, part: Wire) {
-        // The thread ends with this value, and not before.
-        let _ = self.parts.send((to, part));
+    /// Queues a chunk for compression.
+    pub(crate) fn push(&self, to: PeerId, chunk: WireMessage) {
+        // The send cannot fail, because the thread runs until this handle is dropped.
+        let _ = self.input.send((to, chunk));
     }
 
-    /// The next bytes, and for whom.
+    /// Returns the next compressed chunk and its destination.
     pub(crate) fn poll(&self) -> Option<(PeerId, Vec<u8>)> {
-        self.packed.try_recv().ok()
+        self.output.try_recv().ok()
     }
 }

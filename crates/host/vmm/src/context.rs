@@ -1,18 +1,19 @@
-//! What a replica has in every role: its specification, its ports, its API server and its background threads.
+//! The resources that a replica has in every role: its specification, host I/O, API server and background
+//! threads.
 
 use crate::claim::Claim;
 use crate::control::Control;
-use crate::copying::{Asker, Copying};
-use crate::drive::Driver;
 use crate::exec::ExecSessions;
-use crate::history::Journal;
+use crate::history::HistoryWriter;
+use crate::host_io::SystemIo;
 use crate::inspect::Inspector;
 use crate::join::JoinRequest;
 use crate::machine::{self, AnyMachine};
+use crate::machine_copy::{CopyHandle, MachineCopier};
 use crate::orbit::Orbits;
-use crate::ports::HostPorts;
 use crate::publish::EmbeddedSwitch;
 use crate::reprotect::{self, Identity};
+use crate::run_loop::RunLoop;
 use crate::{auto, devices, termination};
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
@@ -20,9 +21,9 @@ use pollux_api::spec::{Console, OnTerm};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::clock;
 use pollux_io::viewers::Viewers;
-use pollux_replica::{Node, Outcome};
+use pollux_replica::{Outcome, Replicator};
 use pollux_storage::label::LabelName;
-use pollux_store::ArbiterPlace;
+use pollux_store::StoreUrl;
 use pollux_trust::Policy;
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -34,7 +35,7 @@ pub struct HostSettings {
     /// Where the replica serves the API. Further runtime files get the same name with other extensions.
     pub socket: PathBuf,
     /// The store whose arbiter decides which replica may run. Without it the workload cannot have a backup.
-    pub store: Option<ArbiterPlace>,
+    pub store: Option<StoreUrl>,
     /// How TCP connections to peers, switches and the store are authenticated.
     pub policy: Policy,
     /// The prefix of this process's name in claims. The default is the host name.
@@ -62,14 +63,15 @@ impl HostSettings {
     }
 }
 
-/// Fields drop in this order: the interfaces close before their embedded switch, and the socket file goes last.
+/// Fields are dropped in declaration order: the NICs close before their embedded switch, and the socket file
+/// is removed last.
 pub(crate) struct Context {
     pub(crate) spec: Spec,
     pub(crate) host: HostSettings,
-    pub(crate) ports: HostPorts,
+    pub(crate) io: SystemIo,
     pub(crate) switch: Option<EmbeddedSwitch>,
-    driver: Driver,
-    asker: Asker,
+    runner: RunLoop,
+    copy_handle: CopyHandle,
     join_requests: Option<Receiver<JoinRequest>>,
     viewers: Viewers,
     exec: Option<ExecSessions>,
@@ -77,14 +79,15 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Serves the API and handles signals. It opens no device yet, so that a duplicate name changes nothing.
+    /// Starts the API server and the signal handler. No device is opened yet, so a duplicate name fails
+    /// without side effects.
     pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
-        let ports = HostPorts::default();
-        let (status, events) = (ports.status.clone(), ports.sender());
+        let io = SystemIo::default();
+        let (status, events) = (io.status.clone(), io.sender());
         status.set_spec(&spec);
         status.lock().pid = std::process::id();
         status.lock().version = env!("CARGO_PKG_VERSION").into();
-        let (copying, asker) = Copying::new(events.clone());
+        let (copying, copy_handle) = MachineCopier::new(events.clone());
         let (inspector, inspect) = Inspector::new(events.clone());
         let (requests, join_requests) = channel();
         let viewers = Viewers::default();
@@ -92,22 +95,20 @@ impl Context {
         let control = Control {
             status: status.clone(),
             events: events.clone(),
-            join: ports.join.clone(),
+            join: io.join.clone(),
             join_requests: requests,
             has_store: host.store.is_some(),
-            verifier: ports.verifier.clone(),
+            verifier: io.verifier.clone(),
             viewers: viewers.clone(),
             inspect,
             exec: exec.clone(),
             stop_deadline: Default::default(),
         };
-        // Before the socket exists: a client that sees it may send a signal.
+        // Install the handler before the socket exists, because a client that sees the socket may send a
+        // signal.
         let policy = status.clone();
-        termination::handle_signals(events.clone(), move || {
-            policy.spec().protection.on_term == OnTerm::Handover
-        })?;
-        let server =
-            server::serve(&host.socket, move |request, connection| control.handle(request, connection));
+        termination::handle_signals(events.clone(), move || policy.spec().protection.on_term == OnTerm::Handover)?;
+        let server = server::serve(&host.socket, move |request, connection| control.handle(request, connection));
         let server = server.map_err(|error| {
             let message = format!("cannot serve {}: {error}", host.socket.display());
             match error.kind() {
@@ -117,42 +118,42 @@ impl Context {
             }
         })?;
         auto::spawn(status, events)?;
-        let driver = Driver { copying, inspector, history: Journal::open(&spec)?, orbits: None };
+        let runner = RunLoop { copier: copying, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
         let (join_requests, switch) = (Some(join_requests), None);
-        Ok(Self { spec, host, ports, switch, driver, asker, join_requests, viewers, exec, _server: server })
+        Ok(Self { spec, host, io, switch, runner, copy_handle, join_requests, viewers, exec, _server: server })
     }
 
     /// Opens the console, and connects the exec agent if the machine has one.
     pub(crate) fn open_console(&mut self) -> Result<()> {
-        let on_eof = self.exec.as_ref().map(|exec| exec.connect(&mut self.ports)).transpose()?;
-        devices::open_console(&self.spec, self.viewers.clone(), on_eof, &mut self.ports)
+        let on_eof = self.exec.as_ref().map(|exec| exec.connect(&mut self.io)).transpose()?;
+        devices::open_console(&self.spec, self.viewers.clone(), on_eof, &mut self.io)
     }
 
-    /// Lets backups and snapshots copy `machine`. Its disks must be attached.
+    /// Starts accepting requests to copy `machine` to a backup or a snapshot. Its disks must be attached.
     pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&Claim>) -> Result<()> {
         let identity = match claim {
-            Some(claim) => Identity::of_claim(claim),
+            Some(claim) => Identity::from_claim(claim),
             None => Identity::unclaimed(&self.spec.name, self.host.holder()),
         };
-        let requests = self.join_requests.take().context("joins are accepted already")?;
-        let (asker, policy) = (self.asker.clone(), self.host.policy.clone());
-        Ok(reprotect::spawn(&self.ports, identity, machine.parts(), requests, asker, policy)?)
+        let requests = self.join_requests.take().context("joins are already being accepted")?;
+        let (copy_handle, policy) = (self.copy_handle.clone(), self.host.policy.clone());
+        Ok(reprotect::spawn(&self.io, identity, machine.parts(), requests, copy_handle, policy)?)
     }
 
-    /// Runs the node until it finishes.
-    pub(crate) fn drive(&mut self, node: &mut Node<AnyMachine>) -> Outcome {
-        self.ports.status.lock().timeline.started_ns = clock::now().0;
-        let tasks = node.machine().orbit_runner(&self.spec);
-        self.driver.orbits = tasks.map(|(port, runner)| Orbits::new(port, runner, &mut self.ports));
-        let outcome = self.driver.run(node, &mut self.ports);
-        if matches!(node, Node::Live(_)) {
-            // The output is kept inside the machine, so it would be lost now.
+    /// Runs the replication loop until it finishes.
+    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> Outcome {
+        self.io.status.lock().timeline.started_ns = clock::now().0;
+        let tasks = replicator.machine().orbit_runner(&self.spec);
+        self.runner.orbits = tasks.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
+        let outcome = self.runner.run(replicator, &mut self.io);
+        if matches!(replicator, Replicator::Active(_)) {
+            // The output is stored inside the machine, and would be lost on exit.
             let with_output = match self.spec.console {
                 None | Some(Console::Stdio) => false,
                 Some(Console::Attach) => true,
                 Some(_) => matches!(outcome, Outcome::PoweredOff { status: 1.. }),
             };
-            node.machine().log_exit(with_output);
+            replicator.machine().log_exit(with_output);
         }
         outcome
     }

@@ -1,4 +1,5 @@
-//! The requests that a replica serves (`pollux_api::ReplicaRequest`). The guest's thread never waits for a client.
+//! Handlers for the API requests that a replica serves (`pollux_api::ReplicaRequest`). The guest's thread
+//! never waits for a client.
 
 use crate::exec::ExecSessions;
 use crate::inspect::InspectSessions;
@@ -8,8 +9,8 @@ use crate::status::SharedStatus;
 use pollux_api::server::{self, Outcome};
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{
-    DesiredState, Diagnosis, Error, ErrorCode, Join, ProtectionState, ReplicaRequest, Request, Response,
-    Role, State, StreamRequest, WorkloadInfo, wire,
+    DesiredState, Diagnosis, Error, ErrorCode, Join, ProtectionState, ReplicaRequest, Request, Response, Role, State,
+    StreamRequest, WorkloadInfo, wire,
 };
 use pollux_arbiter::Secret;
 use pollux_io::events::EventSender;
@@ -25,13 +26,13 @@ use std::sync::mpsc::Sender;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The most findings that the status holds.
-const FINDINGS_MAX: usize = 32;
+/// Maximum number of observer findings in the status.
+const MAX_FINDINGS: usize = 32;
 /// How long the guest's thread may take to carry out a pause, and how often that is checked.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the handlers need of the replica.
+/// The replica state that the request handlers use.
 pub(crate) struct Control {
     pub(crate) status: SharedStatus,
     pub(crate) events: EventSender,
@@ -43,7 +44,7 @@ pub(crate) struct Control {
     pub(crate) inspect: InspectSessions,
     /// `None` if the machine has no exec agent.
     pub(crate) exec: Option<ExecSessions>,
-    /// When the guest's time to shut down is over.
+    /// The deadline for the guest's graceful shutdown, once a stop was requested.
     pub(crate) stop_deadline: Mutex<Option<Instant>>,
 }
 
@@ -54,7 +55,7 @@ impl Control {
             Request::Stop { timeout, .. } => self.stop(timeout.0).map(|()| Some(Response::Ok)),
             Request::Replica { request, .. } => self.serve(request, connection),
             _ => Err(self
-                .refuse(ErrorCode::NotInCluster, "manage", "the request needs a daemon")
+                .error(ErrorCode::NotInCluster, "manage", "the request needs a daemon")
                 .hint("start the workload with `pollux run -d`; if you did, start the daemon with `pollux serve daemon --detach`")),
         }
     }
@@ -84,12 +85,12 @@ impl Control {
                 Ok(())
             }
             ReplicaRequest::Unprotect => self.unprotect(),
-            ReplicaRequest::Switchover => self
-                .require_backup("switch over")
-                .and_then(|()| self.send(Event::HandOver(HandoverCause::Operator))),
+            ReplicaRequest::Switchover => {
+                self.require_backup("switch over").and_then(|()| self.send(Event::HandOver(HandoverCause::Operator)))
+            }
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
             ReplicaRequest::Findings { mut findings } => {
-                findings.truncate(FINDINGS_MAX);
+                findings.truncate(MAX_FINDINGS);
                 self.status.set_findings(findings);
                 Ok(())
             }
@@ -97,14 +98,12 @@ impl Control {
         .map(|()| Some(Response::Ok))
     }
 
-    fn refuse(&self, code: ErrorCode, verb: &str, cause: &str) -> Error {
+    fn error(&self, code: ErrorCode, verb: &str, cause: &str) -> Error {
         Error::new(code, format!("cannot {verb} {}: {cause}", self.status.lock().name))
     }
 
     fn send(&self, event: Event) -> Result<(), Error> {
-        self.events
-            .send(event)
-            .map_err(|_| self.refuse(ErrorCode::WrongState, "reach", "the replica is exiting"))
+        self.events.send(event).map_err(|_| self.error(ErrorCode::WrongState, "reach", "the replica is exiting"))
     }
 
     fn role(&self) -> Role {
@@ -118,11 +117,7 @@ impl Control {
     fn require_running(&self, verb: &str) -> Result<(), Error> {
         match self.role() {
             role if role.is_running() => Ok(()),
-            role => Err(self.refuse(
-                ErrorCode::WrongState,
-                verb,
-                &format!("this replica is {role}, not the primary"),
-            )),
+            role => Err(self.error(ErrorCode::WrongState, verb, &format!("this replica is {role}, not the primary"))),
         }
     }
 
@@ -130,23 +125,22 @@ impl Control {
         self.require_running(verb)?;
         match self.role() {
             Role::Primary => Ok(()),
-            _ => Err(self.refuse(ErrorCode::WrongState, verb, "it has no backup")),
+            _ => Err(self.error(ErrorCode::WrongState, verb, "it has no backup")),
         }
     }
 
-    /// For requests that take effect at the guest's next step.
+    /// Checks that the guest is executing, for requests that take effect at its next step.
     fn require_executing(&self, verb: &str) -> Result<(), Error> {
         self.require_running(verb)?;
         if self.awaits_backup() {
-            return Err(self.refuse(ErrorCode::WrongState, verb, "it waits for its first backup"));
+            return Err(self.error(ErrorCode::WrongState, verb, "it is waiting for its first backup"));
         }
         let is_paused = self.status.lock().paused;
-        let paused =
-            || self.refuse(ErrorCode::WrongState, verb, "it is paused").hint("use `pollux vm resume`");
+        let paused = || self.error(ErrorCode::WrongState, verb, "it is paused").hint("use `pollux vm resume`");
         if is_paused { Err(paused()) } else { Ok(()) }
     }
 
-    /// The workload as seen without a daemon.
+    /// Describes the workload for clients that connect without a daemon.
     fn info(&self) -> WorkloadInfo {
         let (status, spec) = (self.status.report(), self.status.spec());
         let state = match status.role {
@@ -173,7 +167,8 @@ impl Control {
         }
     }
 
-    /// A repeated request changes nothing, unless it moves the deadline forward.
+    /// Presses the power button, and forces a stop after `timeout`. A repeated request can only make the
+    /// deadline earlier.
     fn stop(&self, timeout: Duration) -> Result<(), Error> {
         if timeout.is_zero() || !self.role().is_running() || self.awaits_backup() {
             return self.send(Event::Stop);
@@ -189,14 +184,14 @@ impl Control {
             tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
             let _ = events.send(Event::Stop);
         });
-        timer.map_err(|error| self.refuse(ErrorCode::Failed, "stop", &error.to_string()))?;
+        timer.map_err(|error| self.error(ErrorCode::Failed, "stop", &error.to_string()))?;
         if deadline.replace(new).is_none() { self.send(Event::PowerButton) } else { Ok(()) }
     }
 
     fn leave(&self) -> Result<(), Error> {
         match self.role() {
             Role::Starting | Role::Waiting | Role::Joining | Role::Halted => self.send(Event::Stop),
-            role => Err(self.refuse(ErrorCode::WrongState, "leave", &format!("this replica is {role}"))),
+            role => Err(self.error(ErrorCode::WrongState, "leave", &format!("this replica is {role}"))),
         }
     }
 
@@ -210,7 +205,7 @@ impl Control {
         let started = Instant::now();
         while self.status.lock().paused != paused {
             if started.elapsed() > PAUSE_TIMEOUT {
-                return Err(self.refuse(
+                return Err(self.error(
                     ErrorCode::StateNotReached,
                     verb,
                     &format!("timed out after {PAUSE_TIMEOUT:?}"),
@@ -223,14 +218,10 @@ impl Control {
 
     fn add_backup(&self, address: String) -> Result<(), Error> {
         if !self.has_store {
-            return Err(self.refuse(ErrorCode::NotInCluster, "protect", "it runs without a store"));
+            return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
         }
         if !self.status.lock().ports.is_empty() {
-            return Err(self.refuse(
-                ErrorCode::Unsupported,
-                "protect",
-                "its own process publishes its ports",
-            ));
+            return Err(self.error(ErrorCode::Unsupported, "protect", "its own process publishes its ports"));
         }
         self.start_join("protect", JoinRequest { address, bytes_per_s: None, snapshot: None })
     }
@@ -240,16 +231,14 @@ impl Control {
         let mut status = self.status.lock();
         if let Some(other) = status.join.as_ref().map(|join| join.backup.clone()) {
             drop(status);
-            return Err(self.refuse(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
+            return Err(self.error(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
         }
         // Set here, so that the status shows the join as soon as the response is sent.
         let (backup, for_snapshot) = (request.address.clone(), request.snapshot.is_some());
         (status.join, status.join_error) = (Some(Join { backup, for_snapshot, ..Join::default() }), None);
         self.join.cancelled.store(false, Ordering::Release);
         drop(status);
-        self.join_requests
-            .send(request)
-            .map_err(|_| self.refuse(ErrorCode::WrongState, verb, "it is exiting"))
+        self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
     }
 
     fn unprotect(&self) -> Result<(), Error> {
@@ -270,13 +259,9 @@ impl Control {
             return Ok(());
         }
         self.join.probe_arbiter(server::TIMEOUT).map_err(|cause| {
-            self.refuse(
-                ErrorCode::StoreUnavailable,
-                "unprotect",
-                &format!("the store does not respond: {cause}"),
-            )
-            .hint(
-                "the backup stays, because a primary that loses it holds all output until the store responds",
+            self.error(ErrorCode::StoreUnavailable, "unprotect", &format!("the store does not respond: {cause}")).hint(
+                "retry when the store responds; the backup is kept, because a primary without one \
+                 holds all output until then",
             )
         })?;
         self.send(Event::Unprotect)
@@ -294,20 +279,19 @@ impl Control {
         self.require_backup(verb)?;
         self.require_executing(verb)?;
         let compared = self.verifier.verify(&self.events, || self.role() == Role::Primary);
-        compared
-            .map(Response::Disks)
-            .map_err(|error| self.refuse(ErrorCode::Failed, verb, &error.to_string()))
+        compared.map(Response::Disks).map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
     }
 
     fn agent(&self, verb: &str) -> Result<&ExecSessions, Error> {
         let agent = self.exec.as_ref().ok_or_else(|| {
-            self.refuse(ErrorCode::Unsupported, verb, "it is a VM with its own kernel")
+            self.error(ErrorCode::Unsupported, verb, "it is a VM with its own kernel")
                 .hint("use `pollux console` or `pollux vm ssh`")
         })?;
         self.require_executing(verb).map(|()| agent)
     }
 
-    /// An exec agent keeps the output inside the machine, where it survives a failover. Otherwise this host's copy is used.
+    /// Streams the workload's output. An exec agent keeps it inside the machine, where it survives a
+    /// failover; otherwise this host's copy is used.
     fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> Outcome {
         self.require_running("read the output of")?;
         if let Ok(agent) = self.agent("") {
@@ -325,27 +309,22 @@ impl Control {
     fn attach(&self, connection: &mut BufReader<&UnixStream>, has_input: bool) -> Outcome {
         let verb = "attach to";
         self.require_running(verb)?;
-        if let (true, Some(console @ (Console::None | Console::File(_)))) =
-            (has_input, self.status.spec().console)
-        {
-            let error = self.refuse(ErrorCode::Unsupported, verb, &format!("its console is `{console}`"));
+        if let (true, Some(console @ (Console::None | Console::File(_)))) = (has_input, self.status.spec().console) {
+            let error = self.error(ErrorCode::Unsupported, verb, &format!("its console is `{console}`"));
             return Err(error.hint("use `pollux logs`"));
         }
-        let failed = |error: std::io::Error| self.refuse(ErrorCode::Failed, verb, &error.to_string());
+        let failed = |error: std::io::Error| self.error(ErrorCode::Failed, verb, &error.to_string());
         let stream = *connection.get_ref();
         let writer = stream.try_clone().map_err(failed)?;
-        writer
-            .set_write_timeout(None)
-            .and_then(|()| wire::send(stream, &Response::Attached, &[]))
-            .map_err(failed)?;
-        let show = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
-        let _subscription = self.viewers.subscribe(show).map_err(failed)?;
+        writer.set_write_timeout(None).and_then(|()| wire::send(stream, &Response::Attached, &[])).map_err(failed)?;
+        let send_output = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
+        let _subscription = self.viewers.subscribe(send_output).map_err(failed)?;
         while let Ok((StreamRequest::Stdin, bytes)) = wire::receive(connection) {
             if !has_input || self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
                 break;
             }
         }
-        // Ends a write that the subscription's thread may be blocked in.
+        // Interrupts a write that the subscription's thread may be blocked in.
         let _ = stream.shutdown(Shutdown::Both);
         Ok(None)
     }
@@ -354,7 +333,7 @@ impl Control {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arbiter::Probe;
+    use crate::arbiter::ArbiterProbe;
     use crate::inspect::Inspector;
     use pollux_io::events::{Inbox, inbox};
 
@@ -377,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_leaves_only_if_the_workload_does_not_depend_on_it() {
+    fn leave_is_refused_when_workload_depends_on_replica() {
         for (role, leaves) in
             [(Role::Waiting, true), (Role::Solo, false), (Role::Primary, false), (Role::Backup, false)]
         {
@@ -387,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn stop_presses_the_power_button_once_and_keeps_the_earliest_deadline() {
+    fn stop_presses_power_button_once_and_keeps_earliest_deadline() {
         let (control, inbox) = control(Role::Primary);
         for seconds in [3600.0, 3600.0, 0.01] {
             control.stop(Duration::from_secs_f64(seconds)).unwrap();
@@ -397,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_awaits_its_backup_is_continued_only_by_unprotect() {
+    fn only_unprotect_resumes_guest_awaiting_backup() {
         let (control, inbox) = control(Role::Solo);
         control.status.lock().protection = ProtectionState::AwaitingBackup;
         assert_eq!(control.pause(false).unwrap_err().code, ErrorCode::WrongState);
@@ -408,10 +387,10 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_not_released_while_the_arbiter_does_not_respond() {
+    fn unprotect_fails_while_arbiter_is_unreachable() {
         let (control, inbox) = control(Role::Primary);
         let mut responses = vec![Ok(()), Err("timed out".to_owned())];
-        control.join.set_probe(Probe(Box::new(move || responses.pop().unwrap())));
+        control.join.set_probe(ArbiterProbe(Box::new(move || responses.pop().unwrap())));
         assert_eq!(control.unprotect().unwrap_err().code, ErrorCode::StoreUnavailable);
         assert_eq!(inbox.try_next(), None);
         control.unprotect().unwrap();

@@ -21,7 +21,7 @@ pub fn error_code(error: &(dyn Error + 'static)) -> Option<ErrorCode> {
         NetworkError: pollux_io::net::NetError, pollux_io::link::LinkError, pollux_switch::SwitchError,
             pollux_switch::PortError;
         TrustError: pollux_trust::JoinError, pollux_trust::ConnectError, pollux_trust::TrustError;
-        StoreUnavailable: pollux_store::AnyArbiterError, pollux_store::folder::ArbiterError;
+        StoreUnavailable: pollux_store::StoreError, pollux_store::directory::DirectoryError;
     }
     None
 }

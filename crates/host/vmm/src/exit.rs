@@ -9,12 +9,12 @@ pub const FAILED: u8 = 1;
 pub const HALTED: u8 = 70;
 /// The replicas, or a recording and its replay, have diverged.
 pub const DIVERGED: u8 = 71;
-/// This host's disk has failed or hangs, and the peer's has not.
+/// This host's disk has failed or hung, while the peer's disk works.
 pub const DISK: u8 = 72;
 /// The guest has requested a reset, and `on-reset` is `stop`.
 pub const RESET: u8 = 73;
 
-/// Logs why a node has finished, and returns the exit status for it.
+/// Logs why the replication loop has finished, and returns the exit status.
 pub(crate) fn report(outcome: &Outcome) -> u8 {
     let (status, cause) = match outcome {
         Outcome::PoweredOff { status } => {
@@ -27,10 +27,7 @@ pub(crate) fn report(outcome: &Outcome) -> u8 {
             return RESET;
         }
         Outcome::Halted(HaltCause::Protocol(
-            reason @ (HaltReason::PeerEnded
-            | HaltReason::Left
-            | HaltReason::Released
-            | HaltReason::HandedOver(_)),
+            reason @ (HaltReason::PeerEnded | HaltReason::Left | HaltReason::Released | HaltReason::HandedOver(_)),
         )) => {
             tracing::info!("{reason}");
             return 0;
@@ -38,19 +35,20 @@ pub(crate) fn report(outcome: &Outcome) -> u8 {
         Outcome::Halted(HaltCause::Protocol(reason @ HaltReason::Stalled)) => (DISK, reason.to_string()),
         Outcome::Halted(HaltCause::Protocol(reason)) => (HALTED, reason.to_string()),
         Outcome::Halted(HaltCause::Diverged(divergence)) => {
-            (DIVERGED, format!("the replicas differ at icount {}: {}", divergence.icount, divergence.what))
+            (DIVERGED, format!("the replicas differ at icount {}: {}", divergence.icount, divergence.difference))
         }
-        Outcome::Halted(HaltCause::DiskDiffers { slot, request, here, there }) => (
+        Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }) => (
             DISK,
             format!(
-                "request {request} of disk {slot} ended as {here:?} here and as {there:?} on the primary"
+                "request {request} on disk {slot} completed with {local:?} on this host, but with \
+                 {remote:?} on the primary"
             ),
         ),
-        Outcome::Halted(HaltCause::DiskUnknown { slot, request }) => {
-            (DISK, format!("request {request} of disk {slot} reads where a write has failed on the primary"))
+        Outcome::Halted(HaltCause::DiskContentUnknown { slot, request }) => {
+            (DISK, format!("request {request} on disk {slot} reads a range whose write failed on the primary"))
         }
-        Outcome::Halted(HaltCause::DiskFault { slot, fault: DiskFault::Hangs }) => {
-            (DISK, format!("disk {slot} of this host does not respond within disk-timeout"))
+        Outcome::Halted(HaltCause::DiskFault { slot, fault: DiskFault::Hung }) => {
+            (DISK, format!("disk {slot} of this host did not respond within disk-timeout"))
         }
     };
     tracing::error!("halted: {cause}");

@@ -1,19 +1,21 @@
-//! The journal: the last hours of a VM that runs, as recordings one after the other, each from a snapshot of its own.
+//! The history: the recent execution of a running VM, stored as consecutive recordings that each start with a
+//! snapshot.
 //!
 //! ```text
-//!  vm.1766518547.00000000000000000000.rec   a snapshot, and all that entered the machine until the next one begins
-//!  vm.1766518547.00000000734120418833.rec   the same; older ones go when all of them take too much
+//!  vm.1766518547.00000000000000000000.rec   a snapshot, and all inputs until the next recording
+//!  vm.1766518547.00000000734120418833.rec   the same; the oldest are removed at the size limit
 //! ```
 //!
-//! Invariants: the VM never waits for its journal, nor for the directory that it is in. What the disk does not take in time is a
-//! gap: the recording ends, good up to there, and the next one begins when it is due. A recording goes on until the next
-//! one's snapshot is whole, so that nothing is lost if the VM dies in between. A new backup, and an observer, come first for
-//! the one image that a machine has.
+//! Invariants:
+//! - The VM never waits for the history or its directory. If the disk is too slow, the recording ends at a
+//!   valid point, and the history has a gap until the next recording is due.
+//! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
+//! - Joining backups and observers have priority for the machine's single copy-on-write snapshot.
 //!
-//! Not here: the recordings themselves (`recorder`), what can be done with them (`pollux-replay`).
+//! [`crate::recorder`] writes the files, and `pollux-replay` replays them.
 
+use crate::host_io::SystemIo;
 use crate::memory;
-use crate::ports::HostPorts;
 use crate::recorder::Recorder;
 use anyhow::Context;
 use pollux_api::Spec;
@@ -21,117 +23,119 @@ use pollux_api::spec::History;
 use pollux_codec::logfile;
 use pollux_io::clock;
 use pollux_machine::Freeze;
-use pollux_replica::{HostTime, Node};
+use pollux_replica::{HostTime, Replicator};
 use pollux_types::{Icount, Lsn, Record, RecordBody};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Time between two turns that goes into a snapshot while the guest executes, in nanoseconds.
-const PORTION_NS: u64 = 50_000;
-/// Pages looked at between two looks at the clock.
-const PAGES: usize = 8;
-/// Bytes that are handed over at once.
-const PART_BYTES: usize = 256 << 10;
-/// When to look again whether something is possible that is not now.
-const LOOK_AGAIN_NS: u64 = 10_000_000;
-/// How often the host is asked how much memory it has left.
-const ASK_MEMORY_EVERY_NS: u64 = 50_000_000;
-/// How long a snapshot may take: what it keeps of the guest's memory is not given back before.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
-/// How long the VM's end waits for the disk.
-const END_MAX: Duration = Duration::from_secs(2);
+/// Time spent on a snapshot per iteration of the replication loop.
+const TIME_BUDGET_NS: u64 = 50_000;
+/// Pages processed between two reads of the clock.
+const PAGES_PER_BATCH: usize = 8;
+/// Size of the chunks that are passed to the recorder.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Delay before a blocked step is retried.
+const RETRY_DELAY_NS: u64 = 10_000_000;
+/// How often the host's available memory is checked.
+const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
+/// Maximum duration of a snapshot, which retains copies of guest pages until it ends.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an exiting VM waits for the last recording to be written.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a journal's recordings end with.
+/// The file extension of recordings.
 const SUFFIX: &str = ".rec";
 
-/// Where a journal is, and how much room it has.
+/// A history directory and its size limit.
 #[derive(Clone, Debug)]
-struct Room {
-    folder: PathBuf,
-    /// What the names of this VM's recordings begin with.
-    first: String,
+struct HistoryDir {
+    directory: PathBuf,
+    /// The file name prefix of this VM's recordings.
+    prefix: String,
     keep_bytes: u64,
 }
 
-/// A journal, as the VM's thread has it.
+/// Writes the history from the VM's thread.
 #[derive(Debug)]
-pub(crate) struct Journal {
-    room: Room,
-    /// When this process began, in seconds since 1970: a VM that is started anew counts its steps anew.
-    since_s: u64,
-    every: Duration,
+pub(crate) struct HistoryWriter {
+    storage: HistoryDir,
+    /// The start of this process, in seconds since the Unix epoch. It is part of the file names because
+    /// icount restarts with each process.
+    started_s: u64,
+    interval: Duration,
     due_at: HostTime,
-    /// None begins earlier, however large the last one gets.
+    /// No recording starts before this time, even if the current one is large.
     not_before: HostTime,
-    memory_at: HostTime,
+    next_memory_check: HostTime,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Records are written, or nothing is.
-    Resting,
-    /// A snapshot of this instant, begun then, is measured, then written; with what there was no room for.
+    /// No snapshot is in progress.
+    Idle,
+    /// The snapshot of this icount, started at this time, is being measured. `Reading` then writes it, and
+    /// holds the bytes that the recorder has not accepted yet.
     Measuring(Icount, HostTime),
     Reading(Icount, HostTime, Vec<u8>),
 }
 
-impl Journal {
-    /// Creates the directory of the history that `spec` asks for, and checks that it is writable.
+impl HistoryWriter {
+    /// Creates the history directory that `spec` names, and checks that it is writable. Returns `None` if
+    /// `spec` has no history.
     pub(crate) fn open(spec: &Spec) -> anyhow::Result<Option<Self>> {
         let Some(History { dir, keep, interval }) = &spec.history else { return Ok(None) };
         let writable = std::fs::create_dir_all(dir).and_then(|()| tempfile::tempfile_in(dir));
-        writable.with_context(|| format!("cannot keep a history in {}", dir.display()))?;
+        writable.with_context(|| format!("cannot write to the history directory {}", dir.display()))?;
         Ok(Some(Self {
-            room: Room { folder: dir.clone(), first: format!("{}.", spec.name), keep_bytes: keep.0 },
-            since_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
-            every: interval.0,
+            storage: HistoryDir { directory: dir.clone(), prefix: format!("{}.", spec.name), keep_bytes: keep.0 },
+            started_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+            interval: interval.0,
             due_at: HostTime(0),
             not_before: HostTime(0),
-            memory_at: HostTime(0),
-            stage: Stage::Resting,
+            next_memory_check: HostTime(0),
+            stage: Stage::Idle,
         }))
     }
 
-    /// Whether the machine's image is the journal's.
-    pub(crate) fn is_at_work(&self) -> bool {
+    /// Returns whether the history holds the machine's copy-on-write snapshot.
+    pub(crate) fn is_active(&self) -> bool {
         matches!(self.stage, Stage::Measuring(..) | Stage::Reading(..))
     }
 
-    /// Between two turns. `is_taken`: the machine's image is another one's, or soon will be. Returns when to come back.
-    pub(crate) fn work<M: Freeze>(
+    /// Advances the history between iterations, and returns the time of the next call. `is_preempted` means
+    /// that another job holds or has requested the snapshot.
+    pub(crate) fn poll<M: Freeze>(
         &mut self,
-        node: &mut Node<M>,
-        ports: &mut HostPorts,
-        is_taken: bool,
+        replicator: &mut Replicator<M>,
+        io: &mut SystemIo,
+        is_preempted: bool,
     ) -> HostTime {
         let now = clock::now();
-        match std::mem::replace(&mut self.stage, Stage::Resting) {
-            Stage::Resting if now < self.due_at && (now < self.not_before || !self.is_large(ports)) => {
-                self.due_at
+        match std::mem::replace(&mut self.stage, Stage::Idle) {
+            Stage::Idle if now < self.due_at && (now < self.not_before || !self.is_recording_large(io)) => self.due_at,
+            // A backup that only applies checkpoints has nothing to record until it takes over.
+            Stage::Idle if matches!(replicator, Replicator::Standby(_)) && !replicator.strategy().backup_executes() => {
+                now.after(10 * RETRY_DELAY_NS)
             }
-            // A backup that executes nothing has nothing to record before it has taken over.
-            Stage::Resting if matches!(node, Node::Standby(_)) && !node.strategy().executes() => {
-                now.after(10 * LOOK_AGAIN_NS)
-            }
-            Stage::Resting if is_taken || memory::is_short() => now.after(10 * LOOK_AGAIN_NS),
-            Stage::Resting if !node.is_at_rest() => now,
-            Stage::Resting => self.begin(node, ports, now),
+            Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY_NS),
+            Stage::Idle if !replicator.request_step_boundary() => now,
+            Stage::Idle => self.start_snapshot(replicator, io, now),
             Stage::Measuring(at, since) | Stage::Reading(at, since, _)
-                if is_taken
-                    || node.machine().inspector().and_then(|image| image.frozen_at()) != Some(at)
-                    || self.is_hopeless(since, now, ports) =>
+                if is_preempted
+                    || replicator.machine().inspector().and_then(|image| image.frozen_at()) != Some(at)
+                    || self.should_abort(since, now, io) =>
             {
-                self.give_up(node, ports, is_taken);
-                now.after(LOOK_AGAIN_NS)
+                self.abort_snapshot(replicator, io, is_preempted);
+                now.after(RETRY_DELAY_NS)
             }
             Stage::Measuring(at, since) => {
-                let until = now.after(PORTION_NS);
+                let deadline = now.after(TIME_BUDGET_NS);
                 let mut measured = None;
-                while measured.is_none() && clock::now() < until {
-                    measured = node.machine().measure_frozen(PAGES);
+                while measured.is_none() && clock::now() < deadline {
+                    measured = replicator.machine().measure_frozen(PAGES_PER_BATCH);
                 }
                 self.stage = match measured {
                     Some(bytes) => Stage::Reading(at, since, logfile::encode_header(bytes)),
@@ -139,45 +143,51 @@ impl Journal {
                 };
                 now
             }
-            Stage::Reading(at, since, bytes) => self.read(node, ports, (at, since), bytes),
+            Stage::Reading(at, since, bytes) => self.read(replicator, io, (at, since), bytes),
         }
     }
 
-    /// Whether the records under way take so much that the oldest recording must go soon. A snapshot is as large as it is.
-    fn is_large(&self, ports: &mut HostPorts) -> bool {
-        ports.recorders.current.as_ref().is_some_and(|recorder| recorder.bytes() > self.room.keep_bytes / 4)
+    /// Returns whether the current recording's records, without its snapshot, exceed a quarter of the size
+    /// limit.
+    fn is_recording_large(&self, io: &mut SystemIo) -> bool {
+        io.recorders.current.as_ref().is_some_and(|recorder| recorder.bytes() > self.storage.keep_bytes / 4)
     }
 
-    fn is_short(&mut self, now: HostTime) -> bool {
-        let is_due = now >= self.memory_at;
+    fn is_short_of_memory(&mut self, now: HostTime) -> bool {
+        let is_due = now >= self.next_memory_check;
         if is_due {
-            self.memory_at = now.after(ASK_MEMORY_EVERY_NS);
+            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL_NS);
         }
-        is_due && memory::is_short()
+        is_due && memory::is_low()
     }
 
-    fn is_hopeless(&mut self, since: HostTime, now: HostTime, ports: &mut HostPorts) -> bool {
-        now.since(since) > SNAPSHOT_MAX.as_nanos() as u64
-            || self.is_short(now)
-            || ports.recorders.next.as_ref().is_none_or(Recorder::has_failed)
+    fn should_abort(&mut self, since: HostTime, now: HostTime, io: &mut SystemIo) -> bool {
+        now.since(since) > SNAPSHOT_TIMEOUT.as_nanos() as u64
+            || self.is_short_of_memory(now)
+            || io.recorders.next.as_ref().is_none_or(Recorder::has_failed)
     }
 
-    /// Freezes the machine here and now: what enters it from now on is in the next recording, and in the former one until
-    /// that is whole.
-    fn begin<M: Freeze>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, now: HostTime) -> HostTime {
-        self.due_at = now.after(self.every.as_nanos() as u64);
-        let at = node.machine().icount();
-        let name = format!("{}{}.{:020}{SUFFIX}", self.room.first, self.since_s, at.0);
-        let (path, room) = (self.room.folder.join(&name), self.room.clone());
-        match Recorder::begin(path, move || room.make()) {
+    /// Freezes the machine and starts the next recording. Inputs go to both recordings until the snapshot is
+    /// complete.
+    fn start_snapshot<M: Freeze>(
+        &mut self,
+        replicator: &mut Replicator<M>,
+        io: &mut SystemIo,
+        now: HostTime,
+    ) -> HostTime {
+        self.due_at = now.after(self.interval.as_nanos() as u64);
+        let at = replicator.machine().icount();
+        let name = format!("{}{}.{:020}{SUFFIX}", self.storage.prefix, self.started_s, at.0);
+        let (path, storage) = (self.storage.directory.join(&name), self.storage.clone());
+        match Recorder::spawn_nonblocking(path, move || storage.prune()) {
             Ok(recorder) => {
-                node.machine().freeze();
-                ports.recorders.next = Some(recorder);
+                replicator.machine().freeze();
+                io.recorders.next = Some(recorder);
                 self.stage = Stage::Measuring(at, now);
                 now
             }
             Err(error) => {
-                tracing::error!(%error, "the journal has a gap; the VM runs on");
+                tracing::error!(%error, "cannot start a recording; the history will have a gap");
                 self.due_at
             }
         }
@@ -185,115 +195,117 @@ impl Journal {
 
     fn read<M: Freeze>(
         &mut self,
-        node: &mut Node<M>,
-        ports: &mut HostPorts,
+        replicator: &mut Replicator<M>,
+        io: &mut SystemIo,
         (at, since): (Icount, HostTime),
         mut bytes: Vec<u8>,
     ) -> HostTime {
-        let until = clock::now().after(PORTION_NS);
-        let mut is_more = true;
-        while is_more && bytes.len() < PART_BYTES && clock::now() < until {
-            is_more = node.machine().read_frozen(PAGES, &mut bytes);
+        let deadline = clock::now().after(TIME_BUDGET_NS);
+        let mut has_more = true;
+        while has_more && bytes.len() < CHUNK_BYTES && clock::now() < deadline {
+            has_more = replicator.machine().read_frozen(PAGES_PER_BATCH, &mut bytes);
         }
         let now = clock::now();
-        let recorders = &mut ports.recorders;
+        let recorders = &mut io.recorders;
         let Some(recorder) = &mut recorders.next else { return now };
-        if is_more && bytes.len() < PART_BYTES {
+        if has_more && bytes.len() < CHUNK_BYTES {
             self.stage = Stage::Reading(at, since, bytes);
             return now;
         }
-        if let Err(bytes) = recorder.give(bytes) {
+        if let Err(bytes) = recorder.try_write_snapshot(bytes) {
             self.stage = Stage::Reading(at, since, bytes);
-            return now.after(LOOK_AGAIN_NS);
+            return now.after(RETRY_DELAY_NS);
         }
-        if is_more {
+        if has_more {
             self.stage = Stage::Reading(at, since, Vec::new());
             return now;
         }
-        recorder.open();
-        if let Some(former) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
-            end(former, node.machine().icount());
+        recorder.finish_snapshot();
+        if let Some(previous) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
+            end_recording(previous, replicator.machine().icount());
         }
-        node.machine().thaw();
+        replicator.machine().thaw();
         now
     }
 
-    /// Lets the snapshot go; the former recording goes on. The next one is due when it would have been, or soon if this one
-    /// was in somebody's way.
-    fn give_up<M: Freeze>(&mut self, node: &mut Node<M>, ports: &mut HostPorts, is_taken: bool) {
-        if is_taken {
+    /// Abandons the snapshot and continues the current recording. The next attempt follows within a second if
+    /// this one was preempted, and on schedule otherwise.
+    fn abort_snapshot<M: Freeze>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo, is_preempted: bool) {
+        if is_preempted {
             self.due_at = self.due_at.min(clock::now().after(1_000_000_000));
         } else {
             self.not_before = self.due_at;
-            tracing::warn!("a snapshot for the journal could not be written; its last recording goes on");
-            node.machine().thaw();
+            tracing::warn!("cannot write a history snapshot; continuing the current recording");
+            replicator.machine().thaw();
         }
-        ports.recorders.next = None;
+        io.recorders.next = None;
     }
 
-    /// The VM has ended at this instant. Waits a little for the disk.
-    pub(crate) fn end(&mut self, at: Icount, ports: &mut HostPorts) {
-        ports.recorders.next = None;
-        let Some(thread) = ports.recorders.current.take().and_then(|last| end(last, at)) else { return };
-        let begun = Instant::now();
+    /// Ends the history at icount `at`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
+    pub(crate) fn close(&mut self, at: Icount, io: &mut SystemIo) {
+        io.recorders.next = None;
+        let Some(thread) = io.recorders.current.take().and_then(|last| end_recording(last, at)) else { return };
+        let started = Instant::now();
         while !thread.is_finished() {
-            if begun.elapsed() > END_MAX {
-                return tracing::error!("the disk is too slow: the journal's end is not whole");
+            if started.elapsed() > CLOSE_TIMEOUT {
+                return tracing::error!("timed out writing the history; its last recording is incomplete");
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// Ends a recording at an instant, up to which nothing more has entered the machine.
-fn end(mut recorder: Recorder, at: Icount) -> Option<JoinHandle<io::Result<()>>> {
+/// Ends a recording at icount `at`. The machine must have had no unrecorded input up to that point.
+fn end_recording(mut recorder: Recorder, at: Icount) -> Option<JoinHandle<io::Result<()>>> {
     recorder.append(&Record { lsn: Lsn(0), icount: at, body: RecordBody::Progress }, None);
-    recorder.leave()
+    recorder.finish_in_background()
 }
 
-/// The names of a VM's recordings in a journal's directory, the oldest first.
+/// Returns the file names of the recordings of `vm` in a history directory, oldest first.
 #[must_use]
-pub fn recordings(folder: &Path, vm: &str) -> Vec<String> {
-    let room = Room { folder: folder.into(), first: format!("{vm}."), keep_bytes: u64::MAX };
-    room.list().into_iter().map(|(name, _)| name).collect()
+pub fn recordings(directory: &Path, vm: &str) -> Vec<String> {
+    let storage = HistoryDir { directory: directory.into(), prefix: format!("{vm}."), keep_bytes: u64::MAX };
+    storage.list().into_iter().map(|(name, _)| name).collect()
 }
 
-impl Room {
-    /// Names and sizes, the oldest first.
+impl HistoryDir {
+    /// Returns the names and sizes of this VM's recordings, oldest first.
     fn list(&self) -> Vec<(String, u64)> {
-        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let mut all: Vec<(String, u64)> = entries
             .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())))
-            .filter(|(name, _)| self.is_own(name))
+            .filter(|(name, _)| self.is_recording_name(name))
             .collect();
         all.sort();
         all
     }
 
-    /// Removes this VM's oldest recordings until the rest takes no more than it may, and the disk has room for another.
-    fn make(&self) {
+    /// Removes this VM's oldest recordings until the rest fit the size limit and the disk has space for
+    /// another one.
+    fn prune(&self) {
         let mut all = self.list();
-        // The last one may be under way, and the next one will take as much.
+        // Keep the newest recording, which may be in progress. Its size is the estimate for the next one.
         let Some((_, last)) = all.pop() else { return };
         let mut bytes: u64 = all.iter().map(|(_, len)| len).sum();
-        let mut free = rustix::fs::statvfs(&self.folder)
-            .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let mut free =
+            rustix::fs::statvfs(&self.directory).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
         for (name, len) in all {
             if bytes <= self.keep_bytes && free >= last {
                 break;
             }
-            match std::fs::remove_file(self.folder.join(&name)) {
+            match std::fs::remove_file(self.directory.join(&name)) {
                 Ok(()) => (bytes, free) = (bytes - len, free.saturating_add(len)),
                 Err(error) => {
-                    tracing::warn!(%error, name, "an old recording of the journal cannot be removed")
+                    tracing::warn!(%error, name, "cannot remove an old recording")
                 }
             }
         }
     }
 
-    /// Whether a file is a recording of this VM's journal: another VM's name may begin like this one's.
-    fn is_own(&self, name: &str) -> bool {
-        let rest = name.strip_prefix(&self.first).and_then(|rest| rest.strip_suffix(SUFFIX));
+    /// Returns whether `name` is a recording of this VM. The prefix is not enough, because another VM's name
+    /// may start with it.
+    fn is_recording_name(&self, name: &str) -> bool {
+        let rest = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(SUFFIX));
         rest.and_then(|rest| rest.split_once('.'))
             .is_some_and(|(since, at)| [since, at].iter().all(|number| number.parse::<u64>().is_ok()))
     }
@@ -304,19 +316,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_recordings_of_this_vm_go_and_nothing_else() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let put = |name: &str| std::fs::write(folder.path().join(name), [0; 100]).expect("room");
+    fn prune_removes_only_oldest_recordings_of_vm() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let create = |name: &str| std::fs::write(directory.path().join(name), [0; 100]).expect("write the test file");
         let others = ["other.1.0.rec", "vm.rec", "vm.test.1.0.rec", "vm.txt", "vm2.1.0.rec"];
-        others.into_iter().chain(["vm.1.1.rec", "vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]).for_each(put);
-        Room { folder: folder.path().into(), first: "vm.".into(), keep_bytes: 200 }.make();
-        let mut left: Vec<String> = std::fs::read_dir(folder.path())
-            .expect("there")
-            .map(|entry| entry.expect("there").file_name().into_string().expect("a name"))
+        others.into_iter().chain(["vm.1.1.rec", "vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]).for_each(create);
+        HistoryDir { directory: directory.path().into(), prefix: "vm.".into(), keep_bytes: 200 }.prune();
+        let mut remaining: Vec<String> = std::fs::read_dir(directory.path())
+            .expect("list the directory")
+            .map(|entry| entry.expect("read the directory entry").file_name().into_string().expect("the name is UTF-8"))
             .collect();
-        left.sort();
+        remaining.sort();
         let mut expected = [&others[..], &["vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]].concat();
         expected.sort_unstable();
-        assert_eq!(left, expected);
+        assert_eq!(remaining, expected);
     }
 }

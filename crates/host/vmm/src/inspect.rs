@@ -1,263 +1,264 @@
-//! Inspection sessions: an observer reads the machine as it was at one instant, while the guest continues.
+//! Inspection sessions: an observer reads a copy-on-write snapshot of the machine while the guest continues.
 //!
 //! ```text
-//!  observer (another process)          a thread of the API server           the guest's thread, between two steps
-//!     Inspect ────────────────────────► InspectSession ───────────────────► freezes an image
+//!  observer (another process)          API server thread                    guest's thread, between two steps
+//!     Inspect ────────────────────────► InspectSession ───────────────────► freezes a snapshot
 //!     ◄── Frozen
-//!     Read { address, length } ───────► request ──────────────────────────► copies from the image
+//!     Read { address, length } ───────► request ──────────────────────────► copies from the snapshot
 //!     ◄── Memory, and the bytes
 //! ```
 //!
-//! Invariants: the VM never waits for an observer, and works for one only a little between two turns; an observer that
-//! hangs, dies or talks nonsense costs an image that is kept for [`SITTING_MAX`] at most, and never when this host is
-//! short of memory or a new backup is made, which needs the one image that there is.
+//! Invariants: the VM never waits for an observer, and spends bounded time on it per iteration. An observer
+//! that hangs, crashes or misbehaves holds the snapshot for at most [`MAX_SESSION_DURATION`]. The session
+//! ends earlier if the host is short of memory or a joining backup needs the machine's single snapshot.
 //!
-//! Not here: what the memory means (`pollux-observer`), how an image is kept while the guest writes (`pollux-riscv`).
+//! `pollux-observer` interprets the memory, and `pollux-riscv` implements the snapshot.
 
 use crate::memory;
 use pollux_api::server::Outcome;
-use pollux_api::{
-    Connection, Error, ErrorCode, FrozenState, ReplicaRequest, Response, StreamRequest, Workload, wire,
-};
+use pollux_api::{Connection, Error, ErrorCode, FrozenState, ReplicaRequest, Response, StreamRequest, Workload, wire};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_machine::{Freeze, Inspect};
-use pollux_replica::{Event, HostTime, Node};
+use pollux_replica::{Event, HostTime, Replicator};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
-/// How long an observer may look at one instant.
-pub const SITTING_MAX: Duration = Duration::from_secs(10);
-/// How long one may sit there without a question.
-pub const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Bytes of one answer.
-pub const READ_BYTES_MAX: u32 = 256 << 10;
-/// Bytes of a scrap of memory.
-pub const SCRAP_BYTES: usize = 256;
-/// Scraps that are gathered at once: their addresses fit into one request.
-pub const SCRAPS_MAX: usize = 160;
-/// Time between two turns that goes into answers while the guest executes, in nanoseconds.
-const PORTION_NS: u64 = 50_000;
-/// Pages that are looked at between two looks at the clock.
-const PAGES: u64 = 64;
-/// How long an instant is waited for at which no hart is in the midst of the kernel's work, in nanoseconds.
-const QUIET_WITHIN_NS: u64 = 20_000_000;
-/// How often the host is asked how much memory it has left.
-const ASK_MEMORY_EVERY_NS: u64 = 50_000_000;
+/// How long an observer may hold a snapshot.
+pub const MAX_SESSION_DURATION: Duration = Duration::from_secs(10);
+/// A session ends after this time without a request.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of one read.
+pub const MAX_READ_BYTES: u32 = 256 << 10;
+/// Bytes read at each address of a gather request.
+pub const GATHER_BYTES: usize = 256;
+/// Maximum number of addresses in a gather request, chosen so that they fit into one message.
+pub const MAX_GATHER_ADDRESSES: usize = 160;
+/// Time spent on a search per iteration of the replication loop.
+const TIME_BUDGET_NS: u64 = 50_000;
+/// Pages processed between two reads of the clock.
+const PAGES_PER_BATCH: u64 = 64;
+/// How long a freeze waits for an instant at which no hart is in the middle of kernel work.
+const QUIESCE_TIMEOUT_NS: u64 = 20_000_000;
+/// How often the host's available memory is checked.
+const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 
-/// What the VM's thread answers.
+/// A reply from the VM's thread.
 #[derive(Debug)]
-enum Answer {
-    Moment(FrozenState),
-    /// `None`: not all of it is memory.
+enum Reply {
+    Frozen(FrozenState),
+    /// `None` if part of the range is not RAM.
     Bytes(Option<Vec<u8>>),
     Page(Option<u64>),
-    Not(ErrorCode, &'static str),
+    Rejected(ErrorCode, &'static str),
 }
 
-/// An observer, as the VM's thread sees it: one question at a time.
+/// The VM thread's channels to one observer. One request is outstanding at a time.
 #[derive(Debug)]
 pub(crate) struct InspectSession {
-    questions: Receiver<StreamRequest>,
-    answers: SyncSender<Answer>,
+    requests: Receiver<StreamRequest>,
+    replies: SyncSender<Reply>,
 }
 
 #[derive(Debug, Default)]
 enum Stage {
     #[default]
-    Empty,
-    /// An instant is waited for.
-    Wanted(InspectSession, HostTime),
-    Taken(Sitting),
-    /// The same, and a page is searched for that begins so, from there on.
-    Searching(Sitting, u64, String),
+    Idle,
+    /// A session has been waiting for a freeze since this time.
+    Requested(InspectSession, HostTime),
+    Active(ActiveSession),
+    /// The session is searching, from this address on, for a page that starts with this text.
+    Searching(ActiveSession, u64, String),
 }
 
-/// An observer who looks at an image.
+/// A session that holds the snapshot.
 #[derive(Debug)]
-struct Sitting {
+struct ActiveSession {
     session: InspectSession,
-    /// The image's instant.
+    /// The icount of the snapshot.
     at: Icount,
-    begun: HostTime,
-    asked: HostTime,
+    started: HostTime,
+    last_request_at: HostTime,
 }
 
-impl Sitting {
-    /// Also says whether there is more to do at once.
-    fn hear<M: Freeze>(self, question: StreamRequest, machine: &mut M, now: HostTime) -> (Stage, bool) {
-        let bytes = match question {
+impl ActiveSession {
+    /// Handles a request. Returns the next stage, and whether more work is ready.
+    fn handle_request<M: Freeze>(self, request: StreamRequest, machine: &mut M, now: HostTime) -> (Stage, bool) {
+        let bytes = match request {
             StreamRequest::Find { from, text } if text.len() <= PAGE_BYTES as usize => {
                 return (Stage::Searching(self, from, text), true);
             }
             StreamRequest::Read { address: addr, length: len } => {
-                machine.inspector().and_then(|image| gather(image, &[addr], len.min(READ_BYTES_MAX) as usize))
+                machine.inspector().and_then(|snapshot| gather(snapshot, &[addr], len.min(MAX_READ_BYTES) as usize))
             }
             StreamRequest::Gather(addrs) => {
-                machine.inspector().and_then(|image| gather(image, &addrs, SCRAP_BYTES))
+                machine.inspector().and_then(|snapshot| gather(snapshot, &addrs, GATHER_BYTES))
             }
-            StreamRequest::Snapshot => next_piece(machine),
+            StreamRequest::Snapshot => next_snapshot_chunk(machine),
             _ => None,
         };
-        (self.answer(Answer::Bytes(bytes), now), false)
+        (self.reply(Reply::Bytes(bytes), now), false)
     }
 
-    fn answer(self, answer: Answer, now: HostTime) -> Stage {
-        let _ = self.session.answers.try_send(answer);
-        Stage::Taken(Self { asked: now, ..self })
+    fn reply(self, reply: Reply, now: HostTime) -> Stage {
+        let _ = self.session.replies.try_send(reply);
+        Stage::Active(Self { last_request_at: now, ..self })
     }
 
-    /// When it is over, whatever the observer does, and if it does nothing.
-    fn ends(&self) -> HostTime {
-        let after = |time: HostTime, most: Duration| time.after(most.as_nanos() as u64);
-        after(self.begun, SITTING_MAX).min(after(self.asked, SILENCE_MAX))
+    /// Returns when the session expires, by total duration or by idle time.
+    fn deadline(&self) -> HostTime {
+        let after = |time: HostTime, duration: Duration| time.after(duration.as_nanos() as u64);
+        after(self.started, MAX_SESSION_DURATION).min(after(self.last_request_at, IDLE_TIMEOUT))
     }
 }
 
-/// The guest thread's half.
+/// The guest thread's side of inspection.
 #[derive(Debug)]
 pub(crate) struct Inspector {
     sessions: Receiver<InspectSession>,
     stage: Stage,
-    memory_at: HostTime,
+    next_memory_check: HostTime,
 }
 
 impl Inspector {
     pub(crate) fn new(events: EventSender) -> (Self, InspectSessions) {
         let (sender, sessions) = channel();
         (
-            Self { sessions, stage: Stage::Empty, memory_at: HostTime(0) },
+            Self { sessions, stage: Stage::Idle, next_memory_check: HostTime(0) },
             InspectSessions { sessions: sender, events },
         )
     }
 
-    /// Between two turns. `is_copied`: the image is another one's, or soon will be. Returns until when to come back at the
-    /// latest, if there is more to do.
-    pub(crate) fn work<M: Freeze>(&mut self, node: &mut Node<M>, is_copied: bool) -> Option<HostTime> {
+    /// Advances the session between iterations. `is_preempted` means that another job holds or has requested
+    /// the snapshot. Returns the time of the next call, if work remains.
+    pub(crate) fn poll<M: Freeze>(&mut self, replicator: &mut Replicator<M>, is_preempted: bool) -> Option<HostTime> {
         let now = clock::now();
-        let (stage, again) = match std::mem::take(&mut self.stage) {
-            Stage::Empty => match self.sessions.try_recv().ok() {
-                Some(session) => (Stage::Wanted(session, now), true),
+        let (stage, has_more) = match std::mem::take(&mut self.stage) {
+            Stage::Idle => match self.sessions.try_recv().ok() {
+                Some(session) => (Stage::Requested(session, now), true),
                 None => return None,
             },
-            Stage::Wanted(session, _) if is_copied => {
-                let _ = session.answers.try_send(Answer::Not(
+            Stage::Requested(session, _) if is_preempted => {
+                let _ = session.replies.try_send(Reply::Rejected(
                     ErrorCode::WrongState,
                     "it is being copied for a backup, a snapshot or the history; try again",
                 ));
-                (Stage::Empty, true)
+                (Stage::Idle, true)
             }
-            Stage::Wanted(session, since) => {
-                let machine = node.machine();
-                // A backup that has taken half a checkpoint is of no instant. Who cannot look at all is told at once.
-                let is_time = machine.inspector().is_none_or(|image| {
-                    !machine.is_amid() && (image.is_quiet() || now.since(since) > QUIET_WITHIN_NS)
+            Stage::Requested(session, since) => {
+                let machine = replicator.machine();
+                // A backup in the middle of applying a checkpoint has no consistent state. A machine without
+                // inspection support is rejected at once.
+                let is_ready = machine.inspector().is_none_or(|snapshot| {
+                    !machine.is_mid_step() && (snapshot.is_quiescent() || now.since(since) > QUIESCE_TIMEOUT_NS)
                 });
-                (if is_time { begin(session, machine, now) } else { Stage::Wanted(session, since) }, true)
+                (if is_ready { start_session(session, machine, now) } else { Stage::Requested(session, since) }, true)
             }
-            Stage::Taken(sitting) | Stage::Searching(sitting, ..)
-                if is_copied
-                    || now > sitting.ends()
-                    || node.machine().inspector().and_then(|image| image.frozen_at()) != Some(sitting.at)
-                    || self.is_short(now) =>
+            Stage::Active(active) | Stage::Searching(active, ..)
+                if is_preempted
+                    || now > active.deadline()
+                    || replicator.machine().inspector().and_then(|snapshot| snapshot.frozen_at())
+                        != Some(active.at)
+                    || self.is_short_of_memory(now) =>
             {
-                if !is_copied {
-                    node.machine().thaw();
+                if !is_preempted {
+                    replicator.machine().thaw();
                 }
-                (Stage::Empty, true)
+                (Stage::Idle, true)
             }
-            Stage::Taken(sitting) => match sitting.session.questions.try_recv() {
-                Ok(question) => sitting.hear(question, node.machine(), now),
-                Err(TryRecvError::Empty) => (Stage::Taken(sitting), false),
+            Stage::Active(active) => match active.session.requests.try_recv() {
+                Ok(request) => active.handle_request(request, replicator.machine(), now),
+                Err(TryRecvError::Empty) => (Stage::Active(active), false),
                 Err(TryRecvError::Disconnected) => {
-                    node.machine().thaw();
-                    (Stage::Empty, true)
+                    replicator.machine().thaw();
+                    (Stage::Idle, true)
                 }
             },
-            Stage::Searching(sitting, from, text) => {
-                let find = |image| search(image, from, text.as_bytes(), now.after(PORTION_NS));
-                match node.machine().inspector().map_or(Ok(None), find) {
-                    Ok(found) => (sitting.answer(Answer::Page(found), now), false),
-                    // Whoever waits for an answer is not silent.
-                    Err(next) => (Stage::Searching(Sitting { asked: now, ..sitting }, next, text), true),
+            Stage::Searching(active, from, text) => {
+                let find = |snapshot| search(snapshot, from, text.as_bytes(), now.after(TIME_BUDGET_NS));
+                match replicator.machine().inspector().map_or(Ok(None), find) {
+                    Ok(found) => (active.reply(Reply::Page(found), now), false),
+                    // An observer that waits for a reply is not idle.
+                    Err(next) => (Stage::Searching(ActiveSession { last_request_at: now, ..active }, next, text), true),
                 }
             }
         };
         self.stage = stage;
-        // Somebody who asks wakes this thread; who hangs does not.
+        // A request wakes this thread, but a hung observer does not, so schedule a call at the deadline.
         match &self.stage {
-            Stage::Taken(sitting) if !again => Some(sitting.ends().after(1)),
+            Stage::Active(active) if !has_more => Some(active.deadline().after(1)),
             _ => Some(now),
         }
     }
 
-    /// Whether the machine's image is an observer's.
-    pub(crate) fn is_taken(&self) -> bool {
-        matches!(self.stage, Stage::Taken(_) | Stage::Searching(..))
+    /// Returns whether an observer holds the machine's snapshot.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.stage, Stage::Active(_) | Stage::Searching(..))
     }
 
-    fn is_short(&mut self, now: HostTime) -> bool {
-        let is_due = now >= self.memory_at;
+    fn is_short_of_memory(&mut self, now: HostTime) -> bool {
+        let is_due = now >= self.next_memory_check;
         if is_due {
-            self.memory_at = now.after(ASK_MEMORY_EVERY_NS);
+            self.next_memory_check = now.after(MEMORY_CHECK_INTERVAL_NS);
         }
-        is_due && memory::is_short()
+        is_due && memory::is_low()
     }
 }
 
-/// Freezes an image and tells the session of which instant.
-fn begin<M: Freeze>(session: InspectSession, machine: &mut M, now: HostTime) -> Stage {
-    let Some(memory) = machine.inspector().map(|image| image.inspect_range()) else {
-        let why = "native workloads do not support this; use `pollux exec` or `pollux logs`";
-        let _ = session.answers.try_send(Answer::Not(ErrorCode::Unsupported, why));
-        return Stage::Empty;
+/// Freezes a snapshot and sends its state to the session.
+fn start_session<M: Freeze>(session: InspectSession, machine: &mut M, now: HostTime) -> Stage {
+    let Some(memory) = machine.inspector().map(|snapshot| snapshot.inspect_range()) else {
+        let reason = "native workloads do not support this; use `pollux exec` or `pollux logs`";
+        let _ = session.replies.try_send(Reply::Rejected(ErrorCode::Unsupported, reason));
+        return Stage::Idle;
     };
     machine.freeze();
-    let Some(image) = machine.inspector() else { return Stage::Empty };
-    let at = image.frozen_at().unwrap_or_default();
-    let moment =
-        FrozenState { icount: at.0, memory: (memory.start, memory.end), harts: image.inspect_harts() };
-    let _ = session.answers.try_send(Answer::Moment(moment));
-    Stage::Taken(Sitting { session, at, begun: now, asked: now })
+    let Some(snapshot) = machine.inspector() else { return Stage::Idle };
+    let at = snapshot.frozen_at().unwrap_or_default();
+    let state = FrozenState { icount: at.0, memory: (memory.start, memory.end), harts: snapshot.inspect_harts() };
+    let _ = session.replies.try_send(Reply::Frozen(state));
+    Stage::Active(ActiveSession { session, at, started: now, last_request_at: now })
 }
 
-/// Memory at these addresses, so many bytes at each.
-fn gather(machine: &dyn Inspect, addrs: &[u64], each: usize) -> Option<Vec<u8>> {
+/// Reads `bytes_per_address` bytes at each address. Returns `None` if any range is not RAM.
+fn gather(machine: &dyn Inspect, addrs: &[u64], bytes_per_address: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    for addr in addrs.iter().take(SCRAPS_MAX) {
+    for addr in addrs.iter().take(MAX_GATHER_ADDRESSES) {
         let from = bytes.len();
-        bytes.resize(from + each, 0);
+        bytes.resize(from + bytes_per_address, 0);
         machine.inspect_memory(GuestAddr(*addr), &mut bytes[from..]).then_some(())?;
     }
     Some(bytes)
 }
 
-/// Empty while the image is measured; `None` behind the last.
-fn next_piece<M: Freeze>(machine: &mut M) -> Option<Vec<u8>> {
-    let mut piece = Vec::new();
-    let is_measured = machine.measure_frozen(8 * PAGES as usize).is_some();
-    (!is_measured || machine.read_frozen(PAGES as usize, &mut piece)).then_some(piece)
+/// Returns the next chunk of the serialized snapshot: empty while its size is being measured, and `None`
+/// after the last one.
+fn next_snapshot_chunk<M: Freeze>(machine: &mut M) -> Option<Vec<u8>> {
+    let mut chunk = Vec::new();
+    let is_measured = machine.measure_frozen(8 * PAGES_PER_BATCH as usize).is_some();
+    (!is_measured || machine.read_frozen(PAGES_PER_BATCH as usize, &mut chunk)).then_some(chunk)
 }
 
-/// Looks for a page that begins so. `Err`: not yet, go on from there.
-fn search(machine: &dyn Inspect, from: u64, first: &[u8], until: HostTime) -> Result<Option<u64>, u64> {
+/// Searches for a page that starts with `prefix`. If `deadline` passes, returns `Err` with the address at
+/// which to resume.
+fn search(machine: &dyn Inspect, from: u64, prefix: &[u8], deadline: HostTime) -> Result<Option<u64>, u64> {
     let memory = machine.inspect_range();
-    let mut found = vec![0; first.len()];
+    let mut buffer = vec![0; prefix.len()];
     let Some(mut page) = from.max(memory.start).checked_next_multiple_of(PAGE_BYTES) else { return Ok(None) };
     loop {
-        for _ in 0..PAGES {
+        for _ in 0..PAGES_PER_BATCH {
             if page >= memory.end {
                 return Ok(None);
             }
-            if machine.inspect_memory(GuestAddr(page), &mut found) && found == first {
+            if machine.inspect_memory(GuestAddr(page), &mut buffer) && buffer == prefix {
                 return Ok(Some(page));
             }
             page += PAGE_BYTES;
         }
-        if clock::now() > until {
+        if clock::now() > deadline {
             return Err(page);
         }
     }
@@ -271,31 +272,28 @@ pub(crate) struct InspectSessions {
 }
 
 impl InspectSessions {
-    /// Serves an observer until it disconnects or its image has been released.
+    /// Serves an observer until it disconnects or its snapshot is released.
     pub(crate) fn serve(&self, connection: &mut BufReader<&UnixStream>) -> Outcome {
-        let (requests, questions) = sync_channel(1);
-        let (answers, responses) = sync_channel(1);
-        let refuse = |code, cause: &str| Error::new(code, format!("cannot inspect the machine: {cause}"));
-        let _ = self.sessions.send(InspectSession { questions, answers });
+        let (request_sender, requests) = sync_channel(1);
+        let (replies, responses) = sync_channel(1);
+        let error = |code, cause: &str| Error::new(code, format!("cannot inspect the machine: {cause}"));
+        let _ = self.sessions.send(InspectSession { requests, replies });
         let stream = *connection.get_ref();
-        let _ = stream.set_read_timeout(Some(SITTING_MAX));
-        while self.events.send(Event::Turn).is_ok() {
-            // Another observer may hold the image for one whole session.
-            let (response, payload) = match responses.recv_timeout(SITTING_MAX * 2) {
-                Ok(Answer::Moment(state)) => (Response::Frozen(state), Vec::new()),
-                Ok(Answer::Bytes(bytes)) => {
-                    (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default())
-                }
-                Ok(Answer::Page(page)) => (Response::Page(page), Vec::new()),
-                Ok(Answer::Not(code, cause)) => return Err(refuse(code, cause)),
-                Err(_) => return Err(refuse(ErrorCode::WrongState, "the image has been released")),
+        let _ = stream.set_read_timeout(Some(MAX_SESSION_DURATION));
+        while self.events.send(Event::Wakeup).is_ok() {
+            // Another observer may hold the snapshot for a full session first.
+            let (response, payload) = match responses.recv_timeout(MAX_SESSION_DURATION * 2) {
+                Ok(Reply::Frozen(state)) => (Response::Frozen(state), Vec::new()),
+                Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
+                Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
+                Ok(Reply::Rejected(code, cause)) => return Err(error(code, cause)),
+                Err(_) => return Err(error(ErrorCode::WrongState, "the snapshot has been released")),
             };
-            let Ok((request, _)) =
-                wire::send(stream, &response, &payload).and_then(|()| wire::receive(connection))
+            let Ok((request, _)) = wire::send(stream, &response, &payload).and_then(|()| wire::receive(connection))
             else {
                 break;
             };
-            let _ = requests.send(request);
+            let _ = request_sender.send(request);
         }
         Ok(None)
     }
@@ -303,22 +301,22 @@ impl InspectSessions {
 
 /// The observer's end of a session.
 #[derive(Debug)]
-pub struct Window {
+pub struct InspectClient {
     connection: Connection,
-    /// The instant that the session shows.
-    pub moment: FrozenState,
+    /// The machine's state at the freeze.
+    pub state: FrozenState,
 }
 
-impl Window {
-    /// Freezes an image of `workload`. Fails with `Unsupported` for a native workload.
+impl InspectClient {
+    /// Opens a session on a new snapshot of `workload`. Fails with `Unsupported` for a native workload.
     pub fn open(workload: &Workload) -> Result<Self, Error> {
         match workload.open(ReplicaRequest::Inspect)? {
-            (Response::Frozen(moment), connection) => Ok(Self { connection, moment }),
+            (Response::Frozen(state), connection) => Ok(Self { connection, state }),
             (other, _) => Err(other.unexpected()),
         }
     }
 
-    fn bytes(&mut self, request: &StreamRequest) -> Result<Option<Vec<u8>>, Error> {
+    fn request_bytes(&mut self, request: &StreamRequest) -> Result<Option<Vec<u8>>, Error> {
         self.connection.send(request, &[])?;
         match self.connection.receive()? {
             (Response::Memory { present }, bytes) => Ok(present.then_some(bytes)),
@@ -328,28 +326,29 @@ impl Window {
 
     fn fill(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
         Ok(self
-            .bytes(request)?
+            .request_bytes(request)?
             .filter(|bytes| bytes.len() == to.len())
             .map(|bytes| to.copy_from_slice(&bytes))
             .is_some())
     }
 
-    /// Copies at most [`READ_BYTES_MAX`] bytes of guest physical memory. Returns false if the range is not all memory.
+    /// Copies at most [`MAX_READ_BYTES`] bytes of guest physical memory. Returns false if part of the range
+    /// is not RAM.
     pub fn read(&mut self, address: u64, to: &mut [u8]) -> Result<bool, Error> {
         self.fill(&StreamRequest::Read { address, length: to.len() as u32 }, to)
     }
 
-    /// Like [`Window::read`], for up to [`SCRAPS_MAX`] small ranges.
-    pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; SCRAP_BYTES]]) -> Result<bool, Error> {
+    /// Like [`InspectClient::read`], for up to [`MAX_GATHER_ADDRESSES`] small ranges.
+    pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; GATHER_BYTES]]) -> Result<bool, Error> {
         self.fill(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
     }
 
-    /// The next part of the machine's snapshot, which may be empty; `None` after the last one.
-    pub fn next_piece(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        self.bytes(&StreamRequest::Snapshot)
+    /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
+    pub fn next_snapshot_chunk(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.request_bytes(&StreamRequest::Snapshot)
     }
 
-    /// The first page at or after `from` that starts with `text`.
+    /// Returns the first page at or after `from` that starts with `text`.
     pub fn find(&mut self, from: u64, text: &str) -> Result<Option<u64>, Error> {
         self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
         match self.connection.receive()?.0 {

@@ -1,8 +1,8 @@
 //! The state of a join that the guest's thread, the re-protection thread and the API server share.
 
-use crate::arbiter::Probe;
+use crate::arbiter::ArbiterProbe;
 use pollux_arbiter::Secret;
-use pollux_protocol::JoinEnd;
+use pollux_protocol::JoinFailure;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// A request to copy the workload to another process.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct JoinRequest {
-    /// `HOST:PORT` at which the receiver waits.
+    /// The receiver's listening address, as `HOST:PORT`.
     pub(crate) address: String,
     /// Overrides `clone-bandwidth`.
     pub(crate) bytes_per_s: Option<u64>,
@@ -18,30 +18,30 @@ pub(crate) struct JoinRequest {
     pub(crate) snapshot: Option<Secret>,
 }
 
-/// Clones share the state.
+/// The shared state of the current join. Clones refer to the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JoinState {
     /// The join in progress has been cancelled.
     pub(crate) cancelled: Arc<AtomicBool>,
     /// The new backup has caught up, and waits for the old one to be released.
     pub(crate) is_waiting: Arc<AtomicBool>,
-    probe: Arc<Mutex<Option<Probe>>>,
-    outcome: Arc<Mutex<Option<Result<(), JoinEnd>>>>,
+    probe: Arc<Mutex<Option<ArbiterProbe>>>,
+    outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
 }
 
 impl JoinState {
-    /// How the join has ended. The guest's thread sets it.
-    pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinEnd>>> {
+    /// Locks the outcome of the join, which the guest's thread sets.
+    pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinFailure>>> {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_probe(&self, probe: Probe) {
+    pub(crate) fn set_probe(&self, probe: ArbiterProbe) {
         *self.probe.lock().unwrap_or_else(PoisonError::into_inner) = Some(probe);
     }
 
     /// Checks that the arbiter responds. A primary that releases its backup holds all output until it does.
     pub(crate) fn probe_arbiter(&self, timeout: Duration) -> Result<(), String> {
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
-        probe.as_mut().map_or(Ok(()), |probe| probe.ask(timeout))
+        probe.as_mut().map_or(Ok(()), |probe| probe.check(timeout))
     }
 }

@@ -1,11 +1,12 @@
-//! Accepts the connections of primaries at a backup, several at once, so that a silent or slow peer blocks no other.
+//! The backup's listener for primaries. It handles several connections concurrently, so an idle or slow peer
+//! blocks no other.
 //!
-//! Invariants: a peer on another host must authenticate as a known host (`pollux_trust`). Until it has proven that it uses
-//! the same arbiter, a peer has a few seconds and one of a bounded number of threads. A peer that arrives while the backup
-//! is busy is told so.
+//! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that
+//! it uses the same arbiter, it is limited to a few seconds and to one of a bounded number of threads. A peer
+//! that arrives while the backup is busy gets a busy response.
 
 use crate::pairing;
-use crate::pairing::Visit;
+use crate::pairing::PairingSession;
 use anyhow::{Context, Result};
 use pollux_api::describe;
 use pollux_io::link;
@@ -18,75 +19,77 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Peers that are spoken to, or turned away, at one time. Others wait in the kernel's backlog.
-const PEERS_MAX: usize = 32;
-/// Of those, how many are listened to before they are known.
-const UNAUTHENTICATED_MAX: usize = 24;
-/// How long to wait before the next try when the kernel gives no connection (no descriptors, say).
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Maximum number of connections being handled or rejected. Further ones wait in the kernel's backlog.
+const MAX_CONNECTIONS: usize = 32;
+/// Connections beyond this number are rejected without authentication.
+const MAX_UNAUTHENTICATED: usize = 24;
+/// Delay after a failed `accept` (such as `EMFILE`), or while the connection limit is reached.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A peer that has proven itself and said hello.
+/// An authenticated peer that has sent its `Hello`.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// From where.
     pub address: SocketAddr,
-    /// What it wants, what it has proven, and the link to it.
-    pub visit: Visit,
+    /// The peer's offer, claim and link.
+    pub session: PairingSession,
 }
 
-/// The listening socket and the threads behind it.
+/// A listening socket and its threads.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    taken: Arc<Mutex<bool>>,
+    is_busy: Arc<Mutex<bool>>,
     peers: Receiver<Peer>,
 }
 
 impl Listener {
-    /// Listens, to those whom `policy` lets in. `meet` introduces both sides to each other.
-    pub(crate) fn open<M>(listener: TcpListener, policy: Policy, meet: M) -> Result<Self>
+    /// Starts accepting the peers that `policy` admits. `authenticate` runs the pairing handshake up to the
+    /// peer's `Hello`.
+    pub(crate) fn open<M>(listener: TcpListener, policy: Policy, authenticate: M) -> Result<Self>
     where
-        M: Fn(LinkSender, LinkReader) -> Result<Visit> + Send + Sync + 'static,
+        M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
     {
         let (sender, peers) = channel();
-        let taken = Arc::<Mutex<bool>>::default();
-        let (inside, meet) = (Arc::default(), Arc::new(meet));
-        let acceptor = Acceptor { taken: taken.clone(), policy, inside, meet, sender };
+        let is_busy = Arc::<Mutex<bool>>::default();
+        let (connections, authenticate) = (Arc::default(), Arc::new(authenticate));
+        let acceptor = Acceptor { is_busy: is_busy.clone(), policy, connections, authenticate, sender };
         listener.set_nonblocking(false).context("cannot listen")?;
         std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
-        Ok(Self { taken, peers })
+        Ok(Self { is_busy, peers })
     }
 
-    /// The next who has proven itself, if one comes within `patience`.
-    pub(crate) fn next(&self, patience: Duration) -> Option<Peer> {
-        self.peers.recv_timeout(patience).ok()
+    /// Waits up to `timeout` for the next authenticated peer.
+    pub(crate) fn next(&self, timeout: Duration) -> Option<Peer> {
+        self.peers.recv_timeout(timeout).ok()
     }
 
-    /// Whether there is no place for anybody else.
-    pub(crate) fn set_busy(&self, taken: bool) {
-        // Whoever has looked before this is in line by now.
-        *lock(&self.taken) = taken;
-        while taken && let Ok(accepted) = self.peers.try_recv() {
-            accepted.visit.turn_away();
+    /// Sets whether new peers are rejected as busy. Setting it also rejects the peers that are already
+    /// queued.
+    pub(crate) fn set_busy(&self, is_busy: bool) {
+        // Handlers queue their peer while holding this lock, so every peer that saw `false` is in the channel
+        // by now.
+        *lock(&self.is_busy) = is_busy;
+        while is_busy && let Ok(accepted) = self.peers.try_recv() {
+            accepted.session.reject_busy();
         }
     }
 }
 
-fn lock(taken: &Mutex<bool>) -> MutexGuard<'_, bool> {
-    taken.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(is_busy: &Mutex<bool>) -> MutexGuard<'_, bool> {
+    is_busy.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Acceptor<M> {
-    taken: Arc<Mutex<bool>>,
+    is_busy: Arc<Mutex<bool>>,
     policy: Policy,
-    inside: Arc<AtomicUsize>,
-    meet: Arc<M>,
+    connections: Arc<AtomicUsize>,
+    authenticate: Arc<M>,
     sender: Sender<Peer>,
 }
 
-/// A place among the peers that are spoken to.
-struct Place(Arc<AtomicUsize>);
+/// One of the [`MAX_CONNECTIONS`] slots, released on drop.
+struct ConnectionPermit(Arc<AtomicUsize>);
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -94,66 +97,65 @@ impl Drop for Place {
 
 impl<M> Acceptor<M>
 where
-    M: Fn(LinkSender, LinkReader) -> Result<Visit> + Send + Sync + 'static,
+    M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
 {
     fn serve(&self, listener: &TcpListener) {
         loop {
-            while self.inside.load(Ordering::Acquire) >= PEERS_MAX {
-                std::thread::sleep(ACCEPT_AGAIN);
+            while self.connections.load(Ordering::Acquire) >= MAX_CONNECTIONS {
+                std::thread::sleep(ACCEPT_RETRY_INTERVAL);
             }
             match listener.accept() {
-                Ok((stream, peer)) => self.receive(stream, peer),
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
+                Ok((stream, peer)) => self.spawn_handler(stream, peer),
+                Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    std::thread::sleep(ACCEPT_AGAIN);
+                    std::thread::sleep(ACCEPT_RETRY_INTERVAL);
                 }
             }
         }
     }
 
-    /// Gives a peer a thread of its own; without one it is gone.
-    fn receive(&self, stream: TcpStream, peer: SocketAddr) {
-        let before = self.inside.fetch_add(1, Ordering::AcqRel);
-        let place = Place(self.inside.clone());
-        let busy = before >= UNAUTHENTICATED_MAX;
-        let (taken, meet, sender) = (self.taken.clone(), self.meet.clone(), self.sender.clone());
+    /// Spawns a thread for a connection. The connection is dropped if that fails.
+    fn spawn_handler(&self, stream: TcpStream, peer: SocketAddr) {
+        let open_connections = self.connections.fetch_add(1, Ordering::AcqRel);
+        let permit = ConnectionPermit(self.connections.clone());
+        let is_overloaded = open_connections >= MAX_UNAUTHENTICATED;
+        let (is_busy, authenticate, sender) = (self.is_busy.clone(), self.authenticate.clone(), self.sender.clone());
         let policy = self.policy.clone();
-        let spoken = std::thread::Builder::new().name("accepted".into()).spawn(move || {
-            let _place = place;
-            if busy && !policy.is_plain(peer.ip()) {
-                // To be told so it would have to prove itself first, which is what there is no place for.
-                return tracing::debug!(%peer, "hung up on: busy");
+        let spawned = std::thread::Builder::new().name("accepted".into()).spawn(move || {
+            let _permit = permit;
+            if is_overloaded && !policy.is_plaintext(peer.ip()) {
+                // A busy response would require a TLS handshake, for which there is no capacity.
+                return tracing::debug!(%peer, "connection closed: too many unauthenticated peers");
             }
-            let channel = match policy.accept(stream, Service::Link, pairing::STRANGER_PATIENCE) {
+            let channel = match policy.accept(stream, Service::Replication, pairing::AUTH_TIMEOUT) {
                 Ok(Some(channel)) => channel,
                 Ok(None) => return,
-                Err(error) => return tracing::warn!(%peer, "not let in: {error}"),
+                Err(error) => return tracing::warn!(%peer, "peer rejected: {error}"),
             };
             let (link, reader) = match link::split(channel) {
                 Ok(halves) => halves,
-                Err(error) => return tracing::warn!(%peer, %error, "cannot talk to a peer"),
+                Err(error) => return tracing::warn!(%peer, %error, "cannot set up the link to a peer"),
             };
-            if busy || *lock(&taken) {
-                tracing::debug!(%peer, "turned away: busy");
-                return pairing::turn_away(link, reader);
+            if is_overloaded || *lock(&is_busy) {
+                tracing::debug!(%peer, "peer rejected: busy");
+                return pairing::reject_busy(link, reader);
             }
-            match meet(link, reader) {
-                Ok(visit) => {
-                    let taken = lock(&taken);
-                    if *taken {
-                        drop(taken);
-                        tracing::debug!(%peer, "turned away: another one was faster");
-                        return visit.turn_away();
+            match authenticate(link, reader) {
+                Ok(session) => {
+                    let is_busy = lock(&is_busy);
+                    if *is_busy {
+                        drop(is_busy);
+                        tracing::debug!(%peer, "peer rejected: another peer authenticated first");
+                        return session.reject_busy();
                     }
-                    let _ = sender.send(Peer { address: peer, visit });
+                    let _ = sender.send(Peer { address: peer, session });
                 }
-                Err(error) => tracing::warn!(%peer, "not paired: {}", describe(&error)),
+                Err(error) => tracing::warn!(%peer, "pairing failed: {}", describe(&error)),
             }
         });
-        if let Err(error) = spoken {
-            tracing::warn!(%peer, %error, "no thread for a peer");
+        if let Err(error) = spawned {
+            tracing::warn!(%peer, %error, "cannot spawn a thread for a peer");
         }
     }
 }
@@ -162,33 +164,33 @@ where
 mod tests {
     use super::*;
     use crate::auth::{Side, prove};
-    use crate::pairing::{Found, Own};
+    use crate::pairing::{BackupRequirements, ClaimLookup};
     use pollux_arbiter::Secret;
-    use pollux_codec::message::{Greet, Hello, Wire};
-    use pollux_io::link::Patience;
+    use pollux_codec::message::{Greet, Hello, WireMessage};
+    use pollux_io::link::Deadline;
 
     const SECRET: Secret = Secret([9; 32]);
 
-    fn greet() -> Greet {
+    fn claim_info() -> Greet {
         let (vm, holder) = ("vm".into(), "a".into());
         let generation = pollux_types::Generation(1);
         Greet { vm, generation, arbiter: [0; 16], holder, nonce: [0; 32] }
     }
 
-    fn patience() -> Patience {
-        Patience::new(Duration::from_secs(10), None)
+    fn deadline() -> Deadline {
+        Deadline::new(Duration::from_secs(10), None)
     }
 
-    /// Greets, and waits until it is spoken to.
-    fn challenge(link: &mut LinkSender, reader: &mut LinkReader) -> [u8; 32] {
-        link.send(&Wire::Greet(greet()));
-        let challenge = reader.receive_within(&patience()).expect("the same whoever asks");
-        let Wire::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
+    /// Sends the first handshake message and returns the nonce of the challenge.
+    fn request_challenge(link: &mut LinkSender, reader: &mut LinkReader) -> [u8; 32] {
+        link.send(&WireMessage::Greet(claim_info()));
+        let response = reader.receive_within(&deadline()).expect("receive the message");
+        let WireMessage::Challenge { nonce, .. } = response else { panic!("{}", response.name()) };
         nonce
     }
 
-    /// Proves itself, and says hello.
-    fn introduce(link: &mut LinkSender, nonce: [u8; 32]) {
+    /// Sends a valid proof and a `Hello`.
+    fn send_proof_and_hello(link: &mut LinkSender, nonce: [u8; 32]) {
         let hello = Hello {
             software: String::new(),
             vm: "vm".into(),
@@ -202,37 +204,38 @@ mod tests {
             machine: String::new(),
             spec: Vec::new(),
         };
-        link.send(&Wire::Proof { proof: prove(&SECRET, Side::Primary, &greet(), &nonce) });
-        link.send(&Wire::Hello(hello));
+        link.send(&WireMessage::Proof { proof: prove(&SECRET, Side::Primary, &claim_info(), &nonce) });
+        link.send(&WireMessage::Hello(hello));
     }
 
     #[test]
-    fn silent_peers_keep_nobody_out_and_who_comes_too_late_is_told_that_it_is_busy() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound");
+    fn idle_peers_do_not_block_and_late_peers_get_busy() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let address = listener.local_addr().expect("get the local address");
         let listener = Listener::open(listener, Policy::default(), move |link, reader| {
-            let found = Found { arbiter: [0; 16], holder: Some("a".into()), is_spent: false };
-            Ok(pairing::meet(link, reader, Own::default(), |_| Ok((found, Some(SECRET))))?)
+            let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_retired: false };
+            Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
         })
-        .expect("a thread");
-        let knock = || link::split(TcpStream::connect(address).expect("it listens")).expect("a link");
-        let silent: Vec<_> = (0..5).map(|_| TcpStream::connect(address).expect("it listens")).collect();
-        let (mut late, mut late_reader) = knock();
-        // That it has connected does not say that its thread has begun.
-        let late_nonce = challenge(&mut late, &mut late_reader);
-        let (mut link, mut reader) = knock();
-        let nonce = challenge(&mut link, &mut reader);
-        introduce(&mut link, nonce);
-        let accepted = listener.next(Duration::from_secs(10)).expect("let in beside the silent ones");
-        assert_eq!(accepted.visit.hello.vm, "vm");
+        .expect("start the listener");
+        let connect =
+            || link::split(TcpStream::connect(address).expect("connect to the listener")).expect("split the link");
+        let silent: Vec<_> = (0..5).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
+        let (mut late, mut late_reader) = connect();
+        // A completed connect does not mean that the handler thread has started, so wait for its challenge.
+        let late_nonce = request_challenge(&mut late, &mut late_reader);
+        let (mut link, mut reader) = connect();
+        let nonce = request_challenge(&mut link, &mut reader);
+        send_proof_and_hello(&mut link, nonce);
+        let accepted = listener.next(Duration::from_secs(10)).expect("accept the authenticated peer");
+        assert_eq!(accepted.session.hello.vm, "vm");
         listener.set_busy(true);
-        let (_link, mut reader) = knock();
-        let said = reader.receive_within(&patience()).expect("a word");
-        assert!(matches!(&said, Wire::Refuse { reason } if reason.contains("busy")), "{said:?}");
-        // It was there before, and has proven itself only now.
-        introduce(&mut late, late_nonce);
-        let said = late_reader.receive_within(&patience()).expect("a word");
-        assert!(matches!(&said, Wire::Refuse { reason } if reason.contains("busy")), "{said:?}");
+        let (_link, mut reader) = connect();
+        let response = reader.receive_within(&deadline()).expect("receive the message");
+        assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
+        // This peer connected before the listener became busy, but authenticates only now.
+        send_proof_and_hello(&mut late, late_nonce);
+        let response = late_reader.receive_within(&deadline()).expect("receive the message");
+        assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
         drop(silent);
     }
 }

@@ -1,85 +1,88 @@
-//! Orbit's tasks (Jing and Huang, OSDI 2022) for a whole machine: at the step at which a program calls, a replica copies
-//! itself, and the task runs in the copy.
+//! Orbit tasks (Jing and Huang, OSDI 2022) for an entire machine. When a guest program makes an Orbit call, a
+//! replica forks at that step, and the task runs in the child.
 //!
 //! ```text
-//!  primary:  call ─► goes on at once                         ┌─► an input like any other: logged, replayed
-//!  backup:   call ─► fork ─► the task, in a process of its own ─► its result, over the link
+//!  primary:  call ─► continues at once                  ┌─► an ordinary input: logged and replayed
+//!  backup:   call ─► fork ─► task in the child process ─► result, sent over the link
 //! ```
 //!
-//! Invariants: the VM never waits for a task. The backup makes the copies if it executes, else the side that is live; whenever
-//! that changes, the guest is told that its open calls are lost.
+//! Invariants: the VM never waits for a task. The backup runs the tasks if it executes the log, and the
+//! primary otherwise. Whenever that changes, the guest is told that its open calls are lost.
 //!
-//! Not here: the calls that are open (`calls`), how a copy runs (`pollux-replay`), the words (`pollux_codec::orbit`).
+//! See [`calls`] for the open calls, `pollux-replay` for task execution, and `pollux_codec::orbit` for the
+//! messages.
 
 mod calls;
 
-use crate::ports::HostPorts;
+use crate::host_io::SystemIo;
 use calls::Calls;
-use pollux_codec::message::Wire;
-use pollux_codec::orbit::{LOST, Limits, Outcome};
+use pollux_codec::message::WireMessage;
+use pollux_codec::orbit::{LOST, TaskLimits, TaskOutcome};
 use pollux_io::events::EventSender;
 use pollux_machine::Replayable;
 use pollux_protocol::Role;
-use pollux_replica::{Event, Node};
+use pollux_replica::{Event, Replicator};
 use pollux_types::{ConsoleId, Generation};
 
-/// Runs a task to its end, in a copy of this process ([`crate::sys`] says what it may do there).
-pub(crate) type Runner<M> = Box<dyn Fn(&mut M, Limits) -> Outcome>;
+/// Runs a task to completion in a forked child. [`crate::sys::fork`] lists the restrictions that apply there.
+pub(crate) type Runner<M> = Box<dyn Fn(&mut M, TaskLimits) -> TaskOutcome>;
 
-/// What says who makes the copies.
+/// Determines whether this replica runs the tasks. Any change invalidates the open calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Duty {
+struct TaskRole {
     generation: Generation,
-    is_live: bool,
-    is_ours: bool,
+    is_primary: bool,
+    runs_tasks: bool,
 }
 
-impl Duty {
-    fn of<M: Replayable>(node: &Node<M>) -> Self {
-        let (report, is_live) = (node.report(), matches!(node, Node::Live(_)));
-        let is_backups = matches!(report.state, Role::Primary | Role::Backup) && node.strategy().executes();
-        Self { generation: report.generation, is_live, is_ours: is_live != is_backups }
+impl TaskRole {
+    fn of<M: Replayable>(replicator: &Replicator<M>) -> Self {
+        let (report, is_primary) = (replicator.status(), matches!(replicator, Replicator::Active(_)));
+        let backup_runs_tasks =
+            matches!(report.state, Role::Primary | Role::Backup) && replicator.strategy().backup_executes();
+        Self { generation: report.generation, is_primary, runs_tasks: is_primary != backup_runs_tasks }
     }
 }
 
-/// The tasks of a VM that has the port, as its thread has them.
+/// The Orbit state of a VM, owned by the VM's thread.
 pub(crate) struct Orbits<M> {
     port: ConsoleId,
     runner: Runner<M>,
     events: EventSender,
     calls: Calls,
-    duty: Option<Duty>,
+    role: Option<TaskRole>,
 }
 
 impl<M: Replayable> Orbits<M> {
-    /// Listens to `port` from here on.
-    pub(crate) fn new(port: ConsoleId, runner: Runner<M>, ports: &mut HostPorts) -> Self {
-        ports.orbit_requests.port = Some(port);
-        let calls = Calls::new(ports.sender(), !ports.has_memory_in_file());
-        Self { port, runner, events: ports.sender(), calls, duty: None }
+    /// Starts handling the requests that the guest writes to `port`.
+    pub(crate) fn new(port: ConsoleId, runner: Runner<M>, io: &mut SystemIo) -> Self {
+        io.orbit_requests.port = Some(port);
+        let calls = Calls::new(io.sender(), !io.has_memory_in_file());
+        Self { port, runner, events: io.sender(), calls, role: None }
     }
 
-    /// Between two turns: the machine stands right behind what it has said.
-    pub(crate) fn work(&mut self, node: &mut Node<M>, ports: &mut HostPorts) {
-        let (duty, mut lines) = (Duty::of(node), ports.orbit_replies.take());
-        if duty.is_ours || !duty.is_live {
+    /// Handles requests and results between iterations, when the machine is stopped directly after its last
+    /// request.
+    pub(crate) fn poll(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) {
+        let (role, mut lines) = (TaskRole::of(replicator), io.orbit_replies.take());
+        if role.runs_tasks || !role.is_primary {
             lines.clear();
         }
-        if self.duty.replace(duty) != Some(duty) {
+        if self.role.replace(role) != Some(role) {
             self.calls.clear();
-            lines.extend(duty.is_live.then_some(LOST));
+            lines.extend(role.is_primary.then_some(LOST));
         }
-        let heard = std::mem::take(&mut ports.orbit_requests.requests);
-        if duty.is_ours {
-            self.calls.work(heard, |limits| (self.runner)(node.machine(), limits), &mut lines);
+        let requests = std::mem::take(&mut io.orbit_requests.requests);
+        if role.runs_tasks {
+            self.calls.handle_requests(requests, |limits| (self.runner)(replicator.machine(), limits), &mut lines);
         }
         if lines.is_empty() {
             return;
         }
-        if duty.is_live {
+        if role.is_primary {
             let _ = self.events.send(Event::Console { console: self.port, bytes: lines });
         } else {
-            ports.send_to_all(&Wire::Orbit { lines });
+            io.send_to_all(&WireMessage::Orbit { lines });
         }
     }
 }

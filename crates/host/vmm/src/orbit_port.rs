@@ -1,22 +1,22 @@
 //! The two buffers of the Orbit port: the guest's requests, and the results that a backup sends back (`crate::orbit`).
 
-use pollux_codec::orbit::{Reader, Said};
+use pollux_codec::orbit::{GuestMessage, LineReader};
 use pollux_io::events::EventSender;
 use pollux_replica::Event;
 use pollux_types::ConsoleId;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The most requests that are taken from one step of the guest.
-const REQUESTS_MAX: usize = 32;
-/// The most bytes of a backup's replies that wait for the guest's thread.
-const REPLY_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of requests accepted from one step of the guest.
+const MAX_REQUESTS: usize = 32;
+/// Maximum size of the backup's replies that wait for the guest's thread.
+const MAX_REPLY_BYTES: usize = 64 << 10;
 
 /// The requests that the guest has written to the port in this iteration of the loop.
 #[derive(Debug, Default)]
 pub(crate) struct RequestBuffer {
     pub(crate) port: Option<ConsoleId>,
-    pub(crate) requests: Vec<Said>,
-    reader: Reader,
+    pub(crate) requests: Vec<GuestMessage>,
+    reader: LineReader,
 }
 
 impl RequestBuffer {
@@ -24,7 +24,7 @@ impl RequestBuffer {
     pub(crate) fn push(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
         if self.port == Some(console) {
             self.reader.push(bytes, |request| {
-                if self.requests.len() < REQUESTS_MAX {
+                if self.requests.len() < MAX_REQUESTS {
                     self.requests.push(request);
                 }
             });
@@ -38,12 +38,13 @@ impl RequestBuffer {
 pub(crate) struct Replies(Arc<Mutex<Vec<u8>>>);
 
 impl Replies {
-    /// Replies that do not fit were not requested, and are dropped.
+    /// Queues replies and wakes the guest's thread. Replies that exceed the limit cannot have been requested,
+    /// and are dropped.
     pub(crate) fn push(&self, lines: &[u8], events: &EventSender) {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !lines.is_empty() && waiting.len() + lines.len() <= REPLY_BYTES_MAX {
+        if !lines.is_empty() && waiting.len() + lines.len() <= MAX_REPLY_BYTES {
             waiting.extend(lines);
-            let _ = events.send(Event::Turn);
+            let _ = events.send(Event::Wakeup);
         }
     }
 

@@ -1,69 +1,61 @@
-//! How two hosts become a pair, for real: what the machines of [`pollux_protocol::pairing`] ask for is done here, with a
-//! link, the host's clock, proofs and snapshots. Who says what when, every deadline and every refusal is decided there.
+//! Pairing of two hosts. This module performs the I/O, authentication and snapshot transfer that the state
+//! machines in [`pollux_protocol::pairing`] request. They decide the message order, deadlines and refusals.
 //!
-//! Invariant: each side shows that it knows the secret of the claim that the primary runs on ([`crate::auth`]) before
-//! it says anything that a stranger could use. A step ends early if this process is told to stop.
+//! Invariant: each side proves that it knows the secret of the primary's claim ([`crate::auth`]) before it
+//! sends anything that an unauthenticated peer could use. A stop request interrupts any step.
 //!
-//! The state that both sides start from is a snapshot that the primary sends, so the backup needs neither the
-//! kernel nor the machine's description, only its own images of replicated disks.
+//! Both sides start from a snapshot that the primary sends. The backup therefore needs neither the kernel nor
+//! the machine config, only its own images of the replicated disks.
 //!
-//! Not here: what only the caller knows (how a backup is reached, whose the claim is, where disks and networks are
-//! plugged in): [`PrimaryHost`], [`BackupHost`].
+//! The caller supplies connections, claims and devices through [`PrimaryHost`] and [`BackupHost`].
 
 mod backup;
-mod line;
 mod primary;
+mod transport;
 
-pub(crate) use backup::{BackupHost, Visit, meet, turn_away};
-pub(crate) use pollux_protocol::pairing::{Found, Own, OwnDisk, Refusal};
-pub(crate) use primary::{Offer, Origin, PrimaryHost, start};
+pub(crate) use backup::{BackupHost, PairingSession, authenticate, reject_busy};
+pub(crate) use pollux_protocol::pairing::{BackupRequirements, ClaimLookup, LocalDisk, PairingFailure};
+pub(crate) use primary::{Offer, PrimaryHost, StateSource, start};
 
 use pollux_io::link::LinkError;
-use pollux_protocol::pairing::{LAST_WORD_PATIENCE_NS, Peer, STRANGER_PATIENCE_NS};
+use pollux_protocol::pairing::{AUTH_TIMEOUT_NS, PeerRole, REFUSAL_TIMEOUT_NS};
 use std::time::Duration;
 
-/// How long a stranger may take over all that it takes to become none.
-pub(crate) const STRANGER_PATIENCE: Duration = Duration::from_nanos(STRANGER_PATIENCE_NS);
-/// How long a peer that is turned away may take to read why.
-const LAST_WORD_PATIENCE: Duration = Duration::from_nanos(LAST_WORD_PATIENCE_NS);
+/// Total time that a peer has to authenticate.
+pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_nanos(AUTH_TIMEOUT_NS);
+/// How long a rejected peer may take to read the reason.
+const REFUSAL_TIMEOUT: Duration = Duration::from_nanos(REFUSAL_TIMEOUT_NS);
 
-/// Why two hosts do not become a pair.
+/// A failure to pair two hosts.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PairingError {
-    /// The link failed, or something else was received.
+    /// The link failed or carried invalid data.
     #[error("pairing failed: {0}")]
     Link(#[from] LinkError),
-    /// The backup will not.
-    #[error("the backup refuses: {0}")]
+    /// The backup refused, for this reason.
+    #[error("the backup refused: {0}")]
     Refused(String),
-    /// This side will not.
+    /// This side refused, for this reason.
     #[error("pairing refused: {0}")]
-    Unfit(String),
-    /// The peer does not know the secret.
-    #[error("{0} could not prove that it reads the same arbiter: both replicas need the same store")]
-    Stranger(&'static str),
-    /// What the peer has sent about its claim is not so.
+    Incompatible(String),
+    /// The peer does not know the claim's secret.
+    #[error("{0} could not prove that it uses the same arbiter\nhint: both replicas need the same store")]
+    Unauthenticated(&'static str),
+    /// The peer's claim does not match the store.
     #[error("{0}")]
-    Unknown(String),
-    /// The peer is out of step.
-    #[error("pairing failed: expected {expected}, the peer sent {got}")]
-    OutOfStep {
-        /// What should have come.
-        expected: &'static str,
-        /// What came.
-        got: &'static str,
-    },
-    /// The two machines are not equal.
+    InvalidClaim(String),
+    /// The peer sent a message out of order.
+    #[error("pairing failed: expected {expected}, but the peer sent {got}")]
+    UnexpectedMessage { expected: &'static str, got: &'static str },
+    /// The backup's restored machine differs from the primary's.
     #[error(
-        "the backup built another machine from the same snapshot ({what}); the two hosts run different versions of Pollux, or one has bad memory"
+        "the backup restored a different machine from the same snapshot ({difference})\n\
+         hint: check that both hosts run the same version of Pollux, and test their memory"
     )]
-    Unequal {
-        /// What differs.
-        what: String,
-    },
-    /// The VM does not start.
+    StateMismatch { difference: String },
+    /// The VM cannot start.
     #[error("{0}")]
-    NotStarted(Refusal),
+    NotStarted(PairingFailure),
 }
 
 impl From<std::io::Error> for PairingError {
@@ -73,20 +65,22 @@ impl From<std::io::Error> for PairingError {
 }
 
 impl PairingError {
-    /// A refusal in words; `broken`: why the link has failed, if it has.
-    fn of(why: Refusal, broken: Option<LinkError>) -> Self {
-        match why {
-            Refusal::Refused(reason) => Self::Refused(reason),
-            Refusal::Unfit(reason) => Self::Unfit(reason),
-            Refusal::Stranger(_, Some(reason)) => Self::Unknown(reason),
-            Refusal::Stranger(Peer::Backup, None) => Self::Stranger("the backup"),
-            Refusal::Stranger(Peer::Primary, None) => Self::Stranger("the peer"),
-            Refusal::OutOfStep { expected, got } => Self::OutOfStep { expected, got },
-            Refusal::Unequal(what) => Self::Unequal { what },
-            Refusal::TooLate => Self::Link(LinkError::TooLate),
-            Refusal::Stopped => Self::Link(LinkError::Stopped),
-            Refusal::Failed => Self::Link(broken.unwrap_or(LinkError::Closed)),
-            Refusal::NotReached | Refusal::Taken | Refusal::Undecided => Self::NotStarted(why),
+    /// Converts a refusal of the state machine. `link_error` is the cause if the link has failed.
+    fn from_refusal(refusal: PairingFailure, link_error: Option<LinkError>) -> Self {
+        match refusal {
+            PairingFailure::Refused(reason) => Self::Refused(reason),
+            PairingFailure::Rejected(reason) => Self::Incompatible(reason),
+            PairingFailure::Unauthenticated(_, Some(reason)) => Self::InvalidClaim(reason),
+            PairingFailure::Unauthenticated(PeerRole::Backup, None) => Self::Unauthenticated("the backup"),
+            PairingFailure::Unauthenticated(PeerRole::Primary, None) => Self::Unauthenticated("the peer"),
+            PairingFailure::UnexpectedMessage { expected, got } => Self::UnexpectedMessage { expected, got },
+            PairingFailure::DigestMismatch(difference) => Self::StateMismatch { difference },
+            PairingFailure::Timeout => Self::Link(LinkError::TimedOut),
+            PairingFailure::Stopped => Self::Link(LinkError::Stopped),
+            PairingFailure::Failed => Self::Link(link_error.unwrap_or(LinkError::Closed)),
+            PairingFailure::Unreachable | PairingFailure::ClaimLost | PairingFailure::ClaimUndecided => {
+                Self::NotStarted(refusal)
+            }
         }
     }
 }

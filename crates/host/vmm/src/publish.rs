@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use pollux_api::spec::{Net, Port, Protocol};
-use pollux_switch::{Config, Forward, Proto, Stopper, Switch, SwitchAddr};
+use pollux_switch::{Config, Forward, Proto, StopHandle, Switch, SwitchAddr};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::JoinHandle;
@@ -11,12 +11,12 @@ use std::time::Duration;
 /// How long an embedded switch outlives its guest, so that the last responses reach the clients.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// The configuration of a switch that publishes `ports`. Raises this process's limit of open files.
+/// Builds the configuration of a switch that publishes `ports`. Raises this process's limit of open files.
 #[must_use]
 pub fn switch_config(listen: SwitchAddr, ports: &[Port]) -> Config {
     let mut config = Config::new(listen);
     config.forwards = ports.iter().map(forward).collect();
-    fit_descriptors(&mut config);
+    fit_to_descriptor_limit(&mut config);
     config
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct EmbeddedSwitch {
     /// The host addresses of the ports, in order.
     pub(crate) published: Vec<SocketAddr>,
     listen: SwitchAddr,
-    stopper: Stopper,
+    stopper: StopHandle,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -41,13 +41,12 @@ impl EmbeddedSwitch {
     /// Publishes `ports`, and accepts the guest's interface on the Unix socket `socket`.
     pub(crate) fn start(ports: &[Port], socket: &Path) -> Result<Self> {
         let listen = SwitchAddr::Unix(socket.into());
-        let switch =
-            Switch::bind(switch_config(listen.clone(), ports)).context("cannot publish the ports")?;
+        let switch = Switch::bind(switch_config(listen.clone(), ports)).context("cannot publish the ports")?;
         let published = switch.bound().forwards.clone();
         for (port, host) in ports.iter().zip(&published) {
             tracing::info!(%host, guest = port.guest_port, "published");
         }
-        let stopper = Stopper::new().context("cannot publish the ports")?;
+        let stopper = StopHandle::new().context("cannot publish the ports")?;
         let stop = stopper.clone();
         let thread = std::thread::Builder::new().name("switch".into()).spawn(move || {
             if let Err(error) = switch.run(&stop) {
@@ -57,7 +56,7 @@ impl EmbeddedSwitch {
         Ok(Self { published, listen, stopper, thread: Some(thread) })
     }
 
-    /// The interface that connects a guest to this switch.
+    /// Returns the NIC settings that connect a guest to this switch.
     pub(crate) fn net(&self) -> Net {
         Net { switch: Some(self.listen.to_string()), ..Net::default() }
     }
@@ -73,43 +72,43 @@ impl Drop for EmbeddedSwitch {
     }
 }
 
-/// Descriptors that are for nothing but the switch itself: listeners, the log, the counters.
-const DESCRIPTORS_KEPT: usize = 64;
+/// Descriptors reserved for the switch's own use: listeners, the log and counters.
+const RESERVED_DESCRIPTORS: usize = 64;
 
-/// Raises this process's limit of descriptors as far as it may, and fits what the switch carries into it.
-fn fit_descriptors(config: &mut Config) {
+/// Raises `RLIMIT_NOFILE` to its hard limit, and reduces the switch's limits to fit.
+fn fit_to_descriptor_limit(config: &mut Config) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let now = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
-    let Some(now) = now else { return };
-    if fit(config, usize::try_from(now).unwrap_or(usize::MAX)) {
+    let effective = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
+    let Some(effective) = effective else { return };
+    if scale_limits(config, usize::try_from(effective).unwrap_or(usize::MAX)) {
         tracing::warn!(
-            limit = now,
-            ports = config.ports_max,
-            connections = config.tcp_flows_max,
-            udp_mappings = config.udp_flows_max,
-            "the limit of open files leaves room for no more than this; raise it with `ulimit -n`"
+            limit = effective,
+            ports = config.max_ports,
+            connections = config.max_tcp_flows,
+            udp_mappings = config.max_udp_flows,
+            "reduced the switch's limits to fit the limit of open files; raise it with `ulimit -n`"
         );
     }
 }
 
-/// Fits ports and connections into so many descriptors, and keeps a share for each, so that none takes all; whether
-/// that made them fewer.
-fn fit(config: &mut Config, descriptors: usize) -> bool {
-    // A forward over TCP keeps its address with one, and listens with another.
-    let others = DESCRIPTORS_KEPT + 2 * config.forwards.len();
-    let free = descriptors.saturating_sub(others);
-    let wanted = config.ports_max + 2 * config.udp_flows_max + config.tcp_flows_max;
-    let is_short = wanted > free;
-    if is_short {
-        config.ports_max = config.ports_max.min(free / 8).max(2);
-        config.udp_flows_max = config.udp_flows_max.min(free / 8).max(1);
-        let left = free.saturating_sub(config.ports_max + 2 * config.udp_flows_max);
-        config.tcp_flows_max = config.tcp_flows_max.min(left).max(1);
+/// Divides `descriptors` among switch ports, UDP flows and TCP flows, so that none can use them all. Returns
+/// true if the limits had to be reduced.
+fn scale_limits(config: &mut Config, descriptors: usize) -> bool {
+    // A TCP forward uses one descriptor to reserve its address and one to listen.
+    let reserved = RESERVED_DESCRIPTORS + 2 * config.forwards.len();
+    let free = descriptors.saturating_sub(reserved);
+    let needed = config.max_ports + 2 * config.max_udp_flows + config.max_tcp_flows;
+    let is_reduced = needed > free;
+    if is_reduced {
+        config.max_ports = config.max_ports.min(free / 8).max(2);
+        config.max_udp_flows = config.max_udp_flows.min(free / 8).max(1);
+        let remaining = free.saturating_sub(config.max_ports + 2 * config.max_udp_flows);
+        config.max_tcp_flows = config.max_tcp_flows.min(remaining).max(1);
     }
-    config.tcp_flows_per_guest_max = config.tcp_flows_per_guest_max.min(config.tcp_flows_max.div_ceil(2));
-    is_short
+    config.max_tcp_flows_per_guest = config.max_tcp_flows_per_guest.min(config.max_tcp_flows.div_ceil(2));
+    is_reduced
 }
 
 #[cfg(test)]
@@ -117,26 +116,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_limit_of_open_files_is_shared_out_and_no_guest_gets_all_of_it() {
+    fn limits_are_scaled_to_descriptor_limit() {
         let fitted = |descriptors| {
             let mut config = Config::new(SwitchAddr::Unix("x".into()));
             config.forwards = vec![forward(&"80".parse().unwrap()); 10];
-            (fit(&mut config, descriptors), config)
+            (scale_limits(&mut config, descriptors), config)
         };
-        let (is_short, config) = fitted(1 << 20);
-        assert!(!is_short && config.tcp_flows_max == 4096 && config.tcp_flows_per_guest_max == 1024);
+        let (is_reduced, config) = fitted(1 << 20);
+        assert!(!is_reduced && config.max_tcp_flows == 4096 && config.max_tcp_flows_per_guest == 1024);
         for descriptors in [256, 1024, 4096] {
-            let (is_short, config) = fitted(descriptors);
-            let taken = config.ports_max + 2 * config.udp_flows_max + config.tcp_flows_max;
-            assert!(
-                is_short && taken + 2 * config.forwards.len() + DESCRIPTORS_KEPT <= descriptors,
-                "{config:?}"
-            );
-            assert!(
-                config.tcp_flows_max >= descriptors / 3 && config.ports_max >= descriptors / 16,
-                "{config:?}"
-            );
-            assert!(config.tcp_flows_per_guest_max <= config.tcp_flows_max.div_ceil(2), "{config:?}");
+            let (is_reduced, config) = fitted(descriptors);
+            let used = config.max_ports + 2 * config.max_udp_flows + config.max_tcp_flows;
+            assert!(is_reduced && used + 2 * config.forwards.len() + RESERVED_DESCRIPTORS <= descriptors, "{config:?}");
+            assert!(config.max_tcp_flows >= descriptors / 3 && config.max_ports >= descriptors / 16, "{config:?}");
+            assert!(config.max_tcp_flows_per_guest <= config.max_tcp_flows.div_ceil(2), "{config:?}");
         }
     }
 }

@@ -3,17 +3,17 @@
 use crate::claim::check_labels;
 use crate::devices::{self, Images};
 use crate::machine::{self, AnyMachine};
-use crate::pairing::{BackupHost, OwnDisk, Visit};
+use crate::pairing::{BackupHost, LocalDisk, PairingSession};
 use anyhow::{Context, Result, bail, ensure};
+use pollux_api::Spec;
 use pollux_api::spec::DiskMode;
-use pollux_api::{Spec, describe};
 use pollux_arbiter::ArbiterId;
 use pollux_codec::message::{Greet, Hello};
 use pollux_io::events::EventSender;
 use pollux_machine::MemorySource;
-use pollux_storage::label::{DiskLabel, LabelName, Start};
-use pollux_storage::resync::Target;
-use pollux_store::ArbiterPlace;
+use pollux_storage::label::{DiskLabel, ImageUse, LabelName};
+use pollux_storage::resync::ResyncTarget;
+use pollux_store::StoreUrl;
 use std::fs::File;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -21,11 +21,11 @@ use std::time::Duration;
 /// How often a wait for the disks checks for a stop request.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The specification in the primary's Hello.
+/// Parses the specification in the primary's `Hello`.
 pub(crate) fn offered_spec(hello: &Hello) -> Result<Spec> {
-    let spec: Spec =
-        serde_json::from_slice(&hello.spec).context("cannot parse the primary's specification")?;
-    // Not `validate`: the primary's boot files are of no use here, and may have been dropped.
+    let spec: Spec = serde_json::from_slice(&hello.spec).context("cannot parse the primary's specification")?;
+    // Validate only the protection settings: the primary's boot files are not needed here, and may have been
+    // omitted.
     spec.protection.validate(spec.machine.kind()).map_err(pollux_api::Error::from)?;
     Ok(spec)
 }
@@ -35,51 +35,51 @@ pub(crate) struct Receiver<'a> {
     /// Names this host's images. Replicated images that do not exist are created.
     pub(crate) spec: &'a Spec,
     /// Written into the labels of the images.
-    pub(crate) store: &'a ArbiterPlace,
+    pub(crate) store: &'a StoreUrl,
     pub(crate) allow_stale: &'a [LabelName],
-    /// Ends the copy early.
+    /// A stop request on this sender aborts the copy.
     pub(crate) stop: &'a EventSender,
 }
 
 impl Receiver<'_> {
-    /// Receives the copy. The caller then attaches the devices and calls `Visit::ready`.
+    /// Receives the copy. The caller then attaches the devices and calls `PairingSession::ready`.
     pub(crate) fn receive(
         &self,
-        visit: &mut Visit,
+        session: &mut PairingSession,
         memory: Box<dyn MemorySource>,
     ) -> Result<(AnyMachine, Images)> {
-        let (hello, runs) = (visit.hello.clone(), visit.runs());
-        let mut copy = Copy { receiver: self, hello, runs, images: Vec::new(), label: None, target: None };
+        let (hello, is_running) = (session.hello.clone(), session.is_running());
+        let mut transfer =
+            Transfer { receiver: self, hello, is_running, images: Vec::new(), label: None, target: None };
         let builder = machine::kind(self.spec).builder(self.spec, memory);
         let kind = self.spec.machine.kind().to_string();
-        let machine = visit.take(&mut copy, (builder, &kind, |machine| machine.parts()), self.stop)?;
-        ensure!(copy.images.iter().all(|(_, image)| image.is_shared()), "the primary has not sent its disks");
-        let copied = copy.target.map(Target::into_images).transpose()?.unwrap_or_default();
-        Ok((machine, copy.images.into_iter().chain(copied).collect()))
+        let machine = session.receive_machine(&mut transfer, (builder, &kind, |machine| machine.parts()), self.stop)?;
+        ensure!(transfer.images.iter().all(|(_, image)| image.is_shared()), "the primary has not sent its disks");
+        let copied = transfer.target.map(ResyncTarget::into_images).transpose()?.unwrap_or_default();
+        Ok((machine, transfer.images.into_iter().chain(copied).collect()))
     }
 }
 
-struct Copy<'a> {
+struct Transfer<'a> {
     receiver: &'a Receiver<'a>,
     hello: Hello,
-    runs: bool,
+    is_running: bool,
     images: Images,
     label: Option<DiskLabel>,
     /// Owns the replicated images from the first frame on.
-    target: Option<Target>,
+    target: Option<ResyncTarget>,
 }
 
-impl Copy<'_> {
+impl Transfer<'_> {
     /// Opens the disks on a thread that can be abandoned, because a disk may hang.
     fn open(&self) -> Result<Images> {
         let spec = self.receiver.spec.clone();
-        ensure!(self.runs, "the primary offers a workload that has not started");
+        ensure!(self.is_running, "the primary offers a workload that has not started");
         ensure!(spec.name == self.hello.vm, "this backup is for {}, not for {}", spec.name, self.hello.vm);
         offered_spec(&self.hello)?;
         let (sender, opened) = channel();
         let sizes: Vec<u64> = self.hello.disks.iter().map(|disk| disk.bytes).collect();
-        let open =
-            move || sender.send(create_images(&spec, &sizes).and_then(|()| devices::open_disks(&spec)));
+        let open = move || sender.send(create_images(&spec, &sizes).and_then(|()| devices::open_disks(&spec)));
         std::thread::Builder::new().name("disks".into()).spawn(open)?;
         loop {
             match opened.recv_timeout(POLL_INTERVAL) {
@@ -91,7 +91,7 @@ impl Copy<'_> {
     }
 }
 
-/// Creates sparse images of the primary's sizes. An image that has data is never resized.
+/// Creates sparse images with the sizes of the primary's disks. An image that has data is never resized.
 fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
     for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
         let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
@@ -105,11 +105,11 @@ fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
     Ok(())
 }
 
-impl BackupHost for Copy<'_> {
-    fn open_disks(&mut self) -> Result<Vec<OwnDisk>, String> {
-        self.images = self.open().map_err(|error| describe(&error))?;
+impl BackupHost for Transfer<'_> {
+    fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String> {
+        self.images = self.open().map_err(|error| refusal(&error))?;
         let disks = self.images.iter().zip(self.receiver.spec.machine.disks());
-        let own = disks.map(|((slot, image), disk)| OwnDisk {
+        let own = disks.map(|((slot, image), disk)| LocalDisk {
             slot: *slot,
             shared: disk.mode == DiskMode::Shared,
             read_only: disk.readonly,
@@ -119,21 +119,26 @@ impl BackupHost for Copy<'_> {
         Ok(own.collect())
     }
 
-    fn fit(&mut self, greet: &Greet, _: &Hello) -> Result<(), String> {
+    fn check_offer(&mut self, claim_info: &Greet, _: &Hello) -> Result<(), String> {
         let Receiver { spec, store, allow_stale, .. } = self.receiver;
-        let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
-        self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
-        check_labels(spec, Start::Over { vm, arbiter }, allow_stale).map_err(|error| describe(&error))
+        let (vm, arbiter) = (&claim_info.vm, &ArbiterId(claim_info.arbiter).to_string());
+        self.label = Some(DiskLabel::new(vm, claim_info.generation, arbiter, store));
+        check_labels(spec, ImageUse::ResyncTarget { vm, arbiter }, allow_stale).map_err(|error| refusal(&error))
     }
 
-    fn disks_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-        let label = self.label.as_ref().ok_or("the primary sends disks before its machine was accepted")?;
+    fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        let label = self.label.as_ref().ok_or("the primary sent disk data before its offer was accepted")?;
         let target = self.target.get_or_insert_with(|| {
             let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
-            // The label is completed only when this replica has become the backup.
-            Target::new(replicated, label.unfinished())
+            // The label stays unfinished until this replica has become the backup.
+            ResyncTarget::new(replicated, label.unfinished())
         });
         target.handle_frame(frame).map_err(|error| error.to_string())?;
         Ok(std::iter::from_fn(|| target.poll_frame()).collect())
     }
+}
+
+/// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
+fn refusal(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
+    pollux_api::Error::from_chain(error.as_ref()).to_string().replace("\nhint: ", "; ")
 }

@@ -1,10 +1,11 @@
-//! Writes a recording: everything that was admitted, disk data included, so that it replays with no disk.
+//! Writes a recording: all admitted inputs, including disk data, so that it replays without the disks.
 //!
-//! What was admitted is in the file soon: records that do not fill a batch leave after [`BATCH_AGE_NS_MAX`], and the
-//! thread flushes whenever it has nothing more to write. A recording is wanted most when its end was not orderly.
+//! A recording is most useful after a crash, so inputs reach the file quickly: a partial batch is sent after
+//! [`MAX_BATCH_AGE_NS`], and the writer thread flushes whenever it is idle.
 //!
-//! A thread writes, so that a slow disk does not slow the VM; what waits is bounded by making the VM wait, or, for a
-//! recording that is part of a journal, by ending it. A failure to write ends the recording, loudly, and not the VM.
+//! The writer thread keeps a slow disk from slowing the VM. When its queue is full, a standalone recording
+//! blocks the VM, and a history recording ends. A write error is logged and ends the recording, but not the
+//! VM.
 
 use pollux_codec::logfile;
 use pollux_io::outfile::{self, Content};
@@ -18,40 +19,40 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 
-/// Records that go into one frame.
+/// Maximum number of records in one frame.
 const BATCH_RECORDS: usize = 256;
-/// Age of a record, host nanoseconds, at which its batch leaves though it is not full.
-const BATCH_AGE_NS_MAX: u64 = 100_000_000;
-/// Batches that may wait for the disk.
-const BATCHES_WAITING: usize = 256;
-/// Bytes of disk data that make a batch full.
+/// A partial batch is sent when it reaches this age.
+const MAX_BATCH_AGE_NS: u64 = 100_000_000;
+/// Capacity of the writer's channel for a standalone recording.
+const MAX_QUEUED_BATCHES: usize = 256;
+/// A batch is sent when it contains this much disk data.
 const BATCH_BYTES: usize = 1 << 20;
-/// Parts of a journal that its thread has not taken yet.
-const PARTS_WAITING: usize = 32;
-/// Bytes that may wait for the disk, or for the snapshot before them, where the VM does not.
-const QUEUE_BYTES_MAX: usize = 256 << 20;
+/// Capacity of the writer's channel for a history recording.
+const MAX_QUEUED_CHUNKS: usize = 32;
+/// A history recording ends when this many bytes are waiting for the disk or for the snapshot.
+const MAX_OVERFLOW_BYTES: usize = 256 << 20;
 
 /// A recording being written.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     batch: Vec<Record>,
-    /// Bytes of disk data in it, about.
+    /// Approximate amount of disk data in `batch`.
     batch_bytes: usize,
-    /// When the batch was first seen by a turn of the loop.
+    /// When [`Recorder::tick`] first saw the current batch.
     batch_since: Option<HostTime>,
     records: u64,
     bytes: u64,
     batches: Option<SyncSender<Vec<u8>>>,
     thread: Option<JoinHandle<io::Result<()>>>,
-    /// Of a recording that never keeps its VM waiting.
-    queue: Option<Queue>,
+    /// `Some` for a history recording, which never blocks the VM.
+    queue: Option<OverflowQueue>,
 }
 
-/// What is recorded: a recording that somebody has asked for, or the journal.
+/// The active recorders, for a standalone recording or for the history.
 #[derive(Debug, Default)]
 pub(crate) struct Recorders {
     pub(crate) current: Option<Recorder>,
-    /// The journal's next recording, whose snapshot is not whole yet.
+    /// The history's next recording, whose snapshot is not complete yet.
     pub(crate) next: Option<Recorder>,
 }
 
@@ -60,54 +61,55 @@ impl Recorders {
         self.current.iter_mut().chain(&mut self.next).for_each(|recorder| recorder.append(record, read));
     }
 
-    /// The machine has passed records over: what is recorded ends here, good up to there.
-    pub(crate) fn break_off(&mut self) {
+    /// Ends the recordings because the machine has skipped records. They are valid up to this point.
+    pub(crate) fn interrupt(&mut self) {
         self.next = None;
         if let Some(recorder) = self.current.take() {
-            tracing::warn!("a backup that lives on checkpoints executes nothing: its recording ends here");
-            drop(recorder.leave());
+            tracing::warn!("ending the recording: a checkpoint-based backup does not execute the log");
+            drop(recorder.finish_in_background());
         }
     }
 
-    pub(crate) fn handle_turn(&mut self, now: HostTime) {
-        self.current.iter_mut().chain(&mut self.next).for_each(|recorder| recorder.handle_turn(now));
+    pub(crate) fn tick(&mut self, now: HostTime) {
+        self.current.iter_mut().chain(&mut self.next).for_each(|recorder| recorder.tick(now));
     }
 }
 
-/// What waits in the VM's process instead of keeping it waiting.
+/// Buffers encoded records in memory instead of blocking the VM.
 #[derive(Debug, Default)]
-struct Queue {
-    parts: VecDeque<Vec<u8>>,
+struct OverflowQueue {
+    chunks: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// The snapshot is written: records may follow, and the file is worth something.
-    is_open: Arc<AtomicBool>,
+    /// The snapshot has been written, so records may follow and the file is usable.
+    snapshot_complete: Arc<AtomicBool>,
 }
 
 impl Recorder {
-    /// Starts a recording of a machine that runs on. Its header and snapshot come by [`Self::give`], as there is room, and
-    /// records wait until [`Self::open`]. `prepare` is what its thread does first; the file of one that is never opened is
-    /// removed.
-    pub(crate) fn begin(path: PathBuf, prepare: impl FnOnce() + Send + 'static) -> io::Result<Self> {
-        let (batches, inbox) = sync_channel::<Vec<u8>>(PARTS_WAITING);
-        let is_whole = Arc::new(AtomicBool::new(false));
-        let queue = Queue { is_open: Arc::clone(&is_whole), ..Queue::default() };
+    /// Starts a recording of a running machine. Pass the header and snapshot to [`Self::try_write_snapshot`];
+    /// records are buffered until [`Self::finish_snapshot`].
+    ///
+    /// The writer thread calls `prepare` first. It removes the file if the snapshot is never completed.
+    pub(crate) fn spawn_nonblocking(path: PathBuf, prepare: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        let (batches, inbox) = sync_channel::<Vec<u8>>(MAX_QUEUED_CHUNKS);
+        let snapshot_complete = Arc::new(AtomicBool::new(false));
+        let queue = OverflowQueue { snapshot_complete: Arc::clone(&snapshot_complete), ..OverflowQueue::default() };
         let thread = std::thread::Builder::new().name("recorder".into()).spawn(move || {
             prepare();
             let file = outfile::create(&path, Content::Recording).map_err(io::Error::other);
             let written =
                 file.and_then(|file| write_batches(&inbox, &mut BufWriter::with_capacity(1 << 20, file)));
             if let Err(error) = &written {
-                tracing::error!(path = %path.display(), %error, "the journal has a gap; the VM runs on");
+                tracing::error!(path = %path.display(), %error, "cannot write the recording; the history will have a gap");
             }
-            if !is_whole.load(Ordering::Relaxed) {
+            if !snapshot_complete.load(Ordering::Relaxed) {
                 let _ = std::fs::remove_file(&path);
             }
             written
         })?;
-        Ok(Self { queue: Some(queue), ..Self::of(Some(batches), Some(thread)) })
+        Ok(Self { queue: Some(queue), ..Self::new(Some(batches), Some(thread)) })
     }
 
-    fn of(batches: Option<SyncSender<Vec<u8>>>, thread: Option<JoinHandle<io::Result<()>>>) -> Self {
+    fn new(batches: Option<SyncSender<Vec<u8>>>, thread: Option<JoinHandle<io::Result<()>>>) -> Self {
         Self {
             batch: Vec::new(),
             batch_bytes: 0,
@@ -120,44 +122,44 @@ impl Recorder {
         }
     }
 
-    /// Writes a part of what comes before the records; `Err`: there is no room for it yet.
-    pub(crate) fn give(&mut self, part: Vec<u8>) -> Result<(), Vec<u8>> {
-        match self.batches.as_ref().map(|batches| batches.try_send(part)) {
-            Some(Err(TrySendError::Full(part))) => return Err(part),
+    /// Queues a chunk of the header or snapshot. Returns the chunk as `Err` if the queue is full.
+    pub(crate) fn try_write_snapshot(&mut self, chunk: Vec<u8>) -> Result<(), Vec<u8>> {
+        match self.batches.as_ref().map(|batches| batches.try_send(chunk)) {
+            Some(Err(TrySendError::Full(chunk))) => return Err(chunk),
             Some(Err(TrySendError::Disconnected(_))) => self.batches = None,
             Some(Ok(())) | None => {}
         }
         Ok(())
     }
 
-    /// The snapshot is whole: records follow.
-    pub(crate) fn open(&mut self) {
+    /// Marks the snapshot as complete, and starts writing the buffered records.
+    pub(crate) fn finish_snapshot(&mut self) {
         if let Some(queue) = &self.queue {
-            queue.is_open.store(true, Ordering::Relaxed);
+            queue.snapshot_complete.store(true, Ordering::Relaxed);
         }
-        self.send_queue();
+        self.drain_queue();
     }
 
-    /// Whether nothing can be written any more.
+    /// Returns whether the recorder can no longer write.
     pub(crate) fn has_failed(&self) -> bool {
         self.batches.is_none() || self.thread.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Bytes of records that it has got so far.
+    /// Returns the size of the encoded records so far, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    fn send_queue(&mut self) {
+    fn drain_queue(&mut self) {
         let Some(queue) = &mut self.queue else { return };
-        while queue.is_open.load(Ordering::Relaxed)
-            && let Some(part) = queue.parts.pop_front()
+        while queue.snapshot_complete.load(Ordering::Relaxed)
+            && let Some(chunk) = queue.chunks.pop_front()
         {
-            let len = part.len();
-            match self.batches.as_ref().map(|batches| batches.try_send(part)) {
+            let len = chunk.len();
+            match self.batches.as_ref().map(|batches| batches.try_send(chunk)) {
                 Some(Ok(())) => queue.bytes -= len,
-                Some(Err(TrySendError::Full(part))) => {
-                    queue.parts.push_front(part);
+                Some(Err(TrySendError::Full(chunk))) => {
+                    queue.chunks.push_front(chunk);
                     break;
                 }
                 Some(Err(TrySendError::Disconnected(_))) | None => {
@@ -166,65 +168,65 @@ impl Recorder {
                 }
             }
         }
-        if queue.bytes > QUEUE_BYTES_MAX {
-            tracing::warn!("the disk is too slow for the journal, which has a gap from here");
+        if queue.bytes > MAX_OVERFLOW_BYTES {
+            tracing::warn!("the disk is too slow for the recording; the history will have a gap");
             self.batches = None;
         }
         if self.batches.is_none() {
-            (queue.bytes, queue.parts) = (0, VecDeque::new());
+            (queue.bytes, queue.chunks) = (0, VecDeque::new());
         }
     }
 
-    /// Ends the recording. What does not fit in now is written by a thread that nobody waits for.
-    pub(crate) fn leave(mut self) -> Option<JoinHandle<io::Result<()>>> {
+    /// Ends a history recording without blocking, and returns its writer thread. A detached thread forwards
+    /// the buffered records.
+    pub(crate) fn finish_in_background(mut self) -> Option<JoinHandle<io::Result<()>>> {
         if !self.batch.is_empty() {
             self.send_batch();
         }
         self.send(logfile::encode_end(self.records));
         let (queue, batches) = (self.queue.take()?, self.batches.take()?);
-        if queue.is_open.load(Ordering::Relaxed) && !queue.parts.is_empty() {
-            let rest = move || queue.parts.into_iter().try_for_each(|part| batches.send(part));
-            let _ = std::thread::Builder::new().name("recorder-rest".into()).spawn(rest);
+        if queue.snapshot_complete.load(Ordering::Relaxed) && !queue.chunks.is_empty() {
+            let send_remaining = move || queue.chunks.into_iter().try_for_each(|chunk| batches.send(chunk));
+            let _ = std::thread::Builder::new().name("recorder-drain".into()).spawn(send_remaining);
         }
         self.thread.take()
     }
 
-    /// Starts a recording at `path` from the state in a snapshot of so many bytes. Call it when nothing else can fail any
-    /// more: a former recording there is lost.
+    /// Starts a standalone recording at `path` and writes its snapshot. Call this after all other fallible
+    /// setup, because it overwrites an existing recording.
     pub(crate) fn create(
         path: &Path,
         snapshot_bytes: u64,
-        pieces: impl IntoIterator<Item = Vec<u8>>,
+        chunks: impl IntoIterator<Item = Vec<u8>>,
     ) -> io::Result<Self> {
         let file = outfile::create(path, Content::Recording).map_err(io::Error::other)?;
         let mut file = BufWriter::with_capacity(1 << 20, file);
         file.write_all(&logfile::encode_header(snapshot_bytes))?;
-        pieces.into_iter().try_for_each(|piece| file.write_all(&piece))?;
-        let (batches, inbox) = sync_channel::<Vec<u8>>(BATCHES_WAITING);
-        let shown = path.to_owned();
+        chunks.into_iter().try_for_each(|chunk| file.write_all(&chunk))?;
+        let (batches, inbox) = sync_channel::<Vec<u8>>(MAX_QUEUED_BATCHES);
+        let log_path = path.to_owned();
         let thread = std::thread::Builder::new().name("recorder".into()).spawn(move || {
             let written = write_batches(&inbox, &mut file);
             if let Err(error) = &written {
-                tracing::error!(path = %shown.display(), %error, "the recording ends here; the VM runs on");
+                tracing::error!(path = %log_path.display(), %error, "cannot write the recording; the VM continues without it");
             }
             written
         })?;
-        Ok(Self::of(Some(batches), Some(thread)))
+        Ok(Self::new(Some(batches), Some(thread)))
     }
 
-    /// Adds a record; `read` is the data of a completion that the log leaves out.
+    /// Appends a record. `read` is the data of a local disk read, which the log omits.
     pub(crate) fn append(&mut self, record: &Record, read: Option<&[u8]>) {
         if self.queue.is_some() && self.batches.is_none() {
             return;
         }
         let mut record = record.clone();
         if let (RecordBody::DiskDoneLocal { slot, request, status }, Some(data)) = (&record.body, read) {
-            let done =
-                Input::DiskDone { slot: *slot, request: *request, status: *status, data: data.to_vec() };
+            let done = Input::DiskDone { slot: *slot, request: *request, status: *status, data: data.to_vec() };
             record.body = RecordBody::Input(done);
         }
         self.records += 1;
-        // Marks are no part of a recording, so records are numbered anew.
+        // Recordings omit output marks, so the records are renumbered.
         record.lsn = pollux_types::Lsn(self.records);
         self.batch_bytes += match &record.body {
             RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),
@@ -236,14 +238,14 @@ impl Recorder {
         }
     }
 
-    /// Call once a turn of the loop: a batch that has waited long enough leaves.
-    pub(crate) fn handle_turn(&mut self, now: HostTime) {
-        self.send_queue();
+    /// Sends the current batch if it has reached [`MAX_BATCH_AGE_NS`]. Call this once per iteration.
+    pub(crate) fn tick(&mut self, now: HostTime) {
+        self.drain_queue();
         if self.batch.is_empty() {
             return;
         }
         let since = *self.batch_since.get_or_insert(now);
-        if now.since(since) >= BATCH_AGE_NS_MAX {
+        if now.since(since) >= MAX_BATCH_AGE_NS {
             self.send_batch();
         }
     }
@@ -258,15 +260,15 @@ impl Recorder {
         self.bytes += bytes.len() as u64;
         if let Some(queue) = &mut self.queue {
             queue.bytes += bytes.len();
-            queue.parts.push_back(bytes);
-            return self.send_queue();
+            queue.chunks.push_back(bytes);
+            return self.drain_queue();
         }
         if self.batches.as_ref().is_some_and(|batches| batches.send(bytes).is_err()) {
             self.batches = None;
         }
     }
 
-    /// Closes the recording.
+    /// Ends the recording and waits for the writer thread.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         if !self.batch.is_empty() {
             self.send_batch();
@@ -276,13 +278,13 @@ impl Recorder {
         self.batches = None;
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(written)) => written,
-            Some(Err(_)) => Err(io::Error::other("the recording's thread crashed")),
+            Some(Err(_)) => Err(io::Error::other("the recorder thread panicked")),
             None => Ok(()),
         }
     }
 }
 
-/// Writes what comes until the channel is closed; when there is nothing to write, what was written leaves the buffer.
+/// Writes batches until the channel is closed, and flushes whenever the channel is empty.
 fn write_batches(inbox: &Receiver<Vec<u8>>, file: &mut impl Write) -> io::Result<()> {
     loop {
         let bytes = match inbox.try_recv() {
@@ -307,10 +309,10 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
     use std::time::Duration;
 
-    /// A file that tells what has left its buffer.
-    struct Telling(Vec<u8>, Sender<Vec<u8>>);
+    /// A writer that sends its buffered bytes to a channel on each flush.
+    struct FlushRecorder(Vec<u8>, Sender<Vec<u8>>);
 
-    impl Write for Telling {
+    impl Write for FlushRecorder {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.extend_from_slice(bytes);
             Ok(bytes.len())
@@ -321,30 +323,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_is_flushed_before_the_thread_waits_for_more() {
+    fn writer_flushes_when_idle() {
         let (batches, inbox) = sync_channel(4);
-        let (tell, told) = channel();
-        let thread = std::thread::spawn(move || write_batches(&inbox, &mut Telling(Vec::new(), tell)));
-        batches.send(b"killed after this".to_vec()).expect("the thread lives");
+        let (sender, flushes) = channel();
+        let thread = std::thread::spawn(move || write_batches(&inbox, &mut FlushRecorder(Vec::new(), sender)));
+        batches.send(b"killed after this".to_vec()).expect("send the message");
         let mut flushed = Vec::new();
         while flushed != b"killed after this" {
-            flushed.extend(told.recv_timeout(Duration::from_secs(60)).expect("flushed before the end"));
+            flushed.extend(flushes.recv_timeout(Duration::from_secs(60)).expect("receive before the timeout"));
         }
         drop(batches);
-        thread.join().expect("no panic").expect("no error");
+        thread.join().expect("join the thread").expect("write the batches");
     }
 
     #[test]
-    fn a_batch_that_does_not_fill_leaves_when_it_is_old() {
+    fn partial_batch_is_sent_after_max_age() {
         let (batches, inbox) = sync_channel(4);
-        let mut recorder = Recorder::of(Some(batches), None);
+        let mut recorder = Recorder::new(Some(batches), None);
         recorder.append(&Record { lsn: Lsn(1), icount: Icount(1), body: RecordBody::Progress }, None);
-        recorder.handle_turn(HostTime(1_000));
-        recorder.handle_turn(HostTime(999 + BATCH_AGE_NS_MAX));
-        assert!(inbox.try_recv().is_err(), "it is young");
-        recorder.handle_turn(HostTime(1_000 + BATCH_AGE_NS_MAX));
-        assert!(inbox.try_recv().is_ok(), "it is old");
-        recorder.handle_turn(HostTime(1_000 + 3 * BATCH_AGE_NS_MAX));
-        assert!(inbox.try_recv().is_err(), "nothing is left");
+        recorder.tick(HostTime(1_000));
+        recorder.tick(HostTime(999 + MAX_BATCH_AGE_NS));
+        assert!(inbox.try_recv().is_err(), "a recent batch must be kept");
+        recorder.tick(HostTime(1_000 + MAX_BATCH_AGE_NS));
+        assert!(inbox.try_recv().is_ok(), "an old batch must be sent");
+        recorder.tick(HostTime(1_000 + 3 * MAX_BATCH_AGE_NS));
+        assert!(inbox.try_recv().is_err(), "an empty batch must not be sent");
     }
 }

@@ -1,15 +1,15 @@
-//! A recording as a file, read from any place in it.
+//! Seekable reading of recording files, and timelines for debugging them.
 
 use crate::engine;
-use crate::inspect::Window;
+use crate::inspect::InspectClient;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::Workload;
 use pollux_api::spec::Engine;
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
-use pollux_io::files::read_pieces;
-use pollux_machine::{Build, OwnMemory, Restore};
-use pollux_native::FIRST_BYTES;
-use pollux_replay::{Halt, Records, Timeline};
+use pollux_io::files::read_chunks;
+use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
+use pollux_native::PROBE_BYTES;
+use pollux_replay::{RecordSource, StopReason, Timeline};
 use pollux_riscv::Computer;
 use pollux_types::{Icount, Record};
 use std::collections::VecDeque;
@@ -17,52 +17,46 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// Bytes read from the file at a time.
 const READ_BYTES: usize = 1 << 20;
-/// Largest snapshot that a recording may start from.
-pub const SNAPSHOT_BYTES_MAX: u64 = 65 << 30;
+/// Maximum size of a recording's initial snapshot.
+pub const MAX_SNAPSHOT_BYTES: u64 = 65 << 30;
 
-/// What is wrong if it cannot be restored.
-pub const STARTS_FROM: &str = "the snapshot that the replay starts from";
+/// The error context for a failure to restore the initial snapshot.
+pub const RESTORE_CONTEXT: &str = "cannot restore the recording's initial snapshot";
 
-/// A recording being read.
-pub struct Log {
+/// A reader for a recording file.
+pub struct RecordingReader {
     file: File,
     reader: LogReader,
     records: VecDeque<Record>,
     path: PathBuf,
-    /// Bytes of the file that have been read.
+    /// The number of bytes read from the file.
     offset: u64,
 }
 
-impl Log {
-    /// Opens a recording and gives the snapshot that it starts from to `take`, piece by piece.
-    pub fn open(path: &PathBuf, take: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
-        Self::of(open(path)?, path, take)
+impl RecordingReader {
+    /// Opens a recording, and passes its initial snapshot to `consume` in chunks.
+    pub fn open(path: &PathBuf, consume: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
+        Self::from_file(open(path)?, path, consume)
     }
 
-    /// The same with a file that is open, which may be gone by its name.
-    pub fn of(file: File, path: &Path, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
-        let mut log = Self {
-            file,
-            reader: LogReader::new(),
-            records: VecDeque::new(),
-            path: path.to_owned(),
-            offset: 0,
-        };
-        let (mut taken, mut expected) = (0, None);
-        while expected.is_none_or(|bytes| taken < bytes) {
+    /// Like [`Self::open`], for an open file that may have been unlinked.
+    pub fn from_file(file: File, path: &Path, mut consume: impl FnMut(&[u8]) -> Result<()>) -> Result<Self> {
+        let mut log =
+            Self { file, reader: LogReader::new(), records: VecDeque::new(), path: path.to_owned(), offset: 0 };
+        let (mut consumed, mut expected) = (0, None);
+        while expected.is_none_or(|bytes| consumed < bytes) {
             match log.poll()? {
                 Some(LogItem::Header(header)) => {
                     ensure!(
-                        header.snapshot_bytes <= SNAPSHOT_BYTES_MAX,
-                        "the recording's snapshot is impossibly large"
+                        header.snapshot_bytes <= MAX_SNAPSHOT_BYTES,
+                        "the recording's snapshot exceeds the size limit"
                     );
                     expected = Some(header.snapshot_bytes);
                 }
                 Some(LogItem::Snapshot { bytes, .. }) => {
-                    taken += bytes.len() as u64;
-                    take(&bytes)?;
+                    consumed += bytes.len() as u64;
+                    consume(&bytes)?;
                 }
                 Some(LogItem::Records(records)) => {
                     log.records.extend(records);
@@ -77,15 +71,15 @@ impl Log {
         Ok(log)
     }
 
-    /// Of a snapshot, behind which nothing was recorded.
-    fn nothing(path: &Path) -> Result<Self> {
+    /// Returns a reader without records, for a plain snapshot.
+    fn empty(path: &Path) -> Result<Self> {
         let mut file = File::open(path)?;
         let offset = file.seek(SeekFrom::End(0))?;
         let (reader, records) = (LogReader::new(), VecDeque::new());
         Ok(Self { file, reader, records, path: path.to_owned(), offset })
     }
 
-    /// The next item; `None` at the end of the file.
+    /// Returns the next item, or `None` at the end of the file.
     fn poll(&mut self) -> Result<Option<LogItem>> {
         let mut buffer = vec![0; READ_BYTES];
         loop {
@@ -93,15 +87,12 @@ impl Log {
             if item.is_some() {
                 return Ok(item);
             }
-            let got = self
-                .file
-                .read(&mut buffer)
-                .with_context(|| format!("cannot read {}", self.path.display()))?;
-            if got == 0 {
+            let count = self.file.read(&mut buffer).with_context(|| format!("cannot read {}", self.path.display()))?;
+            if count == 0 {
                 return Ok(None);
             }
-            self.offset += got as u64;
-            self.reader.push(&buffer[..got]);
+            self.offset += count as u64;
+            self.reader.push(&buffer[..count]);
         }
     }
 
@@ -109,7 +100,7 @@ impl Log {
         while self.records.is_empty() {
             match self.poll()? {
                 Some(LogItem::Records(records)) => self.records.extend(records),
-                Some(_) => bail!("{}: something other than records behind the snapshot", self.path.display()),
+                Some(_) => bail!("cannot read {}: unexpected item after the snapshot", self.path.display()),
                 None => return Ok(None),
             }
         }
@@ -121,55 +112,53 @@ impl Log {
     }
 }
 
-/// Opens a recording's file.
+/// Opens a recording file.
 pub fn open(path: &PathBuf) -> Result<File> {
     File::open(path).with_context(|| format!("cannot open the recording {}", path.display()))
 }
 
-/// The first bytes of the snapshot that a recording starts from: whose it is.
-pub fn first_bytes(path: &PathBuf) -> Result<Vec<u8>> {
-    let mut log = Log {
+/// Returns the first bytes of a recording's snapshot, which identify the kind of machine.
+pub fn snapshot_prefix(path: &PathBuf) -> Result<Vec<u8>> {
+    let mut log = RecordingReader {
         file: File::open(path)?,
         reader: LogReader::new(),
         records: VecDeque::new(),
         path: path.clone(),
         offset: 0,
     };
-    let mut first = Vec::new();
+    let mut prefix = Vec::new();
     while let Some(item) = log.poll()? {
         match item {
             LogItem::Header(_) => {}
-            LogItem::Snapshot { bytes, .. } => first.extend_from_slice(&bytes),
+            LogItem::Snapshot { bytes, .. } => prefix.extend_from_slice(&bytes),
             LogItem::Records(_) => break,
         }
-        if first.len() >= FIRST_BYTES {
+        if prefix.len() >= PROBE_BYTES {
             break;
         }
     }
-    Ok(first)
+    Ok(prefix)
 }
 
-/// Somewhere in a recording: what was read and not taken yet, and where the file goes on.
+/// A position in a recording: the file offset, and the data that is buffered but not consumed.
 #[derive(Clone)]
-pub struct LogPlace {
+pub struct RecordingPosition {
     offset: u64,
     reader: LogReader,
     records: VecDeque<Record>,
 }
 
-impl Records for Log {
-    type Place = LogPlace;
+impl RecordSource for RecordingReader {
+    type Position = RecordingPosition;
     type Error = anyhow::Error;
 
-    fn place(&self) -> LogPlace {
-        LogPlace { offset: self.offset, reader: self.reader.clone(), records: self.records.clone() }
+    fn position(&self) -> RecordingPosition {
+        RecordingPosition { offset: self.offset, reader: self.reader.clone(), records: self.records.clone() }
     }
 
-    fn go_to(&mut self, place: &LogPlace) -> Result<()> {
-        let LogPlace { offset, reader, records } = place.clone();
-        self.file
-            .seek(SeekFrom::Start(offset))
-            .with_context(|| format!("cannot read {}", self.path.display()))?;
+    fn seek(&mut self, position: &RecordingPosition) -> Result<()> {
+        let RecordingPosition { offset, reader, records } = position.clone();
+        self.file.seek(SeekFrom::Start(offset)).with_context(|| format!("cannot read {}", self.path.display()))?;
         (self.offset, self.reader, self.records) = (offset, reader, records);
         Ok(())
     }
@@ -179,69 +168,75 @@ impl Records for Log {
     }
 }
 
-/// Whether a file is a snapshot of a machine.
+/// Returns whether the file is a machine snapshot.
 pub fn is_snapshot(path: &Path) -> Result<bool> {
-    let mut first = [0; pollux_codec::snapshot::MAGIC.len()];
-    let read = File::open(path).and_then(|mut file| file.read_exact(&mut first));
+    let mut prefix = [0; pollux_codec::snapshot::MAGIC.len()];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut prefix));
     read.with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(first == pollux_codec::snapshot::MAGIC)
+    Ok(prefix == pollux_codec::snapshot::MAGIC)
 }
 
-/// The machine of a snapshot.
-pub fn machine_of(path: &Path) -> Result<Computer> {
-    let refused = |error| anyhow!("snapshot {}: {error}", path.display());
-    let mut builder = Computer::builder(Box::new(OwnMemory));
-    read_pieces(path, "snapshot", SNAPSHOT_BYTES_MAX, |piece| builder.push(piece).map_err(refused))?;
-    builder.finish().map_err(refused)
+/// Restores a RISC-V machine from a snapshot file.
+pub fn load_snapshot(path: &Path) -> Result<Computer> {
+    let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
+    let mut builder = Computer::builder(Box::new(HeapMemory));
+    read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
+    builder.finish().map_err(invalid)
 }
 
-/// A recording of a computer to go back and forth in, from its beginning on; its snapshots may take `memory` bytes. Of a
-/// snapshot it is one instant.
-pub fn timeline(path: &PathBuf, memory: u64, wanted: Option<Engine>) -> Result<Timeline<Log>> {
-    // What cannot be read is said below.
-    let first = first_bytes(path).unwrap_or_default();
+/// Opens a RISC-V recording for reverse debugging, positioned at its start. The timeline's snapshots may use
+/// `memory` bytes. A snapshot file yields a timeline of one instant.
+pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> Result<Timeline<RecordingReader>> {
+    // Read errors are reported below.
+    let prefix = snapshot_prefix(path).unwrap_or_default();
     ensure!(
-        !pollux_native::is_native(&first),
-        "{} is of a program without a kernel: `pollux debug replay` runs it again, and there is nothing else to see",
+        !pollux_native::is_native(&prefix),
+        "cannot open {}: it is a recording of a native workload\n\
+         hint: such recordings support only `pollux debug replay`",
         path.display()
     );
     let (machine, log) = if is_snapshot(path)? {
-        (machine_of(path)?, Log::nothing(path)?)
+        (load_snapshot(path)?, RecordingReader::empty(path)?)
     } else {
-        let mut builder = Computer::builder(Box::new(OwnMemory));
-        let log = Log::open(path, |piece| builder.push(piece).context(STARTS_FROM))?;
-        (builder.finish().context(STARTS_FROM)?, log)
+        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let log = RecordingReader::open(path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
+        (builder.finish().context(RESTORE_CONTEXT)?, log)
     };
-    begin(machine, log, memory, wanted)
+    new_timeline(machine, log, memory, engine_choice)
 }
 
-/// One instant of a running workload.
-pub fn instant_of(workload: &Workload, wanted: Option<Engine>) -> Result<Timeline<Log>> {
-    let (mut window, mut builder) = (Window::open(workload)?, Computer::builder(Box::new(OwnMemory)));
-    while let Some(piece) = window
-        .next_piece()
-        .context("the machine could not be copied; `pollux snapshot create` may take longer")?
-    {
-        builder.push(&piece)?;
+/// Returns a timeline with one instant: the current state of a running workload.
+pub fn timeline_of_workload(workload: &Workload, engine_choice: Option<Engine>) -> Result<Timeline<RecordingReader>> {
+    let (mut client, mut builder) = (InspectClient::open(workload)?, Computer::builder(Box::new(HeapMemory)));
+    while let Some(chunk) = client.next_snapshot_chunk().context(
+        "cannot copy the machine within one inspection session (`pollux snapshot create` has no \
+             such limit)",
+    )? {
+        builder.push(&chunk)?;
     }
-    drop(window);
-    begin(builder.finish()?, Log::nothing(Path::new("/dev/null"))?, 0, wanted)
+    drop(client);
+    new_timeline(builder.finish()?, RecordingReader::empty(Path::new("/dev/null"))?, 0, engine_choice)
 }
 
-fn begin(machine: Computer, log: Log, memory: u64, wanted: Option<Engine>) -> Result<Timeline<Log>> {
-    // Said once, not at every turn back.
-    engine::choose(wanted)?;
-    let engines = Box::new(move || engine::choose(wanted).unwrap_or_default());
+fn new_timeline(
+    machine: Computer,
+    log: RecordingReader,
+    memory: u64,
+    engine_choice: Option<Engine>,
+) -> Result<Timeline<RecordingReader>> {
+    // Report an unavailable engine here, once, instead of at every rewind.
+    engine::choose(engine_choice)?;
+    let engines = Box::new(move || engine::choose(engine_choice).unwrap_or_default());
     Ok(Timeline::new(machine, log, engines, usize::try_from(memory)?)?)
 }
 
-/// Goes to an instant of a recording, or to its end.
-pub fn go_to(timeline: &mut Timeline<Log>, at: Option<u64>) -> Result<()> {
-    let halt = timeline.go_to(Icount(at.unwrap_or(u64::MAX)))?;
+/// Seeks to icount `at`, or to the end of the recording if it is `None`.
+pub fn go_to(timeline: &mut Timeline<RecordingReader>, at: Option<u64>) -> Result<()> {
+    let halt = timeline.seek(Icount(at.unwrap_or(u64::MAX)))?;
     ensure!(
-        halt == Halt::Reached || at.is_none_or(|at| at == timeline.icount().0),
-        "the recording goes from icount {} to {}",
-        timeline.begin(),
+        halt == StopReason::Reached || at.is_none_or(|at| at == timeline.icount().0),
+        "icount is out of range: the recording covers {} to {}",
+        timeline.start_icount(),
         timeline.icount()
     );
     Ok(())

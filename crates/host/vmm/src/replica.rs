@@ -25,13 +25,13 @@ pub enum StartAs {
     },
     /// Waits for a primary, joins it, and takes over when it fails. Needs a store.
     Backup {
-        /// `HOST:PORT`. With port 0 the status has the address.
+        /// `HOST:PORT`. With port 0, the status reports the chosen address.
         listen: String,
     },
     /// Boots the workload without a store, and writes a recording of all its inputs.
     Recorder {
         file: PathBuf,
-        /// Also records a state digest after every so many steps.
+        /// Also records a state digest at this interval, in steps.
         digest_steps: Option<u64>,
     },
 }
@@ -48,22 +48,20 @@ impl Replica {
     pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
         spec.validate().map_err(pollux_api::Error::from)?;
         let mut context = Context::new(spec, host)?;
-        let (mut node, mut claim) = match &role {
+        let (mut replicator, mut claim) = match &role {
             StartAs::Primary { await_backup } => primary::start(&mut context, *await_backup)?,
-            StartAs::Recorder { file, digest_steps } => {
-                (primary::record(&mut context, file, *digest_steps)?, None)
-            }
+            StartAs::Recorder { file, digest_steps } => (primary::record(&mut context, file, *digest_steps)?, None),
             StartAs::Backup { listen } => match backup::join(&mut context, listen)? {
-                Some((node, claim)) => (node, Some(claim)),
+                Some((replicator, claim)) => (replicator, Some(claim)),
                 None => return Ok(0),
             },
         };
-        let outcome = context.drive(&mut node);
+        let outcome = context.run(&mut replicator);
         if let Some(claim) = &mut claim {
-            claim.end_after(node.part(), &outcome, node.report().generation);
+            claim.end_after(replicator.role(), &outcome, replicator.status().generation);
         }
         if let StartAs::Recorder { file, .. } = &role {
-            let finished = context.ports.finish_recording();
+            let finished = context.io.finish_recording();
             finished.with_context(|| format!("cannot finish the recording {}", file.display()))?;
         }
         Ok(exit::report(&outcome))

@@ -5,33 +5,33 @@
 //!      └──────────── fails, or is cancelled ───────────┴──► the workload continues as before
 //! ```
 //!
-//! Invariant: the guest never waits for this thread. The thread asks the guest's thread for a copy of the machine
-//! ([`crate::copying`]), sends it, and leaves nothing behind if that fails. `pollux-protocol` decides when the new replica
-//! counts as the backup.
+//! Invariant: the guest never waits for this thread. The thread requests a copy of the machine from the
+//! guest's thread ([`crate::machine_copy`]), sends it, and releases all resources on failure.
+//! `pollux-protocol` decides when the new replica counts as the backup.
 
 mod handshake;
 
 use crate::claim::Claim;
-use crate::copying::{Asker, Part};
+use crate::host_io::SystemIo;
 use crate::join::{JoinRequest, JoinState};
-use crate::memory::snapshot_bytes_max;
-use crate::pairing::{self, Offer, Origin};
-use crate::ports::HostPorts;
+use crate::machine_copy::{CopyHandle, CopyMessage};
+use crate::memory::max_snapshot_bytes;
+use crate::pairing::{self, Offer, StateSource};
 use crate::status::SharedStatus;
-use crate::throttle::Pace;
+use crate::throttle::Throttle;
 use handshake::Handshake;
 use pollux_api::spec::DiskMode;
 use pollux_api::{Join, JoinStage, Spec};
 use pollux_arbiter::Secret;
-use pollux_codec::message::{DiskHello, Greet, Hello, Wire, machine_name};
-use pollux_codec::mirror::Mirror;
+use pollux_codec::message::{DiskHello, Greet, Hello, WireMessage, machine_name};
+use pollux_codec::resync::ResyncMessage;
 use pollux_io::clock;
 use pollux_io::events::EventSender;
-use pollux_io::link::{LinkError, LinkReader, LinkSender, Patience};
-use pollux_machine::Parts;
-use pollux_protocol::pairing::HANDSHAKE_PATIENCE_NS;
-use pollux_replica::{Copied, Event, PeerId};
-use pollux_storage::resync::{Next, Progress, Source, Watch};
+use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
+use pollux_machine::MachineLayout;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
+use pollux_replica::{Event, JoinSnapshot, PeerId};
+use pollux_storage::resync::{ResyncProgress, ResyncSource, SourceAction, WriteTracker};
 use pollux_trust::Policy;
 use pollux_types::{Digest, Generation};
 use std::io;
@@ -39,59 +39,58 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// How often a wait checks for its end.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often a wait checks for completion or cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the arbiter may take to respond before an old backup is released.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The refusal with which the receiver of a snapshot ends the handshake.
 pub(crate) const SNAPSHOT_RECEIVED: &str = "the snapshot has been received";
 
-/// How a primary authenticates itself to a backup.
+/// The credentials with which a primary authenticates to a backup.
 pub(crate) struct Identity {
-    /// The generation is replaced by the current one.
-    greet: Greet,
+    /// Each handshake replaces the generation with the current one.
+    claim_info: Greet,
     /// `None` without a store; then only snapshots are possible.
     secret: Option<Secret>,
 }
 
 impl Identity {
-    pub(crate) fn of_claim(claim: &Claim) -> Self {
-        Self { greet: claim.greet(), secret: Some(claim.secret) }
+    pub(crate) fn from_claim(claim: &Claim) -> Self {
+        Self { claim_info: claim.claim_info(), secret: Some(claim.secret) }
     }
 
     pub(crate) fn unclaimed(name: &str, holder: String) -> Self {
-        let greet =
-            Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
-        Self { greet, secret: None }
+        let claim_info = Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
+        Self { claim_info, secret: None }
     }
 }
 
 /// Starts the thread that serves `requests`. The disks must be attached to `ports`.
 pub(crate) fn spawn(
-    ports: &HostPorts,
+    io: &SystemIo,
     identity: Identity,
-    parts: Parts,
+    parts: MachineLayout,
     requests: Receiver<JoinRequest>,
-    asker: Asker,
+    copy_handle: CopyHandle,
     policy: Policy,
 ) -> io::Result<()> {
-    let (status, join, disks) = (ports.status.clone(), ports.join.clone(), ports.watch_disks());
-    let mut worker = Worker { identity, parts, policy, disks, status, asker, join, last_peer: 0 };
+    let (status, join, disks) = (io.status.clone(), io.join.clone(), io.disk_trackers());
+    let mut worker = Worker { identity, parts, policy, disks, status, copy_handle, join, last_peer: 0 };
     let serve = move || requests.iter().for_each(|request| worker.serve(&request));
     std::thread::Builder::new().name("reprotect".into()).spawn(serve).map(drop)
 }
 
 struct Worker {
     identity: Identity,
-    parts: Parts,
+    parts: MachineLayout,
     policy: Policy,
     /// The replicated disks.
-    disks: Vec<Watch>,
+    disks: Vec<WriteTracker>,
     status: SharedStatus,
-    asker: Asker,
+    copy_handle: CopyHandle,
     join: JoinState,
-    /// Number 0 is this replica's own former primary.
+    /// The last peer ID that was assigned. ID 0 is reserved for this replica's former primary.
     last_peer: u16,
 }
 
@@ -104,7 +103,7 @@ impl Worker {
         }
         error.iter().for_each(|cause| tracing::info!(%address, "the copy has failed: {cause}"));
         let mut status = self.status.lock();
-        // The guest's thread may have ended the join before, and the next request may be there already.
+        // The guest's thread may already have ended this join, and the next request may have arrived.
         if status.join.take_if(|join| join.backup == *address).is_some() || status.join.is_none() {
             status.join_error = error.map(|cause| format!("{address}: {cause}"));
         }
@@ -126,7 +125,7 @@ impl Worker {
             disks: disks.collect(),
             heartbeat_ns: spec.protection.heartbeat_interval.nanos(),
             failure_ns: spec.protection.failure_timeout.nanos(),
-            snapshot_bytes: snapshot_bytes_max(self.parts.memory_bytes),
+            snapshot_bytes: max_snapshot_bytes(self.parts.memory_bytes),
             machine: machine_name(&spec.machine.kind().to_string()),
             spec: serde_json::to_vec(spec).map_err(|error| error.to_string())?,
         })
@@ -136,31 +135,25 @@ impl Worker {
         let JoinRequest { address, bytes_per_s, snapshot } = request;
         let secret = snapshot.or(self.identity.secret).ok_or("the workload has no store")?;
         let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
-        let (backup, total_bytes, for_snapshot) =
-            (address.clone(), self.parts.memory_bytes, snapshot.is_some());
+        let (backup, total_bytes, for_snapshot) = (address.clone(), self.parts.memory_bytes, snapshot.is_some());
         self.status.lock().join =
             Some(Join { backup, total_bytes, since_ns: clock::now().0, for_snapshot, ..Join::default() });
         *self.join.outcome() = None;
-        let greet = Greet { generation, ..self.identity.greet.clone() };
+        let claim_info = Greet { generation, ..self.identity.claim_info.clone() };
         let hello = self.hello(&spec, generation)?;
         self.last_peer = self.last_peer.checked_add(1).unwrap_or(1);
-        let (asker, status, disks) = (&self.asker, self.status.clone(), self.disks.clone());
-        let mut host = Handshake {
-            policy: &self.policy,
-            address,
-            asker,
-            peer: PeerId(self.last_peer),
-            connect_error: None,
-        };
-        let stop = &asker.events().unless(&self.join.cancelled);
-        let pace =
-            Pace::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
-        let origin = &mut Running { asker, disks, status, stop, pace, generation, copied: None };
+        let (copy_handle, status, disks) = (&self.copy_handle, self.status.clone(), self.disks.clone());
+        let mut host =
+            Handshake { policy: &self.policy, address, copy_handle, peer: PeerId(self.last_peer), connect_error: None };
+        let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
+        let throttle =
+            Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
+        let source = &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, copied: None };
         let started =
-            pairing::start((&greet, secret), Some(Offer { hello, runs: true, origin }), &mut host, stop);
+            pairing::start((&claim_info, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
         if let Err((cause, host_error)) = started {
             let outcome = *self.join.outcome();
-            asker.cancel();
+            copy_handle.cancel();
             return Err(match (outcome, host.connect_error, host_error) {
                 _ if stop.is_stopping() => "cancelled".into(),
                 (Some(Err(cause)), ..) => cause.to_string(),
@@ -171,17 +164,17 @@ impl Worker {
         }
         // The receiver of a snapshot has not proven that it uses the same arbiter, so it must never become the backup.
         if for_snapshot {
-            asker.cancel();
-            return Err("the receiver of a snapshot tries to join".into());
+            copy_handle.cancel();
+            return Err("the receiver of a snapshot tried to join as a backup".into());
         }
         self.catch_up(stop)
     }
 
     /// Waits until the guest's thread has made the replica its backup, or has dropped it.
     fn catch_up(&self, stop: &EventSender) -> Result<(), String> {
-        stage(&self.status, JoinStage::CatchUp);
+        set_stage(&self.status, JoinStage::CatchUp);
         loop {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
             let outcome = *self.join.outcome();
             let error = match outcome {
                 Some(Ok(())) => return Ok(()),
@@ -192,250 +185,253 @@ impl Worker {
                     continue;
                 }
             };
-            // The outcome may belong to the previous join; the current one must not block the next.
-            self.asker.cancel();
+            // The outcome may belong to the previous join. Cancel the current one, so that it cannot block
+            // the next.
+            self.copy_handle.cancel();
             return Err(error);
         }
     }
 
-    /// The old backup is released only while the arbiter responds, because all output is held until it does.
+    /// Releases the old backup once the new one has caught up. The arbiter must be reachable, because all
+    /// output is held until it responds.
     fn replace_backup_if_ready(&self) {
         if !self.join.is_waiting.load(Ordering::Acquire) {
             return;
         }
         match self.join.probe_arbiter(PROBE_TIMEOUT) {
-            Ok(()) => _ = self.asker.events().send(Event::MakeRoom),
+            Ok(()) => _ = self.copy_handle.events().send(Event::ReplaceBackup),
             Err(cause) => {
                 tracing::debug!(cause, "the new backup waits until the arbiter responds");
-                stage(&self.status, JoinStage::Arbiter);
+                set_stage(&self.status, JoinStage::Arbiter);
             }
         }
     }
 }
 
-fn stage(status: &SharedStatus, stage: JoinStage) {
+fn set_stage(status: &SharedStatus, stage: JoinStage) {
     if let Some(join) = &mut status.lock().join {
         (join.stage, join.left_s) = (stage, None);
     }
 }
 
-/// The machine of a VM that runs.
-struct Running<'a> {
-    asker: &'a Asker,
-    disks: Vec<Watch>,
+/// Sends the disks and the machine of a running VM.
+struct LiveSource<'a> {
+    copy_handle: &'a CopyHandle,
+    disks: Vec<WriteTracker>,
     status: SharedStatus,
-    /// Says when all of this is not wanted any more.
+    /// Reports cancellation or a stop request.
     stop: &'a EventSender,
-    /// Of the machine and its disks together.
-    pace: Pace,
+    /// One bandwidth limit for the machine and its disks together.
+    throttle: Throttle,
     generation: Generation,
-    copied: Option<Copied>,
+    copied: Option<JoinSnapshot>,
 }
 
-impl Running<'_> {
-    fn say(&self, link: &mut LinkSender, wire: &Wire) -> Result<(), LinkError> {
-        let patience = Duration::from_nanos(HANDSHAKE_PATIENCE_NS);
-        link.send_within(wire, &Patience::new(patience, Some(self.stop)))
+impl LiveSource<'_> {
+    fn send_message(&self, link: &mut LinkSender, message: &WireMessage) -> Result<(), LinkError> {
+        let timeout = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
+        link.send_within(message, &Deadline::new(timeout, Some(self.stop)))
     }
 
-    fn check(&self) -> Result<(), LinkError> {
+    fn check_stop(&self) -> Result<(), LinkError> {
         if self.stop.is_stopping() { Err(LinkError::Stopped) } else { Ok(()) }
     }
 
-    /// Waits until more may be sent.
-    fn wait_for_room(&self) -> Result<(), LinkError> {
-        while let Some(wait) = self.pace.wait(Instant::now()) {
-            self.check()?;
-            std::thread::sleep(wait.min(LOOK_EVERY));
+    /// Waits until the throttle allows more data.
+    fn wait_for_bandwidth(&self) -> Result<(), LinkError> {
+        while let Some(wait) = self.throttle.delay(Instant::now()) {
+            self.check_stop()?;
+            std::thread::sleep(wait.min(POLL_INTERVAL));
         }
         Ok(())
     }
 
-    /// Says now and then how far it is.
-    fn tell(&mut self, disks: Option<&Source>, machine: Option<&Machine>) {
-        let Some(bytes_per_s) = self.pace.look(Instant::now()) else { return };
-        let disks = disks.map(Source::progress);
+    /// Updates the join's progress in the status, at the throttle's sampling interval.
+    fn update_progress(&mut self, disks: Option<&ResyncSource>, machine: Option<&MachineTransfer>) {
+        let Some(bytes_per_s) = self.throttle.sample_rate(Instant::now()) else { return };
+        let disks = disks.map(ResyncSource::progress);
         if let Some(join) = &mut self.status.lock().join {
             join.bytes_per_s = bytes_per_s;
             if let Some(machine) = machine {
                 join.sent_bytes = machine.sent;
                 join.total_bytes = machine.bytes.unwrap_or(join.total_bytes);
             }
-            if let Some(Progress { sent_bytes, left_bytes, .. }) = disks {
-                (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, left_bytes);
+            if let Some(ResyncProgress { sent_bytes, remaining_bytes, .. }) = disks {
+                (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, remaining_bytes);
             }
-            let left_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
+            let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
             let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);
-            join.left_s = is_known.then(|| left_bytes.div_ceil(bytes_per_s));
+            join.left_s = is_known.then(|| remaining_bytes.div_ceil(bytes_per_s));
         }
     }
 }
 
-/// How far the copy of a machine is.
-struct Machine {
-    parts: Receiver<Part>,
-    /// How many bytes there are, once that is known.
+/// The progress of the machine snapshot's transfer.
+struct MachineTransfer {
+    messages: Receiver<CopyMessage>,
+    /// The total size, once it is known.
     bytes: Option<u64>,
     sent: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
-impl Running<'_> {
-    /// Sends all of it; `answers`: what the other side says about its disks.
+impl LiveSource<'_> {
+    /// Sends the disks and the machine. `responses` delivers the peer's resync frames.
     fn send_all(
         &mut self,
         link: &mut LinkSender,
-        mut disks: Option<Source>,
-        answers: &Receiver<Result<Vec<u8>, LinkError>>,
+        mut disks: Option<ResyncSource>,
+        responses: &Receiver<Result<Vec<u8>, LinkError>>,
     ) -> Result<(), LinkError> {
         let mut machine = None;
         loop {
-            self.check()?;
+            self.check_stop()?;
             let wait = match &mut disks {
-                Some(source) => self.send_disks(link, source, answers)?,
-                None => Some(LOOK_EVERY),
+                Some(source) => self.send_disks(link, source, responses)?,
+                None => Some(POLL_INTERVAL),
             };
-            let is_settled = disks.as_ref().is_none_or(Source::is_settled);
-            if machine.is_none() && is_settled {
-                stage(&self.status, JoinStage::Snapshot);
-                let parts = self.asker.copy();
-                machine = Some(Machine { parts, bytes: None, sent: 0, is_whole: false });
+            let has_converged = disks.as_ref().is_none_or(ResyncSource::has_converged);
+            if machine.is_none() && has_converged {
+                set_stage(&self.status, JoinStage::Snapshot);
+                let messages = self.copy_handle.start_copy();
+                machine = Some(MachineTransfer { messages, bytes: None, sent: 0, is_complete: false });
             }
-            self.tell(disks.as_ref(), machine.as_ref());
-            let has_disks = wait.is_none_or(|wait| !wait.is_zero());
+            self.update_progress(disks.as_ref(), machine.as_ref());
+            let disks_pending = wait.is_none_or(|wait| !wait.is_zero());
             match &mut machine {
-                Some(machine) if !machine.is_whole => self.send_machine(link, machine, wait)?,
-                Some(machine) if disks.is_none() || !has_disks => {
-                    return self.say(link, &Wire::StateEnd { total: machine.sent });
+                Some(machine) if !machine.is_complete => self.send_machine(link, machine, wait)?,
+                Some(machine) if disks.is_none() || !disks_pending => {
+                    return self.send_message(link, &WireMessage::StateEnd { total: machine.sent });
                 }
                 _ => std::thread::sleep(wait.unwrap_or_default()),
             }
         }
     }
 
-    /// The next frame about the disks. Returns how long to wait for the next one; no time at all: they are whole.
+    /// Sends the next resync frame. Returns `None` if a frame was sent, a zero duration if the resync is
+    /// complete, and otherwise the time to wait.
     fn send_disks(
         &mut self,
         link: &mut LinkSender,
-        source: &mut Source,
-        answers: &Receiver<Result<Vec<u8>, LinkError>>,
+        source: &mut ResyncSource,
+        responses: &Receiver<Result<Vec<u8>, LinkError>>,
     ) -> Result<Option<Duration>, LinkError> {
-        while let Ok(answer) = answers.try_recv() {
-            source.handle_frame(&answer?).map_err(io::Error::other)?;
+        while let Ok(response) = responses.try_recv() {
+            source.handle_frame(&response?).map_err(io::Error::other)?;
         }
-        if let Some(wait) = self.pace.wait(Instant::now()) {
-            return Ok(Some(wait.min(LOOK_EVERY)));
+        if let Some(wait) = self.throttle.delay(Instant::now()) {
+            return Ok(Some(wait.min(POLL_INTERVAL)));
         }
         match source.poll().map_err(io::Error::other)? {
-            Next::Send(frame) => {
-                self.pace.count(Instant::now(), frame.len());
-                self.say(link, &Wire::Disks { frame })?;
+            SourceAction::Send(frame) => {
+                self.throttle.record(Instant::now(), frame.len());
+                self.send_message(link, &WireMessage::Disks { frame })?;
                 Ok(None)
             }
-            Next::Wait(wait) => Ok(Some(wait.max(Duration::from_micros(100)))),
-            Next::Done => Ok(Some(Duration::ZERO)),
+            SourceAction::Wait(wait) => Ok(Some(wait.max(Duration::from_micros(100)))),
+            SourceAction::Done => Ok(Some(Duration::ZERO)),
         }
     }
 
-    /// The next part of the machine, if there is one within `wait`.
+    /// Sends the next part of the machine snapshot, if one arrives within `wait`.
     fn send_machine(
         &mut self,
         link: &mut LinkSender,
-        machine: &mut Machine,
+        machine: &mut MachineTransfer,
         wait: Option<Duration>,
     ) -> Result<(), LinkError> {
-        let wait = wait.map_or(Duration::ZERO, |wait| if wait.is_zero() { LOOK_EVERY } else { wait });
-        match machine.parts.recv_timeout(wait) {
-            Ok(Part::Instant(copied)) => {
+        let wait = wait.map_or(Duration::ZERO, |wait| if wait.is_zero() { POLL_INTERVAL } else { wait });
+        match machine.messages.recv_timeout(wait) {
+            Ok(CopyMessage::Frozen(copied)) => {
                 if copied.generation != self.generation {
-                    return Err(io::Error::other("the VM's generation has changed meanwhile").into());
+                    return Err(io::Error::other("the VM's generation changed during the copy").into());
                 }
-                self.say(link, &Wire::Instant { lsn: copied.lsn })?;
+                self.send_message(link, &WireMessage::SnapshotLsn { lsn: copied.lsn })?;
                 self.copied = Some(copied);
-                stage(&self.status, JoinStage::Stream);
+                set_stage(&self.status, JoinStage::Stream);
             }
-            Ok(Part::Size(bytes)) => machine.bytes = Some(bytes),
-            Ok(Part::Bytes(bytes)) => {
-                self.wait_for_room()?;
+            Ok(CopyMessage::Size(bytes)) => machine.bytes = Some(bytes),
+            Ok(CopyMessage::Bytes(bytes)) => {
+                self.wait_for_bandwidth()?;
                 let len = bytes.len();
-                self.pace.count(Instant::now(), len);
-                self.say(link, &Wire::State { offset: machine.sent, bytes })?;
+                self.throttle.record(Instant::now(), len);
+                self.send_message(link, &WireMessage::State { offset: machine.sent, bytes })?;
                 machine.sent += len as u64;
-                // The disks are next: they would never find room that a part of the machine has taken before.
-                self.wait_for_room()?;
+                // Wait here, so that bandwidth is available for the disks. They would starve if the machine
+                // always used it first.
+                self.wait_for_bandwidth()?;
             }
-            Ok(Part::End) => machine.is_whole = true,
+            Ok(CopyMessage::End) => machine.is_complete = true,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(io::Error::other("the VM takes no backup now").into());
+                return Err(io::Error::other("the VM cannot accept a backup now").into());
             }
         }
         Ok(())
     }
 }
 
-/// Hears what the other side says about its disks, until that was all.
-fn hear_disks(reader: &mut LinkReader, is_over: &AtomicBool, answers: &Sender<Result<Vec<u8>, LinkError>>) {
-    while !is_over.load(Ordering::Acquire) {
-        let heard = match reader.receive_within(&Patience::new(LOOK_EVERY, None)) {
-            Ok(Wire::Disks { frame }) => Ok(frame),
-            Ok(Wire::Refuse { reason }) => Err(io::Error::other(reason).into()),
-            Ok(other) => Err(LinkError::Garbage(format!("{} while disks are copied", other.name()))),
-            Err(LinkError::TooLate) => continue,
+/// Forwards the peer's resync frames until the last one, an error, or `is_done`.
+fn receive_resync_frames(
+    reader: &mut LinkReader,
+    is_done: &AtomicBool,
+    responses: &Sender<Result<Vec<u8>, LinkError>>,
+) {
+    while !is_done.load(Ordering::Acquire) {
+        let result = match reader.receive_within(&Deadline::new(POLL_INTERVAL, None)) {
+            Ok(WireMessage::Disks { frame }) => Ok(frame),
+            Ok(WireMessage::Refuse { reason }) => Err(io::Error::other(reason).into()),
+            Ok(other) => Err(LinkError::Protocol(format!("unexpected {} during the disk resync", other.name()))),
+            Err(LinkError::TimedOut) => continue,
             Err(error) => Err(error),
         };
-        let is_last = heard.as_ref().map_or(true, |frame| {
-            matches!(Mirror::decode(frame), Ok(Mirror::Whole | Mirror::Failed { .. }) | Err(_))
+        let is_last = result.as_ref().map_or(true, |frame| {
+            matches!(ResyncMessage::decode(frame), Ok(ResyncMessage::Complete | ResyncMessage::Failed { .. }) | Err(_))
         });
-        if answers.send(heard).is_err() || is_last {
+        if responses.send(result).is_err() || is_last {
             return;
         }
     }
 }
 
-impl Origin for Running<'_> {
-    fn send(
-        &mut self,
-        link: &mut LinkSender,
-        reader: &mut LinkReader,
-        _: &Patience,
-    ) -> Result<(), LinkError> {
-        let (told, answers) = channel();
+impl StateSource for LiveSource<'_> {
+    fn send(&mut self, link: &mut LinkSender, reader: &mut LinkReader, _: &Deadline) -> Result<(), LinkError> {
+        let (sender, responses) = channel();
         if self.disks.is_empty() {
-            return self.send_all(link, None, &answers);
+            return self.send_all(link, None, &responses);
         }
-        stage(&self.status, JoinStage::Disks);
-        let source = Source::new(self.disks.clone()).map_err(io::Error::other)?;
-        let is_over = AtomicBool::new(false);
+        set_stage(&self.status, JoinStage::Disks);
+        let source = ResyncSource::new(self.disks.clone()).map_err(io::Error::other)?;
+        let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            scope.spawn(|| hear_disks(reader, &is_over, &told));
-            let sent = self.send_all(link, Some(source), &answers);
-            is_over.store(true, Ordering::Release);
+            scope.spawn(|| receive_resync_frames(reader, &is_done, &sender));
+            let sent = self.send_all(link, Some(source), &responses);
+            is_done.store(true, Ordering::Release);
             sent
         })
     }
 
-    fn compare(&mut self, theirs: &Digest) -> Option<String> {
-        let ours = &self.copied.as_ref()?.digest;
-        pollux_replica::divergence::compare(ours, theirs).map(|difference| difference.to_string())
+    fn compare(&mut self, remote: &Digest) -> Option<String> {
+        let local = &self.copied.as_ref()?.digest;
+        pollux_replica::divergence::compare(local, remote).map(|difference| difference.to_string())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_protocol::JoinEnd;
-    use pollux_replica::Ports;
+    use pollux_protocol::JoinFailure;
+    use pollux_replica::HostIo;
 
     #[test]
-    fn the_end_of_a_backup_that_was_cancelled_is_not_that_of_the_next_one() {
-        let mut ports = HostPorts::default();
+    fn cancelled_join_does_not_end_next_join() {
+        let mut io = SystemIo::default();
         let next = || Some(Join { backup: "b:1".into(), ..Join::default() });
-        ports.status.lock().join = next();
-        ports.end_join(Err(JoinEnd::Cancelled));
-        assert_eq!(*ports.join.outcome(), None);
-        assert_eq!(ports.status.lock().join, next(), "whoever is being added now");
-        ports.end_join(Err(JoinEnd::Left));
-        assert_eq!(*ports.join.outcome(), Some(Err(JoinEnd::Left)));
+        io.status.lock().join = next();
+        io.finish_join(Err(JoinFailure::Cancelled));
+        assert_eq!(*io.join.outcome(), None);
+        assert_eq!(io.status.lock().join, next(), "the next join must be unaffected");
+        io.finish_join(Err(JoinFailure::Left));
+        assert_eq!(*io.join.outcome(), Some(Err(JoinFailure::Left)));
     }
 }

@@ -1,32 +1,32 @@
-//! Reconstructs a VM as it was at any instant after a snapshot.
+//! Point-in-time restore: reconstructs a VM at any instant after a snapshot.
 //!
-//! The history has all inputs of the machine, so replaying it repeats all writes to the disks. The snapshot's disks become
-//! those of the instant, and the machine is the one of the replay.
+//! The history contains all inputs of the machine, so replaying it repeats every disk write. The writes are
+//! applied to copies of the snapshot's disks, and the machine state comes from the replay.
 //!
-//! Invariant: disks and a history are combined only if they belong to one VM: where the replay passes the snapshot's
-//! instant, both machines must be equal.
+//! Invariant: the disks and the history belong to the same run. The replayed machine must equal the
+//! snapshot's machine at the snapshot's icount.
 
-use crate::recording::{self, Log, STARTS_FROM};
+use crate::recording::{self, RESTORE_CONTEXT, RecordingReader};
 use crate::termination::Cancellation;
 use crate::{engine, snapshot};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::spec::Engine;
-use pollux_machine::{Build, Machine, OwnMemory, Replayable, Restore};
+use pollux_machine::{HeapMemory, Machine, Replayable, Restore, RestoreBuilder};
 use pollux_replica::Divergence;
-use pollux_replica::replay::{Replay, Replayed};
+use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_riscv::Computer;
-use pollux_storage::image::Image;
+use pollux_storage::image::DiskImage;
 use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, SlotId};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-/// Steps between two looks at the guest's clock.
+/// Steps between two checks of the guest's clock.
 const SLICE_STEPS: u64 = 1_000_000;
 const NS_PER_S: f64 = 1e9;
 
-/// What to restore.
+/// The parameters of a restore.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The new directory for the machine, its disks and its specification.
@@ -35,21 +35,21 @@ pub struct RestoreOptions {
     pub snapshot: PathBuf,
     /// The history directory of a replica that has run since the snapshot.
     pub history: PathBuf,
-    pub at: Instant,
+    pub at: RestorePoint,
     /// The workload, if the history has recordings of several.
     pub name: Option<String>,
     pub engine: Option<Engine>,
 }
 
-/// Where to stop.
+/// The instant to restore.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Instant {
+pub enum RestorePoint {
     Steps(Icount),
-    /// What the guest's clock says, in nanoseconds since 1970.
+    /// A time on the guest's clock, in nanoseconds since the Unix epoch.
     Clock(u64),
 }
 
-impl std::str::FromStr for Instant {
+impl std::str::FromStr for RestorePoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -59,20 +59,20 @@ impl std::str::FromStr for Instant {
             Some(Self::Clock((seconds * NS_PER_S) as u64))
         };
         let instant = text.strip_prefix('@').map_or_else(steps, clock);
-        instant.ok_or_else(|| "neither an icount nor @SECONDS since 1970".into())
+        instant.ok_or_else(|| "expected an icount, or @SECONDS since the Unix epoch".into())
     }
 }
 
-impl Instant {
-    /// How far a machine is: whether before this instant, there, or behind it.
-    fn meets(self, machine: &Computer) -> Ordering {
+impl RestorePoint {
+    /// Returns whether `machine` is before (`Less`), at, or after this point.
+    fn compare(self, machine: &Computer) -> Ordering {
         match self {
             Self::Steps(at) => machine.icount().cmp(&at),
             Self::Clock(ns) => machine.config().rtc_base_ns.saturating_add(machine.time().0).cmp(&ns),
         }
     }
 
-    /// No step beyond this one.
+    /// Returns the highest icount that the replay may reach.
     fn limit(self) -> Icount {
         match self {
             Self::Steps(at) => at,
@@ -81,230 +81,253 @@ impl Instant {
     }
 }
 
-/// One file of a journal: `VM.SINCE.ICOUNT.rec`.
+/// One file of a history: `VM.STARTED.ICOUNT.rec`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Recording {
     vm: String,
-    /// When its process began, in seconds since 1970.
-    since_s: u64,
-    begin: Icount,
+    /// The start of the recording process, in seconds since the Unix epoch.
+    started_s: u64,
+    start: Icount,
     path: PathBuf,
 }
 
 impl Recording {
-    fn of(path: PathBuf) -> Option<Self> {
+    fn from_path(path: PathBuf) -> Option<Self> {
         let name = path.file_name()?.to_str()?.strip_suffix(".rec")?;
-        let (rest, begin) = name.rsplit_once('.')?;
-        let (vm, since) = rest.rsplit_once('.')?;
-        let (vm, since_s, begin) = (vm.to_owned(), since.parse().ok()?, Icount(begin.parse().ok()?));
-        Some(Self { vm, since_s, begin, path })
+        let (rest, start) = name.rsplit_once('.')?;
+        let (vm, started) = rest.rsplit_once('.')?;
+        let (vm, started_s, start) = (vm.to_owned(), started.parse().ok()?, Icount(start.parse().ok()?));
+        Some(Self { vm, started_s, start, path })
     }
 }
 
-/// What the snapshot's machine was.
-struct Since {
+/// Identifies the machine state in the snapshot.
+struct BaseSnapshot {
     icount: Icount,
     digest: Digest,
 }
 
 /// Restores the VM and returns the instant that was reached. A failure removes the new directory.
-pub fn restore(args: &RestoreOptions, cancel: &Cancellation) -> Result<Icount> {
-    let since = read_snapshot(args)?;
-    let histories = choose(args, since.icount)?;
-    snapshot::in_new_directory(&args.directory, || {
-        let spec = args.snapshot.join(snapshot::SPEC);
-        fs::copy(&spec, args.directory.join(snapshot::SPEC))
+pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Icount> {
+    let base = read_snapshot(options)?;
+    let histories = find_histories(options, base.icount)?;
+    snapshot::in_new_directory(&options.directory, || {
+        let spec = options.snapshot.join(snapshot::SPEC);
+        fs::copy(&spec, options.directory.join(snapshot::SPEC))
             .with_context(|| format!("cannot copy {}", spec.display()))?;
-        // Each start counts its steps from zero, so only the machine's state tells which history continues the snapshot.
-        let restored = histories.iter().find_map(|history| replay(args, &since, history, cancel).transpose());
+        // Icount restarts at zero with each start, so only the machine state shows which history continues
+        // the snapshot.
+        let restored = histories.iter().find_map(|history| replay(options, &base, history, cancel).transpose());
         restored.with_context(|| {
-            format!("no recording leads through the snapshot: at icount {} the history has another machine, or has ended", since.icount)
+            format!(
+                "no recording passes through the snapshot: at icount {} the history has ended or has a \
+                 different machine state",
+                base.icount
+            )
         })?
     })
 }
 
-/// What a machine is, whatever was asked of it before.
+/// Returns the machine's digest without the list of changed pages, which depends on earlier digests.
 fn digest(machine: &mut Computer) -> Digest {
     Digest { changed: Vec::new(), ..machine.digest() }
 }
 
-fn read_snapshot(args: &RestoreOptions) -> Result<Since> {
-    let mut machine = recording::machine_of(&args.snapshot.join(snapshot::MACHINE))?;
-    let since = Since { icount: machine.icount(), digest: digest(&mut machine) };
+fn read_snapshot(options: &RestoreOptions) -> Result<BaseSnapshot> {
+    let mut machine = recording::load_snapshot(&options.snapshot.join(snapshot::MACHINE))?;
+    let base = BaseSnapshot { icount: machine.icount(), digest: digest(&mut machine) };
     ensure!(
-        args.at.meets(&machine).is_le(),
-        "that was before the snapshot, which is of icount {}, and nothing leads back: take an earlier one",
-        since.icount
+        options.at.compare(&machine).is_le(),
+        "cannot restore an instant before the snapshot (icount {})\nhint: use an earlier snapshot",
+        base.icount
     );
-    Ok(since)
+    Ok(base)
 }
 
-/// The recordings that lead on from an instant, in order, of each process that may have been the VM's; the newest first.
-fn choose(args: &RestoreOptions, since: Icount) -> Result<Vec<Vec<Recording>>> {
-    let folder = args.history.display();
-    let entries = fs::read_dir(&args.history).with_context(|| format!("cannot read the history {folder}"))?;
-    let mut all: Vec<_> = entries.flatten().filter_map(|entry| Recording::of(entry.path())).collect();
-    all.retain(|recording| args.name.as_ref().is_none_or(|vm| *vm == recording.vm));
+/// Returns, for each process in the history, its recordings from `base_icount` on, in order. The newest
+/// process comes first.
+fn find_histories(options: &RestoreOptions, base_icount: Icount) -> Result<Vec<Vec<Recording>>> {
+    let directory = options.history.display();
+    let entries = fs::read_dir(&options.history).with_context(|| format!("cannot read the history {directory}"))?;
+    let mut all: Vec<_> = entries.flatten().filter_map(|entry| Recording::from_path(entry.path())).collect();
+    all.retain(|recording| options.name.as_ref().is_none_or(|vm| *vm == recording.vm));
     all.sort();
     let names: BTreeSet<_> = all.iter().map(|recording| recording.vm.as_str()).collect();
-    ensure!(names.len() < 2, "{folder} has recordings of {names:?}: say whose with --name");
-    let journals = all.chunk_by(|one, next| one.since_s == next.since_s).rev().filter_map(|journal| {
-        // One that begins at the very instant may begin behind it: the one before goes on to there.
-        let before = journal.iter().rposition(|recording| recording.begin < since);
-        let first = before.or_else(|| journal.iter().position(|recording| recording.begin == since))?;
-        let mut journal = journal[first..].to_vec();
-        // The newest may have no whole snapshot yet, and the one before has all until then.
-        journal.pop_if(|last| Log::open(&last.path, |_| Ok(())).is_err());
-        (!journal.is_empty()).then_some(journal)
-    });
-    let journals: Vec<_> = journals.collect();
     ensure!(
-        !journals.is_empty(),
-        "no recording in {folder} begins before the snapshot, which is of icount {since}: take a later one"
+        names.len() < 2,
+        "{directory} has recordings of several workloads: {names:?}\nhint: select one with --name"
     );
-    Ok(journals)
+    let histories = all.chunk_by(|one, next| one.started_s == next.started_s).rev().filter_map(|history| {
+        // Prefer a recording that starts before the snapshot. One with the same icount may start after inputs
+        // that the snapshot lacks.
+        let before = history.iter().rposition(|recording| recording.start < base_icount);
+        let first = before.or_else(|| history.iter().position(|recording| recording.start == base_icount))?;
+        let mut history = history[first..].to_vec();
+        // The newest recording's snapshot may be incomplete. Until it is complete, the previous recording has
+        // all records.
+        history.pop_if(|last| RecordingReader::open(&last.path, |_| Ok(())).is_err());
+        (!history.is_empty()).then_some(history)
+    });
+    let histories: Vec<_> = histories.collect();
+    ensure!(
+        !histories.is_empty(),
+        "no recording in {directory} starts before the snapshot (icount {base_icount})\n\
+         hint: use a later snapshot"
+    );
+    Ok(histories)
 }
 
-/// The copies of the snapshot's disks, by slot: as they were then.
-fn copy_disks(args: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Image)>> {
-    let path = args.snapshot.join(snapshot::CHECKSUMS);
-    let sums = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+/// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
+fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, DiskImage)>> {
+    let path = options.snapshot.join(snapshot::CHECKSUMS);
+    let checksums = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut disks = BTreeMap::new();
     for slot in 0..=SlotId::MAX {
         let name = snapshot::disk_name(slot);
-        let (from, to) = (args.snapshot.join(&name), args.directory.join(&name));
+        let (from, to) = (options.snapshot.join(&name), options.directory.join(&name));
         if from.exists() {
             pollux_image::fresh_disk_copy(&from, &to)
                 .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
-            let sum = snapshot::checksum(&to)?;
+            let checksum = snapshot::checksum(&to)?;
             ensure!(
-                sums.lines().any(|line| line == sum),
-                "{} has been written to since the snapshot, perhaps by a VM that was started from it: only an untouched copy leads to other instants",
+                checksums.lines().any(|line| line == checksum),
+                "{} has been written to since the snapshot, perhaps by a VM started from it\n\
+                 hint: restore from an unmodified snapshot",
                 from.display()
             );
-            disks.insert(slot, (to.clone(), Image::open(&to, false, true)?));
+            disks.insert(slot, (to.clone(), DiskImage::open(&to, false, true)?));
         }
     }
     Ok(disks)
 }
 
-/// A replay on its way to the instant.
-struct Way<'a> {
-    args: &'a RestoreOptions,
-    since: &'a Since,
+/// The state of a replay toward the restore point.
+struct Restorer<'a> {
+    options: &'a RestoreOptions,
+    base: &'a BaseSnapshot,
     stop: &'a Cancellation,
-    disks: BTreeMap<SlotId, (PathBuf, Image)>,
-    /// The replay has been the snapshot's machine.
-    has_met: bool,
+    disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
+    /// The replayed machine has matched the snapshot.
+    passed_snapshot: bool,
 }
 
-/// How a recording was left.
+/// Why the replay of one recording stopped.
 #[derive(PartialEq)]
-enum Left {
-    /// At the instant that is wanted.
-    There,
-    /// Where the next recording begins.
-    ForNext,
+enum StopReason {
+    /// The restore point was reached.
+    Reached,
+    /// The next recording starts here.
+    NextRecording,
     /// There are no more records.
-    AtEnd,
+    EndOfRecords,
 }
 
-/// `None`: the recordings do not lead through the snapshot's instant; those of another process may.
+/// Replays `recordings` and saves the result. Returns `None` if they do not pass through the snapshot; those
+/// of another process may.
 fn replay(
-    args: &RestoreOptions,
-    since: &Since,
+    options: &RestoreOptions,
+    base: &BaseSnapshot,
     recordings: &[Recording],
     stop: &Cancellation,
 ) -> Result<Option<Icount>> {
-    // A VM that runs on removes its oldest ones.
-    let files =
-        recordings.iter().map(|recording| recording::open(&recording.path)).collect::<Result<Vec<_>>>()?;
-    let mut way = Way { args, since, stop, disks: copy_disks(args)?, has_met: false };
-    for (number, (recording, file)) in recordings.iter().zip(files).enumerate() {
+    // Open all files first, because a running VM removes its oldest recordings.
+    let files = recordings.iter().map(|recording| recording::open(&recording.path)).collect::<Result<Vec<_>>>()?;
+    let mut restorer = Restorer { options, base, stop, disks: copy_disks(options)?, passed_snapshot: false };
+    for (index, (recording, file)) in recordings.iter().zip(files).enumerate() {
         tracing::info!(recording = %recording.path.display(), "replaying");
-        let mut builder = Computer::builder(Box::new(OwnMemory));
-        let mut log = Log::of(file, &recording.path, |piece| builder.push(piece).context(STARTS_FROM))?;
-        let mut machine = builder.finish().context(STARTS_FROM)?;
-        machine.set_engine(engine::choose(args.engine)?);
-        let mut replay = Replay::new(machine).in_slices(SLICE_STEPS);
-        let next = recordings.get(number + 1).map(|next| next.begin);
-        way.meet(&mut replay);
-        let left = way.follow(&mut replay, &mut log, next)?;
+        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let mut log =
+            RecordingReader::from_file(file, &recording.path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
+        let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
+        machine.set_engine(engine::choose(options.engine)?);
+        let mut replay = Replay::new(machine).with_slice_steps(SLICE_STEPS);
+        let next = recordings.get(index + 1).map(|next| next.start);
+        restorer.check_snapshot(&mut replay);
+        let reason = restorer.replay_recording(&mut replay, &mut log, next)?;
         let icount = replay.icount();
-        if !way.has_met && (icount >= since.icount || left == Left::AtEnd) {
+        if !restorer.passed_snapshot && (icount >= base.icount || reason == StopReason::EndOfRecords) {
             return Ok(None);
         }
-        match left {
-            Left::There => {
-                let paths: Vec<_> = way.disks.values().map(|(path, _)| path.clone()).collect();
-                for (path, image) in way.disks.values() {
-                    image
-                        .perform(&DiskOp::Flush)
-                        .with_context(|| format!("cannot write to {}", path.display()))?;
+        match reason {
+            StopReason::Reached => {
+                let paths: Vec<_> = restorer.disks.values().map(|(path, _)| path.clone()).collect();
+                for (path, image) in restorer.disks.values() {
+                    image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
                 }
-                drop(way);
-                return snapshot::save(&mut replay.into_machine(), &paths, &args.directory, stop).map(Some);
+                drop(restorer);
+                return snapshot::save(&mut replay.into_machine(), &paths, &options.directory, stop).map(Some);
             }
-            Left::ForNext => {}
-            Left::AtEnd => match next {
+            StopReason::NextRecording => {}
+            StopReason::EndOfRecords => match next {
                 Some(next) => bail!(
-                    "the history has a gap from icount {icount} to {next}: what the VM wrote to its disks there is not known"
+                    "the history has a gap from icount {icount} to {next}, so the disk writes in \
+                     that range are unknown"
                 ),
-                None => bail!("the history ends before that instant, at icount {icount}"),
+                None => bail!("the history ends before the requested instant, at icount {icount}"),
             },
         }
     }
     bail!("the history has no recording")
 }
 
-impl Way<'_> {
-    fn follow(&mut self, replay: &mut Replay<Computer>, log: &mut Log, next: Option<Icount>) -> Result<Left> {
-        let until = self.args.at.limit().min(next.unwrap_or(Icount(u64::MAX)));
+impl Restorer<'_> {
+    fn replay_recording(
+        &mut self,
+        replay: &mut Replay<Computer>,
+        log: &mut RecordingReader,
+        next: Option<Icount>,
+    ) -> Result<StopReason> {
+        let until = self.options.at.limit().min(next.unwrap_or(Icount(u64::MAX)));
         while let Some(record) = log.next_record()? {
             if record.icount > until {
-                while !self.is_there(replay)
-                    && !self.go(|outputs| replay.approach(until, &record, outputs))?
+                while !self.has_reached_target(replay)
+                    && !self.advance(|outputs| replay.run_towards(until, &record, outputs))?
                 {}
-                return Ok(if self.is_there(replay) { Left::There } else { Left::ForNext });
+                return Ok(if self.has_reached_target(replay) {
+                    StopReason::Reached
+                } else {
+                    StopReason::NextRecording
+                });
             }
             loop {
-                match self.go(|outputs| replay.step(&record, outputs))? {
-                    Replayed::Running if self.is_there(replay) => return Ok(Left::There),
-                    Replayed::Running => {}
-                    Replayed::Applied => break,
-                    Replayed::Ended => return Ok(self.at_end(replay, next)),
+                match self.advance(|outputs| replay.step(&record, outputs))? {
+                    ReplayProgress::Running if self.has_reached_target(replay) => return Ok(StopReason::Reached),
+                    ReplayProgress::Running => {}
+                    ReplayProgress::Applied => break,
+                    ReplayProgress::Ended => return Ok(self.stop_reason_at_end(replay, next)),
                 }
             }
-            self.meet(replay);
-            // An icount is meant with all that came in there.
-            if matches!(self.args.at, Instant::Clock(_)) && self.is_there(replay) {
-                return Ok(Left::There);
+            self.check_snapshot(replay);
+            // An icount target includes all inputs at that icount, so only a clock target stops here.
+            if matches!(self.options.at, RestorePoint::Clock(_)) && self.has_reached_target(replay) {
+                return Ok(StopReason::Reached);
             }
         }
-        Ok(self.at_end(replay, next))
+        Ok(self.stop_reason_at_end(replay, next))
     }
 
-    /// Looks whether this is the snapshot's machine, if it stands at its icount: between which records it was taken nobody says.
-    fn meet(&mut self, replay: &mut Replay<Computer>) {
-        if !self.has_met && replay.icount() == self.since.icount {
-            self.has_met = digest(replay.machine()) == self.since.digest;
+    /// Compares the machine with the snapshot if it is at the snapshot's icount. This runs after every
+    /// record, because the snapshot may lie between any two records of that icount.
+    fn check_snapshot(&mut self, replay: &mut Replay<Computer>) {
+        if !self.passed_snapshot && replay.icount() == self.base.icount {
+            self.passed_snapshot = digest(replay.machine()) == self.base.digest;
         }
     }
 
-    fn at_end(&self, replay: &mut Replay<Computer>, next: Option<Icount>) -> Left {
+    fn stop_reason_at_end(&self, replay: &mut Replay<Computer>, next: Option<Icount>) -> StopReason {
         match next {
-            _ if self.is_there(replay) => Left::There,
-            Some(next) if replay.icount() >= next => Left::ForNext,
-            _ => Left::AtEnd,
+            _ if self.has_reached_target(replay) => StopReason::Reached,
+            Some(next) if replay.icount() >= next => StopReason::NextRecording,
+            _ => StopReason::EndOfRecords,
         }
     }
 
-    /// Goes on a little, and has the disks do what the machine's did. From before the snapshot on, so that the last write to a
-    /// place comes last.
-    fn go<T>(&mut self, go: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
+    /// Runs `step` and applies the machine's writes to the disks. Writes from before the snapshot are applied
+    /// too; each block still ends with its latest write.
+    fn advance<T>(&mut self, step: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
         self.stop.check()?;
         let mut outputs = Vec::new();
-        let gone = go(&mut outputs);
+        let result = step(&mut outputs);
         for output in outputs {
             let Output::Disk(DiskRequest { slot, op, .. }) = output else { continue };
             if matches!(op, DiskOp::Read { .. } | DiskOp::Flush) {
@@ -314,14 +337,15 @@ impl Way<'_> {
             let (path, image) = disk.with_context(|| format!("the snapshot has no disk {slot}"))?;
             image.perform(&op).with_context(|| format!("cannot write to {}", path.display()))?;
         }
-        gone.map_err(|differs| {
-            anyhow!("the replay differs from the history at icount {}: {}", differs.icount, differs.what)
+        result.map_err(|divergence| {
+            anyhow!("the replay differs from the history at icount {}: {}", divergence.icount, divergence.difference)
         })
     }
 
-    /// Never before the snapshot's instant: its disks know what came up to there.
-    fn is_there(&self, replay: &mut Replay<Computer>) -> bool {
-        self.has_met && self.args.at.meets(replay.machine()).is_ge()
+    /// Returns whether the restore point is reached. This is never true before the snapshot, whose disks
+    /// already contain the writes up to it.
+    fn has_reached_target(&self, replay: &mut Replay<Computer>) -> bool {
+        self.passed_snapshot && self.options.at.compare(replay.machine()).is_ge()
     }
 }
 
@@ -330,20 +354,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instant_is_a_count_of_steps_or_what_the_guests_clock_says() {
-        assert_eq!("734120418833".parse(), Ok(Instant::Steps(Icount(734_120_418_833))));
-        assert_eq!("@1766596800.5".parse(), Ok(Instant::Clock(1_766_596_800_500_000_000)));
-        for wrong in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
-            assert!(wrong.parse::<Instant>().is_err(), "{wrong}");
+    fn parses_icount_and_clock_time() {
+        assert_eq!("734120418833".parse(), Ok(RestorePoint::Steps(Icount(734_120_418_833))));
+        assert_eq!("@1766596800.5".parse(), Ok(RestorePoint::Clock(1_766_596_800_500_000_000)));
+        for invalid in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
+            assert!(invalid.parse::<RestorePoint>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_recordings_name_says_whose_it_is_and_where_it_begins() {
+    fn parses_recording_file_name() {
         let path = PathBuf::from("/j/db.example.1766518547.00000000734120418833.rec");
-        let found = Recording::of(path.clone()).expect("one");
+        let found = Recording::from_path(path.clone()).expect("parse the file name");
         let begin = Icount(734_120_418_833);
-        assert_eq!(found, Recording { vm: "db.example".into(), since_s: 1_766_518_547, begin, path });
-        assert_eq!(Recording::of("/j/notes.txt".into()), None);
+        assert_eq!(found, Recording { vm: "db.example".into(), started_s: 1_766_518_547, start: begin, path });
+        assert_eq!(Recording::from_path("/j/notes.txt".into()), None);
     }
 }

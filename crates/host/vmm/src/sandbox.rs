@@ -1,15 +1,15 @@
-//! What is left to a process that looks into a guest's memory: to read what it was given, and to say what it has seen.
+//! A sandbox for processes that read guest memory. They can only use their open descriptors and write their
+//! output.
 //!
-//! A guest decides what lies in its memory, and whoever reads that may have a fault. So an observer gives up all that it will
-//! not need before it looks: files, but for the directory of the one that it was told to write; programs; networks; new
-//! code. seccomp bounds the calls, Landlock the files.
+//! The guest controls its memory, and the code that parses it may have bugs. An observer therefore first
+//! drops access to files (except the directory of its output file), programs, networks and new executable
+//! memory. seccomp restricts the syscalls, and Landlock the files.
 //!
-//! Best effort: what the kernel does not know is not bounded, and said in the log.
+//! The sandbox is best effort: a restriction that the kernel does not support is skipped and logged.
 
 use anyhow::{Context, Result};
 use landlock::{
-    ABI, Access, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr,
-    RulesetCreatedAttr,
+    ABI, Access, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr,
 };
 use libc as c;
 use seccompiler::{
@@ -18,8 +18,9 @@ use seccompiler::{
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// What reading, writing, memory and the end of a process take. The numbers are the kernel's for this processor.
-const ALWAYS: [c::c_long; 41] = [
+/// Syscalls for I/O on open descriptors, memory management and process exit, numbered for the host
+/// architecture.
+const BASE_SYSCALLS: [c::c_long; 41] = [
     c::SYS_pread64,
     c::SYS_read,
     c::SYS_readv,
@@ -62,62 +63,61 @@ const ALWAYS: [c::c_long; 41] = [
     c::SYS_exit,
     c::SYS_exit_group,
 ];
-/// What a new file takes besides.
-const TO_WRITE: [c::c_long; 5] =
+/// Additional syscalls for creating the output file.
+const WRITE_SYSCALLS: [c::c_long; 5] =
     [c::SYS_openat, c::SYS_unlinkat, c::SYS_ftruncate, c::SYS_fsync, c::SYS_pwrite64];
-/// Calls that make memory, whose third argument says what may be done with it.
-const MAPPING: [c::c_long; 2] = [c::SYS_mmap, c::SYS_mprotect];
+/// Syscalls that map memory. Their third argument is the protection, which must not include `PROT_EXEC`.
+const MAPPING_SYSCALLS: [c::c_long; 2] = [c::SYS_mmap, c::SYS_mprotect];
 
-/// Who gives it up.
+/// The threads that the sandbox applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Who {
-    /// Every thread, as far as system calls go; of files, the calling one and those that it starts.
+pub enum SandboxScope {
+    /// The syscall filter applies to all threads. The file rules apply to the calling thread and the threads
+    /// that it spawns.
     Process,
-    /// The calling thread and those that it starts.
+    /// The calling thread and the threads that it spawns.
     Thread,
 }
 
-/// Gives everything else up, for good. `file`: what is to be written, which must not be there yet.
-pub fn enter(who: Who, file: Option<&Path>) -> Result<()> {
-    bound_files(file).context("cannot give up this host's files")?;
-    bound_calls(who, file.is_some()).context("cannot give up system calls")
+/// Enters the sandbox irreversibly. `file` is the output file, which must not exist yet.
+pub fn enter(scope: SandboxScope, file: Option<&Path>) -> Result<()> {
+    restrict_files(file).context("cannot restrict file access")?;
+    restrict_syscalls(scope, file.is_some()).context("cannot restrict syscalls")
 }
 
-fn bound_files(file: Option<&Path>) -> Result<()> {
+fn restrict_files(file: Option<&Path>) -> Result<()> {
     let all = AccessFs::from_all(ABI::V3);
     let rules = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(all)?;
     let mut rules = rules.create()?;
     if let Some(file) = file {
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let folder = PathFd::new(folder)?;
-        rules = rules.add_rule(PathBeneath::new(folder, AccessFs::from_write(ABI::V3)))?;
+        let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = PathFd::new(directory)?;
+        rules = rules.add_rule(PathBeneath::new(directory, AccessFs::from_write(ABI::V3)))?;
     }
-    let done = rules.restrict_self()?;
-    tracing::debug!(files = ?done.ruleset, "given up");
+    let result = rules.restrict_self()?;
+    tracing::debug!(files = ?result.ruleset, "restricted file access");
     Ok(())
 }
 
-fn bound_calls(who: Who, writes: bool) -> Result<()> {
-    let more = if writes { &TO_WRITE[..] } else { &[] };
+fn restrict_syscalls(scope: SandboxScope, writes: bool) -> Result<()> {
+    let extra = if writes { &WRITE_SYSCALLS[..] } else { &[] };
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
-        ALWAYS.iter().chain(more).map(|call| (*call, Vec::new())).collect();
-    let makes_code = c::PROT_EXEC as u64;
-    for call in MAPPING {
-        let is_data =
-            SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(makes_code), 0)?;
-        rules.insert(call, vec![SeccompRule::new(vec![is_data])?]);
+        BASE_SYSCALLS.iter().chain(extra).map(|syscall| (*syscall, Vec::new())).collect();
+    let exec_flag = c::PROT_EXEC as u64;
+    for syscall in MAPPING_SYSCALLS {
+        let not_executable = SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(exec_flag), 0)?;
+        rules.insert(syscall, vec![SeccompRule::new(vec![not_executable])?]);
     }
-    // An error and no death: a library that can do without goes on.
-    let refused = SeccompAction::Errno(c::EPERM as u32);
-    let filter =
-        SeccompFilter::new(rules, refused, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
+    // Return an error instead of killing the process, so that a library can fall back.
+    let deny = SeccompAction::Errno(c::EPERM as u32);
+    let filter = SeccompFilter::new(rules, deny, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
     let program = BpfProgram::try_from(filter)?;
-    let done = match who {
-        Who::Process => seccompiler::apply_filter_all_threads(&program),
-        Who::Thread => seccompiler::apply_filter(&program),
+    let result = match scope {
+        SandboxScope::Process => seccompiler::apply_filter_all_threads(&program),
+        SandboxScope::Thread => seccompiler::apply_filter(&program),
     };
-    if let Err(error) = done {
-        tracing::warn!(%error, "this kernel does not bound what an observer may do");
+    if let Err(error) = result {
+        tracing::warn!(%error, "cannot install the seccomp filter; the observer's syscalls are unrestricted");
     }
     Ok(())
 }
@@ -130,54 +130,53 @@ mod tests {
     use std::net::TcpListener;
     use std::process::Command;
 
-    /// What a thread that has given everything up can still do. No other test's thread notices.
-    fn inside<T: Send>(file: Option<&Path>, act: impl FnOnce() -> T + Send) -> T {
+    /// Runs `action` in a new sandboxed thread, which does not affect other tests.
+    fn in_sandbox<T: Send>(file: Option<&Path>, action: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
-                enter(Who::Thread, file).expect("rules that the kernel takes");
-                act()
+                enter(SandboxScope::Thread, file).expect("enter the sandbox");
+                action()
             });
-            thread.join().expect("no panic")
+            thread.join().expect("join the thread")
         })
     }
 
     #[test]
-    fn an_observer_reads_what_it_was_given_and_reaches_nothing_else() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let path = folder.path().join("given");
-        fs::write(&path, "seen").expect("room");
-        let mut given = File::open(&path).expect("there");
-        let (seen, refused) = inside(None, || {
-            let mut seen = String::new();
-            given.read_to_string(&mut seen).expect("it was open before");
-            let refused = [
+    fn sandbox_allows_only_open_files() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let path = directory.path().join("given");
+        fs::write(&path, "seen").expect("write the test file");
+        let mut open_file = File::open(&path).expect("open the file");
+        let (content, denied) = in_sandbox(None, || {
+            let mut content = String::new();
+            open_file.read_to_string(&mut content).expect("read the open file");
+            let denied = [
                 File::open(&path).is_err(),
-                File::create(folder.path().join("new")).is_err(),
+                File::create(directory.path().join("new")).is_err(),
                 fs::remove_file(&path).is_err(),
                 TcpListener::bind("127.0.0.1:0").is_err(),
                 Command::new("/bin/true").status().is_err(),
                 std::thread::Builder::new().spawn(|| ()).is_err(),
             ];
-            (seen, refused)
+            (content, denied)
         });
-        assert_eq!(seen, "seen");
-        assert_eq!(refused, [true; 6]);
+        assert_eq!(content, "seen");
+        assert_eq!(denied, [true; 6]);
     }
 
     #[test]
-    fn who_is_to_write_a_file_can_write_that_and_read_none() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let [old, new] = ["old", "new"].map(|name| folder.path().join(name));
-        fs::write(&old, "secret").expect("room");
-        let (wrote, reads) = inside(Some(&new), || {
+    fn sandbox_allows_writing_output_file_but_no_reads() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let [old, new] = ["old", "new"].map(|name| directory.path().join(name));
+        fs::write(&old, "secret").expect("write the test file");
+        let (wrote, can_read) = in_sandbox(Some(&new), || {
             let wrote = File::create(&new).and_then(|mut file| file.write_all(b"symbols"));
             (wrote, File::open(&old).is_ok())
         });
-        wrote.expect("it may");
-        assert_eq!(fs::read(&new).expect("there"), b"symbols");
-        // Landlock is what forbids that, and a kernel may have none.
-        let has_landlock =
-            fs::read_to_string("/sys/kernel/security/lsm").is_ok_and(|all| all.contains("landlock"));
-        assert!(!(reads && has_landlock));
+        wrote.expect("write the permitted file");
+        assert_eq!(fs::read(&new).expect("read the file"), b"symbols");
+        // Only Landlock prevents the read, and the kernel may lack it.
+        let has_landlock = fs::read_to_string("/sys/kernel/security/lsm").is_ok_and(|all| all.contains("landlock"));
+        assert!(!(can_read && has_landlock));
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::listener::{Listener, Peer};
 use crate::machine::AnyMachine;
-use crate::pairing::{self, Found, Own};
+use crate::pairing::{self, BackupRequirements, ClaimLookup};
 use crate::receiver::Receiver;
 use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
@@ -15,11 +15,11 @@ use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, Workload};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
-use pollux_machine::{Freeze, OwnMemory, Pieces};
+use pollux_machine::{Freeze, HeapMemory, SnapshotChunks};
 use pollux_replica::Event;
-use pollux_storage::image::Image;
+use pollux_storage::image::DiskImage;
 use pollux_storage::label;
-use pollux_store::ArbiterPlace;
+use pollux_store::StoreUrl;
 use pollux_store::random::random_bytes;
 use pollux_trust::Policy;
 use pollux_types::{Icount, SlotId};
@@ -42,26 +42,26 @@ pub(crate) const CHECKSUMS: &str = "disks.sums";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The file name of a disk in a snapshot.
+/// Returns the file name of a disk in a snapshot.
 #[must_use]
 pub fn disk_name(slot: SlotId) -> String {
     format!("disk{slot}.img")
 }
 
-/// The line of a disk in [`CHECKSUMS`].
+/// Computes the line for `disk` in [`CHECKSUMS`].
 pub(crate) fn checksum(disk: &Path) -> Result<String> {
     let name = disk.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Ok(format!("{:016x}  {name}", Image::open(disk, true, true)?.content_hash()?))
+    Ok(format!("{:016x}  {name}", DiskImage::open(disk, true, true)?.content_hash()?))
 }
 
-/// How a snapshot is received.
+/// Options for receiving a snapshot.
 #[derive(Clone, Debug)]
 pub struct SnapshotOptions {
     /// An address of this host that the primary can connect to.
     pub listen: IpAddr,
     /// Must admit the primary's host.
     pub policy: Policy,
-    /// The most bytes per second. The default is the workload's `clone-bandwidth`.
+    /// The bandwidth limit in bytes per second. The default is the workload's `clone-bandwidth`.
     pub bandwidth: Option<ByteSize>,
 }
 
@@ -91,8 +91,8 @@ pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Resul
     fill().inspect_err(|_| drop(fs::remove_dir_all(directory)))
 }
 
-/// The specification of a VM that continues from the snapshot. Its interfaces are unattached, because the original
-/// still uses their addresses.
+/// Returns the specification of a VM that continues from the snapshot. Its NICs are unconnected, because the
+/// original VM still uses their addresses.
 fn continuation(spec: Spec) -> Result<Spec, Error> {
     let unsupported =
         |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: {cause}", spec.name));
@@ -102,9 +102,8 @@ fn continuation(spec: Spec) -> Result<Spec, Error> {
     if riscv.disks.iter().any(|disk| disk.mode == DiskMode::Shared) {
         return Err(unsupported("it has a shared disk").hint("copy that disk with the tools of its storage"));
     }
-    let disks = (0..=SlotId::MAX)
-        .zip(&riscv.disks)
-        .map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() });
+    let disks =
+        (0..=SlotId::MAX).zip(&riscv.disks).map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() });
     let machine = Machine::Riscv(Riscv {
         kernel: None,
         initrd: None,
@@ -116,15 +115,7 @@ fn continuation(spec: Spec) -> Result<Spec, Error> {
     });
     let nets = vec![Net::default(); spec.nets.len() + usize::from(!spec.ports.is_empty())];
     let protection = Protection { enabled: None, prefer: Vec::new(), ..spec.protection };
-    Ok(Spec {
-        name: spec.name,
-        memory: spec.memory,
-        clock: spec.clock,
-        nets,
-        machine,
-        protection,
-        ..Spec::default()
-    })
+    Ok(Spec { name: spec.name, memory: spec.memory, clock: spec.clock, nets, machine, protection, ..Spec::default() })
 }
 
 fn receive(
@@ -134,24 +125,25 @@ fn receive(
     options: &SnapshotOptions,
     cancel: &Cancellation,
 ) -> Result<AnyMachine> {
-    // Sent over the API, which only the workload's owner can use. It replaces the secret of a claim.
+    // The secret is sent over the API, which only the workload's owner can use. It replaces the secret of a
+    // claim.
     let secret = Secret(random_bytes().context("cannot read random bytes")?);
     let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
     let address = socket.local_addr()?.to_string();
     let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
-        let trusted = |greet: &Greet| {
+        let trusted = |claim_info: &Greet| {
             Ok((
-                Found { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_spent: false },
+                ClaimLookup { arbiter: claim_info.arbiter, holder: Some(claim_info.holder.clone()), is_retired: false },
                 Some(secret),
             ))
         };
-        Ok(pairing::meet(link, reader, Own::default(), trusted)?)
+        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), trusted)?)
     })?;
     let generation = workload.status()?.generation;
     workload.call(ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth })?;
     let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;
     let started = Instant::now();
-    let Peer { mut visit, .. } = loop {
+    let Peer { mut session, .. } = loop {
         if let Some(peer) = listener.next(POLL_INTERVAL) {
             break peer;
         }
@@ -159,29 +151,24 @@ fn receive(
         if let Some(cause) = workload.status()?.join_error {
             bail!(cause);
         }
-        ensure!(
-            started.elapsed() < CONNECT_TIMEOUT,
-            "the primary has not connected within {CONNECT_TIMEOUT:?}"
-        );
+        ensure!(started.elapsed() < CONNECT_TIMEOUT, "the primary has not connected within {CONNECT_TIMEOUT:?}");
     };
     listener.set_busy(true);
-    let (store, stop) = (&ArbiterPlace::Folder(directory.into()), &cancel.events);
+    let (store, stop) = (&StoreUrl::Directory(directory.into()), &cancel.events);
     let (mut machine, _) =
-        Receiver { spec, store, allow_stale: &[], stop }.receive(&mut visit, Box::new(OwnMemory))?;
+        Receiver { spec, store, allow_stale: &[], stop }.receive(&mut session, Box::new(HeapMemory))?;
     // This refusal is the expected end of the handshake.
-    let _ = visit.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
+    let _ = session.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
     Ok(machine)
 }
 
-/// A primary that has lost its backup needs a new one, and this copy cannot succeed any more. Watches while the returned
-/// value lives.
+/// Cancels the copy if the generation changes: the primary then needs a new backup, and this copy can no
+/// longer succeed. The check runs until the returned guard is dropped.
 fn cancel_on_new_generation(workload: Workload, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
     let (guard, events) = (Arc::new(()), cancel.events.clone());
     let is_copying = Arc::downgrade(&guard);
     std::thread::Builder::new().name("watchdog".into()).spawn(move || {
-        while is_copying.strong_count() > 0
-            && workload.status().is_ok_and(|status| status.generation == generation)
-        {
+        while is_copying.strong_count() > 0 && workload.status().is_ok_and(|status| status.generation == generation) {
             std::thread::sleep(10 * POLL_INTERVAL);
         }
         if is_copying.strong_count() > 0 {
@@ -191,7 +178,7 @@ fn cancel_on_new_generation(workload: Workload, generation: u64, cancel: &Cancel
     Ok(guard)
 }
 
-/// Writes the machine and the checksums beside `disks`, which are complete and closed.
+/// Writes the machine state and the disk checksums into `directory`. `disks` must be complete and closed.
 pub(crate) fn save(
     machine: &mut impl Freeze,
     disks: &[PathBuf],
@@ -199,15 +186,15 @@ pub(crate) fn save(
     cancel: &Cancellation,
 ) -> Result<Icount> {
     let path = directory.join(MACHINE);
-    let cannot = || format!("cannot write {}", path.display());
+    let error_context = || format!("cannot write {}", path.display());
     let mut file = outfile::create(&path, Content::Snapshot)?;
-    for piece in Pieces::of(machine) {
+    for chunk in SnapshotChunks::new(machine) {
         cancel.check()?;
-        file.write_all(&piece).with_context(cannot)?;
+        file.write_all(&chunk).with_context(error_context)?;
     }
-    file.sync_all().with_context(cannot)?;
-    let sums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
-    pollux_fs::replace(&directory.join(CHECKSUMS), 0o600, sums.as_bytes()).with_context(cannot)?;
+    file.sync_all().with_context(error_context)?;
+    let checksums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
+    pollux_fs::replace(&directory.join(CHECKSUMS), 0o600, checksums.as_bytes()).with_context(error_context)?;
     for disk in disks {
         // The images were labelled as those of a joining backup. Now they belong to no workload.
         label::remove(disk)?;

@@ -26,7 +26,7 @@ impl SharedStatus {
         lock(&self.status)
     }
 
-    /// The status for a client.
+    /// Returns the status to send to a client.
     pub(crate) fn report(&self) -> ReplicaStatus {
         let is_fresh = lock(&self.findings_at).is_some_and(|at| at.elapsed() < FINDINGS_MAX_AGE);
         let mut status = self.lock().clone();
@@ -47,7 +47,7 @@ impl SharedStatus {
         status.strategy = spec.protection.strategy().with_defaults();
     }
 
-    /// The specification with the current strategy, which may have changed since the start.
+    /// Returns the specification with the current strategy, which may have changed since the start.
     pub(crate) fn spec(&self) -> Spec {
         let (mut spec, strategy) = (lock(&self.spec).clone(), self.lock().strategy);
         spec.protection.set_strategy(strategy);

@@ -1,4 +1,4 @@
-//! What SIGINT, SIGTERM and SIGHUP do to a replica, or to a command that copies one.
+//! Handling of SIGINT, SIGTERM and SIGHUP in a replica, and in commands that copy one.
 
 use crate::exit;
 use anyhow::Result;
@@ -7,15 +7,12 @@ use pollux_replica::{Event, HandoverCause};
 use signal_hook::consts::SIGINT;
 use std::sync::Mutex;
 
-/// The first SIGTERM or SIGHUP starts a handover if `hands_over` returns true. Any other signal stops the workload, and
-/// the signal after that exits the process.
+/// Spawns the signal thread. The first SIGTERM or SIGHUP starts a handover if `hands_over` returns true. Any
+/// other signal stops the workload, and the signal after that exits the process.
 ///
 /// `hands_over` is called when the signal arrives, because a backup learns the setting from its primary.
-pub(crate) fn handle_signals(
-    events: EventSender,
-    hands_over: impl Fn() -> bool + Send + 'static,
-) -> Result<()> {
-    let mut signals = pollux_io::signals::endings()?;
+pub(crate) fn handle_signals(events: EventSender, hands_over: impl Fn() -> bool + Send + 'static) -> Result<()> {
+    let mut signals = pollux_io::signals::termination_signals()?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         let mut signals = signals.forever();
         let Some(first) = signals.next() else { return };

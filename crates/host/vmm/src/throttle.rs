@@ -1,55 +1,53 @@
-//! How fast a new backup may be sent its disks and its machine, which have one bound together; and how fast it is.
-//!
-//! Not here: who waits (`recruit`).
+//! Limits and measures the bandwidth of a copy to a new backup. Disks and machine share one limit.
 
 use std::time::{Duration, Instant};
 
-/// What was not used in this time is not saved up.
+/// Unused bandwidth accumulates for at most this long.
 const BURST: Duration = Duration::from_millis(20);
-/// How often the speed is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How much of the speed each look replaces: what was seconds ago does not count any more.
-const NEWEST: f64 = 0.1;
+/// How often the transfer rate is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// The weight of the latest sample in the exponential moving average of the rate.
+const SMOOTHING_FACTOR: f64 = 0.1;
 
-/// A bound of bytes a second; none lets everything through.
+/// A bandwidth limiter with an optional limit in bytes per second.
 #[derive(Debug)]
-pub(crate) struct Pace {
-    bytes_per_s_max: Option<u64>,
-    /// When the bytes that were let through have had their time.
-    free_at: Instant,
-    /// Since when bytes are counted that the speed does not know of, and how many they are.
-    uncounted: (Instant, u64),
+pub(crate) struct Throttle {
+    max_bytes_per_s: Option<u64>,
+    /// The earliest time at which more bytes may be sent.
+    ready_at: Instant,
+    /// The start of the current sample, and the bytes sent since then.
+    current_sample: (Instant, u64),
     speed: Option<f64>,
 }
 
-impl Pace {
-    pub(crate) fn new(now: Instant, bytes_per_s_max: Option<u64>) -> Self {
-        Self { bytes_per_s_max, free_at: now, uncounted: (now, 0), speed: None }
+impl Throttle {
+    pub(crate) fn new(now: Instant, max_bytes_per_s: Option<u64>) -> Self {
+        Self { max_bytes_per_s, ready_at: now, current_sample: (now, 0), speed: None }
     }
 
-    /// How long the next bytes have to wait.
-    pub(crate) fn wait(&self, now: Instant) -> Option<Duration> {
-        self.free_at.checked_duration_since(now).filter(|wait| !wait.is_zero())
+    /// Returns how long to wait before sending more, or `None` if sending is allowed now.
+    pub(crate) fn delay(&self, now: Instant) -> Option<Duration> {
+        self.ready_at.checked_duration_since(now).filter(|wait| !wait.is_zero())
     }
 
-    /// Bytes a second lately, whenever it is time to look.
-    pub(crate) fn look(&mut self, now: Instant) -> Option<u64> {
-        let (since, bytes) = self.uncounted;
+    /// Returns the smoothed rate in bytes per second, or `None` if the sampling interval has not elapsed.
+    pub(crate) fn sample_rate(&mut self, now: Instant) -> Option<u64> {
+        let (since, bytes) = self.current_sample;
         let seconds = now.saturating_duration_since(since);
-        if seconds < LOOK_EVERY {
+        if seconds < SAMPLE_INTERVAL {
             return None;
         }
-        let newest = bytes as f64 / seconds.as_secs_f64();
-        let speed = self.speed.map_or(newest, |speed| speed + NEWEST * (newest - speed));
-        (self.speed, self.uncounted) = (Some(speed), (now, 0));
+        let latest = bytes as f64 / seconds.as_secs_f64();
+        let speed = self.speed.map_or(latest, |speed| speed + SMOOTHING_FACTOR * (latest - speed));
+        (self.speed, self.current_sample) = (Some(speed), (now, 0));
         Some(speed as u64)
     }
 
-    pub(crate) fn count(&mut self, now: Instant, bytes: usize) {
-        self.uncounted.1 += bytes as u64;
-        if let Some(bytes_per_s) = self.bytes_per_s_max {
-            let took = Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1) as f64);
-            self.free_at = self.free_at.max(now.checked_sub(BURST).unwrap_or(now)) + took;
+    pub(crate) fn record(&mut self, now: Instant, bytes: usize) {
+        self.current_sample.1 += bytes as u64;
+        if let Some(bytes_per_s) = self.max_bytes_per_s {
+            let duration = Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1) as f64);
+            self.ready_at = self.ready_at.max(now.checked_sub(BURST).unwrap_or(now)) + duration;
         }
     }
 }
@@ -59,36 +57,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_bytes_pass_than_are_allowed_and_none_are_saved_up() {
-        let begun = Instant::now();
-        let (mut now, mut limit, mut sent) = (begun, Pace::new(begun, Some(1_000_000)), 0);
-        while now < begun + Duration::from_secs(10) {
-            match limit.wait(now) {
+    fn enforces_limit_without_accumulating_credit() {
+        let started = Instant::now();
+        let (mut now, mut limit, mut sent) = (started, Throttle::new(started, Some(1_000_000)), 0);
+        while now < started + Duration::from_secs(10) {
+            match limit.delay(now) {
                 Some(wait) => now += wait,
                 None => {
-                    limit.count(now, 65_536);
+                    limit.record(now, 65_536);
                     sent += 65_536;
                 }
             }
         }
         assert!((9_900_000..=10_100_000).contains(&sent), "{sent}");
         now += Duration::from_secs(100);
-        limit.count(now, 1_000_000);
-        assert!(limit.wait(now).is_some_and(|wait| wait > Duration::from_millis(900)));
-        let mut free = Pace::new(now, None);
-        free.count(now, 1 << 40);
-        assert_eq!(free.wait(now), None);
+        limit.record(now, 1_000_000);
+        assert!(limit.delay(now).is_some_and(|wait| wait > Duration::from_millis(900)));
+        let mut unlimited = Throttle::new(now, None);
+        unlimited.record(now, 1 << 40);
+        assert_eq!(unlimited.delay(now), None);
     }
 
     #[test]
-    fn the_speed_is_that_of_the_last_seconds() {
-        let begun = Instant::now();
-        let (mut pace, mut speed) = (Pace::new(begun, None), None);
+    fn rate_follows_recent_samples() {
+        let started = Instant::now();
+        let (mut throttle, mut speed) = (Throttle::new(started, None), None);
         for tick in 1..=200 {
-            let now = begun + LOOK_EVERY * tick;
-            pace.count(now, if tick <= 100 { 100_000 } else { 1_000_000 });
-            speed = pace.look(now);
-            assert_eq!(pace.look(now), None, "it is not time yet");
+            let now = started + SAMPLE_INTERVAL * tick;
+            throttle.record(now, if tick <= 100 { 100_000 } else { 1_000_000 });
+            speed = throttle.sample_rate(now);
+            assert_eq!(throttle.sample_rate(now), None, "the sampling interval has not elapsed");
             assert!(tick > 100 || speed == Some(1_000_000), "{speed:?}");
         }
         assert!(speed.is_some_and(|speed| (9_900_000..=10_000_000).contains(&speed)), "{speed:?}");

@@ -1,17 +1,17 @@
-//! A network card in a real switch: what becomes of frames when the switch goes and comes back, and when this side
-//! may have been replaced.
+//! Tests a NIC against a real switch: reconnection after the switch restarts, and fencing when the peer may
+//! have taken over.
 
-#[path = "../../switch/tests/common/cable.rs"]
-mod cable;
+#[path = "../../switch/tests/common/link.rs"]
+mod link;
 
-use cable::Cable;
+use link::FaultyLink;
 use pollux_io::clock;
 use pollux_io::net::{NetPort, NetTarget, announcement};
-use pollux_replica::{Event, HostTime, Ports};
-use pollux_switch::{Config, PortClient, PortReceiver, PortSender, Stopper, Switch, SwitchAddr, SwitchError};
+use pollux_replica::{Event, HostIo, HostTime};
+use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchAddr, SwitchError};
 use pollux_trust::Policy;
 use pollux_types::{Generation, Output};
-use pollux_vmm::ports::HostPorts;
+use pollux_vmm::host_io::SystemIo;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
@@ -20,197 +20,204 @@ use std::time::{Duration, Instant};
 const GUEST: [u8; 6] = [0x52, 0x54, 0, 0x12, 0x34, 0x56];
 const OTHER: [u8; 6] = [0x52, 0x54, 0, 0x65, 0x43, 0x21];
 
-struct Running(Stopper, JoinHandle<Result<(), SwitchError>>);
+struct RunningSwitch(StopHandle, JoinHandle<Result<(), SwitchError>>);
 
-fn start(path: &Path) -> Running {
-    let switch = Switch::bind(Config::new(SwitchAddr::Unix(path.into()))).expect("free");
-    let stopper = Stopper::new().expect("a descriptor");
+fn start(path: &Path) -> RunningSwitch {
+    let switch = Switch::bind(Config::new(SwitchAddr::Unix(path.into()))).expect("bind the switch");
+    let stopper = StopHandle::new().expect("create the stopper");
     let thread = std::thread::spawn({
         let stopper = stopper.clone();
         move || switch.run(&stopper)
     });
-    Running(stopper, thread)
+    RunningSwitch(stopper, thread)
 }
 
-impl Running {
+impl RunningSwitch {
     fn stop(self) {
         self.0.stop();
-        self.1.join().expect("no panic").expect("in order");
+        self.1.join().expect("join the thread").expect("the switch exits cleanly");
     }
 }
 
-/// Somebody else on the same network.
-fn other(path: &Path) -> (PortSender, PortReceiver) {
-    PortClient::connect(&SwitchAddr::Unix(path.into()), Duration::from_secs(60)).expect("there").split()
+/// Connects another port to the same switch.
+fn connect_other_port(path: &Path) -> (PortSender, PortReceiver) {
+    PortClient::connect(&SwitchAddr::Unix(path.into()), Duration::from_secs(60)).expect("connect to the switch").split()
 }
 
-/// What `receiver` gets, in order.
-fn heard(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
-    let (tell, frames) = channel();
+/// Spawns a thread that forwards the frames of `receiver` to a channel.
+fn spawn_receiver(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
+    let (sender, frames) = channel();
     std::thread::spawn(move || {
         let mut frame = Vec::new();
-        while receiver.recv(&mut frame).is_ok() && tell.send(frame.clone()).is_ok() {}
+        while receiver.recv(&mut frame).is_ok() && sender.send(frame.clone()).is_ok() {}
     });
     frames
 }
 
-fn plugged(path: &Path) -> HostPorts {
-    let mut ports = HostPorts::default();
+fn connected_io(path: &Path) -> SystemIo {
+    let mut io = SystemIo::default();
     let target = NetTarget::Switch(SwitchAddr::Unix(path.into()), Policy::default());
-    let port = NetPort::open(&target, 0, &ports.sender()).expect("the switch is there");
-    ports.add_net(0, GUEST, port);
-    ports
+    let port = NetPort::open(&target, 0, &io.sender()).expect("open the port");
+    io.add_net(0, GUEST, port);
+    io
 }
 
 fn frame(to: [u8; 6], from: [u8; 6], fill: u8) -> Vec<u8> {
     let mut frame = [to, from].concat();
-    frame.extend([0x88, 0xb5]); // EtherType for experiments
+    frame.extend([0x88, 0xb5]); // EtherType for local experiments
     frame.resize(60, fill);
     frame
 }
 
-/// Turns the loop until `done` says so. A failure shows as too many turns rather than as a test that hangs.
-fn turn(ports: &mut HostPorts, live: bool, mut done: impl FnMut(&mut HostPorts) -> bool) {
+/// Runs loop iterations until `done` returns true. Panics after a bounded number, so that a failure does not
+/// hang the test.
+fn run_until(io: &mut SystemIo, is_primary: bool, mut done: impl FnMut(&mut SystemIo) -> bool) {
     for _ in 0..100_000 {
-        if done(ports) {
+        if done(io) {
             return;
         }
-        ports.begin_turn(live);
-        ports.wait(HostTime(clock::now().0 + 1_000_000));
-        ports.set_lease(HostTime(u64::MAX));
+        io.begin_iteration(is_primary);
+        io.wait(HostTime(clock::now().0 + 1_000_000));
+        io.set_lease(HostTime(u64::MAX));
     }
-    panic!("it did not happen");
+    panic!("condition not reached");
 }
 
 #[test]
-fn a_port_reconnects_to_a_switch_that_is_back_and_announces_the_guest_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("switch");
+fn port_reconnects_and_announces_guest() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
     let first = start(&path);
-    let mut ports = plugged(&path);
+    let mut io = connected_io(&path);
     first.stop();
-    turn(&mut ports, true, |ports| !ports.nets_down().is_empty());
+    run_until(&mut io, true, |io| !io.nets_down().is_empty());
 
     let second = start(&path);
-    let (mut sender, receiver) = other(&path);
-    let frames = heard(receiver);
-    let mut got = None;
-    turn(&mut ports, true, |_| {
-        got = frames.try_recv().ok();
-        got.is_some()
+    let (mut sender, receiver) = connect_other_port(&path);
+    let frames = spawn_receiver(receiver);
+    let mut received = None;
+    run_until(&mut io, true, |_| {
+        received = frames.try_recv().ok();
+        received.is_some()
     });
-    assert_eq!(got, Some(announcement(GUEST)), "the switch learns where the guest is before it speaks");
-    assert!(ports.nets_down().is_empty());
+    assert_eq!(received, Some(announcement(GUEST)), "the announcement must be the first frame");
+    assert!(io.nets_down().is_empty());
 
-    sender.send(&frame(GUEST, OTHER, 1)).and_then(|()| sender.flush()).expect("the switch lives");
+    sender.send(&frame(GUEST, OTHER, 1)).and_then(|()| sender.flush()).expect("send the frame");
     let mut event = None;
-    turn(&mut ports, true, |ports| {
-        event = ports.poll_event().filter(|event| !matches!(event, Event::Network { .. }));
+    run_until(&mut io, true, |io| {
+        event = io.poll_event().filter(|event| !matches!(event, Event::Network { .. }));
         event.is_some()
     });
     assert_eq!(event, Some(Event::Packet { slot: 0, frame: frame(GUEST, OTHER, 1) }));
-    ports.release(Output::Packet { slot: 0, frame: frame(OTHER, GUEST, 2) });
-    while frames.recv_timeout(Duration::from_secs(30)).expect("it arrives") != frame(OTHER, GUEST, 2) {}
-    drop(ports);
+    io.release(Output::Packet { slot: 0, frame: frame(OTHER, GUEST, 2) });
+    while frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout") != frame(OTHER, GUEST, 2) {}
+    drop(io);
     second.stop();
 }
 
-/// `POLLUX_CUT_S=600 cargo test -p pollux-vmm --test network a_cut_cable -- --nocapture` measures a longer cut.
+/// To measure a longer outage: `POLLUX_CUT_S=600 cargo test -p pollux-vmm --test network network_outage --
+/// --nocapture`.
 #[test]
-fn a_cut_cable_shows_while_it_lasts_and_the_port_is_back_soon_after_it() {
-    let cut_for = std::env::var("POLLUX_CUT_S").map_or(5.0, |text| text.parse().expect("seconds"));
-    let switch = Switch::bind(Config::new(SwitchAddr::Tcp("127.0.0.1:0".into())))
-        .expect("a port of the loopback is free");
-    let cable = Cable::to(&switch.bound().listen);
-    let stopper = Stopper::new().expect("a descriptor");
+fn network_outage_is_detected_and_port_recovers() {
+    let outage_s = std::env::var("POLLUX_CUT_S").map_or(5.0, |text| text.parse().expect("parse the text"));
+    let switch = Switch::bind(Config::new(SwitchAddr::Tcp("127.0.0.1:0".into()))).expect("bind the switch");
+    let link = FaultyLink::to(&switch.bound().listen);
+    let stopper = StopHandle::new().expect("create the stopper");
     let thread = std::thread::spawn({
         let stopper = stopper.clone();
         move || switch.run(&stopper)
     });
-    let mut ports = HostPorts::default();
-    let port = NetPort::open(&NetTarget::Switch(cable.addr.clone(), Policy::default()), 0, &ports.sender())
-        .expect("there");
-    ports.add_net(0, GUEST, port);
-    cable.set_cut(true);
-    let cut = Instant::now();
-    turn(&mut ports, true, |ports| !ports.nets_down().is_empty());
-    let noticed = cut.elapsed();
-    std::thread::sleep(Duration::from_secs_f64(cut_for).saturating_sub(noticed));
-    cable.set_cut(false);
-    let mended = Instant::now();
-    turn(&mut ports, true, |ports| ports.nets_down().is_empty());
-    let back = mended.elapsed();
-    println!("a cut of {cut_for} s: noticed after {noticed:?}, the port was back {back:?} after its end");
-    assert!(
-        back < Duration::from_secs(10),
-        "{back:?}: promised are 1.2 s, on a machine with nothing else to do"
-    );
-    drop(ports);
+    let mut io = SystemIo::default();
+    let port = NetPort::open(&NetTarget::Switch(link.addr.clone(), Policy::default()), 0, &io.sender())
+        .expect("open the port");
+    io.add_net(0, GUEST, port);
+    link.set_cut(true);
+    let outage_start = Instant::now();
+    run_until(&mut io, true, |io| !io.nets_down().is_empty());
+    let noticed = outage_start.elapsed();
+    std::thread::sleep(Duration::from_secs_f64(outage_s).saturating_sub(noticed));
+    link.set_cut(false);
+    let restored_at = Instant::now();
+    run_until(&mut io, true, |io| io.nets_down().is_empty());
+    let recovery = restored_at.elapsed();
+    println!("outage of {outage_s} s: detected after {noticed:?}, port recovered {recovery:?} after it ended");
+    assert!(recovery < Duration::from_secs(10), "recovery took {recovery:?}; the target on an idle machine is 1.2 s");
+    drop(io);
     stopper.stop();
-    thread.join().expect("no panic").expect("in order");
+    thread.join().expect("join the thread").expect("the switch exits cleanly");
 }
 
 #[test]
-fn a_standby_that_reconnects_does_not_draw_the_guest_to_itself() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("switch");
+fn reconnecting_backup_does_not_announce_guest() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
     let first = start(&path);
-    let mut ports = plugged(&path);
+    let mut io = connected_io(&path);
     first.stop();
-    turn(&mut ports, false, |ports| !ports.nets_down().is_empty());
+    run_until(&mut io, false, |io| !io.nets_down().is_empty());
     let second = start(&path);
-    let (mut sender, receiver) = other(&path);
-    let frames = heard(receiver);
-    turn(&mut ports, false, |ports| ports.nets_down().is_empty());
-    // A frame to everybody arrives: the port works, and the next turn sees that it is back.
-    sender.send(&frame([0xff; 6], OTHER, 1)).and_then(|()| sender.flush()).expect("the switch lives");
-    turn(&mut ports, false, |ports| ports.poll_event().is_some());
-    ports.begin_turn(false);
-    ports.close(true);
-    drop(ports);
+    let (mut sender, receiver) = connect_other_port(&path);
+    let frames = spawn_receiver(receiver);
+    run_until(&mut io, false, |io| io.nets_down().is_empty());
+    // A received broadcast shows that the port works. The next iteration handles the reconnection.
+    sender.send(&frame([0xff; 6], OTHER, 1)).and_then(|()| sender.flush()).expect("send the frame");
+    run_until(&mut io, false, |io| io.poll_event().is_some());
+    io.begin_iteration(false);
+    io.close(true);
+    drop(io);
     second.stop();
-    assert_eq!(frames.into_iter().count(), 0, "nobody spoke for the guest");
+    assert_eq!(frames.into_iter().count(), 0, "a backup must send no frame for the guest");
 }
 
 #[test]
-fn a_side_that_has_lost_sends_nothing_more() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("switch");
+fn fenced_replica_sends_no_frames() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
     let switch = start(&path);
-    let mut ports = plugged(&path);
-    let frames = heard(other(&path).1);
-    ports.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 1) });
-    assert_eq!(frames.recv().expect("sent"), frame([0xff; 6], GUEST, 1));
-    ports.hold_fences();
-    ports.claim(Generation(1));
-    ports.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 2) });
-    ports.close(false);
-    drop(ports);
+    let mut io = connected_io(&path);
+    let frames = spawn_receiver(connect_other_port(&path).1);
+    io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 1) });
+    assert_eq!(frames.recv().expect("receive from the channel"), frame([0xff; 6], GUEST, 1));
+    io.hold_fences();
+    io.claim(Generation(1));
+    io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 2) });
+    io.close(false);
+    drop(io);
     switch.stop();
-    assert_eq!(frames.into_iter().count(), 0, "the other side may have announced the guest");
+    assert_eq!(frames.into_iter().count(), 0, "no frame may pass the fence");
 }
 
 #[test]
-fn a_newer_generation_has_the_mac_with_its_first_frame_and_an_older_one_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("switch");
+fn newest_generation_owns_mac_address() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
     let switch = start(&path);
-    let (survivor, stale) = (plugged(&path), plugged(&path));
-    let frames = heard(other(&path).1);
-    survivor.own_nets(Generation(2));
-    stale.own_nets(Generation(0));
-    let say = |mut ports: HostPorts, fill| {
-        ports.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, fill) });
-        ports
+    let (survivor, stale) = (connected_io(&path), connected_io(&path));
+    let frames = spawn_receiver(connect_other_port(&path).1);
+    survivor.claim_macs(Generation(2));
+    stale.claim_macs(Generation(0));
+    let send_frame = |mut io: SystemIo, fill| {
+        io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, fill) });
+        io
     };
-    let survivor = say(survivor, 1);
-    assert_eq!(frames.recv_timeout(Duration::from_secs(30)).expect("sent"), frame([0xff; 6], GUEST, 1));
-    let stale = say(stale, 2);
-    assert!(frames.recv_timeout(Duration::from_millis(300)).is_err(), "an old image of the VM takes nothing");
-    let mut next = plugged(&path);
+    let survivor = send_frame(survivor, 1);
+    assert_eq!(
+        frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout"),
+        frame([0xff; 6], GUEST, 1)
+    );
+    let stale = send_frame(stale, 2);
+    assert!(
+        frames.recv_timeout(Duration::from_millis(300)).is_err(),
+        "a stale generation must not take the MAC address"
+    );
+    let mut next = connected_io(&path);
     next.open_fences(Generation(3));
-    let next = say(next, 3);
-    assert_eq!(frames.recv_timeout(Duration::from_secs(30)).expect("sent"), frame([0xff; 6], GUEST, 3));
+    let next = send_frame(next, 3);
+    assert_eq!(
+        frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout"),
+        frame([0xff; 6], GUEST, 3)
+    );
     drop((survivor, stale, next));
     switch.stop();
 }

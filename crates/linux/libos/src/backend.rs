@@ -1,188 +1,189 @@
-//! What the library OS needs of whoever runs the guest's instructions: memory, the map, and a task's vector registers.
+//! The interface to the backend that executes guest code: memory access, mappings and vector registers.
 //!
-//! Invariant: every range that is named in a call here has been checked against the map; a back end that finds it
-//! otherwise has lost track, and may panic. All sizes and addresses in map changes are multiples of 4096.
+//! Every range passed to the backend has been checked against the memory map, so the backend may panic on a
+//! mismatch. Addresses and sizes in map changes are multiples of 4096.
 
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
 
-/// A task: a thread of a guest process, by its Linux thread id.
+/// Linux thread ID of a guest task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct TaskId(pub u32);
 
-/// An address space.
+/// Identifies an address space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct SpaceId(pub u32);
 
-/// Pages that several mappings may share: a file's, or `MAP_SHARED | MAP_ANONYMOUS` memory.
+/// Identifies a shared memory object: a file's pages, or `MAP_SHARED | MAP_ANONYMOUS` memory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ObjectId(pub u32);
 
-/// What may be done with a page.
+/// Page permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Protection {
-    /// Loads.
+    /// `PROT_READ`.
     pub read: bool,
-    /// Stores.
+    /// `PROT_WRITE`.
     pub write: bool,
-    /// Fetches.
+    /// `PROT_EXEC`.
     pub execute: bool,
 }
 
-/// A change of an address space's map. Ranges are in bytes, whole pages, and never empty.
+/// A change to a memory map. Ranges are page-aligned and never empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MapChange {
-    /// Fresh memory, all zero, in place of whatever was there.
+    /// Maps zeroed memory, replacing any existing mapping.
     Anonymous {
-        /// First address.
+        /// Start address.
         start: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// What the guest may do there.
+        /// Page permissions.
         protection: Protection,
     },
-    /// An object's pages from byte `offset` on, in place of whatever was there.
+    /// Maps part of a shared object, replacing any existing mapping.
     Shared {
-        /// First address.
+        /// Start address.
         start: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// What the guest may do there.
+        /// Page permissions.
         protection: Protection,
-        /// Whose pages.
+        /// Backing object.
         object: ObjectId,
-        /// From where in it.
+        /// Byte offset in the object.
         offset: u64,
     },
-    /// Other protection for what is mapped; contents stay. Parts may be without a mapping.
+    /// Changes permissions and keeps the contents. The range may contain holes.
     Protect {
-        /// First address.
+        /// Start address.
         start: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// What the guest may do there.
+        /// New page permissions.
         protection: Protection,
     },
-    /// Nothing is there any more. Parts may have been without a mapping before.
+    /// Unmaps a range, which may contain holes.
     Unmap {
-        /// First address.
+        /// Start address.
         start: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// Anonymous memory is all zero again, at once (`MADV_DONTNEED`).
+    /// Zeroes anonymous memory immediately (`MADV_DONTNEED`).
     Zero {
-        /// First address.
+        /// Start address.
         start: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// What is mapped at `from` is at `to` instead, contents and all. The ranges do not overlap, and nothing is at `to`.
+    /// Moves mappings with their contents. The destination is unmapped and does not overlap the source.
     Move {
-        /// First address before.
+        /// Source address.
         from: u64,
-        /// First address after.
+        /// Destination address.
         to: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
 }
 
-/// The back end has no memory left, or cannot do this.
+/// The backend is out of memory or does not support the operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoMemory;
+pub struct OutOfMemory;
 
-/// What an instruction wanted of memory.
+/// The type of a memory access.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// To load.
+    /// Data read.
     Load,
-    /// To store.
+    /// Data write.
     Store,
-    /// To execute.
+    /// Instruction fetch.
     Fetch,
 }
 
-/// An instruction of the guest that could not be executed.
+/// A CPU exception raised by guest code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// Why.
+    /// Cause of the fault.
     pub kind: FaultKind,
-    /// The address that was accessed, or that of the instruction.
+    /// The accessed address, or the address of the instruction.
     pub addr: u64,
-    /// What the architecture says besides: x86-64's trap number and error code for the signal frame, else 0.
+    /// The x86-64 trap number and error code for the signal frame, or zeros.
     pub code: [u64; 2],
 }
 
-/// Why an instruction could not be executed. It becomes a signal.
+/// The cause of a fault, which determines the signal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FaultKind {
-    /// There is no page, or it may not be used that way.
+    /// The page is unmapped or does not permit the access.
     Page(Access),
-    /// The page is mapped, but its object ends before it.
-    Beyond,
-    /// The address is not aligned as the instruction needs it.
+    /// The page is mapped but lies beyond the end of its backing object.
+    BeyondEof,
+    /// Misaligned access.
     Misaligned,
-    /// Not an instruction, or not one for programs.
+    /// Invalid or privileged instruction.
     Illegal,
-    /// A breakpoint.
+    /// Breakpoint or debug trap.
     Breakpoint,
-    /// Integer division by zero or overflow, where that traps.
+    /// Arithmetic exception, such as division by zero.
     Arithmetic,
 }
 
-/// Whoever runs the guest's instructions.
+/// Executes guest code and owns guest memory.
 pub trait Backend {
-    /// The machine's time. It stands still during a call.
+    /// Returns the virtual time, which does not advance during a syscall.
     fn now(&self) -> VirtTime;
 
-    /// Copies memory out of a space, whatever its protection.
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), NoMemory>;
+    /// Reads guest memory, ignoring page protection.
+    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
-    /// Copies memory into a space, whatever its protection. If it is executable, what executes is what was written.
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), NoMemory>;
+    /// Writes guest memory, ignoring page protection. Written code takes effect immediately.
+    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
-    /// The same for bytes that the root image has at `_at`, into whole pages that are all zero. They are the same each time, so
-    /// a back end may share them among spaces.
-    fn load(&mut self, space: SpaceId, addr: u64, _at: u64, from: &[u8]) -> Result<(), NoMemory> {
+    /// Writes bytes from offset `_at` of the root image into zeroed pages. These bytes never change, so a
+    /// backend may share them between address spaces.
+    fn load(&mut self, space: SpaceId, addr: u64, _at: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         self.write(space, addr, from)
     }
 
-    /// Carries a change of a map out.
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), NoMemory>;
+    /// Applies a change to a memory map.
+    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory>;
 
-    /// Makes an address space: a copy of `of` (its shared objects stay shared), or an empty one. A back end that has only
-    /// one says [`NoMemory`], and `fork` and its kin answer `ENOSYS`.
-    fn make_space(&mut self, space: SpaceId, of: Option<SpaceId>) -> Result<(), NoMemory>;
+    /// Creates an address space, either empty or as a copy of `parent` in which shared objects stay shared. A
+    /// backend with a single address space returns [`OutOfMemory`], and `fork` then fails with `ENOSYS`.
+    fn create_space(&mut self, space: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory>;
 
-    /// An address space is needed no more, with all that is mapped in it.
+    /// Destroys an address space and its mappings.
     fn drop_space(&mut self, space: SpaceId);
 
-    /// Makes an object of `len` bytes, a multiple of 4096, all zero; or gives one another length.
-    fn size_object(&mut self, object: ObjectId, len: u64) -> Result<(), NoMemory>;
+    /// Creates a zeroed object or resizes an existing one. `len` is a multiple of 4096.
+    fn resize_object(&mut self, object: ObjectId, len: u64) -> Result<(), OutOfMemory>;
 
-    /// Copies out of an object.
-    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), NoMemory>;
+    /// Reads from a shared object.
+    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
-    /// Copies into an object.
-    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), NoMemory>;
+    /// Writes to a shared object.
+    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
-    /// An object is needed no more; nothing maps it.
+    /// Destroys an object that is no longer mapped.
     fn drop_object(&mut self, object: ObjectId);
 
-    /// From now on `task` runs, in `space`: puts the vector registers of the task before it away, and fetches its. A task
-    /// that never ran has those that [`Backend::copy_task`] gave it, or those of a program that begins.
+    /// Switches to `task` in `space`, saving and restoring vector registers. A task that has never run gets
+    /// the registers from [`Backend::copy_task`], or else the initial state.
     fn switch(&mut self, task: TaskId, space: SpaceId);
 
-    /// `child` begins with the vector registers that the running task has.
+    /// Gives `child` a copy of the running task's vector registers.
     fn copy_task(&mut self, child: TaskId);
 
-    /// A task has ended; it may be the running one.
+    /// Releases the state of an exited task, which may be the running one.
     fn drop_task(&mut self, task: TaskId);
 
-    /// The running task's vector and floating-point registers as a signal frame has them: what `xsave` writes.
+    /// Returns the running task's vector and floating-point registers in `xsave` format.
     fn vectors(&mut self) -> Vec<u8>;
 
-    /// Sets them; empty: those of a program that begins. False: not what the CPU takes.
+    /// Sets the vector registers, or resets them if `vectors` is empty. Returns `false` if the data is
+    /// invalid.
     fn set_vectors(&mut self, vectors: &[u8]) -> bool;
 }

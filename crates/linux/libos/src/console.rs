@@ -1,65 +1,64 @@
-//! The console: what programs' standard files are, as a terminal or as a plain stream. Its other end is outside.
+//! The console: the guest's standard streams, as a terminal or a plain byte stream connected to the host.
 //!
-//! Invariant: what is typed in is bounded; what does not fit is dropped, the same on every replica.
+//! The input buffer is bounded. Excess input is dropped identically on every replica.
 
-use crate::file::Ready;
+use crate::file::Readiness;
 use crate::kernel::{CONSOLE, Libos};
 use crate::table::Table;
-use crate::terminal::{End, Terminal};
-use crate::waits::Key;
+use crate::terminal::{Terminal, TerminalEnd};
+use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use pollux_types::Output;
 
-/// What programs have of it.
-pub(crate) const END: End = End { id: 0, is_master: false };
+/// The guest's end of the console.
+pub(crate) const CONSOLE_END: TerminalEnd = TerminalEnd { id: 0, is_master: false };
 
-/// A new machine's terminals: the console alone.
-pub(crate) fn terminals(is_terminal: bool) -> Table<Terminal> {
+/// Returns a terminal table that contains only the console.
+pub(crate) fn initial_terminals(is_terminal: bool) -> Table<Terminal> {
     let mut console = Terminal::new(is_terminal);
     if is_terminal {
-        (console.session, console.group, console.size) = (1, 1, [24, 0, 80, 0, 0, 0, 0, 0]);
+        (console.session, console.foreground_group, console.winsize) = (1, 1, [24, 0, 80, 0, 0, 0, 0, 0]);
     }
-    let mut terminals = Table::default();
-    terminals.insert(console);
-    terminals
+    let mut initial_terminals = Table::default();
+    initial_terminals.insert(console);
+    initial_terminals
 }
 
 impl Libos {
-    /// How many bytes would be taken from the console now.
+    /// Returns how many bytes of input the console can accept now.
     #[must_use]
-    pub fn console_room(&self) -> usize {
-        self.terminals.get(END.id).map_or(0, Terminal::room)
+    pub fn console_input_space(&self) -> usize {
+        self.terminals.get(CONSOLE_END.id).map_or(0, Terminal::input_space)
     }
 
-    /// Somebody typed.
-    pub(crate) fn type_in(&mut self, bytes: &[u8]) {
-        let _ = self.write_terminal(End { is_master: true, ..END }, bytes);
-        if let Some(console) = self.terminals.get_mut(END.id) {
+    pub(crate) fn push_console_input(&mut self, bytes: &[u8]) {
+        let _ = self.write_terminal(TerminalEnd { is_master: true, ..CONSOLE_END }, bytes);
+        if let Some(console) = self.terminals.get_mut(CONSOLE_END.id) {
             let echo = console.output.drain(..).collect();
-            self.say(echo);
+            self.emit_console_output(echo);
         }
     }
 
-    /// Nobody will type any more.
-    pub(crate) fn end_typing(&mut self) {
-        if let Some(console) = self.terminals.get_mut(END.id) {
-            console.is_over = !self.setup.is_terminal;
+    /// Signals end of input, unless the console is a terminal.
+    pub(crate) fn close_console_input(&mut self) {
+        if let Some(console) = self.terminals.get_mut(CONSOLE_END.id) {
+            console.is_hung_up = !self.config.is_terminal;
         }
-        self.notify(Key::Terminal(END.id), Ready::IN);
+        self.notify(WaitKey::Terminal(CONSOLE_END.id), Readiness::IN);
     }
 
-    /// A program writes. All is taken.
+    /// Writes guest output. It never blocks or truncates.
     pub(crate) fn write_console(&mut self, bytes: &[u8]) {
-        self.say(match self.terminals.get(END.id).is_some_and(Terminal::adds_returns) {
+        self.emit_console_output(match self.terminals.get(CONSOLE_END.id).is_some_and(Terminal::translates_newlines) {
             true => bytes.split(|&byte| byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]),
             false => bytes.to_vec(),
         });
     }
 
-    fn say(&mut self, bytes: Vec<u8>) {
+    fn emit_console_output(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             self.outputs.push_back(Output::Console { console: CONSOLE, bytes: bytes.clone() });
-            self.note_log(&bytes);
+            self.append_log(&bytes);
         }
     }
 }

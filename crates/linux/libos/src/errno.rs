@@ -1,8 +1,8 @@
-//! Error numbers, as Linux gives them to programs.
+//! Linux error numbers.
 //!
-//! Source: `asm-generic/errno-base.h` and `errno.h`. Only those that are given are here.
+//! Only the values in use are defined. Source: `asm-generic/errno-base.h` and `errno.h`.
 
-/// An error number: what a call returns is its negative.
+/// A Linux error number. Syscalls return its negation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Errno(pub u16);
 
@@ -12,7 +12,7 @@ macro_rules! errnos {
         impl Errno {
             $(pub const $name: Self = Self($number);)*
 
-            /// Its name.
+            /// Returns the symbolic name, such as `ENOENT`.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self.0 {

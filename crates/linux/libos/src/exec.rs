@@ -1,22 +1,22 @@
-//! How a program begins: ELF files and scripts, their place in memory, and what lies on their stack.
+//! `execve`: loads ELF files and scripts and builds the initial stack.
 //!
-//! Invariant: until a program has been found good, nothing of the one before it has changed. Addresses are fixed: chance
-//! would buy nothing here, and costs determinism between builds.
+//! The calling process is unchanged until the new program has been validated. Load addresses are fixed:
+//! randomization would add nothing here and would break determinism between builds.
 //!
-//! Source: the System V ABI, "Object Files", "Process Initialization"; Linux, `fs/binfmt_elf.c`.
+//! Source: the System V ABI, "Object Files" and "Process Initialization"; Linux, `fs/binfmt_elf.c`.
 
+use crate::address_space::{AddressSpace, PAGE, STACK_BYTES, Vma, page_align_up};
 use crate::arch::{Regs, put_u64};
 use crate::backend::{Backend, Protection, SpaceId, TaskId};
+use crate::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{Fd, Kind, O_RDWR};
-use crate::kernel::{Libos, Next};
-use crate::map::{Area, PAGE, STACK_BYTES, Space, page_up};
+use crate::file::{Fd, FileKind, O_RDWR};
+use crate::kernel::{Libos, NextAction};
 use crate::process::Process;
-use crate::signal::{Action, IGNORE};
-use crate::task::{State, Task};
-use crate::turn::{Answer, Halt, Turn};
+use crate::signal::{SIG_IGN, SigAction};
+use crate::task::{Task, TaskState};
 use crate::vfs::{Ino, Node, ROOT};
-use crate::waits::{Alarm, Key};
+use crate::wait_queue::{Alarm, WaitKey};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -28,49 +28,49 @@ use object::elf::{
 use object::read::elf::{FileHeader, ProgramHeader};
 use pollux_types::VirtTime;
 
-/// Bytes of arguments and environment together, at most.
-const STRINGS_MAX: usize = 2 << 20;
-/// Bytes of one of them.
-const STRING_MAX: usize = 128 << 10;
-const HEADERS_MAX: usize = 128;
+/// Maximum total size of arguments and environment, in bytes.
+const ARG_MAX: usize = 2 << 20;
+/// Maximum size of one argument or environment entry.
+const MAX_ARG_STRLEN: usize = 128 << 10;
+const MAX_PROGRAM_HEADERS: usize = 128;
 const HEADER_BYTES: usize = size_of::<ProgramHeader64<LE>>();
-/// Scripts that name scripts, at most.
-const SCRIPTS_MAX: usize = 4;
-/// How long a program's start waits for the network.
-const NETWORK_WAIT_NS: u64 = 5_000_000_000;
+/// Maximum nesting of `#!` interpreters.
+const MAX_SCRIPT_DEPTH: usize = 4;
+/// How long the initial process waits for a network address.
+const DHCP_TIMEOUT_NS: u64 = 5_000_000_000;
 
-/// Why a machine cannot begin.
+/// The reason why a program cannot be started.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BadStart {
-    /// The program, as it was looked for.
+pub struct StartError {
+    /// The program name as given.
     pub program: String,
-    /// What Linux would say.
+    /// The underlying error.
     pub errno: Errno,
 }
 
-impl fmt::Display for BadStart {
+impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let why = match self.errno {
-            Errno::ENOENT => "it, or the interpreter that it names, is not in the root image",
-            Errno::ENOEXEC => "it is no program for this machine",
-            Errno::EACCES => "it is not executable",
-            Errno::ENOMEM => "there is not enough memory for it",
-            Errno::ESRCH => "the root image's /etc/passwd or /etc/group lacks whom it is to run as",
-            Errno::ENOTDIR => "the folder that it is to begin in is none",
-            _ => "it cannot be loaded",
+        let reason = match self.errno {
+            Errno::ENOENT => "program or its interpreter not found in the root image",
+            Errno::ENOEXEC => "not an x86-64 Linux executable",
+            Errno::EACCES => "permission denied",
+            Errno::ENOMEM => "out of memory",
+            Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
+            Errno::ENOTDIR => "working directory is not a directory",
+            _ => "loading failed",
         };
-        write!(f, "cannot start {}: {why} ({})", self.program, self.errno.name())
+        write!(f, "cannot start {}: {reason} ({})", self.program, self.errno.name())
     }
 }
 
-impl core::error::Error for BadStart {}
+impl core::error::Error for StartError {}
 
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     addr: u64,
-    memory: u64,
+    memory_size: u64,
     offset: u64,
-    file: u64,
+    file_size: u64,
     protection: Protection,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Elf {
     ino: Ino,
     is_fixed: bool,
     entry: u64,
-    /// Where the program headers are in memory.
+    /// Virtual address of the program headers.
     headers: u64,
     header_count: u64,
     segments: Vec<Segment>,
@@ -87,15 +87,15 @@ pub(crate) struct Elf {
 }
 
 impl Elf {
-    /// First and last address, in whole pages.
+    /// Returns the page-aligned start and end addresses.
     fn span(&self) -> (u64, u64) {
         let start = self.segments.first().map_or(0, |segment| segment.addr & !(PAGE - 1));
-        let end = self.segments.iter().map(|segment| segment.addr + segment.memory).max().unwrap_or(0);
-        (start, page_up(end))
+        let end = self.segments.iter().map(|segment| segment.addr + segment.memory_size).max().unwrap_or(0);
+        (start, page_align_up(end))
     }
 }
 
-/// A program that has been found good.
+/// A validated program that is ready to load.
 pub(crate) struct Program {
     elf: Elf,
     interpreter: Option<Elf>,
@@ -104,26 +104,25 @@ pub(crate) struct Program {
     env: Vec<Vec<u8>>,
 }
 
-impl Turn<'_> {
+impl SyscallContext<'_> {
     fn read_elf(&mut self, ino: Ino) -> Result<Elf, Errno> {
         let mut bytes = [0; size_of::<FileHeader64<LE>>()];
-        let read = self.os.read_file(ino, 0, &mut bytes, self.back)?;
+        let read = self.os.read_file(ino, 0, &mut bytes, self.backend)?;
         let header = FileHeader64::<LE>::parse(&bytes[..read]).map_err(|_| Errno::ENOEXEC)?;
-        let (kind, count, place) = (header.e_type(LE), usize::from(header.e_phnum(LE)), header.e_phoff(LE));
-        let is_ours = header.is_little_endian()
-            && header.e_machine(LE) == EM_X86_64
-            && matches!(kind, ET_EXEC | ET_DYN);
-        if !is_ours
+        let (kind, count, table_offset) = (header.e_type(LE), usize::from(header.e_phnum(LE)), header.e_phoff(LE));
+        let is_supported =
+            header.is_little_endian() && header.e_machine(LE) == EM_X86_64 && matches!(kind, ET_EXEC | ET_DYN);
+        if !is_supported
             || usize::from(header.e_phentsize(LE)) != HEADER_BYTES
-            || !(1..=HEADERS_MAX).contains(&count)
+            || !(1..=MAX_PROGRAM_HEADERS).contains(&count)
         {
             return Err(Errno::ENOEXEC);
         }
         let mut table = vec![0; count * HEADER_BYTES];
-        if self.os.read_file(ino, place, &mut table, self.back)? < table.len() {
+        if self.os.read_file(ino, table_offset, &mut table, self.backend)? < table.len() {
             return Err(Errno::ENOEXEC);
         }
-        let end = crate::arch::ADDRESSES.end;
+        let end = crate::arch::USER_ADDRESSES.end;
         let mut elf = Elf {
             ino,
             is_fixed: kind == ET_EXEC,
@@ -133,25 +132,23 @@ impl Turn<'_> {
             segments: Vec::new(),
             interpreter: None,
         };
-        let entries: &[ProgramHeader64<LE>] =
-            object::pod::slice_from_all_bytes(&table).map_err(|()| Errno::ENOEXEC)?;
+        let entries: &[ProgramHeader64<LE>] = object::pod::slice_from_all_bytes(&table).map_err(|()| Errno::ENOEXEC)?;
         for entry in entries {
             let ((offset, file), addr, memory) = (entry.file_range(LE), entry.p_vaddr(LE), entry.p_memsz(LE));
             match entry.p_type(LE) {
                 PT_LOAD if memory == 0 => {}
                 PT_LOAD => {
                     let fits = addr.checked_add(memory).is_some_and(|last| last < end) && file <= memory;
-                    let after = elf.segments.last().is_none_or(|last| last.addr + last.memory <= addr);
+                    let after = elf.segments.last().is_none_or(|last| last.addr + last.memory_size <= addr);
                     if !fits || !after || offset % PAGE != addr % PAGE || offset > i64::MAX as u64 {
                         return Err(Errno::ENOEXEC);
                     }
-                    let [read, write, execute] =
-                        [PF_R, PF_W, PF_X].map(|flag| entry.p_flags(LE).contains(flag));
+                    let [read, write, execute] = [PF_R, PF_W, PF_X].map(|flag| entry.p_flags(LE).contains(flag));
                     let protection = Protection { read, write, execute };
-                    if (offset..offset + file).contains(&place) && elf.headers == 0 {
-                        elf.headers = addr + (place - offset);
+                    if (offset..offset + file).contains(&table_offset) && elf.headers == 0 {
+                        elf.headers = addr + (table_offset - offset);
                     }
-                    elf.segments.push(Segment { addr, memory, offset, file, protection });
+                    elf.segments.push(Segment { addr, memory_size: memory, offset, file_size: file, protection });
                 }
                 PT_PHDR => elf.headers = addr,
                 PT_INTERP => {
@@ -159,7 +156,7 @@ impl Turn<'_> {
                         return Err(Errno::ENOEXEC);
                     }
                     let mut path = vec![0; file as usize];
-                    self.os.read_file(ino, offset, &mut path, self.back)?;
+                    self.os.read_file(ino, offset, &mut path, self.backend)?;
                     path.truncate(path.iter().position(|&byte| byte == 0).unwrap_or(path.len()));
                     elf.interpreter = Some(path);
                 }
@@ -169,13 +166,13 @@ impl Turn<'_> {
         if elf.segments.is_empty() { Err(Errno::ENOEXEC) } else { Ok(elf) }
     }
 
-    /// The file of a program, if it may be executed.
-    fn executable(&mut self, start: Node, path: &[u8]) -> Result<Ino, Errno> {
+    /// Resolves `path` to a file that the process may execute.
+    fn resolve_executable(&mut self, start: Node, path: &[u8]) -> Result<Ino, Errno> {
         let node = self.os.walk(self.pid, start, path, true)?.found()?;
-        self.executable_node(node)
+        self.check_executable(node)
     }
 
-    fn executable_node(&mut self, node: Node) -> Result<Ino, Errno> {
+    fn check_executable(&mut self, node: Node) -> Result<Ino, Errno> {
         let node = match node {
             Node::Open(file) => self.os.files.get(file).and_then(|file| file.node).ok_or(Errno::EACCES)?,
             node => node,
@@ -184,27 +181,27 @@ impl Turn<'_> {
         if self.os.vfs.get(ino)?.kind() != crate::vfs::S_IFREG {
             return Err(Errno::EACCES);
         }
-        self.os.may(self.pid, ino, 1)?;
+        self.os.check_permission(self.pid, ino, 1)?;
         Ok(ino)
     }
 
-    /// Finds a program and all that it needs.
-    pub(crate) fn find_program(
+    /// Validates a program and resolves its script or ELF interpreter.
+    pub(crate) fn prepare_program(
         &mut self,
         mut ino: Ino,
         mut path: Vec<u8>,
         mut args: Vec<Vec<u8>>,
         env: Vec<Vec<u8>>,
     ) -> Result<Program, Errno> {
-        for _ in 0..=SCRIPTS_MAX {
+        for _ in 0..=MAX_SCRIPT_DEPTH {
             let mut first = [0; 256];
-            let read = self.os.read_file(ino, 0, &mut first, self.back)?;
+            let read = self.os.read_file(ino, 0, &mut first, self.backend)?;
             let Some(line) = first[..read].strip_prefix(b"#!") else {
                 let elf = self.read_elf(ino)?;
                 let interpreter = match &elf.interpreter {
                     None => None,
                     Some(name) => {
-                        let ino = self.executable(Node::File(ROOT), name)?;
+                        let ino = self.resolve_executable(Node::File(ROOT), name)?;
                         Some(self.read_elf(ino)?)
                     }
                 };
@@ -220,102 +217,98 @@ impl Turn<'_> {
             let rest = args.into_iter().skip(1);
             let option = (!option.is_empty()).then_some(option);
             args = [program.clone()].into_iter().chain(option).chain([path.clone()]).chain(rest).collect();
-            let folder = self.process().folder;
-            ino = self.executable(folder, &program)?;
+            let directory = self.process().cwd;
+            ino = self.resolve_executable(directory, &program)?;
             path = program;
         }
         Err(Errno::ELOOP)
     }
 
-    /// A list of strings that ends with a null pointer.
-    fn read_strings(&mut self, mut place: u64, left: &mut usize) -> Result<Vec<Vec<u8>>, Errno> {
+    /// Reads a null-terminated array of strings.
+    fn read_strings(&mut self, mut user_addr: u64, remaining: &mut usize) -> Result<Vec<Vec<u8>>, Errno> {
         let mut strings = Vec::new();
-        if place == 0 {
+        if user_addr == 0 {
             return Ok(strings);
         }
         loop {
-            let at = self.read_u64(place)?;
+            let at = self.read_u64(user_addr)?;
             if at == 0 {
                 return Ok(strings);
             }
-            let string = self.read_string(at, STRING_MAX)?.ok_or(Errno::E2BIG)?;
-            *left = left.checked_sub(string.len() + 9).ok_or(Errno::E2BIG)?;
+            let string = self.read_string(at, MAX_ARG_STRLEN)?.ok_or(Errno::E2BIG)?;
+            *remaining = remaining.checked_sub(string.len() + 9).ok_or(Errno::E2BIG)?;
             strings.push(string);
-            place += 8;
+            user_addr += 8;
         }
     }
 
-    pub(crate) fn execveat(&mut self, fd: u64, path: u64, args: u64, env: u64, flags: u64) -> Answer {
+    pub(crate) fn execveat(&mut self, fd: u64, path: u64, args: u64, env: u64, flags: u64) -> SyscallResult {
         let name = self.read_path(path)?;
-        let mut left = STRINGS_MAX;
-        let (mut args, env) = (self.read_strings(args, &mut left)?, self.read_strings(env, &mut left)?);
+        let mut remaining = ARG_MAX;
+        let (mut args, env) = (self.read_strings(args, &mut remaining)?, self.read_strings(env, &mut remaining)?);
         if args.is_empty() {
             args.push(Vec::new());
         }
-        let node = self.find_at(fd, path, flags)?;
-        let ino = self.executable_node(node)?;
+        let node = self.resolve_at(fd, path, flags)?;
+        let ino = self.check_executable(node)?;
         let name = if name.is_empty() { self.os.path_of(node) } else { name };
-        let program = self.find_program(ino, name, args, env)?;
-        self.become_program(program)?;
-        Err(Halt::Done)
+        let program = self.prepare_program(ino, name, args, env)?;
+        self.exec_program(program)?;
+        Err(SyscallExit::NoReturn)
     }
 
-    /// Replaces the process's program. Only memory can be missing now, and then the process ends.
-    pub(crate) fn become_program(&mut self, program: Program) -> Result<(), Halt> {
-        self.end_other_tasks();
+    /// Replaces the process image. Only running out of memory can fail here, and a failed load kills the
+    /// process.
+    pub(crate) fn exec_program(&mut self, program: Program) -> Result<(), SyscallExit> {
+        self.kill_other_threads();
         if let Err(errno) = self.clear_space() {
             return Err(errno.into());
         }
         let pid = self.pid;
         let process = self.process();
-        process
-            .actions
-            .iter_mut()
-            .filter(|action| action.handler != IGNORE)
-            .for_each(|a| *a = Action::default());
+        process.actions.iter_mut().filter(|action| action.handler != SIG_IGN).for_each(|a| *a = SigAction::default());
         let alarms: Vec<_> = process.timers.values().filter_map(|timer| timer.alarm).collect();
         process.timers.clear();
-        (process.keeps_privilege, process.has_kept_privilege) = (false, false);
-        let closing: Vec<usize> = (0..process.fds.len())
-            .filter(|&fd| process.fds[fd].is_some_and(|fd| fd.closes_on_exec))
-            .collect();
+        (process.keep_caps, process.has_kept_caps) = (false, false);
+        let closing: Vec<usize> =
+            (0..process.fds.len()).filter(|&fd| process.fds[fd].is_some_and(|fd| fd.close_on_exec)).collect();
         alarms.into_iter().for_each(|alarm| self.os.alarms.cancel(alarm));
         closing.into_iter().for_each(|fd| {
             let _ = self.close(fd as u64);
         });
-        self.forget_task_state();
-        self.os.wake_all(Key::Begun(pid));
+        self.reset_task_for_exec();
+        self.os.wake_all(WaitKey::VforkDone(pid));
         match self.load(&program) {
             Ok(regs) => {
                 *self.regs = regs;
-                self.back.set_vectors(&[]);
+                self.backend.set_vectors(&[]);
                 Ok(())
             }
             Err(_) => {
-                self.end_process(crate::signal::SIGKILL as i32);
-                Err(Halt::Done)
+                self.exit_process(crate::signal::SIGKILL as i32);
+                Err(SyscallExit::NoReturn)
             }
         }
     }
 
-    /// An address space with nothing in it: the process's own, or a new one if others live in it.
+    /// Empties the address space, or creates a new one if it is shared with another process.
     fn clear_space(&mut self) -> Result<(), Errno> {
-        if self.map().users > 1 {
+        if self.address_space().users > 1 {
             let space = SpaceId(self.os.next_space);
-            self.back.make_space(space, None).map_err(|_| Errno::ENOMEM)?;
+            self.backend.create_space(space, None).map_err(|_| Errno::ENOMEM)?;
             self.os.next_space += 1;
-            self.map().users -= 1;
-            self.os.spaces.insert(space, Space::new());
+            self.address_space().users -= 1;
+            self.os.spaces.insert(space, AddressSpace::new());
             self.process().space = space;
             self.space = space;
-            self.back.switch(self.id, space);
+            self.backend.switch(self.id, space);
             return Ok(());
         }
-        let ranges: Vec<_> = self.map().areas.iter().map(|(range, _)| range).collect();
+        let ranges: Vec<_> = self.address_space().vmas.iter().map(|(range, _)| range).collect();
         for range in ranges {
             self.unmap(range.start, range.end - range.start)?;
         }
-        *self.map() = Space::new();
+        *self.address_space() = AddressSpace::new();
         Ok(())
     }
 
@@ -327,21 +320,21 @@ impl Turn<'_> {
         };
         self.load_segments(elf, bias)?;
         let (_, end) = elf.span();
-        self.map().heap = bias + end..bias + end;
+        self.address_space().heap = bias + end..bias + end;
         let mut entry = elf.entry.wrapping_add(bias);
         let mut base = 0;
         if let Some(interpreter) = interpreter {
             let (start, end) = interpreter.span();
-            let free = self.map().free.clone();
-            let place = self.map().areas.highest_gap(free, end - start).ok_or(Errno::ENOMEM)?;
-            base = if interpreter.is_fixed { 0 } else { place.wrapping_sub(start) };
+            let free = self.address_space().mmap_range.clone();
+            let gap = self.address_space().vmas.highest_gap(free, end - start).ok_or(Errno::ENOMEM)?;
+            base = if interpreter.is_fixed { 0 } else { gap.wrapping_sub(start) };
             self.load_segments(interpreter, base)?;
             entry = interpreter.entry.wrapping_add(base);
         }
-        let top = self.map().stack_end();
+        let top = self.address_space().stack_end();
         let write = Protection { read: true, write: true, execute: false };
-        self.place(top - STACK_BYTES, STACK_BYTES, Area::private(write, "[stack]"))?;
-        let facts = [
+        self.install_vma(top - STACK_BYTES, STACK_BYTES, Vma::private(write, "[stack]"))?;
+        let aux_entries = [
             (3, elf.headers.wrapping_add(bias)),
             (4, HEADER_BYTES as u64),
             (5, elf.header_count),
@@ -352,7 +345,7 @@ impl Turn<'_> {
             (16, crate::arch::HWCAP),
             (17, 100),
         ];
-        let stack = self.fill_stack(top, path, args, env, &facts)?;
+        let stack = self.fill_stack(top, path, args, env, &aux_entries)?;
         let regs = Regs::at_entry(entry, stack);
         let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or(path).to_vec();
         self.task().set_name(&name);
@@ -363,45 +356,45 @@ impl Turn<'_> {
     fn load_segments(&mut self, elf: &Elf, bias: u64) -> Result<(), Errno> {
         for segment in &elf.segments {
             let addr = segment.addr.wrapping_add(bias);
-            let (start, end) = (addr & !(PAGE - 1), page_up(addr + segment.memory));
-            if !self.map().allows(start, end - start) {
+            let (start, end) = (addr & !(PAGE - 1), page_align_up(addr + segment.memory_size));
+            if !self.address_space().is_user_range(start, end - start) {
                 return Err(Errno::ENOMEM);
             }
-            let within = addr - start;
-            let from_file = if segment.file == 0 { 0 } else { page_up(within + segment.file) };
-            let offset = segment.offset - within;
+            let inner_offset = addr - start;
+            let from_file = if segment.file_size == 0 { 0 } else { page_align_up(inner_offset + segment.file_size) };
+            let offset = segment.offset - inner_offset;
             if from_file > 0 {
                 let file = Some((elf.ino, offset));
-                let area = Area { file, ..Area::private(segment.protection, "") };
-                self.place(start, from_file, area)?;
-                self.load_file(elf.ino, offset, start, within + segment.file)?;
+                let vma = Vma { file, ..Vma::private(segment.protection, "") };
+                self.install_vma(start, from_file, vma)?;
+                self.load_file(elf.ino, offset, start, inner_offset + segment.file_size)?;
             }
             if start + from_file < end {
-                let area = Area::private(segment.protection, "");
-                self.place(start + from_file, end - start - from_file, area)?;
+                let vma = Vma::private(segment.protection, "");
+                self.install_vma(start + from_file, end - start - from_file, vma)?;
             }
         }
         Ok(())
     }
 
-    /// Strings, environment, arguments and facts about the machine. Returns the stack pointer.
+    /// Writes `argv`, `envp` and the auxiliary vector. Returns the stack pointer.
     fn fill_stack(
         &mut self,
         top: u64,
         path: &[u8],
         args: &[Vec<u8>],
         env: &[Vec<u8>],
-        facts: &[(u64, u64)],
+        aux_entries: &[(u64, u64)],
     ) -> Result<u64, Errno> {
-        let zeros =
+        let nul_terminated =
             |strings: &[Vec<u8>]| strings.iter().flat_map(|s| [&s[..], b"\0"].concat()).collect::<Vec<u8>>();
-        let (arg_bytes, env_bytes) = (zeros(args), zeros(env));
+        let (arg_bytes, env_bytes) = (nul_terminated(args), nul_terminated(env));
         let platform = [crate::arch::MACHINE.as_bytes(), b"\0"].concat();
         let random = self.os.random_bytes(16);
         let parts = [&random[..], &platform, path, b"\0", &arg_bytes, &env_bytes];
         let all = parts.concat();
         let strings = (top - 8 - all.len() as u64) & !15;
-        self.back.write(self.space, strings, &all).map_err(|_| Errno::ENOMEM)?;
+        self.backend.write(self.space, strings, &all).map_err(|_| Errno::ENOMEM)?;
         let platform_at = strings + 16;
         let path_at = platform_at + platform.len() as u64;
         let mut at = path_at + path.len() as u64 + 1;
@@ -415,14 +408,14 @@ impl Turn<'_> {
         }
         let process = self.process();
         let ids = [(11, process.uid[0]), (12, process.uid[1]), (13, process.gid[0]), (14, process.gid[1])];
-        let mut auxv: Vec<(u64, u64)> = facts.to_vec();
+        let mut auxv: Vec<(u64, u64)> = aux_entries.to_vec();
         auxv.extend(ids.map(|(name, id)| (name, u64::from(id))));
         auxv.extend([(15, platform_at), (23, 0), (25, strings), (31, path_at), (0, 0)]);
         let auxv: Vec<u64> = auxv.into_iter().flat_map(|(name, value)| [name, value]).collect();
         words.extend(&auxv);
         let stack = (strings - words.len() as u64 * 8) & !15;
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        self.back.write(self.space, stack, &bytes).map_err(|_| Errno::ENOMEM)?;
+        self.backend.write(self.space, stack, &bytes).map_err(|_| Errno::ENOMEM)?;
         let process = self.process();
         (process.command_line, process.environment) = (arg_bytes, env_bytes);
         process.command_line_at = words[1];
@@ -434,88 +427,88 @@ impl Turn<'_> {
 }
 
 impl Libos {
-    /// Makes the first process and loads its program. Once, before all else.
-    pub fn start(&mut self, regs: &mut Regs, back: &mut dyn Backend) -> Result<Next, BadStart> {
-        let program = self.setup.args.first().cloned().unwrap_or_default();
-        let bad = |errno| BadStart { program: String::from_utf8_lossy(&program).into_owned(), errno };
+    /// Creates the initial process and loads its program. Call it once, before any other entry point.
+    pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
+        let program = self.config.args.first().cloned().unwrap_or_default();
+        let error = |errno| StartError { program: String::from_utf8_lossy(&program).into_owned(), errno };
         let (id, space) = (TaskId(1), SpaceId(self.next_space));
-        back.make_space(space, None).map_err(|_| bad(Errno::ENOMEM))?;
+        backend.create_space(space, None).map_err(|_| error(Errno::ENOMEM))?;
         self.next_space += 1;
         self.next_id = 2;
-        self.spaces.insert(space, Space::new());
-        let mut process = Process::first(space, Node::File(ROOT));
+        self.spaces.insert(space, AddressSpace::new());
+        let mut process = Process::new_init(space, Node::File(ROOT));
         process.tasks.insert(id);
         let file = self.open_file(
-            Kind::Terminal(crate::console::END),
+            FileKind::Terminal(crate::console::CONSOLE_END),
             O_RDWR,
             self.console_node(),
             b"/dev/console".to_vec(),
         );
-        let file = file.map_err(bad)?;
-        process.fds = vec![Some(Fd { file, closes_on_exec: false }); 3];
-        self.files.share(file);
-        self.files.share(file);
+        let file = file.map_err(error)?;
+        process.fds = vec![Some(Fd { file, close_on_exec: false }); 3];
+        self.files.add_ref(file);
+        self.files.add_ref(file);
         self.processes.insert(1, process);
-        let folder = self.folder_named(&self.setup.folder).map_err(bad)?;
-        self.vfs.hold(folder);
-        let user = self.user(&self.setup.user.clone(), back).map_err(bad)?;
+        let directory = self.resolve_directory(&self.config.working_dir).map_err(error)?;
+        self.vfs.acquire(directory);
+        let user = self.lookup_user(&self.config.user.clone(), backend).map_err(error)?;
         if let Some(process) = self.processes.get_mut(&1) {
-            process.folder = folder;
-            user.own(process);
-            self.vfs.give_new_volumes(process.uid[0], process.gid[0]);
+            process.cwd = directory;
+            user.apply_to(process);
+            self.vfs.chown_new_volumes(process.uid[0], process.gid[0]);
         }
-        self.tasks.insert(id, Task { state: State::Running, ..Task::new(id, 1, Regs::default()) });
+        self.tasks.insert(id, Task { state: TaskState::Running, ..Task::new(id, 1, Regs::default()) });
         self.current = Some(id);
-        back.switch(id, space);
-        let Some(mut turn) = Turn::new(self, regs, back) else { return Err(bad(Errno::ENOEXEC)) };
-        let (args, mut env) = (turn.os.setup.args.clone(), turn.os.setup.env.clone());
-        user.complete(&mut env);
-        let (ino, path) = turn.look_in_path(&program, &env).map_err(bad)?;
-        let program = turn.find_program(ino, path, args, env).map_err(bad)?;
-        turn.become_program(program).map_err(|_| bad(Errno::ENOMEM))?;
-        if self.sockets.net.as_ref().is_some_and(|net| net.own_address().is_none()) {
+        backend.switch(id, space);
+        let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return Err(error(Errno::ENOEXEC)) };
+        let (args, mut env) = (ctx.os.config.args.clone(), ctx.os.config.env.clone());
+        user.add_default_home(&mut env);
+        let (ino, path) = ctx.search_path(&program, &env).map_err(error)?;
+        let program = ctx.prepare_program(ino, path, args, env).map_err(error)?;
+        ctx.exec_program(program).map_err(|_| error(Errno::ENOMEM))?;
+        if self.sockets.net.as_ref().is_some_and(|net| net.local_address().is_none()) {
             self.wait_for_network(id, regs);
-            return Ok(Next::Blocked);
+            return Ok(NextAction::Blocked);
         }
         if self.disks.is_reading() {
-            self.put_away(regs);
-            self.ready.push_back(id);
-            return Ok(Next::Blocked);
+            self.deschedule(regs);
+            self.run_queue.push_back(id);
+            return Ok(NextAction::Blocked);
         }
-        Ok(Next::Switch)
+        Ok(NextAction::Switch)
     }
 
-    /// A folder by its path, from the machine's root; empty: the one that everything is in.
-    pub(crate) fn folder_named(&self, path: &[u8]) -> Result<Node, Errno> {
+    /// Resolves a directory relative to the machine's root. An empty path is the root.
+    pub(crate) fn resolve_directory(&self, path: &[u8]) -> Result<Node, Errno> {
         let path = &[b"./", path].concat();
         let node = self.walk(1, Node::File(ROOT), path, true)?.found()?;
         if let Node::File(ino) = node {
-            self.vfs.folder(ino)?;
+            self.vfs.directory(ino)?;
         }
         Ok(node)
     }
 
     fn console_node(&self) -> Option<Node> {
-        let dev = self.vfs.folder(ROOT).ok()?.entries.get(&b"dev"[..])?.ino;
-        self.vfs.folder(dev).ok()?.entries.get(&b"console"[..]).map(|entry| Node::File(entry.ino))
+        let dev = self.vfs.directory(ROOT).ok()?.entries.get(&b"dev"[..])?.ino;
+        self.vfs.directory(dev).ok()?.entries.get(&b"console"[..]).map(|entry| Node::File(entry.ino))
     }
 
-    /// The first task begins when the machine has an address, or has waited long enough.
+    /// Blocks the initial task until DHCP assigns an address or times out.
     fn wait_for_network(&mut self, id: TaskId, regs: &Regs) {
-        let ticket = self.waits.join(Key::Network, id, u32::MAX);
-        let alarm = self.alarms.set(VirtTime(self.now.0 + NETWORK_WAIT_NS), Alarm::Task(id));
+        let ticket = self.wait_queues.enqueue(WaitKey::Network, id, u32::MAX);
+        let alarm = self.alarms.set(VirtTime(self.now.0 + DHCP_TIMEOUT_NS), Alarm::Task(id));
         if let Some(task) = self.tasks.get_mut(&id) {
             task.regs = *regs;
-            task.state = State::Waiting;
-            task.tickets.push(ticket);
+            task.state = TaskState::Blocked;
+            task.wait_entries.push(ticket);
             task.alarm = Some(alarm);
         }
         self.current = None;
         self.poll_net(None);
     }
 
-    /// A process lives in its space no more.
-    pub(crate) fn leave_space(&mut self, pid: u32, back: &mut dyn Backend) {
+    /// Drops a process's reference to its address space.
+    pub(crate) fn release_space(&mut self, pid: u32, backend: &mut dyn Backend) {
         let Some(id) = self.processes.get(&pid).map(|process| process.space) else { return };
         let Some(space) = self.spaces.get_mut(&id) else { return };
         space.users = space.users.saturating_sub(1);
@@ -523,29 +516,29 @@ impl Libos {
             return;
         }
         let Some(space) = self.spaces.remove(&id) else { return };
-        back.drop_space(id);
-        for (_, area) in space.areas.iter() {
-            if let crate::map::Kind::Shared(object, _) = area.kind {
-                self.release_object(object, back);
+        backend.drop_space(id);
+        for (_, vma) in space.vmas.iter() {
+            if let crate::address_space::Backing::Shared(object, _) = vma.kind {
+                self.release_object(object, backend);
             }
         }
-        self.sweep(back);
+        self.reap_orphans(backend);
     }
 }
 
-impl Turn<'_> {
-    /// A program by its name, as a shell finds it.
-    pub(crate) fn look_in_path(&mut self, name: &[u8], env: &[Vec<u8>]) -> Result<(Ino, Vec<u8>), Errno> {
-        let folder = self.process().folder;
+impl SyscallContext<'_> {
+    /// Finds a program in `PATH`, as a shell does.
+    pub(crate) fn search_path(&mut self, name: &[u8], env: &[Vec<u8>]) -> Result<(Ino, Vec<u8>), Errno> {
+        let directory = self.process().cwd;
         if name.contains(&b'/') {
-            return Ok((self.executable(folder, name)?, name.to_vec()));
+            return Ok((self.resolve_executable(directory, name)?, name.to_vec()));
         }
         let default = &b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"[..];
         let path = env.iter().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or(default);
         let mut errno = Errno::ENOENT;
-        for folder_name in path.split(|&byte| byte == b':') {
-            let full = [folder_name, b"/", name].concat();
-            match self.executable(folder, &full) {
+        for search_dir in path.split(|&byte| byte == b':') {
+            let full = [search_dir, b"/", name].concat();
+            match self.resolve_executable(directory, &full) {
                 Ok(ino) => return Ok((ino, full)),
                 Err(Errno::EACCES) => errno = Errno::EACCES,
                 Err(_) => {}

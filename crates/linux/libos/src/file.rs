@@ -1,17 +1,17 @@
-//! Open files: descriptors, the descriptions that they share, and who is told when one becomes ready.
+//! File descriptors, the open file descriptions that they share, and readiness notification.
 //!
-//! Invariant: a description lives as long as a descriptor of some process, a message on its way, or a blocked syscall
-//! refers to it; what it is of (a pipe's end, a socket) ends with it.
+//! An open file lives while a descriptor, an in-flight message or a blocked syscall refers to it. The
+//! underlying pipe end or socket closes with it.
 
 use crate::backend::Backend;
+use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
 use crate::inotify;
 use crate::kernel::Libos;
-use crate::process::LIMIT_FILES;
+use crate::process::RLIMIT_NOFILE;
 use crate::table::Table;
-use crate::turn::{Answer, Turn};
 use crate::vfs::{Device, Ino, Node};
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 
 pub(crate) const O_ACCMODE: u32 = 3;
@@ -44,11 +44,11 @@ pub(crate) fn is_writable(flags: u32) -> bool {
     matches!(flags & O_ACCMODE, O_WRONLY | O_RDWR)
 }
 
-/// What a file is ready for, as `poll` and `epoll` have it.
+/// `poll` and `epoll` event bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Ready(pub(crate) u32);
+pub(crate) struct Readiness(pub(crate) u32);
 
-impl Ready {
+impl Readiness {
     pub(crate) const IN: Self = Self(1);
     pub(crate) const OUT: Self = Self(4);
     pub(crate) const ERR: Self = Self(8);
@@ -57,16 +57,16 @@ impl Ready {
     pub(crate) const ALL: Self = Self(u32::MAX);
 
     #[must_use]
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     #[must_use]
-    pub(crate) fn when(self, holds: bool) -> Self {
-        if holds { self } else { Self(0) }
+    pub(crate) fn when(self, condition: bool) -> Self {
+        if condition { self } else { Self(0) }
     }
 
-    /// `POLLRDNORM` and its like go with the plain ones.
+    /// Adds `POLLRDNORM` to `POLLIN`, and `POLLWRNORM` to `POLLOUT`.
     #[must_use]
     pub(crate) fn with_bands(self) -> Self {
         let read = if self.0 & 1 != 0 { 0x40 } else { 0 };
@@ -75,239 +75,231 @@ impl Ready {
     }
 }
 
-/// What is open.
+/// The object behind an open file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum FileKind {
     File(Ino),
-    Folder(Node),
-    /// What the kernel says, as it was when it was opened.
-    Text(Vec<u8>),
+    Directory(Node),
+    /// Generated content, such as a `/proc` file.
+    Synthetic(Vec<u8>),
     Device(Device),
-    Terminal(crate::terminal::End),
-    Process(crate::pidfd::Handle),
-    PipeIn(u32),
-    PipeOut(u32),
-    /// A named pipe that was opened for both.
-    PipeBoth(u32),
-    Event(u32),
-    Timer(u32),
+    Terminal(crate::terminal::TerminalEnd),
+    PidFd(crate::pidfd::ProcessHandle),
+    PipeReader(u32),
+    PipeWriter(u32),
+    /// A FIFO opened with `O_RDWR`.
+    PipeReadWrite(u32),
+    EventFd(u32),
+    TimerFd(u32),
     Epoll(u32),
     Socket(u32),
-    /// Signals of this mask.
-    Signals(u64),
-    /// An instance of `inotify`.
-    Watch(u32),
+    /// A signalfd with its signal mask.
+    SignalFd(u64),
+    Inotify(u32),
     /// Opened with `O_PATH`.
     Path,
 }
 
-/// An open file.
+/// An open file description.
 #[derive(Clone, Debug)]
-pub(crate) struct Description {
+pub(crate) struct OpenFile {
     refs: u32,
-    pub(crate) kind: Kind,
-    /// Access mode and what `fcntl` may change.
+    pub(crate) kind: FileKind,
+    /// Access mode and status flags.
     pub(crate) flags: u32,
     pub(crate) offset: u64,
-    /// What it was opened as, if by name.
+    /// The file system node, if the file was opened by name.
     pub(crate) node: Option<Node>,
     pub(crate) path: Vec<u8>,
 }
 
-/// A descriptor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fd {
     pub(crate) file: u32,
-    pub(crate) closes_on_exec: bool,
+    pub(crate) close_on_exec: bool,
 }
 
 /// A descriptor number, and the open file that it referred to when a syscall looked it up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedFd {
     fd: u32,
     file: u32,
 }
 
-/// All open files.
 #[derive(Default)]
-pub(crate) struct Descriptions {
-    table: Table<Description>,
-    /// What the running syscall resolved before it blocked. Each entry counts as a reference. A restarted syscall finds
-    /// its files here, because another thread may have closed or reused the numbers since.
-    pub(crate) pinned: Vec<Resolved>,
-    /// What the running syscall has resolved in this attempt. These become pinned only if it blocks.
-    pub(crate) resolved: Vec<Resolved>,
+pub(crate) struct OpenFiles {
+    table: Table<OpenFile>,
+    /// Files that the running syscall resolved before it blocked. Each entry holds a reference. A restarted
+    /// syscall uses these, because another thread may have closed or reused the descriptors.
+    pub(crate) pinned: Vec<ResolvedFd>,
+    /// Files that the running syscall has resolved in this attempt. They are pinned only if it blocks.
+    pub(crate) resolved: Vec<ResolvedFd>,
 }
 
-/// Most open files of a machine.
-const DESCRIPTIONS_MAX: usize = 1 << 20;
+const MAX_OPEN_FILES: usize = 1 << 20;
 
-impl Descriptions {
-    pub(crate) fn get(&self, file: u32) -> Option<&Description> {
+impl OpenFiles {
+    pub(crate) fn get(&self, file: u32) -> Option<&OpenFile> {
         self.table.get(file)
     }
 
-    pub(crate) fn get_mut(&mut self, file: u32) -> Option<&mut Description> {
+    pub(crate) fn get_mut(&mut self, file: u32) -> Option<&mut OpenFile> {
         self.table.get_mut(file)
     }
 
-    pub(crate) fn share(&mut self, file: u32) {
+    pub(crate) fn add_ref(&mut self, file: u32) {
         if let Some(file) = self.table.get_mut(file) {
             file.refs += 1;
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &Description)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &OpenFile)> {
         self.table.iter()
     }
 }
 
 impl Libos {
-    /// A new open file that one refers to.
+    /// Creates an open file with one reference.
     pub(crate) fn open_file(
         &mut self,
-        kind: Kind,
+        kind: FileKind,
         flags: u32,
         node: Option<Node>,
         path: Vec<u8>,
     ) -> Result<u32, Errno> {
-        if self.files.table.len() >= DESCRIPTIONS_MAX {
+        if self.files.table.len() >= MAX_OPEN_FILES {
             return Err(Errno::ENFILE);
         }
         if let Some(node) = node {
-            self.vfs.hold(node);
+            self.vfs.acquire(node);
         }
         if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
-            self.tell_file(ino, inotify::OPEN);
+            self.notify_file(ino, inotify::OPEN);
         }
-        Ok(self.files.table.insert(Description { refs: 1, kind, flags, offset: 0, node, path }))
+        Ok(self.files.table.insert(OpenFile { refs: 1, kind, flags, offset: 0, node, path }))
     }
 
-    /// One refers to it no more.
+    /// Drops one reference, and closes the file if it was the last.
     pub(crate) fn close_file(&mut self, file: u32) {
         let Some(description) = self.files.table.get_mut(file) else { return };
         description.refs -= 1;
         if description.refs > 0 {
             return;
         }
-        let Some(Description { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
-        self.epolls.forget(file);
+        let Some(OpenFile { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
+        self.epolls.remove_file(file);
         match kind {
-            Kind::PipeIn(pipe) => self.close_pipe(pipe, true, false),
-            Kind::PipeOut(pipe) => self.close_pipe(pipe, false, true),
-            Kind::PipeBoth(pipe) => self.close_pipe(pipe, true, true),
-            Kind::Event(event) => {
-                self.clocks.events.remove(event);
+            FileKind::PipeReader(pipe) => self.close_pipe(pipe, true, false),
+            FileKind::PipeWriter(pipe) => self.close_pipe(pipe, false, true),
+            FileKind::PipeReadWrite(pipe) => self.close_pipe(pipe, true, true),
+            FileKind::EventFd(event) => {
+                self.timer_tables.events.remove(event);
             }
-            Kind::Terminal(end) => self.close_terminal(end),
-            Kind::Timer(timer) => self.close_timer(timer),
-            Kind::Epoll(epoll) => self.epolls.close(epoll),
-            Kind::Socket(socket) => self.close_socket(socket),
-            Kind::Watch(id) => self.inotify.close(id),
+            FileKind::Terminal(end) => self.close_terminal(end),
+            FileKind::TimerFd(timer) => self.close_timer(timer),
+            FileKind::Epoll(epoll) => self.epolls.close(epoll),
+            FileKind::Socket(socket) => self.close_socket(socket),
+            FileKind::Inotify(id) => self.inotify.close(id),
             _ => {}
         }
         self.drop_locks(file);
         if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
-            self.tell_file(
-                ino,
-                if flags & O_ACCMODE == 0 { inotify::CLOSE_NOWRITE } else { inotify::CLOSE_WRITE },
-            );
+            self.notify_file(ino, if flags & O_ACCMODE == 0 { inotify::CLOSE_NOWRITE } else { inotify::CLOSE_WRITE });
         }
         if let Some(node) = node {
-            self.vfs.let_go(node);
+            self.vfs.release(node);
         }
     }
 
     /// Drops the references of a syscall that no longer blocks.
-    pub(crate) fn unpin(&mut self, pinned: Vec<Resolved>, back: &mut dyn Backend) {
+    pub(crate) fn unpin(&mut self, pinned: Vec<ResolvedFd>, backend: &mut dyn Backend) {
         if !pinned.is_empty() {
             pinned.into_iter().for_each(|entry| self.close_file(entry.file));
-            self.sweep(back);
+            self.reap_orphans(backend);
         }
     }
 
-    /// All of a process's.
+    /// Closes all descriptors of a process.
     pub(crate) fn close_all(&mut self, pid: u32) {
-        let fds =
-            self.processes.get_mut(&pid).map(|process| core::mem::take(&mut process.fds)).unwrap_or_default();
+        let fds = self.processes.get_mut(&pid).map(|process| core::mem::take(&mut process.fds)).unwrap_or_default();
         self.drop_process_locks(pid);
         fds.into_iter().flatten().for_each(|fd| self.close_file(fd.file));
     }
 
-    /// Something has become ready: who waits for it looks again, and so do epolls.
-    pub(crate) fn notify(&mut self, key: Key, ready: Ready) {
+    /// Wakes the tasks and epoll instances that wait for `key`.
+    pub(crate) fn notify(&mut self, key: WaitKey, ready: Readiness) {
         self.wake_all(key);
-        let told = self.epolls.tell(key, ready);
-        told.into_iter().for_each(|epoll| self.notify(Key::Epoll(epoll), Ready::IN));
+        let notified = self.epolls.propagate(key, ready);
+        notified.into_iter().for_each(|epoll| self.notify(WaitKey::Epoll(epoll), Readiness::IN));
     }
 }
 
-impl Turn<'_> {
-    /// The description behind a descriptor that is more than a path.
+impl SyscallContext<'_> {
+    /// Returns the open file of a descriptor. `O_PATH` descriptors fail with `EBADF`.
     pub(crate) fn file(&mut self, fd: u64) -> Result<u32, Errno> {
-        let file = self.any_file(fd)?;
+        let file = self.file_or_path(fd)?;
         let is_path = self.os.files.get(file).is_none_or(|file| file.flags & O_PATH != 0);
         if is_path { Err(Errno::EBADF) } else { Ok(file) }
     }
 
-    /// The same of any descriptor, also one opened with `O_PATH`.
-    pub(crate) fn any_file(&mut self, fd: u64) -> Result<u32, Errno> {
+    /// Returns the open file of any descriptor, including `O_PATH` descriptors.
+    pub(crate) fn file_or_path(&mut self, fd: u64) -> Result<u32, Errno> {
         if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd as u32) {
             return Ok(entry.file);
         }
         let file = self.installed_file(fd)?;
-        self.os.files.resolved.push(Resolved { fd: fd as u32, file });
+        self.os.files.resolved.push(ResolvedFd { fd: fd as u32, file });
         Ok(file)
     }
 
-    /// The open file that the descriptor table has under this number now, whatever the syscall has pinned.
+    /// Returns the open file currently in the descriptor table, ignoring pinned files.
     pub(crate) fn installed_file(&mut self, fd: u64) -> Result<u32, Errno> {
         self.process().fds.get(fd as u32 as usize).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
     }
 
-    /// The syscall blocks: its task keeps every open file that it has resolved.
+    /// Keeps references to all resolved files while the syscall blocks.
     pub(crate) fn pin_files(&mut self) {
         let mut pinned = core::mem::take(&mut self.os.files.pinned);
         while let Some(entry) = self.os.files.resolved.pop() {
             if pinned.iter().all(|other| other.fd != entry.fd) {
-                self.os.files.share(entry.file);
+                self.os.files.add_ref(entry.file);
                 pinned.push(entry);
             }
         }
         self.task().pinned = pinned;
     }
 
-    pub(crate) fn description(&mut self, fd: u64) -> Result<&mut Description, Errno> {
+    pub(crate) fn description(&mut self, fd: u64) -> Result<&mut OpenFile, Errno> {
         let file = self.file(fd)?;
         self.os.files.get_mut(file).ok_or(Errno::EBADF)
     }
 
-    /// The lowest free descriptor from `least` on.
-    pub(crate) fn free_fd(&mut self, least: usize) -> Result<usize, Errno> {
+    /// Returns the lowest free descriptor that is at least `min`.
+    pub(crate) fn lowest_free_fd(&mut self, min: usize) -> Result<usize, Errno> {
         let process = self.process();
         let fds = &process.fds;
-        let fd = (least..fds.len()).find(|&fd| fds[fd].is_none()).unwrap_or(fds.len().max(least));
-        if fd < process.limits[LIMIT_FILES][0] as usize { Ok(fd) } else { Err(Errno::EMFILE) }
+        let fd = (min..fds.len()).find(|&fd| fds[fd].is_none()).unwrap_or(fds.len().max(min));
+        if fd < process.limits[RLIMIT_NOFILE][0] as usize { Ok(fd) } else { Err(Errno::EMFILE) }
     }
 
-    /// Gives that to an open file, which is closed if there is none.
-    pub(crate) fn new_fd(&mut self, file: u32, closes_on_exec: bool, least: usize) -> Result<u64, Errno> {
-        let fd = self.free_fd(least).inspect_err(|_| self.os.close_file(file))?;
+    /// Assigns a descriptor to an open file. Closes the file if no descriptor is free.
+    pub(crate) fn install_fd(&mut self, file: u32, close_on_exec: bool, min: usize) -> Result<u64, Errno> {
+        let fd = self.lowest_free_fd(min).inspect_err(|_| self.os.close_file(file))?;
         let fds = &mut self.process().fds;
         if fd >= fds.len() {
             fds.resize(fd + 1, None);
         }
-        fds[fd] = Some(Fd { file, closes_on_exec });
+        fds[fd] = Some(Fd { file, close_on_exec });
         Ok(fd as u64)
     }
 
-    /// Opens something that has no name, with `O_NONBLOCK` and `O_CLOEXEC` as in `flags`.
-    pub(crate) fn open_new(&mut self, kind: Kind, flags: u32, path: &[u8]) -> Result<u64, Errno> {
+    /// Opens an anonymous file, honoring `O_NONBLOCK` and `O_CLOEXEC` in `flags`.
+    pub(crate) fn open_anonymous(&mut self, kind: FileKind, flags: u32, path: &[u8]) -> Result<u64, Errno> {
         let file = self.os.open_file(kind, flags & !O_CLOEXEC, None, path.to_vec())?;
-        self.new_fd(file, flags & O_CLOEXEC != 0, 0)
+        self.install_fd(file, flags & O_CLOEXEC != 0, 0)
     }
 
-    pub(crate) fn close(&mut self, fd: u64) -> Answer {
+    pub(crate) fn close(&mut self, fd: u64) -> SyscallResult {
         let file = self.installed_file(fd)?;
         self.process().fds[fd as u32 as usize] = None;
         let (pid, inode) = (self.pid, self.os.files.get(file).and_then(|file| file.node));
@@ -315,11 +307,11 @@ impl Turn<'_> {
             self.os.drop_record_locks(pid, ino);
         }
         self.os.close_file(file);
-        self.os.sweep(self.back);
+        self.os.reap_orphans(self.backend);
         Ok(0)
     }
 
-    pub(crate) fn close_range(&mut self, first: u64, last: u64, flags: u64) -> Answer {
+    pub(crate) fn close_range(&mut self, first: u64, last: u64, flags: u64) -> SyscallResult {
         const UNSHARE: u64 = 2;
         const CLOEXEC: u64 = 4;
         if first > last || flags & !(UNSHARE | CLOEXEC) != 0 {
@@ -330,36 +322,36 @@ impl Turn<'_> {
             if flags & CLOEXEC == 0 {
                 let _ = self.close(fd);
             } else if let Some(Some(fd)) = self.process().fds.get_mut(fd as usize) {
-                fd.closes_on_exec = true;
+                fd.close_on_exec = true;
             }
         }
         Ok(0)
     }
 
-    pub(crate) fn dup(&mut self, fd: u64, least: u64, closes_on_exec: bool) -> Answer {
-        let file = self.any_file(fd)?;
-        if least >= self.process().limits[LIMIT_FILES][0] {
+    pub(crate) fn dup(&mut self, fd: u64, min: u64, close_on_exec: bool) -> SyscallResult {
+        let file = self.file_or_path(fd)?;
+        if min >= self.process().limits[RLIMIT_NOFILE][0] {
             return Err(Errno::EINVAL.into());
         }
-        self.os.files.share(file);
-        Ok(self.new_fd(file, closes_on_exec, least as usize)?)
+        self.os.files.add_ref(file);
+        Ok(self.install_fd(file, close_on_exec, min as usize)?)
     }
 
-    /// `dup3`; `dup2` allows both to be the same.
-    pub(crate) fn dup_to(&mut self, fd: u64, to: u64, flags: u64, is_dup2: bool) -> Answer {
+    /// Implements `dup2` and `dup3`. Only `dup2` allows equal descriptors.
+    pub(crate) fn dup_to(&mut self, fd: u64, to: u64, flags: u64, is_dup2: bool) -> SyscallResult {
         let to = u64::from(to as u32);
         if !is_dup2 && (fd as u32 as u64 == to || flags & !u64::from(O_CLOEXEC) != 0) {
             return Err(Errno::EINVAL.into());
         }
-        let file = self.any_file(fd)?;
+        let file = self.file_or_path(fd)?;
         if fd as u32 as u64 == to {
             return Ok(to);
         }
-        if to >= self.process().limits[LIMIT_FILES][0] {
+        if to >= self.process().limits[RLIMIT_NOFILE][0] {
             return Err(Errno::EBADF.into());
         }
-        self.os.files.share(file);
+        self.os.files.add_ref(file);
         let _ = self.close(to);
-        Ok(self.new_fd(file, flags & u64::from(O_CLOEXEC) != 0, to as usize)?)
+        Ok(self.install_fd(file, flags & u64::from(O_CLOEXEC) != 0, to as usize)?)
     }
 }

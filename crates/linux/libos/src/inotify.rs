@@ -1,17 +1,17 @@
-//! `inotify`: news of files that change.
+//! `inotify`: file change notifications.
 //!
-//! Invariant: what nobody reads is bounded, and its loss is told (`IN_Q_OVERFLOW`).
+//! Event queues are bounded, and overflow is reported as `IN_Q_OVERFLOW`.
 //!
-//! Source: inotify(7). Unlike Linux, a folder hears of a file's content under the file's newest name alone, and only while
-//! that name is there.
+//! Source: inotify(7). Unlike on Linux, a directory watch reports content changes only under the file's most
+//! recent name, and only while that name exists.
 
+use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{Kind, O_CLOEXEC, O_NONBLOCK, Ready};
+use crate::file::{FileKind, O_CLOEXEC, O_NONBLOCK, Readiness};
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::turn::{Answer, Turn};
 use crate::vfs::{Ino, Node};
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
@@ -37,52 +37,52 @@ const MASK_ADD: u32 = 0x2000_0000;
 const ISDIR: u32 = 0x4000_0000;
 const ONESHOT: u32 = 0x8000_0000;
 
-/// Of a machine.
-const INSTANCES_MAX: usize = 128;
-const WATCHES_MAX: usize = 1 << 18;
-/// Of one instance: Linux's 16,384 events, if their names are short.
-const QUEUED_BYTES_MAX: usize = 512 << 10;
+/// Limits per machine.
+const MAX_INSTANCES: usize = 128;
+const MAX_WATCHES: usize = 1 << 18;
+/// Limit per instance. It equals Linux's 16,384 events if names are short.
+const MAX_QUEUED_BYTES: usize = 512 << 10;
 
 #[derive(Default)]
 struct Instance {
     watched: BTreeMap<u32, Ino>,
-    last_number: u32,
-    /// Each as `struct inotify_event`.
+    last_wd: u32,
+    /// Encoded `struct inotify_event`s.
     queue: VecDeque<Vec<u8>>,
     bytes: usize,
 }
 
 #[derive(Clone, Copy)]
 struct Watch {
-    number: u32,
+    wd: u32,
     mask: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct Inotify {
     instances: Table<Instance>,
-    /// By file and instance.
+    /// Keyed by inode and instance.
     watches: BTreeMap<(Ino, u32), Watch>,
     last_cookie: u32,
 }
 
-fn event(number: u32, mask: u32, cookie: u32, name: &[u8]) -> Vec<u8> {
-    let room = if name.is_empty() { 0 } else { (name.len() + 1).next_multiple_of(16) };
-    let mut bytes = [[number, mask, cookie, room as u32].map(u32::to_le_bytes).as_flattened(), name].concat();
-    bytes.resize(16 + room, 0);
+fn encode_event(wd: u32, mask: u32, cookie: u32, name: &[u8]) -> Vec<u8> {
+    let padded_len = if name.is_empty() { 0 } else { (name.len() + 1).next_multiple_of(16) };
+    let mut bytes = [[wd, mask, cookie, padded_len as u32].map(u32::to_le_bytes).as_flattened(), name].concat();
+    bytes.resize(16 + padded_len, 0);
     bytes
 }
 
 impl Inotify {
-    fn of(&self, ino: Ino) -> Vec<(u32, Watch)> {
+    fn watches_of(&self, ino: Ino) -> Vec<(u32, Watch)> {
         self.watches.range((ino, 0)..=(ino, u32::MAX)).map(|(&(_, id), &watch)| (id, watch)).collect()
     }
 
-    pub(crate) fn unread(&self, id: u32) -> usize {
+    pub(crate) fn queued_bytes(&self, id: u32) -> usize {
         self.instances.get(id).map_or(0, |instance| instance.bytes)
     }
 
-    /// As many whole events as fit.
+    /// Dequeues as many complete events as fit in `max` bytes.
     pub(crate) fn read(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
         let (instance, mut taken) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
         while instance.queue.front().is_some_and(|next| taken.len() + next.len() <= max) {
@@ -106,134 +106,132 @@ impl Inotify {
 impl Libos {
     fn queue_event(&mut self, id: u32, new: Vec<u8>) {
         let Some(instance) = self.inotify.instances.get_mut(id) else { return };
-        let new = if instance.bytes < QUEUED_BYTES_MAX { new } else { event(u32::MAX, Q_OVERFLOW, 0, b"") };
+        let new = if instance.bytes < MAX_QUEUED_BYTES { new } else { encode_event(u32::MAX, Q_OVERFLOW, 0, b"") };
         if instance.queue.back() != Some(&new) {
             instance.bytes += new.len();
             instance.queue.push_back(new);
-            self.notify(Key::Watch(id), Ready::IN);
+            self.notify(WaitKey::Inotify(id), Readiness::IN);
         }
     }
 
-    fn end_watch(&mut self, id: u32, number: u32) -> Option<()> {
-        let ino = self.inotify.instances.get_mut(id)?.watched.remove(&number)?;
+    fn remove_watch(&mut self, id: u32, wd: u32) -> Option<()> {
+        let ino = self.inotify.instances.get_mut(id)?.watched.remove(&wd)?;
         self.inotify.watches.remove(&(ino, id));
-        self.queue_event(id, event(number, IGNORED, 0, b""));
+        self.queue_event(id, encode_event(wd, IGNORED, 0, b""));
         Some(())
     }
 
-    fn tell_watches(&mut self, ino: Ino, mask: u32, cookie: u32, name: &[u8]) {
-        for (id, watch) in
-            self.inotify.of(ino).into_iter().filter(|(_, watch)| watch.mask & mask & EVENTS != 0)
+    fn notify_watches(&mut self, ino: Ino, mask: u32, cookie: u32, name: &[u8]) {
+        for (id, watch) in self.inotify.watches_of(ino).into_iter().filter(|(_, watch)| watch.mask & mask & EVENTS != 0)
         {
-            self.queue_event(id, event(watch.number, mask, cookie, name));
+            self.queue_event(id, encode_event(watch.wd, mask, cookie, name));
             if watch.mask & ONESHOT != 0 {
-                self.end_watch(id, watch.number);
+                self.remove_watch(id, watch.wd);
             }
         }
     }
 
-    fn folder_bit(&self, ino: Ino) -> u32 {
-        if self.vfs.folder(ino).is_ok() { ISDIR } else { 0 }
+    fn isdir_flag(&self, ino: Ino) -> u32 {
+        if self.vfs.directory(ino).is_ok() { ISDIR } else { 0 }
     }
 
-    /// Something was done with a file: who watches it, or its folder, hears of it.
+    /// Reports an event to the watches of a file and of its directory.
     #[inline]
-    pub(crate) fn tell_file(&mut self, ino: Ino, what: u32) {
+    pub(crate) fn notify_file(&mut self, ino: Ino, event_mask: u32) {
         if self.inotify.watches.is_empty() {
             return;
         }
-        let mask = what | self.folder_bit(ino);
-        if let Some((folder, name)) = self.vfs.newest_name(ino) {
-            self.tell_watches(folder, mask, 0, &name);
+        let mask = event_mask | self.isdir_flag(ino);
+        if let Some((directory, name)) = self.vfs.newest_name(ino) {
+            self.notify_watches(directory, mask, 0, &name);
         }
-        self.tell_watches(ino, mask, 0, b"");
+        self.notify_watches(ino, mask, 0, b"");
     }
 
-    /// A name of a file is made or deleted.
-    pub(crate) fn tell_name(&mut self, (folder, name): (Ino, &[u8]), ino: Ino, what: u32) {
-        self.tell_watches(folder, what | self.folder_bit(ino), 0, name);
+    /// Reports the creation or removal of a directory entry.
+    pub(crate) fn notify_entry(&mut self, (directory, name): (Ino, &[u8]), ino: Ino, event_mask: u32) {
+        self.notify_watches(directory, event_mask | self.isdir_flag(ino), 0, name);
     }
 
-    /// A file has one name more, or one less.
-    pub(crate) fn tell_links(&mut self, ino: Ino) {
-        if self.folder_bit(ino) == 0 {
-            self.tell_watches(ino, ATTRIB, 0, b"");
+    pub(crate) fn notify_link_count(&mut self, ino: Ino) {
+        if self.isdir_flag(ino) == 0 {
+            self.notify_watches(ino, ATTRIB, 0, b"");
         }
     }
 
-    pub(crate) fn tell_move(&mut self, from: (Ino, &[u8]), to: (Ino, &[u8]), ino: Ino) {
+    pub(crate) fn notify_move(&mut self, from: (Ino, &[u8]), to: (Ino, &[u8]), ino: Ino) {
         self.inotify.last_cookie = self.inotify.last_cookie.wrapping_add(1).max(1);
-        for ((folder, name), what) in [(from, MOVED_FROM), (to, MOVED_TO)] {
-            self.tell_watches(folder, what | self.folder_bit(ino), self.inotify.last_cookie, name);
+        for ((directory, name), event_mask) in [(from, MOVED_FROM), (to, MOVED_TO)] {
+            self.notify_watches(directory, event_mask | self.isdir_flag(ino), self.inotify.last_cookie, name);
         }
-        self.tell_watches(ino, MOVE_SELF, 0, b"");
+        self.notify_watches(ino, MOVE_SELF, 0, b"");
     }
 
-    /// A file has no name and no user any more.
-    pub(crate) fn tell_gone(&mut self, ino: Ino) {
-        self.tell_watches(ino, DELETE_SELF, 0, b"");
-        for (id, watch) in self.inotify.of(ino) {
-            self.end_watch(id, watch.number);
+    /// Reports that a file has lost its last link and reference, and removes its watches.
+    pub(crate) fn notify_deleted(&mut self, ino: Ino) {
+        self.notify_watches(ino, DELETE_SELF, 0, b"");
+        for (id, watch) in self.inotify.watches_of(ino) {
+            self.remove_watch(id, watch.wd);
         }
     }
 }
 
-impl Turn<'_> {
-    pub(crate) fn inotify(&mut self, flags: u64) -> Answer {
+impl SyscallContext<'_> {
+    pub(crate) fn inotify_init(&mut self, flags: u64) -> SyscallResult {
         if flags as u32 & !(O_CLOEXEC | O_NONBLOCK) != 0 {
             return Err(Errno::EINVAL.into());
-        } else if self.os.inotify.instances.len() >= INSTANCES_MAX {
+        } else if self.os.inotify.instances.len() >= MAX_INSTANCES {
             return Err(Errno::EMFILE.into());
         }
         let id = self.os.inotify.instances.insert(Instance::default());
         Ok(self
-            .open_new(Kind::Watch(id), flags as u32, b"anon_inode:inotify")
+            .open_anonymous(FileKind::Inotify(id), flags as u32, b"anon_inode:inotify")
             .inspect_err(|_| self.os.inotify.close(id))?)
     }
 
     fn instance_of(&mut self, fd: u64) -> Result<u32, Errno> {
-        if let Kind::Watch(id) = self.description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
+        if let FileKind::Inotify(id) = self.description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
     }
 
-    pub(crate) fn inotify_add(&mut self, fd: u64, path: u64, mask: u32) -> Answer {
+    pub(crate) fn inotify_add(&mut self, fd: u64, path: u64, mask: u32) -> SyscallResult {
         const AT_FDCWD: u64 = -100i64 as u64;
         let id = self.instance_of(fd)?;
         if mask == 0 || mask & (MASK_ADD | MASK_CREATE) == MASK_ADD | MASK_CREATE {
             return Err(Errno::EINVAL.into());
         }
-        let node = self.find(AT_FDCWD, path, mask & DONT_FOLLOW == 0)?.found()?;
-        if mask & ONLYDIR != 0 && !self.os.is_folder(node) {
+        let node = self.resolve(AT_FDCWD, path, mask & DONT_FOLLOW == 0)?.found()?;
+        if mask & ONLYDIR != 0 && !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR.into());
         }
-        let named = if let Node::Open(file) = node {
-            self.os.files.get(file).and_then(|file| file.node)
+        let named =
+            if let Node::Open(file) = node { self.os.files.get(file).and_then(|file| file.node) } else { Some(node) };
+        // As on Linux, files outside the tree produce no events. Inode 0 matches no file.
+        let ino = if let Some(Node::File(ino)) = named {
+            self.os.check_permission(self.pid, ino, 4).map(|()| ino)?
         } else {
-            Some(node)
+            0
         };
-        // Of what is not in the tree there is no news, as on Linux: no file has the number 0.
-        let ino =
-            if let Some(Node::File(ino)) = named { self.os.may(self.pid, ino, 4).map(|()| ino)? } else { 0 };
         let Inotify { instances, watches, .. } = &mut self.os.inotify;
         if let Some(watch) = watches.get_mut(&(ino, id)) {
             if mask & MASK_CREATE != 0 {
                 return Err(Errno::EEXIST.into());
             }
             watch.mask = if mask & MASK_ADD == 0 { mask } else { watch.mask | mask };
-            return Ok(watch.number.into());
+            return Ok(watch.wd.into());
         }
         let instance = instances.get_mut(id).ok_or(Errno::EBADF)?;
-        if watches.len() >= WATCHES_MAX || instance.last_number == i32::MAX as u32 {
+        if watches.len() >= MAX_WATCHES || instance.last_wd == i32::MAX as u32 {
             return Err(Errno::ENOSPC.into());
         }
-        instance.last_number += 1;
-        instance.watched.insert(instance.last_number, ino);
-        watches.insert((ino, id), Watch { number: instance.last_number, mask });
-        Ok(instance.last_number.into())
+        instance.last_wd += 1;
+        instance.watched.insert(instance.last_wd, ino);
+        watches.insert((ino, id), Watch { wd: instance.last_wd, mask });
+        Ok(instance.last_wd.into())
     }
 
-    pub(crate) fn inotify_remove(&mut self, fd: u64, number: u32) -> Answer {
+    pub(crate) fn inotify_remove(&mut self, fd: u64, wd: u32) -> SyscallResult {
         let id = self.instance_of(fd)?;
-        self.os.end_watch(id, number).ok_or(Errno::EINVAL)?;
+        self.os.remove_watch(id, wd).ok_or(Errno::EINVAL)?;
         Ok(0)
     }
 }

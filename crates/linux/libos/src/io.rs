@@ -1,25 +1,23 @@
-//! `read` and `write` and their kin, whatever is open.
+//! The `read` and `write` syscall families, for all file types.
 //!
-//! Invariant: what cannot be put into the guest's memory is not taken from a pipe or a socket: buffers are looked at first,
-//! and cut where they end. A write that waits remembers what it has written already.
+//! Guest buffers are validated first and truncated at the first inaccessible byte, so a fault never loses
+//! stream data. A blocked write remembers how much it has written.
 
+use crate::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{
-    Description, Kind, O_APPEND, O_DSYNC, O_NONBLOCK, O_PATH, Ready, is_readable, is_writable,
-};
+use crate::file::{FileKind, O_APPEND, O_DSYNC, O_NONBLOCK, O_PATH, OpenFile, Readiness, is_readable, is_writable};
 use crate::inotify;
-use crate::signal::{self, Info, SIGPIPE};
-use crate::socket::STREAM;
-use crate::turn::{Answer, Halt, TRANSFER_MAX, Turn};
+use crate::signal::{self, SIGPIPE, SigInfo};
+use crate::socket::SOCK_STREAM;
 use crate::vfs::{Device, Ino};
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Most bytes that are held between a file and the guest.
-const BUFFER: usize = 64 << 10;
-/// Most bytes that one call moves of what is no file.
-const STREAM_MAX: u64 = 1 << 20;
+/// Size of the bounce buffer between a file and guest memory.
+const COPY_BUFFER_BYTES: usize = 64 << 10;
+/// Maximum bytes per transfer on a pipe, socket or terminal.
+const MAX_STREAM_TRANSFER: u64 = 1 << 20;
 
 /// A hint to poll for completion, which has no effect on buffered I/O.
 const RWF_HIPRI: u32 = 1;
@@ -29,7 +27,7 @@ const RWF_NOWAIT: u32 = 8;
 const RWF_APPEND: u32 = 0x10;
 const RWF_NOAPPEND: u32 = 0x20;
 
-/// The open flags that hold for one transfer with these flags of `preadv2` or `pwritev2`.
+/// Applies the `RWF_*` flags of `preadv2` or `pwritev2` to the open flags, for one transfer.
 fn transfer_flags(mut flags: u32, rwf: u32) -> Result<u32, Errno> {
     if rwf & !(RWF_HIPRI | RWF_DSYNC | RWF_SYNC | RWF_NOWAIT | RWF_APPEND | RWF_NOAPPEND) != 0 {
         return Err(Errno::EOPNOTSUPP);
@@ -45,165 +43,171 @@ fn transfer_flags(mut flags: u32, rwf: u32) -> Result<u32, Errno> {
     Ok(if rwf & RWF_NOAPPEND != 0 { flags & !O_APPEND } else { flags })
 }
 
-/// Pieces of guest memory: address and length.
-pub(crate) type Pieces = Vec<(u64, u64)>;
+/// Guest buffers as address and length.
+pub(crate) type IoVecs = Vec<(u64, u64)>;
 
-pub(crate) fn total(pieces: &Pieces) -> u64 {
-    pieces.iter().map(|piece| piece.1).sum()
+pub(crate) fn total_len(iovecs: &IoVecs) -> u64 {
+    iovecs.iter().map(|chunk| chunk.1).sum()
 }
 
-/// Whether it was opened with `O_PATH`.
-fn is_path(description: &Description) -> bool {
-    description.kind == Kind::Path || description.flags & O_PATH != 0
+fn is_path(description: &OpenFile) -> bool {
+    description.kind == FileKind::Path || description.flags & O_PATH != 0
 }
 
-/// Pieces without their first `skip` bytes, cut to `max`.
-pub(crate) fn window(pieces: &Pieces, mut skip: u64, mut max: u64) -> Pieces {
-    let mut left = Vec::new();
-    for &(addr, len) in pieces {
+/// Skips `skip` bytes and returns at most the next `max`.
+pub(crate) fn slice_iovecs(iovecs: &IoVecs, mut skip: u64, mut max: u64) -> IoVecs {
+    let mut remaining = Vec::new();
+    for &(addr, len) in iovecs {
         let skipped = skip.min(len);
         skip -= skipped;
         let len = (len - skipped).min(max);
         max -= len;
         if len > 0 {
-            left.push((addr + skipped, len));
+            remaining.push((addr + skipped, len));
         }
     }
-    left
+    remaining
 }
 
-impl Turn<'_> {
-    /// The pieces up to where the guest's memory ends. `EFAULT` if that is nothing.
-    pub(crate) fn usable(&mut self, pieces: Pieces, is_write: bool) -> Result<Pieces, Errno> {
-        let mut usable = Vec::with_capacity(pieces.len());
-        for (addr, len) in pieces {
-            let there = self.accessible(addr, len, is_write);
-            if there > 0 {
-                usable.push((addr, there));
+impl SyscallContext<'_> {
+    /// Truncates the buffers at the first inaccessible byte. Fails with `EFAULT` if nothing remains.
+    pub(crate) fn accessible_prefix(&mut self, iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
+        let mut usable = Vec::with_capacity(iovecs.len());
+        for (addr, len) in iovecs {
+            let available = self.accessible(addr, len, is_write);
+            if available > 0 {
+                usable.push((addr, available));
             }
-            if there < len {
+            if available < len {
                 return if usable.is_empty() { Err(Errno::EFAULT) } else { Ok(usable) };
             }
         }
         Ok(usable)
     }
 
-    /// Puts bytes into pieces that are usable.
-    pub(crate) fn scatter(&mut self, pieces: &Pieces, bytes: &[u8]) -> Result<(), Errno> {
+    /// Copies `bytes` into validated guest buffers.
+    pub(crate) fn scatter(&mut self, iovecs: &IoVecs, bytes: &[u8]) -> Result<(), Errno> {
         let mut rest = bytes;
-        for &(addr, len) in pieces {
-            let (now, later) = rest.split_at(rest.len().min(len as usize));
-            if now.is_empty() {
+        for &(addr, len) in iovecs {
+            let (chunk, remainder) = rest.split_at(rest.len().min(len as usize));
+            if chunk.is_empty() {
                 break;
             }
-            self.back.write(self.space, addr, now).map_err(|_| Errno::EFAULT)?;
-            rest = later;
+            self.backend.write(self.space, addr, chunk).map_err(|_| Errno::EFAULT)?;
+            rest = remainder;
         }
         Ok(())
     }
 
-    /// What is in pieces that are usable, together.
-    pub(crate) fn gather(&mut self, pieces: &Pieces) -> Result<Vec<u8>, Errno> {
-        let mut bytes = vec![0; total(pieces) as usize];
+    /// Concatenates the contents of validated guest buffers.
+    pub(crate) fn gather(&mut self, iovecs: &IoVecs) -> Result<Vec<u8>, Errno> {
+        let mut bytes = vec![0; total_len(iovecs) as usize];
         let mut at = 0;
-        for &(addr, len) in pieces {
+        for &(addr, len) in iovecs {
             let end = at + len as usize;
-            self.back.read(self.space, addr, &mut bytes[at..end]).map_err(|_| Errno::EFAULT)?;
+            self.backend.read(self.space, addr, &mut bytes[at..end]).map_err(|_| Errno::EFAULT)?;
             at = end;
         }
         Ok(bytes)
     }
 
-    pub(crate) fn sys_read(&mut self, fd: u64, addr: u64, len: u64) -> Answer {
-        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None, 0)
+    pub(crate) fn sys_read(&mut self, fd: u64, addr: u64, len: u64) -> SyscallResult {
+        self.read_iovecs_from(fd, vec![(addr, len.min(MAX_RW_COUNT))], None, 0)
     }
 
-    pub(crate) fn sys_write(&mut self, fd: u64, addr: u64, len: u64) -> Answer {
-        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], None, 0)
+    pub(crate) fn sys_write(&mut self, fd: u64, addr: u64, len: u64) -> SyscallResult {
+        self.write_iovecs_to(fd, vec![(addr, len.min(MAX_RW_COUNT))], None, 0)
     }
 
-    pub(crate) fn pread(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> Answer {
-        self.read_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at), 0)
+    pub(crate) fn pread(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> SyscallResult {
+        self.read_iovecs_from(fd, vec![(addr, len.min(MAX_RW_COUNT))], Some(at), 0)
     }
 
-    pub(crate) fn pwrite(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> Answer {
-        self.write_pieces_of(fd, vec![(addr, len.min(TRANSFER_MAX))], Some(at), 0)
+    pub(crate) fn pwrite(&mut self, fd: u64, addr: u64, len: u64, at: u64) -> SyscallResult {
+        self.write_iovecs_to(fd, vec![(addr, len.min(MAX_RW_COUNT))], Some(at), 0)
     }
 
-    /// `readv`, `preadv` and `preadv2`, where an offset of -1 is none.
-    pub(crate) fn readv(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>, rwf: u32) -> Answer {
-        self.may_transfer(fd, false)?;
-        let pieces = self.read_pieces(pieces, count)?;
-        if total(&pieces) == 0 {
+    /// Implements `readv`, `preadv` and `preadv2`.
+    pub(crate) fn readv(&mut self, fd: u64, iovecs: u64, count: u64, at: Option<u64>, rwf: u32) -> SyscallResult {
+        self.check_access_mode(fd, false)?;
+        let iovecs = self.read_iovecs(iovecs, count)?;
+        if total_len(&iovecs) == 0 {
             return Ok(0);
         }
-        self.read_pieces_of(fd, pieces, at, rwf)
+        self.read_iovecs_from(fd, iovecs, at, rwf)
     }
 
-    pub(crate) fn writev(&mut self, fd: u64, pieces: u64, count: u64, at: Option<u64>, rwf: u32) -> Answer {
-        self.may_transfer(fd, true)?;
-        let pieces = self.read_pieces(pieces, count)?;
-        if total(&pieces) == 0 {
+    pub(crate) fn writev(&mut self, fd: u64, iovecs: u64, count: u64, at: Option<u64>, rwf: u32) -> SyscallResult {
+        self.check_access_mode(fd, true)?;
+        let iovecs = self.read_iovecs(iovecs, count)?;
+        if total_len(&iovecs) == 0 {
             return Ok(0);
         }
-        self.write_pieces_of(fd, pieces, at, rwf)
+        self.write_iovecs_to(fd, iovecs, at, rwf)
     }
 
-    /// `fadvise64` and `readahead`: all files are in memory, and need no advice.
-    pub(crate) fn advise(&mut self, fd: u64, reads_ahead: bool) -> Answer {
+    /// Implements `fadvise64` and `readahead` as no-ops, since all files are in memory.
+    pub(crate) fn advise(&mut self, fd: u64, is_readahead: bool) -> SyscallResult {
         match self.description(fd)?.kind {
-            Kind::File(_) => Ok(0),
-            _ if reads_ahead => Err(Errno::EINVAL.into()),
-            Kind::PipeIn(_) | Kind::PipeOut(_) | Kind::PipeBoth(_) => Err(Errno::ESPIPE.into()),
+            FileKind::File(_) => Ok(0),
+            _ if is_readahead => Err(Errno::EINVAL.into()),
+            FileKind::PipeReader(_) | FileKind::PipeWriter(_) | FileKind::PipeReadWrite(_) => Err(Errno::ESPIPE.into()),
             _ => Ok(0),
         }
     }
 
-    /// Whether a descriptor was opened for reading, or writing.
-    pub(crate) fn may_transfer(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
+    /// Fails with `EBADF` unless the descriptor is open for this direction.
+    pub(crate) fn check_access_mode(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
         let description = self.description(fd)?;
-        let may = if writes { is_writable(description.flags) } else { is_readable(description.flags) };
-        if may && !is_path(description) { Ok(()) } else { Err(Errno::EBADF) }
+        let allowed = if writes { is_writable(description.flags) } else { is_readable(description.flags) };
+        if allowed && !is_path(description) { Ok(()) } else { Err(Errno::EBADF) }
     }
 
-    /// Looks at an offset before anything else, as Linux does.
+    /// Validates an explicit offset. Linux does this before any other check.
     fn check_offset(&mut self, fd: u64, at: Option<u64>) -> Result<(), Errno> {
         let Some(at) = at else { return Ok(()) };
         if at > i64::MAX as u64 {
             return Err(Errno::EINVAL);
         }
         match self.description(fd)?.kind {
-            Kind::File(_) | Kind::Text(_) | Kind::Device(_) | Kind::Folder(_) | Kind::Path => Ok(()),
+            FileKind::File(_)
+            | FileKind::Synthetic(_)
+            | FileKind::Device(_)
+            | FileKind::Directory(_)
+            | FileKind::Path => Ok(()),
             _ => Err(Errno::ESPIPE),
         }
     }
 
-    fn read_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>, rwf: u32) -> Answer {
+    fn read_iovecs_from(&mut self, fd: u64, iovecs: IoVecs, at: Option<u64>, rwf: u32) -> SyscallResult {
         self.check_offset(fd, at)?;
-        self.may_transfer(fd, false)?;
+        self.check_access_mode(fd, false)?;
         let file = self.file(fd)?;
         let description = self.description(fd)?;
         let (kind, offset) = (description.kind.clone(), description.offset);
         let flags = transfer_flags(description.flags, rwf)?;
-        if total(&pieces) == 0
-            && !matches!(kind, Kind::Folder(_) | Kind::Event(_) | Kind::Timer(_) | Kind::Signals(_))
+        if total_len(&iovecs) == 0
+            && !matches!(
+                kind,
+                FileKind::Directory(_) | FileKind::EventFd(_) | FileKind::TimerFd(_) | FileKind::SignalFd(_)
+            )
         {
             return Ok(0);
         }
-        if matches!(kind, Kind::Folder(_)) {
+        if matches!(kind, FileKind::Directory(_)) {
             return Err(Errno::EISDIR.into());
         }
-        let wanted = total(&pieces);
-        let pieces = match self.usable(pieces, true) {
-            // Where there is nothing, nobody looks where it would go.
+        let requested = total_len(&iovecs);
+        let iovecs = match self.accessible_prefix(iovecs, true) {
+            // The buffer is not checked if there is no data to copy.
             Err(Errno::EFAULT) if !self.os.has_data(file) => Vec::new(),
             Err(Errno::EFAULT) => {
-                // A message or a count that does not find its place is lost.
-                let is_lost = match kind {
-                    Kind::Socket(socket) => self.os.socket(socket)?.kind != STREAM,
-                    _ => matches!(kind, Kind::Event(_) | Kind::Timer(_)),
+                // A datagram or counter value is consumed even if the copy faults.
+                let is_discarded = match kind {
+                    FileKind::Socket(socket) => self.os.socket(socket)?.kind != SOCK_STREAM,
+                    _ => matches!(kind, FileKind::EventFd(_) | FileKind::TimerFd(_)),
                 };
-                if is_lost && self.take_stream(&kind, flags, wanted as usize)?.is_empty() {
+                if is_discarded && self.read_stream(&kind, flags, requested as usize)?.is_empty() {
                     return Ok(0);
                 }
                 return Err(Errno::EFAULT.into());
@@ -212,24 +216,24 @@ impl Turn<'_> {
         };
         let from = at.unwrap_or(offset);
         let read = match kind {
-            Kind::File(ino) => self.read_from_file(ino, from, &pieces)?,
-            Kind::Text(text) => {
-                let text = if from == 0 { self.os.renew_text(file, self.back).unwrap_or(text) } else { text };
+            FileKind::File(ino) => self.read_from_file(ino, from, &iovecs)?,
+            FileKind::Synthetic(text) => {
+                let text = if from == 0 { self.os.regenerate_file(file, self.backend).unwrap_or(text) } else { text };
                 let rest = text.get(usize::try_from(from).unwrap_or(usize::MAX)..).unwrap_or(&[]);
-                let len = rest.len().min(total(&pieces) as usize);
-                self.scatter(&pieces, &rest[..len])?;
+                let len = rest.len().min(total_len(&iovecs) as usize);
+                self.scatter(&iovecs, &rest[..len])?;
                 len as u64
             }
-            Kind::Device(device @ (Device::Zero | Device::Full | Device::Random)) => {
-                self.read_device(device, &pieces)?
+            FileKind::Device(device @ (Device::Zero | Device::Full | Device::Random)) => {
+                self.read_device(device, &iovecs)?
             }
-            Kind::Device(Device::Null) => 0,
-            Kind::Device(Device::None(_)) => return Err(Errno::ENXIO.into()),
+            FileKind::Device(Device::Null) => 0,
+            FileKind::Device(Device::Unknown(_)) => return Err(Errno::ENXIO.into()),
             _ => {
-                let max = wanted.min(STREAM_MAX) as usize;
-                let max = if pieces.is_empty() { max } else { max.min(total(&pieces) as usize) };
-                let bytes = self.take_stream(&kind, flags, max)?;
-                self.scatter(&pieces, &bytes)?;
+                let max = requested.min(MAX_STREAM_TRANSFER) as usize;
+                let max = if iovecs.is_empty() { max } else { max.min(total_len(&iovecs) as usize) };
+                let bytes = self.read_stream(&kind, flags, max)?;
+                self.scatter(&iovecs, &bytes)?;
                 return Ok(bytes.len() as u64);
             }
         };
@@ -241,127 +245,133 @@ impl Turn<'_> {
         Ok(read)
     }
 
-    fn read_from_file(&mut self, ino: Ino, from: u64, pieces: &Pieces) -> Result<u64, Errno> {
-        let mut buffer = vec![0; BUFFER.min(total(pieces) as usize)];
+    fn read_from_file(&mut self, ino: Ino, from: u64, iovecs: &IoVecs) -> Result<u64, Errno> {
+        let mut buffer = vec![0; COPY_BUFFER_BYTES.min(total_len(iovecs) as usize)];
         let mut done = 0;
         loop {
-            let now = window(pieces, done, buffer.len() as u64);
-            let len = total(&now) as usize;
-            let read = self.os.read_file(ino, from.saturating_add(done), &mut buffer[..len], self.back)?;
-            self.scatter(&now, &buffer[..read])?;
+            let chunk = slice_iovecs(iovecs, done, buffer.len() as u64);
+            let len = total_len(&chunk) as usize;
+            let read = self.os.read_file(ino, from.saturating_add(done), &mut buffer[..len], self.backend)?;
+            self.scatter(&chunk, &buffer[..read])?;
             done += read as u64;
             if read < len || read == 0 {
                 if done > 0 {
-                    self.os.tell_file(ino, inotify::ACCESS);
+                    self.os.notify_file(ino, inotify::ACCESS);
                 }
                 return Ok(done);
             }
         }
     }
 
-    /// Endless ones.
-    fn read_device(&mut self, device: Device, pieces: &Pieces) -> Result<u64, Errno> {
-        let len = total(pieces);
+    /// Reads from `/dev/zero`, `/dev/full` or `/dev/random`.
+    fn read_device(&mut self, device: Device, iovecs: &IoVecs) -> Result<u64, Errno> {
+        let len = total_len(iovecs);
         let mut done = 0;
         while done < len {
-            let piece = (len - done).min(BUFFER as u64) as usize;
-            let bytes = if device == Device::Random { self.os.random_bytes(piece) } else { vec![0; piece] };
-            self.scatter(&window(pieces, done, piece as u64), &bytes)?;
-            done += piece as u64;
+            let chunk = (len - done).min(COPY_BUFFER_BYTES as u64) as usize;
+            let bytes = if device == Device::Random { self.os.random_bytes(chunk) } else { vec![0; chunk] };
+            self.scatter(&slice_iovecs(iovecs, done, chunk as u64), &bytes)?;
+            done += chunk as u64;
         }
         Ok(done)
     }
 
-    /// Up to `max` bytes of what comes when it comes.
-    pub(crate) fn take_stream(&mut self, kind: &Kind, flags: u32, max: usize) -> Result<Vec<u8>, Halt> {
-        let waits = flags & O_NONBLOCK == 0;
+    /// Reads up to `max` bytes from a file that can block.
+    pub(crate) fn read_stream(&mut self, kind: &FileKind, flags: u32, max: usize) -> Result<Vec<u8>, SyscallExit> {
+        let blocking = flags & O_NONBLOCK == 0;
         let (taken, key) = match *kind {
-            Kind::PipeIn(pipe) | Kind::PipeBoth(pipe) => (self.os.read_pipe(pipe, max)?, Key::Pipe(pipe)),
-            Kind::Terminal(end) => (self.read_terminal(end, max)?, Key::Terminal(end.id)),
-            Kind::Event(event) => (self.os.read_event(event, max)?, Key::Event(event)),
-            Kind::Timer(timer) => (self.os.read_timer(timer, max)?, Key::Timer(timer)),
-            Kind::Signals(mask) => (self.take_signals(mask, max)?, Key::Signal(self.id)),
-            Kind::Socket(socket) => {
-                let is_late = self.task().progress.is_late;
+            FileKind::PipeReader(pipe) | FileKind::PipeReadWrite(pipe) => {
+                (self.os.read_pipe(pipe, max)?, WaitKey::Pipe(pipe))
+            }
+            FileKind::Terminal(end) => (self.read_terminal(end, max)?, WaitKey::Terminal(end.id)),
+            FileKind::EventFd(event) => (self.os.read_event(event, max)?, WaitKey::Event(event)),
+            FileKind::TimerFd(timer) => (self.os.read_timer(timer, max)?, WaitKey::Timer(timer)),
+            FileKind::SignalFd(mask) => (self.take_signals(mask, max)?, WaitKey::Signal(self.id)),
+            FileKind::Socket(socket) => {
+                let timed_out = self.task().progress.timed_out;
                 let taken = self.os.receive_bytes(socket, max, false)?;
-                if taken.is_none() && (is_late || !waits) {
+                if taken.is_none() && (timed_out || !blocking) {
                     return Err(Errno::EAGAIN.into());
                 }
                 if let Some(limit) = self.os.socket_timeout(socket, true).filter(|_| taken.is_none()) {
                     self.wait_until(limit);
                 }
-                (taken, Key::Socket(socket))
+                (taken, WaitKey::Socket(socket))
             }
-            Kind::Watch(id) => (self.os.inotify.read(id, max)?, Key::Watch(id)),
+            FileKind::Inotify(id) => (self.os.inotify.read(id, max)?, WaitKey::Inotify(id)),
             _ => return Err(Errno::EINVAL.into()),
         };
         match taken {
             Some(bytes) => Ok(bytes),
-            None if waits => Err(self.wait(key)),
+            None if blocking => Err(self.block_on(key)),
             None => Err(Errno::EAGAIN.into()),
         }
     }
 
-    pub(crate) fn write_pieces_of(&mut self, fd: u64, pieces: Pieces, at: Option<u64>, rwf: u32) -> Answer {
+    pub(crate) fn write_iovecs_to(&mut self, fd: u64, iovecs: IoVecs, at: Option<u64>, rwf: u32) -> SyscallResult {
         self.check_offset(fd, at)?;
-        self.may_transfer(fd, true)?;
+        self.check_access_mode(fd, true)?;
         let file = self.file(fd)?;
         let description = self.description(fd)?;
         let (kind, offset) = (description.kind.clone(), description.offset);
         let flags = transfer_flags(description.flags, rwf)?;
-        if total(&pieces) == 0
-            && matches!(kind, Kind::File(_) | Kind::Device(_) | Kind::PipeOut(_) | Kind::PipeBoth(_))
+        if total_len(&iovecs) == 0
+            && matches!(
+                kind,
+                FileKind::File(_) | FileKind::Device(_) | FileKind::PipeWriter(_) | FileKind::PipeReadWrite(_)
+            )
         {
             return Ok(0);
         }
-        let len = total(&pieces);
-        let pieces = match (self.usable(pieces, false), &kind) {
-            (Err(_), Kind::PipeOut(pipe) | Kind::PipeBoth(pipe))
-                if self.os.pipe_ready(*pipe, false, true).0 & Ready::ERR.0 != 0 =>
+        let len = total_len(&iovecs);
+        let iovecs = match (self.accessible_prefix(iovecs, false), &kind) {
+            (Err(_), FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe))
+                if self.os.pipe_ready(*pipe, false, true).0 & Readiness::ERR.0 != 0 =>
             {
-                return self.after_giving(Err(Errno::EPIPE), 0, 1, false, Key::Pipe(*pipe));
+                return self.complete_stream_write(Err(Errno::EPIPE), 0, 1, false, WaitKey::Pipe(*pipe));
             }
-            (Err(_), Kind::Socket(id)) => {
-                let error = self.os.refusal(*id).unwrap_or(Errno::EFAULT);
-                return self.after_giving(Err(error), 0, 1, false, Key::Socket(*id));
+            (Err(_), FileKind::Socket(id)) => {
+                let error = self.os.send_error(*id).unwrap_or(Errno::EFAULT);
+                return self.complete_stream_write(Err(error), 0, 1, false, WaitKey::Socket(*id));
             }
-            (Err(_), Kind::Event(_)) if len != 8 => return Err(Errno::EINVAL.into()),
+            (Err(_), FileKind::EventFd(_)) if len != 8 => return Err(Errno::EINVAL.into()),
             (usable, _) => usable?,
         };
         match kind {
-            // A write to a file may have to wait for its volume. Linux refuses this for buffered writes, too.
-            Kind::File(_) if rwf & RWF_NOWAIT != 0 => Err(Errno::EOPNOTSUPP.into()),
-            Kind::File(ino) => {
+            // A file write may have to wait for its volume. Linux also rejects `RWF_NOWAIT` for buffered
+            // writes.
+            FileKind::File(_) if rwf & RWF_NOWAIT != 0 => Err(Errno::EOPNOTSUPP.into()),
+            FileKind::File(ino) => {
                 let size = self.os.vfs.stat(ino)?.size;
-                self.wait_for_room(ino)?;
+                self.throttle_writes(ino)?;
                 let from = if flags & O_APPEND != 0 { size } else { at.unwrap_or(offset) };
-                let written = self.write_to_file(ino, from, &pieces)?;
+                let written = self.write_to_file(ino, from, &iovecs)?;
                 if at.is_none()
                     && let Some(description) = self.os.files.get_mut(file)
                 {
                     description.offset = from + written;
                 }
-                if flags & O_DSYNC != 0 { self.save(ino, written) } else { Ok(written) }
+                if flags & O_DSYNC != 0 { self.sync_volume(ino, written) } else { Ok(written) }
             }
-            Kind::Text(_) => {
-                let bytes = self.gather(&window(&pieces, 0, 64))?;
-                self.os.write_text(file, &bytes)?;
-                Ok(total(&pieces))
+            FileKind::Synthetic(_) => {
+                let bytes = self.gather(&slice_iovecs(&iovecs, 0, 64))?;
+                self.os.write_synthetic(file, &bytes)?;
+                Ok(total_len(&iovecs))
             }
-            Kind::Device(Device::Null | Device::Zero | Device::Random) => Ok(total(&pieces)),
-            Kind::Device(Device::Full) => Err(Errno::ENOSPC.into()),
-            Kind::Device(Device::None(_)) => Err(Errno::ENXIO.into()),
-            Kind::Folder(_) => Err(Errno::EBADF.into()),
-            _ => self.give_stream(&kind, flags, &pieces),
+            FileKind::Device(Device::Null | Device::Zero | Device::Random) => Ok(total_len(&iovecs)),
+            FileKind::Device(Device::Full) => Err(Errno::ENOSPC.into()),
+            FileKind::Device(Device::Unknown(_)) => Err(Errno::ENXIO.into()),
+            FileKind::Directory(_) => Err(Errno::EBADF.into()),
+            _ => self.write_stream(&kind, flags, &iovecs),
         }
     }
 
-    fn write_to_file(&mut self, ino: Ino, from: u64, pieces: &Pieces) -> Result<u64, Errno> {
-        let (len, now) = (total(pieces).min(self.room_from(from)?), self.os.wall_clock());
+    fn write_to_file(&mut self, ino: Ino, from: u64, iovecs: &IoVecs) -> Result<u64, Errno> {
+        let (len, now) = (total_len(iovecs).min(self.check_file_size_limit(from)?), self.os.wall_clock());
         let mut done = 0;
         while done < len {
-            let bytes = self.gather(&window(pieces, done, (len - done).min(BUFFER as u64)))?;
-            match self.os.write_file(ino, from.saturating_add(done), &bytes, self.back) {
+            let bytes = self.gather(&slice_iovecs(iovecs, done, (len - done).min(COPY_BUFFER_BYTES as u64)))?;
+            match self.os.write_file(ino, from.saturating_add(done), &bytes, self.backend) {
                 Ok(()) => done += bytes.len() as u64,
                 Err(errno) if done == 0 => return Err(errno),
                 Err(_) => break,
@@ -371,59 +381,63 @@ impl Turn<'_> {
         Ok(done)
     }
 
-    /// The end of a syscall that copies into a descriptor: with `O_SYNC` it comes back when that is durable.
-    pub(crate) fn end_write(&mut self, fd: u64, written: u64) -> Answer {
+    /// Completes a copy into `fd`. With `O_SYNC`, waits until the data is durable.
+    pub(crate) fn finish_write(&mut self, fd: u64, written: u64) -> SyscallResult {
         match *self.description(fd)? {
-            Description { kind: Kind::File(ino), flags, .. } if flags & O_DSYNC != 0 => {
-                self.save(ino, written)
-            }
+            OpenFile { kind: FileKind::File(ino), flags, .. } if flags & O_DSYNC != 0 => self.sync_volume(ino, written),
             _ => Ok(written),
         }
     }
 
-    /// Writes to what takes things when there is room.
-    fn give_stream(&mut self, kind: &Kind, flags: u32, pieces: &Pieces) -> Answer {
+    /// Writes to a file that can block.
+    fn write_stream(&mut self, kind: &FileKind, flags: u32, iovecs: &IoVecs) -> SyscallResult {
         let done = self.task().progress.done;
-        let max =
-            if let Kind::Socket(id) = *kind { self.os.worth_sending(id, STREAM_MAX) } else { STREAM_MAX };
-        let bytes = self.gather(&window(pieces, done, max))?;
+        let max = if let FileKind::Socket(id) = *kind {
+            self.os.send_size_limit(id, MAX_STREAM_TRANSFER)
+        } else {
+            MAX_STREAM_TRANSFER
+        };
+        let bytes = self.gather(&slice_iovecs(iovecs, done, max))?;
         let (taken, key) = match *kind {
-            Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) => (self.os.write_pipe(pipe, &bytes), Key::Pipe(pipe)),
-            Kind::Terminal(end) => (self.os.write_terminal(end, &bytes), Key::Terminal(end.id)),
-            Kind::Event(event) => {
-                // Each piece is a write of its own, and the first that fails is the last.
-                let first = pieces.first().map_or(0, |piece| piece.1 as usize);
+            FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) => {
+                (self.os.write_pipe(pipe, &bytes), WaitKey::Pipe(pipe))
+            }
+            FileKind::Terminal(end) => (self.os.write_terminal(end, &bytes), WaitKey::Terminal(end.id)),
+            FileKind::EventFd(event) => {
+                // An eventfd treats each buffer as a separate write.
+                let first = iovecs.first().map_or(0, |chunk| chunk.1 as usize);
                 return match self.os.write_event(event, bytes.get(..first).unwrap_or(&bytes)) {
-                    Ok(0) if flags & O_NONBLOCK == 0 => Err(self.wait(Key::Event(event))),
+                    Ok(0) if flags & O_NONBLOCK == 0 => Err(self.block_on(WaitKey::Event(event))),
                     Ok(0) => Err(Errno::EAGAIN.into()),
                     taken => Ok(taken? as u64),
                 };
             }
-            Kind::Socket(socket) => {
+            FileKind::Socket(socket) => {
                 self.os.socket_timeout(socket, false).into_iter().for_each(|limit| self.wait_until(limit));
-                (self.os.send_bytes(socket, &bytes), Key::Socket(socket))
+                (self.os.send_bytes(socket, &bytes), WaitKey::Socket(socket))
             }
             _ => return Err(Errno::EINVAL.into()),
         };
-        self.after_giving(taken, done, total(pieces), flags & O_NONBLOCK == 0, key)
+        self.complete_stream_write(taken, done, total_len(iovecs), flags & O_NONBLOCK == 0, key)
     }
 
-    /// What a write comes to that had `done` bytes behind it and has got rid of `taken` more, of `len` in all.
-    pub(crate) fn after_giving(
+    /// Returns or blocks after a partial write. `done` bytes were written earlier and `taken` now, out of
+    /// `len`.
+    pub(crate) fn complete_stream_write(
         &mut self,
         taken: Result<usize, Errno>,
         done: u64,
         len: u64,
-        waits: bool,
-        key: Key,
-    ) -> Answer {
+        blocking: bool,
+        key: WaitKey,
+    ) -> SyscallResult {
         let done = match taken {
             Ok(taken) => done + taken as u64,
             Err(_) if done > 0 => return Ok(done),
             Err(errno) => {
-                let is_message = matches!(key, Key::Socket(id) if self.os.socket(id)?.kind != STREAM);
+                let is_message = matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.kind != SOCK_STREAM);
                 if errno == Errno::EPIPE && !is_message {
-                    signal::send_task(self.os, self.id, Info::kernel(SIGPIPE));
+                    signal::send_to_task(self.os, self.id, SigInfo::kernel(SIGPIPE));
                 }
                 return Err(errno.into());
             }
@@ -431,25 +445,25 @@ impl Turn<'_> {
         if done >= len {
             return Ok(done);
         }
-        if !waits || self.task().progress.is_late || done > 0 && self.has_signal() {
+        if !blocking || self.task().progress.timed_out || done > 0 && self.has_signal() {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;
-        Err(self.wait(key))
+        Err(self.block_on(key))
     }
 
-    /// `sendfile`, and `copy_file_range` without offsets into pipes.
-    pub(crate) fn sendfile(&mut self, to: u64, from: u64, place: u64, count: u64) -> Answer {
-        self.may_transfer(from, false)?;
-        self.may_transfer(to, true)?;
+    /// Implements `sendfile`, and `splice` from a regular file.
+    pub(crate) fn sendfile(&mut self, to: u64, from: u64, user_addr: u64, count: u64) -> SyscallResult {
+        self.check_access_mode(from, false)?;
+        self.check_access_mode(to, true)?;
         let target = self.description(to)?;
         let (into, target_flags) = (target.kind.clone(), target.flags);
-        // As Linux: the target is looked at even if there is nothing to send.
-        if let Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) = into {
+        // As on Linux, check the target even if there is nothing to send.
+        if let FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) = into {
             let ready = self.os.pipe_ready(pipe, false, true);
-            if ready.0 != Ready::OUT.0 {
-                let taken = if ready.0 & Ready::ERR.0 != 0 { Err(Errno::EPIPE) } else { Ok(0) };
-                return self.after_giving(taken, 0, 1, target_flags & O_NONBLOCK == 0, Key::Pipe(pipe));
+            if ready.0 != Readiness::OUT.0 {
+                let taken = if ready.0 & Readiness::ERR.0 != 0 { Err(Errno::EPIPE) } else { Ok(0) };
+                return self.complete_stream_write(taken, 0, 1, target_flags & O_NONBLOCK == 0, WaitKey::Pipe(pipe));
             }
         } else if target_flags & O_APPEND != 0 {
             return Err(Errno::EINVAL.into());
@@ -458,107 +472,110 @@ impl Turn<'_> {
             return Ok(0);
         }
         let description = self.description(from)?;
-        let (Kind::File(ino), offset) = (description.kind.clone(), description.offset) else {
+        let (FileKind::File(ino), offset) = (description.kind.clone(), description.offset) else {
             return Err(Errno::EINVAL.into());
         };
-        let start = if place == 0 { offset } else { self.read_u64(place)? };
+        let start = if user_addr == 0 { offset } else { self.read_u64(user_addr)? };
         if start > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let count = count.min(TRANSFER_MAX);
+        let count = count.min(MAX_RW_COUNT);
         let mut done = self.task().progress.done;
         while done < count {
-            let mut buffer = vec![0; BUFFER.min((count - done) as usize)];
-            let read = self.os.read_file(ino, start.saturating_add(done), &mut buffer, self.back)?;
+            let mut buffer = vec![0; COPY_BUFFER_BYTES.min((count - done) as usize)];
+            let read = self.os.read_file(ino, start.saturating_add(done), &mut buffer, self.backend)?;
             if read == 0 {
                 break;
             }
-            match self.give_all(to, &buffer[..read], 0) {
+            match self.write_kernel_buffer(to, &buffer[..read], 0) {
                 Ok(0) => break,
                 Ok(written) => done += written,
-                Err(Halt::Error(_)) if done > 0 => break,
-                Err(Halt::Wait(_)) if done > 0 => {
-                    self.leave_queues();
+                Err(SyscallExit::Error(_)) if done > 0 => break,
+                Err(SyscallExit::Block(_)) if done > 0 => {
+                    self.leave_wait_queues();
                     break;
                 }
                 Err(halt) => return Err(halt),
             }
         }
-        if place == 0 {
+        if user_addr == 0 {
             self.description(from)?.offset = start + done;
         } else {
-            self.write_u64(place, start + done)?;
+            self.write_u64(user_addr, start + done)?;
         }
-        self.end_write(to, done)
+        self.finish_write(to, done)
     }
 
-    /// Writes bytes of the machine's own to a descriptor, as many as go.
-    pub(crate) fn give_all(&mut self, to: u64, bytes: &[u8], more_flags: u32) -> Answer {
+    /// Writes as much of a kernel buffer as possible to a descriptor.
+    pub(crate) fn write_kernel_buffer(&mut self, to: u64, bytes: &[u8], more_flags: u32) -> SyscallResult {
         let file = self.file(to)?;
         let description = self.description(to)?;
         let (kind, flags, offset) = (description.kind.clone(), description.flags, description.offset);
         let (taken, key) = match kind {
-            Kind::File(ino) => {
-                self.os.write_file(ino, offset, bytes, self.back)?;
+            FileKind::File(ino) => {
+                self.os.write_file(ino, offset, bytes, self.backend)?;
                 if let Some(description) = self.os.files.get_mut(file) {
                     description.offset = offset + bytes.len() as u64;
                 }
                 return Ok(bytes.len() as u64);
             }
-            Kind::Device(Device::Null) => return Ok(bytes.len() as u64),
-            Kind::Terminal(end) => (self.os.write_terminal(end, bytes), Key::Terminal(end.id)),
-            Kind::PipeOut(pipe) | Kind::PipeBoth(pipe) => (self.os.write_pipe(pipe, bytes), Key::Pipe(pipe)),
-            Kind::Socket(socket) => (self.os.send_bytes(socket, bytes), Key::Socket(socket)),
+            FileKind::Device(Device::Null) => return Ok(bytes.len() as u64),
+            FileKind::Terminal(end) => (self.os.write_terminal(end, bytes), WaitKey::Terminal(end.id)),
+            FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) => {
+                (self.os.write_pipe(pipe, bytes), WaitKey::Pipe(pipe))
+            }
+            FileKind::Socket(socket) => (self.os.send_bytes(socket, bytes), WaitKey::Socket(socket)),
             _ => return Err(Errno::EINVAL.into()),
         };
         match taken {
-            Ok(0) if (flags | more_flags) & O_NONBLOCK == 0 => Err(self.wait(key)),
+            Ok(0) if (flags | more_flags) & O_NONBLOCK == 0 => Err(self.block_on(key)),
             Ok(0) => Err(Errno::EAGAIN.into()),
             Ok(taken) => Ok(taken as u64),
-            Err(errno) => self.after_giving(Err(errno), 0, 1, false, key),
+            Err(errno) => self.complete_stream_write(Err(errno), 0, 1, false, key),
         }
     }
 
-    pub(crate) fn copy_file_range(&mut self, a: [u64; 6]) -> Answer {
-        let [from, from_place, to, to_place, count, flags] = a;
+    pub(crate) fn copy_file_range(&mut self, a: [u64; 6]) -> SyscallResult {
+        let [from, from_offset_addr, to, to_offset_addr, count, flags] = a;
         if flags != 0 {
             return Err(Errno::EINVAL.into());
         }
         let (source, target) = (self.description(from)?.clone(), self.description(to)?.clone());
-        if matches!(source.kind, Kind::Folder(_)) || matches!(target.kind, Kind::Folder(_)) {
+        if matches!(source.kind, FileKind::Directory(_)) || matches!(target.kind, FileKind::Directory(_)) {
             return Err(Errno::EISDIR.into());
         }
-        let (Kind::File(ino), Kind::File(into)) = (source.kind, target.kind) else {
+        let (FileKind::File(ino), FileKind::File(into)) = (source.kind, target.kind) else {
             return Err(Errno::EINVAL.into());
         };
         if target.flags & O_APPEND != 0 || !is_writable(target.flags) || !is_readable(source.flags) {
             return Err(Errno::EBADF.into());
         }
-        let start = if from_place == 0 { source.offset } else { self.read_u64(from_place)? };
-        let begin = if to_place == 0 { target.offset } else { self.read_u64(to_place)? };
-        let left = self.os.vfs.stat(ino)?.size.saturating_sub(start);
-        let count = count.min(TRANSFER_MAX).min(left);
-        if ino == into && start < begin.saturating_add(count) && begin < start.saturating_add(count) {
+        let start = if from_offset_addr == 0 { source.offset } else { self.read_u64(from_offset_addr)? };
+        let target_start = if to_offset_addr == 0 { target.offset } else { self.read_u64(to_offset_addr)? };
+        let remaining = self.os.vfs.stat(ino)?.size.saturating_sub(start);
+        let count = count.min(MAX_RW_COUNT).min(remaining);
+        if ino == into && start < target_start.saturating_add(count) && target_start < start.saturating_add(count) {
             return Err(Errno::EINVAL.into());
         }
         let mut done = 0;
-        let mut buffer = vec![0; BUFFER];
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         while done < count {
-            let piece = BUFFER.min((count - done) as usize);
-            let read = self.os.read_file(ino, start + done, &mut buffer[..piece], self.back)?;
+            let chunk = COPY_BUFFER_BYTES.min((count - done) as usize);
+            let read = self.os.read_file(ino, start + done, &mut buffer[..chunk], self.backend)?;
             if read == 0 {
                 break;
             }
-            self.os.write_file(into, begin + done, &buffer[..read], self.back)?;
+            self.os.write_file(into, target_start + done, &buffer[..read], self.backend)?;
             done += read as u64;
         }
-        for (fd, place, end) in [(from, from_place, start + done), (to, to_place, begin + done)] {
-            if place == 0 {
+        for (fd, user_addr, end) in [(from, from_offset_addr, start + done), (to, to_offset_addr, target_start + done)]
+        {
+            if user_addr == 0 {
                 self.description(fd)?.offset = end;
             } else {
-                self.write_u64(place, end)?;
+                self.write_u64(user_addr, end)?;
             }
         }
-        self.end_write(to, done)
+        self.finish_write(to, done)
     }
 }

@@ -1,534 +1,524 @@
-//! The entry points: what a back end calls, and whose turn it is.
+//! The entry points that a backend calls, and the scheduler.
 //!
-//! Invariants: one task runs at a time, and whose turn it is, is decided here by rule: who is ready longest. A task that
-//! waits keeps the call that it waits in; when something that it waits for has happened, the call is made again and either
-//! ends or waits on. So nothing is ever half done, and a call is one function.
-//!
-//! Not here: what a call does (`call`, and the concepts' own files).
+//! One task runs at a time, in FIFO order. A blocked task keeps its syscall number and arguments. When the
+//! task wakes, the syscall runs again from the start and either completes or blocks again. Each syscall is
+//! therefore one function, with no suspended stack.
 
+use crate::address_space::{AddressSpace, Backing, SharedObject};
 use crate::arch::Regs;
 use crate::backend::{Backend, Fault, FaultKind, ObjectId, SpaceId, TaskId};
-use crate::desk::{DESK, Desk};
+use crate::context::{Restart, SyscallContext, SyscallExit};
 use crate::epoll::Epolls;
-use crate::file::Descriptions;
+use crate::exec_agent::{AGENT_CONSOLE, ExecAgent};
+use crate::file::OpenFiles;
 use crate::inotify::Inotify;
 use crate::locks::Lock;
-use crate::map::{Kind, Mapped, Space};
 use crate::pipe::Pipe;
 use crate::process::Process;
-use crate::random::Random;
-use crate::report::Report;
+use crate::random::ChaChaRng;
+use crate::report::UnsupportedReport;
 use crate::sem::Semaphores;
 use crate::shm::Segments;
-use crate::signal::{self, Info};
+use crate::signal::{self, SigInfo};
 use crate::socket::Sockets;
 use crate::table::Table;
-use crate::task::{State, Task};
+use crate::task::{Task, TaskState};
 use crate::terminal::Terminal;
-use crate::timer::Clockwork;
-use crate::turn::{Halt, Interrupted, Turn};
+use crate::timer::TimerTables;
 use crate::vfs::Vfs;
 use crate::volume::Disks;
-use crate::waits::{Alarm, Alarms, Key, Waits};
+use crate::wait_queue::{Alarm, AlarmQueue, WaitKey, WaitQueues};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Input, Output, SlotId, VirtTime};
 
-/// A read-only file of the host's that a machine is made of.
-pub type Image = Arc<dyn AsRef<[u8]> + Send + Sync>;
+/// The read-only bytes of a root file system archive.
+pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
-/// A disk with files that outlive the machine.
+/// A persistent volume and its mount point.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Volume {
-    /// Where the disk is plugged in.
+pub struct VolumeConfig {
+    /// Device slot of the disk.
     pub slot: SlotId,
-    /// Its size.
+    /// Size of the disk.
     pub bytes: u64,
-    /// The folder that programs find its files in: a path from the root on.
-    pub at: Vec<u8>,
+    /// Absolute path of the mount point.
+    pub mount_path: Vec<u8>,
 }
 
-/// A machine's build sheet: with equal ones, two machines are equal at their start.
+/// The machine config. Equal configs produce identical initial states.
 #[derive(Clone)]
-pub struct Setup {
-    /// The root file system: a `tar` archive, read-only; what is changed lives in memory.
-    pub root: Image,
-    /// The program and its arguments. The first is looked for in `PATH`.
+pub struct LibosConfig {
+    /// The root file system as a read-only `tar` archive. Changes are kept in memory.
+    pub root: RootImage,
+    /// The program and its arguments. The program is searched in `PATH`.
     pub args: Vec<Vec<u8>>,
-    /// `NAME=value`.
+    /// Environment entries as `NAME=value`.
     pub env: Vec<Vec<u8>>,
-    /// Where it begins.
-    pub folder: Vec<u8>,
-    /// Who it runs as, `USER[:GROUP]`, by name or number; empty: the superuser.
+    /// Initial working directory.
+    pub working_dir: Vec<u8>,
+    /// `USER[:GROUP]`, by name or number. Empty means root.
     pub user: Vec<u8>,
-    /// Nanoseconds since 1970 at the start.
+    /// Wall-clock time at boot, in nanoseconds since the Unix epoch.
     pub epoch_ns: u64,
-    /// What chance comes from.
+    /// Seed for all randomness.
     pub seed: [u8; 32],
     /// `uname -n`.
     pub hostname: Vec<u8>,
-    /// Bytes of memory that the machine says it has, and the bound on what files in memory may take.
-    pub memory_max: u64,
-    /// The network card, if there is one.
-    pub net: Option<crate::net::Card>,
-    /// The console is a terminal, and not a pipe.
+    /// Memory size in bytes as reported to the guest. It also bounds in-memory files.
+    pub max_memory: u64,
+    /// The network interface, if any.
+    pub net: Option<crate::net::NicConfig>,
+    /// Whether the console is a terminal rather than a pipe.
     pub is_terminal: bool,
-    /// Folders that outlive the machine. None lies in another.
-    pub volumes: Vec<Volume>,
+    /// Persistent volumes. Their mount points must not nest.
+    pub volumes: Vec<VolumeConfig>,
 }
 
-impl core::fmt::Debug for Setup {
+impl core::fmt::Debug for LibosConfig {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let args: Vec<_> = self.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        f.debug_struct("Setup").field("args", &args).finish_non_exhaustive()
+        f.debug_struct("LibosConfig").field("args", &args).finish_non_exhaustive()
     }
 }
 
-/// What the back end does next.
+/// What the backend must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Next {
-    /// Goes on with the same task. Of its registers only the call's result has changed.
+pub enum NextAction {
+    /// Resume the same task. Only the syscall result register has changed.
     Return,
-    /// Goes on with the registers as they are: all may have changed.
+    /// Resume after reloading all registers, because the task changed or a signal is being handled.
     Switch,
-    /// Every task waits. An input, or the time that [`Libos::wake_time`] names, may change that: then
-    /// [`Libos::tick`].
+    /// All tasks are blocked. Call [`Libos::tick`] after an input or at [`Libos::wake_time`].
     Blocked,
-    /// The first process has ended, and the machine with it. Its last output says the same.
+    /// The initial process has exited. The last output carries the same status.
     Exit {
-        /// As a shell has it: its status, or 128 and the signal that ended it.
+        /// The exit code, or 128 plus the number of the fatal signal.
         status: i32,
     },
 }
 
 /// The library OS of one machine.
 pub struct Libos {
-    pub(crate) setup: Setup,
+    pub(crate) config: LibosConfig,
     pub(crate) now: VirtTime,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) processes: BTreeMap<u32, Process>,
-    pub(crate) spaces: BTreeMap<SpaceId, Space>,
-    /// Who could run, longest ready first.
-    pub(crate) ready: VecDeque<TaskId>,
+    pub(crate) spaces: BTreeMap<SpaceId, AddressSpace>,
+    /// Runnable tasks in FIFO order.
+    pub(crate) run_queue: VecDeque<TaskId>,
     pub(crate) current: Option<TaskId>,
-    /// When its turn began.
-    pub(crate) turn_began: VirtTime,
+    pub(crate) quantum_start: VirtTime,
     pub(crate) next_id: u32,
     pub(crate) next_space: u32,
     pub(crate) next_object: u32,
-    /// Objects that are mapped.
-    pub(crate) objects: BTreeMap<ObjectId, Mapped>,
-    pub(crate) waits: Waits,
-    pub(crate) alarms: Alarms,
+    /// Shared memory objects.
+    pub(crate) objects: BTreeMap<ObjectId, SharedObject>,
+    pub(crate) wait_queues: WaitQueues,
+    pub(crate) alarms: AlarmQueue,
     pub(crate) vfs: Vfs,
     pub(crate) disks: Disks,
-    pub(crate) files: Descriptions,
+    pub(crate) files: OpenFiles,
     pub(crate) locks: Vec<Lock>,
     pub(crate) pipes: Table<Pipe>,
     pub(crate) sockets: Sockets,
     pub(crate) epolls: Epolls,
     pub(crate) inotify: Inotify,
-    pub(crate) clocks: Clockwork,
+    pub(crate) timer_tables: TimerTables,
     pub(crate) terminals: Table<Terminal>,
     pub(crate) semaphores: Semaphores,
-    pub(crate) desk: Desk,
+    pub(crate) exec_agent: ExecAgent,
     pub(crate) segments: Segments,
-    pub(crate) random: Random,
+    pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
-    pub(crate) report: Report,
+    pub(crate) report: UnsupportedReport,
     pub(crate) trace: Option<VecDeque<String>>,
-    /// The first process's end.
-    pub(crate) ended: Option<i32>,
-    /// The machine has said so.
-    is_off: bool,
-    /// System calls so far.
-    pub(crate) calls: u64,
+    /// Exit status of the initial process.
+    pub(crate) exit_status: Option<i32>,
+    is_powered_off: bool,
+    pub(crate) syscall_count: u64,
 }
 
-/// The console that programs' standard files are.
+/// The console behind the guest's standard streams.
 pub(crate) const CONSOLE: ConsoleId = ConsoleId::Uart;
-/// Most lines of a trace that are kept.
-const TRACE_MAX: usize = 1 << 16;
+const MAX_TRACE_LINES: usize = 1 << 16;
 
 impl Libos {
-    /// A machine with its files and no program yet.
-    pub fn new(setup: Setup) -> Result<Self, crate::vfs::BadImage> {
-        let vfs = Vfs::new(&setup)?;
+    /// Builds the file system. No program is loaded until [`Libos::start`].
+    pub fn new(config: LibosConfig) -> Result<Self, crate::vfs::RootImageError> {
+        let vfs = Vfs::new(&config)?;
         Ok(Self {
             now: VirtTime(0),
             tasks: BTreeMap::new(),
             processes: BTreeMap::new(),
             spaces: BTreeMap::new(),
-            ready: VecDeque::new(),
+            run_queue: VecDeque::new(),
             current: None,
-            turn_began: VirtTime(0),
+            quantum_start: VirtTime(0),
             next_id: 1,
             next_space: 1,
             next_object: 1,
             objects: BTreeMap::new(),
-            waits: Waits::default(),
-            alarms: Alarms::default(),
-            disks: Disks::new(&setup.volumes, vfs.pages_max),
+            wait_queues: WaitQueues::default(),
+            alarms: AlarmQueue::default(),
+            disks: Disks::new(&config.volumes, vfs.max_pages),
             vfs,
-            files: Descriptions::default(),
+            files: OpenFiles::default(),
             locks: Vec::new(),
             pipes: Table::default(),
-            sockets: Sockets::new(setup.net.as_ref(), &setup.seed),
+            sockets: Sockets::new(config.net.as_ref(), &config.seed),
             epolls: Epolls::default(),
             inotify: Inotify::default(),
-            clocks: Clockwork::default(),
-            terminals: crate::console::terminals(setup.is_terminal),
+            timer_tables: TimerTables::default(),
+            terminals: crate::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),
-            desk: Desk::default(),
+            exec_agent: ExecAgent::default(),
             segments: Segments::default(),
-            random: Random::new(&setup.seed),
+            random: ChaChaRng::new(&config.seed),
             outputs: VecDeque::new(),
-            report: Report::default(),
+            report: UnsupportedReport::default(),
             trace: None,
-            ended: None,
-            is_off: false,
-            calls: 0,
-            setup,
+            exit_status: None,
+            is_powered_off: false,
+            syscall_count: 0,
+            config,
         })
     }
 
-    /// Answers the system call that the running task has made.
-    pub fn syscall(&mut self, regs: &mut Regs, back: &mut dyn Backend) -> Next {
-        self.calls += 1;
-        self.advance(back);
-        let Some(mut turn) = Turn::new(self, regs, back) else { return self.go_on(regs, back) };
-        let (number, args) = (turn.regs.syscall_number(), turn.regs.arguments());
-        turn.task().progress = Default::default();
-        let answer = turn.call(number, args);
-        if let Ok(value) = answer
-            && !turn.has_signal()
+    /// Executes the running task's syscall.
+    pub fn syscall(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+        self.syscall_count += 1;
+        self.advance(backend);
+        let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return self.schedule(regs, backend) };
+        let (number, args) = (ctx.regs.syscall_number(), ctx.regs.arguments());
+        ctx.task().progress = Default::default();
+        let result = ctx.dispatch(number, args);
+        if let Ok(value) = result
+            && !ctx.has_signal()
         {
-            turn.regs.set_result(value);
-            return Next::Return;
+            ctx.regs.set_result(value);
+            return NextAction::Return;
         }
-        self.settle(answer, (number, args), regs, back);
-        self.go_on(regs, back)
+        self.finish_syscall(result, (number, args), regs, backend);
+        self.schedule(regs, backend)
     }
 
-    /// The running task's instruction could not be executed.
-    pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, back: &mut dyn Backend) -> Next {
-        self.advance(back);
+    /// Delivers a fault of the running task as a signal.
+    pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+        self.advance(backend);
         let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
-        if mapped == Some(Kind::Beyond) {
-            fault.kind = FaultKind::Beyond;
+        if mapped == Some(Backing::BeyondEof) {
+            fault.kind = FaultKind::BeyondEof;
         }
         if let Some(id) = self.current {
-            signal::force(self, id, Info::fault(fault, mapped.is_some()));
+            signal::force(self, id, SigInfo::fault(fault, mapped.is_some()));
         }
-        self.go_on(regs, back)
+        self.schedule(regs, backend)
     }
 
-    /// What the running task has at an address.
-    fn mapped_at(&self, addr: u64) -> Option<Kind> {
+    /// Returns the backing of the running task's mapping at `addr`.
+    fn mapped_at(&self, addr: u64) -> Option<Backing> {
         let process = self.current.and_then(|id| self.tasks.get(&id)).map(|task| task.process);
         let space = process.and_then(|pid| self.processes.get(&pid)).and_then(|p| self.spaces.get(&p.space));
-        space.and_then(|space| space.areas.at(addr)).map(|(_, area)| area.kind)
+        space.and_then(|space| space.vmas.get(addr)).map(|(_, vma)| vma.kind)
     }
 
-    /// The running task's turn is over, or an alarm may be due, or an input may have woken somebody.
-    pub fn tick(&mut self, regs: &mut Regs, back: &mut dyn Backend) -> Next {
-        self.advance(back);
-        if self.ended.is_none() && !self.disks.is_reading() {
-            self.begin_wanted(back);
+    /// Fires due alarms and reschedules. Call it when a quantum ends, an alarm is due, or an input may have
+    /// woken a task.
+    pub fn tick(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+        self.advance(backend);
+        if self.exit_status.is_none() && !self.disks.is_reading() {
+            self.spawn_pending_execs(backend);
         }
-        if let Some(id) = self.current.filter(|_| !self.ready.is_empty()) {
-            self.put_away(regs);
-            self.ready.push_back(id);
+        if let Some(id) = self.current.filter(|_| !self.run_queue.is_empty()) {
+            self.deschedule(regs);
+            self.run_queue.push_back(id);
         }
-        self.go_on(regs, back)
+        self.schedule(regs, backend)
     }
 
-    /// When the next alarm is due: at that time [`Libos::tick`] has something to do.
+    /// Returns when the next alarm is due and [`Libos::tick`] must be called.
     #[must_use]
     pub fn wake_time(&self) -> Option<VirtTime> {
-        self.alarms.first().filter(|_| self.ended.is_none())
+        self.alarms.next_deadline().filter(|_| self.exit_status.is_none())
     }
 
-    /// Whether another task could have a turn, so that the running one's should end some time; or a disk's answer waits for
-    /// a step.
+    /// Returns whether another task is runnable, or an exec request or disk completion awaits the next step.
     #[must_use]
-    pub fn has_others(&self) -> bool {
-        let may_run = self.ended.is_none() && !self.disks.is_reading();
-        self.disks.has_news() || may_run && (!self.ready.is_empty() || self.desk.is_wanted())
+    pub fn has_pending_work(&self) -> bool {
+        let may_run = self.exit_status.is_none() && !self.disks.is_reading();
+        self.disks.needs_poll() || may_run && (!self.run_queue.is_empty() || self.exec_agent.has_pending_exec())
     }
 
-    /// Disk requests that have not been answered, oldest first.
+    /// Returns the outstanding disk requests, oldest first.
     #[must_use]
     pub fn pending(&self) -> Vec<Output> {
         self.disks.pending()
     }
 
-    /// Something happened outside. `now` is the machine's time.
+    /// Applies an external input at virtual time `now`.
     pub fn apply(&mut self, input: &Input, now: VirtTime) {
         self.now = self.now.max(now);
         match input {
-            Input::Packet { frame, .. } => self.receive(frame),
-            Input::Console { console: DESK, bytes } => self.ask_desk(bytes),
-            Input::Console { bytes, .. } => self.type_in(bytes),
+            Input::Packet { frame, .. } => self.receive_frame(frame),
+            Input::Console { console: AGENT_CONSOLE, bytes } => self.handle_agent_input(bytes),
+            Input::Console { bytes, .. } => self.push_console_input(bytes),
             Input::PowerButton => {
-                signal::send_process(self, 1, Info::kernel(signal::SIGTERM));
+                signal::send_to_process(self, 1, SigInfo::kernel(signal::SIGTERM));
             }
-            Input::DiskDone { slot, request, status, data } => self.disk_done(*slot, *request, *status, data),
+            Input::DiskDone { slot, request, status, data } => {
+                self.handle_disk_completion(*slot, *request, *status, data)
+            }
             Input::Entropy { .. } | Input::Clock { .. } => {}
         }
     }
 
-    /// The oldest output that nobody has taken.
+    /// Takes the oldest queued output.
     pub fn take_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// A number that says what state this is in, as far as counts and queues tell: replicas whose states differ will differ
-    /// in it, or in memory, before long.
+    /// Hashes counters and queues. Diverged replicas soon differ in this hash or in memory.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        let tasks = self.tasks.values().fold(0u64, |sum, task| {
+        let tasks = self.tasks.values().fold(0u64, |hash, task| {
             let state = task.state as u64 | u64::from(task.id.0) << 8;
-            sum.wrapping_mul(0x100_0000_01b3) ^ state ^ task.regs.pc ^ task.regs.general[10] << 1
+            hash.wrapping_mul(0x100_0000_01b3) ^ state ^ task.regs.pc ^ task.regs.general[10] << 1
         });
         let counts =
-            [self.calls, self.now.0, self.vfs.pages, self.ready.len() as u64, self.random.position()];
+            [self.syscall_count, self.now.0, self.vfs.pages, self.run_queue.len() as u64, self.random.position()];
         let tasks = tasks ^ self.disks.state_hash();
-        counts.iter().fold(tasks, |sum, count| sum.wrapping_mul(0x100_0000_01b3) ^ count)
+        counts.iter().fold(tasks, |hash, count| hash.wrapping_mul(0x100_0000_01b3) ^ count)
     }
 
-    /// Whether there is one.
+    /// Returns whether an output is queued.
     #[must_use]
     pub fn has_output(&self) -> bool {
         !self.outputs.is_empty()
     }
 
-    /// Bytes of the files whose pages the back end has.
+    /// Returns the total size of the files whose pages the backend holds.
     #[must_use]
     pub fn mapped_file_bytes(&self) -> u64 {
-        self.objects
-            .values()
-            .filter(|object| object.is_file)
-            .fold(0, |sum, object| sum.saturating_add(object.len))
+        self.objects.values().filter(|object| object.is_file).fold(0, |hash, object| hash.saturating_add(object.len))
     }
 
-    /// What the machine was built from.
+    /// Returns the machine config.
     #[must_use]
-    pub fn setup(&self) -> &Setup {
-        &self.setup
+    pub fn config(&self) -> &LibosConfig {
+        &self.config
     }
 
-    /// What has been asked for and is not there.
+    /// Returns the unsupported features that the guest has used.
     #[must_use]
-    pub fn report(&self) -> &Report {
+    pub fn report(&self) -> &UnsupportedReport {
         &self.report
     }
 
-    /// The running task.
+    /// Returns the running task.
     #[must_use]
-    pub fn running(&self) -> Option<TaskId> {
+    pub fn current_task(&self) -> Option<TaskId> {
         self.current
     }
 
-    /// A task's name: its program's, or what it has called itself.
+    /// Returns a task's name (`comm`).
     #[must_use]
-    pub fn name(&self, task: TaskId) -> &[u8] {
+    pub fn task_name(&self, task: TaskId) -> &[u8] {
         self.tasks.get(&task).map_or(&[], Task::name)
     }
 
-    /// Writes calls down from now on, as `strace` would.
-    pub fn trace(&mut self, is_on: bool) {
-        self.trace = is_on.then(VecDeque::new);
+    /// Enables or disables `strace`-style syscall tracing.
+    pub fn trace(&mut self, enabled: bool) {
+        self.trace = enabled.then(VecDeque::new);
     }
 
-    /// Whether they are written down.
+    /// Returns whether tracing is enabled.
     #[must_use]
     pub fn is_traced(&self) -> bool {
         self.trace.is_some()
     }
 
-    /// The oldest line of the trace.
+    /// Takes the oldest trace line.
     pub fn take_trace(&mut self) -> Option<String> {
         self.trace.as_mut()?.pop_front()
     }
 
-    /// The next bytes of the machine's own chance.
+    /// Returns the next bytes of the deterministic random stream.
     pub fn random_bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = alloc::vec![0; len];
         self.random.fill(&mut bytes);
         bytes
     }
 
-    pub(crate) fn note_trace(&mut self, line: String) {
+    pub(crate) fn push_trace(&mut self, line: String) {
         if let Some(trace) = &mut self.trace
-            && trace.len() < TRACE_MAX
+            && trace.len() < MAX_TRACE_LINES
         {
             trace.push_back(line);
         }
     }
 
-    /// The machine's time may have gone on: alarms go off.
-    fn advance(&mut self, back: &mut dyn Backend) {
-        self.now = self.now.max(back.now());
+    /// Updates the time, fires due alarms and runs pending disk work.
+    fn advance(&mut self, backend: &mut dyn Backend) {
+        self.now = self.now.max(backend.now());
         while let Some(alarm) = self.alarms.take_due(self.now) {
-            self.go_off(alarm);
+            self.fire_alarm(alarm);
         }
         if !self.vfs.volumes.is_empty() {
-            self.arm_disks();
-            if self.disks.has_news() {
-                self.run_disks(back);
+            self.arm_writeback_timer();
+            if self.disks.needs_poll() {
+                self.poll_disks(backend);
             }
         }
     }
 
-    fn go_off(&mut self, alarm: Alarm) {
+    fn fire_alarm(&mut self, alarm: Alarm) {
         match alarm {
             Alarm::Task(id) => {
                 if let Some(task) = self.tasks.get_mut(&id) {
                     task.alarm = None;
-                    task.progress.is_late = true;
+                    task.progress.timed_out = true;
                 }
-                self.rouse(id);
+                self.wake_task(id);
             }
-            Alarm::Interval(process) => self.interval_due(process),
+            Alarm::RealTimer(process) => self.fire_real_timer(process),
             Alarm::Cpu(process, which) => self.cpu_timer_due(process, which),
-            Alarm::Posix(process, number) => self.posix_due(process, number),
-            Alarm::Descriptor(timer) => self.timer_due(timer),
+            Alarm::Posix(process, number) => self.fire_posix_timer(process, number),
+            Alarm::TimerFd(timer) => self.fire_timerfd(timer),
             Alarm::Net => self.poll_net(None),
             Alarm::Tcp(id) => self.poll_connection(id, None),
-            Alarm::Disks => self.disks_due(),
+            Alarm::Writeback => self.fire_writeback_timer(),
         }
     }
 
-    /// Makes a waiting task ready: its call is made again.
-    pub(crate) fn rouse(&mut self, id: TaskId) {
+    /// Makes a blocked task runnable, so that its syscall is retried.
+    pub(crate) fn wake_task(&mut self, id: TaskId) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
-        if task.state != State::Waiting {
+        if task.state != TaskState::Blocked {
             return;
         }
-        task.state = State::Ready;
-        let (tickets, alarm) = (core::mem::take(&mut task.tickets), task.alarm.take());
-        tickets.into_iter().for_each(|ticket| self.waits.leave(ticket));
+        task.state = TaskState::Ready;
+        let (tickets, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
+        tickets.into_iter().for_each(|ticket| self.wait_queues.remove(ticket));
         if let Some(alarm) = alarm {
             self.alarms.cancel(alarm);
         }
-        self.ready.push_back(id);
+        self.run_queue.push_back(id);
     }
 
-    /// Wakes up to `count` of those who wait for `key` with one of `bits`; how many there were.
-    pub(crate) fn wake(&mut self, key: Key, bits: u32, count: usize) -> u64 {
-        let woken = self.waits.take(key, bits, count);
+    /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
+    pub(crate) fn wake(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
+        let woken = self.wait_queues.take(key, bits, count);
         let number = woken.len() as u64;
         for id in woken {
             if let Some(task) = self.tasks.get_mut(&id) {
                 task.progress.is_woken = true;
             }
-            self.rouse(id);
+            self.wake_task(id);
         }
         number
     }
 
-    /// Wakes all who wait for `key`.
-    pub(crate) fn wake_all(&mut self, key: Key) {
+    pub(crate) fn wake_all(&mut self, key: WaitKey) {
         self.wake(key, u32::MAX, usize::MAX);
     }
 
-    /// Keeps the running task's registers, and nobody runs.
-    pub(crate) fn put_away(&mut self, regs: &Regs) {
-        let ran_ns = self.now.0.saturating_sub(self.turn_began.0);
+    /// Saves the running task's registers and leaves no task running.
+    pub(crate) fn deschedule(&mut self, regs: &Regs) {
+        let cpu_time_ns = self.now.0.saturating_sub(self.quantum_start.0);
         if let Some(task) = self.current.take().and_then(|id| self.tasks.get_mut(&id)) {
-            task.ran_ns += ran_ns;
+            task.cpu_time_ns += cpu_time_ns;
             task.regs = *regs;
-            task.state = State::Ready;
+            task.state = TaskState::Ready;
         }
     }
 
-    /// What becomes of the running task after its call: it runs on, or nobody runs.
-    fn settle(
+    /// Applies a syscall's outcome: sets the result, yields, interrupts or blocks.
+    fn finish_syscall(
         &mut self,
-        answer: Result<u64, Halt>,
+        result: Result<u64, SyscallExit>,
         (number, args): (u64, [u64; 6]),
         regs: &mut Regs,
-        back: &mut dyn Backend,
+        backend: &mut dyn Backend,
     ) {
-        let Some(mut turn) = Turn::new(self, regs, back) else { return };
-        let id = turn.id;
-        match answer {
+        let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return };
+        let id = ctx.id;
+        match result {
             Ok(value) => regs.set_result(value),
-            Err(Halt::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
-            Err(Halt::Done) => {}
-            Err(Halt::Yield) => {
+            Err(SyscallExit::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
+            Err(SyscallExit::NoReturn) => {}
+            Err(SyscallExit::Yield) => {
                 regs.set_result(0);
-                self.put_away(regs);
-                self.ready.push_back(id);
+                self.deschedule(regs);
+                self.run_queue.push_back(id);
             }
-            Err(Halt::Wait(kind))
-                if turn.has_signal() && (kind != Interrupted::Late || turn.os.is_killed(turn.pid)) =>
+            Err(SyscallExit::Block(kind))
+                if ctx.has_signal() && (kind != Restart::Uninterruptible || ctx.os.is_killed(ctx.pid)) =>
             {
-                turn.interrupt(kind);
+                ctx.interrupt(kind);
             }
-            Err(Halt::Wait(_)) => {
-                turn.task().call = Some((number, args));
-                self.put_away(regs);
+            Err(SyscallExit::Block(_)) => {
+                ctx.task().blocked_syscall = Some((number, args));
+                self.deschedule(regs);
                 if let Some(task) = self.tasks.get_mut(&id) {
-                    task.state = State::Waiting;
+                    task.state = TaskState::Blocked;
                 }
             }
         }
     }
 
-    /// The first process has ended: the machine does when its volumes are written.
-    fn end(&mut self, status: i32, back: &mut dyn Backend) -> Next {
-        if !self.close_disks(back) {
-            return Next::Blocked;
+    /// Powers off after the initial process has exited, once all volumes are flushed.
+    fn shut_down(&mut self, status: i32, backend: &mut dyn Backend) -> NextAction {
+        if !self.close_disks(backend) {
+            return NextAction::Blocked;
         }
-        if !core::mem::replace(&mut self.is_off, true) {
-            self.say_lost();
+        if !core::mem::replace(&mut self.is_powered_off, true) {
+            self.report_lost_changes();
             self.outputs.push_back(Output::PowerOff { status });
         }
-        Next::Exit { status }
+        NextAction::Exit { status }
     }
 
-    /// Goes on with the running task by way of its signals, or with the next one that can run.
-    fn go_on(&mut self, regs: &mut Regs, back: &mut dyn Backend) -> Next {
+    /// Delivers pending signals and resumes the running task, or picks the next runnable one.
+    fn schedule(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         loop {
-            if let Some(status) = self.ended {
-                return self.end(status, back);
+            if let Some(status) = self.exit_status {
+                return self.shut_down(status, backend);
             }
-            if let Some(mut turn) = Turn::new(self, regs, back) {
-                turn.deliver_signals();
-                if self.current.is_some() && self.ended.is_none() {
-                    return Next::Switch;
+            if let Some(mut ctx) = SyscallContext::new(self, regs, backend) {
+                ctx.deliver_signals();
+                if self.current.is_some() && self.exit_status.is_none() {
+                    return NextAction::Switch;
                 }
                 continue;
             }
             if self.disks.is_reading() {
-                return Next::Blocked;
+                return NextAction::Blocked;
             }
-            let Some(id) = self.ready.pop_front() else { return Next::Blocked };
-            let Some(task) = self.tasks.get_mut(&id).filter(|task| task.state == State::Ready) else {
+            let Some(id) = self.run_queue.pop_front() else { return NextAction::Blocked };
+            let Some(task) = self.tasks.get_mut(&id).filter(|task| task.state == TaskState::Ready) else {
                 continue;
             };
-            // What it waited for has happened while its process is stopped.
+            // The task was woken while its process is stopped.
             if self.processes.get(&task.process).is_some_and(|process| process.stopped.is_some()) {
-                task.state = State::Stopped;
+                task.state = TaskState::Stopped;
                 continue;
             }
-            task.state = State::Running;
+            task.state = TaskState::Running;
             *regs = task.regs;
-            let call = task.call.take();
+            let call = task.blocked_syscall.take();
             let space = self.processes.get(&task.process).map_or(SpaceId(0), |process| process.space);
             self.current = Some(id);
-            self.turn_began = self.now;
-            back.switch(id, space);
+            self.quantum_start = self.now;
+            backend.switch(id, space);
             let Some((number, args)) = call else { continue };
-            let answer = match Turn::new(self, regs, back) {
-                Some(mut turn) => turn.call(number, args),
+            let result = match SyscallContext::new(self, regs, backend) {
+                Some(mut ctx) => ctx.dispatch(number, args),
                 None => continue,
             };
-            self.settle(answer, (number, args), regs, back);
+            self.finish_syscall(result, (number, args), regs, backend);
         }
     }
 }

@@ -1,65 +1,68 @@
-//! The Linux system-call ABI as a library: what a program asks of a kernel, answered by a pure state machine.
+//! A library OS: the Linux syscall ABI implemented as a deterministic state machine.
 //!
-//! `no_std` and without `unsafe`: no clock, thread, file or socket of a host can be named here. What a program sees is a
-//! function of the build sheet ([`Setup`]), of its own steps, and of the [`Input`](pollux_types::Input)s applied.
+//! The crate is `no_std` and has no `unsafe`, so it cannot reach host clocks, threads, files or sockets. What
+//! a guest observes depends only on the machine config ([`LibosConfig`]), its own execution, and the applied
+//! [`Input`](pollux_types::Input)s.
 //!
-//! # The contract
+//! # Backend contract
 //!
-//! A **back end** runs the guest's instructions, one task at a time: the native machine (`pollux-native`) does
-//! so on the host's CPU. It owns registers that are running, and memory; it
-//! implements [`Backend`]. [`Libos`] owns all else. The back end
+//! A **backend** executes guest instructions, one task at a time; `pollux-native` does so on the host CPU.
+//! The backend owns the live registers and guest memory, and implements [`Backend`]. [`Libos`] owns all other
+//! state. The backend:
 //!
-//! 1. makes the machine: [`Libos::new`], then [`Libos::start`], which loads the program and fills [`Regs`];
-//! 2. runs the guest with these registers until something happens, and tells it:
-//!    - a system call: [`Libos::syscall`], with `pc` *behind* the instruction and `again` where it begins,
-//!    - a fault that is the guest's own (no such page, illegal instruction, ...): [`Libos::fault`],
-//!    - the end of its turn, or a time that [`Libos::wake_time`] named has come: [`Libos::tick`];
-//! 3. does as the answer ([`Next`]) says: goes on with the same registers but for the result (`Return`), with all of them
-//!    anew, for another task may have its turn or a signal is handled (`Switch`), waits for an input or the time that
-//!    `wake_time` names (`Blocked`) and then calls `tick`, or ends (`Exit`);
-//! 4. between any two of these applies inputs ([`Libos::apply`]) and takes outputs ([`Libos::take_output`]). An input never
-//!    changes the registers of the task that runs: what it has woken gets its turn at the next call or tick.
+//! 1. calls [`Libos::new`] and then [`Libos::start`], which loads the program and initializes [`Regs`];
+//! 2. runs the guest until one of these events, and reports it:
+//!    - a syscall: [`Libos::syscall`], with `pc` after the instruction and `restart_pc` at its start;
+//!    - a guest fault, such as a page fault or an illegal instruction: [`Libos::fault`];
+//!    - the end of the quantum, or the time returned by [`Libos::wake_time`]: [`Libos::tick`];
+//! 3. acts on the returned [`NextAction`];
+//! 4. between these events, applies inputs ([`Libos::apply`]) and drains outputs ([`Libos::take_output`]). An
+//!    input never changes the running task's registers. Tasks that it wakes run at the next syscall or tick.
 //!
-//! Whose turn it is, is decided here and nowhere else: the back end is told by [`Backend::switch`] before `Switch` is
-//! answered, so that it can put away what it has of the old task (vector registers) and fetch the new one's.
+//! Only this crate schedules tasks. It calls [`Backend::switch`] before it returns `Switch`, so that the
+//! backend can swap the vector registers.
 //!
-//! **Memory.** Addresses are the guest's. Which of them are mapped, and how, is decided here; the back end is told of each
-//! change ([`Backend::change_map`], a [`MapChange`]) and carries it out at once. Reads and writes from here are checked
-//! against the map first, and the back end must carry them out whatever the pages' protection is: a program's text is
-//! written that way. Anonymous memory reads as zeros until it is written; the back end may provide it when it is touched.
-//! Pages that several mappings share belong to an [`ObjectId`], which lives in the back end as well, for a file that is
-//! mapped `MAP_SHARED` *is* those pages: `read` and `write` go there.
+//! **Memory.** All addresses are guest addresses. This crate owns the memory map and reports each change
+//! through [`Backend::change_map`], which the backend applies at once. Accesses from this crate are checked
+//! against the map first. The backend must perform them regardless of page protection, because program text
+//! is loaded that way. Anonymous memory reads as zeros and may be allocated lazily. Shared pages belong to an
+//! [`ObjectId`] in the backend. For a file mapped with `MAP_SHARED`, `read` and `write` use those same pages.
 //!
-//! **Time** is [`Backend::now`]: a function of the machine's own count. **Chance** comes from the seed in [`Setup`].
+//! **Time** comes from [`Backend::now`], a function of the step count. **Randomness** comes from the seed in
+//! [`LibosConfig`].
 //!
-//! **Determinism**: equal setups, equal calls, faults and ticks, and equal inputs between them give equal answers, changes
-//! and outputs, in the same order. Nothing here depends on addresses of the host or on the order of a hash map.
+//! **Determinism.** The same config, events and inputs produce the same results, map changes and outputs in
+//! the same order. Nothing depends on host addresses or hash map order.
 //!
-//! **Hostile guests**: no argument makes this panic, loop without end, or hold more memory than [`Setup::memory_max`] and
-//! the bounds that the files name. What is not there is answered as Linux answers it, and counted in the [`Report`].
+//! **Untrusted guests.** No argument causes a panic, an endless loop, or memory use beyond the configured
+//! size and each module's limits. Unsupported features fail as they would on Linux and are counted in the
+//! [`UnsupportedReport`].
 //!
-//! # Map
+//! # Modules
 //!
-//! `arch` the x86-64 ABI; `kernel` the entry points above; `turn` one call of one task; `call`
-//! which function answers which call; `desk` how somebody outside begins programs; `volume` folders that outlive the
-//! machine. The rest is a concept each.
+//! `arch` defines the x86-64 ABI, `kernel` the entry points, `context` the state of one syscall, and
+//! `dispatch` the syscall table. `exec_agent` starts programs on behalf of the host, and `volume` persists
+//! directories. Each other module implements one subsystem.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+mod address_space;
 mod ancillary;
 pub mod arch;
 mod backend;
-mod call;
 mod console;
+mod context;
 mod cpu_timer;
-pub mod desk;
+mod dispatch;
 mod epoll;
 mod errno;
 mod exec;
+pub mod exec_agent;
 mod exit;
+mod fast_path;
 mod file;
 mod futex;
 mod inotify;
@@ -67,7 +70,6 @@ mod io;
 mod ipc;
 mod kernel;
 mod locks;
-mod map;
 mod messages;
 mod net;
 mod netlink;
@@ -75,7 +77,6 @@ mod pidfd;
 mod pipe;
 mod process;
 mod pty;
-mod quick;
 mod random;
 mod ranges;
 mod report;
@@ -86,8 +87,8 @@ mod signal;
 mod signal_calls;
 mod socket;
 mod socket_calls;
-mod socket_ends;
 mod socket_options;
+mod socket_shutdown;
 mod splice;
 mod system;
 mod table;
@@ -96,21 +97,18 @@ mod tcp;
 mod terminal;
 mod terminal_calls;
 mod timer;
-mod turn;
 mod user;
 mod vfs;
 mod volume;
-mod waits;
+mod wait_queue;
 
 pub use arch::{Regs, Sys};
-pub use backend::{
-    Access, Backend, Fault, FaultKind, MapChange, NoMemory, ObjectId, Protection, SpaceId, TaskId,
-};
+pub use backend::{Access, Backend, Fault, FaultKind, MapChange, ObjectId, OutOfMemory, Protection, SpaceId, TaskId};
 pub use errno::Errno;
-pub use exec::BadStart;
-pub use kernel::{Image, Libos, Next, Setup, Volume};
-pub use net::Card;
-pub use quick::Quick;
-pub use ranges::{Cut, Ranges};
-pub use report::{Missing, Report};
-pub use vfs::BadImage;
+pub use exec::StartError;
+pub use fast_path::FastPathState;
+pub use kernel::{Libos, LibosConfig, NextAction, RootImage, VolumeConfig};
+pub use net::NicConfig;
+pub use ranges::{RangeMap, Split};
+pub use report::{UnsupportedFeature, UnsupportedReport};
+pub use vfs::RootImageError;

@@ -1,15 +1,15 @@
-//! Locks of files: `flock`, and records by process or by open file (`fcntl`).
+//! File locks: `flock`, POSIX record locks and open file description (OFD) locks.
 //!
-//! Invariant: a lock ends with its owner: the process, or the open file. Linux finds a ring of waiting processes; here they
-//! wait for ever, as with `flock`.
+//! A lock is released with its owning process or open file. Unlike on Linux there is no deadlock detection,
+//! so a cycle of waiters blocks forever.
 
 use crate::arch::{get_u32, get_u64, put_u32, put_u64};
+use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{Kind, Ready, is_readable, is_writable};
+use crate::file::{FileKind, Readiness, is_readable, is_writable};
 use crate::kernel::Libos;
-use crate::turn::{Answer, Halt, Interrupted, Turn};
 use crate::vfs::{Ino, Node};
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -17,34 +17,32 @@ use core::ops::Range;
 const F_RDLCK: u16 = 0;
 const F_WRLCK: u16 = 1;
 const F_UNLCK: u16 = 2;
-/// Most locks of a machine.
-const LOCKS_MAX: usize = 1 << 16;
+const MAX_LOCKS: usize = 1 << 16;
 
-/// Who has a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Owner {
+enum LockOwner {
     Process(u32),
-    /// By record, and by `flock`.
-    File(u32),
-    Whole(u32),
+    /// An OFD record lock.
+    OpenFile(u32),
+    Flock(u32),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Lock {
     ino: Ino,
-    owner: Owner,
+    owner: LockOwner,
     is_write: bool,
     range: Range<u64>,
     pid: u32,
 }
 
 impl Lock {
-    /// `flock` and records do not know of each other.
-    fn clashes(&self, other: &Lock) -> bool {
-        let is_whole = |owner| matches!(owner, Owner::Whole(_));
+    /// `flock` locks and record locks never conflict with each other.
+    fn conflicts_with(&self, other: &Lock) -> bool {
+        let is_flock = |owner| matches!(owner, LockOwner::Flock(_));
         self.ino == other.ino
             && self.owner != other.owner
-            && is_whole(self.owner) == is_whole(other.owner)
+            && is_flock(self.owner) == is_flock(other.owner)
             && (self.is_write || other.is_write)
             && self.range.start < other.range.end
             && other.range.start < self.range.end
@@ -52,55 +50,55 @@ impl Lock {
 }
 
 impl Libos {
-    fn drop_locks_of(&mut self, is_gone: impl Fn(&Lock) -> bool) {
+    fn drop_locks_of(&mut self, should_drop: impl Fn(&Lock) -> bool) {
         let before = self.locks.len();
-        self.locks.retain(|lock| !is_gone(lock));
+        self.locks.retain(|lock| !should_drop(lock));
         if self.locks.len() < before {
-            self.notify(Key::Lock, Ready::ALL);
+            self.notify(WaitKey::Lock, Readiness::ALL);
         }
     }
 
-    /// Those of an open file.
+    /// Releases the locks owned by an open file.
     pub(crate) fn drop_locks(&mut self, file: u32) {
-        self.drop_locks_of(|lock| lock.owner == Owner::File(file) || lock.owner == Owner::Whole(file));
+        self.drop_locks_of(|lock| lock.owner == LockOwner::OpenFile(file) || lock.owner == LockOwner::Flock(file));
     }
 
-    /// Those of a process that has closed a descriptor of this file.
+    /// Releases a process's record locks on a file, when it closes any descriptor of that file.
     pub(crate) fn drop_record_locks(&mut self, pid: u32, ino: Ino) {
-        self.drop_locks_of(|lock| lock.owner == Owner::Process(pid) && lock.ino == ino);
+        self.drop_locks_of(|lock| lock.owner == LockOwner::Process(pid) && lock.ino == ino);
     }
 
     pub(crate) fn drop_process_locks(&mut self, pid: u32) {
-        self.drop_locks_of(|lock| lock.owner == Owner::Process(pid));
+        self.drop_locks_of(|lock| lock.owner == LockOwner::Process(pid));
     }
 
-    /// Puts a lock in place of what its owner had there; `None` for the lock is none.
-    fn put_lock(&mut self, wanted: Lock, is_lock: bool) -> Result<(), Errno> {
+    /// Replaces the owner's locks in a range, or only unlocks the range if `is_lock` is false.
+    fn set_lock(&mut self, requested: Lock, is_lock: bool) -> Result<(), Errno> {
         let (own, others): (Vec<Lock>, Vec<Lock>) = core::mem::take(&mut self.locks)
             .into_iter()
-            .partition(|l| l.owner == wanted.owner && l.ino == wanted.ino);
+            .partition(|l| l.owner == requested.owner && l.ino == requested.ino);
         self.locks = others;
         for lock in own {
-            let (before, behind) = (lock.range.start..wanted.range.start, wanted.range.end..lock.range.end);
-            if lock.range.end <= wanted.range.start || lock.range.start >= wanted.range.end {
+            let (before, after) = (lock.range.start..requested.range.start, requested.range.end..lock.range.end);
+            if lock.range.end <= requested.range.start || lock.range.start >= requested.range.end {
                 self.locks.push(lock);
                 continue;
             }
-            let rest = [before, behind].into_iter().filter(|range| !range.is_empty());
+            let rest = [before, after].into_iter().filter(|range| !range.is_empty());
             self.locks.extend(rest.map(|range| Lock { range, ..lock.clone() }));
         }
         if is_lock {
-            if self.locks.len() >= LOCKS_MAX {
+            if self.locks.len() >= MAX_LOCKS {
                 return Err(Errno::ENOBUFS);
             }
-            self.locks.push(wanted);
+            self.locks.push(requested);
         }
-        self.notify(Key::Lock, Ready::ALL);
+        self.notify(WaitKey::Lock, Readiness::ALL);
         Ok(())
     }
 }
 
-impl Turn<'_> {
+impl SyscallContext<'_> {
     fn locked_ino(&mut self, file: u32) -> Result<Ino, Errno> {
         match self.os.files.get(file).and_then(|file| file.node) {
             Some(Node::File(ino)) => Ok(ino),
@@ -108,51 +106,49 @@ impl Turn<'_> {
         }
     }
 
-    pub(crate) fn flock(&mut self, fd: u64, operation: u64) -> Answer {
+    pub(crate) fn flock(&mut self, fd: u64, operation: u64) -> SyscallResult {
         const SHARED: u64 = 1;
         const EXCLUSIVE: u64 = 2;
         const NONBLOCK: u64 = 4;
         const UNLOCK: u64 = 8;
-        const NAMELESS: u64 = 1 << 60;
+        const ANONYMOUS_INO_BASE: u64 = 1 << 60;
         let file = self.file(fd)?;
-        // What is in no tree can be locked, too: both ends of a pipe are one file, and so is all that has none.
+        // Anonymous files can be locked too. Both ends of a pipe share an inode, as do all anonymous files
+        // other than pipes and sockets.
         let ino = match (self.locked_ino(file), &self.description(fd)?.kind) {
             (Ok(ino), _) => ino,
-            (_, Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id)) => NAMELESS + 1 + u64::from(*id),
-            (_, Kind::Socket(id)) => 2 * NAMELESS + u64::from(*id),
-            _ => NAMELESS,
+            (_, FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id)) => {
+                ANONYMOUS_INO_BASE + 1 + u64::from(*id)
+            }
+            (_, FileKind::Socket(id)) => 2 * ANONYMOUS_INO_BASE + u64::from(*id),
+            _ => ANONYMOUS_INO_BASE,
         };
         let kind = operation & !NONBLOCK;
         if !matches!(kind, SHARED | EXCLUSIVE | UNLOCK) {
             return Err(Errno::EINVAL.into());
         }
-        let wanted = Lock {
-            ino,
-            owner: Owner::Whole(file),
-            is_write: kind == EXCLUSIVE,
-            range: 0..u64::MAX,
-            pid: self.pid,
-        };
-        if kind != UNLOCK && self.os.locks.iter().any(|lock| lock.clashes(&wanted)) {
-            return Err(if operation & NONBLOCK != 0 { Errno::EAGAIN.into() } else { self.wait(Key::Lock) });
+        let requested =
+            Lock { ino, owner: LockOwner::Flock(file), is_write: kind == EXCLUSIVE, range: 0..u64::MAX, pid: self.pid };
+        if kind != UNLOCK && self.os.locks.iter().any(|lock| lock.conflicts_with(&requested)) {
+            return Err(if operation & NONBLOCK != 0 { Errno::EAGAIN.into() } else { self.block_on(WaitKey::Lock) });
         }
-        self.os.put_lock(wanted, kind != UNLOCK)?;
+        self.os.set_lock(requested, kind != UNLOCK)?;
         Ok(0)
     }
 
-    /// `F_GETLK` to `F_SETLKW`, and the same for open files (`F_OFD_...`).
-    pub(crate) fn record_lock(&mut self, fd: u64, file: u32, command: u64, place: u64) -> Answer {
-        let (is_open_file, which) = (command >= 36, if command >= 36 { command - 36 } else { command - 5 });
+    /// Implements `F_GETLK`, `F_SETLK`, `F_SETLKW` and their `F_OFD_*` variants.
+    pub(crate) fn record_lock(&mut self, fd: u64, file: u32, command: u64, user_addr: u64) -> SyscallResult {
+        let (is_ofd, which) = (command >= 36, if command >= 36 { command - 36 } else { command - 5 });
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
         let (kind, offset, flags) = (description.kind.clone(), description.offset, description.flags);
         let ino = self.locked_ino(file)?;
-        let bytes = self.read(place, 32)?;
+        let bytes = self.read(user_addr, 32)?;
         let (lock_kind, whence) = (get_u32(&bytes, 0) as u16, get_u32(&bytes, 0) >> 16);
         let (start, len) = (get_u64(&bytes, 8) as i64, get_u64(&bytes, 16) as i64);
         let base = match (whence, kind) {
             (0, _) => 0,
             (1, _) => offset as i64,
-            (2, Kind::File(ino)) => self.os.vfs.stat(ino)?.size as i64,
+            (2, FileKind::File(ino)) => self.os.vfs.stat(ino)?.size as i64,
             _ => return Err(Errno::EINVAL.into()),
         };
         let start = base.checked_add(start).ok_or(Errno::EOVERFLOW)?;
@@ -161,28 +157,28 @@ impl Turn<'_> {
             1.. => (start, start.checked_add(len).ok_or(Errno::EOVERFLOW)?),
             _ => (start.checked_add(len).ok_or(Errno::EINVAL)?, start),
         };
-        if start < 0 || lock_kind > F_UNLCK || is_open_file && get_u32(&bytes, 24) != 0 {
+        if start < 0 || lock_kind > F_UNLCK || is_ofd && get_u32(&bytes, 24) != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let owner = if is_open_file { Owner::File(file) } else { Owner::Process(self.pid) };
+        let owner = if is_ofd { LockOwner::OpenFile(file) } else { LockOwner::Process(self.pid) };
         let range = start as u64..if len == 0 { u64::MAX } else { end as u64 };
-        let wanted = Lock { ino, owner, is_write: lock_kind == F_WRLCK, range, pid: self.pid };
-        let clash = self.os.locks.iter().find(|lock| lock.clashes(&wanted)).cloned();
+        let requested = Lock { ino, owner, is_write: lock_kind == F_WRLCK, range, pid: self.pid };
+        let conflict = self.os.locks.iter().find(|lock| lock.conflicts_with(&requested)).cloned();
         if which == 0 {
-            let mut told = vec![0; 32];
-            told.copy_from_slice(&bytes);
-            match clash {
-                None => told[..2].copy_from_slice(&F_UNLCK.to_le_bytes()),
+            let mut reply = vec![0; 32];
+            reply.copy_from_slice(&bytes);
+            match conflict {
+                None => reply[..2].copy_from_slice(&F_UNLCK.to_le_bytes()),
                 Some(lock) => {
-                    put_u32(&mut told, 0, u32::from(if lock.is_write { F_WRLCK } else { F_RDLCK }));
-                    put_u64(&mut told, 8, lock.range.start);
-                    let is_open = lock.range.end == u64::MAX;
-                    put_u64(&mut told, 16, if is_open { 0 } else { lock.range.end - lock.range.start });
-                    let pid = if matches!(lock.owner, Owner::Process(_)) { lock.pid } else { u32::MAX };
-                    put_u32(&mut told, 24, pid);
+                    put_u32(&mut reply, 0, u32::from(if lock.is_write { F_WRLCK } else { F_RDLCK }));
+                    put_u64(&mut reply, 8, lock.range.start);
+                    let extends_to_eof = lock.range.end == u64::MAX;
+                    put_u64(&mut reply, 16, if extends_to_eof { 0 } else { lock.range.end - lock.range.start });
+                    let pid = if matches!(lock.owner, LockOwner::Process(_)) { lock.pid } else { u32::MAX };
+                    put_u32(&mut reply, 24, pid);
                 }
             }
-            self.write(place, &told)?;
+            self.write(user_addr, &reply)?;
             return Ok(0);
         }
         let is_allowed = match lock_kind {
@@ -193,18 +189,18 @@ impl Turn<'_> {
         if !is_allowed {
             return Err(Errno::EBADF.into());
         }
-        if lock_kind != F_UNLCK && clash.is_some() {
+        if lock_kind != F_UNLCK && conflict.is_some() {
             if which == 1 {
                 return Err(Errno::EAGAIN.into());
             }
-            self.wait_for(Key::Lock);
-            return Err(Halt::Wait(Interrupted::Again));
+            self.wait_for(WaitKey::Lock);
+            return Err(SyscallExit::Block(Restart::IfRequested));
         }
         // Closing the descriptor has dropped the process's locks; one granted now would never be dropped.
-        if !is_open_file && self.installed_file(fd) != Ok(file) {
+        if !is_ofd && self.installed_file(fd) != Ok(file) {
             return Err(Errno::EBADF.into());
         }
-        self.os.put_lock(wanted, lock_kind != F_UNLCK)?;
+        self.os.set_lock(requested, lock_kind != F_UNLCK)?;
         Ok(0)
     }
 }

@@ -1,15 +1,15 @@
-//! Messages between sockets: what `send` and `recv` and their kin take and give, with addresses and open files.
+//! The `send` and `recv` syscall families, with addresses and file descriptor passing.
 //!
-//! Invariant: an open file in a message is held by it, and by nobody once the message is gone unread.
+//! A queued message holds a reference to each passed file. Discarding the message drops these references.
 
 use crate::arch::{get_u32, get_u64};
+use crate::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{O_NONBLOCK, Ready};
-use crate::io::{Pieces, total, window};
-use crate::socket::{AF_UNIX, Address, DATAGRAM, Message, STREAM};
-use crate::socket_calls::address_bytes;
-use crate::turn::{Answer, Halt, TRANSFER_MAX, Turn};
-use crate::waits::Key;
+use crate::file::{O_NONBLOCK, Readiness};
+use crate::io::{IoVecs, slice_iovecs, total_len};
+use crate::socket::{AF_UNIX, Address, Message, SOCK_DGRAM, SOCK_STREAM};
+use crate::socket_calls::encode_sockaddr;
+use crate::wait_queue::WaitKey;
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -23,54 +23,53 @@ const MSG_ERRQUEUE: u32 = 0x2000;
 const MSG_NOSIGNAL: u32 = 0x4000;
 const MSG_CMSG_CLOEXEC: u32 = 0x4000_0000;
 
-/// Most bytes of one call.
-const MESSAGE_MAX: u64 = 1 << 20;
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// `struct msghdr`.
-struct Header {
+struct MsgHeader {
     name: u64,
     name_len: u32,
-    pieces: Pieces,
+    iovecs: IoVecs,
     control: u64,
     control_len: u64,
 }
 
-impl Turn<'_> {
+impl SyscallContext<'_> {
     pub(crate) fn sendto(
         &mut self,
         fd: u64,
         addr: u64,
         len: u64,
         flags: u64,
-        place: u64,
+        user_addr: u64,
         name_len: u64,
-    ) -> Answer {
-        let header = Header {
-            name: place,
+    ) -> SyscallResult {
+        let header = MsgHeader {
+            name: user_addr,
             name_len: name_len as u32,
-            pieces: vec![(addr, len.min(TRANSFER_MAX))],
+            iovecs: vec![(addr, len.min(MAX_RW_COUNT))],
             control: 0,
             control_len: 0,
         };
         self.send(fd, header, flags as u32)
     }
 
-    fn read_header(&mut self, place: u64) -> Result<Header, Errno> {
-        let bytes = self.read(place, 56)?;
+    fn read_header(&mut self, user_addr: u64) -> Result<MsgHeader, Errno> {
+        let bytes = self.read(user_addr, 56)?;
         let word = |i: usize| get_u64(&bytes, i * 8);
-        let pieces = self.read_pieces(word(2), word(3))?;
+        let iovecs = self.read_iovecs(word(2), word(3))?;
         let name_len = get_u32(&bytes, 8);
-        Ok(Header { name: word(0), name_len, pieces, control: word(4), control_len: word(5) })
+        Ok(MsgHeader { name: word(0), name_len, iovecs, control: word(4), control_len: word(5) })
     }
 
-    pub(crate) fn sendmsg(&mut self, fd: u64, place: u64, flags: u64) -> Answer {
-        let header = self.read_header(place)?;
+    pub(crate) fn sendmsg(&mut self, fd: u64, user_addr: u64, flags: u64) -> SyscallResult {
+        let header = self.read_header(user_addr)?;
         self.send(fd, header, flags as u32)
     }
 
-    fn send(&mut self, fd: u64, header: Header, flags: u32) -> Answer {
+    fn send(&mut self, fd: u64, header: MsgHeader, flags: u32) -> SyscallResult {
         let (id, open_flags) = self.socket_of(fd)?;
-        let waits = open_flags & O_NONBLOCK == 0 && flags & MSG_DONTWAIT == 0;
+        let blocking = open_flags & O_NONBLOCK == 0 && flags & MSG_DONTWAIT == 0;
         let (family, kind) = (self.os.socket(id)?.family, self.os.socket(id)?.kind);
         let to = match header.name {
             0 => None,
@@ -78,64 +77,64 @@ impl Turn<'_> {
             _ => Some(self.read_address(header.name, u64::from(header.name_len), family)?),
         };
         if flags & MSG_OOB != 0 {
-            self.miss("urgent data (MSG_OOB)".into(), [fd, 0, 0, 0, 0, 0]);
+            self.report_unsupported("urgent data (MSG_OOB)".into(), [fd, 0, 0, 0, 0, 0]);
         }
-        let len = total(&header.pieces);
-        let pieces = if len == 0 { Vec::new() } else { self.usable(header.pieces.clone(), false)? };
+        let len = total_len(&header.iovecs);
+        let iovecs = if len == 0 { Vec::new() } else { self.accessible_prefix(header.iovecs.clone(), false)? };
         let done = self.task().progress.done;
-        let bytes = self.gather(&window(&pieces, done, self.os.worth_sending(id, MESSAGE_MAX)))?;
-        let is_late = self.task().progress.is_late;
-        if is_late {
+        let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
+        let timed_out = self.task().progress.timed_out;
+        if timed_out {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         let target = match &to {
-            Some(Address::Unix(name)) if kind == DATAGRAM => Some(self.named_socket(name)?),
+            Some(Address::Unix(name)) if kind == SOCK_DGRAM => Some(self.lookup_unix_socket(name)?),
             _ => None,
         };
-        let (files, who) =
+        let (files, creds) =
             self.read_ancillary(header.control, if done == 0 { header.control_len } else { 0 }, family)?;
         let sent_files = files.clone();
-        let sent = match (target, to.filter(|_| kind == DATAGRAM)) {
-            (Some(target), _) => self.send_to_socket(id, target, &bytes, files, who),
-            (_, Some(address)) => self.os.send_datagram(id, &address, &bytes, files, who),
-            _ => self.os.send_message(id, &bytes, files, who),
+        let sent = match (target, to.filter(|_| kind == SOCK_DGRAM)) {
+            (Some(target), _) => self.send_to_socket(id, target, &bytes, files, creds),
+            (_, Some(address)) => self.os.send_datagram(id, &address, &bytes, files, creds),
+            _ => self.os.send_message(id, &bytes, files, creds),
         };
-        let is_whole = kind != STREAM && sent == Ok(bytes.len());
-        if !matches!(sent, Ok(sent) if sent > 0 || is_whole && bytes.is_empty()) {
+        let is_complete = kind != SOCK_STREAM && sent == Ok(bytes.len());
+        if !matches!(sent, Ok(sent) if sent > 0 || is_complete && bytes.is_empty()) {
             sent_files.into_iter().for_each(|file| self.os.close_file(file));
         }
-        if is_whole && (!bytes.is_empty() || sent == Ok(0)) {
+        if is_complete && (!bytes.is_empty() || sent == Ok(0)) {
             return Ok(bytes.len() as u64);
         }
         if sent == Err(Errno::EPIPE) && flags & MSG_NOSIGNAL != 0 {
             return if done > 0 { Ok(done) } else { Err(Errno::EPIPE.into()) };
         }
-        if waits && let Some(limit) = self.os.socket_timeout(id, false) {
+        if blocking && let Some(limit) = self.os.socket_timeout(id, false) {
             self.wait_until(limit);
         }
-        self.after_giving(sent, done, total(&pieces), waits, Key::Socket(target.unwrap_or(id)))
+        self.complete_stream_write(sent, done, total_len(&iovecs), blocking, WaitKey::Socket(target.unwrap_or(id)))
     }
 
-    /// A message for a UNIX datagram socket by its file.
+    /// Sends a datagram to a UNIX socket that was resolved by name.
     fn send_to_socket(
         &mut self,
         id: u32,
         target: u32,
         bytes: &[u8],
         files: Vec<u32>,
-        who: [u32; 3],
+        creds: [u32; 3],
     ) -> Result<usize, Errno> {
         let from = self.os.socket(id)?.local.clone();
         let other = self.os.socket_mut(target)?;
-        if other.kind != DATAGRAM {
+        if other.kind != SOCK_DGRAM {
             return Err(Errno::EPROTOTYPE);
         }
-        if !other.has_room(bytes.len()) {
+        if !other.has_space(bytes.len()) {
             return if bytes.is_empty() { Err(Errno::EAGAIN) } else { Ok(0) };
         }
-        other.inbox.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, who });
-        other.inbox_bytes += bytes.len();
-        self.os.notify(Key::Socket(target), Ready::IN);
+        other.recv_queue.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, creds });
+        other.recv_queue_bytes += bytes.len();
+        self.os.notify(WaitKey::Socket(target), Readiness::IN);
         Ok(bytes.len())
     }
 
@@ -145,51 +144,51 @@ impl Turn<'_> {
         addr: u64,
         len: u64,
         flags: u64,
-        place: u64,
-        len_place: u64,
-    ) -> Answer {
+        user_addr: u64,
+        len_addr: u64,
+    ) -> SyscallResult {
         let family = self.socket_of(fd).and_then(|(id, _)| Ok(self.os.socket(id)?.family))?;
-        let pieces = vec![(addr, len.min(TRANSFER_MAX))];
-        let (message, whole) = self.receive(fd, &pieces, flags as u32)?;
-        self.drop_files(message.files);
+        let iovecs = vec![(addr, len.min(MAX_RW_COUNT))];
+        let (message, full_len) = self.receive(fd, &iovecs, flags as u32)?;
+        self.close_files(message.files);
         if message.from != Address::None {
-            self.write_address(&message.from, family, place, len_place)?;
-        } else if place != 0 {
-            self.write_u32(len_place, 0)?;
+            self.write_address(&message.from, family, user_addr, len_addr)?;
+        } else if user_addr != 0 {
+            self.write_u32(len_addr, 0)?;
         }
         let taken = message.bytes.len() as u64;
-        Ok(if flags as u32 & MSG_TRUNC != 0 { whole } else { taken })
+        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { taken })
     }
 
-    fn drop_files(&mut self, files: Vec<u32>) {
+    fn close_files(&mut self, files: Vec<u32>) {
         files.into_iter().for_each(|file| self.os.close_file(file));
     }
 
-    /// Takes a message into the guest's memory; and how long it was.
-    fn receive(&mut self, fd: u64, pieces: &Pieces, flags: u32) -> Result<(Message, u64), Halt> {
+    /// Receives a message into guest memory. Returns it with its untruncated length.
+    fn receive(&mut self, fd: u64, iovecs: &IoVecs, flags: u32) -> Result<(Message, u64), SyscallExit> {
         let (id, open_flags) = self.socket_of(fd)?;
         let (family, kind) = (self.os.socket(id)?.family, self.os.socket(id)?.kind);
-        // Nothing is ever urgent, and no error is queued.
-        if flags & MSG_OOB != 0 && kind == STREAM {
+        // There is never urgent data or a queued error.
+        if flags & MSG_OOB != 0 && kind == SOCK_STREAM {
             return Err(Errno::EINVAL.into());
         }
         if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX {
             return Err(Errno::EAGAIN.into());
         }
-        let pieces = if total(pieces) == 0 { Vec::new() } else { self.usable(pieces.clone(), true)? };
-        let done = if kind == STREAM { self.task().progress.done } else { 0 };
-        let left = window(&pieces, done, MESSAGE_MAX);
-        let max = total(&left) as usize;
-        // A datagram is taken whole, to know how long it was.
-        let asked = if kind == STREAM { max } else { usize::MAX };
-        let peeks = flags & MSG_PEEK != 0;
-        let waits = open_flags & O_NONBLOCK == 0 && flags & MSG_DONTWAIT == 0;
-        let Some(mut message) = self.os.receive_message(id, asked, peeks)? else {
-            let is_late = self.task().progress.is_late;
-            if done > 0 && (!waits || is_late || self.has_signal()) {
+        let iovecs = if total_len(iovecs) == 0 { Vec::new() } else { self.accessible_prefix(iovecs.clone(), true)? };
+        let done = if kind == SOCK_STREAM { self.task().progress.done } else { 0 };
+        let remaining = slice_iovecs(&iovecs, done, MAX_MESSAGE_BYTES);
+        let max = total_len(&remaining) as usize;
+        // Take the whole datagram to learn its full length.
+        let limit = if kind == SOCK_STREAM { max } else { usize::MAX };
+        let peek = flags & MSG_PEEK != 0;
+        let blocking = open_flags & O_NONBLOCK == 0 && flags & MSG_DONTWAIT == 0;
+        let Some(mut message) = self.os.receive_message(id, limit, peek)? else {
+            let timed_out = self.task().progress.timed_out;
+            if done > 0 && (!blocking || timed_out || self.has_signal()) {
                 return Ok((Message { bytes: vec![0; done as usize].into(), ..Message::default() }, done));
             }
-            if !waits || is_late {
+            if !blocking || timed_out {
                 return Err(Errno::EAGAIN.into());
             }
             if self.os.socket(id)?.shut[0] {
@@ -198,74 +197,74 @@ impl Turn<'_> {
             if let Some(limit) = self.os.socket_timeout(id, true) {
                 self.wait_until(limit);
             }
-            return Err(self.wait(Key::Socket(id)));
+            return Err(self.block_on(WaitKey::Socket(id)));
         };
-        if kind == STREAM && family != AF_UNIX {
+        if kind == SOCK_STREAM && family != AF_UNIX {
             message.from = Address::None;
         }
-        let whole = message.bytes.len() as u64;
+        let full_len = message.bytes.len() as u64;
         message.bytes.truncate(max);
-        self.scatter(&left, message.bytes.make_contiguous())?;
-        if done > 0 || flags & MSG_WAITALL != 0 && kind == STREAM && !peeks && whole > 0 && whole < max as u64
+        self.scatter(&remaining, message.bytes.make_contiguous())?;
+        if done > 0 || flags & MSG_WAITALL != 0 && kind == SOCK_STREAM && !peek && full_len > 0 && full_len < max as u64
         {
-            let all = done + whole;
-            if whole > 0
-                && all < total(&pieces)
-                && waits
+            let total = done + full_len;
+            if full_len > 0
+                && total < total_len(&iovecs)
+                && blocking
                 && message.files.is_empty()
-                && !self.os.socket(id)?.is_ended
+                && !self.os.socket(id)?.peer_finished
             {
-                self.task().progress.done = all;
-                return Err(self.wait(Key::Socket(id)));
+                self.task().progress.done = total;
+                return Err(self.block_on(WaitKey::Socket(id)));
             }
-            message.bytes.resize(all as usize, 0);
-            return Ok((message, all));
+            message.bytes.resize(total as usize, 0);
+            return Ok((message, total));
         }
-        Ok((message, whole))
+        Ok((message, full_len))
     }
 
-    pub(crate) fn recvmsg(&mut self, fd: u64, place: u64, flags: u64) -> Answer {
-        let header = self.read_header(place)?;
+    pub(crate) fn recvmsg(&mut self, fd: u64, user_addr: u64, flags: u64) -> SyscallResult {
+        let header = self.read_header(user_addr)?;
         let (id, _) = self.socket_of(fd)?;
         let socket = self.os.socket(id)?;
         let (family, kind) = (socket.family, socket.kind);
-        let (message, whole) = self.receive(fd, &header.pieces, flags as u32)?;
+        let (message, full_len) = self.receive(fd, &header.iovecs, flags as u32)?;
         let taken = message.bytes.len() as u64;
-        let mut out_flags = if kind != STREAM && whole > taken { MSG_TRUNC } else { 0 };
-        let room = if header.control == 0 { 0 } else { header.control_len as usize };
-        let control = self.ancillary(id, &message, room, flags as u32 & MSG_CMSG_CLOEXEC != 0)?;
-        if control.is_cut {
+        let mut out_flags = if kind != SOCK_STREAM && full_len > taken { MSG_TRUNC } else { 0 };
+        let space_left = if header.control == 0 { 0 } else { header.control_len as usize };
+        let control = self.build_ancillary(id, &message, space_left, flags as u32 & MSG_CMSG_CLOEXEC != 0)?;
+        if control.is_truncated {
             out_flags |= MSG_CTRUNC;
         }
         let name = match &message.from {
             Address::None => Vec::new(),
-            from => address_bytes(from, family),
+            from => encode_sockaddr(from, family),
         };
         if header.name != 0 {
             self.write(header.name, &name[..name.len().min(header.name_len as usize)])?;
-            self.write_u32(place + 8, name.len() as u32)?;
+            self.write_u32(user_addr + 8, name.len() as u32)?;
         }
         self.write(header.control, &control.bytes)?;
-        self.write_u64(place + 40, control.bytes.len() as u64)?;
-        self.write_u32(place + 48, out_flags | flags as u32 & MSG_CMSG_CLOEXEC)?;
-        Ok(if flags as u32 & MSG_TRUNC != 0 { whole } else { taken })
+        self.write_u64(user_addr + 40, control.bytes.len() as u64)?;
+        self.write_u32(user_addr + 48, out_flags | flags as u32 & MSG_CMSG_CLOEXEC)?;
+        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { taken })
     }
 
-    /// `sendmmsg` and `recvmmsg`: as many as go without waiting, but for the first.
-    pub(crate) fn many_messages(
+    /// Implements `sendmmsg` and `recvmmsg`. Only the first message may block.
+    pub(crate) fn transfer_mmsg(
         &mut self,
         fd: u64,
-        place: u64,
+        user_addr: u64,
         count: u64,
         flags: u64,
-        sends: bool,
-    ) -> Answer {
+        is_send: bool,
+    ) -> SyscallResult {
         let mut done = 0;
         for i in 0..count.min(1024) {
-            let at = place.wrapping_add(i * 64);
+            let at = user_addr.wrapping_add(i * 64);
             let flags = if i > 0 { flags | u64::from(MSG_DONTWAIT) } else { flags };
-            let answer = if sends { self.sendmsg(fd, at, flags) } else { self.recvmsg(fd, at, flags) };
-            match answer {
+            let result = if is_send { self.sendmsg(fd, at, flags) } else { self.recvmsg(fd, at, flags) };
+            match result {
                 Ok(len) => self.write_u32(at.wrapping_add(56), len as u32)?,
                 Err(halt) if done == 0 => return Err(halt),
                 Err(_) => break,

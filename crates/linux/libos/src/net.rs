@@ -1,18 +1,18 @@
-//! The network card, with its address, and UDP with the world. The stack is part of the machine and moves with it.
+//! The guest's network stack: NIC, address configuration and external UDP. The stack is part of the
+//! replicated state.
 //!
-//! Invariant: the stack's time is the machine's and its chance comes from the seed, so that it says the same on every
-//! replica. It is polled when a frame comes, when a program has done something, and when it asked for it; never
-//! besides.
+//! It uses virtual time and seeded randomness, so it emits the same frames on every replica. It is polled
+//! only on frame arrival, on guest socket operations and at its own alarms.
 //!
-//! Not here: connections (`tcp`); what two programs of this machine say to each other (`socket`).
+//! External TCP is in `tcp`, and local traffic is in `socket`.
 
 use crate::errno::Errno;
-use crate::file::Ready;
+use crate::file::Readiness;
 use crate::kernel::Libos;
-use crate::socket::{Address, DATAGRAM, Ip, Link, Message, Socket};
-use crate::vfs::contents::Contents;
-use crate::vfs::{Body, ROOT, S_IFREG};
-use crate::waits::{Alarm, AlarmId, Key};
+use crate::socket::{Address, Ip, Message, SOCK_DGRAM, Socket, Transport};
+use crate::vfs::contents::FileContents;
+use crate::vfs::{InodeData, ROOT, S_IFREG};
+use crate::wait_queue::{Alarm, AlarmId, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
@@ -28,41 +28,40 @@ use smoltcp::wire::{
     Ipv4Address, Ipv4Packet,
 };
 
-/// Bytes of each direction of a datagram socket.
-const BUFFER: usize = 64 << 10;
-/// Datagrams and their bytes that wait in one socket.
-const DATAGRAMS: usize = 64;
-/// Bytes of a frame without its Ethernet header.
+/// Buffer size per direction of a UDP socket.
+const UDP_BUFFER_BYTES: usize = 64 << 10;
+const MAX_QUEUED_DATAGRAMS: usize = 64;
+/// Maximum frame size in bytes, excluding the Ethernet header.
 pub(crate) const MTU: usize = 1500;
 
-/// A network card.
+/// Configuration of the network interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Card {
-    /// Where it is plugged in.
+pub struct NicConfig {
+    /// Device slot.
     pub slot: SlotId,
-    /// Its address.
+    /// MAC address.
     pub mac: [u8; 6],
-    /// The machine's: address, length of the prefix, gateway. None: it asks with DHCP.
+    /// Static IPv4 address, prefix length and gateway. `None` selects DHCP.
     pub address: Option<([u8; 4], u8, [u8; 4])>,
 }
 
-/// The card during one poll: the frame that comes in, and where those go that leave.
-struct Frames<'a> {
-    inward: Option<&'a [u8]>,
+/// The smoltcp device for one poll: an optional incoming frame and the output queue.
+struct NicDevice<'a> {
+    incoming: Option<&'a [u8]>,
     slot: SlotId,
     outputs: &'a mut VecDeque<Output>,
 }
 
-struct Received<'a>(&'a [u8]);
-struct Sent<'a>(SlotId, &'a mut VecDeque<Output>);
+struct RxFrame<'a>(&'a [u8]);
+struct TxFrame<'a>(SlotId, &'a mut VecDeque<Output>);
 
-impl RxToken for Received<'_> {
+impl RxToken for RxFrame<'_> {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, f: F) -> R {
         f(self.0)
     }
 }
 
-impl TxToken for Sent<'_> {
+impl TxToken for TxFrame<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
         let mut frame = vec![0; len];
         let result = f(&mut frame);
@@ -71,22 +70,22 @@ impl TxToken for Sent<'_> {
     }
 }
 
-impl Device for Frames<'_> {
+impl Device for NicDevice<'_> {
     type RxToken<'a>
-        = Received<'a>
+        = RxFrame<'a>
     where
         Self: 'a;
     type TxToken<'a>
-        = Sent<'a>
+        = TxFrame<'a>
     where
         Self: 'a;
 
-    fn receive(&mut self, _: Instant) -> Option<(Received<'_>, Sent<'_>)> {
-        Some((Received(self.inward.take()?), Sent(self.slot, self.outputs)))
+    fn receive(&mut self, _: Instant) -> Option<(RxFrame<'_>, TxFrame<'_>)> {
+        Some((RxFrame(self.incoming.take()?), TxFrame(self.slot, self.outputs)))
     }
 
-    fn transmit(&mut self, _: Instant) -> Option<Sent<'_>> {
-        Some(Sent(self.slot, self.outputs))
+    fn transmit(&mut self, _: Instant) -> Option<TxFrame<'_>> {
+        Some(TxFrame(self.slot, self.outputs))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -97,11 +96,10 @@ impl Device for Frames<'_> {
     }
 }
 
-/// The machine's end of the network.
-pub(crate) struct Net {
+pub(crate) struct NetStack {
     slot: SlotId,
     pub(crate) interface: Interface,
-    /// Sockets of DHCP and UDP.
+    /// DHCP and UDP sockets.
     set: SocketSet<'static>,
     dhcp: Option<SocketHandle>,
     alarm: Option<AlarmId>,
@@ -121,48 +119,42 @@ pub(crate) fn address(endpoint: IpEndpoint) -> Address {
     Address::Inet(Ip::v4(ip.octets()), endpoint.port)
 }
 
-/// When the stack wants to be polled: not before the next microsecond, which is as exact as it is.
-pub(crate) fn due(at: Instant, now: VirtTime) -> VirtTime {
+/// Converts smoltcp's next poll time to an alarm time, at least one microsecond (its resolution) from now.
+pub(crate) fn poll_deadline(at: Instant, now: VirtTime) -> VirtTime {
     VirtTime((at.total_micros().max(0) as u64).saturating_mul(1000).max(now.0.saturating_add(1000)))
 }
 
 fn is_arp_reply(frame: &[u8]) -> bool {
     let frame = EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Arp);
-    frame.is_some_and(|f| {
-        ArpPacket::new_checked(f.payload()).is_ok_and(|arp| arp.operation() == ArpOperation::Reply)
-    })
+    frame.is_some_and(|f| ArpPacket::new_checked(f.payload()).is_ok_and(|arp| arp.operation() == ArpOperation::Reply))
 }
 
-impl Net {
-    pub(crate) fn new(card: &Card, seed: &[u8; 32]) -> Self {
-        let mut frames = Frames { inward: None, slot: card.slot, outputs: &mut VecDeque::new() };
-        let mut config = Config::new(EthernetAddress(card.mac).into());
+impl NetStack {
+    pub(crate) fn new(nic: &NicConfig, seed: &[u8; 32]) -> Self {
+        let mut frames = NicDevice { incoming: None, slot: nic.slot, outputs: &mut VecDeque::new() };
+        let mut config = Config::new(EthernetAddress(nic.mac).into());
         config.random_seed = seed.iter().fold(0, |word: u64, &byte| word.rotate_left(7) ^ u64::from(byte));
         let mut interface = Interface::new(config, &mut frames, Instant::ZERO);
         let mut set = SocketSet::new(Vec::new());
-        let dhcp = match card.address {
+        let dhcp = match nic.address {
             None => Some(set.add(dhcpv4::Socket::new())),
             Some((address, prefix, gateway)) => {
-                configure(
-                    &mut interface,
-                    Some((Ipv4Address::from_octets(address), prefix)),
-                    Some(gateway.into()),
-                );
+                configure(&mut interface, Some((Ipv4Address::from_octets(address), prefix)), Some(gateway.into()));
                 None
             }
         };
-        Self { slot: card.slot, interface, set, dhcp, alarm: None }
+        Self { slot: nic.slot, interface, set, dhcp, alarm: None }
     }
 
-    /// Lets these sockets take a frame in, and send what is due.
+    /// Delivers an optional frame to `set` and transmits pending frames.
     pub(crate) fn poll(
         &mut self,
         now: VirtTime,
-        inward: Option<&[u8]>,
+        incoming: Option<&[u8]>,
         set: &mut SocketSet<'_>,
         outputs: &mut VecDeque<Output>,
     ) {
-        self.interface.poll(instant(now), &mut Frames { inward, slot: self.slot, outputs }, set);
+        self.interface.poll(instant(now), &mut NicDevice { incoming, slot: self.slot, outputs }, set);
     }
 
     pub(crate) fn mac(&self) -> [u8; 6] {
@@ -181,8 +173,7 @@ impl Net {
 
     /// Whether a frame from the NIC has addresses that only this machine may use (RFC 1122, 3.2.1.3).
     fn is_martian(&self, frame: &[u8]) -> bool {
-        let frame =
-            EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Ipv4);
+        let frame = EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Ipv4);
         let Some(packet) = frame.as_ref().and_then(|f| Ipv4Packet::new_checked(f.payload()).ok()) else {
             return false;
         };
@@ -190,21 +181,21 @@ impl Net {
         from.is_loopback() || to.is_loopback() || self.has_address(Ip::v4(from.octets()))
     }
 
-    /// Address and length of the prefix, once there is one.
-    pub(crate) fn own_address(&self) -> Option<([u8; 4], u8)> {
+    /// Returns the address and prefix length, once configured.
+    pub(crate) fn local_address(&self) -> Option<([u8; 4], u8)> {
         self.interface.ip_addrs().first().map(|cidr| {
             let IpAddress::Ipv4(ip) = cidr.address();
             (ip.octets(), cidr.prefix_len())
         })
     }
 
-    /// What DHCP has found out: the resolvers, when there is an address.
-    fn ask_dhcp(&mut self) -> Option<Vec<Ipv4Address>> {
+    /// Applies DHCP events. Returns the DNS servers when a lease is acquired.
+    fn poll_dhcp(&mut self) -> Option<Vec<Ipv4Address>> {
         let event = self.set.get_mut::<dhcpv4::Socket<'_>>(self.dhcp?).poll()?;
         match event {
-            dhcpv4::Event::Configured(found) => {
-                let (address, router) = (found.address, found.router);
-                let resolvers = found.dns_servers.iter().copied().collect();
+            dhcpv4::Event::Configured(lease) => {
+                let (address, router) = (lease.address, lease.router);
+                let resolvers = lease.dns_servers.iter().copied().collect();
                 configure(&mut self.interface, Some((address.address(), address.prefix_len())), router);
                 Some(resolvers)
             }
@@ -220,37 +211,37 @@ fn configure(interface: &mut Interface, address: Option<(Ipv4Address, u8)>, gate
     interface.update_ip_addrs(|addresses| {
         addresses.clear();
         if let Some((address, prefix)) = address {
-            // The list is empty, and has room for one.
+            // Cannot fail: the list was just cleared.
             let _ = addresses.push(IpCidr::new(address.into(), prefix.min(32)));
         }
     });
     interface.routes_mut().remove_default_ipv4_route();
     if let Some(gateway) = gateway {
-        // The table is empty, and has room for one.
+        // Cannot fail: the route table is empty.
         let _ = interface.routes_mut().add_default_ipv4_route(gateway);
     }
 }
 
 impl Libos {
-    /// A frame comes in.
-    pub(crate) fn receive(&mut self, frame: &[u8]) {
+    /// Processes a frame from the NIC.
+    pub(crate) fn receive_frame(&mut self, frame: &[u8]) {
         if self.sockets.net.as_ref().is_none_or(|net| net.is_martian(frame)) || self.receive_segment(frame) {
             return;
         }
         self.poll_net(Some(frame));
         if is_arp_reply(frame) {
-            // They may have waited for it.
-            self.sockets.connections.busy().into_iter().for_each(|id| self.poll_connection(id, None));
+            // Connections may be waiting for address resolution.
+            self.sockets.connections.with_pending_alarm().into_iter().for_each(|id| self.poll_connection(id, None));
         }
     }
 
-    /// Lets the stack work on all but connections, and tells everybody what has come of it.
-    pub(crate) fn poll_net(&mut self, inward: Option<&[u8]>) {
+    /// Polls everything except TCP connections, and wakes the affected tasks.
+    pub(crate) fn poll_net(&mut self, incoming: Option<&[u8]>) {
         let now = self.now;
         let Some(net) = &mut self.sockets.net else { return };
-        let mut frames = Frames { inward, slot: net.slot, outputs: &mut self.outputs };
+        let mut frames = NicDevice { incoming, slot: net.slot, outputs: &mut self.outputs };
         net.interface.poll(instant(now), &mut frames, &mut net.set);
-        let resolvers = net.ask_dhcp();
+        let resolvers = net.poll_dhcp();
         if resolvers.is_some() {
             net.interface.poll(instant(now), &mut frames, &mut net.set);
         }
@@ -258,40 +249,41 @@ impl Libos {
             self.alarms.cancel(alarm);
         }
         let next = net.interface.poll_at(instant(now), &net.set);
-        net.alarm = next.map(|at| self.alarms.set(due(at, now), Alarm::Net));
+        net.alarm = next.map(|at| self.alarms.set(poll_deadline(at, now), Alarm::Net));
         if let Some(resolvers) = resolvers {
-            self.network_is_up(&resolvers);
+            self.handle_network_up(&resolvers);
         }
-        self.udp_news();
+        self.deliver_udp();
     }
 
-    /// There is an address: resolvers go where programs look for them, and who waited to begin begins.
-    fn network_is_up(&mut self, resolvers: &[Ipv4Address]) {
+    /// Writes `/etc/resolv.conf` and wakes the initial task after DHCP completes.
+    fn handle_network_up(&mut self, resolvers: &[Ipv4Address]) {
         let now = self.wall_clock();
         let text: String = resolvers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
-        let etc =
-            self.vfs.folder(ROOT).ok().and_then(|root| root.entries.get(&b"etc"[..])).map(|entry| entry.ino);
+        let etc = self.vfs.directory(ROOT).ok().and_then(|root| root.entries.get(&b"etc"[..])).map(|entry| entry.ino);
         if let Some(etc) = etc.filter(|_| !resolvers.is_empty()) {
             let old = self.vfs.unlink(etc, b"resolv.conf", now);
-            let file = Body::File(Contents::of_bytes(text.as_bytes()));
+            let file = InodeData::File(FileContents::from_bytes(text.as_bytes()));
             let ino = self.vfs.add(S_IFREG | 0o644, file, now);
             let _ = self.vfs.link(etc, b"resolv.conf", ino, now);
-            old.into_iter().for_each(|old| self.vfs.settle(old));
+            old.into_iter().for_each(|old| self.vfs.check_orphaned(old));
         }
-        self.wake_all(Key::Network);
+        self.wake_all(WaitKey::Network);
     }
 
-    /// Lets a datagram socket hear the network.
+    /// Attaches a datagram socket to the NIC.
     pub(crate) fn open_udp(&mut self, id: u32, port: u16) {
         let Some(net) = &mut self.sockets.net else { return };
-        let buffer = || udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; DATAGRAMS], vec![0; BUFFER]);
+        let buffer = || {
+            udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; MAX_QUEUED_DATAGRAMS], vec![0; UDP_BUFFER_BYTES])
+        };
         let mut socket = udp::Socket::new(buffer(), buffer());
         if socket.bind(port).is_err() {
             return;
         }
         let handle = net.set.add(socket);
         if let Some(socket) = self.sockets.table.get_mut(id) {
-            socket.link = Link::Udp(handle);
+            socket.transport = Transport::Udp(handle);
         }
     }
 
@@ -306,9 +298,9 @@ impl Libos {
         if self.socket(id)?.is_on_loopback() {
             return Err(Errno::EINVAL);
         }
-        let Link::Udp(handle) = self.socket(id)?.link else { return Err(Errno::ENETUNREACH) };
+        let Transport::Udp(handle) = self.socket(id)?.transport else { return Err(Errno::ENETUNREACH) };
         let net = self.sockets.net.as_mut().ok_or(Errno::ENETUNREACH)?;
-        if net.own_address().is_none() {
+        if net.local_address().is_none() {
             return Err(Errno::ENETUNREACH);
         }
         if bytes.len() > MTU - 28 {
@@ -324,11 +316,11 @@ impl Libos {
     }
 
     /// Delivers received datagrams. smoltcp matches by port alone, so the receiver is chosen here, by address.
-    fn udp_news(&mut self) {
+    fn deliver_udp(&mut self) {
         let Some(net) = &mut self.sockets.net else { return };
         let mut received = Vec::new();
-        for &(_, port, id) in self.sockets.ports.range((DATAGRAM, 0, 0)..=(DATAGRAM, u16::MAX, u32::MAX)) {
-            let Some(Link::Udp(handle)) = self.sockets.table.get(id).map(|socket| socket.link) else {
+        for &(_, port, id) in self.sockets.ports.range((SOCK_DGRAM, 0, 0)..=(SOCK_DGRAM, u16::MAX, u32::MAX)) {
+            let Some(Transport::Udp(handle)) = self.sockets.table.get(id).map(|socket| socket.transport) else {
                 continue;
             };
             while let Ok((bytes, meta)) = net.set.get_mut::<udp::Socket<'_>>(handle).recv() {
@@ -339,11 +331,11 @@ impl Libos {
         }
         for (to, message) in received {
             let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == message.from;
-            let Some(id) = self.sockets.receiver(DATAGRAM, to, accepts) else { continue };
-            if let Some(socket) = self.sockets.table.get_mut(id).filter(|s| s.has_room(message.bytes.len())) {
-                socket.inbox_bytes += message.bytes.len();
-                socket.inbox.push_back(message);
-                self.notify(Key::Socket(id), Ready::IN);
+            let Some(id) = self.sockets.receiver(SOCK_DGRAM, to, accepts) else { continue };
+            if let Some(socket) = self.sockets.table.get_mut(id).filter(|s| s.has_space(message.bytes.len())) {
+                socket.recv_queue_bytes += message.bytes.len();
+                socket.recv_queue.push_back(message);
+                self.notify(WaitKey::Socket(id), Readiness::IN);
             }
         }
     }

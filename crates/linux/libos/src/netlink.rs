@@ -1,29 +1,29 @@
-//! How programs learn the machine's interfaces, addresses and routes: netlink's dumps, and the `ioctl`s of old.
+//! Interface, address and route queries through netlink and the legacy `ioctl`s.
 //!
-//! Nothing can be changed, and who listens for changes hears none.
+//! The configuration is read-only, and no change notifications are sent.
 //!
 //! Source: netlink(7), rtnetlink(7), netdevice(7).
 
 use crate::arch::{get_u32, get_u64};
+use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
-use crate::file::Ready;
+use crate::file::Readiness;
 use crate::kernel::Libos;
 use crate::net::MTU;
 use crate::socket::{AF_INET, AF_INET6, Address, Ip, Message};
-use crate::socket_calls::address_bytes;
-use crate::turn::{Answer, Turn};
-use crate::waits::Key;
+use crate::socket_calls::encode_sockaddr;
+use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
-/// `struct nlmsghdr`, and `struct ifreq` with the name that it begins with.
-const HEAD_BYTES: usize = 16;
+/// Sizes of `struct nlmsghdr`, `struct ifreq` and an interface name.
+const HEADER_BYTES: usize = 16;
 const IFREQ_BYTES: usize = 40;
 const NAME_BYTES: usize = 16;
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// Each is answered with the kind that is two less, `RTM_NEW…`.
+/// The response type (`RTM_NEW*`) is the request type minus 2.
 const RTM_GETLINK: u16 = 18;
 const RTM_GETADDR: u16 = 22;
 const RTM_GETROUTE: u16 = 26;
@@ -38,19 +38,19 @@ const QUEUE_LENGTH: u32 = 1000;
 #[derive(Clone, Copy)]
 struct Interface {
     index: u32,
-    /// With its zero.
+    /// NUL-terminated.
     name: &'static [u8],
     /// `ARPHRD_…` and `IFF_…`.
     hardware: u16,
     flags: u32,
     mtu: u32,
     mac: [u8; 6],
-    /// With the length of its prefix.
+    /// Address and prefix length.
     address: Option<([u8; 4], u8)>,
     gateway: Option<[u8; 4]>,
 }
 
-/// Up, running, and with a carrier.
+/// The flags mark the interface as up, running and with carrier.
 const LOOPBACK: Interface = Interface {
     index: 1,
     name: b"lo\0",
@@ -62,8 +62,8 @@ const LOOPBACK: Interface = Interface {
     gateway: None,
 };
 
-/// A message's fixed part, and its attributes by their numbers.
-fn body(fixed: &[&[u8]], attributes: &[(u16, &[u8])]) -> Vec<u8> {
+/// Encodes a message's fixed part followed by its attributes.
+fn encode_body(fixed: &[&[u8]], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = fixed.concat();
     for (kind, value) in attributes {
         bytes.extend([&(4 + value.len() as u16).to_le_bytes(), &kind.to_le_bytes(), *value].concat());
@@ -72,26 +72,26 @@ fn body(fixed: &[&[u8]], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     bytes
 }
 
-fn attribute(mut all: &[u8], wanted: u16) -> Option<&[u8]> {
+fn find_attribute(mut all: &[u8], requested: u16) -> Option<&[u8]> {
     loop {
         let head = u32::from_le_bytes(*all.first_chunk()?);
         let (len, kind) = (usize::from(head as u16), (head >> 16) as u16);
         let value = all.get(4..len)?;
-        if kind == wanted {
+        if kind == requested {
             return Some(value);
         }
         all = all.get(len.next_multiple_of(4)..)?;
     }
 }
 
-/// Mask, network and broadcast address.
+/// Returns the netmask, network address and broadcast address.
 fn subnet((ip, prefix): ([u8; 4], u8)) -> [[u8; 4]; 3] {
     let (ip, hosts) = (u32::from_be_bytes(ip), u32::MAX.checked_shr(prefix.into()).unwrap_or(0));
     [!hosts, ip & !hosts, ip | hosts].map(u32::to_be_bytes)
 }
 
 fn socket_address(ip: [u8; 4]) -> Vec<u8> {
-    address_bytes(&Address::Inet(Ip::v4(ip), 0), AF_INET)
+    encode_sockaddr(&Address::Inet(Ip::v4(ip), 0), AF_INET)
 }
 
 impl Interface {
@@ -100,20 +100,12 @@ impl Interface {
     }
 
     /// `struct ifinfomsg`; name, queue, state, MTU, address, broadcast address.
-    fn link(&self) -> Vec<u8> {
+    fn encode_link(&self) -> Vec<u8> {
         let (state, all) = if self.is_loopback() { (0, 0) } else { (6, 0xff) };
-        let [index, flags, mtu, queue] =
-            [self.index, self.flags, self.mtu, QUEUE_LENGTH].map(u32::to_le_bytes);
-        body(
+        let [index, flags, mtu, queue] = [self.index, self.flags, self.mtu, QUEUE_LENGTH].map(u32::to_le_bytes);
+        encode_body(
             &[&[0; 2], &self.hardware.to_le_bytes(), &index, &flags, &[0; 4]],
-            &[
-                (IFLA_IFNAME, self.name),
-                (13, &queue),
-                (16, &[state]),
-                (4, &mtu),
-                (1, &self.mac),
-                (2, &[all; 6]),
-            ],
+            &[(IFLA_IFNAME, self.name), (13, &queue), (16, &[state]), (4, &mtu), (1, &self.mac), (2, &[all; 6])],
         )
     }
 
@@ -121,16 +113,16 @@ impl Interface {
     fn addresses(&self) -> Vec<Vec<u8>> {
         let Some(address @ (ip, prefix)) = self.address else { return Vec::new() };
         let scope = if self.is_loopback() { SCOPE_HOST } else { 0 };
-        let of = |family: u16, prefix, attributes: &[(u16, &[u8])]| {
-            body(&[&[family as u8, prefix, 0x80, scope], &self.index.to_le_bytes()], attributes)
+        let encode = |family: u16, prefix, attributes: &[(u16, &[u8])]| {
+            encode_body(&[&[family as u8, prefix, 0x80, scope], &self.index.to_le_bytes()], attributes)
         };
         if self.is_loopback() {
             vec![
-                of(AF_INET, prefix, &[(1, &ip), (2, &ip), (3, self.name)]),
-                of(AF_INET6, 128, &[(1, &1u128.to_be_bytes())]),
+                encode(AF_INET, prefix, &[(1, &ip), (2, &ip), (3, self.name)]),
+                encode(AF_INET6, 128, &[(1, &1u128.to_be_bytes())]),
             ]
         } else {
-            vec![of(AF_INET, prefix, &[(1, &ip), (2, &ip), (3, self.name), (4, &subnet(address)[2])])]
+            vec![encode(AF_INET, prefix, &[(1, &ip), (2, &ip), (3, self.name), (4, &subnet(address)[2])])]
         }
     }
 
@@ -139,21 +131,21 @@ impl Interface {
         let Some(address @ (ip, prefix)) = self.address.filter(|_| !self.is_loopback()) else {
             return Vec::new();
         };
-        let of = |prefix, scope, kind, to: [u8; 4]| {
-            body(
+        let encode = |prefix, scope, kind, to: [u8; 4]| {
+            encode_body(
                 &[&[AF_INET as u8, prefix, 0, 0, 254, 2, scope, 1], &[0; 4]],
                 &[(kind, &to), (7, &ip), (4, &self.index.to_le_bytes())],
             )
         };
         self.gateway
-            .map(|gateway| of(0, 0, 5, gateway))
+            .map(|gateway| encode(0, 0, 5, gateway))
             .into_iter()
-            .chain([of(prefix, SCOPE_LINK, 1, subnet(address)[1])])
+            .chain([encode(prefix, SCOPE_LINK, 1, subnet(address)[1])])
             .collect()
     }
 
-    /// `struct ifreq`.
-    fn with(&self, value: &[u8]) -> [u8; IFREQ_BYTES] {
+    /// Encodes a `struct ifreq` with this interface's name and `value`.
+    fn encode_ifreq(&self, value: &[u8]) -> [u8; IFREQ_BYTES] {
         let mut bytes = [0; IFREQ_BYTES];
         bytes[..self.name.len()].copy_from_slice(self.name);
         bytes[NAME_BYTES..][..value.len()].copy_from_slice(value);
@@ -163,8 +155,8 @@ impl Interface {
 
 impl Libos {
     fn interfaces(&self) -> impl Iterator<Item = Interface> + use<> {
-        let card = self.sockets.net.as_ref().map(|net| {
-            let (mac, address, gateway) = (net.mac(), net.own_address(), net.gateway());
+        let nic = self.sockets.net.as_ref().map(|net| {
+            let (mac, address, gateway) = (net.mac(), net.local_address(), net.gateway());
             Interface {
                 index: 2,
                 name: b"eth0\0",
@@ -176,96 +168,92 @@ impl Libos {
                 gateway,
             }
         });
-        [LOOPBACK].into_iter().chain(card)
+        [LOOPBACK].into_iter().chain(nic)
     }
 
-    /// Gives a netlink socket the number that it wants, or with 0 any, unless it has one.
-    pub(crate) fn bind_netlink(&mut self, id: u32, wanted: u32) -> Result<u32, Errno> {
+    /// Binds an unbound netlink socket to a port ID, choosing one if `requested` is 0. Returns the socket's
+    /// port ID.
+    pub(crate) fn bind_netlink(&mut self, id: u32, requested: u32) -> Result<u32, Errno> {
         let socket = self.socket_mut(id)?;
-        if let Address::Netlink(number) = socket.local {
-            return Ok(number);
+        if let Address::Netlink(port_id) = socket.local {
+            return Ok(port_id);
         }
-        let number = if wanted == 0 { !id } else { wanted };
-        socket.local = Address::Netlink(number);
-        Ok(number)
+        let port_id = if requested == 0 { !id } else { requested };
+        socket.local = Address::Netlink(port_id);
+        Ok(port_id)
     }
 
-    fn route_answers(&self, kind: u16, is_dump: bool, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
+    fn route_responses(&self, kind: u16, is_dump: bool, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
         let family = request.first().copied().unwrap_or(0);
-        let is_meant = |answer: &Vec<u8>| family == 0 || answer[0] == family;
+        let matches_target = |response: &Vec<u8>| family == 0 || response[0] == family;
         let mut all = self.interfaces();
         Ok(match (kind, is_dump) {
-            (RTM_GETLINK, true) => all.map(|one| one.link()).collect(),
-            (RTM_GETADDR, true) => all.flat_map(|one| one.addresses()).filter(is_meant).collect(),
-            (RTM_GETROUTE, true) => all.flat_map(|one| one.routes()).filter(is_meant).collect(),
+            (RTM_GETLINK, true) => all.map(|interface| interface.encode_link()).collect(),
+            (RTM_GETADDR, true) => all.flat_map(|interface| interface.addresses()).filter(matches_target).collect(),
+            (RTM_GETROUTE, true) => all.flat_map(|interface| interface.routes()).filter(matches_target).collect(),
             (RTM_GETLINK, false) => {
-                let name = attribute(request.get(16..).ok_or(Errno::EINVAL)?, IFLA_IFNAME);
+                let name = find_attribute(request.get(16..).ok_or(Errno::EINVAL)?, IFLA_IFNAME);
                 vec![
-                    all.find(|one| one.index == get_u32(request, 4) || Some(one.name) == name)
+                    all.find(|interface| interface.index == get_u32(request, 4) || Some(interface.name) == name)
                         .ok_or(Errno::ENODEV)?
-                        .link(),
+                        .encode_link(),
                 ]
             }
-            // Rules, neighbours, queues: there are none to list.
+            // Other dumps (rules, neighbours, qdiscs) are empty.
             (_, true) if kind % 4 == 2 => Vec::new(),
             _ => return Err(Errno::EOPNOTSUPP),
         })
     }
 
-    /// Answers the requests that a netlink socket sends.
-    pub(crate) fn ask_netlink(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
-        let (number, mut rest) = (self.bind_netlink(id, 0)?, bytes);
-        while let Some(head) = rest.first_chunk::<HEAD_BYTES>()
-            && let Some(request) = rest.get(HEAD_BYTES..get_u32(head, 0) as usize)
+    pub(crate) fn handle_netlink_request(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+        let (port_id, mut rest) = (self.bind_netlink(id, 0)?, bytes);
+        while let Some(head) = rest.first_chunk::<HEADER_BYTES>()
+            && let Some(request) = rest.get(HEADER_BYTES..get_u32(head, 0) as usize)
         {
             let (kind, flags) = (get_u32(head, 4) as u16, (get_u32(head, 4) >> 16) as u16);
             let is_dump = flags & NLM_F_DUMP != 0;
-            let verdict = |code: i32| (NLMSG_ERROR, 0, [&code.to_le_bytes()[..], head].concat());
-            let answers = match self.route_answers(kind, is_dump, request) {
+            let ack = |code: i32| (NLMSG_ERROR, 0, [&code.to_le_bytes()[..], head].concat());
+            let responses = match self.route_responses(kind, is_dump, request) {
                 Ok(all) => {
                     let multi = if is_dump { NLM_F_MULTI } else { 0 };
                     let end = if is_dump {
                         Some((NLMSG_DONE, multi, vec![0; 4]))
                     } else {
-                        (flags & NLM_F_ACK != 0).then(|| verdict(0))
+                        (flags & NLM_F_ACK != 0).then(|| ack(0))
                     };
-                    all.into_iter().map(|body| (kind - 2, multi, body)).chain(end).collect()
+                    all.into_iter().map(|encode_body| (kind - 2, multi, encode_body)).chain(end).collect()
                 }
-                Err(errno) => vec![verdict(-i32::from(errno.0))],
+                Err(errno) => vec![ack(-i32::from(errno.0))],
             };
-            for (kind, flags, body) in answers {
+            for (kind, flags, encode_body) in responses {
                 let words = [
-                    (HEAD_BYTES + body.len()) as u32,
+                    (HEADER_BYTES + encode_body.len()) as u32,
                     u32::from(kind) | u32::from(flags) << 16,
                     get_u32(head, 8),
-                    number,
+                    port_id,
                 ];
-                self.answer_netlink(id, [words.map(u32::to_le_bytes).as_flattened(), &body].concat())?;
+                self.queue_netlink_response(id, [words.map(u32::to_le_bytes).as_flattened(), &encode_body].concat())?;
             }
-            rest = rest.get((HEAD_BYTES + request.len()).next_multiple_of(4)..).unwrap_or_default();
+            rest = rest.get((HEADER_BYTES + request.len()).next_multiple_of(4)..).unwrap_or_default();
         }
         Ok(bytes.len())
     }
 
-    fn answer_netlink(&mut self, id: u32, bytes: Vec<u8>) -> Result<(), Errno> {
+    fn queue_netlink_response(&mut self, id: u32, bytes: Vec<u8>) -> Result<(), Errno> {
         let socket = self.socket_mut(id)?;
-        if !socket.has_room(bytes.len()) {
+        if !socket.has_space(bytes.len()) {
             return Err(Errno::ENOBUFS);
         }
-        socket.inbox_bytes += bytes.len();
-        socket.inbox.push_back(Message {
-            bytes: bytes.into(),
-            from: Address::Netlink(0),
-            ..Message::default()
-        });
-        self.notify(Key::Socket(id), Ready::IN);
+        socket.recv_queue_bytes += bytes.len();
+        socket.recv_queue.push_back(Message { bytes: bytes.into(), from: Address::Netlink(0), ..Message::default() });
+        self.notify(WaitKey::Socket(id), Readiness::IN);
         Ok(())
     }
 }
 
-impl Turn<'_> {
-    /// `SIOCGIF…`.
-    pub(crate) fn interface_ioctl(&mut self, request: u64, place: u64) -> Answer {
+impl SyscallContext<'_> {
+    /// Implements the `SIOCGIF*` requests.
+    pub(crate) fn interface_ioctl(&mut self, request: u64, user_addr: u64) -> SyscallResult {
         const NAME: u64 = 0x8910;
         const CONF: u64 = 0x8912;
         const FLAGS: u64 = 0x8913;
@@ -277,49 +265,54 @@ impl Turn<'_> {
         const INDEX: u64 = 0x8933;
         const TXQLEN: u64 = 0x8942;
         if request == CONF {
-            return self.list_interfaces(place);
+            return self.list_interfaces(user_addr);
         }
-        let asked = self.read(place, IFREQ_BYTES)?;
-        let is_meant = |one: &Interface| {
+        let ifreq = self.read(user_addr, IFREQ_BYTES)?;
+        let matches_target = |interface: &Interface| {
             if request == NAME {
-                one.index == get_u32(&asked, NAME_BYTES)
+                interface.index == get_u32(&ifreq, NAME_BYTES)
             } else {
-                asked.starts_with(one.name)
+                ifreq.starts_with(interface.name)
             }
         };
-        let one = self.os.interfaces().find(is_meant).ok_or(Errno::ENODEV)?;
-        let address = one.address.ok_or(Errno::EADDRNOTAVAIL);
-        let answer = match request {
-            NAME | INDEX => one.with(&one.index.to_le_bytes()),
-            FLAGS => one.with(&(one.flags as u16).to_le_bytes()),
-            ADDR => one.with(&socket_address(address?.0)),
-            BRDADDR => {
-                one.with(&socket_address(if one.is_loopback() { [0; 4] } else { subnet(address?)[2] }))
-            }
-            NETMASK => one.with(&socket_address(subnet(address?)[0])),
-            MTU => one.with(&one.mtu.to_le_bytes()),
-            HWADDR => one.with(&[&one.hardware.to_le_bytes()[..], &one.mac].concat()),
-            TXQLEN => one.with(&QUEUE_LENGTH.to_le_bytes()),
+        let interface = self.os.interfaces().find(matches_target).ok_or(Errno::ENODEV)?;
+        let address = interface.address.ok_or(Errno::EADDRNOTAVAIL);
+        let response = match request {
+            NAME | INDEX => interface.encode_ifreq(&interface.index.to_le_bytes()),
+            FLAGS => interface.encode_ifreq(&(interface.flags as u16).to_le_bytes()),
+            ADDR => interface.encode_ifreq(&socket_address(address?.0)),
+            BRDADDR => interface.encode_ifreq(&socket_address(if interface.is_loopback() {
+                [0; 4]
+            } else {
+                subnet(address?)[2]
+            })),
+            NETMASK => interface.encode_ifreq(&socket_address(subnet(address?)[0])),
+            MTU => interface.encode_ifreq(&interface.mtu.to_le_bytes()),
+            HWADDR => interface.encode_ifreq(&[&interface.hardware.to_le_bytes()[..], &interface.mac].concat()),
+            TXQLEN => interface.encode_ifreq(&QUEUE_LENGTH.to_le_bytes()),
             _ => {
-                self.miss(format!("ioctl({request:#x})"), [0, request, place, 0, 0, 0]);
+                self.report_unsupported(format!("ioctl({request:#x})"), [0, request, user_addr, 0, 0, 0]);
                 return Err(Errno::ENOTTY.into());
             }
         };
-        self.write(place, &answer)?;
+        self.write(user_addr, &response)?;
         Ok(0)
     }
 
-    /// Into a `struct ifconf`; without a buffer, how long one would have to be.
-    fn list_interfaces(&mut self, place: u64) -> Answer {
-        let asked = self.read(place, 16)?;
-        let (room, to) = ((get_u32(&asked, 0) as i32).max(0) as usize, get_u64(&asked, 8));
-        let mut all: Vec<_> =
-            self.os.interfaces().filter_map(|one| Some(one.with(&socket_address(one.address?.0)))).collect();
+    /// Implements `SIOCGIFCONF`. With a null buffer, reports only the required size.
+    fn list_interfaces(&mut self, user_addr: u64) -> SyscallResult {
+        let ifreq = self.read(user_addr, 16)?;
+        let (space_left, to) = ((get_u32(&ifreq, 0) as i32).max(0) as usize, get_u64(&ifreq, 8));
+        let mut all: Vec<_> = self
+            .os
+            .interfaces()
+            .filter_map(|interface| Some(interface.encode_ifreq(&socket_address(interface.address?.0))))
+            .collect();
         if to != 0 {
-            all.truncate(room / IFREQ_BYTES);
+            all.truncate(space_left / IFREQ_BYTES);
             self.write(to, all.as_flattened())?;
         }
-        self.write_u32(place, (all.len() * IFREQ_BYTES) as u32)?;
+        self.write_u32(user_addr, (all.len() * IFREQ_BYTES) as u32)?;
         Ok(0)
     }
 }

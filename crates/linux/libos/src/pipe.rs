@@ -1,45 +1,43 @@
-//! Pipes, named or not.
+//! Pipes and FIFOs.
 //!
-//! Invariant: a write of up to 4096 bytes goes in as a whole or not at all; a pipe never holds more than its capacity.
-//! That is counted as Linux counts it, in pages, which small writes share and others begin anew: programs see it when a
-//! write would wait.
+//! Writes of up to 4096 bytes are atomic. As on Linux, capacity is counted in pages: a small write may share
+//! the last page, and other writes start new pages. Programs can observe this through when a write blocks.
 
+use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{Kind, O_CLOEXEC, O_DIRECT, O_NONBLOCK, O_WRONLY, Ready};
+use crate::file::{FileKind, O_CLOEXEC, O_DIRECT, O_NONBLOCK, O_WRONLY, Readiness};
 use crate::kernel::Libos;
-use crate::turn::{Answer, Turn};
 use crate::vfs::Ino;
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-const CAPACITY: usize = 64 << 10;
-const CAPACITY_MAX: usize = 1 << 20;
-/// Writes up to here are not torn (`PIPE_BUF`): they fit into a page.
+const DEFAULT_CAPACITY: usize = 64 << 10;
+const MAX_CAPACITY: usize = 1 << 20;
+/// Page size, which is also the atomic write limit (`PIPE_BUF`).
 const PAGE: usize = 4096;
-/// Most pipes of a machine.
-const PIPES_MAX: usize = 1 << 16;
+const MAX_PIPES: usize = 1 << 16;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Pipe {
     bytes: VecDeque<u8>,
-    /// Its pages, oldest first: where in each the bytes begin, and end.
+    /// Start and end offset of the data in each page, oldest first.
     pages: VecDeque<(usize, usize)>,
     capacity: usize,
     pub(crate) readers: u32,
     pub(crate) writers: u32,
-    /// How often it has been opened by name: for reading, and for writing.
-    pub(crate) opened: [u64; 2],
-    /// Its name in the tree, if it has one.
+    /// How many times the FIFO has been opened for reading and for writing.
+    pub(crate) open_counts: [u64; 2],
+    /// The inode of a FIFO.
     pub(crate) ino: Option<Ino>,
-    /// Its permissions, which nobody asks about but `fstat`.
+    /// Permissions, used only by `fstat`.
     pub(crate) mode: u32,
-    /// The session of the desk at its other end, and whether that writes.
-    pub(crate) desk: Option<(u64, bool)>,
+    /// The exec session at the other end, and whether the session is the writer.
+    pub(crate) exec_session: Option<(u64, bool)>,
 }
 
-/// A copy of a queue's first bytes, made by slices.
-pub(crate) fn front(bytes: &VecDeque<u8>, max: usize) -> Vec<u8> {
+/// Copies up to `max` bytes from the front of a queue.
+pub(crate) fn copy_front(bytes: &VecDeque<u8>, max: usize) -> Vec<u8> {
     let (first, second) = bytes.as_slices();
     let first = &first[..max.min(first.len())];
     [first, &second[..(max - first.len()).min(second.len())]].concat()
@@ -51,32 +49,32 @@ impl Pipe {
     }
 
     fn take(&mut self, max: usize) -> Vec<u8> {
-        let taken = front(&self.bytes, max);
+        let taken = copy_front(&self.bytes, max);
         self.bytes.drain(..taken.len());
-        let mut left = taken.len();
-        while let Some((begin, end)) = self.pages.front_mut().filter(|_| left > 0) {
-            let piece = left.min(*end - *begin);
-            *begin += piece;
-            left -= piece;
-            if begin == end {
+        let mut remaining = taken.len();
+        while let Some((start, end)) = self.pages.front_mut().filter(|_| remaining > 0) {
+            let chunk = remaining.min(*end - *start);
+            *start += chunk;
+            remaining -= chunk;
+            if start == end {
                 self.pages.pop_front();
             }
         }
         taken
     }
 
-    /// How many bytes went in.
+    /// Appends as much as fits, and returns the number of bytes.
     fn put(&mut self, bytes: &[u8]) -> usize {
-        let odd = bytes.len() % PAGE;
+        let partial = bytes.len() % PAGE;
         let mut done = 0;
-        if let Some((_, end)) = self.pages.back_mut().filter(|page| odd > 0 && page.1 + odd <= PAGE) {
-            *end += odd;
-            done = odd;
+        if let Some((_, end)) = self.pages.back_mut().filter(|page| partial > 0 && page.1 + partial <= PAGE) {
+            *end += partial;
+            done = partial;
         }
         while done < bytes.len() && !self.is_full() {
-            let piece = (bytes.len() - done).min(PAGE);
-            self.pages.push_back((0, piece));
-            done += piece;
+            let chunk = (bytes.len() - done).min(PAGE);
+            self.pages.push_back((0, chunk));
+            done += chunk;
         }
         self.bytes.extend(&bytes[..done]);
         done
@@ -85,26 +83,25 @@ impl Pipe {
 
 impl Libos {
     pub(crate) fn new_pipe(&mut self) -> Result<u32, Errno> {
-        if self.pipes.len() >= PIPES_MAX {
+        if self.pipes.len() >= MAX_PIPES {
             return Err(Errno::ENFILE);
         }
         Ok(self.pipes.insert(Pipe {
             bytes: VecDeque::new(),
             pages: VecDeque::new(),
-            capacity: CAPACITY,
+            capacity: DEFAULT_CAPACITY,
             readers: 0,
             writers: 0,
-            opened: [0; 2],
+            open_counts: [0; 2],
             ino: None,
             mode: 0o600,
-            desk: None,
+            exec_session: None,
         }))
     }
 
-    /// `None`: nothing there yet.
-    /// What a read would take, left where it is.
+    /// Returns up to `max` bytes without consuming them.
     pub(crate) fn peek_pipe(&self, id: u32, max: usize) -> Vec<u8> {
-        self.pipes.get(id).map(|pipe| front(&pipe.bytes, max)).unwrap_or_default()
+        self.pipes.get(id).map(|pipe| copy_front(&pipe.bytes, max)).unwrap_or_default()
     }
 
     pub(crate) fn read_pipe(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
@@ -112,44 +109,43 @@ impl Libos {
         if pipe.bytes.is_empty() {
             return Ok((pipe.writers == 0 || max == 0).then(Vec::new));
         }
-        let (was_full, taken, desk) = (pipe.is_full(), pipe.take(max), pipe.desk);
+        let (was_full, taken, exec_session) = (pipe.is_full(), pipe.take(max), pipe.exec_session);
         if was_full {
-            self.notify(Key::Pipe(id), Ready::OUT);
+            self.notify(WaitKey::Pipe(id), Readiness::OUT);
         }
-        if let Some((session, true)) = desk {
-            self.feed(session);
+        if let Some((session, true)) = exec_session {
+            self.forward_stdin(session);
         }
         Ok(Some(taken))
     }
 
-    /// How many bytes went in.
+    /// Returns the number of bytes written.
     pub(crate) fn write_pipe(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
         let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
         if pipe.readers == 0 {
             return Err(Errno::EPIPE);
         }
-        let (len, desk) = (pipe.put(bytes), pipe.desk);
+        let (len, exec_session) = (pipe.put(bytes), pipe.exec_session);
         if len > 0 {
-            self.notify(Key::Pipe(id), Ready::IN);
+            self.notify(WaitKey::Pipe(id), Readiness::IN);
         }
-        if let Some((session, false)) = desk {
-            self.listen_to(session);
+        if let Some((session, false)) = exec_session {
+            self.forward_output(session);
         }
         Ok(len)
     }
 
-    /// What an end is ready for.
-    pub(crate) fn pipe_ready(&self, id: u32, reads: bool, writes: bool) -> Ready {
-        let Some(pipe) = self.pipes.get(id) else { return Ready::ERR };
-        let has_room = !pipe.is_full();
-        let had_writer = pipe.ino.is_none() || pipe.opened[1] > 0;
-        let in_ =
-            Ready::IN.when(!pipe.bytes.is_empty()).and(Ready::HUP.when(pipe.writers == 0 && had_writer));
-        let out = Ready::OUT.when(has_room).and(Ready::ERR.when(pipe.readers == 0));
+    pub(crate) fn pipe_ready(&self, id: u32, reads: bool, writes: bool) -> Readiness {
+        let Some(pipe) = self.pipes.get(id) else { return Readiness::ERR };
+        let has_space = !pipe.is_full();
+        let had_writer = pipe.ino.is_none() || pipe.open_counts[1] > 0;
+        let readable =
+            Readiness::IN.when(!pipe.bytes.is_empty()).union(Readiness::HUP.when(pipe.writers == 0 && had_writer));
+        let writable = Readiness::OUT.when(has_space).union(Readiness::ERR.when(pipe.readers == 0));
         match (reads, writes) {
-            (true, false) => in_,
-            (false, _) => out,
-            (true, true) => in_.and(out),
+            (true, false) => readable,
+            (false, _) => writable,
+            (true, true) => readable.union(writable),
         }
     }
 
@@ -159,19 +155,19 @@ impl Libos {
         pipe.writers -= u32::from(writes);
         if pipe.readers + pipe.writers == 0 {
             let ino = self.pipes.remove(id).and_then(|pipe| pipe.ino);
-            ino.into_iter().for_each(|ino| self.vfs.forget_pipe(ino));
+            ino.into_iter().for_each(|ino| self.vfs.detach_pipe(ino));
         }
-        self.notify(Key::Pipe(id), Ready::ALL);
+        self.notify(WaitKey::Pipe(id), Readiness::ALL);
     }
 
-    /// Bytes that could be read.
+    /// Returns the number of buffered bytes.
     pub(crate) fn pipe_len(&self, id: u32) -> usize {
         self.pipes.get(id).map_or(0, |pipe| pipe.bytes.len())
     }
 }
 
-impl Turn<'_> {
-    pub(crate) fn pipe(&mut self, to: u64, flags: u64) -> Answer {
+impl SyscallContext<'_> {
+    pub(crate) fn pipe(&mut self, to: u64, flags: u64) -> SyscallResult {
         let flags = flags as u32;
         if flags & !(O_CLOEXEC | O_NONBLOCK | O_DIRECT) != 0 {
             return Err(Errno::EINVAL.into());
@@ -181,14 +177,14 @@ impl Turn<'_> {
             (pipe.readers, pipe.writers) = (1, 1);
         }
         let path = alloc::format!("pipe:[{id}]").into_bytes();
-        let reader = match self.open_new(Kind::PipeIn(id), flags, &path) {
+        let reader = match self.open_anonymous(FileKind::PipeReader(id), flags, &path) {
             Ok(fd) => fd,
             Err(errno) => {
                 self.os.close_pipe(id, false, true);
                 return Err(errno.into());
             }
         };
-        let writer = match self.open_new(Kind::PipeOut(id), flags | O_WRONLY, &path) {
+        let writer = match self.open_anonymous(FileKind::PipeWriter(id), flags | O_WRONLY, &path) {
             Ok(fd) => fd,
             Err(errno) => {
                 let _ = self.close(reader);
@@ -203,24 +199,24 @@ impl Turn<'_> {
     }
 
     /// `F_GETPIPE_SZ` and `F_SETPIPE_SZ`.
-    pub(crate) fn pipe_capacity(&mut self, kind: &Kind, wanted: Option<u64>) -> Answer {
-        let (Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id)) = *kind else {
+    pub(crate) fn pipe_capacity(&mut self, kind: &FileKind, requested: Option<u64>) -> SyscallResult {
+        let (FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id)) = *kind else {
             return Err(Errno::EBADF.into());
         };
         let pipe = self.os.pipes.get_mut(id).ok_or(Errno::EBADF)?;
-        if let Some(wanted) = wanted {
-            if wanted > CAPACITY_MAX as u64 {
+        if let Some(requested) = requested {
+            if requested > MAX_CAPACITY as u64 {
                 return Err(Errno::EPERM.into());
             }
-            let capacity = (wanted as usize).max(PAGE).next_power_of_two();
+            let capacity = (requested as usize).max(PAGE).next_power_of_two();
             if capacity < pipe.pages.len() * PAGE {
                 return Err(Errno::EBUSY.into());
             }
             pipe.capacity = capacity;
         }
         let capacity = pipe.capacity as u64;
-        if wanted.is_some() {
-            self.os.notify(Key::Pipe(id), Ready::OUT);
+        if requested.is_some() {
+            self.os.notify(WaitKey::Pipe(id), Readiness::OUT);
         }
         Ok(capacity)
     }

@@ -1,50 +1,49 @@
-//! Random numbers for programs: ChaCha20 from the machine's seed, so that they are the same on every replica.
+//! Guest randomness: ChaCha20 keyed with the machine's seed, so it is identical on every replica.
 //!
-//! Written here, and not taken from a crate: those choose by the CPU which vector instructions they use, and a native machine
-//! runs this where a guest's vector registers are (`pollux-native`).
+//! Existing crates select vector instructions by CPU, and would clobber the guest's live vector registers in
+//! `pollux-native`.
 //!
-//! Source: D. J. Bernstein, "ChaCha, a variant of Salsa20", with its 64-bit counter and a nonce of zeros.
+//! Source: D. J. Bernstein, "ChaCha, a variant of Salsa20", with a 64-bit counter and a zero nonce.
 
 const ROUNDS: usize = 20;
 const BLOCK: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Random {
+pub(crate) struct ChaChaRng {
     key: [u32; 8],
-    /// The next block's number.
     counter: u64,
     block: [u8; BLOCK],
-    /// Bytes of the block that have been given out.
+    /// Bytes of `block` already consumed.
     used: usize,
 }
 
-fn quarter(s: &mut [u32; 16], [a, b, c, d]: [usize; 4]) {
+fn quarter_round(s: &mut [u32; 16], [a, b, c, d]: [usize; 4]) {
     for (x, y, z, by) in [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)] {
         s[x] = s[x].wrapping_add(s[y]);
         s[z] = (s[z] ^ s[x]).rotate_left(by);
     }
 }
 
-impl Random {
+impl ChaChaRng {
     pub(crate) fn new(seed: &[u8; 32]) -> Self {
         let word = |i: usize| u32::from_le_bytes(core::array::from_fn(|byte| seed[i * 4 + byte]));
         Self { key: core::array::from_fn(word), counter: 0, block: [0; BLOCK], used: BLOCK }
     }
 
     fn next_block(&mut self) {
-        let mut first = [0; 16];
-        first[..4].copy_from_slice(&[0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574]);
-        first[4..12].copy_from_slice(&self.key);
-        (first[12], first[13]) = (self.counter as u32, (self.counter >> 32) as u32);
-        let mut state = first;
+        let mut initial = [0; 16];
+        initial[..4].copy_from_slice(&[0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574]);
+        initial[4..12].copy_from_slice(&self.key);
+        (initial[12], initial[13]) = (self.counter as u32, (self.counter >> 32) as u32);
+        let mut state = initial;
         for _ in 0..ROUNDS / 2 {
-            (0..4).for_each(|i| quarter(&mut state, [i, i + 4, i + 8, i + 12]));
+            (0..4).for_each(|i| quarter_round(&mut state, [i, i + 4, i + 8, i + 12]));
             (0..4).for_each(|i| {
-                quarter(&mut state, [i, (i + 1) % 4 + 4, (i + 2) % 4 + 8, (i + 3) % 4 + 12]);
+                quarter_round(&mut state, [i, (i + 1) % 4 + 4, (i + 2) % 4 + 8, (i + 3) % 4 + 12]);
             });
         }
-        for ((bytes, word), first) in self.block.chunks_exact_mut(4).zip(state).zip(first) {
-            bytes.copy_from_slice(&word.wrapping_add(first).to_le_bytes());
+        for ((bytes, word), initial) in self.block.chunks_exact_mut(4).zip(state).zip(initial) {
+            bytes.copy_from_slice(&word.wrapping_add(initial).to_le_bytes());
         }
         self.counter += 1;
         self.used = 0;
@@ -60,7 +59,7 @@ impl Random {
         }
     }
 
-    /// How many bytes have been given out.
+    /// Returns the number of bytes generated so far.
     pub(crate) fn position(&self) -> u64 {
         (self.counter * BLOCK as u64).wrapping_sub((BLOCK - self.used) as u64)
     }
@@ -70,18 +69,17 @@ impl Random {
 mod tests {
     use super::*;
 
-    /// The first block of a key and a nonce of zeros: RFC 8439, A.1, test vector 1.
+    /// RFC 8439, A.1, test vector 1: the first block for a zero key and nonce.
     #[test]
-    fn the_stream_is_chacha20s() {
-        let mut random = Random::new(&[0; 32]);
+    fn matches_chacha20_test_vectors() {
+        let mut random = ChaChaRng::new(&[0; 32]);
         assert_eq!(random.position(), 0);
         let mut bytes = [0; 70];
         random.fill(&mut bytes);
-        let first =
-            [0x76, 0xb8, 0xe0, 0xad, 0xa0, 0xf1, 0x3d, 0x90, 0x40, 0x5d, 0x6a, 0xe5, 0x53, 0x86, 0xbd, 0x28];
-        assert_eq!(bytes[..16], first);
+        let initial = [0x76, 0xb8, 0xe0, 0xad, 0xa0, 0xf1, 0x3d, 0x90, 0x40, 0x5d, 0x6a, 0xe5, 0x53, 0x86, 0xbd, 0x28];
+        assert_eq!(bytes[..16], initial);
         assert_eq!(bytes[60..64], [0xb2, 0xee, 0x65, 0x86]);
-        // Test vector 2: the block behind it.
+        // Test vector 2: the second block.
         assert_eq!(bytes[64..], [0x9f, 0x07, 0xe7, 0xbe, 0x55, 0x51]);
         assert_eq!(random.position(), 70);
     }

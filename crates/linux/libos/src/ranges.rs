@@ -1,81 +1,82 @@
-//! A map from ranges of addresses to what is there: areas of an address space, for the library OS and for back ends.
+//! An interval map from address ranges to values, used by the library OS and by backends.
 //!
-//! Invariant: ranges never overlap and are never empty. What is put over others takes their place; they are split.
+//! Ranges are never empty and never overlap. Inserting a range splits or replaces the ranges that it
+//! overlaps.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// What can be cut in two.
-pub trait Cut: Clone {
-    /// What is left of it without its first `bytes`.
+/// A value whose range can be split.
+pub trait Split: Clone {
+    /// Returns the value for the same range without its first `bytes`.
     #[must_use]
-    fn behind(&self, bytes: u64) -> Self;
+    fn skip_bytes(&self, bytes: u64) -> Self;
 }
 
-/// Ranges with values.
+/// A map from disjoint address ranges to values.
 #[derive(Clone, Debug)]
-pub struct Ranges<T> {
-    /// By first address: the first one behind, and the value.
+pub struct RangeMap<T> {
+    /// Maps each start address to the exclusive end and the value.
     ranges: BTreeMap<u64, (u64, T)>,
 }
 
-impl<T> Default for Ranges<T> {
+impl<T> Default for RangeMap<T> {
     fn default() -> Self {
         Self { ranges: BTreeMap::new() }
     }
 }
 
-impl<T: Cut> Ranges<T> {
-    /// The range that `addr` is in.
+impl<T: Split> RangeMap<T> {
+    /// Returns the range that contains `addr`.
     #[must_use]
-    pub fn at(&self, addr: u64) -> Option<(Range<u64>, &T)> {
+    pub fn get(&self, addr: u64) -> Option<(Range<u64>, &T)> {
         let (&start, (end, value)) = self.ranges.range(..=addr).next_back()?;
         (addr < *end).then_some((start..*end, value))
     }
 
-    /// The ranges that have an address in common with `range`, whole, rising.
-    pub fn over(&self, range: Range<u64>) -> impl DoubleEndedIterator<Item = (Range<u64>, &T)> {
-        let first = self.at(range.start).map_or(range.start, |(found, _)| found.start);
+    /// Returns the ranges that overlap `range`, unclipped and in ascending order.
+    pub fn overlapping(&self, range: Range<u64>) -> impl DoubleEndedIterator<Item = (Range<u64>, &T)> {
+        let first = self.get(range.start).map_or(range.start, |(found, _)| found.start);
         let end = range.end.max(first);
         self.ranges.range(first..end).map(|(&start, (end, value))| (start..*end, value))
     }
 
-    /// All ranges, rising.
+    /// Returns all ranges in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Range<u64>, &T)> {
         self.ranges.iter().map(|(&start, (end, value))| (start..*end, value))
     }
 
-    /// How many there are.
+    /// Returns the number of ranges.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the map is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Makes `addr` a border, if a range goes over it.
+    /// Splits the range that contains `addr` at that address.
     fn split(&mut self, addr: u64) {
         let Some((start, value)) =
-            self.at(addr).map(|(found, value)| (found.start, value.behind(addr - found.start)))
+            self.get(addr).map(|(found, value)| (found.start, value.skip_bytes(addr - found.start)))
         else {
             return;
         };
         if start == addr {
             return;
         }
-        if let Some(left) = self.ranges.get_mut(&start) {
-            let end = core::mem::replace(&mut left.0, addr);
+        if let Some(previous) = self.ranges.get_mut(&start) {
+            let end = core::mem::replace(&mut previous.0, addr);
             self.ranges.insert(addr, (end, value));
         }
     }
 
-    /// Takes out what is in `range`, cut to it.
-    pub fn take(&mut self, range: Range<u64>) -> Vec<(Range<u64>, T)> {
+    /// Removes and returns the parts that lie within `range`.
+    pub fn remove(&mut self, range: Range<u64>) -> Vec<(Range<u64>, T)> {
         if range.is_empty() {
             return Vec::new();
         }
@@ -89,60 +90,59 @@ impl<T: Cut> Ranges<T> {
         taken.collect()
     }
 
-    /// Puts a value over a range.
-    pub fn put(&mut self, range: Range<u64>, value: T) {
+    /// Sets the value of `range`, replacing any overlapped parts.
+    pub fn insert(&mut self, range: Range<u64>, value: T) {
         if !range.is_empty() {
-            self.take(range.clone());
+            self.remove(range.clone());
             self.ranges.insert(range.start, (range.end, value));
         }
     }
 
-    /// Changes what is in `range`.
-    pub fn change(&mut self, range: Range<u64>, mut change: impl FnMut(&mut T)) {
-        for (range, mut value) in self.take(range) {
+    /// Modifies the values within `range`, splitting at its bounds.
+    pub fn update(&mut self, range: Range<u64>, mut change: impl FnMut(&mut T)) {
+        for (range, mut value) in self.remove(range) {
             change(&mut value);
             self.ranges.insert(range.start, (range.end, value));
         }
     }
 
-    /// Joins neighbours of which `joins` says that they are one, around `range`.
-    pub fn join(&mut self, range: Range<u64>, joins: impl Fn(&Range<u64>, &T, &T) -> bool) {
+    /// Merges adjacent ranges in and around `range` if `can_merge` allows it.
+    pub fn merge(&mut self, range: Range<u64>, can_merge: impl Fn(&Range<u64>, &T, &T) -> bool) {
         let first = self.ranges.range(..range.start).next_back().map_or(range.start, |(&start, _)| start);
-        let starts: Vec<u64> =
-            self.ranges.range(first..=range.end.max(first)).map(|(&start, _)| start).collect();
-        let mut left = None;
+        let starts: Vec<u64> = self.ranges.range(first..=range.end.max(first)).map(|(&start, _)| start).collect();
+        let mut previous = None;
         for start in starts {
             let Some((end, value)) = self.ranges.get(&start) else { continue };
-            let joined = left.and_then(|left: u64| {
-                let (left_end, left_value) = self.ranges.get(&left)?;
-                (*left_end == start && joins(&(left..start), left_value, value)).then_some((left, *end))
+            let merged = previous.and_then(|previous: u64| {
+                let (left_end, left_value) = self.ranges.get(&previous)?;
+                (*left_end == start && can_merge(&(previous..start), left_value, value)).then_some((previous, *end))
             });
-            match joined {
+            match merged {
                 Some((into, end)) => {
                     self.ranges.remove(&start);
                     if let Some(into) = self.ranges.get_mut(&into) {
                         into.0 = end;
                     }
                 }
-                None => left = Some(start),
+                None => previous = Some(start),
             }
         }
     }
 
-    /// The highest free range of `len` bytes in `within`.
+    /// Returns the start of the highest gap of `len` bytes in `bounds`.
     #[must_use]
-    pub fn highest_gap(&self, within: Range<u64>, len: u64) -> Option<u64> {
-        let mut end = within.end;
-        for (&start, (range_end, _)) in self.ranges.range(..within.end).rev() {
-            if end.checked_sub(*range_end).is_some_and(|gap| gap >= len) && end - len >= within.start {
+    pub fn highest_gap(&self, bounds: Range<u64>, len: u64) -> Option<u64> {
+        let mut end = bounds.end;
+        for (&start, (range_end, _)) in self.ranges.range(..bounds.end).rev() {
+            if end.checked_sub(*range_end).is_some_and(|gap| gap >= len) && end - len >= bounds.start {
                 return Some(end - len);
             }
             end = end.min(start);
-            if end <= within.start {
+            if end <= bounds.start {
                 return None;
             }
         }
-        end.checked_sub(len).filter(|&start| start >= within.start)
+        end.checked_sub(len).filter(|&start| start >= bounds.start)
     }
 }
 
@@ -150,28 +150,28 @@ impl<T: Cut> Ranges<T> {
 mod tests {
     use super::*;
 
-    impl Cut for u64 {
-        fn behind(&self, bytes: u64) -> Self {
+    impl Split for u64 {
+        fn skip_bytes(&self, bytes: u64) -> Self {
             self + bytes
         }
     }
 
     #[test]
-    fn what_is_put_over_others_splits_them_and_leaves_no_gap() {
-        let mut ranges = Ranges::default();
-        ranges.put(0..100, 0);
-        ranges.put(30..40, 1000);
+    fn insert_splits_overlapped_ranges() {
+        let mut ranges = RangeMap::default();
+        ranges.insert(0..100, 0);
+        ranges.insert(30..40, 1000);
         let all: Vec<_> = ranges.iter().map(|(range, &value)| (range, value)).collect();
         assert_eq!(all, [(0..30, 0), (30..40, 1000), (40..100, 40)]);
-        assert_eq!(ranges.over(35..45).count(), 2);
+        assert_eq!(ranges.overlapping(35..45).count(), 2);
         assert_eq!(ranges.highest_gap(0..100, 1), None);
-        ranges.take(50..60);
+        ranges.remove(50..60);
         assert_eq!(ranges.highest_gap(0..100, 10), Some(50));
         assert_eq!(ranges.highest_gap(0..100, 11), None);
-        ranges.join(0..100, |left, a, b| *a + (left.end - left.start) == *b);
+        ranges.merge(0..100, |previous, a, b| *a + (previous.end - previous.start) == *b);
         assert_eq!(ranges.len(), 4);
-        ranges.put(30..40, 30);
-        ranges.join(30..40, |left, a, b| *a + (left.end - left.start) == *b);
-        assert_eq!(ranges.at(45).map(|(range, _)| range), Some(0..50));
+        ranges.insert(30..40, 30);
+        ranges.merge(30..40, |previous, a, b| *a + (previous.end - previous.start) == *b);
+        assert_eq!(ranges.get(45).map(|(range, _)| range), Some(0..50));
     }
 }

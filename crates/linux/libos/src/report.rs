@@ -1,57 +1,52 @@
-//! What programs have asked for that is not there: each once, with how often, so that nothing is missing silently.
+//! Counts the unsupported syscalls and options that the guest uses, so that none fails silently.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Most different entries that are kept.
-const ENTRIES_MAX: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
-/// Something that is not there.
+/// An unsupported syscall or option that the guest has used.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Missing {
-    /// The call, and which part of it: `prctl(37)`, `socket(family 16)`.
-    pub what: String,
-    /// The program that asked first.
+pub struct UnsupportedFeature {
+    /// The syscall and option, such as `prctl(37)` or `socket(family 16)`.
+    pub feature: String,
+    /// The first program that used it.
     pub program: String,
-    /// The call's arguments, that time.
+    /// The syscall arguments of the first use.
     pub args: [u64; 6],
-    /// How often it was asked for.
+    /// Number of uses.
     pub count: u64,
 }
 
-impl core::fmt::Display for Missing {
+impl core::fmt::Display for UnsupportedFeature {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        // A program chooses its own name.
-        let (program, what) = (self.program.escape_debug(), self.what.escape_debug());
+        // The guest controls the program name, so escape it.
+        let (program, feature) = (self.program.escape_debug(), self.feature.escape_debug());
         let args = self.args.map(|arg| alloc::format!("{arg:#x}")).join(", ");
-        write!(
-            f,
-            "{program} has asked for {what}, which is not there ({} times, first with {args})",
-            self.count
-        )
+        write!(f, "{program} used unsupported {feature} (count: {}, first arguments: {args})", self.count)
     }
 }
 
-/// All that is missing.
+/// All unsupported features that the guest has used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Report {
-    entries: BTreeMap<String, Missing>,
+pub struct UnsupportedReport {
+    entries: BTreeMap<String, UnsupportedFeature>,
 }
 
-impl Report {
-    pub(crate) fn note(&mut self, what: String, program: &[u8], args: [u64; 6]) {
-        if let Some(entry) = self.entries.get_mut(&what) {
+impl UnsupportedReport {
+    pub(crate) fn record(&mut self, feature: String, program: &[u8], args: [u64; 6]) {
+        if let Some(entry) = self.entries.get_mut(&feature) {
             entry.count += 1;
-        } else if self.entries.len() < ENTRIES_MAX {
+        } else if self.entries.len() < MAX_ENTRIES {
             let program = String::from_utf8_lossy(program).into_owned();
-            self.entries.insert(what.clone(), Missing { what, program, args, count: 1 });
+            self.entries.insert(feature.clone(), UnsupportedFeature { feature, program, args, count: 1 });
         }
     }
 
-    /// What is missing, by name.
+    /// Returns the features sorted by name.
     #[must_use]
-    pub fn missing(&self) -> Vec<Missing> {
+    pub fn features(&self) -> Vec<UnsupportedFeature> {
         self.entries.values().cloned().collect()
     }
 }

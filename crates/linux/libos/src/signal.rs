@@ -1,16 +1,16 @@
-//! Signals: who gets them, what they come to, and the way into a handler and back.
+//! Signal generation and delivery.
 //!
-//! Invariant: a signal is delivered only where a task goes back to its program, so at a system call, a fault, or the end of
-//! a turn. A standard signal is pending once, a real-time signal as often as it was sent, within a bound.
+//! Signals are delivered only when a task returns to guest code: after a syscall, a fault or the end of a
+//! quantum. A standard signal is pending at most once. Real-time signals queue up to a limit.
 //!
-//! Not here: the calls that programs make about signals (`signal_calls`), the layout of frames (`arch`).
+//! The signal syscalls are in `signal_calls`, and the frame layout is in `arch`.
 
-use crate::arch::{Frame, put_u32, put_u64};
+use crate::arch::{SignalFrame, put_u32, put_u64};
 use crate::backend::{Access, Fault, FaultKind, TaskId};
+use crate::context::{Restart, SyscallContext};
 use crate::errno::Errno;
 use crate::kernel::Libos;
-use crate::task::State;
-use crate::turn::{Interrupted, Turn};
+use crate::task::TaskState;
 use alloc::vec::Vec;
 
 pub(crate) const SIGHUP: u32 = 1;
@@ -34,15 +34,14 @@ pub(crate) const SIGTTOU: u32 = 22;
 pub(crate) const SIGURG: u32 = 23;
 pub(crate) const SIGXFSZ: u32 = 25;
 pub(crate) const SIGWINCH: u32 = 28;
-/// Signals are numbered from 1 to here.
-pub(crate) const SIGNALS: u32 = 64;
+/// Highest signal number. Numbering starts at 1.
+pub(crate) const MAX_SIGNAL: u32 = 64;
 
-/// Most signals that are pending for one task or process.
-const PENDING_MAX: usize = 1024;
+/// Limit on pending signals per task or process.
+const MAX_PENDING: usize = 1024;
 
-/// `SIG_DFL` and `SIG_IGN`.
-const DEFAULT: u64 = 0;
-pub(crate) const IGNORE: u64 = 1;
+const SIG_DFL: u64 = 0;
+pub(crate) const SIG_IGN: u64 = 1;
 
 const SA_NOCLDSTOP: u64 = 1;
 pub(crate) const SA_NOCLDWAIT: u64 = 2;
@@ -56,51 +55,48 @@ const SS_ONSTACK: u64 = 1;
 pub(crate) const SS_DISABLE: u64 = 2;
 pub(crate) const SS_AUTODISARM: u64 = 1 << 31;
 
-/// What a program does about a signal.
+/// A signal disposition (`struct sigaction`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Action {
+pub(crate) struct SigAction {
     pub(crate) handler: u64,
     pub(crate) flags: u64,
     pub(crate) restorer: u64,
     pub(crate) mask: u64,
 }
 
-/// A signal with what is known of it: `siginfo_t`, of which the words behind the code differ by cause.
+/// The contents of a `siginfo_t`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Info {
+pub(crate) struct SigInfo {
     pub(crate) signal: u32,
     pub(crate) code: i32,
-    /// From byte 16 on.
+    /// The cause-specific fields, from byte 16.
     pub(crate) words: [u64; 4],
-    /// What a frame says of a fault: trap number, error code, address.
+    /// Trap number, error code and fault address for the signal frame.
     pub(crate) fault: [u64; 3],
 }
 
-/// The bit of a signal in a mask.
+/// Returns a signal's bit in a mask.
 pub(crate) fn bit(signal: u32) -> u64 {
     1u64.checked_shl(signal.wrapping_sub(1)).unwrap_or(0)
 }
 
-/// Signals that cannot be blocked.
 pub(crate) const UNBLOCKABLE: u64 = 1 << (SIGKILL - 1) | 1 << (SIGSTOP - 1);
 
-impl Info {
-    /// The kernel's own (`SI_KERNEL`).
+impl SigInfo {
+    /// Creates a signal sent by the kernel (`SI_KERNEL`).
     pub(crate) fn kernel(signal: u32) -> Self {
         Self { signal, code: 0x80, words: [0; 4], fault: [0; 3] }
     }
 
-    /// Sent by a process, with `kill` (0), `tgkill` (-6) or another code, and a value.
+    /// Creates a signal sent by a process. `code` is 0 for `kill` and -6 for `tgkill`.
     pub(crate) fn user(signal: u32, code: i32, pid: u32, value: u64) -> Self {
         Self { signal, code, words: [u64::from(pid), value, 0, 0], fault: [0; 3] }
     }
 
     pub(crate) fn fault(fault: Fault, is_mapped: bool) -> Self {
         let (signal, code) = match fault.kind {
-            FaultKind::Page(Access::Load | Access::Store | Access::Fetch) => {
-                (SIGSEGV, if is_mapped { 2 } else { 1 })
-            }
-            FaultKind::Beyond => (SIGBUS, 2),
+            FaultKind::Page(Access::Load | Access::Store | Access::Fetch) => (SIGSEGV, if is_mapped { 2 } else { 1 }),
+            FaultKind::BeyondEof => (SIGBUS, 2),
             FaultKind::Misaligned => (SIGBUS, 1),
             FaultKind::Illegal => (SIGILL, 1),
             FaultKind::Breakpoint => (SIGTRAP, 1),
@@ -110,7 +106,7 @@ impl Info {
         Self { signal, code, words, fault: [fault.code[0], fault.code[1], fault.addr] }
     }
 
-    /// `siginfo_t`.
+    /// Encodes a `siginfo_t`.
     pub(crate) fn bytes(&self) -> [u8; 128] {
         let mut to = [0; 128];
         put_u32(&mut to, 0, self.signal);
@@ -122,22 +118,21 @@ impl Info {
     }
 }
 
-/// Signals that have been sent and not delivered.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PendingSignals {
     pub(crate) set: u64,
     /// Oldest first.
-    infos: Vec<Info>,
+    infos: Vec<SigInfo>,
 }
 
-impl Pending {
-    /// False: too many.
-    fn push(&mut self, info: Info) -> bool {
-        let is_there = self.set & bit(info.signal) != 0;
-        if is_there && info.signal < 32 {
+impl PendingSignals {
+    /// Queues a signal. Returns `false` if the queue is full.
+    fn push(&mut self, info: SigInfo) -> bool {
+        let is_pending = self.set & bit(info.signal) != 0;
+        if is_pending && info.signal < 32 {
             return true;
         }
-        if self.infos.len() >= PENDING_MAX {
+        if self.infos.len() >= MAX_PENDING {
             return false;
         }
         self.set |= bit(info.signal);
@@ -145,14 +140,14 @@ impl Pending {
         true
     }
 
-    /// Takes the next one of `wanted`: lowest number first, a fault's before all.
-    pub(crate) fn take(&mut self, wanted: u64) -> Option<Info> {
-        let there = self.set & wanted;
-        if there == 0 {
+    /// Dequeues a signal in the given mask: fault signals first, then the lowest number.
+    pub(crate) fn take(&mut self, requested: u64) -> Option<SigInfo> {
+        let candidates = self.set & requested;
+        if candidates == 0 {
             return None;
         }
-        let faults = there & (bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE));
-        let signal = if faults != 0 { faults } else { there }.trailing_zeros() + 1;
+        let faults = candidates & (bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE));
+        let signal = if faults != 0 { faults } else { candidates }.trailing_zeros() + 1;
         let at = self.infos.iter().position(|info| info.signal == signal)?;
         let info = self.infos.remove(at);
         if !self.infos.iter().any(|info| info.signal == signal) {
@@ -161,115 +156,114 @@ impl Pending {
         Some(info)
     }
 
-    /// Forgets some.
-    pub(crate) fn forget(&mut self, signals: u64) {
+    pub(crate) fn discard(&mut self, signals: u64) {
         self.set &= !signals;
         self.infos.retain(|info| bit(info.signal) & signals == 0);
     }
 }
 
-/// What a signal does where the program says nothing.
 #[derive(PartialEq, Eq)]
-enum Default_ {
+enum DefaultAction {
     Ignore,
     Stop,
-    End,
+    Terminate,
 }
 
-fn default_of(signal: u32) -> Default_ {
+fn default_action(signal: u32) -> DefaultAction {
     match signal {
-        SIGCHLD | SIGCONT | SIGURG | SIGWINCH => Default_::Ignore,
-        SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => Default_::Stop,
-        _ => Default_::End,
+        SIGCHLD | SIGCONT | SIGURG | SIGWINCH => DefaultAction::Ignore,
+        SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => DefaultAction::Stop,
+        _ => DefaultAction::Terminate,
     }
 }
 
-fn is_ignored(action: &Action, signal: u32) -> bool {
-    action.handler == IGNORE || action.handler == DEFAULT && default_of(signal) == Default_::Ignore
+fn is_ignored(action: &SigAction, signal: u32) -> bool {
+    action.handler == SIG_IGN || action.handler == SIG_DFL && default_action(signal) == DefaultAction::Ignore
 }
 
-/// Sends a signal to one task. False: too many are pending.
-pub(crate) fn send_task(os: &mut Libos, id: TaskId, info: Info) -> bool {
+/// Sends a signal to one task. Returns `false` if its queue is full.
+pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
     let Some(task) = os.tasks.get(&id) else { return true };
-    let (pid, mask, waits_for) = (task.process, task.mask, waits_for(os, id));
-    before(os, pid, info.signal);
+    let (pid, mask, awaited_signals) = (task.process, task.mask, awaited_signals(os, id));
+    prepare_signal(os, pid, info.signal);
     let Some(process) = os.processes.get(&pid) else { return true };
     let bit = bit(info.signal);
     let is_blocked = mask & bit != 0;
-    if !is_blocked && waits_for & bit == 0 && is_ignored(&process.action(info.signal), info.signal) {
+    if !is_blocked && awaited_signals & bit == 0 && is_ignored(&process.action(info.signal), info.signal) {
         return true;
     }
     let Some(task) = os.tasks.get_mut(&id) else { return true };
-    let is_taken = task.pending.push(info);
-    if !is_blocked || waits_for & bit != 0 {
-        os.rouse(id);
+    let accepted = task.pending.push(info);
+    if !is_blocked || awaited_signals & bit != 0 {
+        os.wake_task(id);
     }
     if is_blocked {
-        os.notify(crate::waits::Key::Signal(id), crate::file::Ready::IN);
+        os.notify(crate::wait_queue::WaitKey::Signal(id), crate::file::Readiness::IN);
     }
-    is_taken
+    accepted
 }
 
-/// What a task waits for in `rt_sigtimedwait`, and its like.
-fn waits_for(os: &Libos, id: TaskId) -> u64 {
-    os.tasks.get(&id).filter(|task| task.state == State::Waiting).map_or(0, |task| {
-        let is_signal = |ticket: &crate::waits::Ticket| ticket.0 == crate::waits::Key::Signal(id);
-        if task.tickets.iter().any(is_signal) { u64::MAX } else { 0 }
+/// Returns all signals if the task is blocked in `rt_sigtimedwait` or on a signalfd, and none otherwise.
+fn awaited_signals(os: &Libos, id: TaskId) -> u64 {
+    os.tasks.get(&id).filter(|task| task.state == TaskState::Blocked).map_or(0, |task| {
+        let is_signal = |ticket: &crate::wait_queue::WaitEntry| ticket.0 == crate::wait_queue::WaitKey::Signal(id);
+        if task.wait_entries.iter().any(is_signal) { u64::MAX } else { 0 }
     })
 }
 
-/// Sends a signal to a process: who does not block it takes it. False: too many are pending.
-pub(crate) fn send_process(os: &mut Libos, pid: u32, info: Info) -> bool {
-    before(os, pid, info.signal);
+/// Sends a signal to a process and wakes a task that does not block it. Returns `false` if the queue is full.
+pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
+    prepare_signal(os, pid, info.signal);
     let Some(process) = os.processes.get(&pid) else { return true };
     let bit = bit(info.signal);
     let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
-    let takes = |id: &TaskId| os.tasks.get(id).is_some_and(|task| task.mask & bit == 0);
-    let taker = tasks.iter().copied().find(takes);
-    let waiter = tasks.iter().copied().find(|&id| waits_for(os, id) & bit != 0);
+    let is_unblocked = |id: &TaskId| os.tasks.get(id).is_some_and(|task| task.mask & bit == 0);
+    let target = tasks.iter().copied().find(is_unblocked);
+    let waiter = tasks.iter().copied().find(|&id| awaited_signals(os, id) & bit != 0);
     let action = process.action(info.signal);
-    if taker.is_some() && waiter.is_none() && is_ignored(&action, info.signal) {
+    if target.is_some() && waiter.is_none() && is_ignored(&action, info.signal) {
         return true;
     }
     let Some(process) = os.processes.get_mut(&pid) else { return true };
-    let is_taken = process.pending.push(info);
-    for id in waiter.into_iter().chain(taker) {
-        os.rouse(id);
+    let accepted = process.pending.push(info);
+    for id in waiter.into_iter().chain(target) {
+        os.wake_task(id);
     }
-    os.signal_came(pid);
-    is_taken
+    os.notify_signal_waiters(pid);
+    accepted
 }
 
-/// Sends the kernel's signal to a group of processes.
-pub(crate) fn send_group(os: &mut Libos, group: u32, signal: u32) {
+/// Sends a kernel signal to a process group.
+pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
     let members: Vec<u32> = os.processes.values().filter(|it| it.group == group).map(|it| it.id).collect();
     for pid in members {
-        send_process(os, pid, Info::kernel(signal));
+        send_to_process(os, pid, SigInfo::kernel(signal));
     }
 }
 
-/// A task takes some signals no more: if they wait for its process, the others look.
-pub(crate) fn pass_on(os: &mut Libos, pid: u32, signals: u64) {
+/// Wakes the other tasks of a process if one task can no longer take these pending signals.
+pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
     if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
-        process.tasks.clone().into_iter().for_each(|id| os.rouse(id));
+        process.tasks.clone().into_iter().for_each(|id| os.wake_task(id));
     }
 }
 
-/// What happens at once, blocked or not: a process that was stopped goes on, and of stopping and going on the last counts.
-fn before(os: &mut Libos, pid: u32, signal: u32) {
+/// Applies the effects that occur even for a blocked signal. Stop signals and `SIGCONT` cancel each other,
+/// and `SIGCONT` and `SIGKILL` resume a stopped process.
+fn prepare_signal(os: &mut Libos, pid: u32, signal: u32) {
     let stops = bit(SIGSTOP) | bit(SIGTSTP) | bit(SIGTTIN) | bit(SIGTTOU);
-    let undone = match signal {
+    let cancelled = match signal {
         SIGCONT => stops,
         SIGSTOP | SIGTSTP | SIGTTIN | SIGTTOU => bit(SIGCONT),
         _ => 0,
     };
-    if undone != 0 {
+    if cancelled != 0 {
         let Some(process) = os.processes.get_mut(&pid) else { return };
-        process.pending.forget(undone);
+        process.pending.discard(cancelled);
         let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
         for id in tasks {
             if let Some(task) = os.tasks.get_mut(&id) {
-                task.pending.forget(undone);
+                task.pending.discard(cancelled);
             }
         }
     }
@@ -278,77 +272,76 @@ fn before(os: &mut Libos, pid: u32, signal: u32) {
     }
 }
 
-/// A fault's signal: it cannot be ignored or put off.
-pub(crate) fn force(os: &mut Libos, id: TaskId, info: Info) {
+/// Sends a fault signal, which cannot be ignored or blocked.
+pub(crate) fn force(os: &mut Libos, id: TaskId, info: SigInfo) {
     let Some(task) = os.tasks.get_mut(&id) else { return };
     let is_blocked = task.mask & bit(info.signal) != 0;
     task.mask &= !bit(info.signal);
     let pid = task.process;
     if let Some(process) = os.processes.get_mut(&pid)
-        && (is_blocked || process.action(info.signal).handler == IGNORE)
+        && (is_blocked || process.action(info.signal).handler == SIG_IGN)
     {
-        process.actions[info.signal as usize - 1] = Action::default();
+        process.actions[info.signal as usize - 1] = SigAction::default();
     }
     if let Some(task) = os.tasks.get_mut(&id) {
         task.pending.push(info);
     }
 }
 
-impl Turn<'_> {
-    /// The process's pending signals that this task may take. As in Linux, a handler runs in the first thread unless that
-    /// blocks it: programs count on its call being interrupted.
+impl SyscallContext<'_> {
+    /// Returns the process-wide pending signals that this task may take. As on Linux, the main thread runs a
+    /// handler unless it blocks the signal. Programs rely on this to interrupt its syscall.
     fn shared_signals(&self) -> u64 {
         let Some(process) = self.os.processes.get(&self.pid).filter(|it| it.pending.set != 0) else {
             return 0;
         };
         let first = process.tasks.first().filter(|&&id| id != self.id).and_then(|id| self.os.tasks.get(id));
-        let first = first.filter(|task| task.state == State::Ready);
-        process.pending.set
-            & !first.map_or(0, |task| !task.mask & process.signals_with(|handler| handler > IGNORE))
+        let first = first.filter(|task| task.state == TaskState::Ready);
+        process.pending.set & !first.map_or(0, |task| !task.mask & process.signals_with(|handler| handler > SIG_IGN))
     }
 
-    /// Whether a signal waits to be delivered to this task.
+    /// Returns whether an unblocked signal is pending for this task.
     pub(crate) fn has_signal(&mut self) -> bool {
         let task = self.task();
         let (mask, own) = (task.mask, task.pending.set);
         (own | self.shared_signals()) & !mask != 0
     }
 
-    /// A call that waited ends for a signal, or will be made again.
-    pub(crate) fn interrupt(&mut self, kind: Interrupted) {
+    /// Interrupts a blocked syscall, which either restarts or fails with `EINTR`.
+    pub(crate) fn interrupt(&mut self, restart: Restart) {
         let task = self.task();
         let (mask, own) = (task.mask, task.pending.set);
         task.progress = Default::default();
         let pinned = core::mem::take(&mut task.pinned);
-        if let Some(file) = task.opening.take() {
+        if let Some(file) = task.opening_fifo.take() {
             self.os.close_file(file);
         }
-        self.os.unpin(pinned, self.back);
+        self.os.unpin(pinned, self.backend);
         let waiting = (own | self.shared_signals()) & !mask;
         let action = self.process().action(waiting.trailing_zeros() + 1);
-        let is_handled = action.handler > IGNORE;
+        let is_handled = action.handler > SIG_IGN;
         if !is_handled
-            || kind == Interrupted::Always
-            || kind == Interrupted::Again && action.flags & SA_RESTART != 0
+            || restart == Restart::Always
+            || restart == Restart::IfRequested && action.flags & SA_RESTART != 0
         {
-            self.regs.pc = self.regs.again;
+            self.regs.pc = self.regs.restart_pc;
         } else {
             self.regs.set_result(u64::from(Errno::EINTR.0).wrapping_neg());
         }
-        self.leave_queues();
+        self.leave_wait_queues();
     }
 
-    /// A call that does not wait after all is in no queue.
-    pub(crate) fn leave_queues(&mut self) {
+    /// Removes the task from all wait queues and cancels its timeout.
+    pub(crate) fn leave_wait_queues(&mut self) {
         let task = self.task();
-        let (tickets, alarm) = (core::mem::take(&mut task.tickets), task.alarm.take());
-        tickets.into_iter().for_each(|ticket| self.os.waits.leave(ticket));
+        let (tickets, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
+        tickets.into_iter().for_each(|ticket| self.os.wait_queues.remove(ticket));
         if let Some(alarm) = alarm {
             self.os.alarms.cancel(alarm);
         }
     }
 
-    /// Delivers what is pending and not blocked. The task may be gone afterwards, or stopped.
+    /// Delivers all unblocked pending signals. This may stop or terminate the task.
     pub(crate) fn deliver_signals(&mut self) {
         while self.os.current == Some(self.id) {
             let mask = self.task().mask;
@@ -365,42 +358,42 @@ impl Turn<'_> {
             if is_ignored(&action, info.signal) {
                 continue;
             }
-            if action.handler != DEFAULT {
-                self.handle(&info, &action);
-            } else if default_of(info.signal) == Default_::Stop {
+            if action.handler != SIG_DFL {
+                self.enter_handler(&info, &action);
+            } else if default_action(info.signal) == DefaultAction::Stop {
                 let regs = *self.regs;
                 self.os.stop_process(self.pid, info.signal, &regs);
             } else {
-                self.end_process(info.signal as i32 & 0x7f);
+                self.exit_process(info.signal as i32 & 0x7f);
             }
         }
     }
 
-    /// Puts the task into a handler.
-    fn handle(&mut self, info: &Info, action: &Action) {
+    /// Pushes a signal frame and redirects the task to the handler.
+    fn enter_handler(&mut self, info: &SigInfo, action: &SigAction) {
         let task = self.task();
-        let [base, flags, size] = task.stack;
+        let [base, flags, size] = task.alt_stack;
         let old_mask = task.old_mask.take().unwrap_or(task.mask);
         let stack = self.regs.stack();
-        let is_on = base != 0 && stack.wrapping_sub(base) <= size;
-        let uses = action.flags & SA_ONSTACK != 0 && flags & SS_DISABLE == 0 && size != 0;
-        let (stack, is_on_now) =
-            if uses && !is_on { (base.wrapping_add(size), true) } else { (stack, is_on) };
-        let shown = if is_on_now && is_on { flags | SS_ONSTACK } else { flags };
-        let frame = Frame {
+        let on_alt_stack = base != 0 && stack.wrapping_sub(base) <= size;
+        let use_alt_stack = action.flags & SA_ONSTACK != 0 && flags & SS_DISABLE == 0 && size != 0;
+        let (stack, will_be_on_alt_stack) =
+            if use_alt_stack && !on_alt_stack { (base.wrapping_add(size), true) } else { (stack, on_alt_stack) };
+        let reported = if will_be_on_alt_stack && on_alt_stack { flags | SS_ONSTACK } else { flags };
+        let frame = SignalFrame {
             handler: action.handler,
             restorer: (action.flags & SA_RESTORER != 0).then_some(action.restorer),
             signal: info.signal,
             info: info.bytes(),
             mask: old_mask,
-            stack: [base, shown, size],
+            stack: [base, reported, size],
             fault: info.fault,
         };
-        let vectors = self.back.vectors();
+        let vectors = self.backend.vectors();
         let mut regs = *self.regs;
         if crate::arch::push_frame(self, &mut regs, stack, &vectors, &frame).is_none() {
-            // No room for the frame: Linux ends the process with a fault that cannot be handled.
-            self.end_process(SIGSEGV as i32);
+            // As on Linux, failing to push the frame kills the process with `SIGSEGV`.
+            self.exit_process(SIGSEGV as i32);
             return;
         }
         *self.regs = regs;
@@ -408,15 +401,15 @@ impl Turn<'_> {
         let task = self.task();
         task.mask = (task.mask | action.mask | own) & !UNBLOCKABLE;
         if flags & SS_AUTODISARM != 0 {
-            task.stack = [0, SS_DISABLE, 0];
+            task.alt_stack = [0, SS_DISABLE, 0];
         }
         if action.flags & SA_RESETHAND != 0 {
-            self.process().actions[info.signal as usize - 1].handler = DEFAULT;
+            self.process().actions[info.signal as usize - 1].handler = SIG_DFL;
         }
     }
 
-    /// Whether its parent wants to hear of a child that stops.
-    pub(crate) fn hears_stops(action: &Action) -> bool {
+    /// Returns whether a `SIGCHLD` action asks for notification of stopped children.
+    pub(crate) fn wants_stop_notification(action: &SigAction) -> bool {
         action.flags & SA_NOCLDSTOP == 0
     }
 }

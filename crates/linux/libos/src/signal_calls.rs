@@ -1,36 +1,36 @@
-//! The calls that programs make about signals.
+//! Signal syscalls.
 
 use crate::arch::{get_u32, get_u64};
 use crate::backend::TaskId;
+use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
 use crate::signal::{
-    self, Action, IGNORE, Info, SIGCHLD, SIGNALS, SS_AUTODISARM, SS_DISABLE, UNBLOCKABLE, bit,
+    self, MAX_SIGNAL, SIG_IGN, SIGCHLD, SS_AUTODISARM, SS_DISABLE, SigAction, SigInfo, UNBLOCKABLE, bit,
 };
-use crate::turn::{Answer, Halt, Interrupted, Turn};
-use crate::waits::Key;
+use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 
-/// Least size of a signal stack.
+/// Minimum size of an alternate signal stack.
 const MINSIGSTKSZ: u64 = 2048;
 const SIG_BLOCK: u64 = 0;
 const SIG_UNBLOCK: u64 = 1;
 const SIG_SETMASK: u64 = 2;
 const SI_TKILL: i32 = -6;
 
-impl Turn<'_> {
-    pub(crate) fn sigaction(&mut self, signal: u64, new: u64, old: u64, size: u64) -> Answer {
+impl SyscallContext<'_> {
+    pub(crate) fn sigaction(&mut self, signal: u64, new: u64, old: u64, size: u64) -> SyscallResult {
         let signal = signal as u32;
-        if size != 8 || !(1..=SIGNALS).contains(&signal) || new != 0 && bit(signal) & UNBLOCKABLE != 0 {
+        if size != 8 || !(1..=MAX_SIGNAL).contains(&signal) || new != 0 && bit(signal) & UNBLOCKABLE != 0 {
             return Err(Errno::EINVAL.into());
         }
         let before = self.process().action(signal);
-        let wanted = match new {
+        let requested = match new {
             0 => None,
             _ => {
                 let bytes = self.read(new, 32)?;
                 let (handler, flags) = (get_u64(&bytes, 0), get_u64(&bytes, 8));
                 let (restorer, mask) = (get_u64(&bytes, 16), get_u64(&bytes, 24));
-                Some(Action { handler, flags, restorer, mask: mask & !UNBLOCKABLE })
+                Some(SigAction { handler, flags, restorer, mask: mask & !UNBLOCKABLE })
             }
         };
         if old != 0 {
@@ -38,15 +38,15 @@ impl Turn<'_> {
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
-        if let Some(action) = wanted {
+        if let Some(action) = requested {
             let process = self.process();
             process.actions[signal as usize - 1] = action;
-            if action.handler == IGNORE || action.handler == 0 && signal == SIGCHLD {
-                process.pending.forget(bit(signal));
+            if action.handler == SIG_IGN || action.handler == 0 && signal == SIGCHLD {
+                process.pending.discard(bit(signal));
                 let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
                 for id in tasks {
                     if let Some(task) = self.os.tasks.get_mut(&id) {
-                        task.pending.forget(bit(signal));
+                        task.pending.discard(bit(signal));
                     }
                 }
             }
@@ -54,7 +54,7 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn sigprocmask(&mut self, how: u64, new: u64, old: u64, size: u64) -> Answer {
+    pub(crate) fn sigprocmask(&mut self, how: u64, new: u64, old: u64, size: u64) -> SyscallResult {
         if size != 8 {
             return Err(Errno::EINVAL.into());
         }
@@ -68,13 +68,13 @@ impl Turn<'_> {
                 _ => return Err(Errno::EINVAL.into()),
             };
             self.task().mask = mask & !UNBLOCKABLE;
-            signal::pass_on(self.os, self.pid, mask & !before);
+            signal::retarget_shared_signals(self.os, self.pid, mask & !before);
         }
-        self.write_if(old, &before.to_le_bytes())?;
+        self.write_optional(old, &before.to_le_bytes())?;
         Ok(0)
     }
 
-    pub(crate) fn sigpending(&mut self, to: u64, size: u64) -> Answer {
+    pub(crate) fn sigpending(&mut self, to: u64, size: u64) -> SyscallResult {
         if size > 8 {
             return Err(Errno::EINVAL.into());
         }
@@ -84,14 +84,14 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn sigsuspend(&mut self, mask: u64, size: u64) -> Answer {
+    pub(crate) fn sigsuspend(&mut self, mask: u64, size: u64) -> SyscallResult {
         let mask = self.read_mask(mask, size)?;
-        self.borrow_mask(mask);
-        Err(Halt::Wait(Interrupted::Never))
+        self.set_temporary_mask(mask);
+        Err(SyscallExit::Block(Restart::Eintr))
     }
 
-    /// Another mask until the call has ended and what it lets in has been delivered.
-    pub(crate) fn borrow_mask(&mut self, mask: u64) {
+    /// Replaces the signal mask until the syscall returns and any unblocked signals are delivered.
+    pub(crate) fn set_temporary_mask(&mut self, mask: u64) {
         let task = self.task();
         if task.old_mask.is_none() {
             task.old_mask = Some(task.mask);
@@ -99,11 +99,11 @@ impl Turn<'_> {
         task.mask = mask & !UNBLOCKABLE;
     }
 
-    pub(crate) fn sigaltstack(&mut self, new: u64, old: u64) -> Answer {
+    pub(crate) fn sigaltstack(&mut self, new: u64, old: u64) -> SyscallResult {
         let stack = self.regs.stack();
-        let [base, flags, size] = self.task().stack;
-        let is_on = size != 0 && stack.wrapping_sub(base) < size;
-        let wanted = match new {
+        let [base, flags, size] = self.task().alt_stack;
+        let on_alt_stack = size != 0 && stack.wrapping_sub(base) < size;
+        let requested = match new {
             0 => None,
             _ => {
                 let bytes = self.read(new, 24)?;
@@ -111,17 +111,17 @@ impl Turn<'_> {
             }
         };
         if old != 0 {
-            let shown = if is_on { flags | 1 } else { flags };
-            let bytes: Vec<u8> = [base, shown, size].iter().flat_map(|word| word.to_le_bytes()).collect();
+            let reported = if on_alt_stack { flags | 1 } else { flags };
+            let bytes: Vec<u8> = [base, reported, size].iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
-        let Some([new_base, new_flags, new_size]) = wanted else { return Ok(0) };
-        if is_on {
+        let Some([new_base, new_flags, new_size]) = requested else { return Ok(0) };
+        if on_alt_stack {
             return Err(Errno::EPERM.into());
         }
         let mode = new_flags & !SS_AUTODISARM;
         if mode == SS_DISABLE {
-            self.task().stack = [0, SS_DISABLE, 0];
+            self.task().alt_stack = [0, SS_DISABLE, 0];
             return Ok(0);
         }
         if mode > 1 {
@@ -130,134 +130,132 @@ impl Turn<'_> {
         if new_size < MINSIGSTKSZ {
             return Err(Errno::ENOMEM.into());
         }
-        self.task().stack = [new_base, new_flags & SS_AUTODISARM, new_size];
+        self.task().alt_stack = [new_base, new_flags & SS_AUTODISARM, new_size];
         Ok(0)
     }
 
-    pub(crate) fn sigreturn(&mut self) -> Answer {
+    pub(crate) fn sigreturn(&mut self) -> SyscallResult {
         let regs = *self.regs;
-        let Some(back) = crate::arch::pop_frame(self, &regs) else {
-            self.end_process(signal::SIGSEGV as i32);
-            return Err(Halt::Done);
+        let Some(restored) = crate::arch::pop_frame(self, &regs) else {
+            self.exit_process(signal::SIGSEGV as i32);
+            return Err(SyscallExit::NoReturn);
         };
-        if !back.vectors.is_empty() && !self.back.set_vectors(&back.vectors) {
-            self.end_process(signal::SIGSEGV as i32);
-            return Err(Halt::Done);
+        if !restored.vectors.is_empty() && !self.backend.set_vectors(&restored.vectors) {
+            self.exit_process(signal::SIGSEGV as i32);
+            return Err(SyscallExit::NoReturn);
         }
-        *self.regs = back.regs;
+        *self.regs = restored.regs;
         let task = self.task();
-        task.mask = back.mask & !UNBLOCKABLE;
-        let [base, flags, size] = back.stack;
+        task.mask = restored.mask & !UNBLOCKABLE;
+        let [base, flags, size] = restored.stack;
         let flags = flags & 0xffff_ffff & !1;
         if flags & SS_DISABLE == 0 && size >= MINSIGSTKSZ {
-            task.stack = [base, flags & SS_AUTODISARM, size];
+            task.alt_stack = [base, flags & SS_AUTODISARM, size];
         }
-        Err(Halt::Done)
+        Err(SyscallExit::NoReturn)
     }
 
-    pub(crate) fn kill(&mut self, target: u64, signal: u64) -> Answer {
+    pub(crate) fn kill(&mut self, target: u64, signal: u64) -> SyscallResult {
         let (target, signal) = (target as i32, signal as u32);
-        if signal > SIGNALS {
+        if signal > MAX_SIGNAL {
             return Err(Errno::EINVAL.into());
         }
         let own = self.pid;
         let group = self.process().group;
-        let is_meant = |pid: u32, of: u32| match target {
-            0 => of == group,
+        let matches_target = |pid: u32, pgid: u32| match target {
+            0 => pgid == group,
             -1 => pid != 1 && pid != own,
-            ..0 => of == target.unsigned_abs(),
+            ..0 => pgid == target.unsigned_abs(),
             _ => pid == target as u32,
         };
-        let meant: Vec<u32> =
-            self.os.processes.iter().filter(|(pid, p)| is_meant(**pid, p.group)).map(|p| *p.0).collect();
-        if meant.is_empty() {
+        let targets: Vec<u32> =
+            self.os.processes.iter().filter(|(pid, p)| matches_target(**pid, p.group)).map(|p| *p.0).collect();
+        if targets.is_empty() {
             return Err(Errno::ESRCH.into());
         }
         let allowed: Vec<u32> =
-            meant.into_iter().filter(|&pid| self.may_signal(pid, signal).is_ok()).collect();
+            targets.into_iter().filter(|&pid| self.check_signal_permission(pid, signal).is_ok()).collect();
         if allowed.is_empty() && target != -1 {
             return Err(Errno::EPERM.into());
         }
-        let info = self.own_signal(signal, 0);
+        let info = self.sender_info(signal, 0);
         for pid in allowed.into_iter().filter(|_| signal != 0) {
-            signal::send_process(self.os, pid, info);
+            signal::send_to_process(self.os, pid, info);
         }
         Ok(0)
     }
 
-    /// A signal that says who has sent it.
-    fn own_signal(&mut self, signal: u32, code: i32) -> Info {
-        let mut info = Info::user(signal, code, self.pid, 0);
+    /// Returns signal info that names the caller as the sender.
+    fn sender_info(&mut self, signal: u32, code: i32) -> SigInfo {
+        let mut info = SigInfo::user(signal, code, self.pid, 0);
         info.words[0] |= u64::from(self.process().uid[0]) << 32;
         info
     }
 
-    fn may_signal(&mut self, pid: u32, signal: u32) -> Result<(), Errno> {
+    fn check_signal_permission(&mut self, pid: u32, signal: u32) -> Result<(), Errno> {
         let ([real, effective, _], session) = (self.process().uid, self.process().session);
         let other = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
-        let is_own = [other.uid[0], other.uid[2]].iter().any(|&uid| uid == real || uid == effective);
-        let may = effective == 0 || is_own || signal == signal::SIGCONT && other.session == session;
-        if may { Ok(()) } else { Err(Errno::EPERM) }
+        let is_same_user = [other.uid[0], other.uid[2]].iter().any(|&uid| uid == real || uid == effective);
+        let allowed = effective == 0 || is_same_user || signal == signal::SIGCONT && other.session == session;
+        if allowed { Ok(()) } else { Err(Errno::EPERM) }
     }
 
-    /// `tgkill`, and `tkill` with no process.
-    pub(crate) fn tgkill(&mut self, pid: Option<u64>, id: u64, signal: u64) -> Answer {
+    /// Implements `tgkill`, or `tkill` if `pid` is `None`.
+    pub(crate) fn tgkill(&mut self, pid: Option<u64>, id: u64, signal: u64) -> SyscallResult {
         let signal = signal as u32;
-        if signal > SIGNALS || id as i32 <= 0 || pid.is_some_and(|pid| pid as i32 <= 0) {
+        if signal > MAX_SIGNAL || id as i32 <= 0 || pid.is_some_and(|pid| pid as i32 <= 0) {
             return Err(Errno::EINVAL.into());
         }
         let id = TaskId(id as u32);
         let task = self.os.tasks.get(&id).filter(|task| pid.is_none_or(|pid| u64::from(task.process) == pid));
-        self.may_signal(task.ok_or(Errno::ESRCH)?.process, signal)?;
-        let info = self.own_signal(signal, SI_TKILL);
-        if signal != 0 && !signal::send_task(self.os, id, info) {
+        self.check_signal_permission(task.ok_or(Errno::ESRCH)?.process, signal)?;
+        let info = self.sender_info(signal, SI_TKILL);
+        if signal != 0 && !signal::send_to_task(self.os, id, info) {
             return Err(Errno::EAGAIN.into());
         }
         Ok(0)
     }
 
-    /// `rt_sigqueueinfo` and `rt_tgsigqueueinfo`: the program says what the signal says.
-    pub(crate) fn sigqueueinfo(&mut self, pid: u64, id: Option<u64>, signal: u64, info: u64) -> Answer {
+    /// Implements `rt_sigqueueinfo` and `rt_tgsigqueueinfo`.
+    pub(crate) fn sigqueueinfo(&mut self, pid: u64, id: Option<u64>, signal: u64, info: u64) -> SyscallResult {
         let signal = signal as u32;
         let bytes = self.read(info, 48)?;
         let code = get_u32(&bytes, 8) as i32;
-        if signal > SIGNALS {
+        if signal > MAX_SIGNAL {
             return Err(Errno::EINVAL.into());
         }
         if (code >= 0 || code == SI_TKILL) && pid as u32 != self.pid {
             return Err(Errno::EPERM.into());
         }
-        self.may_signal(pid as u32, signal)?;
-        if id.is_some_and(|id| {
-            self.os.tasks.get(&TaskId(id as u32)).is_none_or(|task| task.process != pid as u32)
-        }) {
+        self.check_signal_permission(pid as u32, signal)?;
+        if id.is_some_and(|id| self.os.tasks.get(&TaskId(id as u32)).is_none_or(|task| task.process != pid as u32)) {
             return Err(Errno::ESRCH.into());
         }
         let words = [16, 24, 32, 40].map(|at| get_u64(&bytes, at));
-        let info = Info { signal, code, words, fault: [0; 3] };
-        let is_taken = signal == 0
+        let info = SigInfo { signal, code, words, fault: [0; 3] };
+        let accepted = signal == 0
             || match id {
-                Some(id) => signal::send_task(self.os, TaskId(id as u32), info),
-                None => signal::send_process(self.os, pid as u32, info),
+                Some(id) => signal::send_to_task(self.os, TaskId(id as u32), info),
+                None => signal::send_to_process(self.os, pid as u32, info),
             };
-        if is_taken { Ok(0) } else { Err(Errno::EAGAIN.into()) }
+        if accepted { Ok(0) } else { Err(Errno::EAGAIN.into()) }
     }
 
-    pub(crate) fn sigtimedwait(&mut self, set: u64, info: u64, timeout: u64, size: u64) -> Answer {
+    pub(crate) fn sigtimedwait(&mut self, set: u64, info: u64, timeout: u64, size: u64) -> SyscallResult {
         let set = self.read_mask(set, size)? & !UNBLOCKABLE;
         let deadline = self.read_timeout(timeout)?;
         let own = self.task().pending.take(set);
         if let Some(taken) = own.or_else(|| self.process().pending.take(set)) {
-            self.write_if(info, &taken.bytes())?;
+            self.write_optional(info, &taken.bytes())?;
             return Ok(u64::from(taken.signal));
         }
-        if self.task().progress.is_late || deadline.is_some_and(|deadline| deadline <= self.os.now) {
+        if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Err(Errno::EAGAIN.into());
         }
         if let Some(deadline) = deadline {
             self.wait_until(deadline);
         }
-        self.wait_for(Key::Signal(self.id));
-        Err(Halt::Wait(Interrupted::Never))
+        self.wait_for(WaitKey::Signal(self.id));
+        Err(SyscallExit::Block(Restart::Eintr))
     }
 }

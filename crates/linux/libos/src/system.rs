@@ -1,25 +1,23 @@
-//! Calls about the machine and about who a process is: names, limits, ids, `prctl`.
+//! Syscalls for system information, resource limits, credentials and `prctl`.
 
 use crate::arch::{get_u32, get_u64, put_u32, put_u64};
 
+use crate::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
-use crate::exit::usage_bytes;
-use crate::process::{FILES_MAX, LIMIT_FILES};
-use crate::signal::SIGNALS;
-use crate::turn::{Answer, Halt, Turn};
+use crate::exit::encode_rusage;
+use crate::process::{MAX_FDS, RLIMIT_NOFILE};
+use crate::signal::MAX_SIGNAL;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Most bytes of one `getrandom`.
-const RANDOM_MAX: u64 = 32 << 20;
-/// `_LINUX_CAPABILITY_VERSION_3`.
-const CAPABILITIES_3: u32 = 0x2008_0522;
-const CAPABILITIES: u64 = (1 << 41) - 1;
+const MAX_GETRANDOM_BYTES: u64 = 32 << 20;
+const CAPABILITY_VERSION_3: u32 = 0x2008_0522;
+const ALL_CAPABILITIES: u64 = (1 << 41) - 1;
 
-impl Turn<'_> {
-    pub(crate) fn uname(&mut self, to: u64) -> Answer {
-        let setup = &self.os.setup;
+impl SyscallContext<'_> {
+    pub(crate) fn uname(&mut self, to: u64) -> SyscallResult {
+        let setup = &self.os.config;
         let machine = crate::arch::MACHINE.as_bytes();
         let texts: [&[u8]; 6] =
             [b"Linux", &setup.hostname, b"6.1.0-pollux", b"#1 SMP PREEMPT_DYNAMIC", machine, b"(none)"];
@@ -32,8 +30,8 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn sysinfo(&mut self, to: u64) -> Answer {
-        let total = self.os.setup.memory_max;
+    pub(crate) fn sysinfo(&mut self, to: u64) -> SyscallResult {
+        let total = self.os.config.max_memory;
         let free = total.saturating_sub(self.os.vfs.pages * 4096);
         let mut bytes = vec![0; 112];
         put_u64(&mut bytes, 0, self.os.now.0 / 1_000_000_000);
@@ -45,13 +43,13 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn prlimit(&mut self, pid: u64, resource: u64, new: u64, old: u64) -> Answer {
+    pub(crate) fn prlimit(&mut self, pid: u64, resource: u64, new: u64, old: u64) -> SyscallResult {
         let pid = if pid == 0 { self.pid } else { pid as u32 };
         let resource = resource as u32 as usize;
         if resource >= 16 {
             return Err(Errno::EINVAL.into());
         }
-        let wanted = match new {
+        let requested = match new {
             0 => None,
             _ => {
                 let bytes = self.read(new, 16)?;
@@ -61,54 +59,54 @@ impl Turn<'_> {
         let is_root = self.process().uid[1] == 0;
         let limits = &mut self.os.processes.get_mut(&pid).ok_or(Errno::ESRCH)?.limits[resource];
         let before = *limits;
-        if let Some([soft, hard]) = wanted {
+        if let Some([soft, hard]) = requested {
             if soft > hard {
                 return Err(Errno::EINVAL.into());
             }
-            if hard > before[1] && !is_root || resource == LIMIT_FILES && hard > FILES_MAX {
+            if hard > before[1] && !is_root || resource == RLIMIT_NOFILE && hard > MAX_FDS {
                 return Err(Errno::EPERM.into());
             }
             *limits = [soft, hard];
         }
         let bytes: Vec<u8> = before.iter().flat_map(|limit| limit.to_le_bytes()).collect();
-        self.write_if(old, &bytes)?;
+        self.write_optional(old, &bytes)?;
         Ok(0)
     }
 
-    pub(crate) fn getrusage(&mut self, who: u64, to: u64) -> Answer {
-        let ran = match who as i32 {
-            0 => self.ran_ns(false),
-            1 => self.ran_ns(true),
-            -1 => self.process().ran_ns[1],
+    pub(crate) fn getrusage(&mut self, target: u64, to: u64) -> SyscallResult {
+        let cpu_ns = match target as i32 {
+            0 => self.cpu_time_ns(false),
+            1 => self.cpu_time_ns(true),
+            -1 => self.process().cpu_time_ns[1],
             _ => return Err(Errno::EINVAL.into()),
         };
-        self.write(to, &usage_bytes(ran))?;
+        self.write(to, &encode_rusage(cpu_ns))?;
         Ok(0)
     }
 
-    pub(crate) fn getrandom(&mut self, to: u64, len: u64, flags: u64) -> Answer {
+    pub(crate) fn getrandom(&mut self, to: u64, len: u64, flags: u64) -> SyscallResult {
         if flags & !7 != 0 || flags & 6 == 6 {
             return Err(Errno::EINVAL.into());
         }
-        let len = len.min(RANDOM_MAX);
-        let there = self.accessible(to, len, true);
-        if there == 0 && len > 0 {
+        let len = len.min(MAX_GETRANDOM_BYTES);
+        let available = self.accessible(to, len, true);
+        if available == 0 && len > 0 {
             return Err(Errno::EFAULT.into());
         }
         let mut done = 0;
-        while done < there {
-            let piece = (there - done).min(4096);
-            let bytes = self.os.random_bytes(piece as usize);
+        while done < available {
+            let chunk = (available - done).min(4096);
+            let bytes = self.os.random_bytes(chunk as usize);
             self.write(to + done, &bytes)?;
-            done += piece;
+            done += chunk;
         }
-        Ok(there)
+        Ok(available)
     }
 
-    pub(crate) fn prctl(&mut self, [option, a, b, c, d, _]: [u64; 6]) -> Answer {
+    pub(crate) fn prctl(&mut self, [option, a, b, c, d, _]: [u64; 6]) -> SyscallResult {
         match option {
             1 => {
-                if a > u64::from(SIGNALS) {
+                if a > u64::from(MAX_SIGNAL) {
                     return Err(Errno::EINVAL.into());
                 }
                 self.process().parent_death_signal = a as u32;
@@ -117,13 +115,13 @@ impl Turn<'_> {
                 let signal = self.process().parent_death_signal;
                 self.write_u32(a, signal)?;
             }
-            // Dumpable, timer slack, secure bits, THP: nothing here differs by them.
+            // The dumpable flag, timer slack, secure bits and THP have no effect here.
             3 => return Ok(1),
             41 if b | c | d != 0 => return Err(Errno::EINVAL.into()),
             42 if a | b | c | d != 0 => return Err(Errno::EINVAL.into()),
             4 | 27 | 29 | 41 | 42 => {}
-            7 => return Ok(u64::from(self.process().keeps_privilege)),
-            8 => self.process().keeps_privilege = a != 0,
+            7 => return Ok(u64::from(self.process().keep_caps)),
+            8 => self.process().keep_caps = a != 0,
             30 => return Ok(50_000),
             15 => {
                 let name = self.read_string(a, 15)?.map_or_else(|| self.read(a, 15), Ok)?;
@@ -145,33 +143,33 @@ impl Turn<'_> {
             39 => return Ok(u64::from(self.process().no_new_privileges)),
             // Ambient capabilities: none.
             47 if a == 1 => return Ok(0),
-            // Names of anonymous memory, as kernels without them answer.
+            // `PR_SET_VMA` fails as on a kernel without anonymous VMA names.
             0x53564d41 => return Err(Errno::EINVAL.into()),
             _ => {
-                self.miss(format!("prctl({option})"), [option, a, b, c, d, 0]);
+                self.report_unsupported(format!("prctl({option})"), [option, a, b, c, d, 0]);
                 return Err(Errno::EINVAL.into());
             }
         }
         Ok(0)
     }
 
-    /// x86-64's segment bases. GS is the back end's.
-    pub(crate) fn arch_prctl(&mut self, code: u64, addr: u64) -> Answer {
+    /// Gets or sets the x86-64 segment bases. GS is reserved for the backend.
+    pub(crate) fn arch_prctl(&mut self, code: u64, addr: u64) -> SyscallResult {
         const SET_GS: u64 = 0x1001;
         const SET_FS: u64 = 0x1002;
         const GET_FS: u64 = 0x1003;
         const GET_GS: u64 = 0x1004;
         let base = |code| if matches!(code, SET_FS | GET_FS) { 17 } else { 18 };
         match code {
-            SET_FS if addr >= crate::arch::ADDRESSES.end => Err(Errno::EPERM.into()),
+            SET_FS if addr >= crate::arch::USER_ADDRESSES.end => Err(Errno::EPERM.into()),
             SET_GS => {
-                self.miss("arch_prctl(ARCH_SET_GS)".into(), [code, addr, 0, 0, 0, 0]);
+                self.report_unsupported("arch_prctl(ARCH_SET_GS)".into(), [code, addr, 0, 0, 0, 0]);
                 Err(Errno::EPERM.into())
             }
             SET_FS => {
                 self.regs.general[base(code)] = addr;
                 self.regs.set_result(0);
-                Err(Halt::Done)
+                Err(SyscallExit::NoReturn)
             }
             GET_FS | GET_GS => {
                 let value = self.regs.general[base(code)];
@@ -182,44 +180,44 @@ impl Turn<'_> {
         }
     }
 
-    /// `setuid` and its kin: real, effective and saved, where -1 leaves one as it is.
-    pub(crate) fn set_ids(&mut self, is_group: bool, wanted: [u64; 3]) -> Answer {
+    /// Sets the real, effective and saved IDs. A value of -1 leaves an ID unchanged.
+    pub(crate) fn set_ids(&mut self, is_group: bool, requested: [u64; 3]) -> SyscallResult {
         let process = self.process();
         let is_root = process.is_privileged();
-        process.has_kept_privilege |= is_root && process.keeps_privilege && !is_group;
+        process.has_kept_caps |= is_root && process.keep_caps && !is_group;
         let ids = if is_group { &mut process.gid } else { &mut process.uid };
         let before = *ids;
-        for (id, wanted) in ids.iter_mut().zip(wanted) {
-            let wanted = wanted as u32;
-            if wanted == u32::MAX {
+        for (id, requested) in ids.iter_mut().zip(requested) {
+            let requested = requested as u32;
+            if requested == u32::MAX {
                 continue;
             }
-            if !is_root && !before.contains(&wanted) {
+            if !is_root && !before.contains(&requested) {
                 *ids = before;
                 return Err(Errno::EPERM.into());
             }
-            *id = wanted;
+            *id = requested;
         }
         Ok(0)
     }
 
-    /// `setuid`: root sets all three, others the effective one.
-    pub(crate) fn set_id(&mut self, is_group: bool, id: u64) -> Answer {
+    /// Implements `setuid` and `setgid`. Root sets all three IDs, and other users only the effective one.
+    pub(crate) fn set_id(&mut self, is_group: bool, id: u64) -> SyscallResult {
         let none = u64::from(u32::MAX);
         let is_root = self.process().uid[1] == 0;
         self.set_ids(is_group, if is_root { [id; 3] } else { [none, id, none] })
     }
 
-    pub(crate) fn get_ids(&mut self, is_group: bool, places: [u64; 3]) -> Answer {
+    pub(crate) fn get_ids(&mut self, is_group: bool, addrs: [u64; 3]) -> SyscallResult {
         let process = self.process();
         let ids = if is_group { process.gid } else { process.uid };
-        for (id, place) in ids.into_iter().zip(places) {
-            self.write_u32(place, id)?;
+        for (id, user_addr) in ids.into_iter().zip(addrs) {
+            self.write_u32(user_addr, id)?;
         }
         Ok(0)
     }
 
-    pub(crate) fn getgroups(&mut self, count: u64, to: u64) -> Answer {
+    pub(crate) fn getgroups(&mut self, count: u64, to: u64) -> SyscallResult {
         let groups = self.process().groups.clone();
         if count as i32 != 0 {
             if (count as u32 as usize) < groups.len() {
@@ -231,7 +229,7 @@ impl Turn<'_> {
         Ok(groups.len() as u64)
     }
 
-    pub(crate) fn setgroups(&mut self, count: u64, from: u64) -> Answer {
+    pub(crate) fn setgroups(&mut self, count: u64, from: u64) -> SyscallResult {
         if !self.process().is_privileged() {
             return Err(Errno::EPERM.into());
         }
@@ -242,16 +240,15 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn setpgid(&mut self, pid: u64, group: u64) -> Answer {
+    pub(crate) fn setpgid(&mut self, pid: u64, group: u64) -> SyscallResult {
         let pid = if pid as u32 == 0 { self.pid } else { pid as u32 };
         let group = if group as u32 == 0 { pid } else { group as u32 };
-        let (own, session) = (self.pid, self.process().session);
+        let (own_pid, session) = (self.pid, self.process().session);
         let target =
-            self.os.processes.get(&pid).filter(|p| p.id == own || p.parent == own).ok_or(Errno::ESRCH)?;
+            self.os.processes.get(&pid).filter(|p| p.id == own_pid || p.parent == own_pid).ok_or(Errno::ESRCH)?;
         let is_leader = target.session == pid;
-        let is_there =
-            group == pid || self.os.processes.values().any(|p| p.group == group && p.session == session);
-        if is_leader || target.session != session || !is_there {
+        let exists = group == pid || self.os.processes.values().any(|p| p.group == group && p.session == session);
+        if is_leader || target.session != session || !exists {
             return Err(Errno::EPERM.into());
         }
         if let Some(target) = self.os.processes.get_mut(&pid) {
@@ -261,13 +258,13 @@ impl Turn<'_> {
     }
 
     /// `getpgid` and `getsid`.
-    pub(crate) fn group_of(&mut self, pid: u64, is_session: bool) -> Answer {
+    pub(crate) fn group_of(&mut self, pid: u64, is_session: bool) -> SyscallResult {
         let pid = if pid as u32 == 0 { self.pid } else { pid as u32 };
         let process = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
         Ok(u64::from(if is_session { process.session } else { process.group }))
     }
 
-    pub(crate) fn setsid(&mut self) -> Answer {
+    pub(crate) fn setsid(&mut self) -> SyscallResult {
         let pid = self.pid;
         if self.os.processes.values().any(|process| process.group == pid) {
             return Err(Errno::EPERM.into());
@@ -277,33 +274,33 @@ impl Turn<'_> {
         Ok(u64::from(pid))
     }
 
-    pub(crate) fn capget(&mut self, header: u64, data: u64) -> Answer {
+    pub(crate) fn capget(&mut self, header: u64, data: u64) -> SyscallResult {
         let bytes = self.read(header, 8)?;
         let count = match get_u32(&bytes, 0) {
             0x1998_0330 => 1,
-            0x2007_1026 | CAPABILITIES_3 => 2,
+            0x2007_1026 | CAPABILITY_VERSION_3 => 2,
             _ => {
-                self.write_u32(header, CAPABILITIES_3)?;
+                self.write_u32(header, CAPABILITY_VERSION_3)?;
                 return if data == 0 { Ok(0) } else { Err(Errno::EINVAL.into()) };
             }
         };
-        let held = if self.process().is_privileged() { CAPABILITIES } else { 0 };
+        let held = if self.process().is_privileged() { ALL_CAPABILITIES } else { 0 };
         let words = [held as u32, held as u32, 0, (held >> 32) as u32, (held >> 32) as u32, 0];
         let bytes: Vec<u8> = words[..count * 3].iter().flat_map(|word| word.to_le_bytes()).collect();
-        self.write_if(data, &bytes)?;
+        self.write_optional(data, &bytes)?;
         Ok(0)
     }
 
-    /// Capabilities are not told apart. What was kept over `setuid` is gone when that of changing ids is given up.
-    pub(crate) fn capset(&mut self, data: u64) -> Answer {
+    /// Capabilities are all or nothing. Dropping `CAP_SETUID` drops those kept across `setuid`.
+    pub(crate) fn capset(&mut self, data: u64) -> SyscallResult {
         const CAP_SETUID: u32 = 1 << 7;
         let permitted = self.read_u32s(data, 2)?[1];
-        self.process().has_kept_privilege &= permitted & CAP_SETUID != 0;
+        self.process().has_kept_caps &= permitted & CAP_SETUID != 0;
         Ok(0)
     }
 
-    pub(crate) fn membarrier(&mut self, command: u64) -> Answer {
-        // One CPU: every store is seen by whoever runs next.
+    pub(crate) fn membarrier(&mut self, command: u64) -> SyscallResult {
+        // With one CPU, every barrier is a no-op.
         const ALL: u64 = 0x1ff;
         match command {
             0 => Ok(ALL),

@@ -1,13 +1,12 @@
-//! Numbered things: each has the lowest number that was free, as descriptors do.
+//! A slab that assigns each entry the lowest free ID, like a descriptor table.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Things by number.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<T> {
     slots: Vec<Option<T>>,
-    /// Numbers below `slots.len()` that are free.
+    /// Free IDs below `slots.len()`.
     free: BTreeSet<u32>,
 }
 
@@ -20,9 +19,9 @@ impl<T> Default for Table<T> {
 impl<T> Table<T> {
     pub(crate) fn insert(&mut self, value: T) -> u32 {
         match self.free.pop_first() {
-            Some(number) => {
-                self.slots[number as usize] = Some(value);
-                number
+            Some(id) => {
+                self.slots[id as usize] = Some(value);
+                id
             }
             None => {
                 self.slots.push(Some(value));
@@ -31,22 +30,22 @@ impl<T> Table<T> {
         }
     }
 
-    pub(crate) fn get(&self, number: u32) -> Option<&T> {
-        self.slots.get(number as usize)?.as_ref()
+    pub(crate) fn get(&self, id: u32) -> Option<&T> {
+        self.slots.get(id as usize)?.as_ref()
     }
 
-    pub(crate) fn get_mut(&mut self, number: u32) -> Option<&mut T> {
-        self.slots.get_mut(number as usize)?.as_mut()
+    pub(crate) fn get_mut(&mut self, id: u32) -> Option<&mut T> {
+        self.slots.get_mut(id as usize)?.as_mut()
     }
 
-    pub(crate) fn remove(&mut self, number: u32) -> Option<T> {
-        let value = self.slots.get_mut(number as usize)?.take()?;
-        self.free.insert(number);
+    pub(crate) fn remove(&mut self, id: u32) -> Option<T> {
+        let value = self.slots.get_mut(id as usize)?.take()?;
+        self.free.insert(id);
         Some(value)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        self.slots.iter().enumerate().filter_map(|(number, slot)| Some((number as u32, slot.as_ref()?)))
+        self.slots.iter().enumerate().filter_map(|(id, slot)| Some((id as u32, slot.as_ref()?)))
     }
 
     pub(crate) fn len(&self) -> usize {

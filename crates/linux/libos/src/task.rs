@@ -1,70 +1,67 @@
-//! Tasks: threads, as the kernel sees them. Their beginning (`clone`) is in `process`, their end in `exit`.
+//! Tasks (guest threads). `process` creates them and `exit` destroys them.
 
 use crate::arch::Regs;
 use crate::backend::TaskId;
-use crate::signal::Pending;
-use crate::waits::{AlarmId, Ticket};
+use crate::signal::PendingSignals;
+use crate::wait_queue::{AlarmId, WaitEntry};
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
 
-/// What a task does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum State {
+pub(crate) enum TaskState {
     Running,
-    /// It would run if it were its turn.
+    /// Runnable but not scheduled.
     Ready,
-    /// It waits inside a call.
-    Waiting,
+    /// Blocked in a syscall.
+    Blocked,
     /// Its process is stopped by a signal.
     Stopped,
 }
 
-/// What a call that waits must know when it is made again. A new call begins with none of it.
+/// State that a blocked syscall keeps across retries. Each new syscall resets it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Progress {
-    /// It has been woken by what it waited for.
+pub(crate) struct SyscallProgress {
+    /// The awaited event has occurred.
     pub(crate) is_woken: bool,
-    /// Its alarm went off.
-    pub(crate) is_late: bool,
-    /// Until when it waits.
+    pub(crate) timed_out: bool,
     pub(crate) deadline: Option<VirtTime>,
-    /// What it has done already: bytes, mostly.
+    /// Work completed so far, usually in bytes.
     pub(crate) done: u64,
-    /// All is done, and to be made durable.
-    pub(crate) saving: Option<crate::volume::Saving>,
+    /// Set when the syscall only waits for its changes to become durable.
+    pub(crate) sync_wait: Option<crate::volume::SyncWait>,
 }
 
 pub(crate) struct Task {
     pub(crate) id: TaskId,
-    /// Its process's id.
+    /// PID of the owning process.
     pub(crate) process: u32,
-    pub(crate) state: State,
-    /// Its registers while it does not run.
+    pub(crate) state: TaskState,
+    /// Saved registers while the task is not running.
     pub(crate) regs: Regs,
-    /// The call that it waits in: number and arguments.
-    pub(crate) call: Option<(u64, [u64; 6])>,
-    pub(crate) progress: Progress,
-    /// The named pipe that it has open while it waits for the other end.
-    pub(crate) opening: Option<u32>,
+    /// Number and arguments of the syscall to retry.
+    pub(crate) blocked_syscall: Option<(u64, [u64; 6])>,
+    pub(crate) progress: SyscallProgress,
+    /// The FIFO that the task holds open while it waits for the other end.
+    pub(crate) opening_fifo: Option<u32>,
     /// The open files that its blocked syscall refers to.
-    pub(crate) pinned: Vec<crate::file::Resolved>,
-    pub(crate) tickets: Vec<Ticket>,
+    pub(crate) pinned: Vec<crate::file::ResolvedFd>,
+    pub(crate) wait_entries: Vec<WaitEntry>,
     pub(crate) alarm: Option<AlarmId>,
     /// Blocked signals.
     pub(crate) mask: u64,
-    /// What the mask is again after a call that waits with another one.
+    /// The mask to restore after a syscall that uses a temporary mask.
     pub(crate) old_mask: Option<u64>,
-    pub(crate) pending: Pending,
-    /// `stack_t`: address, flags, size.
-    pub(crate) stack: [u64; 3],
-    /// Cleared, and its waiter woken, at the end.
-    pub(crate) clear_id: u64,
+    pub(crate) pending: PendingSignals,
+    /// The alternate signal stack: address, flags and size.
+    pub(crate) alt_stack: [u64; 3],
+    /// Address that is cleared and futex-woken when the task exits.
+    pub(crate) clear_child_tid: u64,
     pub(crate) robust_list: u64,
     pub(crate) name: [u8; 16],
-    /// `SCHED_OTHER` or its like, and its priority.
+    /// Scheduling policy and priority.
     pub(crate) policy: (u32, u32),
-    /// Nanoseconds that it has run, but for its present turn.
-    pub(crate) ran_ns: u64,
+    /// CPU time, excluding the current quantum.
+    pub(crate) cpu_time_ns: u64,
 }
 
 impl Task {
@@ -72,27 +69,27 @@ impl Task {
         Self {
             id,
             process,
-            state: State::Ready,
+            state: TaskState::Ready,
             regs,
-            call: None,
-            opening: None,
+            blocked_syscall: None,
+            opening_fifo: None,
             pinned: Vec::new(),
-            progress: Progress::default(),
-            tickets: Vec::new(),
+            progress: SyscallProgress::default(),
+            wait_entries: Vec::new(),
             alarm: None,
             mask: 0,
             old_mask: None,
-            pending: Pending::default(),
-            stack: [0, crate::signal::SS_DISABLE, 0],
-            clear_id: 0,
+            pending: PendingSignals::default(),
+            alt_stack: [0, crate::signal::SS_DISABLE, 0],
+            clear_child_tid: 0,
             robust_list: 0,
             name: [0; 16],
             policy: (0, 0),
-            ran_ns: 0,
+            cpu_time_ns: 0,
         }
     }
 
-    /// Its name without what is behind its end.
+    /// Returns the name without its NUL padding.
     pub(crate) fn name(&self) -> &[u8] {
         self.name.split(|&byte| byte == 0).next().unwrap_or(&[])
     }

@@ -1,18 +1,18 @@
-//! TCP with the world: the connections of the network card (`net`).
+//! TCP connections with external peers.
 //!
-//! Each connection is a socket of smoltcp's in a set of its own, with an alarm of its own. smoltcp looks at all sockets of a set
-//! for each frame; this way a frame costs the same with ten connections and with ten thousand. A listener has no socket of
-//! smoltcp's: one is made for each SYN.
+//! smoltcp scans a whole socket set for each frame. Each connection therefore has its own set and alarm,
+//! which keeps the cost per frame independent of the number of connections. Listeners have no smoltcp socket;
+//! one is created for each SYN.
 //!
-//! Invariant: a connection is polled when a frame has come for it, when its program has done something, and at its alarm.
+//! A connection is polled only on frame arrival, on a guest operation and at its alarm.
 
 use crate::errno::Errno;
-use crate::file::Ready;
+use crate::file::Readiness;
 use crate::kernel::Libos;
-use crate::net::{address, due, endpoint, instant};
-use crate::socket::{Address, Ip, Link, Message, STREAM, Socket, State};
+use crate::net::{address, endpoint, instant, poll_deadline};
+use crate::socket::{Address, Ip, Message, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Table;
-use crate::waits::{Alarm, AlarmId, Key};
+use crate::wait_queue::{Alarm, AlarmId, WaitKey};
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -22,38 +22,37 @@ use smoltcp::socket::tcp;
 use smoltcp::time::Duration;
 use smoltcp::wire::{EthernetFrame, EthernetProtocol, IpEndpoint, IpProtocol, Ipv4Packet, TcpPacket};
 
-/// Bytes of each direction of a connection.
-const BUFFER: usize = 64 << 10;
-/// Handshakes that may be under way for one listener.
-const HANDSHAKES_MAX: usize = 1024;
-/// How long one of them may take.
-const HANDSHAKE_NS: u64 = 30_000_000_000;
-/// How long a connection is tried, and how long one that has been closed may make no progress.
-const PATIENCE_NS: u64 = 120_000_000_000;
-/// How long an acknowledgement waits for an answer to ride on.
+/// Buffer size per direction.
+const TCP_BUFFER_BYTES: usize = 64 << 10;
+/// Limit on concurrent handshakes per listener.
+const MAX_HANDSHAKES: usize = 1024;
+const HANDSHAKE_TIMEOUT_NS: u64 = 30_000_000_000;
+/// Timeout for connecting, and for a closed connection that makes no progress.
+const CONNECTION_TIMEOUT_NS: u64 = 120_000_000_000;
+/// How long an ACK waits for data to piggyback on.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// This machine's port, and the other end.
-type Ends = (u16, IpEndpoint);
+/// Local port and remote endpoint.
+type ConnectionKey = (u16, IpEndpoint);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Owner {
-    /// The handshake is under way.
+    /// The handshake is in progress.
     Listener(u32),
     Socket(u32),
-    /// Its program has closed it.
-    Nobody,
+    /// The guest has closed the socket.
+    Orphan,
 }
 
 struct Connection {
     set: SocketSet<'static>,
     handle: SocketHandle,
-    ends: Ends,
+    key: ConnectionKey,
     owner: Owner,
-    /// As its owner knows it.
+    /// The state last reported to the owner.
     state: tcp::State,
     alarm: Option<AlarmId>,
-    /// When it is given up. smoltcp's own timeout would end connections that are merely idle.
+    /// When to abort the connection. smoltcp's own timeout would also abort idle connections.
     deadline: Option<VirtTime>,
 }
 
@@ -70,45 +69,45 @@ impl Connection {
 #[derive(Default)]
 pub(crate) struct Connections {
     table: Table<Connection>,
-    by_ends: BTreeMap<Ends, u32>,
+    by_key: BTreeMap<ConnectionKey, u32>,
 }
 
 impl Connections {
-    fn add(&mut self, socket: tcp::Socket<'static>, ends: Ends, owner: Owner, deadline: u64) -> u32 {
+    fn add(&mut self, socket: tcp::Socket<'static>, key: ConnectionKey, owner: Owner, deadline: u64) -> u32 {
         let mut set = SocketSet::new(Vec::with_capacity(1));
         let (state, deadline) = (socket.state(), Some(VirtTime(deadline)));
         let handle = set.add(socket);
-        let id = self.table.insert(Connection { set, handle, ends, owner, state, alarm: None, deadline });
-        self.by_ends.insert(ends, id);
+        let id = self.table.insert(Connection { set, handle, key, owner, state, alarm: None, deadline });
+        self.by_key.insert(key, id);
         id
     }
 
     fn remove(&mut self, id: u32) {
-        let ends = self.table.remove(id).map(|connection| connection.ends);
-        if let Some(ends) = ends.filter(|ends| self.by_ends.get(ends) == Some(&id)) {
-            self.by_ends.remove(&ends);
+        let key = self.table.remove(id).map(|connection| connection.key);
+        if let Some(key) = key.filter(|key| self.by_key.get(key) == Some(&id)) {
+            self.by_key.remove(&key);
         }
     }
 
-    /// Those that have something to send, now or later.
-    pub(crate) fn busy(&self) -> Vec<u32> {
+    /// Returns the connections that may have something to transmit.
+    pub(crate) fn with_pending_alarm(&self) -> Vec<u32> {
         self.table.iter().filter(|(_, connection)| connection.alarm.is_some()).map(|(id, _)| id).collect()
     }
 }
 
 fn new_socket() -> tcp::Socket<'static> {
-    let buffer = || tcp::SocketBuffer::new(vec![0; BUFFER]);
+    let buffer = || tcp::SocketBuffer::new(vec![0; TCP_BUFFER_BYTES]);
     let mut socket = tcp::Socket::new(buffer(), buffer());
     socket.set_nagle_enabled(false);
     socket.set_ack_delay(Some(ACK_DELAY));
     socket
 }
 
-/// The ends of a TCP segment, its destination address, and whether it opens a connection. smoltcp checks all else.
-fn ends_of(frame: &[u8]) -> Option<(Ends, Ip, bool)> {
+/// Returns a segment's connection key, its destination address, and whether it is an initial SYN. smoltcp
+/// validates the rest.
+fn parse_segment(frame: &[u8]) -> Option<(ConnectionKey, Ip, bool)> {
     let frame = EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Ipv4)?;
-    let packet =
-        Ipv4Packet::new_checked(frame.payload()).ok().filter(|p| p.next_header() == IpProtocol::Tcp)?;
+    let packet = Ipv4Packet::new_checked(frame.payload()).ok().filter(|p| p.next_header() == IpProtocol::Tcp)?;
     let segment = TcpPacket::new_checked(packet.payload()).ok()?;
     let remote = IpEndpoint::new(packet.src_addr().into(), segment.src_port());
     Some(((segment.dst_port(), remote), Ip::v4(packet.dst_addr().octets()), segment.syn() && !segment.ack()))
@@ -119,45 +118,43 @@ impl Libos {
         self.sockets.connections.table.get_mut(id)
     }
 
-    /// Whether the buffers of connections could take twice the machine's memory.
-    fn has_all_connections(&self) -> bool {
+    /// Returns whether the connection buffers could reach twice the machine's memory.
+    fn is_at_connection_limit(&self) -> bool {
         self.sockets.connections.table.len() as u64
-            >= (self.setup.memory_max / BUFFER as u64).max(HANDSHAKES_MAX as u64)
+            >= (self.config.max_memory / TCP_BUFFER_BYTES as u64).max(MAX_HANDSHAKES as u64)
     }
 
-    /// A frame comes in. Whether it was for a connection or a listener.
+    /// Processes an incoming frame. Returns whether it belonged to a connection or listener.
     pub(crate) fn receive_segment(&mut self, frame: &[u8]) -> bool {
-        let Some((ends, to, opens)) = ends_of(frame) else { return false };
+        let Some((key, to, is_syn)) = parse_segment(frame) else { return false };
         let connections = &self.sockets.connections;
-        let is_replaced = |id| opens && connections.table.get(id).is_some_and(|old| !old.tcp().is_open());
-        if let Some(&id) = connections.by_ends.get(&ends).filter(|&&id| !is_replaced(id)) {
+        let is_replaced = |id| is_syn && connections.table.get(id).is_some_and(|old| !old.tcp().is_open());
+        if let Some(&id) = connections.by_key.get(&key).filter(|&&id| !is_replaced(id)) {
             self.poll_connection(id, Some(frame));
             return true;
         }
-        let listens = |socket: &Socket| {
-            matches!(socket.state, State::Listening { .. }) && socket.address_rank(to).is_some()
+        let is_listening = |socket: &Socket| {
+            matches!(socket.state, SocketState::Listening { .. }) && socket.address_rank(to).is_some()
         };
         let listeners: Vec<_> =
-            self.sockets.bound(STREAM, ends.0).filter(|(_, s)| opens && listens(s)).collect();
-        // With `SO_REUSEPORT` there are several. Of two families IPv4's is meant.
+            self.sockets.bound(SOCK_STREAM, key.0).filter(|(_, s)| is_syn && is_listening(s)).collect();
+        // `SO_REUSEPORT` allows several listeners. IPv4 listeners win over IPv6 ones.
         let family = listeners.iter().map(|(_, listener)| listener.family).min();
         let listeners: Vec<_> = listeners.into_iter().filter(|(_, s)| Some(s.family) == family).collect();
-        let Some(&(owner, listener)) = listeners.get(usize::from(ends.1.port) % listeners.len().max(1))
-        else {
+        let Some(&(owner, listener)) = listeners.get(usize::from(key.1.port) % listeners.len().max(1)) else {
             return false;
         };
-        let is_full =
-            matches!(&listener.state, State::Listening { queue, backlog } if queue.len() > *backlog);
-        if is_full || self.has_all_connections() || listener.handshakes.len() >= HANDSHAKES_MAX {
-            // No answer, as from Linux: the client asks again.
+        let is_full = matches!(&listener.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
+        if is_full || self.is_at_connection_limit() || listener.handshakes.len() >= MAX_HANDSHAKES {
+            // Drop the SYN, as Linux does. The client retransmits.
             return true;
         }
         let mut socket = new_socket();
-        if socket.listen(ends.0).is_err() {
+        if socket.listen(key.0).is_err() {
             return false;
         }
-        let deadline = self.now.0.saturating_add(HANDSHAKE_NS);
-        let id = self.sockets.connections.add(socket, ends, Owner::Listener(owner), deadline);
+        let deadline = self.now.0.saturating_add(HANDSHAKE_TIMEOUT_NS);
+        let id = self.sockets.connections.add(socket, key, Owner::Listener(owner), deadline);
         if let Some(listener) = self.sockets.table.get_mut(owner) {
             listener.handshakes.push(id);
         }
@@ -165,123 +162,122 @@ impl Libos {
         true
     }
 
-    /// Lets a connection take a frame in and send what is due, and tells its owner what has come of it.
+    /// Delivers an optional frame, transmits pending segments and notifies the owner.
     pub(crate) fn poll_connection(&mut self, id: u32, frame: Option<&[u8]>) {
-        let (Some(net), Some(connection)) =
-            (&mut self.sockets.net, self.sockets.connections.table.get_mut(id))
-        else {
+        let (Some(net), Some(connection)) = (&mut self.sockets.net, self.sockets.connections.table.get_mut(id)) else {
             return;
         };
         let (now, owner) = (self.now, connection.owner);
-        if owner != Owner::Nobody && connection.state == tcp::State::TimeWait && connection.alarm.is_none() {
-            // At the end of TIME-WAIT smoltcp would drop what the program has not read yet.
+        if owner != Owner::Orphan && connection.state == tcp::State::TimeWait && connection.alarm.is_none() {
+            // At the end of TIME-WAIT, smoltcp would drop unread data.
             return;
         }
-        let is_late = connection.deadline.take_if(|deadline| *deadline <= now).is_some();
-        if is_late {
+        let timed_out = connection.deadline.take_if(|deadline| *deadline <= now).is_some();
+        if timed_out {
             connection.tcp_mut().abort();
         }
         let (unread, unsent) = (connection.tcp().recv_queue(), connection.tcp().send_queue());
         net.poll(now, frame, &mut connection.set, &mut self.outputs);
-        if owner == Owner::Nobody && connection.tcp().recv_queue() > 0 {
+        if owner == Owner::Orphan && connection.tcp().recv_queue() > 0 {
             connection.tcp_mut().abort();
             net.poll(now, None, &mut connection.set, &mut self.outputs);
         }
         let tcp = connection.tcp();
         let (state, has_sent) = (tcp.state(), tcp.send_queue() < unsent);
-        let news =
-            Ready::IN.when(tcp.recv_queue() > unread).and(Ready::OUT.when(has_sent && unsent == BUFFER));
+        let events = Readiness::IN
+            .when(tcp.recv_queue() > unread)
+            .union(Readiness::OUT.when(has_sent && unsent == TCP_BUFFER_BYTES));
         let next = net.interface.poll_at(instant(now), &connection.set);
-        let is_over = match state {
-            tcp::State::Closed => is_late || tcp.remote_endpoint().is_none(),
+        let is_finished = match state {
+            tcp::State::Closed => timed_out || tcp.remote_endpoint().is_none(),
             tcp::State::TimeWait => next.is_none_or(|next| next > instant(now) + ACK_DELAY),
             _ => false,
         };
-        if owner == Owner::Nobody && has_sent {
-            connection.deadline = Some(VirtTime(now.0.saturating_add(PATIENCE_NS)));
-        } else if owner != Owner::Nobody && !matches!(state, tcp::State::SynSent | tcp::State::SynReceived) {
+        if owner == Owner::Orphan && has_sent {
+            connection.deadline = Some(VirtTime(now.0.saturating_add(CONNECTION_TIMEOUT_NS)));
+        } else if owner != Owner::Orphan && !matches!(state, tcp::State::SynSent | tcp::State::SynReceived) {
             connection.deadline = None;
         }
         let next =
-            next.map(|at| due(at, now)).into_iter().chain(connection.deadline).min().filter(|_| !is_over);
+            next.map(|at| poll_deadline(at, now)).into_iter().chain(connection.deadline).min().filter(|_| !is_finished);
         if next != connection.alarm.map(|alarm| alarm.0) {
             connection.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
             connection.alarm = next.map(|at| self.alarms.set(at, Alarm::Tcp(id)));
         }
         let before = core::mem::replace(&mut connection.state, state);
         match owner {
-            Owner::Nobody if is_over => self.sockets.connections.remove(id),
-            Owner::Listener(listener) if state != tcp::State::SynReceived => self.end_handshake(id, listener),
-            Owner::Socket(socket) if state != before => self.tell_state(socket, state, is_late),
-            Owner::Socket(socket) if news.0 != 0 => self.notify(Key::Socket(socket), news),
+            Owner::Orphan if is_finished => self.sockets.connections.remove(id),
+            Owner::Listener(listener) if state != tcp::State::SynReceived => self.finish_handshake(id, listener),
+            Owner::Socket(socket) if state != before => self.handle_state_change(socket, state, timed_out),
+            Owner::Socket(socket) if events.0 != 0 => self.notify(WaitKey::Socket(socket), events),
             _ => {}
         }
     }
 
-    fn tell_state(&mut self, owner: u32, state: tcp::State, is_late: bool) {
+    fn handle_state_change(&mut self, owner: u32, state: tcp::State, timed_out: bool) {
         let Some(socket) = self.sockets.table.get_mut(owner) else { return };
-        let was_connecting = socket.state == State::Connecting;
+        let was_connecting = socket.state == SocketState::Connecting;
         match state {
             tcp::State::Closed if was_connecting => {
-                socket.error = Some(if is_late { Errno::ETIMEDOUT } else { Errno::ECONNREFUSED });
-                socket.state = State::Idle;
+                socket.error = Some(if timed_out { Errno::ETIMEDOUT } else { Errno::ECONNREFUSED });
+                socket.state = SocketState::Idle;
             }
-            tcp::State::Closed if !socket.is_ended => {
-                // A reset, unless both sides had said their last.
-                socket.is_ended = true;
+            tcp::State::Closed if !socket.peer_finished => {
+                // This is a reset, unless the guest had already shut down its side.
+                socket.peer_finished = true;
                 socket.error = (!socket.shut[1]).then_some(Errno::ECONNRESET);
             }
             tcp::State::SynSent | tcp::State::SynReceived | tcp::State::Closed => {}
-            _ if was_connecting => socket.state = State::Connected,
+            _ if was_connecting => socket.state = SocketState::Connected,
             _ => {}
         }
-        self.notify(Key::Socket(owner), Ready::ALL);
+        self.notify(WaitKey::Socket(owner), Readiness::ALL);
     }
 
-    /// A client is connected to a listener, or has gone before that.
-    fn end_handshake(&mut self, id: u32, owner: u32) {
+    /// Queues an established connection for `accept`, or closes a failed one.
+    fn finish_handshake(&mut self, id: u32, owner: u32) {
         let (Some(listener), Some(connection)) =
             (self.sockets.table.get_mut(owner), self.sockets.connections.table.get(id))
         else {
             return;
         };
         listener.handshakes.retain(|&other| other != id);
-        let mut new = Socket::new(listener.family, STREAM);
-        (new.state, new.link, new.options) = (State::Connected, Link::Tcp(id), listener.options.clone());
-        new.remote = address(connection.ends.1);
+        let mut new = Socket::new(listener.family, SOCK_STREAM);
+        (new.state, new.transport, new.options) =
+            (SocketState::Connected, Transport::Tcp(id), listener.options.clone());
+        new.remote = address(connection.key.1);
         new.local = connection.tcp().local_endpoint().map_or(Address::None, address);
-        let is_in = connection.tcp().is_active() && matches!(listener.state, State::Listening { .. });
-        let Some(socket) = is_in.then(|| self.new_socket(new).ok()).flatten() else {
+        let is_established = connection.tcp().is_active() && matches!(listener.state, SocketState::Listening { .. });
+        let Some(socket) = is_established.then(|| self.new_socket(new).ok()).flatten() else {
             return self.close_tcp(id, true);
         };
         if let Some(connection) = self.connection(id) {
             connection.owner = Owner::Socket(socket);
         }
-        if let Some(State::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state)
-        {
+        if let Some(SocketState::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state) {
             queue.push_back(socket);
         }
-        self.notify(Key::Socket(owner), Ready::IN);
+        self.notify(WaitKey::Socket(owner), Readiness::IN);
     }
 
-    /// Calls somebody who is not of this machine.
+    /// Starts connecting to an external peer.
     pub(crate) fn connect_tcp(&mut self, owner: u32, ip: Ip, port: u16) -> Result<(), Errno> {
-        if self.has_all_connections() {
+        if self.is_at_connection_limit() {
             return Err(Errno::ENOBUFS);
         }
-        let local = self.bind_any(owner)?;
+        let local = self.autobind(owner)?;
         let remote = endpoint(ip, port)?;
         let net = self.sockets.net.as_mut().ok_or(Errno::ENETUNREACH)?;
-        let (own, _) = net.own_address().ok_or(Errno::ENETUNREACH)?;
+        let (own, _) = net.local_address().ok_or(Errno::ENETUNREACH)?;
         let mut tcp = new_socket();
         tcp.connect(net.interface.context(), remote, local).map_err(|_| Errno::ENETUNREACH)?;
-        if let Link::Tcp(failed) = self.socket(owner)?.link {
+        if let Transport::Tcp(failed) = self.socket(owner)?.transport {
             self.close_tcp(failed, true);
         }
-        let deadline = self.now.0.saturating_add(PATIENCE_NS);
+        let deadline = self.now.0.saturating_add(CONNECTION_TIMEOUT_NS);
         let id = self.sockets.connections.add(tcp, (local, remote), Owner::Socket(owner), deadline);
         let socket = self.socket_mut(owner)?;
-        (socket.link, socket.state) = (Link::Tcp(id), State::Connecting);
+        (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
         socket.remote = Address::Inet(ip, port);
         socket.local = Address::Inet(Ip::v4(own), local);
         self.poll_connection(id, None);
@@ -293,42 +289,42 @@ impl Libos {
         owner: u32,
         id: u32,
         max: usize,
-        peeks: bool,
+        peek: bool,
     ) -> Result<Option<Message>, Errno> {
         let tcp = self.connection(id).ok_or(Errno::ENOTCONN)?.tcp_mut();
         let before = tcp.recv_queue();
         if before > 0 {
             let mut bytes = vec![0; max.min(before)];
-            let len =
-                if peeks { tcp.peek_slice(&mut bytes) } else { tcp.recv_slice(&mut bytes) }.unwrap_or(0);
+            let len = if peek { tcp.peek_slice(&mut bytes) } else { tcp.recv_slice(&mut bytes) }.unwrap_or(0);
             bytes.truncate(len);
-            // The other side hears of the room when much has become free, or all.
-            if !peeks && (len >= BUFFER / 4 || before > BUFFER / 2) {
+            // Send a window update only if this read frees much space or the buffer was more than half full.
+            if !peek && (len >= TCP_BUFFER_BYTES / 4 || before > TCP_BUFFER_BYTES / 2) {
                 self.poll_connection(id, None);
             }
             return Ok(Some(Message { bytes: bytes.into(), ..Message::default() }));
         }
-        let is_ended = !tcp.may_recv();
+        let at_eof = !tcp.may_recv();
         let socket = self.socket_mut(owner)?;
-        if socket.state == State::Connecting {
+        if socket.state == SocketState::Connecting {
             return Ok(None);
         }
         if let Some(error) = socket.error.take() {
             return Err(error);
         }
-        Ok((is_ended || socket.shut[0]).then(Message::default))
+        Ok((at_eof || socket.shut[0]).then(Message::default))
     }
 
-    /// Bytes of a connection that could be read.
+    /// Returns the number of readable bytes.
     pub(crate) fn tcp_len(&self, id: u32) -> usize {
         self.sockets.connections.table.get(id).map_or(0, |connection| connection.tcp().recv_queue())
     }
 
-    /// How much is worth copying out of a program's memory for a socket: a byte more than a connection has room for.
-    pub(crate) fn worth_sending(&self, socket: u32, max: u64) -> u64 {
-        let Ok(&Socket { link: Link::Tcp(id), .. }) = self.socket(socket) else { return max };
+    /// Returns how many bytes to copy from the guest for a send. For TCP, this is one more than the free
+    /// buffer space.
+    pub(crate) fn send_size_limit(&self, socket: u32, max: u64) -> u64 {
+        let Ok(&Socket { transport: Transport::Tcp(id), .. }) = self.socket(socket) else { return max };
         let connection = self.sockets.connections.table.get(id);
-        connection.map_or(max, |connection| (BUFFER - connection.tcp().send_queue()) as u64 + 1)
+        connection.map_or(max, |connection| (TCP_BUFFER_BYTES - connection.tcp().send_queue()) as u64 + 1)
     }
 
     pub(crate) fn send_tcp(&mut self, owner: u32, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
@@ -336,30 +332,29 @@ impl Libos {
         if let Some(error) = socket.error.take() {
             return Err(error);
         }
-        if socket.state == State::Connecting {
+        if socket.state == SocketState::Connecting {
             return Ok(0);
         }
-        let sent =
-            self.connection(id).ok_or(Errno::EPIPE)?.tcp_mut().send_slice(bytes).map_err(|_| Errno::EPIPE)?;
+        let sent = self.connection(id).ok_or(Errno::EPIPE)?.tcp_mut().send_slice(bytes).map_err(|_| Errno::EPIPE)?;
         self.poll_connection(id, None);
         Ok(sent)
     }
 
-    pub(crate) fn tcp_ready(&self, socket: &Socket, id: u32) -> Ready {
+    pub(crate) fn tcp_ready(&self, socket: &Socket, id: u32) -> Readiness {
         let Some(tcp) = self.sockets.connections.table.get(id).map(Connection::tcp) else {
-            return Ready::ERR;
+            return Readiness::ERR;
         };
-        if socket.state == State::Connecting {
-            return Ready(0);
+        if socket.state == SocketState::Connecting {
+            return Readiness(0);
         }
         let ended = !tcp.may_recv();
-        let reads = Ready::IN.when(tcp.can_recv() || ended).and(Ready::RDHUP.when(ended));
-        let is_over = !tcp.may_send() && ended;
-        reads.and(Ready::OUT.when(tcp.can_send() || !tcp.may_send())).and(Ready::HUP.when(is_over))
+        let reads = Readiness::IN.when(tcp.can_recv() || ended).union(Readiness::RDHUP.when(ended));
+        let is_finished = !tcp.may_send() && ended;
+        reads.union(Readiness::OUT.when(tcp.can_send() || !tcp.may_send())).union(Readiness::HUP.when(is_finished))
     }
 
-    /// No more is sent.
-    pub(crate) fn finish_tcp(&mut self, id: u32) {
+    /// Shuts down the sending direction.
+    pub(crate) fn shutdown_tcp(&mut self, id: u32) {
         if let Some(connection) = self.connection(id) {
             connection.tcp_mut().set_ack_delay(None);
             connection.tcp_mut().close();
@@ -367,13 +362,13 @@ impl Libos {
         }
     }
 
-    /// The program has done with a connection. One of which not all was read is reset, as Linux does.
-    pub(crate) fn close_tcp(&mut self, id: u32, resets: bool) {
-        let deadline = VirtTime(self.now.0.saturating_add(PATIENCE_NS));
+    /// Closes a connection. As on Linux, unread data causes a reset.
+    pub(crate) fn close_tcp(&mut self, id: u32, reset: bool) {
+        let deadline = VirtTime(self.now.0.saturating_add(CONNECTION_TIMEOUT_NS));
         let Some(connection) = self.connection(id) else { return };
-        (connection.owner, connection.deadline) = (Owner::Nobody, Some(deadline));
+        (connection.owner, connection.deadline) = (Owner::Orphan, Some(deadline));
         let tcp = connection.tcp_mut();
-        if resets || tcp.recv_queue() > 0 {
+        if reset || tcp.recv_queue() > 0 {
             tcp.abort();
         } else {
             tcp.close();

@@ -1,9 +1,10 @@
-//! A terminal's line discipline: what becomes of bytes that are typed, and of those that programs write.
+//! The terminal line discipline.
 //!
-//! Invariant: both queues are bounded. Who types or writes is told how much was taken; an echo without room is lost.
+//! Both queues are bounded. Writers learn how many bytes were accepted, and echo output that does not fit is
+//! dropped.
 //!
-//! Source: termios(3): canonical and raw input, echo, the signal keys. Not here: flow control, `VLNEXT`, `VREPRINT`; who
-//! is at the other end (`console`, `pty`); sessions and `ioctl` (`terminal_calls`).
+//! Source: termios(3). Canonical and raw input, echo and signal characters are implemented. Flow control,
+//! `VLNEXT` and `VREPRINT` are not.
 
 use crate::arch::{get_u32, put_u32};
 use crate::signal::{SIGINT, SIGQUIT, SIGTSTP};
@@ -11,10 +12,8 @@ use crate::vfs::Ino;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// Bytes that wait to be read by programs, at most.
-const INPUT_MAX: usize = 4096;
-/// Bytes that wait to be shown, at most.
-const OUTPUT_MAX: usize = 16 << 10;
+const MAX_INPUT_BYTES: usize = 4096;
+const MAX_OUTPUT_BYTES: usize = 16 << 10;
 
 const INLCR: u32 = 0o100;
 const IGNCR: u32 = 0o200;
@@ -44,11 +43,11 @@ const VSUSP: usize = 10;
 const VEOL: usize = 11;
 const VWERASE: usize = 14;
 
-/// What a descriptor has of a terminal.
+/// The master or slave end of a terminal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct End {
+pub(crate) struct TerminalEnd {
     pub(crate) id: u32,
-    /// The end that types, and reads what is shown.
+    /// The master writes input and reads output.
     pub(crate) is_master: bool,
 }
 
@@ -56,176 +55,177 @@ pub(crate) struct End {
 pub(crate) struct Terminal {
     /// `c_iflag`, `c_oflag`, `c_cflag`, `c_lflag`.
     flags: [u32; 4],
-    keys: [u8; 19],
-    /// The line being typed.
+    control_chars: [u8; 19],
+    /// The line being edited.
     line: Vec<u8>,
-    /// What can be read.
+    /// Input that is ready to read.
     pub(crate) input: VecDeque<u8>,
-    /// The lengths of the lines in that, if input is canonical. An empty one is read as the end.
-    lines: VecDeque<usize>,
+    /// Lengths of the lines in `input`, in canonical mode. An empty line reads as end of file.
+    line_lengths: VecDeque<usize>,
     pub(crate) output: VecDeque<u8>,
-    /// There will be no more input.
-    pub(crate) is_over: bool,
+    /// No more input will arrive.
+    pub(crate) is_hung_up: bool,
     /// `tcflow` has suspended output.
     pub(crate) is_stopped: bool,
     /// `struct winsize`.
-    pub(crate) size: [u8; 8],
-    /// The session that it controls, and the group in the foreground; 0 is none.
+    pub(crate) winsize: [u8; 8],
+    /// The controlling session, or 0 for none.
     pub(crate) session: u32,
-    pub(crate) group: u32,
-    /// Of a pseudo-terminal: its file, whether that is locked, and how often it is open, if it ever was.
+    pub(crate) foreground_group: u32,
+    /// For a pseudo-terminal: its inode, its lock state, and its open count (`None` until first opened).
     pub(crate) ino: Ino,
     pub(crate) is_locked: bool,
-    pub(crate) opened: Option<u32>,
+    pub(crate) open_count: Option<u32>,
 }
 
 impl Terminal {
-    /// As Linux sets a new one up; or one that passes bytes on as they are.
+    /// Creates a terminal with Linux's default settings, or a raw one.
     pub(crate) fn new(is_cooked: bool) -> Self {
         let local = ISIG | ICANON | ECHO | ECHOE | ECHOK | ECHOCTL | ECHOKE | IEXTEN;
         Self {
             flags: if is_cooked { [ICRNL | IXON, OPOST | ONLCR, 0xbf, local] } else { [0; 4] },
-            keys: [3, 28, 127, 21, 4, 0, 1, 0, 17, 19, 26, 0, 18, 15, 23, 22, 0, 0, 0],
+            control_chars: [3, 28, 127, 21, 4, 0, 1, 0, 17, 19, 26, 0, 18, 15, 23, 22, 0, 0, 0],
             ..Self::default()
         }
     }
 
-    fn has(&self, flag: u32) -> bool {
+    fn has_lflag(&self, flag: u32) -> bool {
         self.flags[3] & flag != 0
     }
 
-    /// `struct termios`.
-    pub(crate) fn settings(&self) -> [u8; 36] {
+    /// Encodes a `struct termios`.
+    pub(crate) fn termios(&self) -> [u8; 36] {
         let mut bytes = [0; 36];
         self.flags.iter().enumerate().for_each(|(i, &flags)| put_u32(&mut bytes, i * 4, flags));
-        bytes[17..].copy_from_slice(&self.keys);
+        bytes[17..].copy_from_slice(&self.control_chars);
         bytes
     }
 
-    pub(crate) fn set(&mut self, bytes: &[u8; 36]) {
-        let was_canonical = self.has(ICANON);
+    pub(crate) fn set_termios(&mut self, bytes: &[u8; 36]) {
+        let was_canonical = self.has_lflag(ICANON);
         self.flags = core::array::from_fn(|i| get_u32(bytes, i * 4));
-        self.keys.copy_from_slice(&bytes[17..]);
-        if self.has(ICANON) != was_canonical {
-            // What was typed ahead stays.
+        self.control_chars.copy_from_slice(&bytes[17..]);
+        if self.has_lflag(ICANON) != was_canonical {
+            // Keep typed-ahead input across a mode change.
             self.input.extend(self.line.drain(..));
-            self.lines.clear();
+            self.line_lengths.clear();
             if !was_canonical && !self.input.is_empty() {
-                self.lines.push_back(self.input.len());
+                self.line_lengths.push_back(self.input.len());
             }
         }
     }
 
-    pub(crate) fn forget_input(&mut self) {
+    pub(crate) fn flush_input(&mut self) {
         self.line.clear();
         self.input.clear();
-        self.lines.clear();
+        self.line_lengths.clear();
     }
 
-    /// How many bytes may be typed. A line alone never fills it, so that its end can be.
-    pub(crate) fn room(&self) -> usize {
-        INPUT_MAX.saturating_sub(self.input.len().max(self.lines.len()) + self.line.len())
+    /// Returns how many input bytes fit. A single line never fills the buffer, so its terminator always fits.
+    pub(crate) fn input_space(&self) -> usize {
+        MAX_INPUT_BYTES.saturating_sub(self.input.len().max(self.line_lengths.len()) + self.line.len())
     }
 
-    /// Takes a key, for which there is room. Some stand for a signal.
-    pub(crate) fn type_byte(&mut self, byte: u8) -> Option<u32> {
+    /// Processes one input byte, for which there must be space. Returns the signal that it generates, if any.
+    pub(crate) fn receive_byte(&mut self, byte: u8) -> Option<u32> {
         let byte = match byte {
             b'\r' if self.flags[0] & IGNCR != 0 => return None,
             b'\r' if self.flags[0] & ICRNL != 0 => b'\n',
             b'\n' if self.flags[0] & INLCR != 0 => b'\r',
             _ => byte,
         };
-        let keys = self.keys;
-        let is = |key: usize| byte != 0 && keys[key] == byte;
-        let signal = [(VINTR, SIGINT), (VQUIT, SIGQUIT), (VSUSP, SIGTSTP)].into_iter().find(|key| is(key.0));
-        if let Some((_, signal)) = signal.filter(|_| self.has(ISIG)) {
-            if !self.has(NOFLSH) {
-                self.forget_input();
+        let control_chars = self.control_chars;
+        let is_char = |key: usize| byte != 0 && control_chars[key] == byte;
+        let signal = [(VINTR, SIGINT), (VQUIT, SIGQUIT), (VSUSP, SIGTSTP)].into_iter().find(|key| is_char(key.0));
+        if let Some((_, signal)) = signal.filter(|_| self.has_lflag(ISIG)) {
+            if !self.has_lflag(NOFLSH) {
+                self.flush_input();
             }
             self.echo(byte);
             return Some(signal);
         }
-        if !self.has(ICANON) {
+        if !self.has_lflag(ICANON) {
             self.input.push_back(byte);
             self.echo(byte);
-        } else if is(VERASE) {
+        } else if is_char(VERASE) {
             self.erase(self.line.len().saturating_sub(1));
-        } else if is(VWERASE) {
+        } else if is_char(VWERASE) {
             self.erase(self.line.trim_ascii_end().iter().rposition(|&b| b == b' ').map_or(0, |at| at + 1));
-        } else if is(VKILL) {
+        } else if is_char(VKILL) {
             self.erase(0);
         } else {
-            let ends = byte == b'\n' || is(VEOL) || is(VEOF);
-            if !is(VEOF) && (ends || self.line.len() < INPUT_MAX - 1) {
+            let ends_line = byte == b'\n' || is_char(VEOL) || is_char(VEOF);
+            if !is_char(VEOF) && (ends_line || self.line.len() < MAX_INPUT_BYTES - 1) {
                 self.line.push(byte);
                 self.echo(byte);
             }
-            if ends {
-                self.lines.push_back(self.line.len());
+            if ends_line {
+                self.line_lengths.push_back(self.line.len());
                 self.input.extend(self.line.drain(..));
             }
         }
         None
     }
 
-    fn erase(&mut self, keeps: usize) {
-        if self.has(ECHO) {
-            self.show(&b"\x08 \x08".repeat(self.line.len() - keeps));
+    fn erase(&mut self, keep_len: usize) {
+        if self.has_lflag(ECHO) {
+            self.write_output(&b"\x08 \x08".repeat(self.line.len() - keep_len));
         }
-        self.line.truncate(keeps);
+        self.line.truncate(keep_len);
     }
 
     fn echo(&mut self, byte: u8) {
-        if self.has(ECHO) || byte == b'\n' && self.has(ECHONL) && self.has(ICANON) {
-            let is_named = byte.is_ascii_control() && !b"\n\t".contains(&byte) && self.has(ECHOCTL);
-            if is_named {
-                self.show(&[b'^', byte ^ 64])
+        if self.has_lflag(ECHO) || byte == b'\n' && self.has_lflag(ECHONL) && self.has_lflag(ICANON) {
+            let use_caret = byte.is_ascii_control() && !b"\n\t".contains(&byte) && self.has_lflag(ECHOCTL);
+            if use_caret {
+                self.write_output(&[b'^', byte ^ 64])
             } else {
-                self.show(&[byte])
+                self.write_output(&[byte])
             };
         }
     }
 
     pub(crate) fn has_input(&self) -> bool {
-        !self.input.is_empty() || !self.lines.is_empty() || self.is_over
+        !self.input.is_empty() || !self.line_lengths.is_empty() || self.is_hung_up
     }
 
-    /// How long a read waits before it ends with nothing, if not for ever.
-    pub(crate) fn patience_ns(&self) -> Option<u64> {
-        (!self.has(ICANON) && self.keys[VMIN] == 0).then(|| u64::from(self.keys[VTIME]) * 100_000_000)
+    /// Returns the `VTIME` read timeout, or `None` if reads block indefinitely.
+    pub(crate) fn read_timeout_ns(&self) -> Option<u64> {
+        (!self.has_lflag(ICANON) && self.control_chars[VMIN] == 0)
+            .then(|| u64::from(self.control_chars[VTIME]) * 100_000_000)
     }
 
-    /// What a program reads. `None`: nothing there yet.
+    /// Takes up to `max` input bytes. Returns `None` if the read would block.
     pub(crate) fn take_input(&mut self, max: usize) -> Option<Vec<u8>> {
         if !self.has_input() {
             return None;
         }
         let mut len = max.min(self.input.len());
-        if let Some(line) = self.lines.pop_front() {
+        if let Some(line) = self.line_lengths.pop_front() {
             len = len.min(line);
             if len < line {
-                self.lines.push_front(line - len);
+                self.line_lengths.push_front(line - len);
             }
         }
         Some(self.input.drain(..len).collect())
     }
 
-    pub(crate) fn can_show(&self) -> bool {
-        !self.is_stopped && self.output.len() + 2 <= OUTPUT_MAX
+    pub(crate) fn can_write(&self) -> bool {
+        !self.is_stopped && self.output.len() + 2 <= MAX_OUTPUT_BYTES
     }
 
-    /// Whether a new line is shown as two bytes.
-    pub(crate) fn adds_returns(&self) -> bool {
+    /// Returns whether output maps NL to CR NL.
+    pub(crate) fn translates_newlines(&self) -> bool {
         self.flags[1] & (OPOST | ONLCR) == OPOST | ONLCR
     }
 
-    /// A program writes: how many bytes were taken.
-    pub(crate) fn show(&mut self, bytes: &[u8]) -> usize {
+    /// Queues output and returns the number of bytes accepted.
+    pub(crate) fn write_output(&mut self, bytes: &[u8]) -> usize {
         for (done, &byte) in bytes.iter().enumerate() {
-            if !self.can_show() {
+            if !self.can_write() {
                 return done;
             }
-            if byte == b'\n' && self.adds_returns() {
+            if byte == b'\n' && self.translates_newlines() {
                 self.output.push_back(b'\r');
             }
             self.output.push_back(byte);

@@ -1,18 +1,18 @@
-//! Clocks and timers, by call, by signal and by descriptor; and `eventfd`, which is a timer that somebody else winds.
+//! Clocks, sleeps, timers, `timerfd`, `eventfd` and `signalfd`.
 //!
-//! Invariant: every clock is a function of the machine's time and the build sheet. The realtime clock is the monotonic one
-//! plus the epoch; nobody can set it.
+//! Every clock is a function of virtual time and the machine config. The realtime clock is the monotonic
+//! clock plus the boot time, and cannot be set.
 
 use crate::arch::{get_u32, get_u64, put_u64};
 use crate::backend::TaskId;
+use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult, encode_timespec};
 use crate::errno::Errno;
-use crate::file::{Kind, O_CLOEXEC, O_NONBLOCK, O_RDWR, Ready};
+use crate::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR, Readiness};
 use crate::kernel::Libos;
 use crate::process::PosixTimer;
-use crate::signal::{self, Info, SIGALRM, SIGNALS};
+use crate::signal::{self, MAX_SIGNAL, SIGALRM, SigInfo};
 use crate::table::Table;
-use crate::turn::{Answer, Halt, Interrupted, Turn, time_bytes};
-use crate::waits::{Alarm, AlarmId, Key};
+use crate::wait_queue::{Alarm, AlarmId, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
@@ -27,50 +27,50 @@ const EFD_SEMAPHORE: u32 = 1;
 const SIGEV_SIGNAL: u32 = 0;
 const SIGEV_NONE: u32 = 1;
 const SIGEV_THREAD_ID: u32 = 4;
-/// Most timers of a process.
-const TIMERS_MAX: usize = 4096;
-/// The shortest interval: a shorter one would keep the machine busy with it.
-const INTERVAL_MIN_NS: u64 = 1000;
+/// Limit per process.
+const MAX_TIMERS: usize = 4096;
+/// Shorter intervals are rounded up, since they would keep the machine busy.
+const MIN_INTERVAL_NS: u64 = 1000;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Event {
+pub(crate) struct EventFd {
     count: u64,
     is_semaphore: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timer {
+pub(crate) struct TimerFd {
     clock: u64,
     interval_ns: u64,
     expired: u64,
     alarm: Option<AlarmId>,
 }
 
-/// What descriptors stand for that count.
+/// All eventfd and timerfd objects.
 #[derive(Default)]
-pub(crate) struct Clockwork {
-    pub(crate) events: Table<Event>,
-    pub(crate) timers: Table<Timer>,
+pub(crate) struct TimerTables {
+    pub(crate) events: Table<EventFd>,
+    pub(crate) timers: Table<TimerFd>,
 }
 
-/// How often an interval has gone by at `now`, and when it does next.
-fn next_of(due: VirtTime, interval_ns: u64, now: VirtTime) -> (u64, Option<VirtTime>) {
+/// Returns the number of expirations up to `now`, and the next expiry.
+fn next_expiry(due: VirtTime, interval_ns: u64, now: VirtTime) -> (u64, Option<VirtTime>) {
     if interval_ns == 0 {
         return (1, None);
     }
-    let interval = interval_ns.max(INTERVAL_MIN_NS);
-    let times = now.0.saturating_sub(due.0) / interval + 1;
-    (times, Some(VirtTime(due.0.saturating_add(times.saturating_mul(interval)))))
+    let interval = interval_ns.max(MIN_INTERVAL_NS);
+    let expirations = now.0.saturating_sub(due.0) / interval + 1;
+    (expirations, Some(VirtTime(due.0.saturating_add(expirations.saturating_mul(interval)))))
 }
 
 impl Libos {
-    /// Nanoseconds since 1970.
+    /// Returns nanoseconds since the Unix epoch.
     pub(crate) fn wall_clock(&self) -> u64 {
-        self.setup.epoch_ns.saturating_add(self.now.0)
+        self.config.epoch_ns.saturating_add(self.now.0)
     }
 
     pub(crate) fn read_event(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let event = self.clocks.events.get_mut(id).ok_or(Errno::EBADF)?;
+        let event = self.timer_tables.events.get_mut(id).ok_or(Errno::EBADF)?;
         if max < 8 {
             return Err(Errno::EINVAL);
         }
@@ -79,12 +79,12 @@ impl Libos {
         }
         let taken = if event.is_semaphore { 1 } else { event.count };
         event.count -= taken;
-        self.notify(Key::Event(id), Ready::OUT);
+        self.notify(WaitKey::Event(id), Readiness::OUT);
         Ok(Some(taken.to_le_bytes().to_vec()))
     }
 
     pub(crate) fn write_event(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
-        let event = self.clocks.events.get_mut(id).ok_or(Errno::EBADF)?;
+        let event = self.timer_tables.events.get_mut(id).ok_or(Errno::EBADF)?;
         let added = u64::from_le_bytes(bytes.try_into().map_err(|_| Errno::EINVAL)?);
         if added == u64::MAX {
             return Err(Errno::EINVAL);
@@ -93,19 +93,19 @@ impl Libos {
             None => Ok(0),
             Some(count) => {
                 event.count = count;
-                self.notify(Key::Event(id), Ready::IN);
+                self.notify(WaitKey::Event(id), Readiness::IN);
                 Ok(bytes.len())
             }
         }
     }
 
-    pub(crate) fn event_ready(&self, id: u32) -> Ready {
-        let Some(event) = self.clocks.events.get(id) else { return Ready::ERR };
-        Ready::IN.when(event.count > 0).and(Ready::OUT.when(event.count < u64::MAX - 1))
+    pub(crate) fn event_ready(&self, id: u32) -> Readiness {
+        let Some(event) = self.timer_tables.events.get(id) else { return Readiness::ERR };
+        Readiness::IN.when(event.count > 0).union(Readiness::OUT.when(event.count < u64::MAX - 1))
     }
 
     pub(crate) fn read_timer(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let timer = self.clocks.timers.get_mut(id).ok_or(Errno::EBADF)?;
+        let timer = self.timer_tables.timers.get_mut(id).ok_or(Errno::EBADF)?;
         if max < 8 {
             return Err(Errno::EINVAL);
         }
@@ -113,163 +113,164 @@ impl Libos {
         Ok((expired > 0).then(|| expired.to_le_bytes().to_vec()))
     }
 
-    pub(crate) fn timer_ready(&self, id: u32) -> Ready {
-        Ready::IN.when(self.clocks.timers.get(id).is_some_and(|timer| timer.expired > 0))
+    pub(crate) fn timer_ready(&self, id: u32) -> Readiness {
+        Readiness::IN.when(self.timer_tables.timers.get(id).is_some_and(|timer| timer.expired > 0))
     }
 
     pub(crate) fn close_timer(&mut self, id: u32) {
-        if let Some(alarm) = self.clocks.timers.remove(id).and_then(|timer| timer.alarm) {
+        if let Some(alarm) = self.timer_tables.timers.remove(id).and_then(|timer| timer.alarm) {
             self.alarms.cancel(alarm);
         }
     }
 
-    /// A descriptor's timer goes off.
-    pub(crate) fn timer_due(&mut self, id: u32) {
+    pub(crate) fn fire_timerfd(&mut self, id: u32) {
         let now = self.now;
-        let Some(timer) = self.clocks.timers.get_mut(id) else { return };
+        let Some(timer) = self.timer_tables.timers.get_mut(id) else { return };
         let due = timer.alarm.take().map_or(now, |(due, _)| due);
-        let (times, next) = next_of(due, timer.interval_ns, now);
-        timer.expired = timer.expired.saturating_add(times);
-        timer.alarm = next.map(|next| self.alarms.set(next, Alarm::Descriptor(id)));
-        self.notify(Key::Timer(id), Ready::IN);
+        let (expirations, next) = next_expiry(due, timer.interval_ns, now);
+        timer.expired = timer.expired.saturating_add(expirations);
+        timer.alarm = next.map(|next| self.alarms.set(next, Alarm::TimerFd(id)));
+        self.notify(WaitKey::Timer(id), Readiness::IN);
     }
 
-    /// `ITIMER_REAL` of a process goes off.
-    pub(crate) fn interval_due(&mut self, pid: u32) {
+    pub(crate) fn fire_real_timer(&mut self, pid: u32) {
         let now = self.now;
         let Some(process) = self.processes.get_mut(&pid) else { return };
-        let (alarm, interval) = process.interval;
-        let (_, next) = next_of(alarm.map_or(now, |(due, _)| due), interval, now);
-        process.interval.0 = next.map(|next| self.alarms.set(next, Alarm::Interval(pid)));
-        signal::send_process(self, pid, Info::kernel(SIGALRM));
+        let (alarm, interval) = process.real_timer;
+        let (_, next) = next_expiry(alarm.map_or(now, |(due, _)| due), interval, now);
+        process.real_timer.0 = next.map(|next| self.alarms.set(next, Alarm::RealTimer(pid)));
+        signal::send_to_process(self, pid, SigInfo::kernel(SIGALRM));
     }
 
-    /// A timer of `timer_create` goes off.
-    pub(crate) fn posix_due(&mut self, pid: u32, number: u32) {
+    pub(crate) fn fire_posix_timer(&mut self, pid: u32, number: u32) {
         let now = self.now;
-        let Some(timer) = self.processes.get_mut(&pid).and_then(|process| process.timers.get_mut(&number))
-        else {
+        let Some(timer) = self.processes.get_mut(&pid).and_then(|process| process.timers.get_mut(&number)) else {
             return;
         };
         let due = timer.alarm.take().map_or(now, |(due, _)| due);
-        let (times, next) = next_of(due, timer.interval_ns, now);
-        timer.overrun = times - 1;
+        let (expirations, next) = next_expiry(due, timer.interval_ns, now);
+        timer.overrun = expirations - 1;
         timer.alarm = next.map(|next| self.alarms.set(next, Alarm::Posix(pid, number)));
         let PosixTimer { signal, value, task, overrun, .. } = *timer;
-        // `SI_TIMER`: the timer's number, how often it was missed, the program's value.
+        // `SI_TIMER` carries the timer ID, the overrun count and the user value.
         let words = [u64::from(number) | overrun.min(i32::MAX as u64) << 32, value, 0, 0];
-        let info = Info { signal, code: -2, words, fault: [0; 3] };
+        let info = SigInfo { signal, code: -2, words, fault: [0; 3] };
         match task {
             _ if signal == 0 => true,
-            Some(id) => signal::send_task(self, id, info),
-            None => signal::send_process(self, pid, info),
+            Some(id) => signal::send_to_task(self, id, info),
+            None => signal::send_to_process(self, pid, info),
         };
     }
 }
 
-impl Turn<'_> {
-    /// What a clock says.
-    fn clock(&mut self, clock: u64) -> Result<u64, Errno> {
+impl SyscallContext<'_> {
+    /// Returns a clock's value in nanoseconds.
+    fn read_clock(&mut self, clock: u64) -> Result<u64, Errno> {
         let now = self.os.now.0;
         match clock {
             REALTIME | 5 | 8 | 11 => Ok(self.os.wall_clock()),
             MONOTONIC | 4 | 6 | BOOTTIME | 9 => Ok(now),
-            PROCESS | THREAD => Ok(self.ran_ns(clock == THREAD)),
-            // A clock of a process or thread by its number: the running one's, or nothing.
-            _ if clock as i32 <= -2 => Ok(self.ran_ns(clock & 4 != 0)),
+            PROCESS | THREAD => Ok(self.cpu_time_ns(clock == THREAD)),
+            // Negative IDs name the CPU clock of a process or thread. The caller's own clock is used.
+            _ if clock as i32 <= -2 => Ok(self.cpu_time_ns(clock & 4 != 0)),
             _ => Err(Errno::EINVAL),
         }
     }
 
-    /// How long the process has run, or the task alone.
-    pub(crate) fn ran_ns(&mut self, is_task: bool) -> u64 {
-        let turn = self.os.now.0.saturating_sub(self.os.turn_began.0);
+    /// Returns the CPU time of the task, or of the whole process.
+    pub(crate) fn cpu_time_ns(&mut self, is_task: bool) -> u64 {
+        let quantum_ns = self.os.now.0.saturating_sub(self.os.quantum_start.0);
         if is_task {
-            return self.task().ran_ns + turn;
+            return self.task().cpu_time_ns + quantum_ns;
         }
-        let (ended, tasks) = (self.process().ran_ns[0], self.process().tasks.clone());
-        let ran: u64 = tasks.iter().filter_map(|id| self.os.tasks.get(id)).map(|task| task.ran_ns).sum();
-        ended + ran + turn
+        let (ended, tasks) = (self.process().cpu_time_ns[0], self.process().tasks.clone());
+        let live_ns: u64 = tasks.iter().filter_map(|id| self.os.tasks.get(id)).map(|task| task.cpu_time_ns).sum();
+        ended + live_ns + quantum_ns
     }
 
-    pub(crate) fn clock_gettime(&mut self, clock: u64, to: u64) -> Answer {
-        let time = self.clock(clock)?;
+    pub(crate) fn clock_gettime(&mut self, clock: u64, to: u64) -> SyscallResult {
+        let time = self.read_clock(clock)?;
         self.write_time(to, time)?;
         Ok(0)
     }
 
-    pub(crate) fn clock_getres(&mut self, clock: u64, to: u64) -> Answer {
-        self.clock(clock)?;
+    pub(crate) fn clock_getres(&mut self, clock: u64, to: u64) -> SyscallResult {
+        self.read_clock(clock)?;
         let is_coarse = clock == 5 || clock == 6;
-        self.write_if(to, &time_bytes(if is_coarse { 4_000_000 } else { 1 }))?;
+        self.write_optional(to, &encode_timespec(if is_coarse { 4_000_000 } else { 1 }))?;
         Ok(0)
     }
 
-    pub(crate) fn gettimeofday(&mut self, to: u64, zone: u64) -> Answer {
+    pub(crate) fn gettimeofday(&mut self, to: u64, zone: u64) -> SyscallResult {
         let now = self.os.wall_clock();
-        let mut bytes = time_bytes(now);
+        let mut bytes = encode_timespec(now);
         put_u64(&mut bytes, 8, now % 1_000_000_000 / 1000);
-        self.write_if(to, &bytes)?;
-        self.write_if(zone, &[0; 8])?;
+        self.write_optional(to, &bytes)?;
+        self.write_optional(zone, &[0; 8])?;
         Ok(0)
     }
 
-    pub(crate) fn time(&mut self, to: u64) -> Answer {
+    pub(crate) fn time(&mut self, to: u64) -> SyscallResult {
         let seconds = self.os.wall_clock() / 1_000_000_000;
-        self.write_if(to, &seconds.to_le_bytes())?;
+        self.write_optional(to, &seconds.to_le_bytes())?;
         Ok(seconds)
     }
 
-    pub(crate) fn times(&mut self, to: u64) -> Answer {
-        let (own, children) = (self.ran_ns(false), self.process().ran_ns[1]);
+    pub(crate) fn times(&mut self, to: u64) -> SyscallResult {
+        let (own, children) = (self.cpu_time_ns(false), self.process().cpu_time_ns[1]);
         let words = [own / 10_000_000, 0, children / 10_000_000, 0];
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        self.write_if(to, &bytes)?;
+        self.write_optional(to, &bytes)?;
         Ok(self.os.now.0 / 10_000_000)
     }
 
-    /// `clock_nanosleep`; `nanosleep` is the same on the monotonic clock.
-    pub(crate) fn sleep(&mut self, clock: u64, flags: u64, time: u64, left: u64) -> Answer {
+    /// Implements `clock_nanosleep` and `nanosleep`.
+    pub(crate) fn sleep(&mut self, clock: u64, flags: u64, time: u64, remaining: u64) -> SyscallResult {
         let ns = self.read_time(time)?;
         let progress = self.task().progress;
-        if progress.is_late {
+        if progress.timed_out {
             return Ok(0);
         }
         let now = self.os.now;
         let deadline = match (progress.deadline, flags & TIMER_ABSTIME) {
             (Some(deadline), _) => deadline,
             (None, 0) => VirtTime(now.0.saturating_add(ns)),
-            (None, _) => VirtTime(now.0.saturating_add(ns.saturating_sub(self.clock(clock)?))),
+            (None, _) => VirtTime(now.0.saturating_add(ns.saturating_sub(self.read_clock(clock)?))),
         };
-        if clock == THREAD || self.clock(clock).is_err() {
+        if clock == THREAD || self.read_clock(clock).is_err() {
             return Err(Errno::EINVAL.into());
         }
         if deadline <= now {
             return Ok(0);
         }
         if flags & TIMER_ABSTIME == 0 && self.has_signal() {
-            self.write_if(left, &time_bytes(deadline.0 - now.0))?;
+            self.write_optional(remaining, &encode_timespec(deadline.0 - now.0))?;
         }
         self.wait_until(deadline);
-        Err(Halt::Wait(Interrupted::Never))
+        Err(SyscallExit::Block(Restart::Eintr))
     }
 
-    /// `select` says how much of its time is left: who makes it again after each signal counts on that.
-    pub(crate) fn tell_time_left(&mut self, answer: Answer, place: u64, unit_ns: u64) -> Answer {
-        let ends = !matches!(answer, Err(Halt::Wait(_))) || self.has_signal();
-        if let Some(deadline) = self.task().progress.deadline.filter(|_| ends) {
-            let left_ns = deadline.0.saturating_sub(self.os.now.0);
-            let mut bytes = time_bytes(left_ns);
-            put_u64(&mut bytes, 8, left_ns % 1_000_000_000 / unit_ns);
-            // As Linux: it may be in memory that cannot be written.
-            let _ = self.write(place, &bytes);
+    /// Writes back the remaining `select` timeout. Programs that retry after each signal rely on this.
+    pub(crate) fn write_remaining_timeout(
+        &mut self,
+        result: SyscallResult,
+        user_addr: u64,
+        unit_ns: u64,
+    ) -> SyscallResult {
+        let returns = !matches!(result, Err(SyscallExit::Block(_))) || self.has_signal();
+        if let Some(deadline) = self.task().progress.deadline.filter(|_| returns) {
+            let remaining_ns = deadline.0.saturating_sub(self.os.now.0);
+            let mut bytes = encode_timespec(remaining_ns);
+            put_u64(&mut bytes, 8, remaining_ns % 1_000_000_000 / unit_ns);
+            // As on Linux, a read-only timeout is not an error.
+            let _ = self.write(user_addr, &bytes);
         }
-        answer
+        result
     }
 
-    pub(crate) fn setitimer(&mut self, which: u64, new: u64, old: u64) -> Answer {
+    pub(crate) fn setitimer(&mut self, which: u64, new: u64, old: u64) -> SyscallResult {
         let now = self.os.now;
-        let (alarm, mut interval) = self.process().interval;
+        let (alarm, mut interval) = self.process().real_timer;
         let cpu = match which {
             0 => None,
             1 | 2 => Some(which as usize - 1),
@@ -280,7 +281,7 @@ impl Turn<'_> {
             (us < 1_000_000 && seconds <= i64::MAX as u64)
                 .then(|| seconds.saturating_mul(1_000_000).saturating_add(us).saturating_mul(1000))
         };
-        let wanted = match new {
+        let requested = match new {
             0 => None,
             _ => {
                 let bytes = self.read(new, 32)?;
@@ -289,57 +290,57 @@ impl Turn<'_> {
             }
         };
         if old != 0 {
-            let mut left = alarm.map_or(0, |(due, _)| due.0.saturating_sub(now.0).max(1000));
+            let mut remaining = alarm.map_or(0, |(due, _)| due.0.saturating_sub(now.0).max(1000));
             if let Some(cpu) = cpu {
-                (left, interval) = self.cpu_timer(cpu);
+                (remaining, interval) = self.cpu_timer(cpu);
             }
             let words = [
                 interval / 1_000_000_000,
                 interval % 1_000_000_000 / 1000,
-                left / 1_000_000_000,
-                left % 1_000_000_000 / 1000,
+                remaining / 1_000_000_000,
+                remaining % 1_000_000_000 / 1000,
             ];
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
-        if let (Some(cpu), Some((interval, first))) = (cpu, wanted) {
+        if let (Some(cpu), Some((interval, first))) = (cpu, requested) {
             self.set_cpu_timer(cpu, first, interval);
-        } else if let Some((interval, first)) = wanted {
+        } else if let Some((interval, first)) = requested {
             if let Some(alarm) = alarm {
                 self.os.alarms.cancel(alarm);
             }
             let pid = self.pid;
-            let alarm = (first > 0)
-                .then(|| self.os.alarms.set(VirtTime(now.0.saturating_add(first)), Alarm::Interval(pid)));
-            self.process().interval = (alarm, interval);
+            let alarm =
+                (first > 0).then(|| self.os.alarms.set(VirtTime(now.0.saturating_add(first)), Alarm::RealTimer(pid)));
+            self.process().real_timer = (alarm, interval);
         }
         Ok(0)
     }
 
-    pub(crate) fn alarm(&mut self, seconds: u64) -> Answer {
+    pub(crate) fn alarm(&mut self, seconds: u64) -> SyscallResult {
         let (now, pid) = (self.os.now, self.pid);
-        let (alarm, _) = self.process().interval;
+        let (alarm, _) = self.process().real_timer;
         if let Some(alarm) = alarm {
             self.os.alarms.cancel(alarm);
         }
         let due = VirtTime(now.0.saturating_add(u64::from(seconds as u32) * 1_000_000_000));
-        let new = (seconds as u32 > 0).then(|| self.os.alarms.set(due, Alarm::Interval(pid)));
-        self.process().interval = (new, 0);
+        let new = (seconds as u32 > 0).then(|| self.os.alarms.set(due, Alarm::RealTimer(pid)));
+        self.process().real_timer = (new, 0);
         Ok(alarm.map_or(0, |(due, _)| due.0.saturating_sub(now.0).div_ceil(1_000_000_000)))
     }
 
-    pub(crate) fn timer_create(&mut self, clock: u64, event: u64, to: u64) -> Answer {
+    pub(crate) fn timer_create(&mut self, clock: u64, event: u64, to: u64) -> SyscallResult {
         if !matches!(clock, REALTIME | MONOTONIC | BOOTTIME) {
             return Err(Errno::EINVAL.into());
         }
         let mut timer = PosixTimer { signal: SIGALRM, ..PosixTimer::default() };
         let timers = &self.process().timers;
         let number = (0..).find(|number| !timers.contains_key(number)).unwrap_or(0);
-        if timers.len() >= TIMERS_MAX {
+        if timers.len() >= MAX_TIMERS {
             return Err(Errno::EAGAIN.into());
         }
         timer.value = u64::from(number);
-        timer.epoch_ns = if clock == REALTIME { self.os.setup.epoch_ns } else { 0 };
+        timer.epoch_ns = if clock == REALTIME { self.os.config.epoch_ns } else { 0 };
         if event != 0 {
             let bytes = self.read(event, 64)?;
             let notify = get_u32(&bytes, 12);
@@ -351,7 +352,7 @@ impl Turn<'_> {
                 SIGEV_THREAD_ID if self.process().tasks.contains(&id) => timer.task = Some(id),
                 _ => return Err(Errno::EINVAL.into()),
             }
-            if notify != SIGEV_NONE && !(1..=SIGNALS).contains(&timer.signal) {
+            if notify != SIGEV_NONE && !(1..=MAX_SIGNAL).contains(&timer.signal) {
                 return Err(Errno::EINVAL.into());
             }
         }
@@ -364,12 +365,12 @@ impl Turn<'_> {
         self.process().timers.get_mut(&(number as u32)).ok_or(Errno::EINVAL)
     }
 
-    pub(crate) fn timer_settime(&mut self, number: u64, flags: u64, new: u64, old: u64) -> Answer {
+    pub(crate) fn timer_settime(&mut self, number: u64, flags: u64, new: u64, old: u64) -> SyscallResult {
         let (now, pid) = (self.os.now, self.pid);
         let before = *self.posix_timer(number)?;
         let (interval_ns, first) = (self.read_time(new)?, self.read_time(new.wrapping_add(16))?);
         if old != 0 {
-            self.write_setting(old, before.interval_ns, before.alarm)?;
+            self.write_itimerspec(old, before.interval_ns, before.alarm)?;
         }
         if let Some(alarm) = before.alarm {
             self.os.alarms.cancel(alarm);
@@ -385,23 +386,23 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    /// `struct itimerspec`: the interval, and what is left.
-    fn write_setting(&mut self, to: u64, interval_ns: u64, alarm: Option<AlarmId>) -> Result<(), Errno> {
-        let left = alarm.map_or(0, |(due, _)| due.0.saturating_sub(self.os.now.0).max(1));
-        self.write(to, &[time_bytes(interval_ns), time_bytes(left)].concat())
+    /// Writes the interval and the remaining time.
+    fn write_itimerspec(&mut self, to: u64, interval_ns: u64, alarm: Option<AlarmId>) -> Result<(), Errno> {
+        let remaining = alarm.map_or(0, |(due, _)| due.0.saturating_sub(self.os.now.0).max(1));
+        self.write(to, &[encode_timespec(interval_ns), encode_timespec(remaining)].concat())
     }
 
-    pub(crate) fn timer_gettime(&mut self, number: u64, to: u64) -> Answer {
+    pub(crate) fn timer_gettime(&mut self, number: u64, to: u64) -> SyscallResult {
         let timer = *self.posix_timer(number)?;
-        self.write_setting(to, timer.interval_ns, timer.alarm)?;
+        self.write_itimerspec(to, timer.interval_ns, timer.alarm)?;
         Ok(0)
     }
 
-    pub(crate) fn timer_getoverrun(&mut self, number: u64) -> Answer {
+    pub(crate) fn timer_getoverrun(&mut self, number: u64) -> SyscallResult {
         Ok(self.posix_timer(number)?.overrun)
     }
 
-    pub(crate) fn timer_delete(&mut self, number: u64) -> Answer {
+    pub(crate) fn timer_delete(&mut self, number: u64) -> SyscallResult {
         let timer = self.process().timers.remove(&(number as u32)).ok_or(Errno::EINVAL)?;
         if let Some(alarm) = timer.alarm {
             self.os.alarms.cancel(alarm);
@@ -409,81 +410,79 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn eventfd(&mut self, count: u64, flags: u64) -> Answer {
+    pub(crate) fn eventfd(&mut self, count: u64, flags: u64) -> SyscallResult {
         let flags = flags as u32;
         if flags & !(O_CLOEXEC | O_NONBLOCK | EFD_SEMAPHORE) != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let event = Event { count: u64::from(count as u32), is_semaphore: flags & EFD_SEMAPHORE != 0 };
-        let event = self.os.clocks.events.insert(event);
-        Ok(self.open_new(Kind::Event(event), flags & !EFD_SEMAPHORE | O_RDWR, b"anon_inode:[eventfd]")?)
+        let event = EventFd { count: u64::from(count as u32), is_semaphore: flags & EFD_SEMAPHORE != 0 };
+        let event = self.os.timer_tables.events.insert(event);
+        Ok(self.open_anonymous(FileKind::EventFd(event), flags & !EFD_SEMAPHORE | O_RDWR, b"anon_inode:[eventfd]")?)
     }
 
-    pub(crate) fn timerfd_create(&mut self, clock: u64, flags: u64) -> Answer {
+    pub(crate) fn timerfd_create(&mut self, clock: u64, flags: u64) -> SyscallResult {
         let flags = flags as u32;
-        if flags & !(O_CLOEXEC | O_NONBLOCK) != 0 || !matches!(clock, REALTIME | MONOTONIC | BOOTTIME | 8 | 9)
-        {
+        if flags & !(O_CLOEXEC | O_NONBLOCK) != 0 || !matches!(clock, REALTIME | MONOTONIC | BOOTTIME | 8 | 9) {
             return Err(Errno::EINVAL.into());
         }
-        let timer = self.os.clocks.timers.insert(Timer { clock, interval_ns: 0, expired: 0, alarm: None });
-        Ok(self.open_new(Kind::Timer(timer), flags | O_RDWR, b"anon_inode:[timerfd]")?)
+        let timer = self.os.timer_tables.timers.insert(TimerFd { clock, interval_ns: 0, expired: 0, alarm: None });
+        Ok(self.open_anonymous(FileKind::TimerFd(timer), flags | O_RDWR, b"anon_inode:[timerfd]")?)
     }
 
     fn timer_of(&mut self, fd: u64) -> Result<u32, Errno> {
         match self.description(fd)?.kind {
-            Kind::Timer(timer) => Ok(timer),
+            FileKind::TimerFd(timer) => Ok(timer),
             _ => Err(Errno::EINVAL),
         }
     }
 
-    pub(crate) fn timerfd_settime(&mut self, fd: u64, flags: u64, new: u64, old: u64) -> Answer {
+    pub(crate) fn timerfd_settime(&mut self, fd: u64, flags: u64, new: u64, old: u64) -> SyscallResult {
         if flags & !3 != 0 {
             return Err(Errno::EINVAL.into());
         }
         let id = self.timer_of(fd)?;
-        let before = *self.os.clocks.timers.get(id).ok_or(Errno::EBADF)?;
+        let before = *self.os.timer_tables.timers.get(id).ok_or(Errno::EBADF)?;
         let (interval_ns, first) = (self.read_time(new)?, self.read_time(new.wrapping_add(16))?);
         if old != 0 {
-            self.write_setting(old, before.interval_ns, before.alarm)?;
+            self.write_itimerspec(old, before.interval_ns, before.alarm)?;
         }
         if let Some(alarm) = before.alarm {
             self.os.alarms.cancel(alarm);
         }
-        let epoch = if matches!(before.clock, REALTIME | 8) { self.os.setup.epoch_ns } else { 0 };
-        let due =
-            if flags & 1 != 0 { first.saturating_sub(epoch) } else { self.os.now.0.saturating_add(first) };
-        let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::Descriptor(id)));
-        if let Some(timer) = self.os.clocks.timers.get_mut(id) {
-            *timer = Timer { interval_ns, alarm, expired: 0, ..before };
+        let epoch = if matches!(before.clock, REALTIME | 8) { self.os.config.epoch_ns } else { 0 };
+        let due = if flags & 1 != 0 { first.saturating_sub(epoch) } else { self.os.now.0.saturating_add(first) };
+        let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::TimerFd(id)));
+        if let Some(timer) = self.os.timer_tables.timers.get_mut(id) {
+            *timer = TimerFd { interval_ns, alarm, expired: 0, ..before };
         }
         Ok(0)
     }
 
-    pub(crate) fn timerfd_gettime(&mut self, fd: u64, to: u64) -> Answer {
+    pub(crate) fn timerfd_gettime(&mut self, fd: u64, to: u64) -> SyscallResult {
         let id = self.timer_of(fd)?;
-        let timer = *self.os.clocks.timers.get(id).ok_or(Errno::EBADF)?;
-        self.write_setting(to, timer.interval_ns, timer.alarm)?;
+        let timer = *self.os.timer_tables.timers.get(id).ok_or(Errno::EBADF)?;
+        self.write_itimerspec(to, timer.interval_ns, timer.alarm)?;
         Ok(0)
     }
 
-    /// `signalfd4`: a new descriptor, or another mask for one.
-    pub(crate) fn signalfd(&mut self, fd: u64, mask: u64, size: u64, flags: u64) -> Answer {
+    /// Implements `signalfd4`: creates a descriptor or updates its mask.
+    pub(crate) fn signalfd(&mut self, fd: u64, mask: u64, size: u64, flags: u64) -> SyscallResult {
         let mask = self.read_mask(mask, size)? & !signal::UNBLOCKABLE;
         let flags = flags as u32;
         if flags & !(O_CLOEXEC | O_NONBLOCK) != 0 {
             return Err(Errno::EINVAL.into());
         }
         if fd as i32 == -1 {
-            return Ok(self.open_new(Kind::Signals(mask), flags | O_RDWR, b"anon_inode:[signalfd]")?);
+            return Ok(self.open_anonymous(FileKind::SignalFd(mask), flags | O_RDWR, b"anon_inode:[signalfd]")?);
         }
         match &mut self.description(fd)?.kind {
-            Kind::Signals(before) => *before = mask,
+            FileKind::SignalFd(before) => *before = mask,
             _ => return Err(Errno::EINVAL.into()),
         }
         Ok(fd)
     }
 
-    /// What `signalfd` reads: as many as there are and fit.
+    /// Dequeues as many signals as fit, as `signalfd_siginfo` records.
     pub(crate) fn take_signals(&mut self, mask: u64, max: usize) -> Result<Option<Vec<u8>>, Errno> {
         const RECORD: usize = 128;
         if max < RECORD {

@@ -1,128 +1,127 @@
-//! Volumes: folders whose files outlive the machine. When their disks are read and written, and who waits for that.
+//! Disk I/O for persistent volumes: loading, commits and compaction.
 //!
-//! Files live in the tree as all others do; a disk has a log of what has changed (`pollux-volume`). A program that asks for
-//! durability (`fsync` and its kin, `O_SYNC`, `msync`) waits for a *commit*, which writes down all that has changed on the volume. So
-//! after a loss of power a volume is what it was at one instant, which is no earlier than the last call that has come back.
+//! Volume files live in the in-memory tree, and the disk holds a log of their changes (`pollux-volume`). A
+//! durability request (`fsync`, `O_SYNC`, `msync`) waits for a *commit* of all changes on that volume. After
+//! a power failure, a volume therefore holds its state at one instant, no earlier than the last completed
+//! request.
 //!
-//! Invariants: requests are made at steps alone, never where an input is applied: a replica that applies two inputs at one
-//! step has made the same ones. The first task begins when every volume has been read, and the machine ends when every
-//! volume has been written.
+//! Disk requests are issued only at steps, never while an input is applied. Replicas thus issue the same
+//! requests however inputs are batched. The initial task starts after all volumes are loaded, and the machine
+//! exits after all are flushed.
 //!
-//! Not here: what has changed (`vfs::saved`).
+//! Dirty tracking is in `vfs::writeback`.
 
 use crate::backend::Backend;
+use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
 use crate::kernel::Libos;
-use crate::turn::{Answer, Halt, Interrupted, Turn};
 use crate::vfs::Ino;
-use crate::vfs::saved::{Changes, Cursor, Saved, volume_of};
-use crate::waits::{Alarm, Key};
+use crate::vfs::writeback::{CheckpointCursor, DirtySet, VolumeState, volume_of};
+use crate::wait_queue::{Alarm, WaitKey};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Output, RequestId, SlotId, VirtTime};
-use pollux_volume::{Reader, Writer};
+use pollux_volume::{VolumeReader, VolumeWriter};
 
-/// Changes that nobody has asked to be durable are written down after so long.
-const LATEST_NS: u64 = 5_000_000_000;
-/// Bytes that may have changed and not be on their way to the disk; whoever writes more waits.
-pub(crate) const CHANGED_BYTES_MAX: u64 = 64 << 20;
-/// On the way to its end a log may speak of so many times the files that there may be: of some that are gone by then.
-const ON_THE_WAY: u64 = 4;
-/// Status of a machine that ends because a volume cannot be read.
-const UNREADABLE: i32 = 1;
+/// Delay before changes are committed without an explicit sync.
+const WRITEBACK_DELAY_NS: u64 = 5_000_000_000;
+/// Writers block when a volume has more dirty bytes than this.
+pub(crate) const MAX_DIRTY_BYTES: u64 = 64 << 20;
+/// Replay may temporarily need this multiple of the page limit, for files that are deleted later in the log.
+const REPLAY_MEMORY_FACTOR: u64 = 4;
+/// Exit status when a volume cannot be loaded.
+const EXIT_VOLUME_UNREADABLE: i32 = 1;
 
-/// A read that has been asked for: its number, from where, how many bytes.
-type Asked = (RequestId, u64, u32);
+/// Request ID, offset and length.
+type PendingRead = (RequestId, u64, u32);
 
-enum Stage {
-    Reading { reader: Box<Reader>, asked: Option<Asked>, next: RequestId },
-    Open(Box<Writer>),
-    Broken,
+enum DiskState {
+    Reading { reader: Box<VolumeReader>, pending_read: Option<PendingRead>, next: RequestId },
+    Open(Box<VolumeWriter>),
+    Failed,
 }
 
-/// How a base that is being written has come.
-struct Base {
-    /// What has changed since it was begun.
-    since: Changes,
-    cursor: Cursor,
-    is_whole: bool,
+/// A checkpoint in progress.
+struct Checkpoint {
+    /// Changes committed since the checkpoint started.
+    changes_since: DirtySet,
+    cursor: CheckpointCursor,
+    is_complete: bool,
 }
 
 struct Disk {
     slot: SlotId,
-    stage: Stage,
-    /// Commits that somebody wants, that have begun, and that have ended; and the last one that failed.
-    wanted: u64,
-    begun: u64,
-    ended: u64,
-    failed: u64,
-    /// What the commit under way writes.
-    taken: Changes,
-    base: Option<Base>,
-    /// A base has failed: the next one is not tried before this commit.
-    no_base_before: u64,
-    /// A commit did not fit: only a new base helps.
-    is_stuck: bool,
-    /// The machine ends; and this disk is done with.
-    is_ending: bool,
+    state: DiskState,
+    /// Sequence numbers of the latest requested, started, finished and failed commits.
+    requested_commit: u64,
+    started_commit: u64,
+    finished_commit: u64,
+    failed_commit: u64,
+    /// The changes in the running commit.
+    in_flight_changes: DirtySet,
+    checkpoint: Option<Checkpoint>,
+    /// After a failed checkpoint, the commit that must finish before the next attempt.
+    checkpoint_retry_commit: u64,
+    /// A commit did not fit, so a checkpoint is required.
+    is_log_full: bool,
+    /// The machine is shutting down.
+    is_closing: bool,
     is_closed: bool,
 }
 
-/// All of them.
 #[derive(Default)]
 pub(crate) struct Disks {
     list: Vec<Disk>,
-    /// A disk has answered, and nobody has looked what is next.
-    has_news: bool,
-    /// The alarm is set that writes down what nobody has asked for.
+    /// A completion or timer has not been processed yet.
+    needs_poll: bool,
+    /// Whether the write-back alarm is set.
     is_armed: bool,
 }
 
 impl Disks {
-    pub(crate) fn new(volumes: &[crate::kernel::Volume], pages_max: u64) -> Self {
-        let disk = |volume: &crate::kernel::Volume| Disk {
+    pub(crate) fn new(volumes: &[crate::kernel::VolumeConfig], max_pages: u64) -> Self {
+        let disk = |volume: &crate::kernel::VolumeConfig| Disk {
             slot: volume.slot,
-            stage: Stage::Reading {
-                reader: Box::new(Reader::new(volume.bytes, pages_max.saturating_mul(ON_THE_WAY))),
-                asked: None,
+            state: DiskState::Reading {
+                reader: Box::new(VolumeReader::new(volume.bytes, max_pages.saturating_mul(REPLAY_MEMORY_FACTOR))),
+                pending_read: None,
                 next: 0,
             },
-            wanted: 0,
-            begun: 0,
-            ended: 0,
-            failed: 0,
-            taken: Changes::default(),
-            base: None,
-            no_base_before: 0,
-            is_stuck: false,
-            is_ending: false,
+            requested_commit: 0,
+            started_commit: 0,
+            finished_commit: 0,
+            failed_commit: 0,
+            in_flight_changes: DirtySet::default(),
+            checkpoint: None,
+            checkpoint_retry_commit: 0,
+            is_log_full: false,
+            is_closing: false,
             is_closed: false,
         };
-        Self { list: volumes.iter().map(disk).collect(), has_news: !volumes.is_empty(), is_armed: false }
+        Self { list: volumes.iter().map(disk).collect(), needs_poll: !volumes.is_empty(), is_armed: false }
     }
 
-    /// Whether a step has something to do here.
-    pub(crate) fn has_news(&self) -> bool {
-        self.has_news
+    pub(crate) fn needs_poll(&self) -> bool {
+        self.needs_poll
     }
 
-    /// Whether not all has been read.
+    /// Returns whether any volume is still loading.
     pub(crate) fn is_reading(&self) -> bool {
-        self.list.iter().any(|disk| matches!(disk.stage, Stage::Reading { .. }))
+        self.list.iter().any(|disk| matches!(disk.state, DiskState::Reading { .. }))
     }
 
-    /// What has been asked and not answered, oldest first for each disk.
+    /// Returns the outstanding requests, oldest first for each disk.
     pub(crate) fn pending(&self) -> Vec<Output> {
         let mut pending = Vec::new();
-        for Disk { slot, stage, .. } in &self.list {
-            let mut ask = |request, op| pending.push(Output::Disk(DiskRequest { slot: *slot, request, op }));
-            match stage {
-                Stage::Reading { asked: Some((request, offset, len)), .. } => {
-                    ask(*request, DiskOp::Read { offset: *offset, len: *len });
+        for Disk { slot, state, .. } in &self.list {
+            let mut push_request = |request, op| pending.push(Output::Disk(DiskRequest { slot: *slot, request, op }));
+            match state {
+                DiskState::Reading { pending_read: Some((request, offset, len)), .. } => {
+                    push_request(*request, DiskOp::Read { offset: *offset, len: *len });
                 }
-                Stage::Open(writer) => writer.pending().for_each(|(request, op)| ask(request, op.clone())),
+                DiskState::Open(writer) => writer.pending().for_each(|(request, op)| push_request(request, op.clone())),
                 _ => {}
             }
         }
@@ -130,96 +129,93 @@ impl Disks {
     }
 
     pub(crate) fn state_hash(&self) -> u64 {
-        self.list.iter().fold(0, |sum: u64, disk| match &disk.stage {
-            Stage::Reading { next, .. } => sum.rotate_left(9) ^ next,
-            Stage::Open(writer) => sum.rotate_left(9) ^ writer.state_hash(),
-            Stage::Broken => sum.rotate_left(9),
+        self.list.iter().fold(0, |hash: u64, disk| match &disk.state {
+            DiskState::Reading { next, .. } => hash.rotate_left(9) ^ next,
+            DiskState::Open(writer) => hash.rotate_left(9) ^ writer.state_hash(),
+            DiskState::Failed => hash.rotate_left(9),
         })
     }
 }
 
 impl Disk {
-    /// Whether a commit has ended, and how.
+    /// Returns a commit's result, or `None` if it has not finished.
     fn outcome(&self, commit: u64) -> Option<Result<(), Errno>> {
-        let has_failed = self.failed >= commit && self.failed == self.ended;
-        (self.ended >= commit).then_some(if has_failed { Err(Errno::EIO) } else { Ok(()) })
+        let has_failed = self.failed_commit >= commit && self.failed_commit == self.finished_commit;
+        (self.finished_commit >= commit).then_some(if has_failed { Err(Errno::EIO) } else { Ok(()) })
     }
 }
 
 impl Libos {
-    /// A disk has answered.
-    pub(crate) fn disk_done(&mut self, slot: SlotId, request: RequestId, status: DiskStatus, data: &[u8]) {
+    pub(crate) fn handle_disk_completion(&mut self, slot: SlotId, request: RequestId, status: DiskStatus, data: &[u8]) {
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
-        self.disks.has_news = true;
-        match &mut self.disks.list[index].stage {
-            Stage::Reading { reader, asked, .. } => {
-                let Some((_, _, len)) = asked.take_if(|asked| asked.0 == request) else { return };
+        self.disks.needs_poll = true;
+        match &mut self.disks.list[index].state {
+            DiskState::Reading { reader, pending_read, .. } => {
+                let Some((_, _, len)) = pending_read.take_if(|pending_read| pending_read.0 == request) else { return };
                 let taken = match status {
-                    DiskStatus::Ok if data.len() == len as usize => {
-                        reader.take(data).map_err(|e| e.to_string())
-                    }
-                    _ => Err("the disk fails".into()),
+                    DiskStatus::Ok if data.len() == len as usize => reader.feed(data).map_err(|e| e.to_string()),
+                    _ => Err("disk I/O error".into()),
                 };
-                if let Err(why) = taken {
-                    self.give_up(index, &why);
+                if let Err(reason) = taken {
+                    self.fail_volume(index, &reason);
                 }
             }
-            Stage::Open(writer) => writer.handle_done(request, status == DiskStatus::Ok),
-            Stage::Broken => {}
+            DiskState::Open(writer) => writer.handle_completion(request, status == DiskStatus::Ok),
+            DiskState::Failed => {}
         }
     }
 
-    /// The machine cannot begin without a volume.
-    fn give_up(&mut self, index: usize, why: &str) {
-        self.disks.list[index].stage = Stage::Broken;
-        self.complain(index, &format!("cannot be read: {why}"));
-        self.ended.get_or_insert(UNREADABLE);
+    /// Shuts the machine down, since it cannot start without the volume.
+    fn fail_volume(&mut self, index: usize, reason: &str) {
+        self.disks.list[index].state = DiskState::Failed;
+        self.report_volume_error(index, &format!("cannot be read: {reason}"));
+        self.exit_status.get_or_insert(EXIT_VOLUME_UNREADABLE);
     }
 
-    fn complain(&mut self, index: usize, what: &str) {
-        let at = String::from_utf8_lossy(&self.setup.volumes[index].at).into_owned();
-        self.write_console(format!("pollux: the volume at {at} {what}\n").as_bytes());
+    fn report_volume_error(&mut self, index: usize, message: &str) {
+        let at = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
+        self.write_console(format!("pollux: the volume at {at} {message}\n").as_bytes());
     }
 
-    /// What has changed is written down some time, whoever asks for it.
-    pub(crate) fn arm_disks(&mut self) {
-        if !self.disks.is_armed && self.vfs.volumes.iter().any(Saved::may_differ) {
+    /// Schedules background write-back if any volume may be dirty.
+    pub(crate) fn arm_writeback_timer(&mut self) {
+        if !self.disks.is_armed && self.vfs.volumes.iter().any(VolumeState::may_be_dirty) {
             self.disks.is_armed = true;
-            self.alarms.set(VirtTime(self.now.0 + LATEST_NS), Alarm::Disks);
+            self.alarms.set(VirtTime(self.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
         }
     }
 
-    /// Whether the next call has nothing to do for the disks.
-    pub(crate) fn disks_rest(&self) -> bool {
-        !self.disks.has_news && (self.disks.is_armed || !self.vfs.volumes.iter().any(Saved::may_differ))
+    /// Returns whether the next syscall has no disk work to do.
+    pub(crate) fn disks_are_idle(&self) -> bool {
+        !self.disks.needs_poll && (self.disks.is_armed || !self.vfs.volumes.iter().any(VolumeState::may_be_dirty))
     }
 
-    pub(crate) fn disks_due(&mut self) {
+    pub(crate) fn fire_writeback_timer(&mut self) {
         self.disks.is_armed = false;
         for index in 0..self.disks.list.len() {
-            self.want_commit(index);
+            self.request_commit(index);
         }
-        self.disks.has_news = true;
+        self.disks.needs_poll = true;
     }
 
-    /// The commit after which all that has changed by now is durable. `None`: it is.
-    fn want_commit(&mut self, index: usize) -> Option<u64> {
+    /// Returns the commit that makes all current changes durable, or `None` if they already are.
+    fn request_commit(&mut self, index: usize) -> Option<u64> {
         let disk = &mut self.disks.list[index];
-        if self.vfs.volumes[index].may_differ() {
-            disk.wanted = disk.wanted.max(disk.begun + 1);
-            return Some(disk.begun + 1);
+        if self.vfs.volumes[index].may_be_dirty() {
+            disk.requested_commit = disk.requested_commit.max(disk.started_commit + 1);
+            return Some(disk.started_commit + 1);
         }
-        (disk.ended < disk.begun).then_some(disk.begun)
+        (disk.finished_commit < disk.started_commit).then_some(disk.started_commit)
     }
 
-    /// Does what is next for each disk. Part of a step.
-    pub(crate) fn run_disks(&mut self, back: &mut dyn Backend) {
-        self.disks.has_news = false;
+    /// Advances each disk's state machine. Must run as part of a step.
+    pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
+        self.disks.needs_poll = false;
         let mut list = core::mem::take(&mut self.disks.list);
         for (index, disk) in list.iter_mut().enumerate() {
-            if let Stage::Reading { reader, asked: asked @ None, next } = &mut disk.stage {
-                if let Some((offset, len)) = reader.wants() {
-                    *asked = Some((*next, offset, len));
+            if let DiskState::Reading { reader, pending_read: pending_read @ None, next } = &mut disk.state {
+                if let Some((offset, len)) = reader.next_read() {
+                    *pending_read = Some((*next, offset, len));
                     let op = DiskOp::Read { offset, len };
                     self.outputs.push_back(Output::Disk(DiskRequest { slot: disk.slot, request: *next, op }));
                     *next += 1;
@@ -227,248 +223,255 @@ impl Libos {
                     self.open_disk(index, disk);
                 }
             }
-            if matches!(disk.stage, Stage::Open(_)) {
-                self.run_disk(index, disk, back);
+            if matches!(disk.state, DiskState::Open(_)) {
+                self.poll_disk(index, disk, backend);
             }
         }
         self.disks.list = list;
     }
 
-    /// All of a disk has been read.
+    /// Mounts a volume whose log has been read.
     fn open_disk(&mut self, index: usize, disk: &mut Disk) {
-        let Stage::Reading { reader, next, .. } = core::mem::replace(&mut disk.stage, Stage::Broken) else {
+        let DiskState::Reading { reader, next, .. } = core::mem::replace(&mut disk.state, DiskState::Failed) else {
             return;
         };
-        let (tree, place) = reader.into_parts();
-        let Some(place) = place else { return };
-        match self.vfs.fill(index, tree) {
+        let (tree, position) = reader.into_parts();
+        let Some(position) = position else { return };
+        match self.vfs.load_volume(index, tree) {
             Ok(()) => {
-                let id =
-                    self.setup.seed.iter().fold(1, |id: u64, &byte| id.wrapping_mul(257) ^ u64::from(byte));
-                disk.stage = Stage::Open(Box::new(Writer::new(place, next, id.max(1))));
+                let id = self.config.seed.iter().fold(1, |id: u64, &byte| id.wrapping_mul(257) ^ u64::from(byte));
+                disk.state = DiskState::Open(Box::new(VolumeWriter::new(position, next, id.max(1))));
             }
-            Err(why) => {
-                self.complain(index, &format!("cannot be used: {why}"));
-                self.ended.get_or_insert(UNREADABLE);
+            Err(reason) => {
+                self.report_volume_error(index, &format!("cannot be mounted: {reason}"));
+                self.exit_status.get_or_insert(EXIT_VOLUME_UNREADABLE);
             }
         }
     }
 
-    fn run_disk(&mut self, index: usize, disk: &mut Disk, back: &mut dyn Backend) {
-        self.end_job(index, disk);
+    fn poll_disk(&mut self, index: usize, disk: &mut Disk, backend: &mut dyn Backend) {
+        self.finish_job(index, disk);
         loop {
-            self.feed_base(index, disk, back);
-            if !self.begin_job(index, disk, back) {
+            self.advance_checkpoint(index, disk, backend);
+            if !self.start_job(index, disk, backend) {
                 break;
             }
         }
-        let Disk { stage: Stage::Open(writer), slot, .. } = disk else { return };
+        let Disk { state: DiskState::Open(writer), slot, .. } = disk else { return };
         while let Some((request, op)) = writer.poll_request() {
             self.outputs.push_back(Output::Disk(DiskRequest { slot: *slot, request, op }));
         }
-        disk.is_closed |= disk.is_ending && writer.is_free() && writer.pending().next().is_none();
+        disk.is_closed |= disk.is_closing && writer.is_idle() && writer.pending().next().is_none();
     }
 
-    fn end_job(&mut self, index: usize, disk: &mut Disk) {
-        let Stage::Open(writer) = &mut disk.stage else { return };
-        let Some(is_done) = writer.poll_ended() else { return };
-        // There is no second chance at the end.
-        disk.is_closed |= disk.is_ending && !is_done;
-        if disk.ended < disk.begun {
-            disk.ended = disk.begun;
-            let taken = core::mem::take(&mut disk.taken);
-            if !is_done {
-                disk.failed = disk.begun;
-                self.take_back(index, &taken);
+    fn finish_job(&mut self, index: usize, disk: &mut Disk) {
+        let DiskState::Open(writer) = &mut disk.state else { return };
+        let Some(succeeded) = writer.poll_result() else { return };
+        // Failures during shutdown are not retried.
+        disk.is_closed |= disk.is_closing && !succeeded;
+        if disk.finished_commit < disk.started_commit {
+            disk.finished_commit = disk.started_commit;
+            let taken = core::mem::take(&mut disk.in_flight_changes);
+            if !succeeded {
+                disk.failed_commit = disk.started_commit;
+                self.restore_dirty(index, &taken);
             }
-            self.wake_all(Key::Disk(index));
+            self.wake_all(WaitKey::Disk(index));
         }
-        let is_going_on = writer.has_base();
-        if disk.base.is_some() && !is_going_on {
-            // Switched to, or given up.
-            (disk.base, disk.is_stuck) = (None, false);
-        } else if is_going_on && disk.base.is_none() {
-            let since = Changes::default();
-            disk.base = Some(Base { since, cursor: Cursor::default(), is_whole: false });
-        } else if !is_going_on && !is_done {
-            self.lose_base(index, disk);
+        let has_checkpoint = writer.has_checkpoint();
+        if disk.checkpoint.is_some() && !has_checkpoint {
+            // The checkpoint was either switched to or abandoned.
+            (disk.checkpoint, disk.is_log_full) = (None, false);
+        } else if has_checkpoint && disk.checkpoint.is_none() {
+            let changes_since = DirtySet::default();
+            disk.checkpoint =
+                Some(Checkpoint { changes_since, cursor: CheckpointCursor::default(), is_complete: false });
+        } else if !has_checkpoint && !succeeded {
+            self.abandon_checkpoint(index, disk);
         }
     }
 
-    /// There is no new base for now; whoever waits for a commit that needs one hears that there is none.
-    fn lose_base(&mut self, index: usize, disk: &mut Disk) {
-        disk.base = None;
-        if disk.is_stuck {
-            disk.begun = disk.begun.max(disk.wanted);
-            (disk.ended, disk.failed, disk.is_stuck) = (disk.begun, disk.begun, false);
-            self.wake_all(Key::Disk(index));
+    /// Abandons the checkpoint, and fails the commits that needed it.
+    fn abandon_checkpoint(&mut self, index: usize, disk: &mut Disk) {
+        disk.checkpoint = None;
+        if disk.is_log_full {
+            disk.started_commit = disk.started_commit.max(disk.requested_commit);
+            (disk.finished_commit, disk.failed_commit, disk.is_log_full) =
+                (disk.started_commit, disk.started_commit, false);
+            self.wake_all(WaitKey::Disk(index));
         }
-        disk.no_base_before = disk.ended + 1;
+        disk.checkpoint_retry_commit = disk.finished_commit + 1;
     }
 
-    /// Whether one has begun, or ended at once.
-    fn begin_job(&mut self, index: usize, disk: &mut Disk, back: &mut dyn Backend) -> bool {
-        let Stage::Open(writer) = &mut disk.stage else { return false };
-        if !writer.is_free() {
+    /// Returns whether a job started or completed immediately.
+    fn start_job(&mut self, index: usize, disk: &mut Disk, backend: &mut dyn Backend) -> bool {
+        let DiskState::Open(writer) = &mut disk.state else { return false };
+        if !writer.is_idle() {
             return false;
         }
-        let may_have_base = disk.ended >= disk.no_base_before && !disk.is_ending;
-        let is_base_due = disk.is_stuck || writer.is_crowded() && may_have_base;
-        match (&mut disk.base, writer.is_base_written()) {
-            (Some(base), Some(true)) if base.is_whole => {
-                let since = core::mem::take(&mut base.since);
-                return self.switch(index, disk, since, back);
+        let may_checkpoint = disk.finished_commit >= disk.checkpoint_retry_commit && !disk.is_closing;
+        let needs_checkpoint = disk.is_log_full || writer.needs_compaction() && may_checkpoint;
+        match (&mut disk.checkpoint, writer.checkpoint_result()) {
+            (Some(checkpoint), Some(true)) if checkpoint.is_complete => {
+                let changes_since = core::mem::take(&mut checkpoint.changes_since);
+                return self.switch_to_checkpoint(index, disk, changes_since, backend);
             }
             (Some(_), Some(false)) => {
-                writer.drop_base();
-                self.lose_base(index, disk);
+                writer.abort_checkpoint();
+                self.abandon_checkpoint(index, disk);
                 return true;
             }
-            (None, _) if is_base_due && writer.begin_base() => return true,
+            (None, _) if needs_checkpoint && writer.start_checkpoint() => return true,
             _ => {}
         }
-        if disk.wanted > disk.begun && !disk.is_stuck {
-            return self.commit(index, disk, back);
+        if disk.requested_commit > disk.started_commit && !disk.is_log_full {
+            return self.commit(index, disk, backend);
         }
-        if disk.is_ending && !disk.is_stuck {
-            writer.drop_base();
-            disk.base = None;
+        if disk.is_closing && !disk.is_log_full {
+            writer.abort_checkpoint();
+            disk.checkpoint = None;
             return !disk.is_closed && writer.close();
         }
         false
     }
 
-    fn commit(&mut self, index: usize, disk: &mut Disk, back: &mut dyn Backend) -> bool {
-        self.look_at_mapped(index, back);
+    fn commit(&mut self, index: usize, disk: &mut Disk, backend: &mut dyn Backend) -> bool {
+        self.scan_mapped_files(index, backend);
         let changes = core::mem::take(&mut self.vfs.volumes[index].changes);
-        let payload = self.write_down(index, &changes, false, back);
-        let Stage::Open(writer) = &mut disk.stage else { return false };
-        if payload.is_empty() {
-            disk.begun += 1;
-            disk.ended = disk.begun;
-            self.wake_all(Key::Disk(index));
-        } else if writer.commit(payload) {
-            disk.begun += 1;
-            disk.base.iter_mut().for_each(|base| base.since.add(&changes));
-            disk.taken = changes;
+        let transaction = self.encode_changes(index, &changes, false, backend);
+        let DiskState::Open(writer) = &mut disk.state else { return false };
+        if transaction.is_empty() {
+            disk.started_commit += 1;
+            disk.finished_commit = disk.started_commit;
+            self.wake_all(WaitKey::Disk(index));
+        } else if writer.commit(transaction) {
+            disk.started_commit += 1;
+            disk.checkpoint.iter_mut().for_each(|checkpoint| checkpoint.changes_since.merge(&changes));
+            disk.in_flight_changes = changes;
         } else {
-            disk.is_stuck = true;
-            self.take_back(index, &changes);
+            disk.is_log_full = true;
+            self.restore_dirty(index, &changes);
         }
         true
     }
 
-    /// The base is written: all that has changed since it was begun goes behind it.
-    fn switch(&mut self, index: usize, disk: &mut Disk, mut since: Changes, back: &mut dyn Backend) -> bool {
-        self.look_at_mapped(index, back);
-        since.add(&core::mem::take(&mut self.vfs.volumes[index].changes));
-        let payload = self.write_down(index, &since, true, back);
-        let Stage::Open(writer) = &mut disk.stage else { return false };
-        disk.begun += 1;
-        if writer.switch(payload) {
-            disk.taken = since;
+    /// Appends the changes made since the checkpoint started, and switches to it.
+    fn switch_to_checkpoint(
+        &mut self,
+        index: usize,
+        disk: &mut Disk,
+        mut changes_since: DirtySet,
+        backend: &mut dyn Backend,
+    ) -> bool {
+        self.scan_mapped_files(index, backend);
+        changes_since.merge(&core::mem::take(&mut self.vfs.volumes[index].changes));
+        let transaction = self.encode_changes(index, &changes_since, true, backend);
+        let DiskState::Open(writer) = &mut disk.state else { return false };
+        disk.started_commit += 1;
+        if writer.switch_area(transaction) {
+            disk.in_flight_changes = changes_since;
         } else {
-            writer.drop_base();
-            (disk.ended, disk.failed) = (disk.begun, disk.begun);
-            self.take_back(index, &since);
-            self.wake_all(Key::Disk(index));
-            self.lose_base(index, disk);
+            writer.abort_checkpoint();
+            (disk.finished_commit, disk.failed_commit) = (disk.started_commit, disk.started_commit);
+            self.restore_dirty(index, &changes_since);
+            self.wake_all(WaitKey::Disk(index));
+            self.abandon_checkpoint(index, disk);
         }
         true
     }
 
-    fn feed_base(&mut self, index: usize, disk: &mut Disk, back: &mut dyn Backend) {
-        let (Stage::Open(writer), Some(base)) = (&mut disk.stage, &mut disk.base) else { return };
-        while writer.wants_base() && !base.is_whole {
-            let Some(payload) = self.write_base(index, &mut base.cursor, back) else {
-                base.is_whole = true;
+    fn advance_checkpoint(&mut self, index: usize, disk: &mut Disk, backend: &mut dyn Backend) {
+        let (DiskState::Open(writer), Some(checkpoint)) = (&mut disk.state, &mut disk.checkpoint) else { return };
+        while writer.can_append_checkpoint() && !checkpoint.is_complete {
+            let Some(transaction) = self.next_checkpoint_transaction(index, &mut checkpoint.cursor, backend) else {
+                checkpoint.is_complete = true;
                 return;
             };
-            if !writer.put_base(payload) {
-                writer.drop_base();
-                return self.lose_base(index, disk);
+            if !writer.append_checkpoint(transaction) {
+                writer.abort_checkpoint();
+                return self.abandon_checkpoint(index, disk);
             }
         }
     }
 
-    /// The machine ends: writes everything down. Whether that is done.
-    pub(crate) fn close_disks(&mut self, back: &mut dyn Backend) -> bool {
+    /// Flushes all volumes for shutdown. Returns whether that has finished.
+    pub(crate) fn close_disks(&mut self, backend: &mut dyn Backend) -> bool {
         for index in 0..self.disks.list.len() {
-            if !core::mem::replace(&mut self.disks.list[index].is_ending, true) {
-                self.want_commit(index);
+            if !core::mem::replace(&mut self.disks.list[index].is_closing, true) {
+                self.request_commit(index);
             }
         }
-        self.run_disks(back);
-        self.disks.list.iter().all(|disk| disk.is_closed || !matches!(disk.stage, Stage::Open(_)))
+        self.poll_disks(backend);
+        self.disks.list.iter().all(|disk| disk.is_closed || !matches!(disk.state, DiskState::Open(_)))
     }
 
-    /// Volumes whose last changes could not be written.
-    pub(crate) fn say_lost(&mut self) {
-        let is_lost = |disk: &Disk| disk.failed > 0 && disk.failed == disk.ended;
+    /// Reports the volumes whose last commit failed.
+    pub(crate) fn report_lost_changes(&mut self) {
+        let is_lost = |disk: &Disk| disk.failed_commit > 0 && disk.failed_commit == disk.finished_commit;
         let lost: Vec<usize> = (0..self.disks.list.len()).filter(|&i| is_lost(&self.disks.list[i])).collect();
-        lost.into_iter().for_each(|index| self.complain(index, "has lost its last changes: the disk fails"));
+        lost.into_iter().for_each(|index| self.report_volume_error(index, "lost its latest changes: disk I/O error"));
     }
 }
 
-/// What a call waits for that is to come back when something is durable.
+/// State of a syscall that waits for durability.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Saving {
-    /// The volume that it waits for, and the first one that is none of its business.
+pub(crate) struct SyncWait {
+    /// The volume being awaited. The syscall covers all volumes below `end`.
     volume: usize,
     end: usize,
-    /// The commit of that volume, once it is known.
+    /// The awaited commit, once known.
     commit: Option<u64>,
-    /// Its result then.
+    /// The syscall's return value.
     result: u64,
 }
 
-impl Turn<'_> {
-    /// Comes back with `result` when all that has changed on a file's volume is durable.
-    pub(crate) fn save(&mut self, ino: Ino, result: u64) -> Answer {
+impl SyscallContext<'_> {
+    /// Returns `result` once all changes on the file's volume are durable.
+    pub(crate) fn sync_volume(&mut self, ino: Ino, result: u64) -> SyscallResult {
         match volume_of(ino) {
-            Some(volume) => self.go_on_saving(Saving { volume, end: volume + 1, commit: None, result }),
+            Some(volume) => self.continue_sync(SyncWait { volume, end: volume + 1, commit: None, result }),
             None => Ok(result),
         }
     }
 
-    /// `sync`, which says nothing of failures.
-    pub(crate) fn save_all(&mut self) -> Answer {
+    /// Implements `sync`, which ignores errors.
+    pub(crate) fn sync_all(&mut self) -> SyscallResult {
         let end = self.os.disks.list.len();
-        match self.go_on_saving(Saving { volume: 0, end, commit: None, result: 0 }) {
-            Err(Halt::Error(_)) => Ok(0),
-            answer => answer,
+        match self.continue_sync(SyncWait { volume: 0, end, commit: None, result: 0 }) {
+            Err(SyscallExit::Error(_)) => Ok(0),
+            result => result,
         }
     }
 
-    pub(crate) fn go_on_saving(&mut self, mut saving: Saving) -> Answer {
-        while saving.volume < saving.end {
-            let index = saving.volume;
-            let commit = saving.commit.or_else(|| self.os.want_commit(index));
-            self.os.run_disks(self.back);
+    pub(crate) fn continue_sync(&mut self, mut sync_wait: SyncWait) -> SyscallResult {
+        while sync_wait.volume < sync_wait.end {
+            let index = sync_wait.volume;
+            let commit = sync_wait.commit.or_else(|| self.os.request_commit(index));
+            self.os.poll_disks(self.backend);
             match commit.map(|commit| self.os.disks.list[index].outcome(commit)) {
-                None | Some(Some(Ok(()))) => saving = Saving { volume: index + 1, commit: None, ..saving },
+                None | Some(Some(Ok(()))) => sync_wait = SyncWait { volume: index + 1, commit: None, ..sync_wait },
                 Some(Some(Err(errno))) => return Err(errno.into()),
                 Some(None) => {
-                    self.task().progress.saving = Some(Saving { commit, ..saving });
-                    self.wait_for(Key::Disk(index));
-                    return Err(Halt::Wait(Interrupted::Late));
+                    self.task().progress.sync_wait = Some(SyncWait { commit, ..sync_wait });
+                    self.wait_for(WaitKey::Disk(index));
+                    return Err(SyscallExit::Block(Restart::Uninterruptible));
                 }
             }
         }
-        Ok(saving.result)
+        Ok(sync_wait.result)
     }
 
-    /// Before a program writes to a file: waits if too much has changed that the disk does not know.
-    pub(crate) fn wait_for_room(&mut self, ino: Ino) -> Result<(), Halt> {
-        let Some(index) = volume_of(ino).filter(|&index| self.os.vfs.volumes[index].is_flooded()) else {
+    /// Blocks a writer while the file's volume is over the dirty limit.
+    pub(crate) fn throttle_writes(&mut self, ino: Ino) -> Result<(), SyscallExit> {
+        let Some(index) = volume_of(ino).filter(|&index| self.os.vfs.volumes[index].is_over_dirty_limit()) else {
             return Ok(());
         };
-        self.os.want_commit(index);
-        self.os.run_disks(self.back);
-        if !self.os.vfs.volumes[index].is_flooded() {
+        self.os.request_commit(index);
+        self.os.poll_disks(self.backend);
+        if !self.os.vfs.volumes[index].is_over_dirty_limit() {
             return Ok(());
         }
-        self.wait_for(Key::Disk(index));
-        Err(Halt::Wait(Interrupted::Late))
+        self.wait_for(WaitKey::Disk(index));
+        Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 }

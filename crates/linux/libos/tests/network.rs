@@ -1,10 +1,10 @@
-//! Two machines on one cable, in virtual time: many connections at once, long silence, and bound addresses.
+//! Two machines on one virtual network: concurrent connections, long idle periods and bound addresses.
 
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
 
-use pollux_libos::{Backend, Card, Libos, Regs, SpaceId};
+use pollux_libos::{Backend, Libos, NicConfig, Regs, SpaceId};
 use pollux_types::{Input, Output, VirtTime};
 
 const SOCKET: u64 = 41;
@@ -26,92 +26,92 @@ const SERVER: [u8; 16] = [2, 0, 0, 80, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 
 struct Machine {
     os: Libos,
-    back: drive::Plain,
+    backend: drive::FakeBackend,
     regs: Regs,
-    /// Where [`SERVER`] is in its memory.
-    room: u64,
+    /// Guest address of a scratch buffer that starts with [`SERVER`].
+    scratch: u64,
 }
 
 impl Machine {
     fn new(number: u8) -> Self {
-        let mut setup = drive::setup(drive::image());
+        let mut setup = drive::config(drive::image());
         let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
-        setup.net = Some(Card { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
-        let (mut back, mut regs) = (drive::Plain::default(), Regs::default());
-        let mut os = Libos::new(setup).expect("a good image");
-        os.start(&mut regs, &mut back).expect("a good program");
-        let room = regs.general[drive::RSP] - 4096;
-        back.write(SpaceId(1), room, &SERVER).expect("the stack");
-        Self { os, back, regs, room }
+        setup.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
+        let (mut backend, mut regs) = (drive::FakeBackend::default(), Regs::default());
+        let mut os = Libos::new(setup).expect("load the root image");
+        os.start(&mut regs, &mut backend).expect("start the program");
+        let scratch = regs.general[drive::RSP] - 4096;
+        backend.write(SpaceId(1), scratch, &SERVER).expect("write to the stack");
+        Self { os, backend, regs, scratch }
     }
 
-    fn call(&mut self, number: u64, args: &[u64]) -> u64 {
+    fn syscall(&mut self, number: u64, args: &[u64]) -> u64 {
         drive::set_syscall(&mut self.regs, number, args);
-        self.os.syscall(&mut self.regs, &mut self.back);
+        self.os.syscall(&mut self.regs, &mut self.backend);
         self.regs.general[drive::RAX]
     }
 
     fn send_to(&mut self, other: &mut Self) {
-        self.os.tick(&mut self.regs, &mut self.back);
+        self.os.tick(&mut self.regs, &mut self.backend);
         while let Some(Output::Packet { slot, frame }) = self.os.take_output() {
-            other.os.apply(&Input::Packet { slot, frame }, VirtTime(other.back.now));
+            other.os.apply(&Input::Packet { slot, frame }, VirtTime(other.backend.now));
         }
     }
 }
 
-fn pass(ms: u64, a: &mut Machine, b: &mut Machine) {
+fn run_network(ms: u64, a: &mut Machine, b: &mut Machine) {
     for _ in 0..20 {
-        a.back.now += ms * 50_000;
-        b.back.now = a.back.now;
+        a.backend.now += ms * 50_000;
+        b.backend.now = a.backend.now;
         a.send_to(b);
         b.send_to(a);
     }
 }
 
-/// A server and a client with so many connections, which were made at once, and the descriptors of each.
+/// Returns a server and a client with the descriptors of `N` concurrently opened connections.
 fn connected<const N: usize>() -> [(Machine, [u64; N]); 2] {
     let (mut server, mut client) = (Machine::new(1), Machine::new(2));
-    let listener = server.call(SOCKET, &[2, 1 | NONBLOCK, 0]);
-    assert_eq!(server.call(BIND, &[listener, server.room, 16]), 0);
-    assert_eq!(server.call(LISTEN, &[listener, 511]), 0);
-    let near = [(); N].map(|()| client.call(SOCKET, &[2, 1 | NONBLOCK, 0]));
-    for fd in near {
-        client.call(CONNECT, &[fd, client.room, 16]);
+    let listener = server.syscall(SOCKET, &[2, 1 | NONBLOCK, 0]);
+    assert_eq!(server.syscall(BIND, &[listener, server.scratch, 16]), 0);
+    assert_eq!(server.syscall(LISTEN, &[listener, 511]), 0);
+    let client_fds = [(); N].map(|()| client.syscall(SOCKET, &[2, 1 | NONBLOCK, 0]));
+    for fd in client_fds {
+        client.syscall(CONNECT, &[fd, client.scratch, 16]);
     }
-    pass(1, &mut server, &mut client);
-    let far = near.map(|_| server.call(ACCEPT4, &[listener, 0, 0, NONBLOCK]));
-    [(server, far), (client, near)]
+    run_network(1, &mut server, &mut client);
+    let server_fds = client_fds.map(|_| server.syscall(ACCEPT4, &[listener, 0, 0, NONBLOCK]));
+    [(server, server_fds), (client, client_fds)]
 }
 
 #[test]
-fn what_came_before_the_end_of_a_connection_can_be_read_long_after() {
-    let [(mut server, [far]), (mut client, [near])] = connected();
-    client.call(SHUTDOWN, &[near, 1]);
-    pass(1, &mut server, &mut client);
-    assert_eq!(server.call(WRITE, &[far, server.room - 50_000, 50_000]), 50_000);
-    server.call(CLOSE, &[far]);
-    pass(100, &mut server, &mut client);
-    pass(60_000, &mut server, &mut client);
+fn data_is_readable_after_time_wait() {
+    let [(mut server, [server_fds]), (mut client, [client_fds])] = connected();
+    client.syscall(SHUTDOWN, &[client_fds, 1]);
+    run_network(1, &mut server, &mut client);
+    assert_eq!(server.syscall(WRITE, &[server_fds, server.scratch - 50_000, 50_000]), 50_000);
+    server.syscall(CLOSE, &[server_fds]);
+    run_network(100, &mut server, &mut client);
+    run_network(60_000, &mut server, &mut client);
     assert_eq!(
-        [(); 3].map(|()| client.call(READ, &[near, client.room - 50_000, 30_000])),
+        [(); 3].map(|()| client.syscall(READ, &[client_fds, client.scratch - 50_000, 30_000])),
         [30_000, 20_000, 0]
     );
 }
 
 #[test]
-fn hundreds_connect_at_once_are_silent_for_an_hour_and_part_in_order() {
-    let [(mut server, far), (mut client, near)] = connected::<300>();
-    pass(3_600_000, &mut server, &mut client);
-    for fd in near {
-        assert_eq!((client.call(WRITE, &[fd, client.room, 5]), client.call(CLOSE, &[fd])), (5, 0));
+fn many_idle_connections_survive_and_close_cleanly() {
+    let [(mut server, server_fds), (mut client, client_fds)] = connected::<300>();
+    run_network(3_600_000, &mut server, &mut client);
+    for fd in client_fds {
+        assert_eq!((client.syscall(WRITE, &[fd, client.scratch, 5]), client.syscall(CLOSE, &[fd])), (5, 0));
     }
-    pass(1, &mut server, &mut client);
-    for fd in far {
-        assert_eq!([(); 2].map(|()| server.call(READ, &[fd, server.room, 16])), [5, 0]);
-        server.call(CLOSE, &[fd]);
+    run_network(1, &mut server, &mut client);
+    for fd in server_fds {
+        assert_eq!([(); 2].map(|()| server.syscall(READ, &[fd, server.scratch, 16])), [5, 0]);
+        server.syscall(CLOSE, &[fd]);
     }
-    pass(100, &mut server, &mut client);
-    assert_eq!((server.os.wake_time(), client.os.wake_time()), (None, None), "nothing is left of them");
+    run_network(100, &mut server, &mut client);
+    assert_eq!((server.os.wake_time(), client.os.wake_time()), (None, None), "closed connections must leave no alarms");
 }
 
 const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
@@ -131,30 +131,30 @@ fn v6(ip: u128) -> Vec<u8> {
 impl Machine {
     /// Copies bytes into guest memory and returns their address.
     fn put(&mut self, bytes: &[u8]) -> u64 {
-        self.back.write(SpaceId(1), self.room + 64, bytes).expect("the stack");
-        self.room + 64
+        self.backend.write(SpaceId(1), self.scratch + 64, bytes).expect("write to the stack");
+        self.scratch + 64
     }
 
     /// A non-blocking socket with this address and `SO_REUSEADDR`. IPv6 sockets get `IPV6_V6ONLY`.
     fn bound(&mut self, kind: u64, address: &[u8]) -> u64 {
-        let fd = self.call(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]);
+        let fd = self.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]);
         let on = self.put(&1u32.to_le_bytes());
-        assert_eq!(self.call(SETSOCKOPT, &[fd, 1, 2, on, 4]), 0);
+        assert_eq!(self.syscall(SETSOCKOPT, &[fd, 1, 2, on, 4]), 0);
         if address[0] == 10 {
-            assert_eq!(self.call(SETSOCKOPT, &[fd, 41, 26, on, 4]), 0);
+            assert_eq!(self.syscall(SETSOCKOPT, &[fd, 41, 26, on, 4]), 0);
         }
         let at = self.put(address);
-        assert_eq!(self.call(BIND, &[fd, at, address.len() as u64]), 0);
+        assert_eq!(self.syscall(BIND, &[fd, at, address.len() as u64]), 0);
         fd
     }
 
     fn send_datagram(&mut self, fd: u64, to: [u8; 4]) -> u64 {
         let at = self.put(&v4(to));
-        self.call(SENDTO, &[fd, self.room, 5, 0, at, 16])
+        self.syscall(SENDTO, &[fd, self.scratch, 5, 0, at, 16])
     }
 
     fn receive(&mut self, fd: u64) -> u64 {
-        self.call(READ, &[fd, self.room + 128, 16])
+        self.syscall(READ, &[fd, self.scratch + 128, 16])
     }
 }
 
@@ -164,14 +164,14 @@ fn udp_loopback() {
     let private = [v4(LOOPBACK), v6(1), v6(0)].map(|address| server.bound(DGRAM, &address));
     let sender = client.bound(DGRAM, &v4([0; 4]));
     assert_eq!(client.send_datagram(sender, [10, 0, 0, 1]), 5);
-    pass(10, &mut server, &mut client);
+    run_network(10, &mut server, &mut client);
     assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
 
     let public = server.bound(DGRAM, &v4([10, 0, 0, 1]));
     for to in [[10, 0, 0, 1], [10, 0, 0, 255]] {
         assert_eq!(client.send_datagram(sender, to), 5);
     }
-    pass(10, &mut server, &mut client);
+    run_network(10, &mut server, &mut client);
     assert_eq!([(); 2].map(|()| server.receive(public)), [5, EAGAIN], "the unicast, not the broadcast");
     assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
     assert_eq!(server.send_datagram(private[0], [10, 0, 0, 2]), EINVAL);
@@ -179,17 +179,16 @@ fn udp_loopback() {
 
 #[test]
 fn tcp_loopback() {
-    for (address, is_reachable) in [(v4(LOOPBACK), false), (v6(1), false), (v6(0), false), (v4([0; 4]), true)]
-    {
+    for (address, is_reachable) in [(v4(LOOPBACK), false), (v6(1), false), (v6(0), false), (v4([0; 4]), true)] {
         let (mut server, mut client) = (Machine::new(1), Machine::new(2));
         let listener = server.bound(STREAM, &address);
-        assert_eq!(server.call(LISTEN, &[listener, 1]), 0);
+        assert_eq!(server.syscall(LISTEN, &[listener, 1]), 0);
         let private = client.bound(STREAM, &v4(LOOPBACK));
-        assert_eq!(client.call(CONNECT, &[private, client.room, 16]), EINVAL);
-        let fd = client.call(SOCKET, &[2, STREAM | NONBLOCK, 0]);
-        client.call(CONNECT, &[fd, client.room, 16]);
-        pass(10, &mut server, &mut client);
-        assert_eq!(server.call(ACCEPT4, &[listener, 0, 0, 0]) != EAGAIN, is_reachable, "{address:?}");
+        assert_eq!(client.syscall(CONNECT, &[private, client.scratch, 16]), EINVAL);
+        let fd = client.syscall(SOCKET, &[2, STREAM | NONBLOCK, 0]);
+        client.syscall(CONNECT, &[fd, client.scratch, 16]);
+        run_network(10, &mut server, &mut client);
+        assert_eq!(server.syscall(ACCEPT4, &[listener, 0, 0, 0]) != EAGAIN, is_reachable, "{address:?}");
     }
 }
 
@@ -198,8 +197,7 @@ fn nic_drops_packets_with_local_addresses() {
     let (own, peer) = ([10, 0, 0, 1], [10, 0, 0, 2]);
     let mut server = Machine::new(1);
     let fd = server.bound(DGRAM, &v4([0; 4]));
-    for (from, to, expected) in
-        [(peer, own, 1), (LOOPBACK, own, EAGAIN), (own, own, EAGAIN), (peer, LOOPBACK, EAGAIN)]
+    for (from, to, expected) in [(peer, own, 1), (LOOPBACK, own, EAGAIN), (own, own, EAGAIN), (peer, LOOPBACK, EAGAIN)]
     {
         let mut ip = [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &from, &to].concat();
         smoltcp::wire::Ipv4Packet::new_unchecked(&mut ip).fill_checksum();

@@ -1,15 +1,16 @@
-//! Volumes against a disk that tears, drops and reorders what was not flushed: whenever the power fails, a volume is what a program
-//! saw at one instant, and that is no earlier than the last `fsync` that came back.
+//! Crash tests against a disk that tears, drops and reorders unflushed writes. After a power failure, a
+//! volume must match what the guest saw at one instant, no earlier than the last completed `fsync`.
 //!
-//! The judge is the program's own view: after each call all files are looked at, and what is read after the crash must be one of
-//! these views. `POLLUX_VOLUME_SEEDS=1000 cargo test -p pollux-libos --test volume` runs longer; a failure names its seed.
+//! The test records the guest's view of all files after each operation, and the recovered state must equal
+//! one of these views. For a longer run, use `POLLUX_VOLUME_SEEDS=1000 cargo test -p pollux-libos --test
+//! volume`. A failure prints its seed.
 
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
 
-use drive::Plain;
-use pollux_libos::{Backend, Libos, Next, Regs, SpaceId, Volume};
+use drive::FakeBackend;
+use pollux_libos::{Backend, Libos, NextAction, Regs, SpaceId, VolumeConfig};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, VirtTime};
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ const MMAP: u64 = 9;
 const MSYNC: u64 = 26;
 const EXIT: u64 = 231;
 
-const HERE: u64 = -100i64 as u64;
+const AT_FDCWD: u64 = -100i64 as u64;
 const O_RDWR_CREAT: u64 = 0o102;
 const O_TRUNC: u64 = 0o1000;
 const O_SYNC: u64 = 0o4010000;
@@ -41,95 +42,93 @@ const NOFOLLOW: u64 = 0x100;
 const ENOSPC: i64 = -28;
 const EIO: i64 = -5;
 
-/// Chance from a seed.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
-    fn draw(&mut self, end: u64) -> u64 {
+impl Rng {
+    fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let mixed = (self.0 ^ self.0 >> 31).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (mixed >> 33) % end.max(1)
     }
 
-    fn hits(&mut self, percent: u64) -> bool {
-        self.draw(100) < percent
+    fn percent_chance(&mut self, percent: u64) -> bool {
+        self.below(100) < percent
     }
 }
 
-/// A disk with a cache that is lost with the power.
+/// A disk with a volatile write cache.
 struct Disk {
-    safe: Vec<u8>,
+    durable: Vec<u8>,
     cached: Vec<u8>,
-    /// Writes since the last flush.
-    unsafe_writes: Vec<(usize, Vec<u8>)>,
-    asked: Vec<DiskRequest>,
+    unflushed_writes: Vec<(usize, Vec<u8>)>,
+    pending: Vec<DiskRequest>,
     done: u64,
-    /// After so many requests the power fails; and what is on the disk then.
+    /// Number of requests after which the power fails.
     fails_after: u64,
     after_failure: Option<Vec<u8>>,
-    /// Of a hundred requests, how many fail.
-    errors: u64,
-    dice: Dice,
+    /// Percentage of requests that fail.
+    error_percent: u64,
+    rng: Rng,
 }
 
 impl Disk {
     fn new(image: Vec<u8>, seed: u64) -> Self {
         Self {
             cached: image.clone(),
-            safe: image,
-            unsafe_writes: Vec::new(),
-            asked: Vec::new(),
+            durable: image,
+            unflushed_writes: Vec::new(),
+            pending: Vec::new(),
             done: 0,
             fails_after: u64::MAX,
             after_failure: None,
-            errors: 0,
-            dice: Dice(seed),
+            error_percent: 0,
+            rng: Rng(seed),
         }
     }
 
-    /// What is left when the power fails: of what was not flushed, any sectors.
-    fn torn(&mut self) -> Vec<u8> {
-        let mut left = self.safe.clone();
-        let kept = self.dice.draw(101);
-        for (offset, data) in &self.unsafe_writes {
+    /// Returns the image after a power failure, which keeps a random subset of the unflushed sectors.
+    fn crash_image(&mut self) -> Vec<u8> {
+        let mut recovered = self.durable.clone();
+        let kept = self.rng.below(101);
+        for (offset, data) in &self.unflushed_writes {
             for (i, sector) in data.chunks(512).enumerate() {
-                if self.dice.hits(kept) {
+                if self.rng.percent_chance(kept) {
                     let at = offset + i * 512;
-                    left[at..at + sector.len()].copy_from_slice(sector);
+                    recovered[at..at + sector.len()].copy_from_slice(sector);
                 }
             }
         }
-        left
+        recovered
     }
 
     fn write(&mut self, offset: u64, data: Vec<u8>) {
         let at = offset as usize;
         self.cached[at..at + data.len()].copy_from_slice(&data);
-        self.unsafe_writes.push((at, data));
+        self.unflushed_writes.push((at, data));
     }
 
-    /// Performs one of the requests that are there, whichever.
-    fn answer(&mut self) -> Option<Input> {
-        if self.asked.is_empty() {
+    /// Completes a randomly chosen pending request.
+    fn complete_request(&mut self) -> Option<Input> {
+        if self.pending.is_empty() {
             return None;
         }
-        let one = self.dice.draw(self.asked.len() as u64) as usize;
-        let DiskRequest { slot, request, op } = self.asked.remove(one);
-        let has_failed = self.dice.hits(self.errors);
-        let (mut data, is_half_done) = (Vec::new(), has_failed && self.dice.hits(50));
+        let first = self.rng.below(self.pending.len() as u64) as usize;
+        let DiskRequest { slot, request, op } = self.pending.remove(first);
+        let has_failed = self.rng.percent_chance(self.error_percent);
+        let (mut data, is_applied) = (Vec::new(), has_failed && self.rng.percent_chance(50));
         match op {
             DiskOp::Read { offset, len } => data = self.cached[offset as usize..][..len as usize].to_vec(),
-            _ if has_failed && !is_half_done => {}
+            _ if has_failed && !is_applied => {}
             DiskOp::Write { offset, data } => self.write(offset, data),
             DiskOp::Zero { offset, len, .. } => self.write(offset, vec![0; len as usize]),
             DiskOp::Flush => {
-                self.safe.clone_from(&self.cached);
-                self.unsafe_writes.clear();
+                self.durable.clone_from(&self.cached);
+                self.unflushed_writes.clear();
             }
         }
         self.done += 1;
         if self.done == self.fails_after {
-            self.after_failure = Some(self.torn());
+            self.after_failure = Some(self.crash_image());
         }
         let status = if has_failed { DiskStatus::IoError } else { DiskStatus::Ok };
         Some(Input::DiskDone { slot, request, status, data: if has_failed { Vec::new() } else { data } })
@@ -138,138 +137,138 @@ impl Disk {
 
 struct Machine {
     os: Libos,
-    back: Plain,
+    backend: FakeBackend,
     regs: Regs,
-    next: Next,
+    next: NextAction,
     disk: Disk,
-    said: String,
+    console: String,
 }
 
-/// Guest memory for names and data.
-const ROOM: u64 = 1 << 20;
+/// Size of the guest buffer for paths and data.
+const SCRATCH_BYTES: u64 = 1 << 20;
 
 impl Machine {
-    /// A program that runs, with a volume at `/data`.
+    /// Boots a machine with a volume at `/data`.
     fn start(disk: Disk) -> Self {
-        let mut setup = drive::setup(drive::image());
-        setup.volumes = vec![Volume { slot: 0, bytes: disk.safe.len() as u64, at: b"/data".to_vec() }];
-        let (mut back, mut regs) = (Plain::default(), Regs::default());
-        let mut os = Libos::new(setup).expect("a good image");
-        let next = os.start(&mut regs, &mut back).expect("a good program");
-        let mut machine = Self { os, back, regs, next, disk, said: String::new() };
-        machine.go_on();
+        let mut setup = drive::config(drive::image());
+        setup.volumes = vec![VolumeConfig { slot: 0, bytes: disk.durable.len() as u64, mount_path: b"/data".to_vec() }];
+        let (mut backend, mut regs) = (FakeBackend::default(), Regs::default());
+        let mut os = Libos::new(setup).expect("load the root image");
+        let next = os.start(&mut regs, &mut backend).expect("start the program");
+        let mut machine = Self { os, backend, regs, next, disk, console: String::new() };
+        machine.run_until_unblocked();
         machine
     }
 
-    /// Lets the disk answer until the program runs, or the machine has ended.
-    fn go_on(&mut self) {
+    /// Completes disk requests until the guest is runnable or has exited.
+    fn run_until_unblocked(&mut self) {
         loop {
             while let Some(output) = self.os.take_output() {
                 match output {
-                    Output::Disk(request) => self.disk.asked.push(request),
-                    Output::Console { bytes, .. } => self.said += &String::from_utf8_lossy(&bytes),
+                    Output::Disk(request) => self.disk.pending.push(request),
+                    Output::Console { bytes, .. } => self.console += &String::from_utf8_lossy(&bytes),
                     _ => {}
                 }
             }
-            if self.next != Next::Blocked {
+            if self.next != NextAction::Blocked {
                 return;
             }
-            if !self.os.has_others() {
-                let answer = self.disk.answer().expect("somebody waits for the disk");
-                self.os.apply(&answer, VirtTime(self.back.now));
+            if !self.os.has_pending_work() {
+                let completion = self.disk.complete_request().expect("a blocked guest has a pending disk request");
+                self.os.apply(&completion, VirtTime(self.backend.now));
             }
-            self.back.now += 1000;
-            self.next = self.os.tick(&mut self.regs, &mut self.back);
+            self.backend.now += 1000;
+            self.next = self.os.tick(&mut self.regs, &mut self.backend);
         }
     }
 
-    fn call(&mut self, number: u64, args: &[u64]) -> i64 {
-        assert!(!matches!(self.next, Next::Exit { .. }), "the machine has ended: {}", self.said);
-        // What was asked for in the background goes on as well.
-        if self.disk.dice.hits(50)
-            && let Some(answer) = self.disk.answer()
+    fn syscall(&mut self, number: u64, args: &[u64]) -> i64 {
+        assert!(!matches!(self.next, NextAction::Exit { .. }), "the machine has exited: {}", self.console);
+        // Let background requests progress too.
+        if self.disk.rng.percent_chance(50)
+            && let Some(completion) = self.disk.complete_request()
         {
-            self.os.apply(&answer, VirtTime(self.back.now));
+            self.os.apply(&completion, VirtTime(self.backend.now));
         }
-        self.back.now += 1000;
+        self.backend.now += 1000;
         drive::set_syscall(&mut self.regs, number, args);
-        self.next = self.os.syscall(&mut self.regs, &mut self.back);
-        self.go_on();
+        self.next = self.os.syscall(&mut self.regs, &mut self.backend);
+        self.run_until_unblocked();
         self.regs.general[drive::RAX] as i64
     }
 
-    /// An address with these bytes.
-    fn put(&mut self, place: u64, bytes: &[u8]) -> u64 {
-        let at = self.regs.general[drive::RSP] - ROOM + place * 65536;
-        self.back.write(SpaceId(1), at, bytes).expect("the stack");
+    /// Copies bytes into a scratch slot and returns its guest address.
+    fn put(&mut self, slot: u64, bytes: &[u8]) -> u64 {
+        let at = self.regs.general[drive::RSP] - SCRATCH_BYTES + slot * 65536;
+        self.backend.write(SpaceId(1), at, bytes).expect("write to the stack");
         at
     }
 
-    fn name(&mut self, place: u64, name: &str) -> u64 {
-        self.put(place, &[name.as_bytes(), b"\0"].concat())
+    fn name(&mut self, slot: u64, name: &str) -> u64 {
+        self.put(slot, &[name.as_bytes(), b"\0"].concat())
     }
 
     fn get(&mut self, addr: u64, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.back.read(SpaceId(1), addr, &mut bytes).expect("there");
+        self.backend.read(SpaceId(1), addr, &mut bytes).expect("read guest memory");
         bytes
     }
 
     fn open(&mut self, name: &str, flags: u64) -> i64 {
         let name = self.name(0, name);
-        self.call(OPENAT, &[HERE, name, flags, 0o644])
+        self.syscall(OPENAT, &[AT_FDCWD, name, flags, 0o644])
     }
 
-    /// All that a program sees of a folder: numbers, attributes, content.
-    fn look(&mut self, folder: &str, seen: &mut View) {
-        let fd = self.open(folder, 0o200000) as u64;
+    /// Recursively records the attributes and content of a directory.
+    fn read_directory(&mut self, directory: &str, seen: &mut View) {
+        let fd = self.open(directory, 0o200000) as u64;
         let list = self.put(2, &[]);
-        let len = self.call(GETDENTS, &[fd, list, 60000]);
-        self.call(CLOSE, &[fd]);
-        assert!(len >= 0, "{folder}: {len}");
+        let len = self.syscall(GETDENTS, &[fd, list, 60000]);
+        self.syscall(CLOSE, &[fd]);
+        assert!(len >= 0, "{directory}: {len}");
         let entries = self.get(list, len as usize);
         let mut rest = &entries[..];
         while !rest.is_empty() {
             let size = u16::from_le_bytes([rest[16], rest[17]]) as usize;
-            let name = rest[19..size].split(|&byte| byte == 0).next().expect("a name");
-            let path = format!("{folder}/{}", String::from_utf8_lossy(name));
+            let name = rest[19..size].split(|&byte| byte == 0).next().expect("parse the entry name");
+            let path = format!("{directory}/{}", String::from_utf8_lossy(name));
             rest = &rest[size..];
             if path.ends_with("/.") {
-                let stat = self.stat(folder);
-                seen.insert(folder.into(), (stat, Vec::new()));
+                let stat = self.stat(directory);
+                seen.insert(directory.into(), (stat, Vec::new()));
             } else if !path.ends_with("/..") {
-                self.look_at(&path, seen);
+                self.read_entry(&path, seen);
             }
         }
     }
 
     fn stat(&mut self, path: &str) -> Vec<u8> {
         let (name, to) = (self.name(0, path), self.put(1, &[]));
-        assert_eq!(self.call(FSTATAT, &[HERE, name, to, NOFOLLOW]), 0, "{path}");
+        assert_eq!(self.syscall(FSTATAT, &[AT_FDCWD, name, to, NOFOLLOW]), 0, "{path}");
         self.get(to, 144)
     }
 
-    fn look_at(&mut self, path: &str, seen: &mut View) {
+    fn read_entry(&mut self, path: &str, seen: &mut View) {
         let stat = self.stat(path);
-        let mode = u32::from_le_bytes(stat[24..28].try_into().expect("four bytes"));
-        let size = u64::from_le_bytes(stat[48..56].try_into().expect("eight bytes"));
+        let mode = u32::from_le_bytes(stat[24..28].try_into().expect("read st_mode"));
+        let size = u64::from_le_bytes(stat[48..56].try_into().expect("read st_size"));
         let mut content = Vec::new();
         match mode >> 12 {
-            4 => return self.look(path, seen),
+            4 => return self.read_directory(path, seen),
             10 => {
                 let (name, to) = (self.name(0, path), self.put(1, &[]));
-                let len = self.call(READLINK, &[HERE, name, to, 4096]);
+                let len = self.syscall(READLINK, &[AT_FDCWD, name, to, 4096]);
                 content = self.get(to, len as usize);
             }
             _ => {
                 let fd = self.open(path, 0) as u64;
                 while (content.len() as u64) < size {
                     let to = self.put(1, &[]);
-                    let len = self.call(PREAD, &[fd, to, 60000, content.len() as u64]);
+                    let len = self.syscall(PREAD, &[fd, to, 60000, content.len() as u64]);
                     assert!(len > 0, "{path}: {len}");
                     content.extend(self.get(to, len as usize));
                 }
-                self.call(CLOSE, &[fd]);
+                self.syscall(CLOSE, &[fd]);
             }
         }
         seen.insert(path.into(), (stat, content));
@@ -277,64 +276,63 @@ impl Machine {
 
     fn view(&mut self) -> View {
         let mut view = View::new();
-        self.look("/data", &mut view);
+        self.read_directory("/data", &mut view);
         view
     }
 
-    /// Ends in good order; what is on the disk then.
-    fn end(mut self) -> Vec<u8> {
-        self.call(EXIT, &[0]);
-        assert_eq!(self.next, Next::Exit { status: 0 });
-        assert!(self.disk.asked.is_empty() && self.os.pending().is_empty());
-        self.disk.safe
+    /// Shuts down cleanly and returns the disk image.
+    fn shut_down(mut self) -> Vec<u8> {
+        self.syscall(EXIT, &[0]);
+        assert_eq!(self.next, NextAction::Exit { status: 0 });
+        assert!(self.disk.pending.is_empty() && self.os.pending().is_empty());
+        self.disk.durable
     }
 }
 
-/// By path: `struct stat`, and the content.
+/// Maps each path to its `struct stat` and content.
 type View = BTreeMap<String, (Vec<u8>, Vec<u8>)>;
 
 fn new_image(bytes: u64) -> Vec<u8> {
-    let mut image = pollux_volume::new_heads(bytes);
+    let mut image = pollux_volume::initial_superblocks(bytes);
     image.resize(bytes as usize, 0);
     image
 }
 
-const NAMES: [&str; 8] =
-    ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x/b", "/data/y/a", "/data/x", "/data/y"];
+const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x/b", "/data/y/a", "/data/x", "/data/y"];
 
-/// Makes a random call; whether all before it is durable now.
-fn act(machine: &mut Machine, dice: &mut Dice) -> bool {
-    let [one, other] = [0, 0].map(|_| NAMES[dice.draw(8) as usize]);
-    let (a, b) = (machine.name(0, one), machine.name(3, other));
-    match dice.draw(16) {
-        0 => drop(machine.call(MKDIR, &[HERE, a, 0o755])),
-        1 => drop(machine.call(UNLINK, &[HERE, a, 0])),
-        2 => drop(machine.call(UNLINK, &[HERE, a, 0x200])),
-        3 => drop(machine.call(LINK, &[HERE, a, HERE, b, 0])),
-        4 => drop(machine.call(SYMLINK, &[a, HERE, b])),
-        5 | 6 => drop(machine.call(RENAME, &[HERE, a, HERE, b, 0])),
-        7 => drop(machine.call(CHMOD, &[HERE, a, 0o600 + dice.draw(64)])),
-        // Somebody else asks, or nobody for long.
-        8 => return machine.call(SYNC, &[]) == 0 && machine.disk.errors == 0,
-        9 => machine.back.now += 6_000_000_000,
+/// Performs a random operation. Returns whether all earlier changes are now durable.
+fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
+    let [first, other] = [0, 0].map(|_| NAMES[rng.below(8) as usize]);
+    let (a, b) = (machine.name(0, first), machine.name(3, other));
+    match rng.below(16) {
+        0 => drop(machine.syscall(MKDIR, &[AT_FDCWD, a, 0o755])),
+        1 => drop(machine.syscall(UNLINK, &[AT_FDCWD, a, 0])),
+        2 => drop(machine.syscall(UNLINK, &[AT_FDCWD, a, 0x200])),
+        3 => drop(machine.syscall(LINK, &[AT_FDCWD, a, AT_FDCWD, b, 0])),
+        4 => drop(machine.syscall(SYMLINK, &[a, AT_FDCWD, b])),
+        5 | 6 => drop(machine.syscall(RENAME, &[AT_FDCWD, a, AT_FDCWD, b, 0])),
+        7 => drop(machine.syscall(CHMOD, &[AT_FDCWD, a, 0o600 + rng.below(64)])),
+        // An explicit `sync`, or enough idle time for background write-back.
+        8 => return machine.syscall(SYNC, &[]) == 0 && machine.disk.error_percent == 0,
+        9 => machine.backend.now += 6_000_000_000,
         kind => {
             let flags =
-                O_RDWR_CREAT | if dice.hits(20) { O_TRUNC } else { 0 } | if kind == 10 { O_SYNC } else { 0 };
-            let fd = machine.open(one, flags);
+                O_RDWR_CREAT | if rng.percent_chance(20) { O_TRUNC } else { 0 } | if kind == 10 { O_SYNC } else { 0 };
+            let fd = machine.open(first, flags);
             if fd < 0 {
                 return false;
             }
-            let (offset, fill) = (dice.draw(30_000), dice.draw(255) as u8 + 1);
-            let data = machine.put(1, &vec![fill; dice.draw(12_000) as usize + 1]);
+            let (offset, fill) = (rng.below(30_000), rng.below(255) as u8 + 1);
+            let data = machine.put(1, &vec![fill; rng.below(12_000) as usize + 1]);
             let result = match kind {
-                11 => machine.call(FTRUNCATE, &[fd as u64, offset]),
-                12 | 13 => machine.call(FSYNC, &[fd as u64]),
-                _ => machine.call(PWRITE, &[fd as u64, data, dice.draw(12_000) + 1, offset]),
+                11 => machine.syscall(FTRUNCATE, &[fd as u64, offset]),
+                12 | 13 => machine.syscall(FSYNC, &[fd as u64]),
+                _ => machine.syscall(PWRITE, &[fd as u64, data, rng.below(12_000) + 1, offset]),
             };
-            machine.call(CLOSE, &[fd as u64]);
+            machine.syscall(CLOSE, &[fd as u64]);
             return match kind {
                 12 | 13 => result == 0,
-                // With `O_SYNC`, what was written is as safe as with `fsync`.
+                // An `O_SYNC` write is as durable as `fsync`.
                 10 => result > 0,
                 _ => false,
             };
@@ -343,228 +341,228 @@ fn act(machine: &mut Machine, dice: &mut Dice) -> bool {
     false
 }
 
-/// Some lives of one volume, each of which ends somehow.
-fn live(seed: u64) {
-    let mut dice = Dice(seed);
+/// Boots repeatedly from one volume, ending each boot with a crash or a clean shutdown.
+fn run_boots(seed: u64) {
+    let mut rng = Rng(seed);
     let mut image = new_image(1 << 20);
-    let mut last = vec![View::new()];
-    for life in 0..5 {
-        let told = format!("seed {seed}, life {life}");
-        let mut machine = Machine::start(Disk::new(image, seed << 8 | life));
+    let mut candidates = vec![View::new()];
+    for boot in 0..5 {
+        let context = format!("seed {seed}, boot {boot}");
+        let mut machine = Machine::start(Disk::new(image, seed << 8 | boot));
         let view = machine.view();
         assert!(
-            life == 0 || last.contains(&view),
-            "{told}: nobody has seen this\n{}",
-            differences(&last, &view)
+            boot == 0 || candidates.contains(&view),
+            "{context}: recovered state matches no observed view\n{}",
+            differences(&candidates, &view)
         );
-        machine.disk.errors = if dice.hits(20) { 10 } else { 0 };
-        machine.disk.fails_after = machine.disk.done + dice.draw(300) + 1;
-        let ends_well = dice.hits(20) && machine.disk.errors == 0;
-        // Views since the last call that promised something.
-        last = vec![view];
-        for _ in 0..dice.draw(300) {
-            let is_safe = act(&mut machine, &mut dice);
-            last.push(machine.view());
-            if !ends_well && machine.disk.after_failure.is_some() {
+        machine.disk.error_percent = if rng.percent_chance(20) { 10 } else { 0 };
+        machine.disk.fails_after = machine.disk.done + rng.below(300) + 1;
+        let clean_shutdown = rng.percent_chance(20) && machine.disk.error_percent == 0;
+        // The views since the last durability point.
+        candidates = vec![view];
+        for _ in 0..rng.below(300) {
+            let is_durable = random_operation(&mut machine, &mut rng);
+            candidates.push(machine.view());
+            if !clean_shutdown && machine.disk.after_failure.is_some() {
                 break;
             }
-            if is_safe {
-                // Times of access aside, looking changes nothing.
-                last.drain(..last.len() - 1);
+            if is_durable {
+                // Reading changes nothing except access times.
+                candidates.drain(..candidates.len() - 1);
             }
         }
-        image = if ends_well {
-            last.drain(..last.len() - 1);
-            machine.end()
+        image = if clean_shutdown {
+            candidates.drain(..candidates.len() - 1);
+            machine.shut_down()
         } else {
-            let torn = machine.disk.torn();
-            machine.disk.after_failure.take().unwrap_or(torn)
+            let crash_image = machine.disk.crash_image();
+            machine.disk.after_failure.take().unwrap_or(crash_image)
         };
     }
 }
 
 fn differences(known: &[View], found: &View) -> String {
-    let newest = known.last().expect("one");
-    let mut said = format!("{} views; against the last:\n", known.len());
+    let newest = known.last().expect("at least one view exists");
+    let mut console = format!("{} views; differences from the last:\n", known.len());
     for path in newest.keys().chain(found.keys()) {
         if newest.get(path) != found.get(path) {
-            let what =
-                |view: &View| view.get(path).map(|(stat, content)| (stat[..56].to_vec(), content.len()));
-            said += &format!("{path}: {:?}\n  read {:?}\n", what(newest), what(found));
+            let summary = |view: &View| view.get(path).map(|(stat, content)| (stat[..56].to_vec(), content.len()));
+            console += &format!("{path}: {:?}\n  read {:?}\n", summary(newest), summary(found));
         }
     }
-    said
+    console
 }
 
 #[test]
-fn whenever_the_power_fails_a_volume_is_what_it_was_at_one_instant_since_the_last_fsync() {
-    let seeds = std::env::var("POLLUX_VOLUME_SEEDS").map_or(20, |seeds| seeds.parse().expect("a number"));
-    let first = std::env::var("POLLUX_VOLUME_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    (first..first + seeds).for_each(live);
+fn volume_is_crash_consistent() {
+    let seeds =
+        std::env::var("POLLUX_VOLUME_SEEDS").map_or(20, |seeds| seeds.parse().expect("parse POLLUX_VOLUME_SEEDS"));
+    let first = std::env::var("POLLUX_VOLUME_SEED").map_or(1, |seed| seed.parse().expect("parse POLLUX_VOLUME_SEED"));
+    (first..first + seeds).for_each(run_boots);
 }
 
 #[test]
-fn what_a_program_writes_to_a_shared_mapping_is_durable_after_msync() {
+fn msync_makes_mapped_writes_durable() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
-    assert_eq!(machine.call(FTRUNCATE, &[fd, 10_000]), 0);
-    let at = machine.call(MMAP, &[0, 10_000, 3, 1, fd, 0]) as u64;
-    assert_eq!(machine.call(MSYNC, &[at, 4096, 4]), 0);
+    assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
+    let at = machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]) as u64;
+    assert_eq!(machine.syscall(MSYNC, &[at, 4096, 4]), 0);
     let object = pollux_libos::ObjectId(1);
-    machine.back.write_object(object, 5000, b"by memory").expect("there");
-    assert_eq!(machine.call(MSYNC, &[at, 4096, 4]), 0);
-    let image = machine.disk.safe.clone();
+    machine.backend.write_object(object, 5000, b"by memory").expect("write to the mapping");
+    assert_eq!(machine.syscall(MSYNC, &[at, 4096, 4]), 0);
+    let image = machine.disk.durable.clone();
     let mut machine = Machine::start(Disk::new(image, 2));
     assert_eq!(&machine.view()["/data/map"].1[5000..5009], b"by memory");
 }
 
 #[test]
-fn what_a_program_writes_to_a_shared_mapping_is_on_the_disk_within_seconds_without_its_asking() {
+fn mapped_writes_are_flushed_in_background() {
     const GETPID: u64 = 39;
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
-    assert_eq!(machine.call(FTRUNCATE, &[fd, 10_000]), 0);
-    machine.call(MMAP, &[0, 10_000, 3, 1, fd, 0]);
-    // The second time nothing else has changed.
-    for said in [b"by habit!", b"by memory"] {
-        machine.back.write_object(pollux_libos::ObjectId(1), 5000, said).expect("there");
-        // The first call sets the alarm, and the others let the disk answer.
-        machine.call(GETPID, &[]);
-        machine.back.now += 6_000_000_000;
+    assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
+    machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]);
+    // In the second round, only the mapped page changes.
+    for console in [b"by habit!", b"by memory"] {
+        machine.backend.write_object(pollux_libos::ObjectId(1), 5000, console).expect("write to the mapping");
+        // The first syscall sets the alarm, and the others let the disk complete requests.
+        machine.syscall(GETPID, &[]);
+        machine.backend.now += 6_000_000_000;
         for _ in 0..50 {
-            machine.call(GETPID, &[]);
+            machine.syscall(GETPID, &[]);
         }
     }
-    let mut machine = Machine::start(Disk::new(machine.disk.safe, 2));
+    let mut machine = Machine::start(Disk::new(machine.disk.durable, 2));
     assert_eq!(&machine.view()["/data/map"].1[5000..5009], b"by memory");
 }
 
 #[test]
-fn a_full_volume_says_so_and_goes_on_when_there_is_room_again() {
+fn full_volume_returns_enospc_and_recovers() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/full", O_RDWR_CREAT) as u64;
     let data = machine.put(1, &[7; 50_000]);
-    let results: Vec<i64> = (0..8).map(|i| machine.call(PWRITE, &[fd, data, 50_000, i * 50_000])).collect();
+    let results: Vec<i64> = (0..8).map(|i| machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000])).collect();
     assert_eq!((results[0], results[7]), (50_000, ENOSPC), "{results:?}");
-    assert_eq!(machine.call(FSYNC, &[fd]), 0);
-    assert_eq!(machine.call(FTRUNCATE, &[fd, 0]), 0);
-    assert_eq!(machine.call(PWRITE, &[fd, data, 50_000, 0]), 50_000);
-    // However often it is written anew.
+    assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
+    assert_eq!(machine.syscall(FTRUNCATE, &[fd, 0]), 0);
+    assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
+    // Repeated overwrites must not fill the volume.
     for _ in 0..100 {
-        assert_eq!(machine.call(PWRITE, &[fd, data, 50_000, 0]), 50_000);
-        assert_eq!(machine.call(FSYNC, &[fd]), 0);
+        assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
+        assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     }
     let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.end(), 2)).view(), view);
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
 }
 
 #[test]
-fn a_volume_as_full_as_memory_allows_is_read_again_whatever_made_room_for_what() {
+fn replay_may_exceed_memory_limit_temporarily() {
     let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
     let fds = ["/data/first", "/data/second"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
     let data = machine.put(1, &[7; 50_000]);
     let fill = |machine: &mut Machine, fd| {
-        // Most of the eight megabytes that files may have.
-        (0..130).for_each(|i| assert_eq!(machine.call(PWRITE, &[fd, data, 50_000, i * 50_000]), 50_000));
-        assert_eq!(machine.call(FSYNC, &[fd]), 0);
+        // Use most of the 8 MiB available to files.
+        (0..130).for_each(|i| assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000]), 50_000));
+        assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     };
     fill(&mut machine, fds[1]);
-    assert_eq!(machine.call(FTRUNCATE, &[fds[1], 0]), 0);
-    // Written down before what made room for it.
+    assert_eq!(machine.syscall(FTRUNCATE, &[fds[1], 0]), 0);
+    // The log records this data before the truncation that freed its memory.
     fill(&mut machine, fds[0]);
     let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.end(), 2)).view(), view);
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
 }
 
 #[test]
-fn who_asks_what_is_mounted_finds_a_volume_with_its_device_and_the_room_that_it_has() {
+fn volume_appears_in_mountinfo_and_statfs() {
     const STATFS: u64 = 137;
     let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
     let fd = machine.open("/proc/self/mountinfo", 0) as u64;
     let to = machine.put(1, &[]);
-    let len = machine.call(PREAD, &[fd, to, 4096, 0]);
-    let said = String::from_utf8(machine.get(to, len as usize)).expect("text");
-    assert!(said.contains(" 0:16 / /data ") && machine.stat("/data")[..8] == 16u64.to_le_bytes(), "{said}");
+    let len = machine.syscall(PREAD, &[fd, to, 4096, 0]);
+    let console = String::from_utf8(machine.get(to, len as usize)).expect("mountinfo is UTF-8");
+    assert!(console.contains(" 0:16 / /data ") && machine.stat("/data")[..8] == 16u64.to_le_bytes(), "{console}");
     let name = machine.name(0, "/data");
-    assert_eq!(machine.call(STATFS, &[name, to]), 0);
-    let free = u64::from_le_bytes(machine.get(to + 24, 8).try_into().expect("eight bytes"));
-    assert!((1..=2048).contains(&free), "half of the memory, which is less than the image has: {free}");
+    assert_eq!(machine.syscall(STATFS, &[name, to]), 0);
+    let free = u64::from_le_bytes(machine.get(to + 24, 8).try_into().expect("read f_bfree"));
+    assert!((1..=2048).contains(&free), "free space must be limited to half of the memory: {free}");
 }
 
 #[test]
-fn holes_of_files_take_no_room_however_often_a_volume_is_written_anew() {
+fn compaction_preserves_holes() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let data = machine.put(1, &[7; 50_000]);
     let holes = machine.open("/data/holes", O_RDWR_CREAT) as u64;
     for i in 0..10 {
-        assert_eq!(machine.call(PWRITE, &[holes, data, 1, i << 18]), 1);
+        assert_eq!(machine.syscall(PWRITE, &[holes, data, 1, i << 18]), 1);
     }
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
     for _ in 0..30 {
-        assert_eq!(machine.call(PWRITE, &[fd, data, 50_000, 0]), 50_000);
-        assert_eq!(machine.call(FSYNC, &[fd]), 0);
+        assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
+        assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     }
     let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.end(), 2)).view(), view);
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
 }
 
 #[test]
-fn a_disk_that_fails_is_an_error_of_fsync_and_what_was_not_written_is_tried_again() {
+fn fsync_reports_disk_error_and_retries() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
     let data = machine.put(1, b"something");
-    machine.disk.errors = 100;
-    assert_eq!(machine.call(PWRITE, &[fd, data, 9, 0]), 9);
-    assert_eq!(machine.call(FSYNC, &[fd]), EIO);
-    machine.disk.errors = 0;
-    assert_eq!(machine.call(FSYNC, &[fd]), 0);
-    let image = machine.disk.safe.clone();
+    machine.disk.error_percent = 100;
+    assert_eq!(machine.syscall(PWRITE, &[fd, data, 9, 0]), 9);
+    assert_eq!(machine.syscall(FSYNC, &[fd]), EIO);
+    machine.disk.error_percent = 0;
+    assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
+    let image = machine.disk.durable.clone();
     assert_eq!(Machine::start(Disk::new(image, 2)).view()["/data/a"].1, b"something");
 }
 
 #[test]
-fn a_damaged_volume_is_refused_by_name_and_ends_the_machine() {
+fn corrupt_volume_stops_machine_with_error() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
     let data = machine.put(1, &[1; 5000]);
     for _ in 0..3 {
-        machine.call(PWRITE, &[fd, data, 5000, 0]);
-        machine.call(FSYNC, &[fd]);
+        machine.syscall(PWRITE, &[fd, data, 5000, 0]);
+        machine.syscall(FSYNC, &[fd]);
     }
-    let mut image = machine.end();
-    // In the second transaction.
+    let mut image = machine.shut_down();
+    // Corrupt the second transaction.
     image[2 * 4096 + 8192 + 100] ^= 1;
     let machine = Machine::start(Disk::new(image, 2));
-    assert_eq!(machine.next, Next::Exit { status: 1 });
+    assert_eq!(machine.next, NextAction::Exit { status: 1 });
     assert!(
-        machine.said.contains("the volume at /data cannot be read: its log is damaged (byte "),
+        machine.console.contains("the volume at /data cannot be read: log is corrupt (byte "),
         "{}",
-        machine.said
+        machine.console
     );
 }
 
 #[test]
-fn what_is_copied_into_a_file_with_o_sync_is_safe_when_the_call_comes_back() {
+fn o_sync_copies_are_durable() {
     const PIPE: u64 = 22;
     const SENDFILE: u64 = 40;
     const SPLICE: u64 = 275;
     const COPY: u64 = 326;
-    for call in [SENDFILE, SPLICE, COPY] {
+    for syscall in [SENDFILE, SPLICE, COPY] {
         let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
         let from = machine.open("/from", O_RDWR_CREAT) as u64;
         let to = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
         let data = machine.put(1, b"something");
-        machine.call(PWRITE, &[from, data, 9, 0]);
-        let copied = match call {
-            SENDFILE => machine.call(SENDFILE, &[to, from, 0, 9]),
-            COPY => machine.call(COPY, &[from, 0, to, 0, 9]),
+        machine.syscall(PWRITE, &[from, data, 9, 0]);
+        let copied = match syscall {
+            SENDFILE => machine.syscall(SENDFILE, &[to, from, 0, 9]),
+            COPY => machine.syscall(COPY, &[from, 0, to, 0, 9]),
             _ => {
-                machine.call(PIPE, &[data]);
-                machine.call(SENDFILE, &[to + 2, from, 0, 9]);
-                machine.call(SPLICE, &[to + 1, 0, to, 0, 9])
+                machine.syscall(PIPE, &[data]);
+                machine.syscall(SENDFILE, &[to + 2, from, 0, 9]);
+                machine.syscall(SPLICE, &[to + 1, 0, to, 0, 9])
             }
         };
-        let left = Machine::start(Disk::new(machine.disk.safe.clone(), 2)).view().remove("/data/a");
-        assert_eq!((copied, left.map(|file| file.1)), (9, Some(b"something".to_vec())), "call {call}");
+        let recovered = Machine::start(Disk::new(machine.disk.durable.clone(), 2)).view().remove("/data/a");
+        assert_eq!((copied, recovered.map(|file| file.1)), (9, Some(b"something".to_vec())), "syscall {syscall}");
     }
 }

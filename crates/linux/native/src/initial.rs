@@ -1,59 +1,59 @@
-//! The snapshot of a native machine that has not started: its machine config and its root image.
+//! The snapshot of a native machine that has not started: its machine config and root image.
 //!
-//! Pairs and recordings start from it. Unlike a snapshot of memory (`snapshot`), every build can read it.
+//! Pairs and recordings start from it. Unlike a memory snapshot (`snapshot`), any build can read it.
 
 use crate::config::MachineConfig;
 use crate::machine::NativeMachine;
 use crate::snapshot::{SnapshotError, V1, kind};
 use pollux_codec::crc::crc32c;
-use pollux_codec::snapshot::{HEADER_BYTES, Item, Reader, SECTION_BYTES, header, section_header};
-use pollux_libos::Image;
+use pollux_codec::snapshot::{HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, header, section_header};
+use pollux_libos::RootImage;
 use pollux_types::PAGE_BYTES;
 use std::sync::Arc;
 
 /// Version 2 added the user, 3 added volumes, and 4 dropped the section of inputs that followed.
 const CONFIG_VERSION: u16 = 4;
 
-/// Such a snapshot while it is read.
+/// Streams an initial snapshot.
 pub(crate) struct InitialSnapshot {
     /// The unread bytes that precede the root image.
-    head: Vec<u8>,
-    root: Image,
+    prefix: Vec<u8>,
+    root: RootImage,
     root_read: usize,
-    /// Size of the whole snapshot.
+    /// Total size of the snapshot.
     pub(crate) bytes: u64,
 }
 
 impl InitialSnapshot {
-    pub(crate) fn new(config: &MachineConfig, root: Image) -> Self {
+    pub(crate) fn new(config: &MachineConfig, root: RootImage) -> Self {
         let config = postcard::to_allocvec(config).expect("a machine config serializes to memory");
         let image = (*root).as_ref();
-        let bytes = (HEADER_BYTES + 2 * SECTION_BYTES + config.len() + image.len()) as u64;
-        let head = [
+        let bytes = (HEADER_BYTES + 2 * SECTION_HEADER_BYTES + config.len() + image.len()) as u64;
+        let prefix = [
             &header(bytes, 2)[..],
             &section_header(kind::CONFIG, CONFIG_VERSION, config.len() as u64, crc32c(&config)),
             &config,
             &section_header(kind::ROOT, V1, image.len() as u64, crc32c(image)),
         ]
         .concat();
-        Self { head, root, root_read: 0, bytes }
+        Self { prefix, root, root_read: 0, bytes }
     }
 
     /// See `Freeze::read_frozen`.
-    pub(crate) fn read(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        if !self.head.is_empty() {
-            out.append(&mut self.head);
+    pub(crate) fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        if !self.prefix.is_empty() {
+            out.append(&mut self.prefix);
             return true;
         }
         let rest = &(*self.root).as_ref()[self.root_read..];
-        let len = rest.len().min(pages_max.max(1).saturating_mul(PAGE_BYTES as usize));
+        let len = rest.len().min(max_pages.max(1).saturating_mul(PAGE_BYTES as usize));
         out.extend_from_slice(&rest[..len]);
         self.root_read += len;
         len > 0
     }
 }
 
-/// Builds a machine from such a snapshot.
+/// Builds a machine from an initial snapshot.
 #[derive(Default)]
 pub(crate) struct InitialBuilder {
     reader: Reader,
@@ -77,11 +77,11 @@ impl InitialBuilder {
         Ok(())
     }
 
-    fn take_section(&mut self, kind: u16, known: u16) -> Result<Vec<u8>, SnapshotError> {
+    fn take_section(&mut self, kind: u16, supported: u16) -> Result<Vec<u8>, SnapshotError> {
         let at = self.sections.iter().position(|section| section.0 == kind);
         match at.map(|at| self.sections.swap_remove(at)) {
-            Some((_, found, bytes)) if found == known => Ok(bytes),
-            Some((_, found, _)) => Err(SnapshotError::Version { kind, found, known }),
+            Some((_, found, bytes)) if found == supported => Ok(bytes),
+            Some((_, found, _)) => Err(SnapshotError::Version { kind, found, supported }),
             None => Err(SnapshotError::Section { kind }),
         }
     }
@@ -95,8 +95,8 @@ impl InitialBuilder {
         self.reader.finish()?;
         let config: MachineConfig =
             postcard::from_bytes(&config).map_err(|_| SnapshotError::Section { kind: kind::CONFIG })?;
-        let (setup, hardware) = config.parts(Arc::new(root));
-        let cpu = Some(hardware.more.clone());
-        NativeMachine::begin(setup, hardware, cpu, crate::CpuModel::Host).map_err(SnapshotError::Build)
+        let (libos_config, hardware) = config.into_parts(Arc::new(root));
+        let cpu = Some(hardware.cpu.clone());
+        NativeMachine::create(libos_config, hardware, cpu, crate::CpuModel::Host).map_err(SnapshotError::Build)
     }
 }

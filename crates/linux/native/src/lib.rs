@@ -1,76 +1,80 @@
-//! A native machine: unmodified x86-64 Linux programs on the host's own CPU, with the library OS (`pollux-libos`) in the place
-//! of a kernel. It is a [`Machine`](pollux_machine::Machine) like every other, because what happens to it happens at system
-//! calls: one task runs at a time, and between two *steps* nothing but its own instructions changes what it sees.
+//! Native workloads: unmodified x86-64 Linux programs that run on the host CPU, with the library OS
+//! (`pollux-libos`) in place of a kernel.
+//!
+//! The workload is a deterministic [`Machine`](pollux_machine::Machine). One task runs at a time, and all
+//! external events take effect at *steps* (syscalls and traps). Between two steps, only the task's own
+//! instructions change what it sees.
 //!
 //! ```text
-//! node's process                       guest's process, confined
-//!   NativeMachine (machine) ── talk ──   serve ── core ── libos
-//!                                                  │  └── board: memory, vector registers
-//!                                                sys::enter ── guest code
+//! host process                        sandboxed guest process
+//!   NativeMachine (machine) ── ipc ──   serve ── core ── libos
+//!                                                 │  └── platform: memory, vector registers
+//!                                               sys::enter ── guest code
 //! ```
 //!
-//! Map: `machine`, `config`, `process`, `initial`, `snapshot` and `talk` are the node's; `file` says where in the machine's memory what is, `slice`
-//! ends the turn of who keeps others waiting, and `watchdog` names who cannot be stopped. In `native/`, `core` is the machine's
-//! loop; `board` what the library OS calls; `patch` makes system calls jump instead of trap; `code` finds instructions that would
-//! show the host; `cpu` says what `cpuid` answers, by a `model`; `sys` has all that is `unsafe`.
+//! The host process uses `machine`, `config`, `process`, `initial`, `snapshot` and `ipc`. `memory_file`
+//! defines the memory layout, `preemption` preempts CPU-bound threads, and `watchdog` reports threads that
+//! cannot be preempted.
 //!
-//! Not here: system calls (`pollux-libos`).
+//! The guest process uses `native/`: `core` is the run loop, `platform` the library OS backend, `patch`
+//! rewrites syscall sites, `code` finds non-deterministic instructions, `cpu` emulates `cpuid`, and `sys`
+//! holds all `unsafe` code.
 mod config;
-mod file;
 mod initial;
+mod ipc;
 mod machine;
+mod memory_file;
 mod model;
+mod preemption;
 mod process;
-mod slice;
 mod snapshot;
-mod talk;
 mod watchdog;
 
-/// What runs guest code, where it can run.
+/// Code that runs in the guest process. It requires an x86-64 host.
 #[cfg(target_arch = "x86_64")]
 mod native {
-    pub(crate) mod board;
     pub(crate) mod code;
     pub(crate) mod core;
     pub(crate) mod cpu;
     pub(crate) mod patch;
+    pub(crate) mod platform;
     pub(crate) mod serve;
     pub(crate) mod sys;
 }
 
+pub use ipc::run_if_guest_process;
 pub use machine::{BuildError, NativeMachine};
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
-use native::{serve::serve, sys::program::start_over_without_chance as start_over};
-pub use process::{ROOT_PLACE, process_of};
-pub use snapshot::{Builder, FIRST_BYTES, SnapshotError, is_native};
-pub use talk::serve_if_asked;
+use native::{serve::serve, sys::program::reexec_without_aslr};
+pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
+pub use snapshot::{NativeBuilder, PROBE_BYTES, SnapshotError, is_native};
 
-/// Reads `bytes` as the node reads what a guest's process says, and as the guest's process reads code: for fuzzing.
+/// Fuzzing entry point: decodes `bytes` as guest process responses and as machine code.
 #[doc(hidden)]
-pub fn read_anything(bytes: &[u8]) {
-    let mut link = talk::Link::new(std::io::Cursor::new(bytes.to_vec()));
-    while link.receive::<talk::Answer>().is_ok() {}
+pub fn fuzz_decoders(bytes: &[u8]) {
+    let mut link = ipc::IpcChannel::new(std::io::Cursor::new(bytes.to_vec()));
+    while link.receive::<ipc::GuestResponse>().is_ok() {}
     #[cfg(target_arch = "x86_64")]
-    for (place, _) in native::code::leaks(bytes) {
-        assert_eq!(bytes[place], 0x0f);
+    for (offset, _) in native::code::find_nondeterministic(bytes) {
+        assert_eq!(bytes[offset], 0x0f);
     }
 }
 
-/// Reads `bytes` as the snapshot of a machine that has begun, as far as the node reads it: for fuzzing. Whether it is one.
+/// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a started machine.
 #[doc(hidden)]
 #[must_use]
-pub fn read_any_snapshot(bytes: &[u8]) -> bool {
-    snapshot::read_anything(bytes)
+pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
+    snapshot::parses_as_snapshot(bytes)
 }
 
-/// The guest's process of a host that cannot run the guest's code has nothing at any address.
+/// Does nothing on hosts that cannot run guest code.
 #[cfg(not(target_arch = "x86_64"))]
-fn start_over(_words: &[&str]) {}
+fn reexec_without_aslr(_words: &[&str]) {}
 
-/// The guest's process of a host that cannot run the guest's code.
+/// Rejects every machine on hosts that cannot run guest code.
 #[cfg(not(target_arch = "x86_64"))]
-fn serve(link: &mut talk::Link<std::fs::File>) -> std::io::Result<()> {
-    let (talk::Ask::Begin { .. } | talk::Ask::Resume { .. }) = link.receive()? else { return Ok(()) };
-    link.send(&talk::Answer::Refused { why: "native machines need an x86-64 host".into() })
+fn serve(link: &mut ipc::IpcChannel<std::fs::File>) -> std::io::Result<()> {
+    let (ipc::GuestRequest::Create { .. } | ipc::GuestRequest::Resume { .. }) = link.receive()? else { return Ok(()) };
+    link.send(&ipc::GuestResponse::Rejected { why: "native workloads require an x86-64 host".into() })
 }

@@ -1,21 +1,26 @@
-//! The node's half of a native machine: asks the guest's process, and believes what must be believed.
+//! The host side of a native machine. It drives the guest process and validates its responses.
 //!
-//! Invariants: the guest's process stands still but from [`Machine::run`] until that, or a later one, has brought its answer.
-//! What enters the machine is kept until it runs the next time, for it changes nothing before that.
+//! The guest process runs only from a call of [`Machine::run`] until that call or a later one receives the
+//! response. Inputs are queued until the next run, because they have no effect before it.
+
+mod freeze;
 
 use crate::config::{Hardware, MachineConfig, disks};
-use crate::file;
 use crate::initial::InitialSnapshot;
+use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop};
+use crate::memory_file;
 use crate::model::CpuModel;
-use crate::process::Process;
-use crate::slice::{Cutting, ENDS, PIECE_BYTES, SLICE, SLICE_BYTES, STARVED, Slices, bytes_max};
-use crate::snapshot::{Builder, Frozen, Root, Standing};
-use crate::talk::{Answer, Ask, Link, Stopped};
+use crate::preemption::{
+    BASE_STATE_BYTES, CHUNK_BYTES, LAST_CHUNK, OUT_OF_MEMORY, PREEMPTION_CONSOLE, PreemptionPolicy, PreemptionTransfer,
+    max_state_bytes,
+};
+use crate::process::GuestProcess;
+use crate::snapshot::{NativeBuilder, RootImageInfo, SnapshotMetadata, SnapshotStream};
 use crate::watchdog::Watchdog;
-use pollux_libos::Setup;
-use pollux_libos::desk::{DESK, DESK_ROOM};
+use pollux_libos::LibosConfig;
+use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_machine::{
-    Freeze, Inspect, Machine, MemorySource, Parts, Preempt, Replayable, Restore, Stop, TrackChanges,
+    Freeze, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason, TrackChanges,
 };
 use pollux_types::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, SlotId, VirtTime};
 use std::collections::VecDeque;
@@ -26,130 +31,135 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often in a row the node may wait in vain, 10 ms each time, before it takes the library OS for broken.
-const SILENCES_MAX: u32 = 6000;
-/// How often it looks at the machine's memory.
-const WEIGH_EVERY: Duration = Duration::from_millis(5);
-/// Bytes of a program's last words.
-const SAID_MAX: usize = 2000;
+/// Consecutive 10 ms timeouts after which the library OS is considered hung.
+const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const CONSOLE_TAIL_BYTES: usize = 2000;
 
-/// Bytes that one disk request may move, and how many may be under way: more than the library OS asks for.
-const DISK_BYTES_MAX: u64 = 4 << 20;
-const DISK_REQUESTS_MAX: usize = 256;
+/// Limits on the size and number of disk requests. The library OS stays well below them.
+const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
+const MAX_DISK_REQUESTS: usize = 256;
 
-/// Why a machine cannot be built.
+/// The reason why a native machine cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// The guest's process cannot be started.
-    #[error("cannot start the guest's process: {0}")]
+    /// The guest process could not be started.
+    #[error("cannot start the guest process: {0}")]
     Process(#[from] io::Error),
-    /// The guest's process says why not.
+    /// The guest process rejected the machine for this reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-/// A machine that runs x86-64 programs on the host's CPU.
+/// A machine that runs x86-64 programs on the host CPU.
 pub struct NativeMachine {
-    /// Its root image is here as long as it has not begun, and in its memory for good.
-    setup: Setup,
+    /// Holds the root image only until the machine starts. The memory file keeps a permanent copy.
+    libos_config: LibosConfig,
     hardware: Hardware,
-    /// Nothing has happened to it since its start.
+    /// The machine has not run or received input yet.
     is_new: bool,
-    process: Process,
-    link: Link<UnixStream>,
+    process: GuestProcess,
+    link: IpcChannel<UnixStream>,
     memory: Arc<File>,
-    root: Root,
+    root: RootImageInfo,
     steps: Icount,
     clock: Clock,
-    /// Why it stands still.
-    why: Stopped,
-    is_amid: bool,
-    /// How long runs have taken since its last step, and the most that this has ever been.
-    computed: [Duration; 2],
-    /// A run has begun and not ended, and how far it may go.
+    /// Why the last run ended.
+    stop_reason: RunnerStop,
+    is_mid_step: bool,
+    /// Run time since the last step, and its maximum so far.
+    compute_time: [Duration; 2],
+    /// A run up to `until` is in progress.
     is_busy: bool,
     until: Icount,
-    /// What has come in since it stands still.
+    /// Inputs queued for the next request.
     inputs: Vec<Input>,
     outputs: VecDeque<Output>,
-    /// What its disks have been asked for and have not answered, oldest first.
-    asked: Vec<DiskRequest>,
-    console_room: usize,
-    /// The image of a machine that has not begun.
+    /// Outstanding disk requests, oldest first.
+    pending_requests: Vec<DiskRequest>,
+    console_space: usize,
+    /// The snapshot in progress of a machine that has not started.
     initial: Option<InitialSnapshot>,
-    frozen: Option<Box<Frozen>>,
-    /// The guest's process keeps what an image needs, and there is none any more.
-    thaws: bool,
-    slices: Slices,
-    cutting: Option<Cutting>,
+    snapshot: Option<Box<SnapshotStream>>,
+    /// The guest process still preserves pages for a snapshot that was dropped.
+    release_snapshot: bool,
+    preemption_policy: PreemptionPolicy,
+    transfer: Option<PreemptionTransfer>,
     watchdog: Watchdog,
-    /// What programs have said last on the console.
-    said: VecDeque<u8>,
-    /// How often the node has waited in vain since the last answer. `None`: whoever reads its trace may hold it up.
-    silences: Option<u32>,
-    /// What the library OS and its files take, and when its memory was looked at.
+    /// Recent console output.
+    console_tail: VecDeque<u8>,
+    /// Consecutive response timeouts. `None` while tracing, because a slow trace reader can stall the guest
+    /// process.
+    timeouts: Option<u32>,
+    /// Memory used by the library OS and its files.
     system_bytes: u64,
-    weighed: Instant,
+    last_memory_check: Instant,
 }
 
-fn confused() -> BuildError {
-    io::Error::other("it answers something else").into()
+fn unexpected_response() -> BuildError {
+    io::Error::other("unexpected response").into()
 }
 
 impl NativeMachine {
-    /// A machine with `setup`'s program loaded and no step taken.
-    pub fn new(setup: Setup, model: CpuModel) -> Result<Self, BuildError> {
-        let hardware = Hardware { ram_bytes: setup.memory_max, more: Vec::new() };
-        Self::begin(setup, hardware, None, model)
+    /// Creates a machine with its program loaded and no step executed.
+    pub fn new(libos_config: LibosConfig, model: CpuModel) -> Result<Self, BuildError> {
+        let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
+        Self::create(libos_config, hardware, None, model)
     }
 
-    pub(crate) fn begin(
-        setup: Setup,
+    pub(crate) fn create(
+        libos_config: LibosConfig,
         mut hardware: Hardware,
         cpu: Option<Vec<u8>>,
         model: CpuModel,
     ) -> Result<Self, BuildError> {
-        let memory = file::new()?;
-        let root = (*setup.root).as_ref();
-        memory.write_all_at(root, file::ROOT)?;
+        let memory = memory_file::create()?;
+        let root = (*libos_config.root).as_ref();
+        memory.write_all_at(root, memory_file::ROOT)?;
         let root_bytes = root.len() as u64;
-        let ask =
-            Ask::Begin { sheet: Box::new(MachineConfig::of(&setup, &hardware)), cpu, model, root_bytes };
-        let (process, link, answer) = Process::start(&memory, &ask)?;
-        let Answer::Began { cpu } = answer else { return Err(confused()) };
-        hardware.more = cpu;
-        let root = Root { bytes: root_bytes, sum: None };
-        Ok(Self::of(setup, hardware, (process, link), (memory, root)))
+        let request = GuestRequest::Create {
+            config: Box::new(MachineConfig::new(&libos_config, &hardware)),
+            cpu,
+            model,
+            root_bytes,
+        };
+        let (process, link, response) = GuestProcess::start(&memory, &request)?;
+        let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
+        hardware.cpu = cpu;
+        let root = RootImageInfo { bytes: root_bytes, checksum: None };
+        Ok(Self::from_parts(libos_config, hardware, (process, link), (memory, root)))
     }
 
-    /// The machine whose memory `memory` is, where that was copied.
-    pub(crate) fn resume(standing: Standing, memory: File, root: Root) -> Result<Self, BuildError> {
-        let (setup, hardware) = standing.sheet.parts(Arc::new([]));
-        let ask = Ask::Resume { identity: standing.identity, root_bytes: root.bytes };
-        let (process, link, answer) = Process::start(&memory, &ask)?;
-        let Answer::Resumed { steps, clock, is_amid, room } = answer else { return Err(confused()) };
-        let mut machine = Self::of(setup, hardware, (process, link), (memory, root));
+    /// Resumes a machine from a copy of its memory file.
+    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, root: RootImageInfo) -> Result<Self, BuildError> {
+        let (libos_config, hardware) = metadata.config.into_parts(Arc::new([]));
+        let request = GuestRequest::Resume { identity: metadata.identity, root_bytes: root.bytes };
+        let (process, link, response) = GuestProcess::start(&memory, &request)?;
+        let GuestResponse::Resumed { steps, clock, is_mid_step, console_space } = response else {
+            return Err(unexpected_response());
+        };
+        let mut machine = Self::from_parts(libos_config, hardware, (process, link), (memory, root));
         let (base_icount, base, rate) = clock;
         machine.clock = Clock { base_icount, base, rate };
-        (machine.steps, machine.is_amid) = (steps, is_amid);
-        (machine.is_new, machine.console_room) = (false, room as usize);
-        for request in standing.asked {
-            if !machine.may_ask(&request) {
-                return Err(BuildError::Refused("the machine's snapshot asks for what no disk has".into()));
+        (machine.steps, machine.is_mid_step) = (steps, is_mid_step);
+        (machine.is_new, machine.console_space) = (false, console_space as usize);
+        for disk_request in metadata.pending_requests {
+            if !machine.is_valid_disk_request(&disk_request) {
+                return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
             }
-            machine.asked.push(request);
+            machine.pending_requests.push(disk_request);
         }
         Ok(machine)
     }
 
-    fn of(
-        setup: Setup,
+    fn from_parts(
+        libos_config: LibosConfig,
         hardware: Hardware,
-        (process, link): (Process, Link<UnixStream>),
-        (memory, root): (File, Root),
+        (process, link): (GuestProcess, IpcChannel<UnixStream>),
+        (memory, root): (File, RootImageInfo),
     ) -> Self {
         Self {
-            setup,
+            libos_config,
             hardware,
             is_new: true,
             process,
@@ -158,135 +168,138 @@ impl NativeMachine {
             root,
             steps: Icount(0),
             clock: Clock::default(),
-            why: Stopped::Until,
-            is_amid: false,
-            computed: [Duration::ZERO; 2],
+            stop_reason: RunnerStop::Until,
+            is_mid_step: false,
+            compute_time: [Duration::ZERO; 2],
             is_busy: false,
             until: Icount(0),
             inputs: Vec::new(),
             outputs: VecDeque::new(),
-            asked: Vec::new(),
-            console_room: 0,
+            pending_requests: Vec::new(),
+            console_space: 0,
             initial: None,
-            frozen: None,
-            thaws: false,
-            slices: Slices::default(),
-            cutting: None,
+            snapshot: None,
+            release_snapshot: false,
+            preemption_policy: PreemptionPolicy::default(),
+            transfer: None,
             watchdog: Watchdog::default(),
-            said: VecDeque::new(),
-            silences: Some(0),
+            console_tail: VecDeque::new(),
+            timeouts: Some(0),
             system_bytes: u64::MAX,
-            weighed: Instant::now(),
+            last_memory_check: Instant::now(),
         }
     }
 
-    /// Its network card: slot and address.
+    /// Returns the slot and MAC address of the NIC.
     #[must_use]
-    pub fn card(&self) -> Option<(SlotId, [u8; 6])> {
-        self.setup.net.map(|card| (card.slot, card.mac))
+    pub fn nic(&self) -> Option<(SlotId, [u8; 6])> {
+        self.libos_config.net.map(|nic| (nic.slot, nic.mac))
     }
 
-    /// Writes system calls down on the standard error from now on, or no more.
-    pub fn trace(&mut self, is_on: bool) {
-        self.silences = (!is_on).then_some(0);
-        if !matches!(self.ask(&Ask::Trace(is_on)), Answer::Done) {
-            self.process.lose("it answers something else");
+    /// Enables or disables syscall tracing to standard error.
+    pub fn trace(&mut self, enabled: bool) {
+        self.timeouts = (!enabled).then_some(0);
+        if !matches!(self.round_trip(&GuestRequest::Trace(enabled)), GuestResponse::Done) {
+            self.process.abort("unexpected response");
         }
     }
 
-    /// What programs have asked for that is not there: what, which program, how often.
-    pub fn missing(&mut self) -> Vec<pollux_libos::Missing> {
-        match self.ask(&Ask::Missing) {
-            Answer::Missing(missing) => missing,
-            _ => self.process.lose("it answers something else"),
+    /// Returns the unsupported features that the guest has used.
+    pub fn unsupported_features(&mut self) -> Vec<pollux_libos::UnsupportedFeature> {
+        match self.round_trip(&GuestRequest::Unsupported) {
+            GuestResponse::Unsupported(unsupported_features) => unsupported_features,
+            _ => self.process.abort("unexpected response"),
         }
     }
 
-    /// How long a program has computed at most without a step, so that all others and all inputs waited.
+    /// Returns the longest time that a thread ran without a step, delaying all other threads and inputs.
     #[must_use]
-    pub fn computed_at_most(&self) -> Duration {
-        self.computed[1]
+    pub fn max_compute_time(&self) -> Duration {
+        self.compute_time[1]
     }
 
-    /// What programs have said last on the console.
+    /// Returns the most recent console output.
     #[must_use]
-    pub fn last_words(&self) -> String {
-        let bytes: Vec<u8> = self.said.iter().copied().collect();
+    pub fn recent_output(&self) -> String {
+        let bytes: Vec<u8> = self.console_tail.iter().copied().collect();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    fn send(&mut self, ask: &Ask) {
-        if let Err(error) = self.link.send(ask) {
-            self.process.lose(&error.to_string());
+    fn send(&mut self, request: &GuestRequest) {
+        if let Err(error) = self.link.send(request) {
+            self.process.abort(&error.to_string());
         }
     }
 
-    /// Waits for the answer. `None`: there is none yet.
-    fn receive(&mut self) -> Option<Answer> {
-        let answer = match self.link.receive() {
-            Ok(answer) => Some(answer),
+    /// Waits briefly for a response. Returns `None` on timeout.
+    fn receive(&mut self) -> Option<GuestResponse> {
+        let response = match self.link.receive() {
+            Ok(response) => Some(response),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Err(error) => self.process.lose(&error.to_string()),
+            Err(error) => self.process.abort(&error.to_string()),
         };
-        let is_silent = answer.is_none() && !self.process.is_stopped();
-        self.silences = self.silences.map(|silences| if is_silent { silences + 1 } else { 0 });
-        if self.silences > Some(SILENCES_MAX) {
-            self.process.lose("its library OS has not answered for a minute");
+        let timed_out = response.is_none() && !self.process.is_stopped();
+        self.timeouts = self.timeouts.map(|timeouts| if timed_out { timeouts + 1 } else { 0 });
+        if self.timeouts > Some(MAX_RESPONSE_TIMEOUTS) {
+            self.process.abort("no response from the library OS for 60 s");
         }
-        answer
+        response
     }
 
-    /// Whether its programs use more memory than it has. The root image and the library OS's own do not count.
-    fn is_starved(&mut self) -> bool {
-        if self.weighed.elapsed() < WEIGH_EVERY || self.why == Stopped::Halted {
+    /// Returns whether the guest exceeds its memory limit, not counting the root image and the library OS.
+    fn is_out_of_memory(&mut self) -> bool {
+        if self.last_memory_check.elapsed() < MEMORY_CHECK_INTERVAL || self.stop_reason == RunnerStop::Halted {
             return false;
         }
-        self.weighed = Instant::now();
+        self.last_memory_check = Instant::now();
         let used = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        // A snapshot that is being taken keeps what is overwritten, and what is unmapped.
-        let bound =
-            self.setup.memory_max.saturating_mul(if self.frozen.is_some() || self.thaws { 3 } else { 1 });
+        // A snapshot in progress retains overwritten and unmapped pages.
+        let bound = self.libos_config.max_memory.saturating_mul(if self.snapshot.is_some() || self.release_snapshot {
+            3
+        } else {
+            1
+        });
         used.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes) > bound
     }
 
-    /// Asks between two runs, and waits for the answer.
-    fn ask(&mut self, ask: &Ask) -> Answer {
+    /// Finishes any run in progress, sends a request and waits for its response.
+    fn round_trip(&mut self, request: &GuestRequest) -> GuestResponse {
         while self.is_busy {
-            self.end_run();
+            self.wait_for_run();
         }
-        self.send(ask);
+        self.send(request);
         loop {
-            if let Some(answer) = self.receive() {
-                return answer;
+            if let Some(response) = self.receive() {
+                return response;
             }
         }
     }
 
-    /// What has come in, for the guest's process, which then has to say anew why it would stand still.
+    /// Takes the queued inputs. They invalidate the last stop reason.
     fn take_inputs(&mut self) -> Vec<Input> {
-        if !self.inputs.is_empty() && self.why != Stopped::Halted {
-            self.why = Stopped::Until;
+        if !self.inputs.is_empty() && self.stop_reason != RunnerStop::Halted {
+            self.stop_reason = RunnerStop::Until;
         }
         std::mem::take(&mut self.inputs)
     }
 
-    /// From now on it is more than its build sheet.
-    fn has_begun(&mut self) {
+    /// Records that the machine config no longer describes the whole state.
+    fn mark_started(&mut self) {
         if std::mem::take(&mut self.is_new) {
-            // Giving back hundreds of megabytes takes long, and a backup waits for this side's first word.
-            let root = std::mem::replace(&mut self.setup.root, Arc::new([]));
+            // Freeing hundreds of megabytes is slow, and a backup is waiting for the primary's first message.
+            let root = std::mem::replace(&mut self.libos_config.root, Arc::new([]));
             let _ = std::thread::Builder::new().name("root-image".into()).spawn(move || drop(root));
         }
     }
 
-    /// Something is wrong with this process's own files.
-    fn read<T>(&mut self, read: io::Result<T>) -> T {
-        read.unwrap_or_else(|error| self.process.lose(&error.to_string()))
+    /// Unwraps the result of I/O on the memory file. Errors are fatal.
+    fn unwrap_io<T>(&mut self, read: io::Result<T>) -> T {
+        read.unwrap_or_else(|error| self.process.abort(&error.to_string()))
     }
 
-    /// Whether a request is one that the library OS makes: a false one must not make this host hold or read too much.
-    fn may_ask(&self, request: &DiskRequest) -> bool {
-        let Some(volume) = self.setup.volumes.iter().find(|volume| volume.slot == request.slot) else {
+    /// Validates a disk request, so that a compromised guest process cannot exhaust host resources.
+    fn is_valid_disk_request(&self, request: &DiskRequest) -> bool {
+        let Some(volume) = self.libos_config.volumes.iter().find(|volume| volume.slot == request.slot) else {
             return false;
         };
         let (offset, len) = match &request.op {
@@ -297,81 +310,95 @@ impl NativeMachine {
             }
             DiskOp::Flush => (0, 0),
         };
-        len <= DISK_BYTES_MAX
-            && self.asked.len() < DISK_REQUESTS_MAX
+        len <= MAX_DISK_REQUEST_BYTES
+            && self.pending_requests.len() < MAX_DISK_REQUESTS
             && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
     }
 
-    /// Asks for a piece of a slice.
-    fn cut(&mut self, ask: &Ask) -> Option<Input> {
-        let (begun, before) = self.cutting.take().map_or((Instant::now(), 0), |cut| (cut.begun, cut.bytes));
-        let Answer::Slice(piece) = self.ask(ask) else { self.process.lose("it answers something else") };
-        let Some(piece) = piece else {
-            self.slices.refused(self.computed[0]);
+    /// Fetches one chunk of preemption state from the guest process.
+    fn fetch_preemption_chunk(&mut self, request: &GuestRequest) -> Option<Input> {
+        let (started, before) =
+            self.transfer.take().map_or((Instant::now(), 0), |transfer| (transfer.started, transfer.bytes));
+        let GuestResponse::PreemptionChunk(chunk) = self.round_trip(request) else {
+            self.process.abort("unexpected response")
+        };
+        let Some(chunk) = chunk else {
+            self.preemption_policy.record_oversized(self.compute_time[0]);
             return None;
         };
-        let bytes = before + piece.len();
-        if piece.len() as u64 > 2 * PIECE_BYTES || bytes as u64 > 2 * bytes_max(self.computed[0]) {
-            self.process.lose("it has more to say than there is");
+        let bytes = before + chunk.len();
+        if chunk.len() as u64 > 2 * CHUNK_BYTES || bytes as u64 > 2 * max_state_bytes(self.compute_time[0]) {
+            self.process.abort("preemption state exceeds the size limit");
         }
-        match piece.first().is_some_and(|mark| mark & ENDS != 0) {
-            true => self.slices.taken(bytes, begun.elapsed()),
-            false => self.cutting = Some(Cutting { begun, bytes, pauses: true }),
+        match chunk.first().is_some_and(|flags| flags & LAST_CHUNK != 0) {
+            true => self.preemption_policy.record_transfer(bytes, started.elapsed()),
+            false => self.transfer = Some(PreemptionTransfer { started, bytes, should_yield: true }),
         }
-        Some(Input::Console { console: SLICE, bytes: piece.into_vec() })
+        Some(Input::Console { console: PREEMPTION_CONSOLE, bytes: chunk.into_vec() })
     }
 
-    /// Why the machine would not go on if it were asked to.
-    fn stands(&self, until: Icount) -> Option<Stop> {
-        match self.why {
-            Stopped::Halted => Some(Stop::Halted),
-            _ if self.cutting.is_some() => Some(Stop::Until),
+    /// Returns why the machine cannot run now, or `None` if it can.
+    fn current_stop(&self, until: Icount) -> Option<StopReason> {
+        match self.stop_reason {
+            RunnerStop::Halted => Some(StopReason::Halted),
+            _ if self.transfer.is_some() => Some(StopReason::Limit),
             _ if !self.inputs.is_empty() => None,
-            Stopped::Until if until > self.steps => None,
-            why => Some(why.into()),
+            RunnerStop::Until if until > self.steps => None,
+            reason => Some(reason.into()),
         }
     }
 
-    /// Waits for the end of a run that has begun.
-    fn end_run(&mut self) {
-        let begun = Instant::now();
-        let answer = self.receive();
-        self.computed[0] += begun.elapsed();
-        self.is_busy = answer.is_none();
-        let Some(answer) = answer else { return };
-        let Answer::Ran { why, steps, is_amid, noted, system_bytes, computing, outputs, room } = answer
+    /// Waits briefly for the run in progress to end.
+    fn wait_for_run(&mut self) {
+        let started = Instant::now();
+        let response = self.receive();
+        self.compute_time[0] += started.elapsed();
+        self.is_busy = response.is_none();
+        let Some(response) = response else { return };
+        let GuestResponse::Ran {
+            reason,
+            steps,
+            is_mid_step,
+            dirty_pages,
+            system_bytes,
+            busy_thread,
+            outputs,
+            console_space,
+        } = response
         else {
-            self.process.lose("it answers something else");
+            self.process.abort("unexpected response");
         };
         if steps < self.steps || steps > self.until.max(self.steps) {
-            self.process.lose("it has lost count");
+            self.process.abort("invalid step count");
         }
-        if outputs.iter().any(|output| matches!(output, Output::Disk(request) if !self.may_ask(request))) {
-            self.process.lose("it asks for what no disk has");
+        if outputs.iter().any(|output| matches!(output, Output::Disk(request) if !self.is_valid_disk_request(request)))
+        {
+            self.process.abort("invalid disk request");
         }
-        match is_amid && steps == self.steps {
-            true => self.computed[1] = self.computed[1].max(self.computed[0]),
-            false => self.computed[0] = Duration::ZERO,
+        match is_mid_step && steps == self.steps {
+            true => self.compute_time[1] = self.compute_time[1].max(self.compute_time[0]),
+            false => self.compute_time[0] = Duration::ZERO,
         }
-        (self.why, self.steps, self.is_amid) = (why, steps, is_amid);
-        self.slices.look(computing.is_some(), self.computed[0], noted, Instant::now());
-        if let Some(told) = self.watchdog.look(steps, computing, Instant::now()) {
-            tracing::warn!("{told}");
+        (self.stop_reason, self.steps, self.is_mid_step) = (reason, steps, is_mid_step);
+        self.preemption_policy.observe_run(busy_thread.is_some(), self.compute_time[0], dirty_pages, Instant::now());
+        if let Some(warning) = self.watchdog.observe(steps, busy_thread, Instant::now()) {
+            tracing::warn!("{warning}");
         }
-        // Files may take as much as the programs, mapped files as well, connections twice that; and a slice comes in.
+        // Cap the reported overhead: the memory size each for files and mapped files, twice that for
+        // connections, plus incoming preemption state.
         self.system_bytes =
-            system_bytes.min(self.setup.memory_max.saturating_mul(4).saturating_add(4 * SLICE_BYTES));
+            system_bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
         self.outputs.extend(outputs);
-        self.console_room = room as usize;
+        self.console_space = console_space as usize;
     }
 }
 
-impl From<Stopped> for Stop {
-    fn from(why: Stopped) -> Self {
-        match why {
-            Stopped::Until => Self::Until,
-            Stopped::Idle(wake) => Self::Idle { wake },
-            Stopped::Halted => Self::Halted,
+impl From<RunnerStop> for StopReason {
+    fn from(reason: RunnerStop) -> Self {
+        match reason {
+            RunnerStop::Until => Self::Limit,
+            RunnerStop::Idle(wake) => Self::Idle { wake },
+            RunnerStop::Halted => Self::Halted,
         }
     }
 }
@@ -385,62 +412,66 @@ impl Machine for NativeMachine {
         self.clock.at(self.steps)
     }
 
-    fn run(&mut self, until: Icount) -> Stop {
+    fn run(&mut self, until: Icount) -> StopReason {
         loop {
             if !self.outputs.is_empty() {
-                return Stop::Output;
+                return StopReason::Output;
             }
             if !self.is_busy {
-                if let Some(stop) = self.stands(until) {
+                if let Some(stop) = self.current_stop(until) {
                     return stop;
                 }
-                self.has_begun();
-                let (thaws, notes) = (std::mem::take(&mut self.thaws), self.slices.notes());
+                self.mark_started();
+                let (release_snapshot, track_dirty) =
+                    (std::mem::take(&mut self.release_snapshot), self.preemption_policy.tracking_request());
                 let inputs = self.take_inputs();
                 self.until = until;
-                self.send(&Ask::Run { inputs, until, thaws, notes });
+                self.send(&GuestRequest::Run { inputs, until, release_snapshot, track_dirty });
             }
-            self.end_run();
-            // Also after a run that began earlier: if all runs are long, this is the node's only chance to let something in.
+            self.wait_for_run();
+            // Also return after a run that started earlier. If all runs are long, this is the caller's only
+            // opportunity to apply inputs.
             if self.is_busy || self.outputs.is_empty() && self.inputs.is_empty() {
-                return if self.is_busy { Stop::Until } else { self.why.into() };
+                return if self.is_busy { StopReason::Limit } else { self.stop_reason.into() };
             }
         }
     }
 
     fn apply(&mut self, input: &Input) {
-        self.has_begun();
+        self.mark_started();
         match input {
             Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
             Input::Console { console: ConsoleId::Uart, bytes } => {
-                self.console_room = self.console_room.saturating_sub(bytes.len());
+                self.console_space = self.console_space.saturating_sub(bytes.len());
             }
-            Input::Console { console: SLICE, bytes } if *bytes == [STARVED] => {
-                let mib = self.setup.memory_max >> 20;
+            Input::Console { console: PREEMPTION_CONSOLE, bytes } if *bytes == [OUT_OF_MEMORY] => {
+                let mib = self.libos_config.max_memory >> 20;
                 tracing::error!(
-                    "out of memory: the programs use more than {mib} MiB, and are ended; give more with --memory"
+                    "out of memory: killing the workload, which uses more than {mib} MiB; raise the \
+                     limit with --memory"
                 );
             }
-            Input::Console { console: SLICE, bytes } => {
-                let ends = bytes.first().is_some_and(|mark| mark & ENDS != 0);
-                if ends {
-                    (self.computed[0], self.watchdog) = (Duration::ZERO, Watchdog::default());
-                    self.slices.entered();
+            Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
+                let is_last = bytes.first().is_some_and(|flags| flags & LAST_CHUNK != 0);
+                if is_last {
+                    (self.compute_time[0], self.watchdog) = (Duration::ZERO, Watchdog::default());
+                    self.preemption_policy.record_applied();
                 }
-                // The guest's process has what it has said itself.
-                if self.is_amid {
-                    self.is_amid = !ends;
-                    let mark = Input::Console { console: SLICE, bytes: vec![ENDS] };
-                    return self.inputs.extend(ends.then_some(mark));
+                // The guest process produced this state itself, so it needs only the end marker.
+                if self.is_mid_step {
+                    self.is_mid_step = !is_last;
+                    let flags = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![LAST_CHUNK] };
+                    return self.inputs.extend(is_last.then_some(flags));
                 }
-                if !ends {
-                    // All pieces would not fit into one message.
+                if !is_last {
+                    // All chunks together would not fit in one message.
                     let inputs = self.take_inputs();
-                    self.ask(&Ask::Take { inputs });
+                    self.round_trip(&GuestRequest::ApplyInputs { inputs });
                 }
             }
             Input::DiskDone { slot, request, .. } => {
-                self.asked.retain(|asked| (asked.slot, asked.request) != (*slot, *request));
+                self.pending_requests
+                    .retain(|pending_requests| (pending_requests.slot, pending_requests.request) != (*slot, *request));
             }
             _ => {}
         }
@@ -450,38 +481,38 @@ impl Machine for NativeMachine {
     fn take_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         match &output {
-            Some(Output::Disk(request)) => self.asked.push(request.clone()),
+            Some(Output::Disk(request)) => self.pending_requests.push(request.clone()),
             Some(Output::Console { console: ConsoleId::Uart, bytes }) => {
-                self.said.extend(bytes);
-                let excess = self.said.len().saturating_sub(SAID_MAX);
-                self.said.drain(..excess);
+                self.console_tail.extend(bytes);
+                let excess = self.console_tail.len().saturating_sub(CONSOLE_TAIL_BYTES);
+                self.console_tail.drain(..excess);
             }
             _ => {}
         }
         output
     }
 
-    fn packet_room(&self, slot: SlotId) -> bool {
-        self.setup.net.is_some_and(|card| card.slot == slot)
+    fn can_receive_packet(&self, slot: SlotId) -> bool {
+        self.libos_config.net.is_some_and(|nic| nic.slot == slot)
     }
 
-    fn console_room(&self, console: ConsoleId) -> usize {
+    fn console_capacity(&self, console: ConsoleId) -> usize {
         match console {
-            ConsoleId::Uart => self.console_room,
-            DESK => DESK_ROOM,
+            ConsoleId::Uart => self.console_space,
+            AGENT_CONSOLE => AGENT_INPUT_BYTES,
             ConsoleId::Virtio(_) => 0,
         }
     }
 
-    fn pending(&self) -> Vec<Output> {
-        self.asked.iter().cloned().map(Output::Disk).collect()
+    fn pending_requests(&self) -> Vec<Output> {
+        self.pending_requests.iter().cloned().map(Output::Disk).collect()
     }
 
-    fn is_amid(&self) -> bool {
-        self.is_amid || self.is_busy
+    fn is_mid_step(&self) -> bool {
+        self.is_mid_step || self.is_busy
     }
 
-    fn restarts(&self) -> u64 {
+    fn reboot_count(&self) -> u64 {
         0
     }
 
@@ -499,21 +530,25 @@ impl Preempt for NativeMachine {
         self.is_busy
     }
 
-    fn interrupt(&mut self, rests: bool) -> Option<Input> {
-        if let Some(cutting) = &mut self.cutting {
-            return if std::mem::take(&mut cutting.pauses) { None } else { self.cut(&Ask::Piece) };
+    fn interrupt(&mut self, force: bool) -> Option<Input> {
+        if let Some(transfer) = &mut self.transfer {
+            return if std::mem::take(&mut transfer.should_yield) {
+                None
+            } else {
+                self.fetch_preemption_chunk(&GuestRequest::NextChunk)
+            };
         }
-        let starved = Input::Console { console: SLICE, bytes: vec![STARVED] };
-        if self.inputs.last() == Some(&starved) {
+        let oom_input = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![OUT_OF_MEMORY] };
+        if self.inputs.last() == Some(&oom_input) {
             return None;
         }
-        if !self.is_busy && self.is_starved() {
-            return Some(starved);
+        if !self.is_busy && self.is_out_of_memory() {
+            return Some(oom_input);
         }
-        if self.is_busy || !self.is_amid || !self.slices.is_due(self.computed[0], rests) {
+        if self.is_busy || !self.is_mid_step || !self.preemption_policy.is_due(self.compute_time[0], force) {
             return None;
         }
-        self.cut(&Ask::Slice { rests, bytes_max: bytes_max(self.computed[0]) })
+        self.fetch_preemption_chunk(&GuestRequest::Preempt { force, max_bytes: max_state_bytes(self.compute_time[0]) })
     }
 }
 
@@ -524,77 +559,12 @@ impl Replayable for NativeMachine {
 
     fn digest(&mut self) -> Digest {
         let inputs = self.take_inputs();
-        match self.ask(&Ask::Digest { inputs }) {
-            Answer::Digest(digest) => digest,
-            _ => self.process.lose("it answers something else"),
+        match self.round_trip(&GuestRequest::Digest { inputs }) {
+            GuestResponse::Digest(digest) => digest,
+            _ => self.process.abort("unexpected response"),
         }
     }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         None
-    }
-}
-
-impl Freeze for NativeMachine {
-    fn freeze(&mut self) {
-        self.thaw();
-        if self.is_new {
-            let config = MachineConfig::of(&self.setup, &self.hardware);
-            self.initial = Some(InitialSnapshot::new(&config, self.setup.root.clone()));
-            return;
-        }
-        let inputs = self.take_inputs();
-        let Answer::Frozen { identity } = self.ask(&Ask::Freeze { inputs }) else {
-            self.process.lose("it answers something else")
-        };
-        self.thaws = false;
-        let sheet = MachineConfig::of(&self.setup, &self.hardware);
-        let standing = Standing { sheet, identity, asked: self.asked.clone() };
-        let frozen = self.read(Frozen::new(&self.memory, &standing, &self.root));
-        self.frozen = Some(Box::new(frozen));
-    }
-
-    fn measure_frozen(&mut self, pages_max: usize) -> Option<u64> {
-        match &mut self.frozen {
-            Some(frozen) => {
-                let measured = frozen.measure(pages_max);
-                if matches!(measured, Ok(Some(_))) && self.root.sum.is_none() {
-                    self.root = frozen.root();
-                }
-                self.read(measured)
-            }
-            None => self.initial.as_ref().map(|initial| initial.bytes),
-        }
-    }
-
-    fn read_frozen(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        match &mut self.frozen {
-            Some(frozen) => {
-                let read = frozen.read(pages_max, out);
-                self.read(read)
-            }
-            None => self.initial.as_mut().is_some_and(|initial| initial.read(pages_max, out)),
-        }
-    }
-
-    fn thaw(&mut self) {
-        self.initial = None;
-        self.thaws |= self.frozen.take().is_some();
-    }
-
-    fn inspector(&self) -> Option<&dyn Inspect> {
-        None
-    }
-}
-
-impl Restore for NativeMachine {
-    const KIND: &'static str = "x86-64-native";
-    type Builder = Builder;
-
-    fn builder(_memory: Box<dyn MemorySource>) -> Builder {
-        Builder::new()
-    }
-
-    fn parts(&self) -> Parts {
-        Parts { harts: 1, memory_bytes: self.hardware.ram_bytes, disks: disks(&self.setup) }
     }
 }

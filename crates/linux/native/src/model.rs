@@ -1,18 +1,18 @@
-//! Which CPU a machine's programs are shown. Source: the System V ABI for AMD64, 3.1.1, "Micro-Architecture Levels".
+//! CPU models presented to the guest. Source: the System V ABI for AMD64, 3.1.1, "Micro-Architecture Levels".
 
 use serde::{Deserialize, Serialize};
 
-/// The fewer features, the more hosts can be a machine's backup.
+/// The CPU feature set that the guest sees. With fewer features, more hosts can act as the backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum CpuModel {
-    /// All features of the host on which the machine begins.
+    /// All features of the host on which the machine starts.
     #[default]
     #[serde(rename = "host")]
     Host,
-    /// Up to SSE4.2; and AES and PCLMULQDQ, which servers have had as long.
+    /// Up to SSE4.2, plus AES and PCLMULQDQ, which servers of that generation also have.
     #[serde(rename = "x86-64-v2")]
     V2,
-    /// Also AVX2, FMA, BMI1 and BMI2.
+    /// Adds AVX2, FMA, BMI1 and BMI2.
     #[serde(rename = "x86-64-v3")]
     V3,
 }

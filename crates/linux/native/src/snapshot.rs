@@ -1,24 +1,25 @@
-//! The snapshot of a native machine: its memory as it is, the library OS's included, and its root image.
+//! Snapshots of a started native machine: its raw memory, including the library OS heap, and its root image.
 //!
 //! ```text
-//! MACHINE   its build sheet, and which build of this program can go on with it
+//! MACHINE   the machine config, and the identity of the build that can resume it
 //! ROOT      the root image
-//! MEMORY    for each page that is not all zeros, rising: its number in the machine's file (u64), and 4,096 bytes
+//! MEMORY    for each non-zero page, ascending: its index in the memory file (u64) and 4,096 bytes
 //! ```
 //!
-//! The library OS's part is copied when the machine is frozen, for it is small; the guest's is read while the guest goes on,
-//! whose process keeps what it overwrites (`native::sys::memory`). A machine that has not begun has another snapshot
+//! The library OS heap is small and is copied when the snapshot starts. Guest memory is read while the guest
+//! runs, using copy-on-write (`native::sys::memory`). A machine that has not started uses another format
 //! (`initial`).
 //!
-//! Invariant: what is read here of the machine's file is bytes and no more; a false page makes a false machine, in a process
-//! that may do no more than any guest's.
+//! The host process treats pages as opaque bytes. A forged page can affect only the sandboxed guest process.
 
 use crate::config::MachineConfig;
-use crate::file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, read_kept, touched};
 use crate::initial::InitialBuilder;
 use crate::machine::{BuildError, NativeMachine};
-use pollux_codec::snapshot::{ContainerError, HEADER_BYTES, Item, Reader, SECTION_BYTES, SectionSum, header};
-use pollux_machine::Build;
+use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, data_ranges, read_preserved};
+use pollux_codec::snapshot::{
+    ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header,
+};
+use pollux_machine::RestoreBuilder;
 use pollux_types::DiskRequest;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -36,332 +37,335 @@ pub(crate) mod kind {
 }
 pub(crate) const V1: u16 = 1;
 
-/// How many bytes of a snapshot [`is_native`] needs.
-pub const FIRST_BYTES: usize = HEADER_BYTES + 2;
+/// Number of leading snapshot bytes that [`is_native`] needs.
+pub const PROBE_BYTES: usize = HEADER_BYTES + 2;
 
-/// Why a snapshot is refused.
+/// The reason why a snapshot cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The container is damaged, or the bytes are not a snapshot.
+    /// The container is corrupt, or the data is not a snapshot.
     #[error(transparent)]
     Container(#[from] ContainerError),
-    /// A section is missing or damaged.
-    #[error("section {kind:#06x} of the machine's snapshot is missing or damaged; write the snapshot again")]
+    /// A section is missing or corrupt.
+    #[error("snapshot section {kind:#06x} is missing or corrupt\nhint: create the snapshot again")]
     Section {
-        /// The section's kind, as in `docs/wire.md`.
+        /// The section kind, as in `docs/internals/wire.md`.
         kind: u16,
     },
-    /// Another version of Pollux wrote it.
+    /// Another version of Pollux wrote the snapshot.
     #[error(
-        "section {kind:#06x} of the machine's snapshot has version {found}, and this build reads {known}: use \
-         the build that wrote it, or write the snapshot again"
+        "snapshot section {kind:#06x} has version {found}, but this build supports {supported}\n\
+         hint: use the build that wrote it, or create the snapshot again"
     )]
     Version {
-        /// The section's kind, as in `docs/wire.md`.
+        /// The section kind, as in `docs/internals/wire.md`.
         kind: u16,
         /// The version in the snapshot.
         found: u16,
         /// The version that this build reads.
-        known: u16,
+        supported: u16,
     },
     /// The machine cannot be built.
     #[error(transparent)]
     Build(BuildError),
 }
 
-/// Why a machine that has begun cannot go on here.
-pub(crate) const OTHER_BUILD: &str = "the machine runs on another build of Pollux, or on a host that does not let Pollux choose its addresses (the system call \"personality\"): have the same program on both hosts, and let it call that";
+/// The error for a snapshot from another build or load address.
+pub(crate) const BUILD_MISMATCH: &str = "the workload was started by another build of Pollux, or a host does not allow disabling ASLR\n\
+     hint: run the same executable on both hosts, and allow the personality syscall";
 
-/// Bytes of a page with its number.
-const ENTRY: usize = 8 + PAGE as usize;
-/// Bytes that are written at once, about.
+/// Size of a page with its index.
+const ENTRY_BYTES: usize = 8 + PAGE as usize;
+/// Approximate size of one write to the memory file.
 const RUN_BYTES: usize = 256 << 10;
 
-/// Whether a snapshot that begins like this is a native machine's.
+/// Returns whether a snapshot that starts with `prefix` belongs to a native machine.
 #[must_use]
-pub fn is_native(first: &[u8]) -> bool {
-    starts_with(first, kind::CONFIG) || starts_with(first, kind::MACHINE)
+pub fn is_native(prefix: &[u8]) -> bool {
+    starts_with(prefix, kind::CONFIG) || starts_with(prefix, kind::MACHINE)
 }
 
-fn starts_with(first: &[u8], section: u16) -> bool {
-    first.get(HEADER_BYTES..FIRST_BYTES) == Some(&section.to_le_bytes()[..])
+fn starts_with(prefix: &[u8], section: u16) -> bool {
+    prefix.get(HEADER_BYTES..PROBE_BYTES) == Some(&section.to_le_bytes()[..])
 }
 
-/// What a machine is besides its memory: whatever its node must know to go on with it.
+/// The host-side state needed to resume a machine.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Standing {
-    pub(crate) sheet: MachineConfig,
-    /// Of the program that its memory belongs to.
+pub(crate) struct SnapshotMetadata {
+    pub(crate) config: MachineConfig,
+    /// Identity of the build that the memory belongs to.
     pub(crate) identity: u64,
-    /// What its disks have been asked for and have not answered.
-    pub(crate) asked: Vec<DiskRequest>,
+    /// Outstanding disk requests.
+    pub(crate) pending_requests: Vec<DiskRequest>,
 }
 
-/// A machine's root image, which is behind its memory.
+/// Size and checksum of the root image.
 #[derive(Clone, Default)]
-pub(crate) struct Root {
+pub(crate) struct RootImageInfo {
     pub(crate) bytes: u64,
-    /// Once it is known.
-    pub(crate) sum: Option<SectionSum>,
+    /// Cached after the first snapshot.
+    pub(crate) checksum: Option<SectionChecksum>,
 }
 
-/// How far the image has been read, for its sums or to be given away.
+/// A position in the snapshot, for checksumming or streaming.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
-    /// Of the root image, so many bytes.
-    Root(u64),
-    /// Of the guest's memory: which range, and how much of it.
+enum ReadCursor {
+    /// Offset in the root image.
+    RootImageInfo(u64),
+    /// Index of a guest memory range, and the offset in it.
     Memory(usize, u64),
-    /// Of the copied heap, so many bytes.
+    /// Offset in the copied heap.
     Heap(usize),
     End,
 }
 
-/// An image of a machine, as far as it has been read.
-pub(crate) struct Frozen {
+/// Streams a copy-on-write snapshot.
+pub(crate) struct SnapshotStream {
     file: Arc<File>,
-    standing: Vec<u8>,
+    metadata: Vec<u8>,
     root_bytes: u64,
-    /// What the guest had touched when the image was frozen.
-    parts: Vec<Range<u64>>,
-    /// The library OS's pages, as the snapshot has them.
+    /// The guest memory that was allocated when the snapshot started.
+    ranges: Vec<Range<u64>>,
+    /// The encoded pages of the library OS heap.
     heap: Vec<u8>,
-    root: SectionSum,
-    memory: SectionSum,
-    measured: Stage,
-    /// `None`: not even what comes first.
-    read: Option<Stage>,
+    root: SectionChecksum,
+    memory: SectionChecksum,
+    measured: ReadCursor,
+    /// `None` until the header has been emitted.
+    read: Option<ReadCursor>,
 }
 
-/// Appends a page as a snapshot has it, unless that is nothing.
-fn put(out: &mut Vec<u8>, offset: u64, page: &[u8]) {
+/// Appends a page with its index, unless it is all zeros.
+fn append_page(out: &mut Vec<u8>, offset: u64, page: &[u8]) {
     if page != &[0; PAGE as usize][..] {
         out.extend_from_slice(&(offset / PAGE).to_le_bytes());
         out.extend_from_slice(page);
     }
 }
 
-impl Frozen {
-    /// An image of the machine whose memory `file` is, here and now: its process stands still, and keeps what it needs.
-    /// `root`: its root image, which never changes, looked at already or not.
-    pub(crate) fn new(file: &Arc<File>, standing: &Standing, root: &Root) -> io::Result<Self> {
+impl SnapshotStream {
+    /// Starts a snapshot of `file`. The guest process must be paused and in copy-on-write mode. `root` may
+    /// carry a cached checksum, since the root image never changes.
+    pub(crate) fn new(file: &Arc<File>, metadata: &SnapshotMetadata, root: &RootImageInfo) -> io::Result<Self> {
         let mut heap = Vec::new();
         let mut bytes = vec![0; CHUNK as usize];
-        for part in touched(file, HEAP..HEAP + HEAP_BYTES) {
-            for at in part.clone().step_by(bytes.len()) {
-                let some = &mut bytes[..(part.end - at).min(CHUNK) as usize];
-                file.read_exact_at(some, at)?;
-                some.chunks(PAGE as usize)
+        for range in data_ranges(file, HEAP..HEAP + HEAP_BYTES) {
+            for at in range.clone().step_by(bytes.len()) {
+                let buffer = &mut bytes[..(range.end - at).min(CHUNK) as usize];
+                file.read_exact_at(buffer, at)?;
+                buffer
+                    .chunks(PAGE as usize)
                     .zip((at..).step_by(PAGE as usize))
-                    .for_each(|(page, at)| put(&mut heap, at, page));
+                    .for_each(|(page, at)| append_page(&mut heap, at, page));
             }
         }
         Ok(Self {
             file: file.clone(),
-            standing: postcard::to_allocvec(standing).map_err(io::Error::other)?,
+            metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
             root_bytes: root.bytes,
-            parts: touched(file, 0..HEAP),
+            ranges: data_ranges(file, 0..HEAP),
             heap,
-            measured: if root.sum.is_some() { Stage::Memory(0, 0) } else { Stage::Root(0) },
-            root: root.sum.clone().unwrap_or_default(),
-            memory: SectionSum::default(),
+            measured: if root.checksum.is_some() { ReadCursor::Memory(0, 0) } else { ReadCursor::RootImageInfo(0) },
+            root: root.checksum.clone().unwrap_or_default(),
+            memory: SectionChecksum::default(),
             read: None,
         })
     }
 
-    /// Appends the next bytes, up to `pages_max` pages, and says how far it has come. They are `MEMORY`'s unless `stage` is
-    /// the root image's.
-    fn next(&self, stage: Stage, pages_max: usize, out: &mut Vec<u8>) -> io::Result<Stage> {
-        let most = (pages_max.max(1) as u64).saturating_mul(PAGE).min(CHUNK);
-        Ok(match stage {
-            Stage::Root(at) if at < self.root_bytes => {
-                let len = most.min(self.root_bytes - at);
-                let begun = out.len();
-                out.resize(begun + len as usize, 0);
-                self.file.read_exact_at(&mut out[begun..], ROOT + at)?;
-                Stage::Root(at + len)
+    /// Appends up to `max_pages` pages from `cursor` and returns the new cursor.
+    fn next(&self, cursor: ReadCursor, max_pages: usize, out: &mut Vec<u8>) -> io::Result<ReadCursor> {
+        let limit = (max_pages.max(1) as u64).saturating_mul(PAGE).min(CHUNK);
+        Ok(match cursor {
+            ReadCursor::RootImageInfo(at) if at < self.root_bytes => {
+                let len = limit.min(self.root_bytes - at);
+                let started = out.len();
+                out.resize(started + len as usize, 0);
+                self.file.read_exact_at(&mut out[started..], ROOT + at)?;
+                ReadCursor::RootImageInfo(at + len)
             }
-            Stage::Root(_) => Stage::Memory(0, 0),
-            Stage::Memory(index, done) => match self.parts.get(index) {
-                Some(part) if part.start + done < part.end => {
-                    let at = part.start + done;
-                    let len = most.min(part.end - at).min(CHUNK - at % CHUNK);
+            ReadCursor::RootImageInfo(_) => ReadCursor::Memory(0, 0),
+            ReadCursor::Memory(index, done) => match self.ranges.get(index) {
+                Some(range) if range.start + done < range.end => {
+                    let at = range.start + done;
+                    let len = limit.min(range.end - at).min(CHUNK - at % CHUNK);
                     let mut bytes = vec![0; len as usize];
-                    read_kept(&self.file, at, &mut bytes)?;
+                    read_preserved(&self.file, at, &mut bytes)?;
                     bytes
                         .chunks(PAGE as usize)
                         .zip((at..).step_by(PAGE as usize))
-                        .for_each(|(page, at)| put(out, at, page));
-                    Stage::Memory(index, done + len)
+                        .for_each(|(page, at)| append_page(out, at, page));
+                    ReadCursor::Memory(index, done + len)
                 }
-                Some(_) => Stage::Memory(index + 1, 0),
-                None => Stage::Heap(0),
+                Some(_) => ReadCursor::Memory(index + 1, 0),
+                None => ReadCursor::Heap(0),
             },
-            Stage::Heap(at) if at < self.heap.len() => {
-                let end = self.heap.len().min(at + most as usize);
+            ReadCursor::Heap(at) if at < self.heap.len() => {
+                let end = self.heap.len().min(at + limit as usize);
                 out.extend_from_slice(&self.heap[at..end]);
-                Stage::Heap(end)
+                ReadCursor::Heap(end)
             }
-            Stage::Heap(_) | Stage::End => Stage::End,
+            ReadCursor::Heap(_) | ReadCursor::End => ReadCursor::End,
         })
     }
 
-    /// `Freeze::measure_frozen`.
-    pub(crate) fn measure(&mut self, pages_max: usize) -> io::Result<Option<u64>> {
-        let mut looked = 0;
+    /// Implements `Freeze::measure_frozen`.
+    pub(crate) fn measure(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
+        let mut pages_read = 0;
         let mut bytes = Vec::new();
-        while self.measured != Stage::End && looked < pages_max {
+        while self.measured != ReadCursor::End && pages_read < max_pages {
             bytes.clear();
-            let next = self.next(self.measured, pages_max - looked, &mut bytes)?;
-            let sum = if matches!(self.measured, Stage::Root(_)) { &mut self.root } else { &mut self.memory };
-            sum.add(&bytes);
-            looked += bytes.len().div_ceil(PAGE as usize).max(1);
+            let next = self.next(self.measured, max_pages - pages_read, &mut bytes)?;
+            let checksum =
+                if matches!(self.measured, ReadCursor::RootImageInfo(_)) { &mut self.root } else { &mut self.memory };
+            checksum.add(&bytes);
+            pages_read += bytes.len().div_ceil(PAGE as usize).max(1);
             self.measured = next;
         }
-        let sections = [self.standing.len() as u64, self.root.len(), self.memory.len()];
-        let all = sections.iter().fold(HEADER_BYTES as u64, |all, len| all + SECTION_BYTES as u64 + len);
-        Ok((self.measured == Stage::End).then_some(all))
+        let sections = [self.metadata.len() as u64, self.root.len(), self.memory.len()];
+        let total = sections.iter().fold(HEADER_BYTES as u64, |total, len| total + SECTION_HEADER_BYTES as u64 + len);
+        Ok((self.measured == ReadCursor::End).then_some(total))
     }
 
-    /// The root image, once all has been measured.
-    pub(crate) fn root(&self) -> Root {
-        Root { bytes: self.root_bytes, sum: (self.measured == Stage::End).then(|| self.root.clone()) }
+    /// Returns the root image's size, and its checksum once measuring has finished.
+    pub(crate) fn root(&self) -> RootImageInfo {
+        RootImageInfo {
+            bytes: self.root_bytes,
+            checksum: (self.measured == ReadCursor::End).then(|| self.root.clone()),
+        }
     }
 
-    /// `Freeze::read_frozen`.
-    pub(crate) fn read(&mut self, pages_max: usize, out: &mut Vec<u8>) -> io::Result<bool> {
-        let Some(all) = self.measure(usize::MAX)? else { return Ok(false) };
-        let Some(stage) = self.read else {
-            let mut standing = SectionSum::default();
-            standing.add(&self.standing);
-            out.extend_from_slice(&header(all, 3));
-            out.extend_from_slice(&standing.header(kind::MACHINE, V1));
-            out.extend_from_slice(&self.standing);
+    /// Implements `Freeze::read_frozen`.
+    pub(crate) fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
+        let Some(total) = self.measure(usize::MAX)? else { return Ok(false) };
+        let Some(cursor) = self.read else {
+            let mut metadata = SectionChecksum::default();
+            metadata.add(&self.metadata);
+            out.extend_from_slice(&header(total, 3));
+            out.extend_from_slice(&metadata.header(kind::MACHINE, V1));
+            out.extend_from_slice(&self.metadata);
             out.extend_from_slice(&self.root.header(kind::ROOT, V1));
-            self.read = Some(Stage::Root(0));
+            self.read = Some(ReadCursor::RootImageInfo(0));
             return Ok(true);
         };
-        let next = self.next(stage, pages_max, out)?;
-        if matches!((stage, next), (Stage::Root(_), Stage::Memory(..))) {
+        let next = self.next(cursor, max_pages, out)?;
+        if matches!((cursor, next), (ReadCursor::RootImageInfo(_), ReadCursor::Memory(..))) {
             out.extend_from_slice(&self.memory.header(kind::MEMORY, V1));
         }
         self.read = Some(next);
-        Ok(stage != Stage::End)
+        Ok(cursor != ReadCursor::End)
     }
 }
 
-/// Takes a snapshot in.
-pub struct Builder {
-    first: Vec<u8>,
-    kind: Kind,
+/// Restores a native machine from a snapshot stream.
+pub struct NativeBuilder {
+    prefix: Vec<u8>,
+    kind: BuilderState,
 }
 
-enum Kind {
-    /// Too little has come to tell.
+enum BuilderState {
+    /// Too few bytes have arrived to detect the format.
     Unknown,
     Initial(InitialBuilder),
-    Image(Box<ImageBuilder>),
-    /// What came was refused.
-    Spoilt,
+    Memory(Box<MemoryBuilder>),
+    Failed,
 }
 
-impl Builder {
-    /// One for a machine of which nothing is known.
+impl NativeBuilder {
     #[must_use]
     pub(crate) fn new() -> Self {
-        Self { first: Vec::new(), kind: Kind::Unknown }
+        Self { prefix: Vec::new(), kind: BuilderState::Unknown }
     }
 
-    fn choose(&mut self) -> Result<(), SnapshotError> {
-        self.kind = Kind::Spoilt;
-        self.kind = if starts_with(&self.first, kind::MACHINE) {
-            Kind::Image(Box::new(ImageBuilder::new().map_err(lost)?))
+    fn detect_format(&mut self) -> Result<(), SnapshotError> {
+        self.kind = BuilderState::Failed;
+        self.kind = if starts_with(&self.prefix, kind::MACHINE) {
+            BuilderState::Memory(Box::new(MemoryBuilder::new().map_err(io_error)?))
         } else {
-            Kind::Initial(InitialBuilder::default())
+            BuilderState::Initial(InitialBuilder::default())
         };
         Ok(())
     }
 }
 
-fn lost(error: io::Error) -> SnapshotError {
+fn io_error(error: io::Error) -> SnapshotError {
     SnapshotError::Build(BuildError::Process(error))
 }
 
-impl Build for Builder {
+impl RestoreBuilder for NativeBuilder {
     type Machine = NativeMachine;
     type Error = SnapshotError;
 
     fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let is_known = !matches!(self.kind, Kind::Unknown);
+        let is_known = !matches!(self.kind, BuilderState::Unknown);
         if !is_known {
-            self.first.extend_from_slice(bytes);
-            if self.first.len() < FIRST_BYTES {
+            self.prefix.extend_from_slice(bytes);
+            if self.prefix.len() < PROBE_BYTES {
                 return Ok(());
             }
-            self.choose()?;
+            self.detect_format()?;
         }
-        let first = std::mem::take(&mut self.first);
-        let bytes = if is_known { bytes } else { &first };
+        let prefix = std::mem::take(&mut self.prefix);
+        let bytes = if is_known { bytes } else { &prefix };
         match &mut self.kind {
-            Kind::Initial(builder) => builder.push(bytes),
-            Kind::Image(builder) => builder.push(bytes),
-            Kind::Unknown | Kind::Spoilt => Ok(()),
+            BuilderState::Initial(builder) => builder.push(bytes),
+            BuilderState::Memory(builder) => builder.push(bytes),
+            BuilderState::Unknown | BuilderState::Failed => Ok(()),
         }
     }
 
     fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
-        let first = std::mem::take(&mut self.first);
-        if matches!(self.kind, Kind::Unknown) {
-            self.choose()?;
+        let prefix = std::mem::take(&mut self.prefix);
+        if matches!(self.kind, BuilderState::Unknown) {
+            self.detect_format()?;
         }
         match self.kind {
-            Kind::Initial(mut builder) => {
-                builder.push(&first)?;
+            BuilderState::Initial(mut builder) => {
+                builder.push(&prefix)?;
                 builder.finish()
             }
-            Kind::Image(builder) => {
-                let (standing, memory, root) = builder.parts()?;
-                NativeMachine::resume(standing, memory, root).map_err(SnapshotError::Build)
+            BuilderState::Memory(builder) => {
+                let (metadata, memory, root) = builder.into_parts()?;
+                NativeMachine::resume(metadata, memory, root).map_err(SnapshotError::Build)
             }
-            Kind::Unknown | Kind::Spoilt => Err(missing(kind::MACHINE)),
+            BuilderState::Unknown | BuilderState::Failed => Err(section_error(kind::MACHINE)),
         }
     }
 }
 
-/// Reads `bytes` as the snapshot of a machine's memory, and makes no machine of it. Whether it is one.
-pub(crate) fn read_anything(bytes: &[u8]) -> bool {
-    let Ok(mut builder) = ImageBuilder::new() else { return false };
-    bytes.chunks(1000).try_for_each(|piece| builder.push(piece)).and_then(|()| builder.parts()).is_ok()
+/// Returns whether `bytes` parse as a memory snapshot, without starting a machine.
+pub(crate) fn parses_as_snapshot(bytes: &[u8]) -> bool {
+    let Ok(mut builder) = MemoryBuilder::new() else { return false };
+    bytes.chunks(1000).try_for_each(|chunk| builder.push(chunk)).and_then(|()| builder.into_parts()).is_ok()
 }
 
-fn missing(kind: u16) -> SnapshotError {
+fn section_error(kind: u16) -> SnapshotError {
     SnapshotError::Section { kind }
 }
 
-/// Puts the pages of a snapshot where they belong, as they come.
-struct ImageBuilder {
+/// Writes the pages of a snapshot to a new memory file as they arrive.
+struct MemoryBuilder {
     reader: Reader,
     file: File,
-    standing: Vec<u8>,
-    /// The section under way, and those that are whole.
+    metadata: Vec<u8>,
+    /// Kind of the section being read.
     section: u16,
-    whole: Vec<u16>,
-    root: SectionSum,
-    /// The beginning of a page with its number.
+    completed: Vec<u16>,
+    root: SectionChecksum,
+    /// A partially received page entry.
     entry: Vec<u8>,
-    /// Pages that follow each other, and where the first one belongs.
+    /// File offset and data of buffered consecutive pages.
     run: (u64, Vec<u8>),
 }
 
-impl ImageBuilder {
+impl MemoryBuilder {
     fn new() -> io::Result<Self> {
         Ok(Self {
             reader: Reader::default(),
-            file: file::new()?,
-            standing: Vec::new(),
+            file: memory_file::create()?,
+            metadata: Vec::new(),
             section: 0,
-            whole: Vec::new(),
-            root: SectionSum::default(),
+            completed: Vec::new(),
+            root: SectionChecksum::default(),
             entry: Vec::new(),
             run: (0, Vec::new()),
         })
@@ -371,17 +375,17 @@ impl ImageBuilder {
         while let Some(item) = self.reader.next(&mut bytes)? {
             match item {
                 Item::Begin { kind, version: V1, .. } => self.section = kind,
-                Item::Begin { kind, .. } => return Err(missing(kind)),
+                Item::Begin { kind, .. } => return Err(section_error(kind)),
                 Item::Content(content) => match self.section {
-                    kind::MACHINE => self.standing.extend_from_slice(content),
+                    kind::MACHINE => self.metadata.extend_from_slice(content),
                     kind::ROOT => {
-                        self.file.write_all_at(content, ROOT + self.root.len()).map_err(lost)?;
+                        self.file.write_all_at(content, ROOT + self.root.len()).map_err(io_error)?;
                         self.root.add(content);
                     }
                     kind::MEMORY => self.take_pages(content)?,
-                    other => return Err(missing(other)),
+                    other => return Err(section_error(other)),
                 },
-                Item::End => self.whole.push(self.section),
+                Item::End => self.completed.push(self.section),
             }
         }
         Ok(())
@@ -389,20 +393,20 @@ impl ImageBuilder {
 
     fn take_pages(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
-            let (some, rest) = content.split_at(content.len().min(ENTRY - self.entry.len()));
-            self.entry.extend_from_slice(some);
+            let (buffer, rest) = content.split_at(content.len().min(ENTRY_BYTES - self.entry.len()));
+            self.entry.extend_from_slice(buffer);
             content = rest;
-            let Some((number, page)) = self.entry.split_first_chunk().filter(|_| self.entry.len() == ENTRY)
+            let Some((number, page)) = self.entry.split_first_chunk().filter(|_| self.entry.len() == ENTRY_BYTES)
             else {
                 continue;
             };
             let offset = u64::from_le_bytes(*number).saturating_mul(PAGE);
             if offset >= HEAP + HEAP_BYTES {
-                return Err(missing(kind::MEMORY));
+                return Err(section_error(kind::MEMORY));
             }
             let is_next = offset == self.run.0 + self.run.1.len() as u64;
             if !is_next || self.run.1.len() >= RUN_BYTES {
-                self.file.write_all_at(&self.run.1, self.run.0).map_err(lost)?;
+                self.file.write_all_at(&self.run.1, self.run.0).map_err(io_error)?;
                 self.run.1.clear();
                 self.run.0 = offset;
             }
@@ -412,22 +416,22 @@ impl ImageBuilder {
         Ok(())
     }
 
-    /// What the machine is made of, once all has come.
-    fn parts(self) -> Result<(Standing, File, Root), SnapshotError> {
+    /// Checks that the snapshot is complete and returns its parts.
+    fn into_parts(self) -> Result<(SnapshotMetadata, File, RootImageInfo), SnapshotError> {
         self.reader.finish()?;
-        self.file.write_all_at(&self.run.1, self.run.0).map_err(lost)?;
+        self.file.write_all_at(&self.run.1, self.run.0).map_err(io_error)?;
         for kind in [kind::MACHINE, kind::ROOT, kind::MEMORY] {
-            if !self.whole.contains(&kind) {
-                return Err(missing(kind));
+            if !self.completed.contains(&kind) {
+                return Err(section_error(kind));
             }
         }
         if !self.entry.is_empty() {
-            return Err(missing(kind::MEMORY));
+            return Err(section_error(kind::MEMORY));
         }
-        // Its checksum is right, so whoever wrote it has other words.
-        let standing = postcard::from_bytes(&self.standing)
-            .map_err(|_| SnapshotError::Build(BuildError::Refused(OTHER_BUILD.into())))?;
-        Ok((standing, self.file, Root { bytes: self.root.len(), sum: Some(self.root) }))
+        // The checksum matched, so a decoding failure means that another build wrote it.
+        let metadata = postcard::from_bytes(&self.metadata)
+            .map_err(|_| SnapshotError::Build(BuildError::Rejected(BUILD_MISMATCH.into())))?;
+        Ok((metadata, self.file, RootImageInfo { bytes: self.root.len(), checksum: Some(self.root) }))
     }
 }
 
@@ -436,11 +440,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_of_another_build_is_refused_as_one() {
+    fn other_build_is_rejected() {
         let sections = [(kind::MACHINE, V1, &[0xff; 9][..]), (kind::ROOT, V1, &[]), (kind::MEMORY, V1, &[])];
-        let mut builder = ImageBuilder::new().expect("memory");
-        builder.push(&pollux_codec::snapshot::encode(sections)).expect("it is whole");
-        let refused = builder.parts().err().expect("nobody knows its words").to_string();
-        assert!(refused.contains("another build"), "{refused}");
+        let mut builder = MemoryBuilder::new().expect("create the builder");
+        builder.push(&pollux_codec::snapshot::encode(sections)).expect("accept a valid container");
+        let error = builder.into_parts().err().expect("reject unknown metadata").to_string();
+        assert!(error.contains("another build"), "{error}");
     }
 }

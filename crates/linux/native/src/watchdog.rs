@@ -1,66 +1,71 @@
-//! Names a thread that computes, without a system call, while others wait: nobody else of its machine runs until it makes one.
+//! Warns about a thread that runs without a syscall while other work waits. No other thread runs until that
+//! thread makes one or is preempted.
 
 use pollux_types::Icount;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// When it is first said. After that, each time twice as late.
-const FIRST: Duration = Duration::from_secs(2);
+/// Delay before the first warning. It doubles for each later warning.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(2);
 
-/// A thread that was interrupted amid its work.
+/// A thread that was interrupted between two steps.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Computing {
-    /// Its number, and its name.
+pub(crate) struct BusyThread {
+    /// Thread ID.
     pub(crate) thread: u32,
     pub(crate) name: String,
-    /// Where it was.
     pub(crate) pc: u64,
 }
 
-/// What is said.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Told {
-    computing: Computing,
-    since: Duration,
+pub(crate) struct StallWarning {
+    busy_thread: BusyThread,
+    duration: Duration,
 }
 
-impl fmt::Display for Told {
+impl fmt::Display for StallWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Computing { thread, name, pc } = &self.computing;
-        let name: String = name.chars().filter(|letter| !letter.is_control()).take(16).collect();
-        let seconds = self.since.as_secs();
+        let BusyThread { thread, name, pc } = &self.busy_thread;
+        let name: String = name.chars().filter(|character| !character.is_control()).take(16).collect();
+        let seconds = self.duration.as_secs();
         write!(
             f,
-            "thread {thread} ({name}) has computed for {seconds} s without a system call, at {pc:#x}, and others wait: docs/native.md, \"A thread that computes\""
+            "thread {thread} ({name}) has run for {seconds} s without a syscall, at {pc:#x}, and is \
+             blocking other work; see docs/internals/native.md"
         )
     }
 }
 
-/// Looks at one machine.
+/// Detects stalls in one machine.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// The step behind which somebody computes, since when, and when that is said next.
-    found: Option<(Icount, Instant, Duration)>,
+    /// The step at which the stall began, its start time, and the duration that triggers the next warning.
+    stall: Option<(Icount, Instant, Duration)>,
 }
 
 impl Watchdog {
-    /// A run has ended. `computing`: amid somebody's work, for whom others wait.
-    pub(crate) fn look(&mut self, step: Icount, computing: Option<Computing>, now: Instant) -> Option<Told> {
-        let Some(computing) = computing else {
-            self.found = None;
+    /// Records the end of a run, and returns a warning if one is due.
+    pub(crate) fn observe(
+        &mut self,
+        step: Icount,
+        busy_thread: Option<BusyThread>,
+        now: Instant,
+    ) -> Option<StallWarning> {
+        let Some(busy_thread) = busy_thread else {
+            self.stall = None;
             return None;
         };
-        match &mut self.found {
-            Some((at, begun, next)) if *at == step => {
-                let since = now.saturating_duration_since(*begun);
-                (since >= *next).then(|| {
-                    *next = since * 2;
-                    Told { computing, since }
+        match &mut self.stall {
+            Some((at, started, next)) if *at == step => {
+                let duration = now.saturating_duration_since(*started);
+                (duration >= *next).then(|| {
+                    *next = duration * 2;
+                    StallWarning { busy_thread, duration }
                 })
             }
-            found => {
-                *found = Some((step, now, FIRST));
+            stall => {
+                *stall = Some((step, now, FIRST_WARNING_DELAY));
                 None
             }
         }
@@ -72,19 +77,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_computes_while_others_wait_is_named_ever_more_seldom() {
-        let computing = Computing { thread: 7, name: "spin\n".into(), pc: 0x40_1000 };
-        let (mut dog, begun) = (Watchdog::default(), Instant::now());
-        let mut look = |step, seconds, computing| {
-            dog.look(Icount(step), computing, begun + Duration::from_secs(seconds))
+    fn warnings_back_off_exponentially() {
+        let busy_thread = BusyThread { thread: 7, name: "spin\n".into(), pc: 0x40_1000 };
+        let (mut watchdog, started) = (Watchdog::default(), Instant::now());
+        let mut observe = |step, seconds, busy_thread| {
+            watchdog.observe(Icount(step), busy_thread, started + Duration::from_secs(seconds))
         };
-        let told: Vec<u64> = (0..20).filter(|&at| look(5, at, Some(computing.clone())).is_some()).collect();
-        assert_eq!(told, [2, 4, 8, 16]);
-        // A step, or nobody who waits, and it begins anew.
-        assert_eq!(look(6, 40, Some(computing.clone())), None);
-        assert_eq!(look(6, 41, None), None);
-        assert_eq!(look(6, 60, Some(computing.clone())), None);
-        let told = look(6, 63, Some(computing)).expect("three seconds").to_string();
-        assert!(told.starts_with("thread 7 (spin) has computed for 3 s without a system call, at 0x401000"));
+        let warning: Vec<u64> = (0..20).filter(|&at| observe(5, at, Some(busy_thread.clone())).is_some()).collect();
+        assert_eq!(warning, [2, 4, 8, 16]);
+        // A new step, or the end of contention, resets the timer.
+        assert_eq!(observe(6, 40, Some(busy_thread.clone())), None);
+        assert_eq!(observe(6, 41, None), None);
+        assert_eq!(observe(6, 60, Some(busy_thread.clone())), None);
+        let warning = observe(6, 63, Some(busy_thread)).expect("warn after three seconds").to_string();
+        assert!(warning.starts_with("thread 7 (spin) has run for 3 s without a syscall, at 0x401000"));
     }
 }

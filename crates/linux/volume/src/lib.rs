@@ -1,55 +1,57 @@
-//! A volume: files that outlive their machine, kept as a log of changes on a disk image.
+//! Persistent volumes: a file tree stored as a log of changes in a disk image.
 //!
-//! Sans-I/O: [`Reader`] and [`Writer`] name disk requests and take their answers; whoever drives them is a machine (the library
-//! OS) or a host that looks into an image. The files themselves are the driver's.
+//! The crate performs no I/O. [`VolumeReader`] and [`VolumeWriter`] emit disk requests and consume their
+//! completions. The caller is either the library OS or a host tool that inspects an image, and it owns the
+//! in-memory files.
 //!
-//! # What is on the disk
+//! # Disk layout
 //!
 //! ```text
-//! | head 0 | head 1 | area 0: transaction, transaction, ... | area 1: ... |
+//! | superblock 0 | superblock 1 | area 0: transaction, ... | area 1: ... |
 //! ```
 //!
-//! Everything begins at a multiple of 4096 bytes. A **transaction** ([`Payload`]) is a header with checksums and a number, and
-//! [`Record`]s behind it. One area has the volume's log; a **head** says which. When the log has become long, all that
-//! is there now, the *base*, is written to the other area, and the next head names that one.
+//! Everything is aligned to 4096 bytes. A **transaction** ([`Transaction`]) is a numbered, checksummed header
+//! followed by [`Record`]s. One area holds the log, and the newer **superblock** names that area. When the
+//! log grows long, the writer compacts it: it writes a full copy of the current state (a *checkpoint*) to the
+//! other area, then a superblock that names that area.
 //!
-//! # What holds
+//! # Invariants
 //!
-//! - **A volume is what it was at one instant**, whenever the power fails: transactions count whole or not at all, and in order.
-//!   One is begun when the one before it is on stable storage.
-//! - **What was acknowledged is there, or is missed.** A transaction that is not whole is the log's torn end if nothing later can
-//!   follow it; else it is damage, which [`Reader`] names. To know that, it looks as far as the newest head says that the log
-//!   may reach (`horizon`), and expects all that the head knows to be there (`solid`).
-//! - **Nothing old is mistaken for something new**: an area has another generation each time it is written, and no generation
-//!   is given twice (`spent`), not even one whose base was never finished.
+//! - **Crash consistency.** After a power failure, the volume holds its state at one instant. Transactions
+//!   apply atomically and in order, and each starts only after the previous one is durable.
+//! - **No silent loss.** An invalid transaction is a torn tail only if no later transaction follows it.
+//!   Otherwise [`VolumeReader`] reports corruption. To decide, the reader scans up to the superblock's
+//!   `horizon`, and requires every transaction up to `last_durable`.
+//! - **No stale data.** An area gets a new generation each time it is rewritten. Generations are never reused
+//!   (`max_generation`), even if a checkpoint was abandoned.
 //!
-//! Not here: what a file system does with names and permissions (`pollux-libos`), files of a host (`pollux-host`).
+//! Path lookup and permissions are in `pollux-libos`; host image files are in `pollux-host`.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 
-mod head;
 mod reader;
 mod record;
+mod superblock;
 mod tree;
 mod writer;
 
-pub use head::{IMAGE_BYTES_MIN, capacity, image_bytes, new_heads};
-pub use reader::{Damage, Place, Reader};
-pub use record::{Meta, Payload, Record};
-pub use tree::{NAME_MAX, Node, Pages, ROOT, SIZE_MAX, Tree};
-pub use writer::Writer;
+pub use reader::{Corruption, LogPosition, VolumeReader};
+pub use record::{FileMetadata, Record, Transaction};
+pub use superblock::{MIN_IMAGE_BYTES, capacity, image_bytes, initial_superblocks};
+pub use tree::{FilePages, MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
+pub use writer::VolumeWriter;
 
-/// What everything on the disk is aligned to: no write touches a block that an earlier one has finished.
+/// Alignment of all on-disk structures, so that no write touches a block of an earlier write.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// The checksum that is used for everything here: against damage, not against an adversary.
+/// Computes the checksum used throughout the format. It detects corruption, not tampering.
 #[must_use]
-pub fn sum(bytes: &[u8]) -> u64 {
+pub fn checksum(bytes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
-/// The word at `at`.
-fn word(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..at + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
+/// Reads a little-endian `u64` at byte `at`, or 0 if out of bounds.
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
+    bytes.get(at..at + 8).and_then(|read_u64| read_u64.try_into().ok()).map_or(0, u64::from_le_bytes)
 }

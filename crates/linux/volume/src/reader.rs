@@ -1,203 +1,219 @@
-//! Reads a volume: which log counts, what it says, and where it goes on.
+//! Reads a volume: selects the current log, replays it and finds its tail.
 //!
-//! Ask [`Reader::wants`], read that, and give it to [`Reader::take`], until nothing is wanted. Invariants: a log's torn end is cut
-//! off, damage before it is named; no bytes make this panic.
+//! The caller performs the read that [`VolumeReader::next_read`] returns and passes the data to
+//! [`VolumeReader::feed`], until no read is left. A torn tail is discarded, and corruption before the tail is
+//! reported. No input causes a panic.
 
-use crate::head::{Head, area};
-use crate::record::{HEADER_BYTES, Header};
-use crate::writer::End;
-use crate::{BLOCK_BYTES, Record, Tree, sum};
+use crate::record::{HEADER_BYTES, TransactionHeader};
+use crate::superblock::{Superblock, area};
+use crate::writer::LogTail;
+use crate::{BLOCK_BYTES, Record, VolumeTree, checksum};
 use alloc::vec::Vec;
 use core::fmt;
 use core::ops::Range;
 
-/// Bytes of one read.
+/// Maximum size of one read.
 const READ_BYTES: u64 = 1 << 20;
 
-/// Why a volume is refused.
+/// The reason why a volume cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damage {
-    /// The byte of the image at which the damage begins.
-    pub at: u64,
-    /// What is wrong.
-    pub what: &'static str,
+pub struct Corruption {
+    /// Image offset at which the corruption starts.
+    pub offset: u64,
+    /// Description of the problem.
+    pub reason: &'static str,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (byte {})", self.what, self.at)
+        write!(f, "{} (byte {})", self.reason, self.offset)
     }
 }
 
-impl core::error::Error for Damage {}
+impl core::error::Error for Corruption {}
 
-/// Where a volume's log goes on.
+/// The position at which a writer continues the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
-    pub(crate) head: Head,
-    /// Which of the two heads that is.
+pub struct LogPosition {
+    pub(crate) superblock: Superblock,
+    /// Slot of the current superblock.
     pub(crate) slot: u64,
-    pub(crate) end: End,
+    pub(crate) tail: LogTail,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
-    Heads,
+enum ReadStage {
+    Superblocks,
     Log,
-    /// The next transaction is not whole: is there a later one from here on?
+    /// The next transaction is invalid. Scan from this offset for a later one.
     Search(u64),
     Done,
 }
 
-/// Reads an image.
+/// Replays a volume image into a [`VolumeTree`].
 #[derive(Debug)]
-pub struct Reader {
+pub struct VolumeReader {
     image_bytes: u64,
-    stage: Stage,
-    tree: Tree,
-    /// What has been read and is still needed, and where it begins.
+    stage: ReadStage,
+    tree: VolumeTree,
+    /// Data that has been read but not yet consumed.
     buffer: Vec<u8>,
-    from: u64,
-    place: Option<Place>,
-    /// No transaction reaches beyond this byte of the image.
+    buffer_offset: u64,
+    position: Option<LogPosition>,
+    /// Image offset that no transaction extends beyond.
     horizon: u64,
 }
 
-impl Reader {
-    /// One for an image of so many bytes, whose files may have so many pages.
+impl VolumeReader {
+    /// Creates a reader for an image of `image_bytes` whose files may use up to `max_pages` pages.
     #[must_use]
-    pub fn new(image_bytes: u64, pages_max: u64) -> Self {
-        let tree = Tree::new(pages_max);
-        Self { image_bytes, stage: Stage::Heads, tree, buffer: Vec::new(), from: 0, place: None, horizon: 0 }
+    pub fn new(image_bytes: u64, max_pages: u64) -> Self {
+        let tree = VolumeTree::new(max_pages);
+        Self {
+            image_bytes,
+            stage: ReadStage::Superblocks,
+            tree,
+            buffer: Vec::new(),
+            buffer_offset: 0,
+            position: None,
+            horizon: 0,
+        }
     }
 
-    /// What to read next: from where, and how many bytes. `None`: that was all.
+    /// Returns the offset and length of the next read, or `None` when done.
     #[must_use]
-    pub fn wants(&self) -> Option<(u64, u32)> {
-        let at = self.from + self.buffer.len() as u64;
-        let area = self.place.map_or(0..0, |place| area(self.image_bytes, place.head.area));
+    pub fn next_read(&self) -> Option<(u64, u32)> {
+        let at = self.buffer_offset + self.buffer.len() as u64;
+        let area = self.position.map_or(0..0, |position| area(self.image_bytes, position.superblock.area));
         let len = match self.stage {
-            Stage::Heads => 2 * BLOCK_BYTES,
-            Stage::Done => return None,
-            Stage::Search(_) => (self.horizon - at.min(self.horizon)).min(READ_BYTES),
-            // Beyond the horizon there should be nothing, but for the rest of what has begun.
-            Stage::Log if at >= self.horizon && self.buffer.is_empty() => BLOCK_BYTES,
-            Stage::Log => (area.end - at).min(READ_BYTES),
+            ReadStage::Superblocks => 2 * BLOCK_BYTES,
+            ReadStage::Done => return None,
+            ReadStage::Search(_) => (self.horizon - at.min(self.horizon)).min(READ_BYTES),
+            // Only the rest of a started transaction is expected beyond the horizon.
+            ReadStage::Log if at >= self.horizon && self.buffer.is_empty() => BLOCK_BYTES,
+            ReadStage::Log => (area.end - at).min(READ_BYTES),
         };
         Some((at, len as u32))
     }
 
-    /// Takes what was wanted.
-    pub fn take(&mut self, bytes: &[u8]) -> Result<(), Damage> {
+    /// Consumes the data of the read that [`Self::next_read`] requested.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), Corruption> {
         self.buffer.extend_from_slice(bytes);
         loop {
-            let goes_on = match (self.stage, self.place) {
-                (Stage::Heads, _) | (_, None) => self.read_heads()?,
-                (Stage::Log, Some(place)) => self.read_transaction(place)?,
-                (Stage::Search(at), Some(place)) => self.search(at, place)?,
-                (Stage::Done, _) => false,
+            let progressed = match (self.stage, self.position) {
+                (ReadStage::Superblocks, _) | (_, None) => self.read_superblocks()?,
+                (ReadStage::Log, Some(position)) => self.read_transaction(position)?,
+                (ReadStage::Search(at), Some(position)) => self.search(at, position)?,
+                (ReadStage::Done, _) => false,
             };
-            if !goes_on {
+            if !progressed {
                 return Ok(());
             }
         }
     }
 
-    /// What the volume holds, and where its log goes on. After damage: what was there before it.
+    /// Returns the files and the log position. After corruption, returns the files recovered so far and no
+    /// position.
     #[must_use]
-    pub fn into_parts(mut self) -> (Tree, Option<Place>) {
-        if self.stage != Stage::Done {
-            self.tree.mend();
-            self.place = None;
+    pub fn into_parts(mut self) -> (VolumeTree, Option<LogPosition>) {
+        if self.stage != ReadStage::Done {
+            self.tree.salvage();
+            self.position = None;
         }
-        (self.tree, self.place)
+        (self.tree, self.position)
     }
 
-    fn read_heads(&mut self) -> Result<bool, Damage> {
-        let (head, slot) =
-            Head::choose(&self.buffer, self.image_bytes).map_err(|what| Damage { at: 0, what })?;
-        let Range { start: at, end } = area(self.image_bytes, head.area);
-        // The other head may have been the newer one, and have let the log go further.
-        self.horizon = if Head::is_lost(&self.buffer, 1 - slot) { end } else { head.horizon };
-        self.place = Some(Place { head, slot, end: End { number: 1, at } });
-        (self.buffer, self.from, self.stage) = (Vec::new(), at, Stage::Log);
+    fn read_superblocks(&mut self) -> Result<bool, Corruption> {
+        let (superblock, slot) = Superblock::select_newest(&self.buffer, self.image_bytes)
+            .map_err(|reason| Corruption { offset: 0, reason })?;
+        let Range { start: at, end: area_end } = area(self.image_bytes, superblock.area);
+        // The corrupt superblock may have been the newer one, with a larger horizon.
+        self.horizon = if Superblock::is_corrupt(&self.buffer, 1 - slot) { area_end } else { superblock.horizon };
+        self.position = Some(LogPosition { superblock, slot, tail: LogTail { number: 1, at } });
+        (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Log);
         Ok(false)
     }
 
-    /// `false`: more has to be read first.
-    fn read_transaction(&mut self, place: Place) -> Result<bool, Damage> {
-        let Place { head, end, .. } = place;
-        let left = area(self.image_bytes, head.area).end - end.at;
-        let there = &self.buffer[(end.at - self.from) as usize..];
-        if there.is_empty() && left > 0 {
-            self.drop_read(end.at);
+    /// Applies the next transaction. Returns `false` if more data is needed.
+    fn read_transaction(&mut self, position: LogPosition) -> Result<bool, Corruption> {
+        let LogPosition { superblock, tail, .. } = position;
+        let remaining = area(self.image_bytes, superblock.area).end - tail.at;
+        let available = &self.buffer[(tail.at - self.buffer_offset) as usize..];
+        if available.is_empty() && remaining > 0 {
+            self.discard_before(tail.at);
             return Ok(false);
         }
-        let header = Header::read(there).filter(|header| {
-            let is_next = (header.number, header.at) == (end.number, end.at);
-            // The first head names no volume yet. If there is a log all the same, the one that did is damaged.
-            let is_ours = header.id == head.id || head.id == 0 && header.number == 1;
-            is_next && is_ours && header.generation == head.generation
+        let header = TransactionHeader::parse(available).filter(|header| {
+            let is_next = (header.number, header.at) == (tail.number, tail.at);
+            // The initial superblock has no volume ID. If a log exists anyway, the superblock with the ID was
+            // corrupted.
+            let is_match = header.id == superblock.id || superblock.id == 0 && header.number == 1;
+            is_next && is_match && header.generation == superblock.generation
         });
-        let Some(header) = header else { return self.break_off(place) };
-        let room = header.len.saturating_add(HEADER_BYTES as u64).checked_next_multiple_of(BLOCK_BYTES);
-        let Some(room) = room.filter(|&room| room <= left) else { return self.break_off(place) };
-        if (there.len() as u64) < room {
-            self.drop_read(end.at);
+        let Some(header) = header else { return self.handle_log_end(position) };
+        let padded_len = header.len.saturating_add(HEADER_BYTES as u64).checked_next_multiple_of(BLOCK_BYTES);
+        let Some(padded_len) = padded_len.filter(|&padded_len| padded_len <= remaining) else {
+            return self.handle_log_end(position);
+        };
+        if (available.len() as u64) < padded_len {
+            self.discard_before(tail.at);
             return Ok(false);
         }
-        let mut records = &there[HEADER_BYTES..HEADER_BYTES + header.len as usize];
-        if sum(records) != header.sum {
-            return self.break_off(place);
+        let mut records = &available[HEADER_BYTES..HEADER_BYTES + header.len as usize];
+        if checksum(records) != header.checksum {
+            return self.handle_log_end(position);
         }
         while !records.is_empty() {
             let (record, rest) = postcard::take_from_bytes::<Record<'_>>(records)
-                .map_err(|_| Damage { at: end.at, what: "a record is none that this version knows" })?;
-            self.tree.apply(&record).map_err(|what| Damage { at: end.at, what })?;
+                .map_err(|_| Corruption { offset: tail.at, reason: "unknown record type" })?;
+            self.tree.apply(&record).map_err(|reason| Corruption { offset: tail.at, reason })?;
             records = rest;
         }
-        let end = End { number: end.number + 1, at: end.at + room };
-        self.place = Some(Place { end, head: Head { id: header.id, ..head }, ..place });
+        let tail = LogTail { number: tail.number + 1, at: tail.at + padded_len };
+        self.position = Some(LogPosition { tail, superblock: Superblock { id: header.id, ..superblock }, ..position });
         Ok(true)
     }
 
-    /// Forgets what lies before `at`.
-    fn drop_read(&mut self, at: u64) {
-        self.buffer.drain(..(at - self.from) as usize);
-        self.from = at;
+    fn discard_before(&mut self, at: u64) {
+        self.buffer.drain(..(at - self.buffer_offset) as usize);
+        self.buffer_offset = at;
     }
 
-    /// The log has no whole transaction where the next one would be.
-    fn break_off(&mut self, place: Place) -> Result<bool, Damage> {
-        // What nobody has written to is zeros.
-        let is_new = place.head.id == 0;
-        if place.end.number <= place.head.solid || is_new && self.buffer.iter().any(|&byte| byte != 0) {
-            return Err(Damage { at: place.end.at, what: "its log is damaged" });
+    /// Handles a missing or invalid transaction at the tail of the log.
+    fn handle_log_end(&mut self, position: LogPosition) -> Result<bool, Corruption> {
+        // An unused volume must be all zeros.
+        let is_new = position.superblock.id == 0;
+        if position.tail.number <= position.superblock.last_durable
+            || is_new && self.buffer.iter().any(|&byte| byte != 0)
+        {
+            return Err(Corruption { offset: position.tail.at, reason: "log is corrupt" });
         }
-        self.stage = Stage::Search(place.end.at + BLOCK_BYTES);
+        self.stage = ReadStage::Search(position.tail.at + BLOCK_BYTES);
         Ok(true)
     }
 
-    /// A transaction is begun when the one before it is safe: if there is a later one, this one has been.
-    fn search(&mut self, mut at: u64, place: Place) -> Result<bool, Damage> {
-        let Place { head, end, .. } = place;
+    /// Scans for a later transaction. If one exists, the invalid transaction was once durable, so the log is
+    /// corrupt.
+    fn search(&mut self, mut at: u64, position: LogPosition) -> Result<bool, Corruption> {
+        let LogPosition { superblock, tail, .. } = position;
         while at < self.horizon {
-            let Some(there) = self.buffer.get((at - self.from) as usize..).filter(|there| !there.is_empty())
+            let Some(available) =
+                self.buffer.get((at - self.buffer_offset) as usize..).filter(|available| !available.is_empty())
             else {
-                (self.buffer, self.from, self.stage) = (Vec::new(), at, Stage::Search(at));
+                (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Search(at));
                 return Ok(false);
             };
-            let is_later = |header: Header| {
-                (header.id, header.generation, header.at) == (head.id, head.generation, at)
-                    && header.number > end.number
+            let is_later = |header: TransactionHeader| {
+                (header.id, header.generation, header.at) == (superblock.id, superblock.generation, at)
+                    && header.number > tail.number
             };
-            if Header::read(there).is_some_and(is_later) {
-                return Err(Damage { at: end.at, what: "its log is damaged" });
+            if TransactionHeader::parse(available).is_some_and(is_later) {
+                return Err(Corruption { offset: tail.at, reason: "log is corrupt" });
             }
             at += BLOCK_BYTES;
         }
-        self.tree.settle().map_err(|what| Damage { at: end.at, what })?;
-        (self.buffer, self.stage) = (Vec::new(), Stage::Done);
+        self.tree.prune_and_validate().map_err(|reason| Corruption { offset: tail.at, reason })?;
+        (self.buffer, self.stage) = (Vec::new(), ReadStage::Done);
         Ok(false)
     }
 }

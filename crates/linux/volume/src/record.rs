@@ -1,164 +1,162 @@
-//! Transactions: records behind a header.
+//! Transactions: a header followed by records.
 //!
-//! Records are postcard's bytes, one behind the other. Their order counts; a file may be changed by several.
+//! Records are concatenated postcard encodings. They apply in order, and several may change the same file.
 
-use crate::{BLOCK_BYTES, sum, word};
+use crate::{BLOCK_BYTES, checksum, read_u64};
 use alloc::vec;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PXVOLTX1");
-/// Bytes before the records.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// What is known of a file besides its names and its content.
+/// Inode attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Meta {
-    /// Kind and permissions, as `st_mode` has them.
+pub struct FileMetadata {
+    /// File type and permissions, as in `st_mode`.
     pub mode: u32,
-    /// Whose it is.
+    /// Owner.
     pub uid: u32,
-    /// Which group's.
+    /// Group.
     pub gid: u32,
-    /// Accessed, modified, changed: nanoseconds since 1970.
+    /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub times: [u64; 3],
-    /// Bytes of a file; the number of a device.
+    /// File size in bytes, or the device number of a device node.
     pub size: u64,
-    /// Where a symbolic link leads.
+    /// Target of a symbolic link.
     pub target: Vec<u8>,
 }
 
-/// A change. Files go by number; the volume's own folder is [`ROOT`](crate::ROOT).
+/// One change to a volume. Files are identified by inode number; the root directory is [`ROOT`](crate::ROOT).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Record<'a> {
-    /// A file is there, and like this. What it had behind byte `kept` is zeros now.
+    /// Creates a file or updates its attributes.
     File {
-        /// Which.
+        /// Inode number.
         id: u64,
-        /// How much of its old content still counts.
+        /// Bytes of the old content to keep. The rest becomes zeros.
         kept: u64,
-        /// What is known of it.
-        meta: Meta,
+        /// New attributes.
+        meta: FileMetadata,
     },
-    /// Bytes of a file.
+    /// Writes file content.
     Data {
-        /// Which.
+        /// Inode number.
         id: u64,
-        /// From where.
+        /// Offset in the file.
         offset: u64,
-        /// What is there.
+        /// Data to write.
         #[serde(with = "serde_bytes", borrow)]
         bytes: &'a [u8],
     },
-    /// A name leads to a file.
-    Name {
-        /// In which folder.
-        folder: u64,
-        /// The name.
+    /// Adds a directory entry.
+    Link {
+        /// Inode number of the directory.
+        directory: u64,
+        /// Entry name.
         #[serde(with = "serde_bytes", borrow)]
         name: &'a [u8],
-        /// To which file.
+        /// Inode number of the target.
         id: u64,
     },
-    /// A name is gone.
-    NoName {
-        /// From which folder.
-        folder: u64,
-        /// The name.
+    /// Removes a directory entry.
+    Unlink {
+        /// Inode number of the directory.
+        directory: u64,
+        /// Entry name.
         #[serde(with = "serde_bytes", borrow)]
         name: &'a [u8],
     },
-    /// A file is gone.
-    Gone {
-        /// Which.
+    /// Deletes a file.
+    Delete {
+        /// Inode number.
         id: u64,
     },
 }
 
-/// The records of a transaction, with room for its header.
+/// The encoded records of a transaction, preceded by space for its header.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Payload(Vec<u8>);
+pub struct Transaction(Vec<u8>);
 
-impl Default for Payload {
+impl Default for Transaction {
     fn default() -> Self {
         Self(vec![0; HEADER_BYTES])
     }
 }
 
-impl Payload {
-    /// Adds a record.
+impl Transaction {
+    /// Appends a record.
     pub fn push(&mut self, record: &Record<'_>) {
         let bytes = core::mem::take(&mut self.0);
-        self.0 = postcard::to_extend(record, bytes).expect("a record can be written to memory");
+        self.0 = postcard::to_extend(record, bytes).expect("serialize a record to memory");
     }
 
-    /// Adds bytes that may be no records: for tests.
+    /// Appends raw bytes that need not be valid records. For tests.
     pub fn push_bytes(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// The records, one behind the other.
+    /// Returns the encoded records.
     #[must_use]
     pub fn records(&self) -> &[u8] {
         &self.0[HEADER_BYTES..]
     }
 
-    /// Bytes of the records.
+    /// Returns the size of the encoded records in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len() - HEADER_BYTES
     }
 
-    /// Whether there are none.
+    /// Returns whether the transaction has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes that it takes on the disk.
-    pub(crate) fn room(&self) -> u64 {
+    /// Returns the on-disk size, including header and padding.
+    pub(crate) fn padded_len(&self) -> u64 {
         (self.0.len() as u64).next_multiple_of(BLOCK_BYTES)
     }
 
-    /// As it is written.
-    pub(crate) fn seal(self, id: u64, generation: u64, number: u64, at: u64) -> Vec<u8> {
+    /// Fills in the header and returns the on-disk bytes.
+    pub(crate) fn encode(self, id: u64, generation: u64, number: u64, at: u64) -> Vec<u8> {
         let mut bytes = self.0;
         let len = (bytes.len() - HEADER_BYTES) as u64;
-        let header = Header { id, generation, number, at, len, sum: sum(&bytes[HEADER_BYTES..]) };
+        let header = TransactionHeader { id, generation, number, at, len, checksum: checksum(&bytes[HEADER_BYTES..]) };
         bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         bytes
     }
 }
 
-/// Says of which log a transaction is, and which one it is.
+/// Identifies a transaction and the log that it belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Header {
+pub(crate) struct TransactionHeader {
     pub(crate) id: u64,
     pub(crate) generation: u64,
     pub(crate) number: u64,
-    /// Where on the image.
+    /// Image offset of the transaction.
     pub(crate) at: u64,
-    /// Bytes of records.
+    /// Size of the records in bytes.
     pub(crate) len: u64,
-    /// Their checksum.
-    pub(crate) sum: u64,
+    /// Checksum of the records.
+    pub(crate) checksum: u64,
 }
 
-impl Header {
+impl TransactionHeader {
     fn to_bytes(self) -> Vec<u8> {
-        let Self { id, generation, number, at, len, sum } = self;
-        let words = [MAGIC, id, generation, number, at, len, sum];
+        let Self { id, generation, number, at, len, checksum } = self;
+        let words = [MAGIC, id, generation, number, at, len, checksum];
         let mut bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        bytes.extend_from_slice(&crate::sum(&bytes).to_le_bytes());
+        bytes.extend_from_slice(&crate::checksum(&bytes).to_le_bytes());
         bytes
     }
 
-    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
-        let [magic, id, generation, number, at, len, sum]: [u64; 7] =
-            core::array::from_fn(|i| word(bytes, i * 8));
-        let is_whole = magic == MAGIC && crate::sum(&bytes[..56]) == word(bytes, 56);
-        is_whole.then_some(Self { id, generation, number, at, len, sum })
+        let [magic, id, generation, number, at, len, sum]: [u64; 7] = core::array::from_fn(|i| read_u64(bytes, i * 8));
+        let is_valid = magic == MAGIC && crate::checksum(&bytes[..56]) == read_u64(bytes, 56);
+        is_valid.then_some(Self { id, generation, number, at, len, checksum: sum })
     }
 }

@@ -1,36 +1,38 @@
-//! Writes a volume's log: one job at a time, as disk requests whose answers it is told.
+//! Writes a volume's log, one job at a time, by emitting disk requests and consuming their completions.
 //!
-//! A *commit* appends a transaction. When the log has taken most of its area, a *base*, which is all that there is, is written to the
-//! other one while commits go on; the *switch* adds what has changed meanwhile, and a head that names that area.
+//! A *commit* appends a transaction. When the log fills most of its area, the writer copies the full state (a
+//! *checkpoint*) to the other area while commits continue. The *switch* then appends the changes made in the
+//! meantime, and writes a superblock that names the new area.
 //!
 //! ```text
-//! commit:     [head, flush, if the log goes beyond the horizon]  transaction, flush
-//! begin_base: head (a new generation is spent), flush            then put_base, as often as it takes
-//! switch:     transaction, flush, head, flush                    then the old area's room is given back
-//! close:      head (the log ends right here), flush
+//! commit:           [superblock, flush, if past the horizon]  transaction, flush
+//! start_checkpoint: superblock (reserves a generation), flush; then append_checkpoint
+//! switch_area:      transaction, flush, superblock, flush; then discard the old area
+//! close:            superblock (horizon = tail), flush
 //! ```
 //!
-//! Invariants: a flush is asked for when all before it has been written, and nothing after it until it is done. What has failed
-//! may be on the disk or not: the next job writes over it, and a head that has failed is written again first.
+//! A flush is a barrier: it is issued after all earlier writes of its queue complete, and later writes wait
+//! for it. A failed write may or may not be on disk. The next job overwrites it, and first rewrites the
+//! superblock if that write failed.
 
-use crate::head::{Head, area};
-use crate::{BLOCK_BYTES, Payload, Place};
+use crate::superblock::{Superblock, area};
+use crate::{BLOCK_BYTES, LogPosition, Transaction};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use pollux_types::{DiskOp, RequestId};
 
-/// Bytes of one write.
+/// Maximum size of one write request.
 const WRITE_BYTES: usize = 1 << 20;
-/// Bytes of which one request gives the room back.
+/// Maximum size of one discard request.
 const ZERO_BYTES: u64 = 64 << 20;
-/// Requests of one kind in flight.
-const IN_FLIGHT_MAX: usize = 8;
-/// How far the log may go on before a head must say so.
-const AHEAD_BYTES: u64 = 16 << 20;
+/// Maximum number of requests in flight per queue.
+const MAX_IN_FLIGHT: usize = 8;
+/// How far the log may grow before a new superblock must extend the horizon.
+const HORIZON_STEP_BYTES: u64 = 16 << 20;
 
-/// Where a log ends: the next transaction's number, and its place.
+/// The number and image offset of the next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct End {
+pub(crate) struct LogTail {
     pub(crate) number: u64,
     pub(crate) at: u64,
 }
@@ -42,37 +44,37 @@ enum Step {
     Zero { offset: u64, len: u64 },
 }
 
-/// Steps one after the other; writes go together until a flush.
+/// An ordered queue of steps. Writes between two flushes run concurrently.
 #[derive(Debug, Default)]
-struct Stream {
+struct RequestQueue {
     steps: VecDeque<Step>,
     in_flight: usize,
     is_flushing: bool,
     has_failed: bool,
 }
 
-impl Stream {
+impl RequestQueue {
     fn next(&mut self) -> Option<DiskOp> {
-        if self.has_failed || self.is_flushing || self.in_flight >= IN_FLIGHT_MAX {
+        if self.has_failed || self.is_flushing || self.in_flight >= MAX_IN_FLIGHT {
             return None;
         }
-        let (op, is_over) = match self.steps.front_mut()? {
+        let (op, is_finished) = match self.steps.front_mut()? {
             Step::Flush if self.in_flight > 0 => return None,
             Step::Flush => (DiskOp::Flush, true),
             Step::Write { offset, data, done } => {
                 let end = data.len().min(*done + WRITE_BYTES);
-                let piece = DiskOp::Write { offset: *offset + *done as u64, data: data[*done..end].to_vec() };
+                let chunk = DiskOp::Write { offset: *offset + *done as u64, data: data[*done..end].to_vec() };
                 *done = end;
-                (piece, end == data.len())
+                (chunk, end == data.len())
             }
             Step::Zero { offset, len } => {
-                let piece = ZERO_BYTES.min(*len);
-                let op = DiskOp::Zero { offset: *offset, len: piece, unmap: true };
-                (*offset, *len) = (*offset + piece, *len - piece);
+                let chunk = ZERO_BYTES.min(*len);
+                let op = DiskOp::Zero { offset: *offset, len: chunk, unmap: true };
+                (*offset, *len) = (*offset + chunk, *len - chunk);
                 (op, *len == 0)
             }
         };
-        if is_over {
+        if is_finished {
             self.steps.pop_front();
         }
         self.is_flushing = op == DiskOp::Flush;
@@ -84,274 +86,287 @@ impl Stream {
         self.steps.push_back(Step::Write { offset, data, done: 0 });
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.in_flight == 0 && (self.steps.is_empty() || self.has_failed)
     }
 }
 
-/// Whose request one is.
+/// Indices of the request queues.
 const LOG: usize = 0;
-const BASE: usize = 1;
-const TIDY: usize = 2;
+const CHECKPOINT: usize = 1;
+const DISCARD: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum JobKind {
     Commit,
-    BeginBase,
+    StartCheckpoint,
     Switch,
     Close,
 }
 
-/// What is under way, and how things are if it succeeds.
+/// The job in progress, and the state to adopt if it succeeds.
 #[derive(Debug)]
 struct Job {
-    kind: Kind,
-    head: Option<Head>,
-    end: End,
+    kind: JobKind,
+    superblock: Option<Superblock>,
+    tail: LogTail,
 }
 
-/// What of a base is written.
+/// Progress of the checkpoint being written.
 #[derive(Clone, Copy, Debug)]
-struct Base {
+struct Checkpoint {
     generation: u64,
-    end: End,
+    tail: LogTail,
 }
 
-/// Writes a volume.
+/// Appends transactions to a volume and compacts its log.
 #[derive(Debug)]
-pub struct Writer {
-    head: Head,
+pub struct VolumeWriter {
+    superblock: Superblock,
     slot: u64,
-    /// Heads that were begun, successful or not, have lower ones.
+    /// Greater than the sequence number of every superblock write attempted so far.
     next_sequence: u64,
-    /// A head has failed: nobody knows which one is on the disk.
-    is_unsure: bool,
-    end: End,
-    base: Option<Base>,
+    /// Set while it is unknown which superblock is on disk.
+    superblock_write_failed: bool,
+    tail: LogTail,
+    checkpoint: Option<Checkpoint>,
     job: Option<Job>,
-    streams: [Stream; 3],
+    queues: [RequestQueue; 3],
     requests: BTreeMap<RequestId, (usize, DiskOp)>,
     next_request: RequestId,
 }
 
-impl Writer {
-    /// Goes on at `place`. Its requests are numbered from `next_request` on. `id` is the name of a volume that has none yet.
+impl VolumeWriter {
+    /// Creates a writer that continues at `position` and numbers its requests from `next_request`. `id`
+    /// becomes the volume ID if the volume has none yet.
     #[must_use]
-    pub fn new(place: Place, next_request: RequestId, id: u64) -> Self {
-        let Place { mut head, slot, end } = place;
-        head.id = if head.id == 0 { id } else { head.id };
+    pub fn new(position: LogPosition, next_request: RequestId, id: u64) -> Self {
+        let LogPosition { mut superblock, slot, tail } = position;
+        superblock.id = if superblock.id == 0 { id } else { superblock.id };
         Self {
-            head,
+            superblock,
             slot,
-            next_sequence: head.sequence + 1,
-            is_unsure: false,
-            end,
-            base: None,
+            next_sequence: superblock.sequence + 1,
+            superblock_write_failed: false,
+            tail,
+            checkpoint: None,
             job: None,
-            streams: Default::default(),
+            queues: Default::default(),
             requests: BTreeMap::new(),
             next_request,
         }
     }
 
-    /// The next request for the disk.
+    /// Returns the next disk request to issue.
     pub fn poll_request(&mut self) -> Option<(RequestId, DiskOp)> {
-        let (stream, op) = (0..3).find_map(|stream| Some((stream, self.streams[stream].next()?)))?;
+        let (queue, op) = (0..3).find_map(|queue| Some((queue, self.queues[queue].next()?)))?;
         let request = self.next_request;
         self.next_request += 1;
-        self.requests.insert(request, (stream, op.clone()));
+        self.requests.insert(request, (queue, op.clone()));
         Some((request, op))
     }
 
-    /// The disk has answered.
-    pub fn handle_done(&mut self, request: RequestId, is_done: bool) {
-        let Some((stream, op)) = self.requests.remove(&request) else { return };
-        let stream = &mut self.streams[stream];
-        stream.in_flight -= 1;
-        stream.has_failed |= !is_done;
+    /// Records the completion of a disk request.
+    pub fn handle_completion(&mut self, request: RequestId, succeeded: bool) {
+        let Some((queue, op)) = self.requests.remove(&request) else { return };
+        let queue = &mut self.queues[queue];
+        queue.in_flight -= 1;
+        queue.has_failed |= !succeeded;
         if op == DiskOp::Flush {
-            stream.is_flushing = false;
+            queue.is_flushing = false;
         }
     }
 
-    /// What has been asked and not answered, oldest first.
+    /// Returns the outstanding requests, oldest first.
     pub fn pending(&self) -> impl Iterator<Item = (RequestId, &DiskOp)> {
         self.requests.iter().map(|(&request, (_, op))| (request, op))
     }
 
-    /// Whether a job may begin.
+    /// Returns whether a new job can start.
     #[must_use]
-    pub fn is_free(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.job.is_none()
     }
 
-    /// Whether the job under way has succeeded, once it has ended.
-    pub fn poll_ended(&mut self) -> Option<bool> {
-        if !self.streams[LOG].is_over() {
+    /// Returns whether the current job succeeded, or `None` if no job has just finished.
+    pub fn poll_result(&mut self) -> Option<bool> {
+        if !self.queues[LOG].is_finished() {
             return None;
         }
         let job = self.job.take()?;
-        let is_done = !core::mem::take(&mut self.streams[LOG]).has_failed;
-        if !is_done {
-            self.is_unsure |= job.head.is_some();
-            if job.kind == Kind::Switch {
-                self.base = None;
+        let succeeded = !core::mem::take(&mut self.queues[LOG]).has_failed;
+        if !succeeded {
+            self.superblock_write_failed |= job.superblock.is_some();
+            if job.kind == JobKind::Switch {
+                self.checkpoint = None;
             }
             return Some(false);
         }
-        let before = self.head;
-        if let Some(head) = job.head {
-            (self.head, self.slot, self.is_unsure) = (head, 1 - self.slot, false);
+        let before = self.superblock;
+        if let Some(superblock) = job.superblock {
+            (self.superblock, self.slot, self.superblock_write_failed) = (superblock, 1 - self.slot, false);
         }
         match job.kind {
-            Kind::BeginBase => {
+            JobKind::StartCheckpoint => {
                 let at = area(before.bytes, 1 - before.area).start;
-                self.base = Some(Base { generation: self.head.spent, end: End { number: 1, at } });
+                self.checkpoint =
+                    Some(Checkpoint { generation: self.superblock.max_generation, tail: LogTail { number: 1, at } });
             }
-            Kind::Switch => {
-                let (offset, old) = (area(before.bytes, before.area).start, self.end.at);
+            JobKind::Switch => {
+                let (offset, old) = (area(before.bytes, before.area).start, self.tail.at);
                 if old > offset {
-                    self.streams[TIDY].steps.push_back(Step::Zero { offset, len: old - offset });
+                    self.queues[DISCARD].steps.push_back(Step::Zero { offset, len: old - offset });
                 }
-                self.base = None;
+                self.checkpoint = None;
             }
-            Kind::Commit | Kind::Close => {}
+            JobKind::Commit | JobKind::Close => {}
         }
-        self.end = job.end;
+        self.tail = job.tail;
         Some(true)
     }
 
-    /// A head that replaces the older one.
-    fn write_head(&mut self, change: impl FnOnce(&mut Head)) -> Head {
-        let mut head = Head { sequence: self.next_sequence, solid: self.end.number - 1, ..self.head };
+    /// Queues a superblock that overwrites the older one.
+    fn write_superblock(&mut self, change: impl FnOnce(&mut Superblock)) -> Superblock {
+        let mut superblock =
+            Superblock { sequence: self.next_sequence, last_durable: self.tail.number - 1, ..self.superblock };
         self.next_sequence += 1;
-        change(&mut head);
-        let log = &mut self.streams[LOG];
-        log.write((1 - self.slot) * BLOCK_BYTES, head.to_block());
+        change(&mut superblock);
+        let log = &mut self.queues[LOG];
+        log.write((1 - self.slot) * BLOCK_BYTES, superblock.to_block());
         log.steps.push_back(Step::Flush);
-        head
+        superblock
     }
 
-    /// Where the log may go before the next head, if it ends at `at`.
+    /// Returns the horizon for a log that ends at `at` in area `index`.
     fn horizon(&self, index: u64, at: u64) -> u64 {
-        area(self.head.bytes, index).end.min(at + AHEAD_BYTES)
+        area(self.superblock.bytes, index).end.min(at + HORIZON_STEP_BYTES)
     }
 
-    /// Appends a transaction. `false`: there is no room; a switch makes some.
-    pub fn commit(&mut self, payload: Payload) -> bool {
-        let at = self.end.at + payload.room();
-        if !self.is_free() || at > area(self.head.bytes, self.head.area).end {
+    /// Starts appending a transaction. Returns `false` if a job is running, or if the area is full and needs
+    /// a switch.
+    pub fn commit(&mut self, transaction: Transaction) -> bool {
+        let at = self.tail.at + transaction.padded_len();
+        if !self.is_idle() || at > area(self.superblock.bytes, self.superblock.area).end {
             return false;
         }
-        let horizon = self.horizon(self.head.area, at);
-        let needs_head = self.is_unsure || at > self.head.horizon;
-        let head = needs_head.then(|| self.write_head(|head| head.horizon = horizon.max(head.horizon)));
-        let bytes = payload.seal(self.head.id, self.head.generation, self.end.number, self.end.at);
-        self.streams[LOG].write(self.end.at, bytes);
-        self.streams[LOG].steps.push_back(Step::Flush);
-        let end = End { number: self.end.number + 1, at };
-        self.job = Some(Job { kind: Kind::Commit, head, end });
+        let horizon = self.horizon(self.superblock.area, at);
+        let needs_superblock = self.superblock_write_failed || at > self.superblock.horizon;
+        let superblock = needs_superblock
+            .then(|| self.write_superblock(|superblock| superblock.horizon = horizon.max(superblock.horizon)));
+        let bytes = transaction.encode(self.superblock.id, self.superblock.generation, self.tail.number, self.tail.at);
+        self.queues[LOG].write(self.tail.at, bytes);
+        self.queues[LOG].steps.push_back(Step::Flush);
+        let tail = LogTail { number: self.tail.number + 1, at };
+        self.job = Some(Job { kind: JobKind::Commit, superblock, tail });
         true
     }
 
-    /// Whether the log has become so long that a base is due.
+    /// Returns whether the log is long enough to need a checkpoint.
     #[must_use]
-    pub fn is_crowded(&self) -> bool {
-        let area = area(self.head.bytes, self.head.area);
-        self.end.at - area.start > (area.end - area.start) / 4 * 3
+    pub fn needs_compaction(&self) -> bool {
+        let area = area(self.superblock.bytes, self.superblock.area);
+        self.tail.at - area.start > (area.end - area.start) / 4 * 3
     }
 
-    /// Begins a base. `false`: not yet.
-    pub fn begin_base(&mut self) -> bool {
-        if !self.is_free()
-            || self.base.is_some()
-            || !self.streams[BASE].is_over()
-            || !self.streams[TIDY].is_over()
+    /// Starts a checkpoint. Returns `false` if earlier work must finish first.
+    pub fn start_checkpoint(&mut self) -> bool {
+        if !self.is_idle()
+            || self.checkpoint.is_some()
+            || !self.queues[CHECKPOINT].is_finished()
+            || !self.queues[DISCARD].is_finished()
         {
             return false;
         }
-        (self.streams[BASE], self.streams[TIDY]) = Default::default();
-        let head = Some(self.write_head(|head| head.spent += 1));
-        self.job = Some(Job { kind: Kind::BeginBase, head, end: self.end });
+        (self.queues[CHECKPOINT], self.queues[DISCARD]) = Default::default();
+        let superblock = Some(self.write_superblock(|superblock| superblock.max_generation += 1));
+        self.job = Some(Job { kind: JobKind::StartCheckpoint, superblock, tail: self.tail });
         true
     }
 
-    /// Whether there is one that can still be switched to.
+    /// Returns whether a checkpoint is in progress.
     #[must_use]
-    pub fn has_base(&self) -> bool {
-        self.base.is_some()
+    pub fn has_checkpoint(&self) -> bool {
+        self.checkpoint.is_some()
     }
 
-    /// Whether the next part of the base may come.
+    /// Returns whether the checkpoint can accept another transaction now.
     #[must_use]
-    pub fn wants_base(&self) -> bool {
-        self.base.is_some() && !self.streams[BASE].has_failed && self.streams[BASE].steps.len() < 2
+    pub fn can_append_checkpoint(&self) -> bool {
+        self.checkpoint.is_some() && !self.queues[CHECKPOINT].has_failed && self.queues[CHECKPOINT].steps.len() < 2
     }
 
-    /// Adds a part to the base. `false`: there is no room.
-    pub fn put_base(&mut self, payload: Payload) -> bool {
-        let (id, limit) = (self.head.id, area(self.head.bytes, 1 - self.head.area).end);
-        let Some(Base { generation, end }) = &mut self.base else { return false };
-        let at = end.at + payload.room();
+    /// Appends a transaction to the checkpoint. Returns `false` if it does not fit.
+    pub fn append_checkpoint(&mut self, transaction: Transaction) -> bool {
+        let (id, limit) = (self.superblock.id, area(self.superblock.bytes, 1 - self.superblock.area).end);
+        let Some(Checkpoint { generation, tail }) = &mut self.checkpoint else { return false };
+        let at = tail.at + transaction.padded_len();
         if at > limit {
             return false;
         }
-        self.streams[BASE].write(end.at, payload.seal(id, *generation, end.number, end.at));
-        *end = End { number: end.number + 1, at };
+        self.queues[CHECKPOINT].write(tail.at, transaction.encode(id, *generation, tail.number, tail.at));
+        *tail = LogTail { number: tail.number + 1, at };
         true
     }
 
-    /// Whether all that was put into the base has been written; `Some(false)`: it has failed.
+    /// Returns whether the checkpoint's writes succeeded, or `None` if there is no checkpoint or writes are
+    /// pending.
     #[must_use]
-    pub fn is_base_written(&self) -> Option<bool> {
-        let stream = &self.streams[BASE];
-        (self.base.is_some() && stream.is_over()).then_some(!stream.has_failed)
+    pub fn checkpoint_result(&self) -> Option<bool> {
+        let queue = &self.queues[CHECKPOINT];
+        (self.checkpoint.is_some() && queue.is_finished()).then_some(!queue.has_failed)
     }
 
-    /// Gives a base up.
-    pub fn drop_base(&mut self) {
-        self.base = None;
-        self.streams[BASE].steps.clear();
+    /// Abandons the checkpoint.
+    pub fn abort_checkpoint(&mut self) {
+        self.checkpoint = None;
+        self.queues[CHECKPOINT].steps.clear();
     }
 
-    /// The base is written: adds what has changed since it was begun, and lets the volume go on there. `false`: no room.
-    pub fn switch(&mut self, payload: Payload) -> bool {
-        let index = 1 - self.head.area;
-        let is_ready = self.is_free() && self.is_base_written() == Some(true);
-        let Some(Base { generation, end }) = self.base.filter(|_| is_ready) else { return false };
-        let at = end.at + payload.room();
-        if at > area(self.head.bytes, index).end {
+    /// Appends the changes made since the checkpoint started, and makes its area current. Returns `false` if
+    /// the checkpoint is not ready or the changes do not fit.
+    pub fn switch_area(&mut self, transaction: Transaction) -> bool {
+        let index = 1 - self.superblock.area;
+        let is_ready = self.is_idle() && self.checkpoint_result() == Some(true);
+        let Some(Checkpoint { generation, tail }) = self.checkpoint.filter(|_| is_ready) else { return false };
+        let at = tail.at + transaction.padded_len();
+        if at > area(self.superblock.bytes, index).end {
             return false;
         }
-        let log = &mut self.streams[LOG];
-        log.write(end.at, payload.seal(self.head.id, generation, end.number, end.at));
+        let log = &mut self.queues[LOG];
+        log.write(tail.at, transaction.encode(self.superblock.id, generation, tail.number, tail.at));
         log.steps.push_back(Step::Flush);
-        let (solid, horizon) = (end.number, self.horizon(index, at));
-        let head = self.write_head(|head| {
-            (head.area, head.generation, head.solid, head.horizon) = (index, generation, solid, horizon);
+        let (last_durable, horizon) = (tail.number, self.horizon(index, at));
+        let superblock = self.write_superblock(|superblock| {
+            (superblock.area, superblock.generation, superblock.last_durable, superblock.horizon) =
+                (index, generation, last_durable, horizon);
         });
-        self.job =
-            Some(Job { kind: Kind::Switch, head: Some(head), end: End { number: end.number + 1, at } });
+        self.job = Some(Job {
+            kind: JobKind::Switch,
+            superblock: Some(superblock),
+            tail: LogTail { number: tail.number + 1, at },
+        });
         true
     }
 
-    /// Says that the log ends here, so that who reads it need not look further. `false`: there is nothing to say, or something
-    /// is under way.
+    /// Records the exact end of the log, so that readers need not scan further. Returns `false` if it is
+    /// already recorded or work is in progress.
     pub fn close(&mut self) -> bool {
-        if !self.is_free() || !self.requests.is_empty() || !self.is_unsure && self.head.horizon == self.end.at
+        if !self.is_idle()
+            || !self.requests.is_empty()
+            || !self.superblock_write_failed && self.superblock.horizon == self.tail.at
         {
             return false;
         }
-        let at = self.end.at;
-        let head = Some(self.write_head(|head| head.horizon = at));
-        self.job = Some(Job { kind: Kind::Close, head, end: self.end });
+        let at = self.tail.at;
+        let superblock = Some(self.write_superblock(|superblock| superblock.horizon = at));
+        self.job = Some(Job { kind: JobKind::Close, superblock, tail: self.tail });
         true
     }
 
-    /// A number that differs where two volumes do, before long.
+    /// Returns a hash of the writer's position, for divergence detection.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        let words = [self.next_request, self.end.at, self.end.number, self.next_sequence];
-        words.iter().fold(self.head.generation, |sum, word| sum.wrapping_mul(0x100_0000_01b3) ^ word)
+        let words = [self.next_request, self.tail.at, self.tail.number, self.next_sequence];
+        words.iter().fold(self.superblock.generation, |hash, word| hash.wrapping_mul(0x100_0000_01b3) ^ word)
     }
 }

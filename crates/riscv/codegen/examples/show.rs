@@ -1,8 +1,8 @@
-//! Shows what guest code becomes: `show FILE OFFSET` translates the region at an offset of a file (numbers as 0x…) as if
-//! the file's bytes were a page, and prints guest and host code side by side in turn.
+//! `show FILE OFFSET` translates the region at `OFFSET` (decimal or 0x…) in `FILE` and prints the guest and
+//! host code interleaved.
 
 use iced_x86::{Decoder, DecoderOptions, Formatter, GasFormatter, Instruction};
-use pollux_codegen::{Features, Manner, Region, stubs, translate};
+use pollux_codegen::{HostFeatures, Region, TranslateOptions, stubs, translate};
 use pollux_isa::{decode, decode_compressed, disasm, is_compressed};
 
 fn number(text: &str) -> usize {
@@ -12,7 +12,7 @@ fn number(text: &str) -> usize {
     }
 }
 
-fn guest(page: &[u8; 4096], from: u16, to: u16) {
+fn print_guest(page: &[u8; 4096], from: u16, to: u16) {
     let mut at = usize::from(from);
     while at < usize::from(to) {
         let low = u16::from_le_bytes([page[at], page[at + 1]]);
@@ -29,7 +29,7 @@ fn guest(page: &[u8; 4096], from: u16, to: u16) {
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
-    let bytes = std::fs::read(&args[1]).expect("a file");
+    let bytes = std::fs::read(&args[1]).expect("read the file");
     let offset = number(&args[2]);
     let mut page = [0; 4096];
     let from = offset & !0xfff;
@@ -41,7 +41,7 @@ fn main() {
         (offset & 0xfff) as u16,
         (code.len() as u32, 1 << 20),
         &stubs,
-        Manner { features: Features::ALL, grouped: true, upper: false },
+        TranslateOptions { features: HostFeatures::ALL, share_checks: true, upper_half: false },
         &|_| None,
         None,
     );
@@ -50,19 +50,19 @@ fn main() {
     print(&page, &region, &region.cold, 1 << 20);
 }
 
-fn print(page: &[u8; 4096], region: &Region, bytes: &[u8], place: u64) {
+fn print(page: &[u8; 4096], region: &Region, bytes: &[u8], address: u64) {
     let mut formatter = GasFormatter::new();
-    let mut decoder = Decoder::with_ip(64, bytes, place, DecoderOptions::NONE);
+    let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
     let mut instruction = Instruction::default();
     while decoder.can_decode() {
         decoder.decode_out(&mut instruction);
-        let place = instruction.ip() as u32;
-        if let Some(at) = region.entries.iter().position(|entry| entry.1 == place) {
+        let address = instruction.ip() as u32;
+        if let Some(at) = region.entries.iter().position(|entry| entry.1 == address) {
             println!();
-            guest(page, region.ranges[at].0, region.ranges[at].1);
+            print_guest(page, region.ranges[at].0, region.ranges[at].1);
         }
         let mut text = String::new();
         formatter.format(&instruction, &mut text);
-        println!("        {place:6x}  {text}");
+        println!("        {address:6x}  {text}");
     }
 }

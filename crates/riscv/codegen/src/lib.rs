@@ -1,23 +1,23 @@
-//! From guest instructions to x86-64: bytes, and tables of where they are entered. It executes none of them.
+//! Translates RISC-V guest instructions to x86-64 code and entry tables. This crate executes nothing.
 //!
-//! The contract between translated code and whoever runs it (`pollux-jit`):
+//! The contract with the runtime (`pollux-jit`):
 //!
-//! - Code memory is one range. [`stubs`] makes what lies at its beginning, [`translate`] what is added to it. All
-//!   positions are offsets in it.
-//! - A translation is of one *region* of one page: instructions reached from an entry without leaving the page. It
-//!   knows its page by the physical bytes, and its virtual address by [`state::PAGE_BASE`], so that one translation
-//!   serves every address space.
-//! - [`state`] says which host registers hold what, and what the engine's words in the hart mean.
-//! - Translated code does the frequent things. For all else it calls the *step* stub, which lets the interpreter
-//!   execute that one instruction and goes on if that was all that happened.
+//! - Code memory is one range, and all positions are offsets in it. [`stubs`] generates its start and
+//!   [`translate`] appends to it.
+//! - A translation covers a *region*: the instructions reachable from an entry within one page. It depends
+//!   only on the page's bytes and reads its virtual address from [`state::PAGE_BASE`], so it serves every
+//!   address space.
+//! - [`state`] defines the host register assignment and the *engine words*, the runtime's 64-bit slots in the
+//!   hart.
+//! - Translated code handles the common cases. Otherwise it calls the *step* stub, which interprets one
+//!   instruction and resumes the block if possible.
 //!
-//! Invariant (DESIGN 2.3): the budget in [`state::BUDGET`] is exact wherever something outside could look: each block
-//! takes its instructions off at its beginning, or does not begin; a step inside a block knows how many of them have
-//! not been executed.
+//! Invariant: the instruction budget in [`state::BUDGET`] is exact whenever it is observable. A block
+//! subtracts its instructions on entry or does not run, and each step knows how many of them have not
+//! executed.
 //!
-//! Map: `asm` the assembler; [`state`] registers and words; `stubs` what all translations share; `region` translates:
-//! `block` finds blocks and makes an immutable plan of each, `emit` makes bytes of the plan. Nothing in `block` knows
-//! of bytes, and nothing in `emit` changes a plan.
+//! `block` builds an immutable plan for each block, and `emit` turns plans into code with the assembler
+//! `asm`. `region` drives both. `stubs` holds the code that all translations share.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -34,12 +34,13 @@ mod stubs;
 #[cfg(test)]
 mod step_tests;
 
-pub use block::find::Behind;
-pub use region::{Features, Link, Manner, REGION_BYTES_MAX, Region, translate};
+pub use block::find::NextPage;
+pub use region::{HostFeatures, Link, MAX_REGION_BYTES, Region, TranslateOptions, translate};
 pub use stubs::{Stubs, stubs};
 
-/// The bytes that, written at `place`, make the jump there lead to `target`; both are offsets in code memory.
+/// Returns the displacement to write at `position` so that the jump there goes to `target`. Both are offsets
+/// in code memory.
 #[must_use]
-pub fn jump_to(place: u32, target: u32) -> [u8; 4] {
-    asm::displacement(place, target)
+pub fn jump_to(position: u32, target: u32) -> [u8; 4] {
+    asm::displacement(position, target)
 }

@@ -1,82 +1,83 @@
-//! Translating a region: the blocks that an entry reaches without leaving its page. They are planned (`block`), and
-//! emitted (`emit`).
+//! Translates a region: the blocks reachable from an entry within its page. `block` plans them and `emit`
+//! generates the code.
 
-use crate::block::find::{Behind, Source};
+use crate::block::find::{NextPage, PageSource};
 use crate::block::plan::plan;
-use crate::emit::{self, Target};
+use crate::emit::{self, EmitContext};
 use crate::stubs::Stubs;
 use alloc::vec::Vec;
 
-/// So many bytes, at most, either part of a translation has.
-pub const REGION_BYTES_MAX: usize = 1 << 20;
+/// Upper bound on the size of a region's hot code, and of its cold code.
+pub const MAX_REGION_BYTES: usize = 1 << 20;
 
-/// What the host can do that not every x86-64 can. Results never depend on it.
+/// Optional x86-64 features. They never affect results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Features {
+pub struct HostFeatures {
     /// FMA3: fused multiply-add.
     pub fma: bool,
     /// `popcnt`.
     pub popcnt: bool,
-    /// PCLMULQDQ: products without carries.
+    /// PCLMULQDQ: carry-less multiplication.
     pub pclmulqdq: bool,
 }
 
-impl Features {
-    /// All that translations can make use of.
+impl HostFeatures {
+    /// All features that translations can use.
     pub const ALL: Self = Self { fma: true, popcnt: true, pclmulqdq: true };
 }
 
-/// A jump that leaves its region for a block of the same page that is not translated yet. Until it is patched
-/// ([`crate::jump_to`]) it leaves translated code.
+/// A jump to an untranslated block in the same page. It exits translated code until it is patched with
+/// [`crate::jump_to`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Link {
-    /// Where in the page it leads.
+    /// The target's page offset.
     pub target: u16,
-    /// Where its displacement lies.
-    pub place: u32,
+    /// The offset of the displacement in code memory.
+    pub position: u32,
 }
 
 /// A translated region.
 #[derive(Debug)]
 pub struct Region {
-    /// Its code.
+    /// The hot code.
     pub bytes: Vec<u8>,
-    /// What of its code is rarely needed, so that the rest lies close together.
+    /// The slow paths, kept apart so that the hot code stays dense.
     pub cold: Vec<u8>,
-    /// Entries: where in the page, and where in code memory.
+    /// Entry points as (page offset, code offset).
     pub entries: Vec<(u16, u32)>,
     /// Jumps to be patched when their targets are translated.
     pub links: Vec<Link>,
-    /// The pieces of the page that were read: first byte, and one past the last.
+    /// The half-open byte ranges of the page that were translated.
     pub ranges: Vec<(u16, u16)>,
 }
 
-/// What a translation is to be like. Results never depend on it.
+/// Translation options. They never affect results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Manner {
-    /// What of the host it may use.
-    pub features: Features,
-    /// Accesses may share checks. Without, each proves its own address, which is what code needs that is entered in the
-    /// middle of a block because such a check failed.
-    pub grouped: bool,
-    /// The half of the address space in which the code, and so most of what it accesses, is likely to lie: the upper one.
-    pub upper: bool,
+pub struct TranslateOptions {
+    /// The host features to use.
+    pub features: HostFeatures,
+    /// Whether accesses may share address checks. Disable this for code entered mid-block after a shared
+    /// check failed.
+    pub share_checks: bool,
+    /// Whether the code, and so most of its data, is probably in the upper half of the address space.
+    pub upper_half: bool,
 }
 
-/// Translates the region of `page` that begins at offset `entry`, to be placed at the offsets `bases` of code memory, its
-/// [`Region::bytes`] and its [`Region::cold`]. `known` says where blocks of the page that were translated before begin;
-/// `behind`, if the entry is the page's last halfword, what follows there: without, an instruction that ends in the next
-/// page is a step.
+/// Translates the region of `page` that starts at `entry`.
+///
+/// `bases` are the code memory offsets for [`Region::bytes`] and [`Region::cold`]. `known` looks up
+/// previously translated blocks of the page. `next_page` is needed only if `entry` is the last halfword;
+/// without it, a page-crossing instruction is interpreted.
 #[must_use]
 pub fn translate(
     page: &[u8; 4096],
     entry: u16,
     bases: (u32, u32),
     stubs: &Stubs,
-    manner: Manner,
+    options: TranslateOptions,
     known: &dyn Fn(u16) -> Option<u32>,
-    behind: Option<Behind>,
+    next_page: Option<NextPage>,
 ) -> Region {
-    let blocks = plan(&Source { page, behind }, entry, manner, known);
-    emit::region(&blocks, bases, Target { stubs, half: usize::from(manner.upper) }, known)
+    let blocks = plan(&PageSource { page, next_page }, entry, options, known);
+    emit::region(&blocks, bases, EmitContext { stubs, half: usize::from(options.upper_half) }, known)
 }

@@ -1,68 +1,69 @@
-//! What the translator makes of typical blocks, as text that a change of it can be reviewed by: `blocks/*.txt`.
+//! Golden tests: the generated code for typical blocks, in `blocks/*.txt`.
 //!
-//! A file is a comment, the guest's code, and the host's code for it. The guest's words are the input (the text behind
-//! them is a disassembly), the rest is output: a difference fails, and `POLLUX_BLESS=1 cargo test -p pollux-codegen
-//! --test blocks` writes the files anew, for `git diff` to show what has changed. For a new block write the comment,
-//! `guest:` and the words, four or eight hexadecimal digits a line. Lines `with: …` between comment and code say what is
-//! unusual: `no-fma`, `no-popcnt`, `no-pclmulqdq`, `ungrouped`, `upper` (half of the address space), `at=OFFSET` in the
-//! page, `behind=HALFWORD` of the next page, `known=OFFSET:PLACE` of a block that was translated before; all in hexadecimal.
+//! Each file has a comment, the guest code and the host code. The guest words are the input and the rest is
+//! output. `POLLUX_BLESS=1 cargo test -p pollux-codegen --test blocks` regenerates the files.
 //!
-//! Operands on the hart and on the engine's words have names: `x5`, `f10`, `pc`, and those of `codegen::state`.
+//! To add a block, write a comment, `guest:` and one word per line (four or eight hex digits). Optional
+//! `with: …` lines before `guest:` set options, with numbers in hex: `no-fma`, `no-popcnt`, `no-pclmulqdq`,
+//! `ungrouped`, `upper` (address space half), `at=OFFSET` (in the page), `behind=HALFWORD` (start of the next
+//! page) and `known=OFFSET:POSITION` (an already translated block).
+//!
+//! Listings show hart fields and engine words by name, such as `x5`, `f10`, `pc` and `PAGE_BASE`.
 
 use iced_x86::{Decoder, DecoderOptions, Formatter, GasFormatter, MemorySize, Register};
-use pollux_codegen::{Behind, Features, Manner, Stubs, state, stubs, translate};
+use pollux_codegen::{HostFeatures, NextPage, Stubs, TranslateOptions, state, stubs, translate};
 use pollux_riscv::engine::layout;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// Where the block is in its page: not at its beginning, so that jumps back have somewhere to go.
+/// The default entry offset, which leaves space for backward jumps.
 const ENTRY: u16 = 0x100;
 const PAGE: usize = 4096;
-/// Cold code lies far behind, as in code memory.
+/// The offset of cold code, far from the hot code as in real code memory.
 const COLD: u32 = 1 << 24;
 
-fn folder() -> PathBuf {
+fn listings_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/blocks")
 }
 
-/// What is unusual about a listing.
-struct With {
-    manner: Manner,
+/// The `with:` options of a listing.
+struct ListingOptions {
+    options: TranslateOptions,
     at: u16,
-    behind: Option<Behind>,
+    next_page: Option<NextPage>,
     known: Vec<(u16, u32)>,
 }
 
-impl With {
-    fn read(comment: &str) -> Self {
+impl ListingOptions {
+    fn parse(comment: &str) -> Self {
         let hexadecimal = |text: &str| u32::from_str_radix(text, 16).expect("hexadecimal digits");
-        let manner = Manner { features: Features::ALL, grouped: true, upper: false };
-        let mut with = Self { manner, at: ENTRY, behind: None, known: Vec::new() };
+        let options = TranslateOptions { features: HostFeatures::ALL, share_checks: true, upper_half: false };
+        let mut listing_options = Self { options, at: ENTRY, next_page: None, known: Vec::new() };
         for word in comment.lines().filter_map(|line| line.strip_prefix("with: ")) {
             match word.split_once('=') {
-                None if word == "no-fma" => with.manner.features.fma = false,
-                None if word == "no-popcnt" => with.manner.features.popcnt = false,
-                None if word == "no-pclmulqdq" => with.manner.features.pclmulqdq = false,
-                None if word == "ungrouped" => with.manner.grouped = false,
-                None if word == "upper" => with.manner.upper = true,
-                Some(("at", offset)) => with.at = hexadecimal(offset) as u16,
+                None if word == "no-fma" => listing_options.options.features.fma = false,
+                None if word == "no-popcnt" => listing_options.options.features.popcnt = false,
+                None if word == "no-pclmulqdq" => listing_options.options.features.pclmulqdq = false,
+                None if word == "ungrouped" => listing_options.options.share_checks = false,
+                None if word == "upper" => listing_options.options.upper_half = true,
+                Some(("at", offset)) => listing_options.at = hexadecimal(offset) as u16,
                 Some(("behind", half)) => {
                     let half = hexadecimal(half) as u16;
-                    with.behind = Some(Behind { page: 7, ram_offset: 0x5000, half });
+                    listing_options.next_page = Some(NextPage { page: 7, ram_offset: 0x5000, half });
                 }
                 Some(("known", block)) => {
-                    let (offset, place) = block.split_once(':').expect("OFFSET:PLACE");
-                    with.known.push((hexadecimal(offset) as u16, hexadecimal(place)));
+                    let (offset, position) = block.split_once(':').expect("OFFSET:POSITION");
+                    listing_options.known.push((hexadecimal(offset) as u16, hexadecimal(position)));
                 }
-                _ => panic!("with: {word}?"),
+                _ => panic!("unknown option: {word}"),
             }
         }
-        with
+        listing_options
     }
 }
 
-/// The comment, and the guest's code.
+/// Parses a listing's comment and guest code.
 fn read(text: &str) -> (String, Vec<u8>) {
     let (comment, rest) = text.split_once("guest:\n").expect("a line `guest:`");
     let mut code = Vec::new();
@@ -72,13 +73,13 @@ fn read(text: &str) -> (String, Vec<u8>) {
         match word.len() {
             4 => code.extend((number as u16).to_le_bytes()),
             8 => code.extend(number.to_le_bytes()),
-            _ => panic!("{word}: four or eight digits"),
+            _ => panic!("{word}: expected four or eight digits"),
         }
     }
     (comment.to_owned(), code)
 }
 
-/// The guest's words, with what they mean.
+/// Disassembles the guest code.
 fn guest(code: &[u8]) -> String {
     let mut text = String::new();
     let mut at = 0;
@@ -101,8 +102,8 @@ fn guest(code: &[u8]) -> String {
     text
 }
 
-/// Names of engine words that listings have; one that is not here is shown by its number.
-const WORDS: [(usize, &str); 27] = [
+/// Engine word names in listings. Other words appear by number.
+const ENGINE_WORD_NAMES: [(usize, &str); 27] = [
     (state::PAGE_BASE, "PAGE_BASE"),
     (state::BUDGET, "BUDGET"),
     (state::TABLE, "TABLE"),
@@ -113,17 +114,17 @@ const WORDS: [(usize, &str); 27] = [
     (state::CLEAN, "CLEAN"),
     (state::RAM, "RAM"),
     (state::FLAGS, "FLAGS"),
-    (state::SHORT, "SHORT"),
+    (state::BUDGET_EXHAUSTED, "SHORT"),
     (state::SUPERVISOR, "SUPERVISOR"),
-    (state::ZERO, "ZERO"),
-    (state::LINES, "LINES"),
+    (state::CBO_ZERO, "ZERO"),
+    (state::INTERRUPT_LINES, "LINES"),
     (state::PAGES, "PAGES"),
     (state::PAGES_LEN, "PAGES_LEN"),
     (state::CODE, "CODE"),
     (state::TABLE_CONTEXT, "TABLE_CONTEXT"),
-    (state::MISSED, "MISSED"),
-    (state::MISSED_AT, "MISSED_AT"),
-    (state::AGAIN, "AGAIN"),
+    (state::TLB_MISS, "MISSED"),
+    (state::TLB_MISS_ADDRESS, "MISSED_AT"),
+    (state::RETRY, "AGAIN"),
     (state::NAN_DOUBLE, "NAN_DOUBLE"),
     (state::NAN_SINGLE, "NAN_SINGLE"),
     (state::TIME_STEPS, "TIME_STEPS"),
@@ -132,7 +133,7 @@ const WORDS: [(usize, &str); 27] = [
     (state::FFLAGS_OF, "FFLAGS_OF"),
 ];
 
-/// What of the hart lies `displacement` from rbp.
+/// Names the hart field at `displacement` from rbp.
 fn operand(displacement: i64) -> String {
     let at = state::REGISTERS as i64 + displacement;
     let index = |base: usize, len: usize| {
@@ -146,7 +147,7 @@ fn operand(displacement: i64) -> String {
         return format!("f{number}");
     }
     if let Some(number) = index(layout::ENGINE, layout::ENGINE_WORDS) {
-        let name = WORDS.iter().find(|(word, _)| *word == number).map(|&(_, name)| name.to_owned());
+        let name = ENGINE_WORD_NAMES.iter().find(|(word, _)| *word == number).map(|&(_, name)| name.to_owned());
         return name.unwrap_or_else(|| match number {
             state::LOAD_TAGS..32 => format!("LOAD_TAGS[{number}]"),
             state::STORE_TAGS..64 => format!("STORE_TAGS[{}]", number - 32),
@@ -179,11 +180,11 @@ fn operand(displacement: i64) -> String {
         (layout::FETCH_MIXES, "fetch_mixes[0]"),
         (layout::FETCH_CONTEXTS, "fetch_contexts[0]"),
     ];
-    let name = named.iter().find(|(place, _)| *place as i64 == at).map(|&(_, name)| name.to_owned());
+    let name = named.iter().find(|(position, _)| *position as i64 == at).map(|&(_, name)| name.to_owned());
     name.unwrap_or_else(|| "hart".to_owned())
 }
 
-/// Instructions as text, with labels for what is jumped to.
+/// Disassembles host code, with labels for jump targets.
 fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
     let mut formatter = GasFormatter::new();
     let mut text = String::new();
@@ -197,9 +198,7 @@ fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
             let target = instruction.near_branch_target();
             let name = labels.get(&target).cloned().unwrap_or_else(|| "?".to_owned());
             line = format!("{} {name}", line.split_whitespace().next().unwrap_or_default());
-        } else if instruction.memory_base() == Register::RBP
-            && instruction.memory_size() != MemorySize::Unknown
-        {
+        } else if instruction.memory_base() == Register::RBP && instruction.memory_size() != MemorySize::Unknown {
             let displacement = instruction.memory_displacement64() as i64;
             let open = line.find("(%rbp").expect("a memory operand");
             let digits = line[..open].rfind([' ', ',', '*']).map_or(0, |at| at + 1);
@@ -212,7 +211,7 @@ fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
     text
 }
 
-/// Every jump's target gets a name: a stub's, a block's, or a number in the order of places.
+/// Labels each jump target with a stub name, a block name or a sequence number.
 fn labels(region: &pollux_codegen::Region, base: u32, stubs: &Stubs) -> BTreeMap<u64, String> {
     let mut labels = BTreeMap::new();
     let parts = [(&region.bytes, base), (&region.cold, COLD)];
@@ -227,56 +226,69 @@ fn labels(region: &pollux_codegen::Region, base: u32, stubs: &Stubs) -> BTreeMap
     for (number, label) in labels.values_mut().enumerate() {
         *label = format!("L{number}");
     }
-    for (offset, place) in &region.entries {
-        labels.insert(u64::from(*place), format!("block_{offset:x}"));
+    for (offset, position) in &region.entries {
+        labels.insert(u64::from(*position), format!("block_{offset:x}"));
     }
-    for (name, place) in stubs.names() {
-        labels.insert(u64::from(place), name.to_owned());
+    for (name, position) in stubs.names() {
+        labels.insert(u64::from(position), name.to_owned());
     }
     labels
 }
 
-/// The whole file, as it ought to be.
+/// Returns the expected content of a listing file.
 fn listing(text: &str) -> String {
     let (comment, code) = read(text);
     let mut page = [0; PAGE];
-    let with = With::read(&comment);
-    page[usize::from(with.at)..][..code.len()].copy_from_slice(&code);
+    let listing_options = ListingOptions::parse(&comment);
+    page[usize::from(listing_options.at)..][..code.len()].copy_from_slice(&code);
     let (shared, stubs) = stubs();
     let base = shared.len() as u32;
-    let known = |offset| with.known.iter().find(|block| block.0 == offset).map(|block| block.1);
-    let region = translate(&page, with.at, (base, COLD), &stubs, with.manner, &known, with.behind);
+    let known = |offset| listing_options.known.iter().find(|block| block.0 == offset).map(|block| block.1);
+    let region = translate(
+        &page,
+        listing_options.at,
+        (base, COLD),
+        &stubs,
+        listing_options.options,
+        &known,
+        listing_options.next_page,
+    );
     let mut labels = labels(&region, base, &stubs);
-    labels.extend(with.known.iter().map(|(offset, place)| (u64::from(*place), format!("known_{offset:x}"))));
+    labels.extend(
+        listing_options.known.iter().map(|(offset, position)| (u64::from(*position), format!("known_{offset:x}"))),
+    );
     let (hot, cold) = (host(&region.bytes, base, &labels), host(&region.cold, COLD, &labels));
     format!("{comment}guest:\n{}\nhost:\n{hot}\nhost, cold:\n{cold}", guest(&code))
 }
 
 #[test]
-fn typical_blocks_are_translated_as_they_were_when_somebody_last_looked() {
+fn listings_match_golden_files() {
     let mut changed = Vec::new();
-    let mut files: Vec<_> =
-        std::fs::read_dir(folder()).expect("a folder").map(|entry| entry.expect("an entry").path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(listings_dir())
+        .expect("list the directory")
+        .map(|entry| entry.expect("read the directory entry").path())
+        .collect();
     files.sort();
-    assert!(files.len() >= 10, "the listings are not there");
+    assert!(files.len() >= 10, "listings are missing");
     for path in files {
-        // Git may have changed the ends of lines.
-        let text = std::fs::read_to_string(&path).expect("a listing").replace('\r', "");
-        let wanted = listing(&text);
-        if text == wanted {
+        // Git may have converted the line endings.
+        let text = std::fs::read_to_string(&path).expect("read the listing").replace('\r', "");
+        let expected = listing(&text);
+        if text == expected {
             continue;
         }
         if std::env::var_os("POLLUX_BLESS").is_some() {
-            std::fs::write(&path, wanted).expect("a listing is written");
+            std::fs::write(&path, expected).expect("write the listing");
             continue;
         }
-        let differs = text.lines().zip(wanted.lines()).position(|(is, was)| is != was);
+        let differs =
+            text.lines().zip(expected.lines()).position(|(actual_line, expected_line)| actual_line != expected_line);
         changed.push(format!("{}:{}", path.display(), differs.unwrap_or(text.lines().count()) + 1));
     }
     assert!(
         changed.is_empty(),
-        "the translator makes other code. Look at it: POLLUX_BLESS=1 cargo test -p pollux-codegen --test blocks \
-         && git diff crates/riscv/codegen/tests/blocks\n{}",
+        "the generated code changed; review it with: POLLUX_BLESS=1 cargo test -p pollux-codegen \
+         --test blocks && git diff crates/riscv/codegen/tests/blocks\n{}",
         changed.join("\n")
     );
 }

@@ -1,10 +1,10 @@
-//! The 16-bit encodings of C for RV64 with D, of Zcb and Zcmop, and the 32-bit instruction each stands for.
+//! The 16-bit encodings of C (for RV64 with D), Zcb and Zcmop, and their 32-bit expansions.
 //!
-//! Invariant: executing the expansion is executing the instruction, but for its length. Reserved encodings and
-//! the all-zero halfword expand to nothing; hints expand to their harmless base instruction.
-//! Source: volume I, chapters "C" Extension, tables of the three quadrants, in their order; "Zc*"; "Zimop".
+//! An expansion behaves exactly like the compressed instruction, except for its length. Reserved encodings
+//! and the all-zero halfword have no expansion. Hints expand to a base instruction without effect. Source:
+//! volume I, chapters "C" Extension (tables of the three quadrants, in order), "Zc*" and "Zimop".
 
-/// How the fields of a compressed instruction become those of its expansion.
+/// How the fields of a compressed instruction map to those of its expansion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Shape {
     Addi4spn,
@@ -30,12 +30,12 @@ enum Shape {
     Add,
     StoreDSp(u32),
     StoreWSp,
-    /// `op rd', uimm2(rs1')`: funct3 of the load.
+    /// `op rd', uimm2(rs1')`. Holds funct3 of the load.
     LoadByte(u32),
     LoadHalf(u32),
     StoreByte,
     StoreHalf,
-    /// `op rd', rd'` with everything else in this word.
+    /// `op rd', rd'`. Holds the expansion with zero register fields.
     Unary(u32),
     Nop,
 }
@@ -43,11 +43,11 @@ enum Shape {
 /// One 16-bit encoding.
 #[derive(Clone, Copy, Debug)]
 pub struct CompressedInfo {
-    /// Its mnemonic.
+    /// Assembly mnemonic.
     pub name: &'static str,
-    /// Bits that identify it.
+    /// Bits that identify the instruction.
     pub mask: u16,
-    /// What they must be.
+    /// Required value of the bits in `mask`.
     pub value: u16,
     shape: Shape,
 }
@@ -56,7 +56,7 @@ const fn row(name: &'static str, mask: u16, value: u16, shape: Shape) -> Compres
     CompressedInfo { name, mask, value, shape }
 }
 
-/// Every 16-bit encoding; where two match, the first counts.
+/// All 16-bit encodings. The first match wins.
 pub const COMPRESSED: &[CompressedInfo] = &[
     // Quadrant 0
     row("c.addi4spn", 0xe003, 0x0000, Shape::Addi4spn),
@@ -126,7 +126,7 @@ fn s_type(op: u32, funct3: u32, rs1: u32, rs2: u32, imm: u32) -> u32 {
     op | (imm & 31) << 7 | funct3 << 12 | rs1 << 15 | rs2 << 20 | imm >> 5 << 25
 }
 
-/// The row and the 32-bit word that `half` stands for; `None` if it is reserved.
+/// Returns the table row and the 32-bit expansion of `half`, or `None` if the encoding is reserved.
 #[must_use]
 pub fn expand(half: u16) -> Option<(&'static CompressedInfo, u32)> {
     let info = COMPRESSED.iter().find(|info| half & info.mask == info.value)?;

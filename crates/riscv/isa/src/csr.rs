@@ -1,13 +1,13 @@
-//! Control and status registers: numbers and names, in the order of the privileged specification.
+//! Numbers and names of the control and status registers, in the order of the privileged specification.
 //!
-//! Source: volume II (20240411), tables "Currently allocated RISC-V ... CSR addresses"; Sstc; envcfg.
-//! Not here: which of them a hart has and what they hold (`pollux-riscv`'s `hart::csr`).
+//! Source: volume II (20240411), tables "Currently allocated RISC-V ... CSR addresses"; Sstc; envcfg. The
+//! registers are implemented in `hart::csr` of `pollux-riscv`.
 
 macro_rules! csrs {
     ($($constant:ident $number:literal $name:literal;)*) => {
         $(#[doc = concat!("`", $name, "`")] pub const $constant: u16 = $number;)*
 
-        /// Numbers and names, rising within each privilege level.
+        /// Numbers and names, in ascending order within each privilege level.
         pub const CSRS: &[(u16, &str)] = &[$(($number, $name),)*];
     };
 }
@@ -60,18 +60,18 @@ csrs! {
 
 /// The first of `hpmcounter3` to `hpmcounter31`.
 pub const HPMCOUNTER3: u16 = 0xc03;
-/// The last of them.
+/// The last of `hpmcounter3` to `hpmcounter31`.
 pub const HPMCOUNTER31: u16 = 0xc1f;
 /// The first of `mhpmcounter3` to `mhpmcounter31`.
 pub const MHPMCOUNTER3: u16 = 0xb03;
-/// The last of them.
+/// The last of `mhpmcounter3` to `mhpmcounter31`.
 pub const MHPMCOUNTER31: u16 = 0xb1f;
 /// The first of `mhpmevent3` to `mhpmevent31`.
 pub const MHPMEVENT3: u16 = 0x323;
-/// The last of them.
+/// The last of `mhpmevent3` to `mhpmevent31`.
 pub const MHPMEVENT31: u16 = 0x33f;
 
-/// The name of a CSR, if it has one here.
+/// Returns the name of a CSR, or `None` if it is not in [`CSRS`].
 #[must_use]
 pub fn name(number: u16) -> Option<&'static str> {
     CSRS.iter().find(|(n, _)| *n == number).map(|(_, name)| *name)

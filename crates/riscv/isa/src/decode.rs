@@ -1,7 +1,7 @@
-//! From instruction words to [`Inst`].
+//! Decodes instruction words into [`Inst`].
 //!
-//! Invariant: decoding is total and pure; a word that no row of the table matches is `None`, which a hart
-//! reports as an illegal instruction. Source: volume I, "Immediate Encoding Variants".
+//! Decoding is a total, pure function. A word that matches no table row yields `None`, which a hart reports
+//! as an illegal instruction. Source: volume I, "Immediate Encoding Variants".
 
 use crate::compressed::expand;
 use crate::table::{Format, OPCODES, Opcode};
@@ -9,9 +9,9 @@ use crate::table::{Format, OPCODES, Opcode};
 /// A decoded instruction. Fields that the format does not have are zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Inst {
-    /// What it does.
+    /// The operation.
     pub opcode: Opcode,
-    /// Its length in bytes: 2 or 4.
+    /// Length in bytes: 2 or 4.
     pub len: u8,
     /// Destination register.
     pub rd: u8,
@@ -21,13 +21,13 @@ pub struct Inst {
     pub rs2: u8,
     /// Third source register (fused multiply-add).
     pub rs3: u8,
-    /// funct3: the rounding mode where there is one.
+    /// The funct3 field, which holds the rounding mode of floating-point instructions.
     pub rm: u8,
-    /// Immediate, sign-extended; a CSR number, a shift amount, or the fence sets where those are meant.
+    /// Sign-extended immediate, CSR number, shift amount or fence sets, depending on the format.
     pub imm: i32,
 }
 
-/// Whether the low halfword of an instruction says that it is 16 bits long (volume I, 1.5).
+/// Returns whether `low`, the first halfword of an instruction, marks a 16-bit instruction (volume I, 1.5).
 #[must_use]
 pub const fn is_compressed(low: u16) -> bool {
     low & 3 != 3
@@ -83,7 +83,7 @@ pub fn decode(word: u32) -> Option<Inst> {
     })
 }
 
-/// Decodes a 16-bit instruction: as the 32-bit instruction it stands for, with length 2.
+/// Decodes a 16-bit instruction into its 32-bit equivalent, with length 2.
 #[must_use]
 pub fn decode_compressed(half: u16) -> Option<Inst> {
     let (_, word) = expand(half)?;
@@ -134,8 +134,7 @@ mod tests {
         for a in OPCODES {
             for b in OPCODES.iter().filter(|b| b.opcode > a.opcode) {
                 let both = a.mask & b.mask;
-                let is_special =
-                    a.opcode == Opcode::Pause || (a.opcode == Opcode::ZextH && b.opcode == Opcode::Packw);
+                let is_special = a.opcode == Opcode::Pause || (a.opcode == Opcode::ZextH && b.opcode == Opcode::Packw);
                 if !is_special {
                     assert_ne!(a.value & both, b.value & both, "{} and {}", a.name, b.name);
                 }

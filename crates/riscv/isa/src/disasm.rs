@@ -1,5 +1,5 @@
-//! Instructions as assembly text, with ABI register names, in the style of the GNU disassembler without
-//! aliases. For people who read logs; nothing depends on it.
+//! Disassembler for log output, in the style of the GNU disassembler: ABI register names, no aliases. No code
+//! parses its output.
 
 use crate::csr;
 use crate::decode::Inst;
@@ -8,36 +8,34 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 const REGS: [&str; 32] = [
-    "zero", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6",
-    "a7", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
+    "zero", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7", "s2",
+    "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
 ];
 
 const FREGS: [&str; 32] = [
-    "ft0", "ft1", "ft2", "ft3", "ft4", "ft5", "ft6", "ft7", "fs0", "fs1", "fa0", "fa1", "fa2", "fa3", "fa4",
-    "fa5", "fa6", "fa7", "fs2", "fs3", "fs4", "fs5", "fs6", "fs7", "fs8", "fs9", "fs10", "fs11", "ft8",
-    "ft9", "ft10", "ft11",
+    "ft0", "ft1", "ft2", "ft3", "ft4", "ft5", "ft6", "ft7", "fs0", "fs1", "fa0", "fa1", "fa2", "fa3", "fa4", "fa5",
+    "fa6", "fa7", "fs2", "fs3", "fs4", "fs5", "fs6", "fs7", "fs8", "fs9", "fs10", "fs11", "ft8", "ft9", "ft10", "ft11",
 ];
 
-/// ABI name of an integer register.
+/// Returns the ABI name of an integer register.
 #[must_use]
 pub fn reg_name(number: u8) -> &'static str {
     REGS[usize::from(number & 31)]
 }
 
-/// ABI name of a floating-point register.
+/// Returns the ABI name of a floating-point register.
 #[must_use]
 pub fn freg_name(number: u8) -> &'static str {
     FREGS[usize::from(number & 31)]
 }
 
-/// One instruction as text. Branch and jump targets are relative (`.+8`).
+/// Formats one instruction. Branch and jump targets are relative (`.+8`).
 #[must_use]
 pub fn disasm(inst: &Inst) -> String {
     let name = inst.opcode.name();
     let Some(info) = inst.opcode.info() else { return name.to_string() };
     let (rd, rs1, rs2) = (reg_name(inst.rd), reg_name(inst.rs1), reg_name(inst.rs2));
-    let (fd, fs1, fs2, fs3) =
-        (freg_name(inst.rd), freg_name(inst.rs1), freg_name(inst.rs2), freg_name(inst.rs3));
+    let (fd, fs1, fs2, fs3) = (freg_name(inst.rd), freg_name(inst.rs1), freg_name(inst.rs2), freg_name(inst.rs3));
     let imm = inst.imm;
     match info.format {
         Format::U => format!("{name} {rd}, {:#x}", imm as u32 >> 12),

@@ -1,10 +1,11 @@
-//! The instruction set (RV64GC and what RVA22 adds, and more) as data: encodings, decoding, disassembly, CSR numbers.
-//! No state, no execution.
+//! The RISC-V instruction set (RV64GC, the RVA22 additions and others) as data: encodings, decoding,
+//! disassembly and CSR numbers.
 //!
-//! Tables are in the order of the RISC-V unprivileged specification, so that they can be read beside it.
+//! Tables follow the order of the unprivileged specification, for easy comparison.
 //!
-//! Map: [`table`](mod@table) the 32-bit encodings; [`decode`] and [`Inst`]; [`compressed`] the 16-bit encodings and what
-//! they expand to; [`disasm`]; [`csr`] numbers and names. What an instruction does is `pollux-riscv`'s.
+//! [`table`](mod@table) holds the 32-bit encodings, [`compressed`] the 16-bit encodings and their expansions,
+//! and [`csr`] the CSR numbers and names. [`decode`] produces an [`Inst`], which [`disasm`] prints. Execution
+//! is implemented in `pollux-riscv`.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;

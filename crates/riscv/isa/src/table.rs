@@ -1,14 +1,15 @@
-//! Every 32-bit encoding of RV64GC and of the extensions named in the rows, one row each, in spec order.
+//! The 32-bit encodings of RV64GC and further extensions, one row each, in specification order.
 //!
-//! Invariant: an instruction word matches at most one row, except that `pause` is a `fence` and `zext.h` a `packw`
-//! (their rows come first). Source: RISC-V ISA manual, volume I (20240411) chapter "RV32/64G Instruction Set Listings",
-//! the Zb* and CMO chapters, and volume II for the privileged instructions.
+//! An instruction word matches at most one row. The exceptions are `pause` (also a `fence`) and `zext.h`
+//! (also a `packw`), whose rows come first. Source: RISC-V ISA manual, volume I (20240411), chapter "RV32/64G
+//! Instruction Set Listings" and the Zb* and CMO chapters; volume II for the privileged instructions.
 //!
-//! Rows are numbered in a byte; V, which is not here, will need more than that leaves.
+//! Row numbers are one byte wide. Adding the V extension would require a wider type.
 //!
-//! Not here: 16-bit encodings (`compressed`); hints, which are instructions that write x0 (`prefetch.r`, `ntl.all`).
+//! The 16-bit encodings are in `compressed`. Hints (`prefetch.r`, `ntl.all`) have no rows, because they are
+//! ordinary instructions that write x0.
 
-/// How the fields of an instruction word are laid out, and how it is written in assembly.
+/// The field layout and assembly syntax of an instruction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
     /// `op rd, imm20`.
@@ -69,24 +70,24 @@ pub enum Format {
     FToInt,
     /// `op fd, rs1`.
     FFromInt,
-    /// `op fd, number`: one of a table, its index where rs1 would be.
+    /// `op fd, number`: loads a constant from a table, indexed by the rs1 field.
     FConstant,
 }
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct OpcodeInfo {
-    /// Which instruction.
+    /// The operation.
     pub opcode: Opcode,
-    /// Its mnemonic.
+    /// Assembly mnemonic.
     pub name: &'static str,
-    /// The extension that brings it.
+    /// The extension that defines the instruction.
     pub extension: &'static str,
-    /// Bits that identify it.
+    /// Bits that identify the instruction.
     pub mask: u32,
-    /// What they must be.
+    /// Required value of the bits in `mask`.
     pub value: u32,
-    /// Its fields.
+    /// Field layout.
     pub format: Format,
 }
 
@@ -175,7 +176,7 @@ macro_rules! opcodes {
             $($(pub const $variant: u8 = Opcode::$variant as u8;)*)*
         }
 
-        /// The table.
+        /// All encodings, in [`Opcode`] order.
         pub const OPCODES: &[OpcodeInfo] = &[$($(OpcodeInfo {
             opcode: Opcode::$variant,
             name: $name,
@@ -486,13 +487,13 @@ opcodes! {
 }
 
 impl Opcode {
-    /// Its row of the table; `None` for `Undecoded`.
+    /// Returns the table row, or `None` for `Undecoded`.
     #[must_use]
     pub fn info(self) -> Option<&'static OpcodeInfo> {
         OPCODES.get((self as usize).checked_sub(1)?)
     }
 
-    /// Its mnemonic.
+    /// Returns the assembly mnemonic.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.info().map_or("?", |info| info.name)

@@ -1,54 +1,55 @@
-//! In and out of translated code.
+//! Entry into translated code, and the callback from it.
 //!
-//! While translated code runs it owns the hart, RAM's bytes in pages without flags, and nothing else; Rust runs in
-//! between only in [`step`], which is called from there and returns there.
+//! While translated code runs, it has exclusive access to the hart and to the unflagged pages of RAM, and to
+//! nothing else. The only Rust code that runs meanwhile is the [`step`] callback.
 
 use crate::run::Run;
 use pollux_codegen::state;
 use std::ffi::c_void;
 
-/// Runs the translated code at `code` until it leaves. `stub` is the address of the stub named `enter`.
+/// Runs the translated code at `code` until it exits. `stub` is the address of the `enter` stub.
 pub(crate) fn enter(run: &mut Run<'_, '_, '_, '_>, stub: u64, code: u64) {
     let step: extern "sysv64" fn(*mut c_void, u32) -> u32 = step;
     let run: *mut Run<'_, '_, '_, '_> = run;
     // SAFETY: `run` is a mutable borrow that lasts for all of this function.
     let guest = unsafe { &mut *(*run).guest };
-    let words = guest.words();
+    let words = guest.engine_words();
     words[state::CONTEXT] = run as u64;
     words[state::STEP] = step as usize as u64;
     let registers = guest.hart_address().wrapping_add(state::REGISTERS);
-    // What it calls writes to the hart through `registers` (the engine's words, registers, `pc`, the reservation,
-    // `mstatus` and the plain supervisor CSRs), with values that they may have, at offsets that `engine::layout` takes
-    // from the struct itself, and to RAM through the addresses in the engine's words, at offsets that the TLB vouches
-    // for: the machine caches translations only of whole pages of RAM.
-    // SAFETY: `stub` is the address of a function of this type: `pollux-codegen` makes it at the beginning of code
-    // memory, which never moves. `run` mutably borrows all that it writes to, and `step` gets at that through it alone.
+    // Translated code writes to the hart through `registers` (scratch area, registers, `pc`, reservation,
+    // `mstatus` and the plain supervisor CSRs). It writes only valid values, at offsets that `engine::layout`
+    // derives from the struct. It writes to RAM only at offsets from the TLB, which caches only pages that
+    // are entirely RAM.
+    // SAFETY: `stub` is the address of a function of this type, which `pollux-codegen` emits at the start of
+    // code memory, and that memory never moves. `run` mutably borrows everything that the code writes, and
+    // `step` accesses it only through `run`.
     unsafe {
         let function: extern "sysv64" fn(*mut u8, u64) = std::mem::transmute(stub as usize);
         function(registers, code);
     }
 }
 
-/// What translated code calls to have one instruction interpreted. A panic in here ends the process, because it cannot
-/// pass through translated code; there is none that guest input can reach.
+/// Interprets one instruction for translated code. A panic here aborts the process, because it cannot unwind
+/// through translated code. No guest input can cause one.
 extern "sysv64" fn step(context: *mut c_void, info: u32) -> u32 {
-    // SAFETY: `enter` put the address of a live `Run` there, whose borrow lasts until translated code returns to it;
-    // translated code, which is suspended in this call, holds no Rust reference.
+    // SAFETY: `enter` set `context` to a live `Run`, which stays borrowed until translated code returns. The
+    // suspended translated code holds no Rust reference.
     let run = unsafe { &mut *context.cast::<Run<'_, '_, '_, '_>>() };
-    let answer = run.step(info);
+    let action = run.step(info);
     #[cfg(debug_assertions)]
-    spoil_vectors();
-    answer
+    clobber_vector_registers();
+    action
 }
 
-/// Writes signalling NaNs, of both precisions, to all vector registers: they belong to whoever is called, and
-/// translated code that counts on one must not pass a test because nobody happened to use it.
+/// Fills all vector registers with a value that is a signalling NaN in both precisions. They are
+/// caller-saved, so this exposes translated code that wrongly relies on them.
 #[cfg(debug_assertions)]
-fn spoil_vectors() {
+fn clobber_vector_registers() {
     const SIGNALLING: u64 = 0x7ff0_0000_7f80_0001;
     macro_rules! spoil {
         ($($name:tt)*) => {
-            // SAFETY: it writes to registers that are declared as written, and to nothing else.
+            // SAFETY: the assembly writes only to the registers declared as outputs.
             unsafe {
                 std::arch::asm!(
                     $(concat!("movq ", $name, ", {value}"),)*

@@ -1,13 +1,12 @@
-//! The JIT engine: runs what `pollux-codegen` translates.
+//! The JIT engine, which runs code translated by `pollux-codegen`.
 //!
-//! Invariant (DESIGN 2.1): it never shows. For every instruction there are two ways, translated or interpreted, and
-//! which one is taken depends on what is in the cache; the state that they leave is the same, to the bit and to the
-//! step. `tests/` holds both against each other.
+//! The JIT is not visible to the guest. Whether an instruction is translated or interpreted depends on the
+//! cache, but both give exactly the same state at the same step. The tests in `tests/` compare the two.
 //!
-//! Map: [`Jit`] the engine; `run` one run of a hart; `cache` the translations; `memory` and `enter` the `unsafe` part:
-//! executable memory and the call into it.
+//! [`Jit`] is the engine, `run` executes one run of a hart, and `cache` holds the translations. `memory`
+//! (executable memory) and `enter` (the call into it) contain the `unsafe` code.
 //!
-//! On hosts that are not x86-64 Linux, [`Jit::new`] says so, and the interpreter serves.
+//! On hosts other than x86-64 Linux, [`Jit::new`] fails and the caller uses the interpreter.
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 mod cache;
@@ -23,51 +22,51 @@ pub use native::Jit;
 #[cfg(not(all(target_arch = "x86_64", target_os = "linux")))]
 pub use stub::Jit;
 
-/// Bytes of code memory that suit a guest of a gigabyte or so.
+/// Code memory size suitable for a guest with about 1 GiB of RAM.
 pub const CODE_BYTES: usize = 256 << 20;
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 mod native {
     use crate::cache::Cache;
     use crate::run::Run;
-    use pollux_codegen::Features;
+    use pollux_codegen::HostFeatures;
     use pollux_riscv::engine::{Engine, Guest};
     use std::io;
 
-    /// The engine.
+    /// The JIT engine.
     pub struct Jit {
         cache: Cache,
-        hot: u8,
+        hot_threshold: u8,
     }
 
-    /// How often a place is interpreted before it is translated: most code of a boot runs once or twice.
-    const HOT: u8 = 3;
+    /// A block is translated when it is reached this many times. Most boot code runs only once or twice.
+    const HOT_THRESHOLD: u8 = 3;
 
     impl Jit {
         /// An engine with `code_bytes` bytes of code memory.
         pub fn new(code_bytes: usize) -> io::Result<Self> {
-            let features = Features {
+            let features = HostFeatures {
                 fma: std::is_x86_feature_detected!("fma"),
                 popcnt: std::is_x86_feature_detected!("popcnt"),
                 pclmulqdq: std::is_x86_feature_detected!("pclmulqdq"),
             };
-            Ok(Self { cache: Cache::new(code_bytes, features)?, hot: HOT })
+            Ok(Self { cache: Cache::new(code_bytes, features)?, hot_threshold: HOT_THRESHOLD })
         }
 
-        /// The same, but it translates everything before it runs for the first time: for tests.
+        /// Like [`Jit::new`], but translates every block on first use. For tests.
         pub fn eager(code_bytes: usize) -> io::Result<Self> {
-            Ok(Self { hot: 1, ..Self::new(code_bytes)? })
+            Ok(Self { hot_threshold: 1, ..Self::new(code_bytes)? })
         }
 
-        /// The same, as on a host that can do no more than every x86-64 can: for tests.
+        /// Like [`Jit::eager`], but uses no optional x86-64 features. For tests.
         pub fn baseline(code_bytes: usize) -> io::Result<Self> {
-            Ok(Self { cache: Cache::new(code_bytes, Features::default())?, hot: 1 })
+            Ok(Self { cache: Cache::new(code_bytes, HostFeatures::default())?, hot_threshold: 1 })
         }
     }
 
     impl Engine for Jit {
         fn run(&mut self, guest: &mut Guest<'_, '_>, limit: u64) -> u64 {
-            Run::new(guest, &mut self.cache, limit).run(self.hot)
+            Run::new(guest, &mut self.cache, limit).run(self.hot_threshold)
         }
 
         fn clear(&mut self) {
@@ -76,7 +75,7 @@ mod native {
     }
 }
 
-// Tests compile it everywhere, so that it cannot rot.
+// Also compiled in tests on every host, so that it keeps building.
 #[cfg(any(test, not(all(target_arch = "x86_64", target_os = "linux"))))]
 #[cfg_attr(
     all(target_arch = "x86_64", target_os = "linux"),
@@ -86,21 +85,21 @@ mod stub {
     use pollux_riscv::engine::{Engine, Guest};
     use std::io;
 
-    /// The engine, which this host has none of.
+    /// Placeholder for hosts without JIT support.
     pub struct Jit;
 
     impl Jit {
-        /// Always an error: translations are for x86-64.
+        /// Always fails, because the JIT supports only x86-64 Linux.
         pub fn new(_code_bytes: usize) -> io::Result<Self> {
             Err(io::Error::new(io::ErrorKind::Unsupported, "the JIT needs an x86-64 Linux host"))
         }
 
-        /// The same.
+        /// Always fails, like [`Jit::new`].
         pub fn eager(code_bytes: usize) -> io::Result<Self> {
             Self::new(code_bytes)
         }
 
-        /// The same.
+        /// Always fails, like [`Jit::new`].
         pub fn baseline(code_bytes: usize) -> io::Result<Self> {
             Self::new(code_bytes)
         }
@@ -121,14 +120,14 @@ mod tests {
     use std::io::ErrorKind;
 
     #[test]
-    fn a_host_without_a_jit_says_what_it_needs() {
-        let error = stub::Jit::new(CODE_BYTES).err().expect("there is none");
+    fn unsupported_host_reports_requirement() {
+        let error = stub::Jit::new(CODE_BYTES).err().expect("the stub must fail");
         assert_eq!(error.kind(), ErrorKind::Unsupported);
         assert!(error.to_string().contains("x86-64 Linux"), "{error}");
     }
 
     #[test]
-    fn there_is_a_jit_on_x86_64_linux_alone() {
+    fn jit_exists_only_on_x86_64_linux() {
         let expected = cfg!(all(target_arch = "x86_64", target_os = "linux"));
         assert_eq!(Jit::new(1 << 20).is_ok(), expected);
     }

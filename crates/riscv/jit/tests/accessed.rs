@@ -1,5 +1,5 @@
-//! Instructions that are page-table entries: the walk for an access sets the accessed bit in what executes, or is about
-//! to, and the next instruction is what it has become.
+//! Tests instructions that are also page table entries. A walk that sets the accessed bit modifies the code,
+//! and the modified instruction must execute.
 
 use crate::fuzz::asm::Code;
 use crate::guest::*;
@@ -13,7 +13,7 @@ const LOAD_OR_ENTRY: u32 = 0x0305_a503;
 /// `c.addi s0, 18`.
 const STEP_OR_ENTRY: u32 = 0x2000_0409;
 
-/// Counts a trap and goes on at what s2 says, then at what s3 says.
+/// A trap handler that increments s1 and resumes at s2 the first time, and at s3 afterwards.
 fn handler() -> Code {
     let mut code = Code::new(HANDLER);
     code.addi(S1, S1, 1);
@@ -23,20 +23,20 @@ fn handler() -> Code {
     code
 }
 
-/// Ends the code: with an entry at the next doubleword, which the rest of the program does not get past.
+/// Appends `entry` as a doubleword, followed by an infinite loop.
 fn end(code: &mut Code, entry: u32) {
     code.words.extend([entry, 0]);
     code.emit(Op::Jal, 0, 0, 0, 0);
 }
 
-/// Where the next doubleword is, as an index.
+/// Returns the doubleword index of the position after `instructions` more instructions.
 fn entry_after(code: &Code, instructions: usize) -> u64 {
     let index = code.words.len() + instructions;
     assert_eq!(index % 2, 0);
     index as u64 / 2
 }
 
-/// Runs both; returns s0 and the count of traps. The program is the leaf table of its window.
+/// Runs both machines with the program page as the window's leaf table. Returns s0 and the trap count.
 fn run(code: &Code) -> (u64, u64) {
     let mut pair = guest(FLOAT, &[code, &handler()], PROGRAM, &[]);
     pair.advance(200, false);
@@ -44,7 +44,7 @@ fn run(code: &Code) -> (u64, u64) {
 }
 
 #[test]
-fn a_load_that_changes_the_next_instruction_by_its_walk_is_followed_by_the_changed_one() {
+fn load_walk_modifies_next_instruction() {
     let mut code = Code::new(PROGRAM);
     code.address(S2, PROGRAM + 0x800);
     code.emit(Op::Lui, T1, 0, 0, SUM >> 12);
@@ -57,7 +57,7 @@ fn a_load_that_changes_the_next_instruction_by_its_walk_is_followed_by_the_chang
 }
 
 #[test]
-fn a_load_from_a_device_that_changes_itself_by_its_walk_is_the_load_that_it_was() {
+fn device_load_walk_modifies_own_instruction() {
     let mut code = Code::new(PROGRAM);
     code.address(S2, PROGRAM + 0x800);
     code.addi(A0, 0, 7);
@@ -68,9 +68,9 @@ fn a_load_from_a_device_that_changes_itself_by_its_walk_is_the_load_that_it_was(
 }
 
 #[test]
-fn a_fetch_that_changes_the_instruction_by_its_walk_fetches_the_changed_one() {
+fn fetch_walk_modifies_fetched_instruction() {
     let mut code = Code::new(PROGRAM);
-    // Twice where it lies, then by way of itself.
+    // Execute the entry twice at its normal address, then through the mapping that it defines.
     let index = entry_after(&code, 6);
     code.emit(Op::Lui, S3, 0, 0, ((WINDOW + index * PAGE) >> 12) as i32);
     code.addi(S3, S3, 8 * index as i32);

@@ -1,12 +1,9 @@
-//! The translator beside the interpreter.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Differential tests of the JIT against the interpreter, built as one binary to save compile time.
 
-// Elsewhere there is no JIT to hold against the interpreter.
+// Other hosts have no JIT.
 #![cfg(all(target_arch = "x86_64", target_os = "linux"))]
 
 mod accessed;
-mod again;
 mod contexts;
 mod flags;
 mod freeze;
@@ -14,6 +11,7 @@ mod fuzz;
 mod guest;
 mod lockstep;
 mod pair;
+mod permissions;
 mod random;
-mod rights;
+mod retry;
 mod straddle;

@@ -1,5 +1,4 @@
-//! Numbers of contexts run out and are given out anew; a number then means another address space than before, and
-//! nothing that was remembered under it may be believed.
+//! Tests context number wraparound: nothing cached under a reused number may survive.
 
 use crate::fuzz::asm::Code;
 use crate::guest::*;
@@ -9,12 +8,12 @@ use pollux_riscv::{Machine, RAM_BASE};
 /// Two pages with different code, which are mapped in turn.
 const CODE: [u64; 2] = [RAM_BASE + 2 * PAGE, RAM_BASE + 3 * PAGE];
 const LEAVES: u64 = TABLES + 2 * PAGE;
-/// As many numbers as there are (`pollux_riscv`'s `mmu`).
+/// The number of TLB contexts (`mmu` in `pollux_riscv`).
 const CONTEXTS: i32 = 511;
-const RIGHTS: u64 = 0xcf;
+const PERMISSIONS: u64 = 0xcf;
 const ROUNDS: i32 = 6;
 
-/// Calls the page that is mapped, then changes the mapping `changes` times, once that of the page itself.
+/// Builds a loop that calls the mapped page and then changes `changes` mappings, including that page's.
 fn program(changes: i32) -> Code {
     const RA: u8 = 1;
     let mut code = Code::new(PROGRAM);
@@ -33,20 +32,20 @@ fn program(changes: i32) -> Code {
     code.emit(Op::Sd, 0, A2, T0, 0);
     code.addi(T1, 0, changes - 1);
     let inner = code.words.len();
-    // Only tables that are in use are watched.
+    // Only tables that a walk has read are tracked.
     code.emit(Op::Lbu, T2, A1, 0, 0);
     code.emit(Op::Ld, T0, A2, 0, 8);
     code.emit(Op::Xori, T0, T0, 0, 0x100);
     code.emit(Op::Sd, 0, A2, T0, 8);
     code.addi(T1, T1, -1);
-    back(&mut code, T1, inner);
+    branch_back(&mut code, T1, inner);
     code.addi(S2, S2, -1);
-    back(&mut code, S2, outer);
+    branch_back(&mut code, S2, outer);
     code.emit(Op::Jal, 0, 0, 0, 0);
     code
 }
 
-/// What the pages of code do: each puts another number into a0.
+/// Builds two code pages that return different values in a0.
 fn pages() -> [Code; 2] {
     [(CODE[0], 3), (CODE[1], 5)].map(|(page, value)| {
         let mut code = Code::new(page);
@@ -57,16 +56,16 @@ fn pages() -> [Code; 2] {
 }
 
 #[test]
-fn a_number_that_is_given_out_anew_leads_to_no_old_page() {
-    // Whatever else takes a number, one of these comes round to the same one.
+fn reused_context_number_has_no_stale_targets() {
+    // Other events also consume context numbers, so try a range to hit the same number again.
     for changes in CONTEXTS - 3..=CONTEXTS + 3 {
-        let ([first, second], mapped) = (pages(), entry(CODE[0], RIGHTS));
+        let ([first, second], mapped) = (pages(), entry(CODE[0], PERMISSIONS));
         let entries = [(0, mapped), (1, mapped)];
         let mut pair = guest(0, &[&program(changes), &first, &second], LEAVES, &entries);
         for _ in 0..40 {
             pair.advance(701, false);
         }
-        // 3, 5, 3, 5, 3, 5 in turn, each time on three times what there was.
+        // The program alternates 3 and 5, and triples the sum before each addition.
         assert_eq!(value(&pair, "s0"), [3, 5, 3, 5, 3, 5].iter().fold(0, |sum, value| 3 * sum + value));
         assert!(pair.translated.icount().0 > 20_000);
     }

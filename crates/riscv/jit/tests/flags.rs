@@ -1,4 +1,5 @@
-//! Pages that get a flag while translated code remembers them as free of any, and the first store to a page.
+//! Tests pages that become flagged while translated code has cached them as unflagged, and the first store to
+//! a page.
 
 use crate::fuzz::asm::Code;
 use crate::guest::*;
@@ -14,15 +15,15 @@ const ROUNDS: i32 = 60;
 const FIRST_ROUNDS: i32 = 30;
 
 /// `addi a0, zero, imm; ret`.
-fn answer(base: u64, imm: i32) -> Code {
+fn return_constant(base: u64, imm: i32) -> Code {
     let mut code = Code::new(base);
     code.addi(A0, 0, imm);
     code.emit(Op::Jalr, 0, RA, 0, 0);
     code
 }
 
-/// Writes the first instruction of the patched page in every round, always through sp, and calls the other page; from
-/// some round on the patched one.
+/// Builds a loop that rewrites the patched page's first instruction through sp. It calls the other page at
+/// first, and the patched page in later rounds.
 fn program() -> Code {
     let mut code = Code::new(PROGRAM);
     code.address(SP, PATCHED);
@@ -39,14 +40,15 @@ fn program() -> Code {
     code.addi(S2, S2, -1);
     code.emit(Op::Bne, 0, S2, T2, 8);
     code.addi(S3, SP, 0);
-    back(&mut code, S2, round);
+    branch_back(&mut code, S2, round);
     code.emit(Op::Jal, 0, 0, 0, 0);
     code
 }
 
 #[test]
-fn a_page_that_becomes_code_is_watched_from_then_on() {
-    let mut pair = guest(0, &[&program(), &answer(OTHER, 1), &answer(PATCHED, 0)], TABLES + 2 * PAGE, &[]);
+fn stores_are_tracked_after_page_becomes_code() {
+    let mut pair =
+        guest(0, &[&program(), &return_constant(OTHER, 1), &return_constant(PATCHED, 0)], TABLES + 2 * PAGE, &[]);
     for _ in 0..10 {
         pair.advance(101, false);
     }
@@ -66,7 +68,7 @@ fn a_snapshot_has_every_page_that_translated_code_wrote() {
     code.emit(Op::Sd, 0, A1, S2, 16);
     code.emit(Op::Add, A1, A1, T1, 0);
     code.addi(S2, S2, -1);
-    back(&mut code, S2, round);
+    branch_back(&mut code, S2, round);
     code.emit(Op::Jal, 0, 0, 0, 0);
     let mut pair = guest(0, &[&code], TABLES + 2 * PAGE, &[]);
     for _ in 0..20 {

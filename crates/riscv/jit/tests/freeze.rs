@@ -1,15 +1,14 @@
-//! A frozen image of a machine whose code is translated: its stream is the snapshot of its instant, whatever translated
-//! stores do meanwhile.
+//! Tests that stores from translated code do not affect a copy-on-write snapshot.
 
 use pollux_jit::Jit;
 use pollux_machine::{Freeze, Machine};
 use pollux_riscv::{Boot, Computer, Config};
 
 const CODE_BYTES: usize = 4 << 20;
-/// Stores to every page of RAM from the sixteenth on, again and again, each time something else.
+/// A loop that stores a changing value to every page of RAM from page 16 on.
 const WRITER: [u32; 8] = [
-    0x0001_0297, // auipc t0, 0x10: where it begins
-    0x007f_0317, // auipc t1, 0x7f0: where it ends
+    0x0001_0297, // auipc t0, 0x10: start address
+    0x007f_0317, // auipc t1, 0x7f0: end address
     0x0000_1e37, // lui t3, 1: a page
     0x0072_b023, // sd t2, 0(t0)
     0x0013_8393, // addi t2, t2, 1
@@ -19,7 +18,7 @@ const WRITER: [u32; 8] = [
 ];
 
 #[test]
-fn translated_stores_leave_a_frozen_image_as_it_was() {
+fn translated_stores_do_not_change_frozen_image() {
     let jit = Jit::eager(CODE_BYTES).expect("an x86-64 host");
     let image: Vec<u8> = WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
     let config = Config { ram_bytes: 8 << 20, ..Config::default() };
@@ -39,7 +38,7 @@ fn translated_stores_leave_a_frozen_image_as_it_was() {
             machine.run(machine.icount().after(100));
         }
         assert!(stream == snapshot);
-        assert!(machine.snapshot() != snapshot, "it has run on");
+        assert!(machine.snapshot() != snapshot, "the machine kept running");
         machine.thaw();
     }
 }

@@ -1,5 +1,5 @@
-//! The bare-metal programs (guests/isa-tests, guests/bench) on the interpreter and on the JIT, step for step: whatever
-//! pieces runs are cut into, both machines have the same digest at every cut.
+//! Runs the bare-metal programs (guests/isa-tests, guests/bench) on the interpreter and the JIT in lockstep,
+//! and compares digests after every run.
 
 use crate::pair::Pair;
 use pollux_riscv::Machine;
@@ -20,7 +20,8 @@ macro_rules! programs {
     )*};
 }
 
-// How many harts, and the smallest piece: harts that wait for each other take many steps.
+// Columns: test, file, harts, shortest run. Harts that wait for each other need many steps, so their runs are
+// longer.
 programs! {
     exceptions_in_the_middle_of_a_block_are_exact "traps" 1 1;
     delegated_traps_are_exact "delegation" 1 1;
@@ -39,17 +40,17 @@ fn the_benchmark_is_the_same_in_machine_mode_and_as_a_kernel() {
 }
 
 #[test]
-fn a_machine_that_begins_again_in_place_has_nothing_translated_left() {
+fn reboot_drops_all_translations() {
     let image = include_bytes!("../../../../guests/reboot/reboot.elf");
-    for piece in [9_973, 100_000] {
+    for steps_per_run in [9_973, 100_000] {
         let mut pair = Pair::restarting(image);
-        while pair.interpreted.restarts() < 8 {
-            pair.advance(piece, false);
+        while pair.interpreted.reboot_count() < 8 {
+            pair.advance(steps_per_run, false);
             while let Some(output) = pair.interpreted.take_output() {
                 assert_eq!(Some(&output), pair.translated.take_output().as_ref());
                 assert!(matches!(output, Output::Console { .. }), "{output:?}");
             }
         }
-        assert_eq!(pair.translated.restarts(), pair.interpreted.restarts());
+        assert_eq!(pair.translated.reboot_count(), pair.interpreted.reboot_count());
     }
 }

@@ -1,7 +1,7 @@
-//! Random programs, interpreted and translated, are the same machine at random stops, to the bit and to the step.
+//! Checks that random programs reach identical states when interpreted and when translated.
 //!
-//! `POLLUX_JIT_SEEDS=N` runs N seeds of each kind, `POLLUX_JIT_SEED=S` only that one; `POLLUX_JIT_STEPS` says for how
-//! many steps; with `POLLUX_JIT_COLD=1` no interpreter remembers anything from one step to the next.
+//! `POLLUX_JIT_SEEDS=N` runs N seeds per test, and `POLLUX_JIT_SEED=S` runs only seed S. `POLLUX_JIT_STEPS`
+//! sets the steps per seed. `POLLUX_JIT_COLD=1` clears the interpreter's caches after every step.
 
 use crate::fuzz::boot::World;
 use crate::fuzz::duel::{Plan, Tally, duel};
@@ -38,26 +38,26 @@ fn run(world: World, harts: u32) {
 }
 
 #[test]
-fn machine_mode_is_the_same_translated() {
+fn jit_matches_interpreter_in_machine_mode() {
     run(World::Machine, 1);
 }
 
 #[test]
-fn supervisor_mode_is_the_same_translated() {
+fn jit_matches_interpreter_in_supervisor_mode() {
     run(World::Supervisor, 1);
 }
 
 #[test]
-fn user_mode_is_the_same_translated() {
+fn jit_matches_interpreter_in_user_mode() {
     run(World::User, 1);
 }
 
 #[test]
-fn three_harts_on_shared_memory_are_the_same_translated() {
+fn jit_matches_interpreter_with_three_harts() {
     run(World::Machine, 3);
 }
 
 #[test]
-fn three_harts_with_page_tables_are_the_same_translated() {
+fn jit_matches_interpreter_with_three_paged_harts() {
     run(World::Supervisor, 3);
 }

@@ -1,4 +1,4 @@
-//! An instruction that ends in the next page, whose page-table entry changes between its executions.
+//! Tests a page-crossing instruction whose second page's mapping changes between executions.
 
 use crate::fuzz::asm::{Code, Fields, word};
 use crate::guest::*;
@@ -7,29 +7,29 @@ use pollux_riscv::RAM_BASE;
 
 const FIRST: u64 = RAM_BASE + 3 * PAGE;
 const SECOND: u64 = RAM_BASE + 7 * PAGE;
-/// Where the second page is mapped, by its number in the window.
-const NUMBER: u64 = 7;
-/// From there to another address of it, which takes the same place in the TLB: as many pages as that has entries.
+/// Index of the second page in the window.
+const SECOND_PAGE_INDEX: u64 = 7;
+/// Distance to an alias of the second page that has the same TLB index.
 const ALIAS: u64 = 16384 * PAGE;
-/// A large page's bytes, each of which an entry of the window's middle table maps.
+/// Bytes mapped by one entry of the window's middle table.
 const LARGE: u64 = 2 << 20;
-const RIGHTS: u64 = 0xcf;
+const PERMISSIONS: u64 = 0xcf;
 const ROUNDS: i32 = 60;
 const C_NOP: u32 = 1;
 const C_RET: u32 = 0x8082;
 
-/// Calls `nop; addi a0, a0, 1; ret`, of which `addi` lies in two pages; every eighth time the second page's entry is
-/// changed by `bits`. Before, calls the `ret` by way of the second page's other address, which stays as it is. Returns
-/// a0, the count of faults, and the address of the last.
+/// Repeatedly calls `nop; addi a0, a0, 1; ret`, whose `addi` crosses pages, and XORs `bits` into the second
+/// page's entry every eighth time. Each round first calls the `ret` through the unchanged alias. Returns a0,
+/// the fault count and the last fault address.
 fn run(bits: i32) -> (u64, u64, u64) {
     let leaves = TABLES + 2 * PAGE;
     let mut code = Code::new(PROGRAM);
-    code.emit(Op::Lui, A1, 0, 0, ((WINDOW >> 12) + NUMBER) as i32);
-    code.emit(Op::Lui, A4, 0, 0, (((WINDOW + ALIAS) >> 12) + NUMBER) as i32);
+    code.emit(Op::Lui, A1, 0, 0, ((WINDOW >> 12) + SECOND_PAGE_INDEX) as i32);
+    code.emit(Op::Lui, A4, 0, 0, (((WINDOW + ALIAS) >> 12) + SECOND_PAGE_INDEX) as i32);
     code.address(A2, TABLES + PAGE + 8 * (ALIAS / LARGE));
-    code.address(T0, entry(RAM_BASE, RIGHTS));
+    code.address(T0, entry(RAM_BASE, PERMISSIONS));
     code.emit(Op::Sd, 0, A2, T0, 0);
-    code.address(A2, leaves + 8 * NUMBER);
+    code.address(A2, leaves + 8 * SECOND_PAGE_INDEX);
     code.addi(A3, 0, bits);
     code.addi(S2, 0, ROUNDS);
     let round = code.words.len();
@@ -42,7 +42,7 @@ fn run(bits: i32) -> (u64, u64, u64) {
     code.emit(Op::Sd, 0, A2, T0, 0);
     code.bind(skip);
     code.addi(S2, S2, -1);
-    back(&mut code, S2, round);
+    branch_back(&mut code, S2, round);
     code.emit(Op::Jal, 0, 0, 0, 0);
     let mut handler = Code::new(HANDLER);
     handler.addi(S0, S0, 1);
@@ -54,7 +54,7 @@ fn run(bits: i32) -> (u64, u64, u64) {
     first.words.push(C_NOP | add << 16);
     let mut second = Code::new(SECOND);
     second.words.push(add >> 16 | C_RET << 16);
-    let entries = [(NUMBER - 1, entry(FIRST, RIGHTS)), (NUMBER, entry(SECOND, RIGHTS))];
+    let entries = [(SECOND_PAGE_INDEX - 1, entry(FIRST, PERMISSIONS)), (SECOND_PAGE_INDEX, entry(SECOND, PERMISSIONS))];
     let mut pair = guest(0, &[&code, &handler, &first, &second], leaves, &entries);
     for _ in 0..20 {
         pair.advance(101, false);
@@ -63,17 +63,17 @@ fn run(bits: i32) -> (u64, u64, u64) {
 }
 
 #[test]
-fn it_faults_for_as_long_as_the_second_page_is_not_to_be_executed() {
-    // X; V; U, for the guest is in supervisor mode.
+fn faults_while_second_page_is_not_executable() {
+    // Toggle X, V or U. The guest runs in S-mode, which cannot execute user pages.
     for bits in [8, 1, 0x10] {
         let (executed, faults, addr) = run(bits);
         assert_eq!(executed + faults, ROUNDS as u64, "{bits:#x}");
         assert!(executed > 20 && faults > 20, "{bits:#x}: {executed}, {faults}");
-        assert_eq!(addr, WINDOW + NUMBER * PAGE, "{bits:#x}: the second half is what cannot be fetched");
+        assert_eq!(addr, WINDOW + SECOND_PAGE_INDEX * PAGE, "{bits:#x}: the fault address is that of the second half");
     }
 }
 
 #[test]
-fn it_executes_whether_the_second_page_is_marked_as_accessed_or_not() {
+fn executes_regardless_of_second_page_accessed_bit() {
     assert_eq!(run(0x40).0, ROUNDS as u64);
 }

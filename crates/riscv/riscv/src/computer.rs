@@ -1,18 +1,21 @@
-//! The RV64 computer: harts, RAM and board behind the [`Machine`] trait, and the loop that runs them.
+//! The RV64 machine: harts, RAM and board behind the [`Machine`] trait, and the loop that runs them.
 //!
-//! Invariants (DESIGN 2.3, 2.4, 2.9): a run stops exactly where it was told to; interrupts are recognised at
-//! instants that do not depend on where runs stopped; harts take turns of a fixed number of steps, and whose
-//! turn it is and what is left of it are state. Everything that is decided (switching harts, waking one,
-//! taking an interrupt) is decided right before a step that is then taken, so that a run that stops in
-//! between has decided nothing.
+//! Invariants:
 //!
-//! Not here: instructions (`hart`), devices (`board`), what reset loads (`board::load`), resets (`boot_image`), state
-//! as bytes (`snapshot`, `digest`).
+//! - A run stops exactly at the requested icount.
+//! - The icount at which an interrupt is taken does not depend on where runs stopped.
+//! - Harts run round-robin with a fixed quantum. The current hart and its remaining quantum are machine
+//!   state.
+//! - Every decision (switching harts, waking a hart, taking an interrupt) is made immediately before a step
+//!   that is then executed, so stopping a run has no effect on the state.
+//!
+//! See also `hart` (instructions), `board` (devices), `board::load` (boot files), `boot_image` (reboot),
+//! `snapshot` and `digest`.
 
 pub(crate) mod state;
 
 use crate::board::{self, Board, BootError};
-use crate::boot_image::{BootImage, Retired};
+use crate::boot_image::{BootImage, RetiredRam};
 use crate::config::{Boot, Config};
 use crate::digest::Digester;
 use crate::engine::{Engine, Guest};
@@ -21,17 +24,17 @@ use crate::hart::csr::{NS_PER_TICK, envcfg, irq};
 use crate::hart::execute::{self, Env};
 use crate::hart::{Activity, Hart, NO_RESERVATION, fetch, trap};
 use crate::ram::{PAGE, Ram, Stopped, Stops};
-use crate::snapshot::frozen::Image;
+use crate::snapshot::frozen::FrozenImage;
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use pollux_machine::{Machine, Memory, MemorySource, OwnMemory, Preempt, Replayable, Stop, TrackChanges};
+use pollux_machine::{HeapMemory, Machine, Memory, MemorySource, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_types::{Clock, ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 
-/// Steps in a hart's turn, when there are several.
+/// Steps per scheduling quantum on a machine with several harts.
 pub(crate) const QUANTUM_STEPS: u64 = 20_000;
 
-/// A complete computer.
+/// A complete RISC-V machine.
 pub struct Computer {
     pub(crate) config: Config,
     pub(crate) harts: Vec<Hart>,
@@ -39,82 +42,73 @@ pub struct Computer {
     pub(crate) board: Board,
     pub(crate) clock: Clock,
     pub(crate) icount: u64,
-    /// Whose turn it is.
+    /// Index of the scheduled hart.
     pub(crate) current: usize,
-    /// Steps left of that turn.
+    /// Steps left in its quantum.
     pub(crate) quantum_left: u64,
-    /// `ecall` from S-mode is answered by the machine itself.
+    /// The built-in SBI handles `ecall` from S-mode.
     pub(crate) builtin_sbi: bool,
-    /// What a reset finds again, if this machine is reset in place.
+    /// Initial RAM contents, if the machine reboots in place.
     pub(crate) image: Option<BootImage>,
-    /// Not state: where RAM comes from.
+    /// Not machine state: the allocator for guest RAM.
     pub(crate) memory: Box<dyn MemorySource>,
-    /// Not state: the image that is frozen, if one is.
-    pub(crate) frozen: Option<Box<Image>>,
-    /// Not state: all but memory of what is held for a checkpoint, until it is read.
-    pub(crate) held_state: Vec<u8>,
-    /// Not state: changes that this machine takes, and how many bytes of them it has.
-    pub(crate) taking: Option<(Vec<u8>, usize)>,
-    /// Not state: the next life's RAM, as far as it is filled.
+    /// Not machine state: the copy-on-write snapshot in progress.
+    pub(crate) frozen: Option<Box<FrozenImage>>,
+    /// Not machine state: the non-RAM state of the pending checkpoint, until it is read.
+    pub(crate) checkpoint_state: Vec<u8>,
+    /// Not machine state: the checkpoint being applied, and the number of bytes applied so far.
+    pub(crate) incoming_changes: Option<(Vec<u8>, usize)>,
+    /// Not machine state: the next boot's RAM, and the number of pages filled so far.
     pub(crate) next_ram: Option<(Ram, usize)>,
-    /// Not state: an earlier life's RAM, as far as it is given back.
-    pub(crate) retired: Retired,
-    /// Not state: decoded instructions.
+    /// Not machine state: the part of the previous boot's RAM that is not freed yet.
+    pub(crate) retired: RetiredRam,
+    /// Not machine state: decoded instructions.
     pub(crate) code: CodeCache,
-    /// Not state: page hashes.
+    /// Not machine state: page hashes.
     pub(crate) digester: Digester,
-    /// Not state: what runs the harts, if it is not the interpreter.
+    /// Not machine state: the execution engine, or `None` for the interpreter.
     pub(crate) engine: Option<Box<dyn Engine>>,
 }
 
-/// Bytes of RAM for each byte that is noted of its pages, at least.
-const RAM_BYTES_PER_NOTE: usize = 64;
+/// Lower bound on the ratio of RAM size to the size of its per-page metadata.
+const RAM_BYTES_PER_METADATA_BYTE: usize = 64;
 
-/// RAM with memory from `memory`; `None` if the host has not got that much to give, what is noted of each page included.
+/// Allocates RAM from `memory`. Returns `None` if the host cannot provide the RAM and its per-page metadata.
 pub(crate) fn new_ram(memory: &mut dyn MemorySource, bytes: u64) -> Option<Ram> {
     let bytes = usize::try_from(bytes).ok()?;
-    let given = memory.give(bytes).filter(|given| given.len() == bytes)?;
-    // Asked because an allocation that fails ends the process.
-    OwnMemory.give(bytes / RAM_BYTES_PER_NOTE)?;
-    Some(Ram::of(given))
+    let allocation = memory.allocate(bytes).filter(|allocation| allocation.len() == bytes)?;
+    // Probe first, because a failed allocation of the metadata would abort the process.
+    HeapMemory.allocate(bytes / RAM_BYTES_PER_METADATA_BYTE)?;
+    Some(Ram::from_memory(allocation))
 }
 
 impl Computer {
-    /// A computer at reset, with what `boot` names in its memory.
+    /// Creates a machine in its reset state and loads the files in `boot`.
     pub fn new(config: &Config, boot: Boot<'_>) -> Result<Self, BootError> {
-        Self::new_in(config, boot, Box::new(OwnMemory))
+        Self::new_in(config, boot, Box::new(HeapMemory))
     }
 
-    /// The same, with RAM from `memory`.
-    pub fn new_in(
-        config: &Config,
-        boot: Boot<'_>,
-        mut memory: Box<dyn MemorySource>,
-    ) -> Result<Self, BootError> {
+    /// Like [`Self::new`], but allocates RAM from `memory`.
+    pub fn new_in(config: &Config, boot: Boot<'_>, mut memory: Box<dyn MemorySource>) -> Result<Self, BootError> {
         let no_memory = BootError::NoMemory { bytes: config.ram_bytes };
         let ram = new_ram(&mut *memory, config.ram_bytes & !(PAGE as u64 - 1)).ok_or(no_memory)?;
         let mut computer = Self::assemble_in(config, Board::new(config), ram, memory);
         let state = board::load(config, &boot, &mut computer.ram, &mut computer.board)?;
-        computer.image = BootImage::of(config, &state, &computer.ram);
-        computer.enter(&state);
+        computer.image = BootImage::capture(config, &state, &computer.ram);
+        computer.enter_reset_state(&state);
         Ok(computer)
     }
 
-    /// The same as [`Self::assemble_in`] with memory of its own.
+    /// Like [`Self::assemble_in`], but allocates RAM from the heap.
     #[cfg(test)]
     pub(crate) fn assemble(config: &Config, board: Board) -> Self {
-        Self::assemble_in(config, board, Ram::new(config.ram_bytes), Box::new(OwnMemory))
+        Self::assemble_in(config, board, Ram::new(config.ram_bytes), Box::new(HeapMemory))
     }
 
-    /// A computer at power-on, with nothing loaded and every hart at address 0 in M-mode.
-    pub(crate) fn assemble_in(
-        config: &Config,
-        board: Board,
-        ram: Ram,
-        memory: Box<dyn MemorySource>,
-    ) -> Self {
+    /// Creates a machine with nothing loaded and every hart at address 0 in M-mode.
+    pub(crate) fn assemble_in(config: &Config, board: Board, ram: Ram, memory: Box<dyn MemorySource>) -> Self {
         let pages = ram.pages();
-        let harts = u64::from(config.harts.clamp(1, crate::config::HARTS_MAX));
+        let harts = u64::from(config.harts.clamp(1, crate::config::MAX_HARTS));
         Self {
             config: config.clone(),
             harts: (0..harts).map(Hart::new).collect(),
@@ -128,113 +122,115 @@ impl Computer {
             image: None,
             memory,
             frozen: None,
-            held_state: Vec::new(),
-            taking: None,
+            checkpoint_state: Vec::new(),
+            incoming_changes: None,
             next_ram: None,
-            retired: Retired::default(),
+            retired: RetiredRam::default(),
             code: CodeCache::new(pages),
             digester: Digester::new(pages),
             engine: None,
         }
     }
 
-    /// Lets `engine` run the harts from now on; `None` is the interpreter. Which one runs never shows.
+    /// Sets the execution engine. `None` selects the interpreter. The choice is not visible to the guest.
     pub fn set_engine(&mut self, engine: Option<Box<dyn Engine>>) {
         self.code.report_writes(engine.is_some());
         self.engine = engine;
     }
 
-    /// Takes its engine away; the interpreter runs it until it is given another.
+    /// Removes the engine. The machine uses the interpreter until another engine is set.
     pub fn take_engine(&mut self) -> Option<Box<dyn Engine>> {
         self.code.report_writes(false);
         self.engine.take()
     }
 
-    /// Its build sheet.
+    /// Returns the machine config.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// Its RAM.
+    /// Returns the guest RAM.
     #[must_use]
     pub fn ram(&self) -> &Ram {
         &self.ram
     }
 
-    /// Its RAM, for dirty tracking; contents change through `Ram`'s own writes only.
+    /// Returns the guest RAM for dirty tracking. Its contents can change only through the write methods of
+    /// `Ram`.
     pub fn ram_mut(&mut self) -> &mut Ram {
         &mut self.ram
     }
 
-    /// Comes back wherever one of these is met, and says so once ([`Self::take_stopped`]). With `is_seen`, not at the
-    /// breakpoints that the harts stand at. What is waited for never shows.
-    pub fn set_stops(&mut self, stops: &Stops, is_seen: bool) {
+    /// Sets breakpoints and watchpoints, which are not visible to the guest. A run returns when one is hit,
+    /// and [`Self::take_stopped`] reports the hit once. With `skip_current`, breakpoints at the harts'
+    /// current positions are ignored.
+    pub fn set_stops(&mut self, stops: &Stops, skip_current: bool) {
         let here = || (Icount(self.icount), self.harts.iter().map(|hart| hart.pc).collect());
-        if self.ram.set_stops(stops, is_seen.then(here)) {
+        if self.ram.set_stops(stops, skip_current.then(here)) {
             self.clear_caches();
         }
     }
 
-    /// What the machine has come back for, if somebody has waited for it.
+    /// Takes the breakpoint or watchpoint hit that ended the last run, if any.
     pub fn take_stopped(&mut self) -> Option<Stopped> {
         self.ram.take_stopped()
     }
 
-    /// The hart that has taken the last step, or is about to take the next one.
+    /// Returns the hart that executed the last step or is about to execute the next one.
     #[must_use]
     pub fn current_hart(&self) -> usize {
         self.current
     }
 
-    /// Gives memory back that no life needs any more.
-    pub(crate) fn retire(&mut self, memory: Option<Memory>) {
+    /// Releases guest RAM that is no longer in use.
+    pub(crate) fn release_memory(&mut self, memory: Option<Memory>) {
         match memory {
-            Some(Memory::Own(bytes)) => self.retired = Retired::of(bytes),
-            Some(lent) => self.memory.take_back(lent),
+            Some(Memory::Owned(bytes)) => self.retired = RetiredRam::new(bytes),
+            Some(external) => self.memory.release(external),
             None => {}
         }
     }
 
-    /// The present as the clock has it.
+    /// Returns the current virtual time.
     pub(crate) fn now(&self) -> VirtTime {
         self.clock.at(Icount(self.icount))
     }
 
-    /// Steps in a turn: a machine with one hart has no turns to speak of.
+    /// Returns the steps per quantum. A single hart is never switched out, so its quantum is long.
     fn quantum(&self) -> u64 {
         if self.harts.len() == 1 { 1 << 20 } else { QUANTUM_STEPS }
     }
 
-    /// The interrupt lines into a hart's `mip`: from the board, and its timers against the clock.
-    pub(crate) fn lines(&self, hart: usize) -> u64 {
+    /// Returns the interrupt lines into a hart's `mip`: those of the board and the expired timers.
+    pub(crate) fn irq_lines(&self, hart: usize) -> u64 {
         let board = self.board.interrupts(hart) & (irq::MSI | irq::SEI | irq::MEI);
         board | self.harts[hart].csrs.timer_lines(self.board.mtimecmp(hart), self.now())
     }
 
-    /// When the hart's next timer interrupt that is enabled and not yet pending becomes so.
-    fn next_timer(&self, hart: usize, lines: u64) -> Option<VirtTime> {
+    /// Returns the deadline of the hart's next timer interrupt that is enabled and not yet pending.
+    fn next_timer(&self, hart: usize, irq_lines: u64) -> Option<VirtTime> {
         let c = &self.harts[hart].csrs;
-        let waiting = c.mie & !lines;
+        let waiting = c.mie & !irq_lines;
         let machine = (waiting & irq::MTI != 0).then(|| self.board.mtimecmp(hart));
         let supervisor = (waiting & irq::STI != 0 && c.menvcfg & envcfg::STCE != 0).then_some(c.stimecmp);
         let ticks = machine.unwrap_or(u64::MAX).min(supervisor.unwrap_or(u64::MAX));
         ticks.checked_mul(NS_PER_TICK).map(VirtTime)
     }
 
-    /// Whether a hart would take a step if it were its turn.
+    /// Returns whether a hart would execute a step if scheduled.
     fn is_runnable(&self, hart: usize) -> bool {
         match self.harts[hart].activity {
             Activity::Running => true,
             Activity::Stopped => false,
             Activity::Waiting => {
                 let c = &self.harts[hart].csrs;
-                (c.mip | self.lines(hart)) & c.mie != 0
+                (c.mip | self.irq_lines(hart)) & c.mie != 0
             }
         }
     }
 
-    /// The hart that takes the next step, if any can.
+    /// Returns the hart that executes the next step, if any is runnable.
     fn next_hart(&self) -> Option<usize> {
         let count = self.harts.len();
         if self.quantum_left > 0 && self.is_runnable(self.current) {
@@ -243,8 +239,8 @@ impl Computer {
         (1..=count).map(|i| (self.current + i) % count).find(|&hart| self.is_runnable(hart))
     }
 
-    /// Makes it this hart's turn. A new turn is a whole one.
-    pub(crate) fn give_turn(&mut self, hart: usize) {
+    /// Makes `hart` the current hart. A switch or an expired quantum starts a full quantum.
+    pub(crate) fn schedule_hart(&mut self, hart: usize) {
         if hart != self.current {
             self.harts[self.current].reservation = NO_RESERVATION;
         }
@@ -255,55 +251,54 @@ impl Computer {
         self.harts[hart].activity = Activity::Running;
     }
 
-    /// When the earliest timer goes off that would wake a hart.
+    /// Returns the earliest timer deadline that would wake a hart.
     fn wake_time(&self) -> Option<VirtTime> {
         (0..self.harts.len())
             .filter(|&hart| self.harts[hart].activity == Activity::Waiting)
-            .filter_map(|hart| self.next_timer(hart, self.lines(hart)))
+            .filter_map(|hart| self.next_timer(hart, self.irq_lines(hart)))
             .min()
     }
 
-    /// Drops what stores outside the inner loop, or to page tables, made stale.
-    pub(crate) fn settle(&mut self) {
+    /// Drops cache entries invalidated by page table writes or by stores outside the inner loop.
+    pub(crate) fn flush_stale(&mut self) {
         if !self.ram.is_stale() {
             return;
         }
         self.code.drain(&mut self.ram);
         while let Some(stale) = self.ram.take_stale_translation() {
-            self.harts.iter_mut().for_each(|hart| hart.forget(&mut self.ram, stale));
+            self.harts.iter_mut().for_each(|hart| hart.invalidate_translation(&mut self.ram, stale));
         }
         if self.ram.stale_translations() {
-            self.forget_translations();
+            self.flush_translations();
         }
     }
 
-    fn forget_translations(&mut self) {
-        self.ram.forget_tables();
-        self.harts.iter_mut().for_each(|hart| hart.forget_translations(&mut self.ram));
+    fn flush_translations(&mut self) {
+        self.ram.clear_table_flags();
+        self.harts.iter_mut().for_each(|hart| hart.flush_translations(&mut self.ram));
     }
 
-    /// Drops every cache. Never shows; for the tests that prove so.
+    /// Drops every cache. Tests use this to verify that caches are not visible to the guest.
     pub fn clear_caches(&mut self) {
-        self.settle();
+        self.flush_stale();
         self.code.clear(&mut self.ram);
-        self.forget_translations();
+        self.flush_translations();
         if let Some(engine) = &mut self.engine {
             engine.clear();
         }
     }
 
     /// Runs the current hart until its next event: at least one step, at most up to `until`.
-    pub(crate) fn take_turn(&mut self, until: u64) {
+    pub(crate) fn run_current_hart(&mut self, until: u64) {
         let index = self.current;
-        let lines = self.lines(index);
-        if let Some((number, mode)) = trap::due(&self.harts[index], lines) {
+        let irq_lines = self.irq_lines(index);
+        if let Some((number, mode)) = trap::due(&self.harts[index], irq_lines) {
             trap::interrupt(&mut self.harts[index], number, mode);
         }
-        let timer = self.next_timer(index, lines).map_or(u64::MAX, |time| self.clock.icount_reaching(time).0);
-        let is_alone = self.harts.len() == 1;
-        let end = until
-            .min(timer.max(self.icount.saturating_add(1)))
-            .min(self.icount.saturating_add(self.quantum_left));
+        let timer = self.next_timer(index, irq_lines).map_or(u64::MAX, |time| self.clock.icount_reaching(time).0);
+        let is_single_hart = self.harts.len() == 1;
+        let end =
+            until.min(timer.max(self.icount.saturating_add(1))).min(self.icount.saturating_add(self.quantum_left));
         while self.icount < end {
             let hart = &mut self.harts[index];
             let mut env = Env {
@@ -312,11 +307,11 @@ impl Computer {
                 clock: self.clock,
                 icount_base: self.icount,
                 steps_base: hart.steps,
-                lines,
+                lines: irq_lines,
                 builtin_sbi: self.builtin_sbi,
-                is_alone,
-                begun: 0,
-                leave: false,
+                is_single_hart,
+                steps_started: 0,
+                must_exit: false,
                 fetch_miss: false,
                 sbi_call: false,
                 yielded: false,
@@ -326,8 +321,8 @@ impl Computer {
                 Some(engine) => engine.run(&mut Guest::new(hart, &mut self.ram, &mut env), limit),
                 None => execute::run::<false>(hart, &mut self.ram, &mut env, limit),
             };
-            let (leave, miss, sbi, yielded) = (env.leave, env.fetch_miss, env.sbi_call, env.yielded);
-            self.account(steps);
+            let (leave, miss, sbi, yielded) = (env.must_exit, env.fetch_miss, env.sbi_call, env.yielded);
+            self.count_steps(steps);
             if yielded {
                 self.quantum_left = 0;
             }
@@ -338,28 +333,28 @@ impl Computer {
                 return;
             }
             self.fetch_page();
-            self.settle();
+            self.flush_stale();
         }
     }
 
     /// Counts steps of the current hart.
-    fn account(&mut self, steps: u64) {
+    fn count_steps(&mut self, steps: u64) {
         self.icount += steps;
         self.quantum_left = self.quantum_left.saturating_sub(steps);
         let hart = &mut self.harts[self.current];
         hart.steps = hart.steps.wrapping_add(steps);
     }
 
-    /// Makes the page of the current hart's `pc` executable, or takes the step that faults.
+    /// Fills the fetch TLB for the current hart's `pc`, or executes the faulting step.
     fn fetch_page(&mut self) {
         if self.code.is_full() {
             self.code.clear(&mut self.ram);
-            self.harts.iter_mut().for_each(|hart| hart.forget_translations(&mut self.ram));
+            self.harts.iter_mut().for_each(|hart| hart.flush_translations(&mut self.ram));
         }
         let hart = &mut self.harts[self.current];
         if let Err(exception) = fetch::fill(hart, &mut self.ram, &mut self.code) {
             trap::exception(hart, exception);
-            self.account(1);
+            self.count_steps(1);
         }
     }
 }
@@ -373,35 +368,36 @@ impl Machine for Computer {
         self.now()
     }
 
-    fn run(&mut self, until: Icount) -> Stop {
+    fn run(&mut self, until: Icount) -> StopReason {
         let mut end = until.0;
         self.ram.begin_run();
         loop {
             if !self.board.outputs.is_empty() {
-                return Stop::Output;
+                return StopReason::Output;
             }
             if self.board.halted() {
-                return Stop::Halted;
+                return StopReason::Halted;
             }
             self.retired.shrink();
             if self.board.is_restarting() {
                 if self.icount >= end {
-                    return Stop::Until;
+                    return StopReason::Limit;
                 }
                 if !self.restart() {
-                    return Stop::Until;
+                    return StopReason::Limit;
                 }
-                // A step, so that nothing comes between; but no more, for this has taken as long as a million of them.
+                // Execute one step, so that no input can be applied between the reboot and that step. Then
+                // return, because the reboot took as long as a million steps.
                 end = self.icount + 1;
                 continue;
             }
-            let Some(hart) = self.next_hart() else { return Stop::Idle { wake: self.wake_time() } };
-            if self.icount >= end || self.ram.has_worked_long() {
-                return Stop::Until;
+            let Some(hart) = self.next_hart() else { return StopReason::Idle { wake: self.wake_time() } };
+            if self.icount >= end || self.ram.is_work_budget_spent() {
+                return StopReason::Limit;
             }
-            self.settle();
-            self.give_turn(hart);
-            self.take_turn(end);
+            self.flush_stale();
+            self.schedule_hart(hart);
+            self.run_current_hart(end);
         }
     }
 
@@ -418,11 +414,11 @@ impl Machine for Computer {
         }
     }
 
-    fn is_amid(&self) -> bool {
-        self.taking.is_some()
+    fn is_mid_step(&self) -> bool {
+        self.incoming_changes.is_some()
     }
 
-    fn restarts(&self) -> u64 {
+    fn reboot_count(&self) -> u64 {
         self.board.restarts()
     }
 
@@ -430,15 +426,15 @@ impl Machine for Computer {
         self.board.outputs.pop_front()
     }
 
-    fn packet_room(&self, slot: SlotId) -> bool {
+    fn can_receive_packet(&self, slot: SlotId) -> bool {
         self.board.packet_room(&self.ram, slot)
     }
 
-    fn console_room(&self, console: ConsoleId) -> usize {
+    fn console_capacity(&self, console: ConsoleId) -> usize {
         self.board.console_room(console)
     }
 
-    fn pending(&self) -> Vec<Output> {
+    fn pending_requests(&self) -> Vec<Output> {
         self.board.pending()
     }
 
@@ -452,8 +448,8 @@ impl Machine for Computer {
 }
 
 impl Replayable for Computer {
-    fn prepare_digest(&mut self, pages_max: usize) -> bool {
-        self.digester.prepare(&mut self.ram, pages_max)
+    fn prepare_digest(&mut self, max_pages: usize) -> bool {
+        self.digester.prepare(&mut self.ram, max_pages)
     }
 
     fn digest(&mut self) -> Digest {
@@ -465,29 +461,29 @@ impl Replayable for Computer {
 }
 
 impl TrackChanges for Computer {
-    fn note_changes(&mut self) {
-        self.held_state.clear();
-        self.ram.note_changes();
+    fn start_tracking(&mut self) {
+        self.checkpoint_state.clear();
+        self.ram.start_tracking();
     }
 
-    fn hold_changes(&mut self) {
-        self.hold();
+    fn capture_changes(&mut self) {
+        self.capture_checkpoint();
     }
 
-    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        self.read_held(pages_max, out)
+    fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        self.read_checkpoint(max_pages, out)
     }
 
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        self.take(changes).map_err(|error| error.to_string())
+    fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        self.start_applying(changes).map_err(|error| error.to_string())
     }
 
-    fn go_on_taking(&mut self, pages_max: usize) -> bool {
-        self.take_pages(pages_max)
+    fn continue_apply_changes(&mut self, max_pages: usize) -> bool {
+        self.apply_pages(max_pages)
     }
 
-    fn forget_changes(&mut self) {
-        self.held_state = Vec::new();
-        self.ram.forget_changes();
+    fn stop_tracking(&mut self) {
+        self.checkpoint_state = Vec::new();
+        self.ram.stop_tracking();
     }
 }

@@ -1,60 +1,60 @@
-//! What a machine is made of: the part of its initial state that a person chooses.
+//! The machine config: the user-selected part of the initial state.
 
 pub(crate) mod state;
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Most harts a machine may have.
-pub const HARTS_MAX: u32 = 8;
-/// Bytes of the seed that a guest's random number generator starts from: as many as Linux credits in full.
+/// Maximum number of harts.
+pub const MAX_HARTS: u32 = 8;
+/// Size of the seed for the guest's random number generator. Linux credits this many bytes in full.
 pub const RNG_SEED_BYTES: usize = 32;
-/// Number of virtio-mmio slots on the board that are a person's to fill; one more has the power button.
+/// Number of configurable virtio-mmio slots. The power button uses one additional slot.
 pub const SLOTS: usize = 8;
 
-/// A machine's build sheet. Two machines with equal configurations and equal boot images are equal at reset.
+/// A machine config. Machines with equal configs and boot files have equal state at reset.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
     /// RAM in bytes; a multiple of 2 MiB, at least 4 MiB.
     pub ram_bytes: u64,
-    /// Harts, 1 to [`HARTS_MAX`].
+    /// Harts, 1 to [`MAX_HARTS`].
     pub harts: u32,
     /// Devices by virtio-mmio slot, at most [`SLOTS`]; slot N is at `0x1000_1000 + N * 0x1000`, PLIC source N+1.
     pub devices: Vec<DeviceConfig>,
     /// Wall-clock time at reset for the RTC, in nanoseconds since 1970.
     pub rtc_base_ns: u64,
-    /// What the device tree hands to the guest's random number generator (`/chosen/rng-seed`). Whoever creates a
-    /// machine draws it once; from then on it is part of the state.
+    /// Seed for the guest's random number generator (`/chosen/rng-seed` in the device tree). It is generated
+    /// once when the machine is created and is then part of the state.
     pub rng_seed: [u8; RNG_SEED_BYTES],
-    /// What a guest's reset comes to.
+    /// Action when the guest requests a reset.
     pub on_reset: OnReset,
-    /// What a failure that a guest reports comes to.
+    /// Action when the guest reports a failure.
     pub on_panic: OnPanic,
 }
 
-/// What becomes of a machine whose guest asks for a reset.
+/// The action taken when the guest requests a reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnReset {
-    /// It ends.
+    /// Halt the machine.
     Stop,
-    /// It begins again, in place.
+    /// Reboot in place.
     Restart,
 }
 
-/// What becomes of a machine whose guest ends with a failure: an SBI shutdown for the reason "system failure", a failure
-/// told to the test finisher (what OpenSBI makes of it), or the warm reset of a Linux that panics, if its command line
-/// says that this is what a panic asks for.
+/// The action taken when the guest reports a failure.
+///
+/// A failure is an SBI shutdown with reason "system failure", a failure written to the test finisher (as
+/// OpenSBI does for that shutdown), or a warm reset if the kernel command line has `reboot=panic_warm`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnPanic {
-    /// It ends, with the guest's status.
+    /// Halt the machine with the guest's status.
     Stop,
-    /// It begins again, in place.
+    /// Reboot in place.
     Restart,
 }
 
 impl Default for Config {
-    /// A machine with 512 MiB, one hart, no devices, that ends when its guest does, and everything that a person or
-    /// chance would choose at zero.
+    /// Returns a config with 512 MiB, one hart, no devices, no in-place reboot, and a zero seed and RTC base.
     fn default() -> Self {
         Self {
             ram_bytes: 512 << 20,
@@ -68,10 +68,10 @@ impl Default for Config {
     }
 }
 
-/// What sits in a virtio-mmio slot.
+/// The device in a virtio-mmio slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeviceConfig {
-    /// Nothing (device id 0).
+    /// No device (device ID 0).
     Empty,
     /// A disk.
     Block {
@@ -82,26 +82,26 @@ pub enum DeviceConfig {
         /// Serial, at most 20 bytes of ASCII (VIRTIO_BLK_T_GET_ID).
         serial: String,
     },
-    /// A network card.
+    /// A NIC.
     Net {
-        /// Its address.
+        /// MAC address.
         mac: [u8; 6],
     },
     /// A console.
     Console,
     /// A source of entropy.
     Rng,
-    /// The power button, of which every board has one, behind the slots.
+    /// The power button. Every board has exactly one, after the configurable slots.
     Button,
-    /// The port through which programs have tasks run in copies of the machine.
+    /// The orbit port, through which guest programs run tasks in copies of the machine.
     Orbit,
 }
 
-/// What runs at reset.
+/// The software that runs at reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Boot<'a> {
-    /// A Linux `Image` (or a bare S-mode ELF) entered in S-mode under the machine's own SBI, as the RISC-V
-    /// Linux boot protocol says: a0 = hart id, a1 = device tree.
+    /// A Linux `Image` or bare S-mode ELF file, entered in S-mode with the built-in SBI. Follows the RISC-V
+    /// Linux boot protocol: a0 = hart ID, a1 = device tree.
     Kernel {
         /// The kernel file's bytes.
         image: &'a [u8],

@@ -1,9 +1,9 @@
-//! The state digest (DESIGN 2): hashes of harts, devices and RAM that two replicas compare.
+//! The state digest: hashes of harts, devices and RAM that two replicas compare.
 //!
-//! Invariant: equal states give equal digests whatever was digested, cached, split or hashed ahead before. RAM's
-//! part is kept up to date page by page: only pages written since the previous digest are hashed again, some of
-//! them ahead, in portions, so that no guest waits for all of them at once. A page's hash depends on its number,
-//! so that swapped pages show; a page of zeros hashes to 0, so that untouched RAM is never read.
+//! Equal states give equal digests, regardless of earlier digests, caches, run boundaries or prehashing. The
+//! RAM hash is incremental: only pages written since the previous digest are rehashed, and this can be done
+//! ahead of time in batches to keep guest pauses short. A page's hash is seeded with its number, which
+//! detects swapped pages. A zero page hashes to 0, so untouched RAM is never read.
 
 use crate::computer::Computer;
 use crate::computer::state::MachineV2;
@@ -16,36 +16,36 @@ use pollux_types::{Digest, GuestAddr, PAGE_BYTES, PageHash};
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Most pages a digest names; if more changed, it names none.
-pub const CHANGED_PAGES_MAX: usize = 4096;
+/// Maximum number of changed pages listed in a digest. If more have changed, it lists none.
+pub const MAX_CHANGED_PAGES: usize = 4096;
 
 /// Page hashes, as of the previous digest or later.
 pub(crate) struct Digester {
     pages: Vec<u64>,
     sum: u64,
-    /// Pages that RAM counts as hashed and that are still to be: each once, since RAM names a page again only
-    /// when it is written again, and is asked only when this is empty.
-    waiting: Vec<u32>,
-    /// Pages written since the previous digest and hashed at least once, each once.
+    /// Pages taken from RAM's dirty set but not hashed yet. Has no duplicates, because it is refilled only
+    /// when empty.
+    pending: Vec<u32>,
+    /// Pages written since the previous digest and hashed at least once, without duplicates.
     changed: Vec<u32>,
     /// Which pages are in `changed`.
     is_changed: Vec<bool>,
 }
 
 impl Digester {
-    /// For RAM that is all zero.
+    /// Creates a digester for zero-filled RAM.
     pub(crate) fn new(pages: usize) -> Self {
-        let (waiting, changed) = (Vec::new(), Vec::new());
-        Self { pages: vec![0; pages], sum: 0, waiting, changed, is_changed: vec![false; pages] }
+        let (pending, changed) = (Vec::new(), Vec::new());
+        Self { pages: vec![0; pages], sum: 0, pending, changed, is_changed: vec![false; pages] }
     }
 
-    /// Hashes up to `pages_max` of the pages written since they were last hashed. True if there are no more.
-    pub(crate) fn prepare(&mut self, ram: &mut Ram, pages_max: usize) -> bool {
-        for _ in 0..pages_max {
-            if self.waiting.is_empty() {
-                self.waiting = ram.take_digest_dirty();
+    /// Hashes up to `max_pages` dirty pages. Returns true if none remain.
+    pub(crate) fn prepare(&mut self, ram: &mut Ram, max_pages: usize) -> bool {
+        for _ in 0..max_pages {
+            if self.pending.is_empty() {
+                self.pending = ram.take_digest_dirty();
             }
-            let Some(page) = self.waiting.pop() else { return true };
+            let Some(page) = self.pending.pop() else { return true };
             self.hash(ram, page);
         }
         false
@@ -65,15 +65,15 @@ impl Digester {
         }
     }
 
-    /// Brings the hashes up to date. Returns the pages written since the previous call, rising; none if they are
-    /// too many to name.
+    /// Updates the hashes. Returns the pages written since the previous call in ascending order, or none if
+    /// there are more than [`MAX_CHANGED_PAGES`].
     fn update(&mut self, ram: &mut Ram) -> Vec<u32> {
         while !self.prepare(ram, usize::MAX) {}
         let mut changed = core::mem::take(&mut self.changed);
         for &page in &changed {
             self.is_changed[page as usize] = false;
         }
-        if changed.len() > CHANGED_PAGES_MAX {
+        if changed.len() > MAX_CHANGED_PAGES {
             return Vec::new();
         }
         changed.sort_unstable();
@@ -81,7 +81,6 @@ impl Digester {
     }
 }
 
-/// The hash of a page of RAM by its index.
 fn hash_page(ram: &Ram, page: usize) -> u64 {
     match ram.page(page) {
         Some(bytes) if *bytes != [0; PAGE] => xxh3_64_with_seed(bytes, page as u64),
@@ -94,7 +93,7 @@ fn hash_of<T: Serialize>(value: &T) -> u64 {
 }
 
 impl Computer {
-    /// The digest at this instant. The board's sections are followed by one for the clock and the schedule.
+    /// Computes the current digest. The device hashes end with one for the clock and the scheduler.
     pub(crate) fn state_digest(&mut self) -> Digest {
         let changed = self.digester.update(&mut self.ram);
         let page = |&page: &u32| PageHash {
@@ -106,13 +105,12 @@ impl Computer {
             xxh3_64_with_seed(&bytes, u64::from(kind) << 16 | u64::from(version))
         };
         let mut devices: Vec<u64> = self.board.save().into_iter().map(section).collect();
-        devices.push(hash_of(&(MachineV2::of(self), self.image_hash())));
-        let harts = self.harts.iter().map(|hart| hash_of(&HartV1::of(hart))).collect();
+        devices.push(hash_of(&(MachineV2::capture(self), self.image_hash())));
+        let harts = self.harts.iter().map(|hart| hash_of(&HartV1::capture(hart))).collect();
         Digest { harts, devices, ram: self.digester.sum, changed }
     }
 
-    /// Flips one bit of RAM (bit 0 to 7 of the byte at `addr`): a fault for tests to detect. Does nothing
-    /// outside RAM.
+    /// Flips one bit (0 to 7) of the byte at `addr`, for fault injection in tests. Does nothing outside RAM.
     pub fn flip_ram_bit(&mut self, addr: GuestAddr, bit: u8) {
         let mut byte = [0];
         if self.ram.read(addr, &mut byte).is_ok() {
@@ -131,8 +129,7 @@ mod tests {
     use pollux_machine::Replayable;
 
     fn machine() -> Computer {
-        let config =
-            Config { ram_bytes: 1 << 20, harts: 1, devices: Vec::new(), rtc_base_ns: 0, ..Config::default() };
+        let config = Config { ram_bytes: 1 << 20, harts: 1, devices: Vec::new(), rtc_base_ns: 0, ..Config::default() };
         Computer::assemble(&config, Board::new(&config))
     }
 
@@ -141,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_hashed_ahead_does_not_show_in_the_digest() {
+    fn prehashing_does_not_change_digest() {
         let (mut at_once, mut ahead) = (machine(), machine());
         for round in 0..20_u64 {
             for m in [&mut at_once, &mut ahead] {
                 (0..40).for_each(|i| write(m, (i * 7 + round) % 50 + round, i));
             }
-            // Some pages are hashed, others wait; then some of both kinds are written again, and new ones.
+            // Leave some pages hashed and some pending, then write to both kinds and to new pages.
             ahead.prepare_digest(round as usize);
             for m in [&mut at_once, &mut ahead] {
                 (0..30).for_each(|i| write(m, (i * 11 + round) % 60 + round, i + 1));
@@ -158,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_work_of_a_digest_can_be_done_in_portions() {
+    fn digest_can_be_prepared_in_batches() {
         let mut m = machine();
         (0..10).for_each(|page| write(&mut m, page, 1));
         assert!(!m.prepare_digest(4));

@@ -1,33 +1,33 @@
-//! The seam where a translating engine takes the inner loop's place.
+//! The interface through which a binary translator replaces the interpreter's inner loop.
 //!
-//! Invariant (DESIGN 2.1): an engine never shows. Whatever it does with the hart and RAM it is lent must be what
-//! the interpreter would have done, step for step; [`Guest::interpret`] is the interpreter, for all that an engine
-//! would rather not do itself.
+//! An engine must not be visible to the guest: its effect on the hart and RAM must equal the interpreter's,
+//! step for step. It can fall back to [`Guest::interpret`] for any instruction.
 //!
-//! The machine stays free of `unsafe`: an engine that writes registers and RAM through pointers gets addresses here,
-//! and answers for them itself (`pollux-jit`). [`layout`] says where things lie.
+//! This crate contains no `unsafe` code. It only hands out raw addresses, described by [`layout`], and the
+//! engine is responsible for using them safely.
 //!
-//! Not here: translation (`pollux-codegen`), executable memory (`pollux-jit`).
+//! Translation is in `pollux-codegen`, and executable memory is in `pollux-jit`.
 
 use crate::hart::code::PageOrigin;
 use crate::hart::csr::{envcfg, status};
 use crate::hart::execute::{self, Env};
 use crate::hart::memory;
-use crate::hart::{Access, Hart, Mode, fetch, shortcut, system};
+use crate::hart::{Access, Hart, Mode, fetch, single_step, system};
 use crate::mmu::PAGE_MASK;
 use crate::ram::{PAGE, Ram};
 use pollux_isa::csr;
 
-/// Runs harts in the interpreter's place.
+/// An execution engine that replaces the interpreter.
 pub trait Engine: Send {
-    /// Runs the hart from its `pc` for at most `limit` steps, exactly as [`Guest::interpret`] would, and returns how
-    /// many it ran. It may run fewer, even none, only if the guest says so ([`Guest::must_leave`]).
+    /// Runs the hart from its `pc` for at most `limit` steps, exactly as [`Guest::interpret`] would. Returns
+    /// the number of steps, which may be below `limit` (or zero) only if [`Guest::must_exit`] is true.
     fn run(&mut self, guest: &mut Guest<'_, '_>, limit: u64) -> u64;
-    /// Forgets all translations, for the tests that prove that they do not show.
+    /// Drops all translated code. Tests use this to verify that it is not visible to the guest.
     fn clear(&mut self);
 }
 
-/// Where the parts of a hart lie: byte offsets from [`Guest::hart_address`]. All are little-endian doublewords.
+/// Byte offsets of hart fields from [`Guest::hart_address`]. Fields are little-endian doublewords unless
+/// noted.
 pub mod layout {
     use crate::hart::Hart;
     use crate::hart::csr::Csrs;
@@ -42,11 +42,11 @@ pub mod layout {
     pub const PC: usize = offset_of!(Hart, pc);
     /// Accrued floating-point exceptions, as in `fflags`.
     pub const FFLAGS: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, fflags);
-    /// `mstatus`, but for SD.
+    /// `mstatus`, without SD.
     pub const MSTATUS: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, mstatus);
     /// `mie`.
     pub const MIE: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, mie);
-    /// `mip`, but for the lines.
+    /// `mip`, without the interrupt lines.
     pub const MIP: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, mip);
     /// `sscratch`.
     pub const SSCRATCH: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, sscratch);
@@ -68,31 +68,36 @@ pub mod layout {
     pub const TRAPPED: usize = offset_of!(Hart, trapped);
     /// Guest physical address of the doubleword that `lr` reserved; 0 if there is none.
     pub const RESERVATION: usize = offset_of!(Hart, reservation);
-    /// Words that belong to the engine: [`ENGINE_WORDS`] of them.
+    /// Scratch area of [`ENGINE_WORDS`] words owned by the engine.
     pub const ENGINE: usize = offset_of!(Hart, engine);
-    /// How many words the engine has.
+    /// Size of the engine's scratch area, in words.
     pub const ENGINE_WORDS: usize = 240;
-    /// Address of the cached translations for loads: an array of entries of two words, a tag and what to add to a
-    /// virtual address for its offset in RAM. The entry for an address is number `(address ^ mix) >> 12` modulo
-    /// [`TLB_ENTRIES`], with the mix of the address's half in [`DATA_MIXES`]; it holds if the tag is
-    /// `address & (!0xfff | bytes - 1) | context`, with the half's context in [`DATA_CONTEXTS`]. With the other half's
-    /// number nothing wrong is found: the number of a lower half is no other address space's upper half's.
+    /// The load TLB: an array of two-word entries, each a tag and the delta from virtual address to RAM
+    /// offset.
+    ///
+    /// The index for an address is `(address ^ mix) >> 12` modulo [`TLB_ENTRIES`]. The entry is valid if its
+    /// tag equals `address & (!0xfff | bytes - 1) | context`. The mix and context are those of the address's
+    /// half (lower or upper) in [`DATA_MIXES`] and [`DATA_CONTEXTS`]. Using the other half's context cannot
+    /// produce a false hit, because a lower half never shares its context with another address space's upper
+    /// half.
     pub const TLB_READ: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, read);
-    /// The same for stores.
+    /// The store TLB, laid out like [`TLB_READ`].
     pub const TLB_WRITE: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, write);
-    /// The same for fetches, with [`FETCH_MIXES`] and [`FETCH_CONTEXTS`]; the second word's lower half is the number of
-    /// the decoded page.
+    /// The fetch TLB, used with [`FETCH_MIXES`] and [`FETCH_CONTEXTS`]. The low 32 bits of an entry's second
+    /// word are the index of the decoded page.
     pub const TLB_FETCH: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, fetch);
     /// Entries in each array.
     pub const TLB_ENTRIES: usize = ENTRIES;
-    /// The contexts of loads and stores, of the lower half of the address space and then of the upper one.
+    /// TLB contexts for loads and stores: first for the lower half of the address space, then for the upper
+    /// half.
     pub const DATA_CONTEXTS: usize = offset_of!(Hart, data) + offset_of!(Contexts, tags);
-    /// What [`FETCH_CONTEXTS`] and [`DATA_CONTEXTS`], each with its mixes behind it, are in U-mode and in S-mode; and
-    /// [`DATA_CONTEXTS`] in S-mode under SUM. All as long as MXR is clear, and MPRV; and until the interpreter runs.
+    /// Precomputed contexts, each pair followed by its mixes: for U-mode, for S-mode, and for S-mode data
+    /// accesses with SUM. They are valid while MXR and MPRV are clear, and until the interpreter runs.
     pub const VIEWS: usize = offset_of!(Hart, views);
-    /// Bytes of each of them: two contexts, two mixes.
+    /// Size of one entry of [`VIEWS`]: two contexts and two mixes.
     pub const VIEW_BYTES: usize = size_of::<Contexts>();
-    /// The contexts of fetches: a virtual address means the same as long as the number of its half stays what it is.
+    /// TLB contexts for fetches. A virtual address keeps its mapping while the context of its half is
+    /// unchanged.
     pub const FETCH_CONTEXTS: usize = offset_of!(Hart, fetches) + offset_of!(Contexts, tags);
     /// See [`TLB_READ`].
     pub const DATA_MIXES: usize = offset_of!(Hart, data) + offset_of!(Contexts, mixes);
@@ -106,27 +111,27 @@ pub mod layout {
     pub mod sstatus {
         use crate::hart::csr::status;
 
-        /// What can be written.
+        /// The writable bits.
         pub const WRITABLE: u64 = status::S_WRITABLE;
-        /// What is read, but for SD.
+        /// The readable bits, without SD.
         pub const READABLE: u64 = status::S_WRITABLE | status::UXL;
-        /// What is on when interrupts are, before the trap, and S-mode if that was trapped.
+        /// S-mode interrupts are enabled.
         pub const SIE: u64 = status::SIE;
-        /// See [`SIE`].
+        /// The value of [`SIE`] before the trap.
         pub const SPIE: u64 = status::SPIE;
-        /// See [`SIE`].
+        /// The trap came from S-mode.
         pub const SPP: u64 = status::SPP;
         /// Whether S-mode may access user pages.
         pub const SUM: u64 = status::SUM;
-        /// What makes translation depend on more than mode and SUM.
-        pub const UNUSUAL: u64 = status::MXR | status::MPRV;
+        /// The bits, other than SUM, that affect address translation.
+        pub const MXR_OR_MPRV: u64 = status::MXR | status::MPRV;
         /// Of `mstatus`: `sret` traps.
         pub const TSR: u64 = status::TSR;
         /// Of `mstatus`: `sfence.vma` traps.
         pub const TVM: u64 = status::TVM;
-        /// The state of floating point; all ones is dirty.
+        /// Floating-point state. All ones means dirty.
         pub const FS: u64 = status::FS;
-        /// Set in what is read if floating point is dirty.
+        /// Reads as set if the floating-point state is dirty.
         pub const SD: u64 = status::SD;
     }
 
@@ -135,29 +140,30 @@ pub mod layout {
     const _: () = assert!(size_of::<FetchEntry>() == 16 && offset_of!(FetchEntry, code_page) == 8);
 }
 
-/// Where `pc` leads.
+/// The result of looking up `pc` in the fetch TLB.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Page {
-    /// To this decoded page, whose translations may be kept.
+pub enum FetchPage {
+    /// The index of a decoded page whose translated code may be cached.
     Cached(u32),
-    /// To a page whose instructions must be fetched one by one.
+    /// A page whose instructions must be fetched one by one.
     Uncached,
-    /// Nobody knows yet: the interpreter will say so, and the machine will find out.
+    /// TLB miss. The interpreter will report it, and the machine will fill the TLB.
     Unknown,
 }
 
-/// Whether the TLB knows a page.
+/// The result of [`Guest::refill_data_tlb`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
-    /// No: the access has more to it, or the page may not be cached.
-    No,
-    /// Yes.
-    Yes,
-    /// Yes, and pages became tables by that, to which stores are the interpreter's.
-    WithNewTables,
+pub enum TlbFill {
+    /// The access needs the slow path, or the page may not be cached.
+    Miss,
+    /// The page is in the TLB.
+    Cached,
+    /// The page is in the TLB, and the walk flagged more pages as page tables. Stores to those must be
+    /// interpreted.
+    CachedWithNewTables,
 }
 
-/// A hart and what is around it, lent to an engine for one run.
+/// A hart and its environment, borrowed by an engine for one run.
 pub struct Guest<'a, 'b> {
     hart: &'a mut Hart,
     ram: &'a mut Ram,
@@ -172,8 +178,8 @@ impl<'a, 'b> Guest<'a, 'b> {
         Self { hart, ram, env, icount_base, steps_base }
     }
 
-    /// Interprets at most `limit` steps, `done` of this run having been taken before. With `one_block`, not beyond the
-    /// first jump.
+    /// Interprets at most `limit` steps. `done` is the number of steps already executed in this run. With
+    /// `one_block`, stops after the first jump.
     pub fn interpret(&mut self, done: u64, limit: u64, one_block: bool) -> u64 {
         self.env.icount_base = self.icount_base + done;
         self.env.steps_base = self.steps_base.wrapping_add(done);
@@ -184,26 +190,26 @@ impl<'a, 'b> Guest<'a, 'b> {
         }
     }
 
-    /// Executes the instruction at `pc` as [`Guest::interpret`] would, if it is one that only computes with floating-point
-    /// registers, or accesses RAM across pages that the TLB knows; returns whether it has. It has led to the next one
-    /// then, but `pc` and counts are the engine's to see to.
-    pub fn shortcut(&mut self, pc: u64) -> bool {
-        shortcut::execute(self.hart, self.ram, self.env.code, pc)
+    /// Executes the instruction at `pc` like [`Guest::interpret`] if it is a floating-point computation or a
+    /// page-crossing RAM access that hits the TLB. Returns whether it did. The engine must then advance `pc`
+    /// and the step count.
+    pub fn try_single_step(&mut self, pc: u64) -> bool {
+        single_step::execute(self.hart, self.ram, self.env.code, pc)
     }
 
-    /// Whether the machine has no other hart, so that `pause` and its like do nothing.
+    /// Returns whether the machine has only one hart, in which case `pause` and `wrs` do nothing.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        self.env.is_alone
+    pub fn is_single_hart(&self) -> bool {
+        self.env.is_single_hart
     }
 
-    /// Whether the run must end here: only the machine can settle what has happened.
+    /// Returns whether the engine must return now so that the machine can handle an event.
     #[must_use]
-    pub fn must_leave(&self) -> bool {
-        self.env.leave || self.env.fetch_miss || self.env.yielded
+    pub fn must_exit(&self) -> bool {
+        self.env.must_exit || self.env.fetch_miss || self.env.yielded
     }
 
-    /// The program counter.
+    /// Returns the program counter.
     #[must_use]
     pub fn pc(&self) -> u64 {
         self.hart.pc
@@ -214,7 +220,7 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.hart.pc = pc;
     }
 
-    /// Which hart it is.
+    /// Returns the hart ID.
     #[must_use]
     pub fn hart_index(&self) -> usize {
         self.hart.csrs.hart_id as usize
@@ -232,52 +238,54 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.hart.data.tags
     }
 
-    /// Changes when context numbers are given out anew: whoever remembers one must forget it.
+    /// Returns a counter that changes when context numbers are reassigned. The engine must then discard any
+    /// it has stored.
     #[must_use]
     pub fn context_epoch(&self) -> u64 {
         self.hart.tlb.epoch()
     }
 
-    /// Finds out where `pc` leads, if that takes no more than a walk of the page tables that changes nothing; returns
-    /// whether it did.
-    pub fn find_page(&mut self) -> bool {
+    /// Fills the fetch TLB for `pc`, if a page table walk without side effects suffices. Returns whether it
+    /// did.
+    pub fn refill_fetch_tlb(&mut self) -> bool {
         let pc = self.hart.pc;
         fetch::refill(self.hart, self.ram, self.env.code, pc)
     }
 
-    /// Puts the page of a load or a store that is about to be executed into the TLB. Changes nothing that the guest can
-    /// see: an accessed or dirty bit to be set may lie in what executes.
-    pub fn find_data(&mut self, addr: u64, store: bool) -> Found {
+    /// Fills the TLB for an upcoming load or store. Never sets an accessed or dirty bit, because the entry
+    /// could be in a page of running code.
+    pub fn refill_data_tlb(&mut self, addr: u64, store: bool) -> TlbFill {
         let flagged = self.ram.flagged();
         let access = if store { Access::Store } else { Access::Load };
-        let is_ram = memory::foresee(self.hart, self.ram, addr, access);
+        let is_ram = memory::prefill_tlb(self.hart, self.ram, addr, access);
         let entries = if store { &self.hart.tlb.write } else { &self.hart.tlb.read };
         let is_cached = entries[self.hart.data.slot(addr)].tag == addr & PAGE_MASK | self.hart.data.tag(addr);
         match is_ram && is_cached {
-            true if self.ram.flagged() == flagged => Found::Yes,
-            true => Found::WithNewTables,
-            false => Found::No,
+            true if self.ram.flagged() == flagged => TlbFill::Cached,
+            true => TlbFill::CachedWithNewTables,
+            false => TlbFill::Miss,
         }
     }
 
-    /// Where `pc` leads.
+    /// Looks up `pc` in the fetch TLB.
     #[must_use]
-    pub fn page(&self) -> Page {
+    pub fn page(&self) -> FetchPage {
         let pc = self.hart.pc;
         let entry = &self.hart.tlb.fetch[self.hart.fetches.slot(pc)];
         if entry.tag != pc & PAGE_MASK | self.hart.fetches.tag(pc) {
-            return Page::Unknown;
+            return FetchPage::Unknown;
         }
         match self.env.code.origin(entry.code_page) {
-            Some(PageOrigin { cached: true, .. }) => Page::Cached(entry.code_page),
-            Some(_) => Page::Uncached,
-            None => Page::Unknown,
+            Some(PageOrigin { cached: true, .. }) => FetchPage::Cached(entry.code_page),
+            Some(_) => FetchPage::Uncached,
+            None => FetchPage::Unknown,
         }
     }
 
-    /// The decoded page behind that of `pc`, and where it lies in RAM, if its translations may be kept. The TLB knows it
-    /// then. Like [`Guest::find_page`] it changes nothing: no page that was never executed is found.
-    pub fn page_behind(&mut self) -> Option<(u32, u64)> {
+    /// Returns the index and RAM offset of the decoded page after that of `pc`, if its translated code may be
+    /// cached, and puts it in the TLB. Has no guest-visible effect, and so finds only pages that have been
+    /// executed.
+    pub fn next_page(&mut self) -> Option<(u32, u64)> {
         let next = (self.hart.pc & PAGE_MASK).wrapping_add(PAGE as u64);
         let slot = self.hart.fetches.slot(next);
         let is_known = self.hart.tlb.fetch[slot].tag == next | self.hart.fetches.tag(next);
@@ -289,7 +297,7 @@ impl<'a, 'b> Guest<'a, 'b> {
         Some((entry.code_page, self.ram.offset(origin.physical, PAGE as u64)? as u64))
     }
 
-    /// The bytes of a decoded page.
+    /// Returns the bytes of a decoded page.
     #[must_use]
     pub fn page_bytes(&self, page: u32) -> Option<&[u8; PAGE]> {
         let origin = self.env.code.origin(page)?;
@@ -305,73 +313,75 @@ impl<'a, 'b> Guest<'a, 'b> {
         }
     }
 
-    /// A range of a decoded page that was written to since it was last asked: page, first and last byte.
+    /// Takes a written range of a decoded page: (page, first byte, last byte).
     pub fn take_stale(&mut self) -> Option<(u32, u16, u16)> {
         self.env.code.take_written()
     }
 
-    /// As long as it stays the same, no page has become one to which stores are the interpreter's; within a run.
+    /// Returns a counter that changes within a run whenever a page is flagged, so that stores to it must be
+    /// interpreted.
     #[must_use]
     pub fn flagged_pages(&self) -> u64 {
         self.ram.flagged()
     }
 
-    /// Whether [`Guest::take_stale`] has something to say.
+    /// Returns whether [`Guest::take_stale`] would return a range.
     #[must_use]
     pub fn has_stale(&self) -> bool {
         self.env.code.has_written()
     }
 
-    /// Changes when the numbers of decoded pages are given out anew.
+    /// Returns a counter that changes when decoded pages are renumbered.
     #[must_use]
     pub fn page_epoch(&self) -> u64 {
         self.env.code.epoch()
     }
 
-    /// Whether floating point is on and dirty, and rounds to nearest even by default.
+    /// Returns whether floating point is enabled and dirty, and `frm` is round to nearest even.
     #[must_use]
-    pub fn has_plain_float(&self) -> bool {
+    pub fn has_default_fp_state(&self) -> bool {
         self.hart.csrs.mstatus & status::FS == status::FS && self.hart.csrs.frm == 0
     }
 
-    /// Whether S-mode or M-mode executes.
+    /// Returns whether the hart is in S-mode or M-mode.
     #[must_use]
     pub fn is_supervisor(&self) -> bool {
         self.hart.mode >= Mode::Supervisor
     }
 
-    /// Whether `cbo.zero` is enabled: for the mode, for U-mode, and for S-mode.
+    /// Returns whether `cbo.zero` is enabled in the current mode, in U-mode and in S-mode.
     #[must_use]
-    pub fn zeroes_blocks(&self) -> [bool; 3] {
+    pub fn cbo_zero_enabled(&self) -> [bool; 3] {
         [self.hart.mode, Mode::User, Mode::Supervisor]
             .map(|mode| system::block_op_enabled(self.hart, mode, envcfg::CBZE))
     }
 
-    /// Whether U-mode, S-mode, nobody and M-mode may read `time`: by their numbers.
+    /// Returns whether each mode may read `time`, indexed by mode number. Index 2 is reserved.
     #[must_use]
-    pub fn reads_time(&self) -> [bool; 4] {
-        let reads = |mode| self.hart.may_count(mode, csr::TIME);
+    pub fn time_readable(&self) -> [bool; 4] {
+        let reads = |mode| self.hart.may_read_counter(mode, csr::TIME);
         [reads(Mode::User), reads(Mode::Supervisor), false, reads(Mode::Machine)]
     }
 
-    /// The line that virtual time is over the steps of this run: how many steps before the run it begins, where, in
-    /// nanoseconds, and how many of these 2^32 steps take. `None` if it begins later.
+    /// Returns the linear mapping from steps to virtual time: the steps between its origin and this run, the
+    /// time at the origin in nanoseconds, and the nanoseconds per 2^32 steps. Returns `None` if the origin is
+    /// after the start of the run.
     #[must_use]
-    pub fn time_line(&self) -> Option<(u64, u64, u64)> {
+    pub fn clock_params(&self) -> Option<(u64, u64, u64)> {
         let clock = &self.env.clock;
         let steps = self.icount_base.checked_sub(clock.base_icount.0)?;
         Some((steps, clock.base.0, clock.rate.0))
     }
 
-    /// The contexts of fetches in U-mode, and in S-mode ([`layout::VIEWS`]).
+    /// Returns the fetch contexts of U-mode and S-mode ([`layout::VIEWS`]).
     #[must_use]
     pub fn views(&self) -> [[u64; 2]; 2] {
         [self.hart.views[0].tags, self.hart.views[1].tags]
     }
 
-    /// The interrupt lines into `mip`; they do not change in a run.
+    /// Returns the interrupt lines into `mip`, which are constant during a run.
     #[must_use]
-    pub fn lines(&self) -> u64 {
+    pub fn irq_lines(&self) -> u64 {
         self.env.lines
     }
 
@@ -380,25 +390,26 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.hart.csrs.fflags |= fflags & 31;
     }
 
-    /// The engine's words.
+    /// Returns the engine's scratch area.
     #[must_use]
-    pub fn words(&mut self) -> &mut [u64; layout::ENGINE_WORDS] {
+    pub fn engine_words(&mut self) -> &mut [u64; layout::ENGINE_WORDS] {
         &mut self.hart.engine
     }
 
-    /// Where the hart is; see [`layout`].
+    /// Returns the base address for the offsets in [`layout`].
     #[must_use]
     pub fn hart_address(&mut self) -> *mut u8 {
         core::ptr::from_mut(self.hart).cast()
     }
 
-    /// Bytes of RAM.
+    /// Returns the RAM size in bytes.
     #[must_use]
     pub fn ram_len(&self) -> u64 {
         self.ram.len()
     }
 
-    /// Where RAM is, and its page flags. A store to a page with a flag set is [`Guest::interpret`]'s to do.
+    /// Returns the addresses of RAM and of its page flags. Stores to a page with any flag set must go through
+    /// [`Guest::interpret`].
     #[must_use]
     pub fn ram_addresses(&mut self) -> (*mut u8, *const u8) {
         self.ram.addresses()

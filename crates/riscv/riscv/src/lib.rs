@@ -1,12 +1,12 @@
-//! The guest computer: a pure function from a state and events to a state and outputs (DESIGN 1).
+//! A deterministic RISC-V machine: a pure function from a state and events to a new state and outputs.
 //!
-//! `no_std` and without `unsafe`: a clock, a thread, a file or a randomly seeded map cannot be named here, so
-//! the compiler is the proof that the machine is deterministic.
+//! The crate is `no_std` and forbids `unsafe`, so it cannot use a clock, a thread, a file or a randomly
+//! seeded map. The compiler thus enforces determinism.
 //!
-//! Map: [`computer`] is the RV64 implementation of the contract (`pollux-machine`), made of [`hart`]s (registers,
-//! traps, execution), the `mmu` (translation), [`ram`] (memory and its page flags) and a [`board`] (devices). An
-//! [`engine`] may take the interpreter's place. [`sbi`] stands in for firmware; `snapshot` and `digest` turn the state
-//! into bytes.
+//! [`computer`] implements the machine traits of `pollux-machine` for RV64. It consists of [`hart`]s
+//! (registers, traps, execution), the `mmu` (address translation), [`ram`] (memory and page flags) and a
+//! [`board`] (devices). An [`engine`] can replace the interpreter. [`sbi`] replaces firmware. `snapshot` and
+//! `digest` serialize and hash the state.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -33,6 +33,6 @@ pub mod virtio;
 
 pub use computer::Computer;
 pub use config::{Boot, Config, DeviceConfig, OnPanic, OnReset};
-/// What drives it.
-pub use pollux_machine::{Machine, Replayable, Stop, TrackChanges};
+/// The traits used to run a [`Computer`].
+pub use pollux_machine::{Machine, Replayable, StopReason, TrackChanges};
 pub use ram::{BadAddress, RAM_BASE, Ram, Stopped, Stops};

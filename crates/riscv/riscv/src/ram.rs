@@ -1,13 +1,13 @@
-//! Guest RAM, and one byte of flags per page that keeps every cache honest.
+//! Guest RAM, with one byte of flags per page for cache invalidation.
 //!
-//! Why flags: the caches of the machine (translations, decoded instructions, page hashes, checkpoints) must
-//! never show (DESIGN 2.1). Whoever caches something about a page flags the page; every store looks at the
-//! flags, and only a store to a flagged page pays for more than the look.
+//! Caches (translations, decoded instructions, page hashes, checkpoints) must not be visible to the guest.
+//! Each cache flags the pages it depends on. Every store checks the flags, and only stores to flagged pages
+//! take a slow path.
 //!
-//! Invariant: no byte of RAM changes except through [`Ram::write`] and its siblings here, so no cache can be
-//! left stale. What a store made stale is noted here and dropped by the hart before its next instruction.
+//! RAM changes only through [`Ram::write`] and the related methods in this module. They record what a store
+//! invalidated, and the hart drops it before its next instruction.
 //!
-//! Not here: what is cached (`mmu`, `hart::code`, `digest`); memory-mapped devices (`board`).
+//! The caches are in `mmu`, `hart::code` and `digest`. Memory-mapped devices are in `board`.
 
 mod changes;
 mod frozen;
@@ -16,23 +16,23 @@ mod tables;
 
 use alloc::vec;
 use alloc::vec::Vec;
-use changes::Changes;
+use changes::DirtyTracker;
 use frozen::Frozen;
 use pollux_machine::Memory;
 use pollux_types::{GuestAddr, PAGE_BYTES};
 pub use stops::{Stopped, Stops};
-pub(crate) use tables::{StaleTranslation, TablePlace};
+pub(crate) use tables::{StaleTranslation, TableRole};
 
 /// Guest physical address of the first byte of RAM, as on QEMU's `virt` board.
 pub const RAM_BASE: u64 = 0x8000_0000;
 
-/// Bytes in a page, as an index.
+/// Page size in bytes, as a `usize`.
 pub(crate) const PAGE: usize = PAGE_BYTES as usize;
 
-/// What devices may have copied, in bytes, when the machine comes back to who runs it: about 10 ms.
-const DEVICE_WORK_MAX: u64 = 16 << 20;
+/// Bytes that devices may copy in one run before control returns to the host. Takes about 10 ms.
+const MAX_DEVICE_WORK: u64 = 16 << 20;
 
-/// Why a page is flagged.
+/// Page flag bits.
 pub(crate) mod flag {
     /// Instructions decoded from this page are cached.
     pub(crate) const CODE: u8 = 1;
@@ -40,29 +40,29 @@ pub(crate) mod flag {
     pub(crate) const PAGE_TABLE: u8 = 2;
     /// The page's hash in the digest is up to date.
     pub(crate) const DIGEST_CLEAN: u8 = 4;
-    /// Not written since the last checkpoint, or not yet.
+    /// Not written since the last checkpoint.
     pub(crate) const CLEAN: u8 = 8;
-    /// Part of a frozen image: copy before the first write.
+    /// Part of a copy-on-write snapshot: copy the page before the first write.
     pub(crate) const FROZEN: u8 = 16;
-    /// The upper half of this root table is known by its content (`mmu`).
+    /// A root table whose upper half is identified by content (`mmu`).
     pub(crate) const ROOT: u8 = 32;
-    /// Somebody who debugs the guest waits for a change of some of it.
+    /// Contains a debugger watchpoint.
     pub(crate) const WATCHED: u8 = 64;
     /// Part of a checkpoint that is not read yet: copy before the first write.
-    pub(crate) const HELD: u8 = 128;
+    pub(crate) const CHECKPOINT: u8 = 128;
 }
 
-/// The address range is not (all) RAM.
+/// An address range is not entirely in RAM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("guest physical address {addr:#x}, {len} bytes: not in RAM")]
+#[error("{len} bytes at guest physical address {addr:#x} are not in RAM")]
 pub struct BadAddress {
-    /// First byte asked for.
+    /// Start of the range.
     pub addr: u64,
-    /// Bytes asked for.
+    /// Length of the range in bytes.
     pub len: u64,
 }
 
-/// A range of halfwords of one page whose decoded instructions a store made stale: byte offsets in the page.
+/// A written range of a code page, as byte offsets in the page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StaleCode {
     pub(crate) page: u32,
@@ -74,57 +74,58 @@ pub(crate) struct StaleCode {
 pub struct Ram {
     bytes: Memory,
     flags: Vec<u8>,
-    /// Counts the pages that were flagged as tables or as code: as long as it stays the same, none has become one.
+    /// Incremented whenever a page is flagged as a page table or as code.
     flagged: u64,
     /// Pages with `PAGE_TABLE` set.
     table_pages: Vec<u32>,
-    /// Of each page with `PAGE_TABLE` set, what it has been used as.
-    table_places: Vec<TablePlace>,
-    /// Writes to them since the first of them was flagged.
+    /// The role of each page that has `PAGE_TABLE` set.
+    table_roles: Vec<TableRole>,
+    /// Writes to page tables since their flags were last cleared.
     table_writes: u32,
     /// A bit for each page that was ever written; all others are zero.
     written: Vec<u64>,
     /// Pages written since the digest last hashed them.
     digest_dirty: Vec<u32>,
-    /// What has changed since the last checkpoint.
-    changes: Changes,
-    /// What is kept for the sake of an image.
+    /// Dirty tracking for checkpoints.
+    changes: DirtyTracker,
+    /// State of the copy-on-write snapshot.
     frozen: Frozen,
-    /// Not state: what somebody who debugs the guest waits for.
-    watch: stops::Watch,
+    /// Not machine state: breakpoints and watchpoints.
+    watch: stops::DebugState,
     stale_code: Vec<StaleCode>,
-    /// Some of what is stale, in every address space.
+    /// Individual stale translations. `stale_translations` means that all are stale.
     stale_pages: Vec<StaleTranslation>,
     stale_translations: bool,
-    /// Any of the three above: one load for the store path to look at.
+    /// Set if any of the three fields above is, so that the store path checks only one.
     stale: bool,
-    /// What devices have read of guest memory since the machine began to run, in bytes.
+    /// Bytes that devices have copied in the current run.
     device_work: u64,
 }
 
 impl Ram {
-    /// RAM of `bytes` bytes (rounded down to whole pages), all zero. The host maps pages on first use.
+    /// Creates zero-filled RAM of `bytes` bytes, rounded down to whole pages. The host maps pages on first
+    /// use.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
         let pages = usize::try_from(bytes / PAGE_BYTES).unwrap_or(0);
-        Self::of(Memory::Own(vec![0; pages * PAGE].into_boxed_slice()))
+        Self::from_memory(Memory::Owned(vec![0; pages * PAGE].into_boxed_slice()))
     }
 
-    /// RAM in this memory, which is whole pages and all zero.
-    pub(crate) fn of(memory: Memory) -> Self {
+    /// Creates RAM backed by `memory`, which must be zero-filled and a multiple of the page size.
+    pub(crate) fn from_memory(memory: Memory) -> Self {
         let pages = memory.len() / PAGE;
         Self {
             bytes: memory,
             flags: vec![flag::DIGEST_CLEAN; pages],
             flagged: 0,
             table_pages: Vec::new(),
-            table_places: vec![TablePlace::Other; pages],
+            table_roles: vec![TableRole::Other; pages],
             table_writes: 0,
             written: vec![0; pages.div_ceil(64)],
             digest_dirty: Vec::new(),
-            changes: Changes::default(),
+            changes: DirtyTracker::default(),
             frozen: Frozen::default(),
-            watch: stops::Watch::default(),
+            watch: stops::DebugState::default(),
             stale_code: Vec::new(),
             stale_pages: Vec::new(),
             stale_translations: false,
@@ -133,23 +134,24 @@ impl Ram {
         }
     }
 
-    /// Counts what a device does at one instant; see [`Self::has_worked_long`].
+    /// Charges device work to the current run; see [`Self::is_work_budget_spent`].
     pub(crate) fn charge(&mut self, bytes: u64) {
         self.device_work = self.device_work.saturating_add(bytes);
     }
 
-    /// Begins the count, which is no part of the machine's state.
+    /// Resets the device work counter, which is not machine state.
     pub(crate) fn begin_run(&mut self) {
         self.device_work = 0;
     }
 
-    /// A few steps of a guest can make its devices copy for seconds: who drives the machine wants to look around before.
-    pub(crate) fn has_worked_long(&self) -> bool {
-        self.device_work >= DEVICE_WORK_MAX
+    /// Returns whether the run should return to the host. Without this limit, a few guest steps could make
+    /// devices copy for seconds.
+    pub(crate) fn is_work_budget_spent(&self) -> bool {
+        self.device_work >= MAX_DEVICE_WORK
     }
 
-    /// Takes another RAM's place, with nothing flagged and nothing listed; returns the memory that goes. A frozen image
-    /// stays, and keeps the memory that it is of.
+    /// Replaces the contents with `next` on reboot. Returns the old memory, unless a copy-on-write snapshot
+    /// still needs it.
     pub(crate) fn replace(&mut self, next: Self) -> Option<Memory> {
         let flagged = self.flagged + next.flagged + 1;
         let old = core::mem::replace(self, next);
@@ -157,10 +159,10 @@ impl Ram {
         self.frozen = old.frozen;
         self.watch = old.watch;
         self.flag_watched();
-        self.meet_restart(&old.bytes);
+        self.check_watched_reboot(&old.bytes);
         self.changes = old.changes;
-        self.change_all(&old.bytes, &old.written);
-        self.frozen.outlive(old.bytes, old.written)
+        self.track_reboot(&old.bytes, &old.written);
+        self.frozen.retain_on_reboot(old.bytes, old.written)
     }
 
     /// Size in bytes.
@@ -181,7 +183,7 @@ impl Ram {
         self.flags.len()
     }
 
-    /// Where `addr` lies in RAM, if all `len` bytes from there do.
+    /// Returns the RAM offset of `addr`, if all `len` bytes are in RAM.
     #[inline(always)]
     pub(crate) fn offset(&self, addr: u64, len: u64) -> Option<usize> {
         let offset = addr.wrapping_sub(RAM_BASE);
@@ -207,20 +209,20 @@ impl Ram {
         Ok(())
     }
 
-    /// Copies `from` into RAM at `addr`: every store of every hart and every DMA, in the end.
+    /// Copies `from` into RAM at `addr`, and records the resulting cache invalidations.
     pub fn write(&mut self, addr: GuestAddr, from: &[u8]) -> Result<(), BadAddress> {
         let start = self.range(addr, from.len())?;
         let mut at = start;
         let mut rest = from;
         while !rest.is_empty() {
             let len = rest.len().min(PAGE - at % PAGE);
-            let (now, later) = rest.split_at(len);
+            let (chunk, remainder) = rest.split_at(len);
             if self.flags[at / PAGE] != 0 {
-                self.before_write(at, now, true);
+                self.before_write(at, chunk, true);
             }
-            self.bytes[at..at + len].copy_from_slice(now);
+            self.bytes[at..at + len].copy_from_slice(chunk);
             at += len;
-            rest = later;
+            rest = remainder;
         }
         Ok(())
     }
@@ -255,7 +257,7 @@ impl Ram {
         self.write(addr, &value.to_le_bytes())
     }
 
-    /// `N` bytes at an offset that is known to be in RAM (zeros, never a panic, if it is not).
+    /// Loads `N` bytes at an offset that is known to be in RAM. Returns zeros if it is not.
     #[inline(always)]
     pub(crate) fn load<const N: usize>(&self, at: usize) -> [u8; N] {
         match self.bytes.get(at..at.wrapping_add(N)).and_then(|b| b.first_chunk::<N>()) {
@@ -264,7 +266,7 @@ impl Ram {
         }
     }
 
-    /// Stores `N` bytes at an offset within one page. Returns whether something cached is stale now.
+    /// Stores `N` bytes at an offset within one page. Returns whether any cache is now stale.
     #[inline(always)]
     pub(crate) fn store<const N: usize>(&mut self, at: usize, value: [u8; N]) -> bool {
         match self.flags.get(at / PAGE) {
@@ -278,7 +280,7 @@ impl Ram {
         self.stale
     }
 
-    /// Whether the page at `at` has any flag, so that a store to it is more than a store.
+    /// Returns whether stores to the page at offset `at` need the slow path.
     #[inline(always)]
     pub(crate) fn is_flagged(&self, at: usize) -> bool {
         self.flags.get(at / PAGE).is_none_or(|flags| *flags != 0)
@@ -294,7 +296,7 @@ impl Ram {
         self.bytes[at..at + 8].copy_from_slice(&value);
     }
 
-    /// Does what the flags of the page ask for before `new` replaces the bytes at `at`.
+    /// Handles the page's flags before `new` overwrites the bytes at `at`.
     #[cold]
     #[inline(never)]
     fn before_write(&mut self, at: usize, new: &[u8], translations: bool) {
@@ -310,18 +312,18 @@ impl Ram {
             self.before_table_write(at, new);
         }
         if flags & flag::FROZEN != 0 {
-            self.keep_frozen(page);
+            self.copy_frozen_page(page);
         }
         if flags & flag::WATCHED != 0 {
-            self.meet_write(at, new);
+            self.check_watched_write(at, new);
         }
         if flags & flag::DIGEST_CLEAN != 0 {
             self.digest_dirty.push(page as u32);
-            // The first write to a page comes by here, for every page begins with this flag.
+            // Every page starts with this flag, so its first write always gets here.
             self.written[page / 64] |= 1 << (page % 64);
         }
-        if flags & flag::HELD != 0 {
-            self.keep_held(page);
+        if flags & flag::CHECKPOINT != 0 {
+            self.copy_captured_page(page);
         }
         if flags & flag::CLEAN != 0 {
             self.changes.dirty.push(page as u32);
@@ -329,29 +331,29 @@ impl Ram {
         self.flags[page] &= flag::CODE | flag::PAGE_TABLE | flag::ROOT | flag::WATCHED;
     }
 
-    /// Where the bytes and the flags are, for an engine that stores to pages without flags by itself.
+    /// Returns pointers to the bytes and the flags, for an engine that stores directly to unflagged pages.
     pub(crate) fn addresses(&mut self) -> (*mut u8, *const u8) {
         (self.bytes.as_mut_ptr(), self.flags.as_ptr())
     }
 
-    /// Flags the page at `at` as one whose decoded instructions are cached.
+    /// Flags a page as having cached decoded instructions.
     pub(crate) fn mark_code(&mut self, page: usize) {
         self.flagged += u64::from(self.flags[page] & flag::CODE == 0);
         self.flags[page] |= flag::CODE;
     }
 
-    /// How many pages have been flagged as tables or as code, those that were more often counted as often.
+    /// Returns how many times a page has been flagged as a page table or as code.
     pub(crate) fn flagged(&self) -> u64 {
         self.flagged
     }
 
-    /// Flags a page as free of cached instructions.
+    /// Clears the code flag of a page.
     pub(crate) fn unmark_code(&mut self, page: usize) {
         self.flags[page] &= !flag::CODE;
     }
 
-    /// Flags every page as free of cached instructions.
-    pub(crate) fn forget_code(&mut self) {
+    /// Clears the code flag of every page.
+    pub(crate) fn clear_code_flags(&mut self) {
         self.flags.iter_mut().for_each(|f| *f &= !flag::CODE);
         self.stale_code.clear();
         self.stale = self.stale_translations();
@@ -363,7 +365,7 @@ impl Ram {
         self.stale
     }
 
-    /// Whether cached translations are stale, some or all.
+    /// Returns whether any cached translation is stale.
     pub(crate) fn stale_translations(&self) -> bool {
         self.stale_translations || !self.stale_pages.is_empty()
     }
@@ -375,7 +377,8 @@ impl Ram {
         stale
     }
 
-    /// The pages that may be other than zero: their numbers, and their bytes. The host need not provide the others.
+    /// Returns the number and contents of each page that was ever written. The others are zero and need no
+    /// host memory.
     pub(crate) fn written_pages(&self) -> impl Iterator<Item = (u32, &[u8; PAGE])> {
         let is_written = |page: &usize| self.written[page / 64] >> (page % 64) & 1 != 0;
         let pages = (0..self.pages()).filter(is_written);
@@ -404,7 +407,7 @@ mod tests {
     const BASE: GuestAddr = GuestAddr(RAM_BASE);
 
     #[test]
-    fn addresses_outside_ram_are_refused_without_wrapping() {
+    fn out_of_range_addresses_are_rejected() {
         let mut ram = Ram::new(8192);
         for addr in [0, RAM_BASE - 1, RAM_BASE + 8185, RAM_BASE + 8192, u64::MAX, u64::MAX - 7] {
             assert!(ram.read_u64(GuestAddr(addr)).is_err(), "{addr:#x}");

@@ -1,32 +1,30 @@
-//! The machine as its own SBI implementation: what [`sbi`] needs of it, and the state that a supervisor finds
-//! itself in where firmware would have prepared one.
+//! Connects [`sbi`] to the machine, and sets up the hart state that firmware would prepare for a supervisor.
 
 use crate::computer::Computer;
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::pmp::Pmp;
 use crate::hart::{Activity, Hart, Mode};
-use crate::sbi::{self, End, Host};
+use crate::sbi::{self, SbiHost, Shutdown};
 use pollux_types::{GuestAddr, Output};
 
-/// Exceptions that firmware delegates: every one that a supervisor or its user programs can raise, but for the
-/// supervisor's own `ecall`.
+/// Delegated exceptions: all that S-mode or U-mode can raise, except `ecall` from S-mode.
 const DELEGATED: u64 = 0xb1ff;
-/// `cycle`, `time` and `instret` are the supervisor's to read.
+/// Allows reading `cycle`, `time` and `instret`.
 const COUNTERS: u64 = 7;
 
-/// Puts a hart into S-mode at `pc` as firmware would: everything delegated, memory open, counters readable, the
-/// supervisor's own timer (Sstc) and cache-block operations on.
+/// Puts a hart into S-mode at `pc` as firmware would: traps delegated, all memory accessible, counters
+/// readable, and Sstc and cache-block operations enabled.
 pub(crate) fn enter_supervisor(hart: &mut Hart, pc: u64, opaque: u64) {
     hart.mode = Mode::Supervisor;
     hart.pc = pc & !1;
     hart.x[10] = hart.csrs.hart_id;
     hart.x[11] = opaque;
-    hart.pmp = Pmp::open();
+    hart.pmp = Pmp::allow_all();
     let c = &mut hart.csrs;
     c.medeleg = DELEGATED;
     c.mideleg = irq::DELEGABLE;
     c.mcounteren = COUNTERS;
-    // As OpenSBI leaves it: Linux counts on user programs being able to read the time.
+    // Like OpenSBI. Linux expects user programs to be able to read `time`.
     c.scounteren = COUNTERS;
     c.menvcfg = envcfg::CBIE | envcfg::CBCFE | envcfg::CBZE | envcfg::AT_RESET | envcfg::STCE;
     c.satp = 0;
@@ -35,22 +33,22 @@ pub(crate) fn enter_supervisor(hart: &mut Hart, pc: u64, opaque: u64) {
 }
 
 impl Computer {
-    /// Answers the `ecall` that the current hart has just executed.
+    /// Handles the `ecall` that the current hart has just executed.
     pub(crate) fn sbi_call(&mut self) {
         let hart = self.current;
         let x = &self.harts[hart].x;
         let (eid, fid) = (x[17], x[16]);
         let args = [x[10], x[11], x[12], x[13], x[14], x[15]];
-        let answer = sbi::handle(self, hart, eid, fid, args);
+        let result = sbi::handle(self, hart, eid, fid, args);
         let x = &mut self.harts[hart].x;
-        x[10] = answer.error as u64;
-        if !answer.legacy {
-            x[11] = answer.value;
+        x[10] = result.error as u64;
+        if !result.legacy {
+            x[11] = result.value;
         }
     }
 }
 
-impl Host for Computer {
+impl SbiHost for Computer {
     fn hart_count(&self) -> u64 {
         self.harts.len() as u64
     }
@@ -97,19 +95,19 @@ impl Host for Computer {
     }
 
     fn console_write(&mut self, bytes: &[u8]) {
-        self.board.say(bytes);
+        self.board.console_write(bytes);
     }
 
     fn console_read(&mut self) -> Option<u8> {
-        self.board.heard()
+        self.board.console_read()
     }
 
-    fn end(&mut self, how: End) {
-        let failed = match how {
-            End::PowerOff { failed } => failed,
-            End::Reset { warm } if warm && self.panics_are_warm() => true,
-            End::Reset { .. } => return self.board.end(Output::Reset),
+    fn shut_down(&mut self, kind: Shutdown) {
+        let failed = match kind {
+            Shutdown::PowerOff { failed } => failed,
+            Shutdown::Reset { warm } if warm && self.warm_reset_means_panic() => true,
+            Shutdown::Reset { .. } => return self.board.shut_down(Output::Reset),
         };
-        self.board.end(Output::PowerOff { status: i32::from(failed) });
+        self.board.shut_down(Output::PowerOff { status: i32::from(failed) });
     }
 }

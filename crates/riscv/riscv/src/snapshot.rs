@@ -1,11 +1,11 @@
-//! The whole state as bytes and back (LAYOUT, "Live types never serialise themselves").
+//! Snapshots: serializes and restores the complete machine state.
 //!
-//! Invariant: a restored machine goes on exactly as the saved one would have; caches, host resources and
-//! digests are left out. Every section carries its version; what is not understood is refused, and so is a
-//! section that nobody has taken. Pages of zeros are left out.
+//! A restored machine continues exactly as the original would. Caches, host resources, digests and zero pages
+//! are omitted. Every section has a version. Unknown sections and unsupported versions are rejected.
 //!
-//! Sections: the machine's own (kinds below) and the board's, which has its own kinds. A snapshot is written as a stream
-//! over a frozen image ([`frozen`]), and read as it comes ([`builder`]); small ones also at once.
+//! The machine's section kinds are defined below; the board has its own. A snapshot can be streamed from a
+//! copy-on-write image ([`frozen`]) and restored incrementally ([`builder`]). Small machines can also be
+//! saved and restored in one call.
 
 pub mod builder;
 pub(crate) mod changes;
@@ -13,21 +13,21 @@ pub(crate) mod entries;
 pub(crate) mod frozen;
 
 use crate::board::{self, Board};
-use crate::boot_image::{BootImage, ImageReader, is_kept};
+use crate::boot_image::{BootImage, ImageReader, needs_boot_image};
 use crate::computer::state::MachineV2;
 use crate::computer::{Computer, new_ram};
-use crate::config::{Config, HARTS_MAX, SLOTS};
+use crate::config::{Config, MAX_HARTS, SLOTS};
 use crate::hart::Hart;
 use crate::hart::state::HartV1;
 use crate::ram::{PAGE, RAM_BASE};
-use crate::state::{Fields, Saved, UNFIT, decode, encode};
+use crate::state::{Fields, INCONSISTENT, Saved, decode, encode};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use entries::Entries;
 use pollux_codec::snapshot::{self as container, ContainerError};
-use pollux_machine::{MemorySource, OwnMemory};
+use pollux_machine::{HeapMemory, MemorySource};
 use pollux_types::{GuestAddr, PAGE_BYTES};
 
 /// Section kinds of the machine itself; the board's are below `0xff00`.
@@ -36,13 +36,14 @@ mod kind {
     pub(super) const MACHINE: u16 = 0xff01;
     pub(super) const HARTS: u16 = 0xff02;
     pub(super) const RAM: u16 = 0xff03;
-    /// What a reset finds again; only of a machine that is reset in place.
+    /// The boot image. Present only if the machine reboots in place.
     pub(super) const BOOT: u16 = 0xff04;
 }
 
-/// The version of a section that this code writes, and the only one that it reads. Who makes a new one keeps the old
-/// state's struct, lets [`check_version`] pass the old version too, and reads it where the section is taken. A machine
-/// whose harts take turns in another way is one of another version.
+/// Returns the only version of a section that this build reads and writes.
+///
+/// To add a version, keep the old state struct, accept the old version in [`check_version`], and decode it
+/// where the section is read. A change to hart scheduling also requires a new version.
 const fn version_of(kind: u16) -> u16 {
     match kind {
         kind::CONFIG | kind::MACHINE | kind::RAM => 2,
@@ -52,14 +53,14 @@ const fn version_of(kind: u16) -> u16 {
 }
 
 /// [`version_of`], for messages.
-const fn reads(kind: &u16) -> u16 {
+const fn supported_version(kind: &u16) -> u16 {
     version_of(*kind)
 }
 
-/// A section, for people.
-struct Named<'a>(&'a u16);
+/// Formats a section kind for error messages.
+struct SectionName<'a>(&'a u16);
 
-impl fmt::Display for Named<'_> {
+impl fmt::Display for SectionName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match *self.0 {
             kind::CONFIG => "configuration",
@@ -67,69 +68,71 @@ impl fmt::Display for Named<'_> {
             kind::HARTS => "harts",
             kind::RAM => "RAM",
             kind::BOOT => "boot image",
-            kind => Board::section_name(kind).unwrap_or("of no name"),
+            kind => Board::section_name(kind).unwrap_or("unknown"),
         };
         write!(f, "section {name} ({:#06x})", self.0)
     }
 }
 
-/// What is wrong with a section of pages that are not this machine's.
-const PAGES: &str = "(its pages)";
-/// Set in the number of a page that is as a reset finds it, and whose content therefore is in the boot image alone.
-const AS_BOOTED: u32 = 1 << 31;
-/// Most RAM a snapshot may ask for, in bytes: what it says is not trusted with the host's memory.
-const RAM_BYTES_MAX: u64 = 1 << 39;
+/// Pseudo field name for errors about invalid page entries.
+const PAGES: &str = "(page list)";
+/// Set in a page number if the page equals the boot image's, in which case its contents are omitted.
+const IN_BOOT_IMAGE: u32 = 1 << 31;
+/// Maximum RAM size in a snapshot, which limits what an untrusted snapshot can allocate.
+const MAX_RAM_BYTES: u64 = 1 << 39;
 
-/// Why a snapshot was refused.
+/// An error while restoring a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// the container is damaged or of another version
+    /// The container is corrupt or has an unsupported version.
     #[error(transparent)]
     Container(#[from] ContainerError),
-    /// a section has a version that this build does not read
-    #[error("{} has version {version}, this build reads version {}; use the version of Pollux that wrote it", Named(.kind), reads(.kind))]
+    /// A section has an unsupported version.
+    #[error("{} has version {version}, but this build reads version {}\n\
+         hint: use the version of Pollux that wrote the snapshot", SectionName(.kind), supported_version(.kind))]
     Version {
-        /// Which section.
+        /// Section kind.
         kind: u16,
         /// The version found.
         version: u16,
     },
-    /// a section is missing
-    #[error("{} is missing", Named(.kind))]
+    /// A required section is missing.
+    #[error("{} is missing", SectionName(.kind))]
     Missing {
-        /// Which section.
+        /// Section kind.
         kind: u16,
     },
-    /// a section does not hold what it should
-    #[error("{} is not what this build has in version {}: field {field}; use the version of Pollux that wrote it", Named(.kind), reads(.kind))]
+    /// A section's contents are invalid.
+    #[error("{} is malformed for version {}: invalid field {field}\n\
+         hint: use the version of Pollux that wrote the snapshot", SectionName(.kind), supported_version(.kind))]
     Malformed {
-        /// Which section.
+        /// Section kind.
         kind: u16,
-        /// Which of its fields, by name.
+        /// Name of the invalid field.
         field: &'static str,
     },
-    /// the host has not the memory
-    #[error("the snapshot is of a machine with {bytes} bytes of RAM, which this host has not got to give")]
+    /// The host is out of memory.
+    #[error("cannot allocate {bytes} bytes of guest RAM for the snapshot")]
     NoMemory {
-        /// How much it wants.
+        /// Requested RAM size.
         bytes: u64,
     },
-    /// a section comes behind RAM
-    #[error("{} comes behind RAM, where none can; the snapshot was not written by Pollux", Named(.kind))]
-    BehindRam {
-        /// Which section.
+    /// A section follows the RAM section, which must be last.
+    #[error("{} follows the RAM section, which must be last; the snapshot was not written by Pollux", SectionName(.kind))]
+    AfterRam {
+        /// Section kind.
         kind: u16,
     },
-    /// a section is unknown to this build
-    #[error("{} is unknown to this build", Named(.kind))]
+    /// A section is unknown to this build.
+    #[error("{} is unknown to this build", SectionName(.kind))]
     Unknown {
-        /// Which section.
+        /// Section kind.
         kind: u16,
     },
 }
 
-/// Pages that are not all zero: page number in RAM (32 bits, little-endian), then the page; or, of one that is as in the
-/// boot image, the number with [`AS_BOOTED`] alone.
+/// Writes each non-zero page as its number (32 bits, little-endian) and contents. A page that equals the boot
+/// image's is written as just its number with [`IN_BOOT_IMAGE`] set.
 fn write_ram(computer: &Computer, out: &mut Vec<u8>) {
     for (page, content) in computer.ram.written_pages() {
         if let Some((number, content)) = frozen::entry_of(computer.image.as_ref(), page, content) {
@@ -155,8 +158,8 @@ impl Sections {
     }
 }
 
-/// What sections say, but for memory.
-struct Revived {
+/// The decoded state, without RAM and the boot image.
+struct RestoredState {
     config: Config,
     machine: MachineV2,
     harts: Vec<Hart>,
@@ -164,58 +167,54 @@ struct Revived {
 }
 
 impl Sections {
-    /// All of them must be known, and fit each other.
-    fn revive(mut self) -> Result<Revived, SnapshotError> {
-        let malformed = |kind| SnapshotError::Malformed { kind, field: UNFIT };
-        let config = Config::revive(self.decode(kind::CONFIG)?);
+    /// Decodes all sections. Fails if one is unknown or they are inconsistent.
+    fn restore(mut self) -> Result<RestoredState, SnapshotError> {
+        let malformed = |kind| SnapshotError::Malformed { kind, field: INCONSISTENT };
+        let config = Config::from_state(self.decode(kind::CONFIG)?);
         let machine: MachineV2 = self.decode(kind::MACHINE)?;
         let harts: Vec<HartV1> = self.decode(kind::HARTS)?;
-        if !is_buildable(&config) {
+        if !is_valid_config(&config) {
             return Err(malformed(kind::CONFIG));
         }
         if machine.current >= config.harts {
             return Err(malformed(kind::MACHINE));
         }
         let board = Board::restore(&config, self.0)?;
-        let harts: Option<Vec<Hart>> = harts.iter().zip(0..).map(|(hart, id)| hart.revive(id)).collect();
-        let harts =
-            harts.filter(|harts| harts.len() == config.harts as usize).ok_or(malformed(kind::HARTS))?;
-        Ok(Revived { config, machine, harts, board })
+        let harts: Option<Vec<Hart>> = harts.iter().zip(0..).map(|(hart, id)| hart.restore(id)).collect();
+        let harts = harts.filter(|harts| harts.len() == config.harts as usize).ok_or(malformed(kind::HARTS))?;
+        Ok(RestoredState { config, machine, harts, board })
     }
 }
 
-/// Whether a configuration is one a machine can be built from.
-fn is_buildable(config: &Config) -> bool {
-    (PAGE_BYTES..=RAM_BYTES_MAX).contains(&config.ram_bytes)
+fn is_valid_config(config: &Config) -> bool {
+    (PAGE_BYTES..=MAX_RAM_BYTES).contains(&config.ram_bytes)
         && config.ram_bytes.is_multiple_of(PAGE_BYTES)
-        && (1..=HARTS_MAX).contains(&config.harts)
+        && (1..=MAX_HARTS).contains(&config.harts)
         && config.devices.len() <= SLOTS
 }
 
-/// What a reset is to find, which is there if and only if the machine is reset in place.
+/// Restores the boot image, which must be present if and only if the machine reboots in place.
 fn restore_image(config: &Config, image: Option<ImageReader>) -> Result<Option<BootImage>, SnapshotError> {
     let kind = kind::BOOT;
     match image {
-        None if is_kept(config) => Err(SnapshotError::Missing { kind }),
+        None if needs_boot_image(config) => Err(SnapshotError::Missing { kind }),
         None => Ok(None),
-        Some(_) if !is_kept(config) => Err(SnapshotError::Unknown { kind }),
-        Some(image) => {
-            image.finish(config.ram_bytes).map(Some).ok_or(SnapshotError::Malformed { kind, field: PAGES })
-        }
+        Some(_) if !needs_boot_image(config) => Err(SnapshotError::Unknown { kind }),
+        Some(image) => image.finish(config.ram_bytes).map(Some).ok_or(SnapshotError::Malformed { kind, field: PAGES }),
     }
 }
 
-/// Whether a section, the machine's own or the board's, has the version that this code reads.
+/// Checks that a machine or board section has the supported version.
 pub(crate) fn check_version(kind: u16, version: u16) -> Result<(), SnapshotError> {
     if version == version_of(kind) { Ok(()) } else { Err(SnapshotError::Version { kind, version }) }
 }
 
-/// Takes pages of RAM in as their bytes come; `None` if they are not this machine's.
+/// Writes the next bytes of the RAM section into guest RAM. Returns `None` on an invalid page entry.
 fn fill_ram(computer: &mut Computer, entries: &mut Entries, bytes: &[u8]) -> Option<()> {
     let Computer { ram, image, .. } = computer;
-    let len_of = |page: u32| if page & AS_BOOTED == 0 { PAGE } else { 0 };
+    let len_of = |page: u32| if page & IN_BOOT_IMAGE == 0 { PAGE } else { 0 };
     entries.push(bytes, len_of, |page, content| {
-        let number = page & !AS_BOOTED;
+        let number = page & !IN_BOOT_IMAGE;
         let content = if page == number { content } else { image.as_ref()?.page(number)? };
         ram.write(GuestAddr(RAM_BASE + u64::from(number) * PAGE_BYTES), content).ok()
     })
@@ -224,18 +223,18 @@ fn fill_ram(computer: &mut Computer, entries: &mut Entries, bytes: &[u8]) -> Opt
 impl Computer {
     /// All sections but RAM and boot image: the machine's, then the board's.
     fn sections(&self) -> Vec<(u16, u16, Vec<u8>)> {
-        let harts: Vec<HartV1> = self.harts.iter().map(HartV1::of).collect();
+        let harts: Vec<HartV1> = self.harts.iter().map(HartV1::capture).collect();
         let mut sections = alloc::vec![
             (kind::CONFIG, version_of(kind::CONFIG), encode(&self.config.save())),
-            (kind::MACHINE, version_of(kind::MACHINE), encode(&MachineV2::of(self))),
+            (kind::MACHINE, version_of(kind::MACHINE), encode(&MachineV2::capture(self))),
             (kind::HARTS, version_of(kind::HARTS), encode(&harts)),
         ];
         sections.extend(self.board.save());
         sections
     }
 
-    /// The whole state as a snapshot, at once: caches and resources are left out. Untaken outputs must have been taken
-    /// first. For small machines that stand still.
+    /// Serializes the complete state in one call, for small, paused machines. The caller must take all
+    /// pending outputs first.
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
         let mut container = container::Writer::default();
@@ -249,10 +248,11 @@ impl Computer {
         container.finish()
     }
 
-    /// The machine that a snapshot is of, whatever the order of its sections; all checksums are checked first.
+    /// Restores a machine from a complete snapshot. Verifies all checksums first. Sections may be in any
+    /// order.
     pub fn restore(snapshot: &[u8]) -> Result<Self, SnapshotError> {
         let all = container::decode(snapshot)?;
-        // RAM and what a reset finds in it stay where they are: there is much of it.
+        // RAM and the boot image are large, so avoid copying them.
         let large = |kind| all.iter().find(move |section| section.0 == kind);
         let rest = all.iter().filter(|section| !matches!(section.0, kind::RAM | kind::BOOT));
         let rest = rest.map(|(kind, version, bytes)| (*kind, *version, bytes.to_vec())).collect();
@@ -267,35 +267,35 @@ impl Computer {
             reader.push(bytes).ok_or(SnapshotError::Malformed { kind: *kind, field: PAGES })?;
             image = Some(reader);
         }
-        let mut computer = Self::build(Sections(rest), image, Box::new(OwnMemory))?;
+        let mut computer = Self::build(Sections(rest), image, Box::new(HeapMemory))?;
         let mut entries = Entries::default();
-        let filled = fill_ram(&mut computer, &mut entries, ram).filter(|()| entries.is_whole());
+        let filled = fill_ram(&mut computer, &mut entries, ram).filter(|()| entries.is_complete());
         filled.ok_or(SnapshotError::Malformed { kind: kind::RAM, field: PAGES })?;
         Ok(computer)
     }
 
-    /// The machine that sections are of, with nothing in its RAM.
+    /// Builds a machine with empty RAM from the other sections.
     fn build(
         sections: Sections,
         image: Option<ImageReader>,
         mut memory: Box<dyn MemorySource>,
     ) -> Result<Self, SnapshotError> {
-        let Revived { config, machine, harts, board } = sections.revive()?;
+        let RestoredState { config, machine, harts, board } = sections.restore()?;
         let no_memory = SnapshotError::NoMemory { bytes: config.ram_bytes };
         let ram = new_ram(&mut *memory, config.ram_bytes).ok_or(no_memory)?;
         let mut computer = Self::assemble_in(&config, board, ram, memory);
         computer.harts = harts;
         computer.image = restore_image(&config, image)?;
         if let Some(image) = &mut computer.image {
-            image.rest_in(&mut *computer.memory);
+            image.move_to(&mut *computer.memory);
         }
         machine.apply(&mut computer);
         Ok(computer)
     }
 
-    /// A hart's registers by name, so that the first that differs between two machines can be named.
+    /// Returns a hart's registers as (name, value) pairs, for reporting a divergence.
     #[must_use]
     pub fn describe_hart(&self, hart: usize) -> Vec<(String, u64)> {
-        self.harts.get(hart).map_or(Vec::new(), |hart| HartV1::of(hart).describe())
+        self.harts.get(hart).map_or(Vec::new(), |hart| HartV1::capture(hart).describe())
     }
 }

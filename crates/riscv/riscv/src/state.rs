@@ -1,10 +1,11 @@
-//! State as it is saved, apart from the live types that it is of (LAYOUT, "Live types never serialise themselves").
+//! Serialized state, kept separate from the runtime types.
 //!
-//! A section of a snapshot holds a *state*: a struct that has its version in its name, in `state.rs` beside the live
-//! type. Its fields in their order are the section's bytes, in postcard. To add, remove, retype or reorder one is a new
-//! version of the section, and a struct of its own (`tests::states` has the bytes of every state that was ever written).
+//! A snapshot section holds a *state*: a struct with a version in its name, defined in `state.rs` next to the
+//! runtime type. The section's bytes are its fields in order, encoded with postcard. Adding, removing,
+//! retyping or reordering a field requires a new struct and a new section version. `tests::states` lists
+//! every state that was ever written.
 //!
-//! States are read field by field, so that a build that finds something else says in which field.
+//! States are decoded field by field, so that an error can name the invalid field.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -13,40 +14,39 @@ use pollux_types::{Clock, ClockRate, DiskOp, GuestAddr, Icount, VirtTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A live type that has a state.
+/// A runtime type that can be saved and restored.
 pub(crate) trait Saved: Sized {
-    /// Its state.
+    /// The serializable form.
     type State;
 
-    /// The state that it is in.
+    /// Returns the current state.
     fn save(&self) -> Self::State;
 
-    /// What is in that state. Whether it makes sense is for the caller to see.
-    fn revive(state: Self::State) -> Self;
+    /// Rebuilds the value from its state. The caller must validate the result.
+    fn from_state(state: Self::State) -> Self;
 }
 
 /// A state that is read field by field.
 pub(crate) trait Fields: Sized {
-    /// Its name and its fields, in order.
-    #[allow(dead_code, reason = "for the test that compares them with what was ever written")]
+    /// The state's name and its fields, in order.
+    #[allow(dead_code, reason = "used by the test that compares them with states.txt")]
     const FIELDS: &'static str;
 
-    /// The state at the beginning of `bytes`, and what is behind it; else the name of the field that is not there.
+    /// Decodes the state at the start of `bytes` and returns it with the remaining bytes. On failure, returns
+    /// the name of the invalid field.
     fn read(bytes: &[u8]) -> Result<(Self, &[u8]), &'static str>;
 }
 
-/// What is wrong with a section that goes on behind its last field.
-pub(crate) const BEHIND_THE_END: &str = "(behind the last one)";
-/// What is wrong with a section whose fields make no sense together, or not for this machine.
-pub(crate) const UNFIT: &str = "(all together)";
-/// What is wrong with a list that is shorter than it says.
-const LENGTH: &str = "(their number)";
+/// Pseudo field name for errors about bytes after the last field.
+pub(crate) const TRAILING_BYTES: &str = "(trailing bytes)";
+/// Pseudo field name for errors about fields that are inconsistent with each other or with the machine
+/// config.
+pub(crate) const INCONSISTENT: &str = "(inconsistent values)";
+/// Pseudo field name for errors about the length of a list.
+const LENGTH: &str = "(list length)";
 
-/// One field.
-pub(crate) fn field<'a, T: DeserializeOwned>(
-    bytes: &mut &'a [u8],
-    name: &'static str,
-) -> Result<T, &'static str> {
+/// Decodes one field and advances `bytes`.
+pub(crate) fn field<'a, T: DeserializeOwned>(bytes: &mut &'a [u8], name: &'static str) -> Result<T, &'static str> {
     let (value, rest): (T, &'a [u8]) = postcard::take_from_bytes(bytes).map_err(|_| name)?;
     *bytes = rest;
     Ok(value)
@@ -67,21 +67,21 @@ impl<T: Fields> Fields for Vec<T> {
     }
 }
 
-/// The bytes of a state.
+/// Serializes a state.
 pub(crate) fn encode<T: Serialize>(state: &T) -> Vec<u8> {
     // Serialising plain data into a growing buffer cannot fail.
     postcard::to_allocvec(state).unwrap_or_default()
 }
 
-/// The state that is all that `bytes` hold; else the name of the field that is wrong.
+/// Decodes a state that fills all of `bytes`. On failure, returns the name of the invalid field.
 pub(crate) fn decode<T: Fields>(bytes: &[u8]) -> Result<T, &'static str> {
     match T::read(bytes)? {
         (state, []) => Ok(state),
-        _ => Err(BEHIND_THE_END),
+        _ => Err(TRAILING_BYTES),
     }
 }
 
-/// Reads a state field by field, and says what they are.
+/// Implements `Fields` for a state struct.
 macro_rules! reading {
     ($state:ident { $($field:ident: $type:ty),* }) => {
         impl $crate::state::Fields for $state {
@@ -111,8 +111,8 @@ macro_rules! fields {
 }
 pub(crate) use fields;
 
-/// Defines the state of a live struct: the same fields, each as its own state, and the way there and back. A field of the
-/// live type that is not listed, or has another type, does not compile.
+/// Defines the state struct of a runtime struct and implements `Saved`. Fails to compile if a field is not
+/// listed or has a different type.
 macro_rules! state {
     ($(#[$doc:meta])* $state:ident of $live:ident { $($field:ident: $type:ty),* $(,)? }) => {
         $(#[$doc])*
@@ -131,16 +131,16 @@ macro_rules! state {
                 $state { $($field: <$type as $crate::state::Saved>::save($field)),* }
             }
 
-            fn revive(state: $state) -> Self {
+            fn from_state(state: $state) -> Self {
                 let $state { $($field),* } = state;
-                Self { $($field: <$type as $crate::state::Saved>::revive($field)),* }
+                Self { $($field: <$type as $crate::state::Saved>::from_state($field)),* }
             }
         }
     };
 }
 pub(crate) use state;
 
-/// Values that are their own state.
+/// Implements `Saved` for types that are their own state.
 macro_rules! values {
     ($($value:ty),* $(,)?) => {
         $(impl Saved for $value {
@@ -150,7 +150,7 @@ macro_rules! values {
                 Self::clone(self)
             }
 
-            fn revive(state: Self) -> Self {
+            fn from_state(state: Self) -> Self {
                 state
             }
         })*
@@ -166,8 +166,8 @@ impl<T: Saved, const N: usize> Saved for [T; N] {
         core::array::from_fn(|index| self[index].save())
     }
 
-    fn revive(state: Self::State) -> Self {
-        state.map(T::revive)
+    fn from_state(state: Self::State) -> Self {
+        state.map(T::from_state)
     }
 }
 
@@ -178,8 +178,8 @@ impl<T: Saved> Saved for Vec<T> {
         self.iter().map(T::save).collect()
     }
 
-    fn revive(state: Self::State) -> Self {
-        state.into_iter().map(T::revive).collect()
+    fn from_state(state: Self::State) -> Self {
+        state.into_iter().map(T::from_state).collect()
     }
 }
 
@@ -190,8 +190,8 @@ impl<T: Saved> Saved for VecDeque<T> {
         self.iter().map(T::save).collect()
     }
 
-    fn revive(state: Self::State) -> Self {
-        state.into_iter().map(T::revive).collect()
+    fn from_state(state: Self::State) -> Self {
+        state.into_iter().map(T::from_state).collect()
     }
 }
 

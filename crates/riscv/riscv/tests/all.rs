@@ -1,9 +1,6 @@
-//! The machine, from outside.
-//!
-//! These files are one program, because each of its own would compile the same code again.
+//! Integration tests of the machine, built as one binary to save compile time.
 
 mod boot_files;
-mod bound;
 mod changes;
 #[path = "chips/main.rs"]
 mod chips;
@@ -12,6 +9,7 @@ mod golden;
 mod hostile;
 mod isa_tests;
 mod reset;
+mod run_latency;
 mod snapshots;
 mod tiny;
 #[path = "virtio/main.rs"]

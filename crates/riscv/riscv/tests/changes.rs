@@ -1,5 +1,5 @@
-//! Checkpoints of a machine: what has changed since one instant makes a copy that stands there into the machine as it was
-//! when the changes were held, whatever it has done meanwhile.
+//! Tests that applying a checkpoint to a replica reproduces the machine's state at the time of capture, even
+//! if the machine keeps running.
 
 use crate::world;
 use crate::world::frames::udp;
@@ -10,52 +10,52 @@ use pollux_types::{DiskOp, DiskStatus, Input, Output};
 
 const REBOOT: &[u8] = include_bytes!("../../../../guests/reboot/reboot.elf");
 
-/// A copy as a new backup gets it.
+/// Clones a machine through a snapshot, as a joining backup does.
 fn copy(machine: &mut Computer) -> Computer {
-    Computer::restore(&machine.snapshot()).expect("its own")
+    Computer::restore(&machine.snapshot()).unwrap()
 }
 
-/// Takes the changes, a few pages at a time.
-fn take(copy: &mut Computer, changes: &[u8]) -> Result<(), String> {
-    copy.take_changes(changes.to_vec())?;
-    while copy.go_on_taking(7) {}
+/// Applies a checkpoint a few pages at a time.
+fn apply_checkpoint(copy: &mut Computer, changes: &[u8]) -> Result<(), String> {
+    copy.begin_apply_changes(changes.to_vec())?;
+    while copy.continue_apply_changes(7) {}
     Ok(())
 }
 
-/// All that is held, in portions of so many pages, between which `meanwhile` happens.
-fn read(machine: &mut Computer, pages_max: usize, mut meanwhile: impl FnMut(&mut Computer)) -> Vec<u8> {
+/// Reads the captured checkpoint in batches of `max_pages`, and calls `between_batches` after each.
+fn read(machine: &mut Computer, max_pages: usize, mut between_batches: impl FnMut(&mut Computer)) -> Vec<u8> {
     let mut changes = Vec::new();
-    while machine.read_changes(pages_max, &mut changes) {
-        meanwhile(machine);
+    while machine.read_changes(max_pages, &mut changes) {
+        between_batches(machine);
     }
     changes
 }
 
 #[test]
-fn a_copy_that_takes_the_changes_is_the_machine_of_the_instant_at_which_they_were_held() {
+fn checkpoint_reproduces_state_at_capture() {
     let mut world = world::busy("");
     let mut copy = copy(&mut world.machine);
-    world.machine.note_changes();
+    world.machine.start_tracking();
     for key in 2..12 {
         world.send(Input::Packet { slot: NET, frame: udp(&format!("PUT {key} {key} 3 feed\n")) });
         let until = world.machine.icount().after(50_000 * key);
         world.run_until(|world| world.machine.icount() >= until);
         let snapshot = world.machine.snapshot();
-        world.machine.hold_changes();
+        world.machine.capture_changes();
         let changes = read(&mut world.machine, 5, |machine| {
             machine.run(machine.icount().after(1_000));
         });
-        assert!(changes.len() < snapshot.len(), "only what has changed");
-        take(&mut copy, &changes).expect("they fit");
+        assert!(changes.len() < snapshot.len(), "a checkpoint is smaller than a snapshot");
+        apply_checkpoint(&mut copy, &changes).expect("they fit");
         assert!(copy.snapshot() == snapshot, "after {key}");
-        let mut whole = Computer::restore(&snapshot).expect("its own");
-        assert_eq!(copy.digest().ram, whole.digest().ram);
+        let mut restored = Computer::restore(&snapshot).unwrap();
+        assert_eq!(copy.digest().ram, restored.digest().ram);
     }
 }
 
-/// Answers all that the machine asks of its disk.
-fn answer(machine: &mut Computer) {
-    for output in machine.pending() {
+/// Completes all pending disk requests.
+fn complete_disk_requests(machine: &mut Computer) {
+    for output in machine.pending_requests() {
         if let Output::Disk(request) = output {
             let len = if let DiskOp::Read { len, .. } = request.op { len as usize } else { 0 };
             let (slot, request, data) = (request.slot, request.request, vec![0; len]);
@@ -65,16 +65,16 @@ fn answer(machine: &mut Computer) {
 }
 
 #[test]
-fn a_copy_follows_a_guest_that_reboots_also_while_its_changes_are_read() {
+fn checkpoints_survive_reboots() {
     let config = Config { ram_bytes: 8 << 20, on_reset: OnReset::Restart, ..Config::default() };
     let boot = Boot::Kernel { image: REBOOT, initrd: None, command_line: "" };
     let mut machine = Computer::new(&config, boot).expect("a machine");
     let mut copy = copy(&mut machine);
-    machine.note_changes();
+    machine.start_tracking();
     let mut random = Random(0xb007);
     for round in 0..60 {
         let steps = random.below(60_000);
-        let go_on = |machine: &mut Computer, steps: u64| {
+        let run_for = |machine: &mut Computer, steps: u64| {
             let until = machine.icount().after(steps);
             for _ in 0..1000 {
                 if machine.icount() >= until {
@@ -82,42 +82,42 @@ fn a_copy_follows_a_guest_that_reboots_also_while_its_changes_are_read() {
                 }
                 machine.run(until);
                 while machine.take_output().is_some() {}
-                answer(machine);
+                complete_disk_requests(machine);
             }
         };
-        go_on(&mut machine, steps);
+        run_for(&mut machine, steps);
         let snapshot = machine.snapshot();
-        machine.hold_changes();
-        let portion = 1 + random.below(20) as usize;
-        let changes = read(&mut machine, portion, |machine| go_on(machine, 3_000));
-        take(&mut copy, &changes).expect("they fit");
-        assert!(copy.snapshot() == snapshot, "round {round}, {} restarts", copy.restarts());
+        machine.capture_changes();
+        let batch = 1 + random.below(20) as usize;
+        let changes = read(&mut machine, batch, |machine| run_for(machine, 3_000));
+        apply_checkpoint(&mut copy, &changes).expect("they fit");
+        assert!(copy.snapshot() == snapshot, "round {round}, {} restarts", copy.reboot_count());
     }
-    assert!(machine.restarts() > 3, "{}", machine.restarts());
+    assert!(machine.reboot_count() > 3, "{}", machine.reboot_count());
 }
 
 #[test]
-fn changes_that_do_not_fit_change_nothing() {
+fn invalid_checkpoint_changes_nothing() {
     let mut world = world::busy("");
     let mut copy = copy(&mut world.machine);
-    world.machine.note_changes();
+    world.machine.start_tracking();
     world.run_until(|world| world.uart.len() > 100_000 || world.machine.icount().0 > 5_000_000);
-    world.machine.hold_changes();
+    world.machine.capture_changes();
     let changes = read(&mut world.machine, 100, |_| {});
     let before = copy.snapshot();
     let mut random = Random(0xbad);
     for _ in 0..300 {
         let cut = random.below(changes.len() as u64) as usize;
-        if take(&mut copy, &changes[..cut]).is_ok() {
-            copy = Computer::restore(&before).expect("its own");
+        if apply_checkpoint(&mut copy, &changes[..cut]).is_ok() {
+            copy = Computer::restore(&before).unwrap();
         } else {
             assert!(copy.snapshot() == before, "cut at {cut}");
         }
         let mut damaged = changes.clone();
-        // Where the state is, and the first pages' numbers.
+        // Corrupt the state sections or the first page numbers.
         damaged[cut % 6_000] ^= 1 + random.below(255) as u8;
-        if take(&mut copy, &damaged).is_ok() {
-            copy = Computer::restore(&before).expect("its own");
+        if apply_checkpoint(&mut copy, &damaged).is_ok() {
+            copy = Computer::restore(&before).unwrap();
         } else {
             assert!(copy.snapshot() == before, "byte {cut}");
         }
@@ -127,21 +127,21 @@ fn changes_that_do_not_fit_change_nothing() {
         Boot::Kernel { image: REBOOT, initrd: None, command_line: "" },
     )
     .expect("a machine");
-    let error = take(&mut other, &changes).expect_err("another machine's");
+    let error = apply_checkpoint(&mut other, &changes).expect_err("another machine's");
     assert!(error.contains("configuration"), "{error}");
 }
 
 #[test]
-fn an_observer_sees_its_instant_in_a_copy_that_takes_changes_meanwhile() {
+fn frozen_image_is_unaffected_by_applied_checkpoint() {
     let mut world = world::busy("");
     let mut copy = copy(&mut world.machine);
-    world.machine.note_changes();
+    world.machine.start_tracking();
     let until = world.machine.icount().after(500_000);
     world.run_until(|world| world.machine.icount() >= until);
-    world.machine.hold_changes();
+    world.machine.capture_changes();
     let before = copy.snapshot();
     copy.freeze();
-    take(&mut copy, &read(&mut world.machine, 100, |_| {})).expect("they fit");
+    apply_checkpoint(&mut copy, &read(&mut world.machine, 100, |_| {})).expect("they fit");
     let (mut stream, bytes) = (Vec::new(), copy.measure_frozen(usize::MAX));
     while copy.read_frozen(100, &mut stream) {}
     assert!(stream == before && bytes == Some(before.len() as u64));

@@ -1,28 +1,27 @@
-//! Snapshots of a busy machine, and of one whose power button is pressed, committed: they load for ever and mean what they
-//! meant, and the newest are written as they were.
+//! Golden snapshots of a busy machine and of one with a pending power button press. Every version must still
+//! restore and run identically, and the newest must be written back byte for byte.
 //!
-//! Who changes what a section holds without giving the section a new version fails here, and not at a user's who
-//! restores a snapshot of last month. Then: a new version of that section, an arm that reads the old one, and a new
-//! folder of golden files. Add its name to [`FOLDERS`], and `POLLUX_WRITE_GOLDEN=1 cargo test -p pollux-riscv golden::`
-//! writes what is not in it. The old files stay and are read.
+//! This test fails if a section changes without a new version. To fix it, add the version and a reader for
+//! the old one, append a directory to [`VERSION_DIRS`], and run `POLLUX_WRITE_GOLDEN=1 cargo test -p
+//! pollux-riscv golden::` to write the missing files. Keep the old files.
 
 use crate::world;
 use crate::world::NET;
 use crate::world::frames::udp;
 use pollux_codec::snapshot as container;
-use pollux_machine::{Build, OwnMemory, Replayable, Restore};
-use pollux_riscv::{Boot, Computer, Config, Machine, Stop};
+use pollux_machine::{HeapMemory, Replayable, Restore, RestoreBuilder};
+use pollux_riscv::{Boot, Computer, Config, Machine, StopReason};
 use pollux_types::{ClockRate, GuestAddr, Input};
 use std::path::{Path, PathBuf};
 
-/// Steps that a restored machine takes, to see that it does what it did.
+/// Steps that a restored machine runs before its digest is compared.
 const STEPS: u64 = 200_000;
 
-/// The folders below `tests/golden/`, the newest last.
-const FOLDERS: [&str; 1] = ["v1"];
+/// The directories under `tests/golden/`, newest last.
+const VERSION_DIRS: [&str; 1] = ["v1"];
 
-fn golden(folder: &str, file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(folder).join(file)
+fn golden(dir: &str, file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(dir).join(file)
 }
 
 /// A busy machine with a frame waiting.
@@ -32,7 +31,8 @@ fn busy() -> Computer {
     world.machine
 }
 
-/// Addresses and what is stored there, until the address is 0; then the hart waits. The table follows the code.
+/// A program that performs the (address, value) stores in the table after its code, up to address 0, and then
+/// waits.
 const STORER: [u32; 10] = [
     0x0000_0297, // auipc t0, 0
     0x0282_8293, // addi t0, t0, 40: the table
@@ -45,8 +45,8 @@ const STORER: [u32; 10] = [
     0x1050_0073, // wfi
     0xffdf_f06f, // j -4
 ];
-/// What a driver of the power button stores: it accepts version 1, sets both queues up, gives buffers for three of the
-/// four events of a press, and selects the button's name. Registers as in virtio 1.2, 4.2.2.
+/// The stores of a power button driver: accept VERSION_1, set up both queues, provide buffers for three of a
+/// press's four events, and select the name. Registers as in virtio 1.2, 4.2.2.
 const BUTTON: [(u32, u32); 31] = {
     const AT: u32 = 0x1000_9000;
     const TABLE: u32 = 0x8010_0000;
@@ -88,98 +88,97 @@ const BUTTON: [(u32, u32); 31] = {
     ]
 };
 
-/// A machine whose power button is pressed, and whose driver has been told three of the four events of that.
+/// Creates a machine that has delivered three of the four events of a button press.
 fn button() -> Computer {
     let stores = BUTTON.iter().flat_map(|(addr, value)| [*addr, *value]);
     let image: Vec<u8> = STORER.into_iter().chain(stores).flat_map(u32::to_le_bytes).collect();
     let config = Config { ram_bytes: 4 << 20, ..Config::default() };
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
     let mut computer = Computer::new(&config, boot).expect("a machine");
-    assert_eq!(computer.run(computer.icount().after(1_000)), Stop::Idle { wake: None });
+    assert_eq!(computer.run(computer.icount().after(1_000)), StopReason::Idle { wake: None });
     computer.apply(&Input::PowerButton);
-    let mut told = [0; 4];
-    computer.ram().read(GuestAddr(0x8010_2000), &mut told).expect("RAM");
-    assert_eq!(told, [0, 0, 3, 0], "events that are told");
+    let mut used_ring = [0; 4];
+    computer.ram().read(GuestAddr(0x8010_2000), &mut used_ring).expect("RAM");
+    assert_eq!(used_ring, [0, 0, 3, 0], "three events are delivered");
     computer
 }
 
-/// Runs on, alone; idle times are skipped.
+/// Runs the machine without external input, skipping idle time, and returns its digest as text.
 fn digest_after_steps(mut computer: Computer) -> String {
     let until = computer.icount().after(STEPS);
     loop {
         match computer.run(until) {
-            Stop::Output => while computer.take_output().is_some() {},
-            Stop::Idle { wake: Some(time) } => {
-                computer.apply(&Input::Clock { time, rate: ClockRate::default() })
-            }
-            Stop::Idle { wake: None } | Stop::Until | Stop::Halted => break,
+            StopReason::Output => while computer.take_output().is_some() {},
+            StopReason::Idle { wake: Some(time) } => computer.apply(&Input::Clock { time, rate: ClockRate::default() }),
+            StopReason::Idle { wake: None } | StopReason::Limit | StopReason::Halted => break,
         }
     }
     format!("{:?} at {:?}", computer.digest(), computer.icount())
 }
 
-/// What a digest says of memory, where it shows what the guest has done. The hashes of harts and devices are of how their
-/// states are written, which differs from version to version.
+/// Returns the RAM part of a digest. Hart and device hashes depend on the state encoding, which differs
+/// between versions.
 fn memory(digest: &str) -> &str {
     digest.split_once("ram: ").map_or("", |(_, memory)| memory.trim())
 }
 
-/// Kinds and versions, and the lengths of all but the last, RAM: the guest may change, the machine may not.
+/// Returns each section's kind, version and length. The RAM length is omitted, because it depends on the
+/// guest.
 fn sections(snapshot: &[u8]) -> Vec<(u16, u16, usize)> {
     const RAM: u16 = 0xff03;
     let sections = container::decode(snapshot).expect("a whole snapshot");
-    let told = |(kind, version, bytes): &(u16, u16, &[u8])| {
-        (*kind, *version, if *kind == RAM { 0 } else { bytes.len() })
-    };
-    sections.iter().map(told).collect()
+    let summarize =
+        |(kind, version, bytes): &(u16, u16, &[u8])| (*kind, *version, if *kind == RAM { 0 } else { bytes.len() });
+    sections.iter().map(summarize).collect()
 }
 
-/// Makes a machine with something in every part of it.
-type Make = fn() -> Computer;
+/// Creates a machine with non-trivial state.
+type MachineFactory = fn() -> Computer;
 
-/// Writes a machine's snapshot, and what becomes of it, where they are not.
-fn write_if_asked(machine: Make, file: &Path, said: &Path) {
+/// Writes missing golden files if `POLLUX_WRITE_GOLDEN` is set.
+fn write_if_requested(machine: MachineFactory, file: &Path, digest_file: &Path) {
     if std::env::var_os("POLLUX_WRITE_GOLDEN").is_none() || file.exists() {
         return;
     }
     let snapshot = machine().snapshot();
     let restored = Computer::restore(&snapshot).expect("what was just saved");
-    std::fs::create_dir_all(file.parent().expect("a folder")).expect("room");
-    std::fs::write(file, &snapshot).expect("room");
-    std::fs::write(said, digest_after_steps(restored) + "\n").expect("room");
+    std::fs::create_dir_all(file.parent().expect("the path has a parent directory")).unwrap();
+    std::fs::write(file, &snapshot).unwrap();
+    std::fs::write(digest_file, digest_after_steps(restored) + "\n").unwrap();
 }
 
-/// The newest is what this build writes, of the same machine and of one that it has read.
-fn is_written_unchanged(name: &str, machine: Make, restored: &Computer, golden: &[u8]) {
-    assert!(restored.snapshot() == golden, "{name}: a section holds something else under the same version");
+/// Checks that this build writes the newest golden format, for both a restored and a fresh machine.
+fn assert_format_unchanged(name: &str, machine: MachineFactory, restored: &Computer, golden: &[u8]) {
+    assert!(restored.snapshot() == golden, "{name}: a section changed without a new version");
     assert_eq!(
         sections(&machine().snapshot()),
         sections(golden),
-        "{name}: a new version wants golden files of its own, in a new folder"
+        "{name}: a new version needs golden files in a new directory"
     );
 }
 
 #[test]
-fn a_snapshot_of_every_version_loads_and_goes_on_as_it_did_and_the_newest_is_written_unchanged() {
-    let machines: [(&str, Make); 2] = [("busy", busy), ("button", button)];
-    for (folder, (name, machine)) in FOLDERS.iter().flat_map(|folder| machines.map(|made| (*folder, made))) {
-        let file = golden(folder, &format!("{name}.snapshot"));
-        let said = golden(folder, &format!("{name}.digest"));
-        let is_newest = FOLDERS.last() == Some(&folder);
+fn golden_snapshots_restore_and_format_is_unchanged() {
+    let machines: [(&str, MachineFactory); 2] = [("busy", busy), ("button", button)];
+    for (dir, (name, machine)) in VERSION_DIRS.iter().flat_map(|dir| machines.map(|made| (*dir, made))) {
+        let file = golden(dir, &format!("{name}.snapshot"));
+        let digest_file = golden(dir, &format!("{name}.digest"));
+        let is_newest = VERSION_DIRS.last() == Some(&dir);
         if is_newest {
-            write_if_asked(machine, &file, &said);
+            write_if_requested(machine, &file, &digest_file);
         }
         let golden = std::fs::read(&file).expect("the golden snapshot is committed");
         let restored = Computer::restore(&golden).expect("this build reads what an older one wrote");
         if is_newest {
-            is_written_unchanged(name, machine, &restored, &golden);
+            assert_format_unchanged(name, machine, &restored, &golden);
         }
-        let mut builder = Computer::builder(Box::new(OwnMemory));
-        golden.chunks(1_000).try_for_each(|piece| builder.push(piece)).expect("it is read as it comes, too");
-        let built = builder.finish().expect("whole");
-        assert!(built.snapshot() == restored.snapshot(), "{folder}/{name}");
-        let (now, then) = (digest_after_steps(restored), std::fs::read_to_string(said).expect("a digest"));
+        let mut builder = Computer::builder(Box::new(HeapMemory));
+        golden.chunks(1_000).try_for_each(|chunk| builder.push(chunk)).expect("restore the snapshot as a stream");
+        let built = builder.finish().unwrap();
+        assert!(built.snapshot() == restored.snapshot(), "{dir}/{name}");
+        let (actual, expected) =
+            (digest_after_steps(restored), std::fs::read_to_string(digest_file).expect("a digest"));
         let compared = if is_newest { str::trim } else { memory };
-        assert_eq!(compared(&now), compared(&then), "{folder}/{name}");
+        assert_eq!(compared(&actual), compared(&expected), "{dir}/{name}");
     }
 }

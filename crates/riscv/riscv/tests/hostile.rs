@@ -1,8 +1,7 @@
-//! A guest that means harm, from a seed: random registers, rings and descriptors, and a world that answers at random.
-//! Whatever it does, nothing panics, what it can make the machine say and hold is bounded, and the same seed gives the
-//! same machine.
+//! A seeded hostile guest that writes random registers, rings and descriptors, with a host that responds
+//! randomly. The board must not panic, must keep its outputs and memory bounded, and must be deterministic.
 //!
-//! A failure prints the seed; `HOSTILE_SEED=n cargo test -p pollux-riscv hostile::` runs that one alone.
+//! A failure prints the seed. `HOSTILE_SEED=n cargo test -p pollux-riscv hostile::` reruns it.
 
 use crate::world::driver::*;
 use crate::world::{Random, bounds};
@@ -11,7 +10,7 @@ use pollux_riscv::{DeviceConfig, RAM_BASE};
 use pollux_types::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Input, Output, VirtTime};
 
 const SEEDS: u64 = 5000;
-const DEEDS: u64 = 60;
+const ACTIONS: u64 = 60;
 const SLOTS: u64 = 5;
 const QUEUE_SIZES: [u16; 6] = [1, 2, 4, 8, 16, 256];
 const DISK_BYTES: u64 = 1 << 20;
@@ -31,17 +30,17 @@ fn hash(seed: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(seed, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// The guest and its world.
-struct Fiend {
+/// The hostile guest and its simulated host.
+struct HostileGuest {
     bench: Bench,
     random: Random,
     rings: Vec<Ring>,
     host: bounds::Host,
-    said: u64,
-    last_said: Option<Output>,
+    output_hash: u64,
+    last_output: Option<Output>,
 }
 
-impl Fiend {
+impl HostileGuest {
     fn new(seed: u64) -> Self {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let mut bench = Bench::new(devices());
@@ -50,14 +49,14 @@ impl Fiend {
             let size = QUEUE_SIZES[random.below(6) as usize];
             rings.extend(bench.start(slot, queues, size));
         }
-        Self { bench, random, rings, host: bounds::Host::default(), said: 0, last_said: None }
+        Self { bench, random, rings, host: bounds::Host::default(), output_hash: 0, last_output: None }
     }
 
-    fn chance(&mut self, one_in: u64) -> bool {
+    fn one_in(&mut self, one_in: u64) -> bool {
         self.random.below(one_in) == 0
     }
 
-    /// An address: mostly RAM, and there mostly where rings are; sometimes at an edge; sometimes anything.
+    /// Returns a random address, usually in RAM, with a bias towards the rings and the edges.
     fn addr(&mut self) -> u64 {
         match self.random.below(16) {
             0 => self.random.below(u64::MAX),
@@ -70,7 +69,7 @@ impl Fiend {
         }
     }
 
-    /// A length: mostly small or a sector's, sometimes monstrous.
+    /// Returns a random length, usually small or sector-sized and occasionally huge.
     fn len(&mut self) -> u32 {
         match self.random.below(12) {
             0 => self.random.below(1 << 32) as u32,
@@ -97,18 +96,18 @@ impl Fiend {
             2..6 => DESC_NEXT,
             _ => 0,
         };
-        let buf = Buf { addr: self.addr(), len: self.len(), writable: self.chance(2) };
-        let next = if self.chance(20) { self.random.below(1 << 16) } else { self.random.below(size) };
+        let buf = Buf { addr: self.addr(), len: self.len(), writable: self.one_in(2) };
+        let next = if self.one_in(20) { self.random.below(1 << 16) } else { self.random.below(size) };
         let at = self.random.below(size) as u16;
         self.rings[index].write_desc(&mut self.bench.ram, at, buf, flags, next as u16);
     }
 
-    /// A disk request whose header makes sense, so that not everything ends at once.
+    /// Submits a disk request with a valid header, so that some requests pass validation.
     fn sane_request(&mut self) {
         let kind = [0u32, 1, 1, 4, 8, 3, 11, 13][self.random.below(8) as usize];
         let mut header = [&kind.to_le_bytes()[..], &[0; 4], &self.random.below(2100).to_le_bytes()].concat();
         if matches!(kind, 11 | 13) {
-            // The range to make zeros of lies behind the header.
+            // The range to zero follows the header.
             let (sectors, flags) = (self.random.below(200) as u32, self.random.below(3) as u32);
             let range = [self.random.below(2100), u64::from(sectors) | u64::from(flags) << 32];
             header.extend(range.iter().flat_map(|word| word.to_le_bytes()));
@@ -129,7 +128,7 @@ impl Fiend {
     /// A chain of good buffers on any queue.
     fn sane_chain(&mut self) {
         let index = self.random.below(self.rings.len() as u64) as usize;
-        let writable = self.chance(2);
+        let writable = self.one_in(2);
         let count = 1 + self.random.below(3).min(u64::from(self.rings[index].size) - 1);
         let buf = |random: &mut Random| {
             let len = 10 + random.below(700) as u32;
@@ -144,10 +143,10 @@ impl Fiend {
         (0..self.random.below(4)).for_each(|_| self.write_desc(index));
         for _ in 0..self.random.below(6) {
             let size = u64::from(self.rings[index].size);
-            let head = if self.chance(20) { self.random.below(1 << 16) } else { self.random.below(size) };
+            let head = if self.one_in(20) { self.random.below(1 << 16) } else { self.random.below(size) };
             self.rings[index].offer_head(&mut self.bench.ram, head as u16);
         }
-        if self.chance(30) {
+        if self.one_in(30) {
             let at = self.rings[index].avail + 2;
             self.bench.ram.write_u16(GuestAddr(at), self.random.below(1 << 16) as u16).unwrap();
         }
@@ -159,13 +158,13 @@ impl Fiend {
         let size = QUEUE_SIZES[self.random.below(6) as usize];
         self.rings.retain(|ring| ring.slot != slot);
         let rings = self.bench.start(slot, queues, size);
-        // The disk's stays the first.
+        // The disk's ring must stay at index 0.
         let at = if slot == 0 { 0 } else { self.rings.len() };
         self.rings.splice(at..at, rings);
     }
 
     fn touch_virtio(&mut self) {
-        let offset = if self.chance(4) { self.random.below(0x200) } else { 4 * self.random.below(0x42) };
+        let offset = if self.one_in(4) { self.random.below(0x200) } else { 4 * self.random.below(0x42) };
         let addr = pollux_riscv::board::VIRTIO_BASE + 0x1000 * self.random.below(SLOTS) + offset;
         let value = match self.random.below(4) {
             0 => self.random.below(1 << 32),
@@ -175,29 +174,29 @@ impl Fiend {
         self.touch(addr, value);
     }
 
-    fn touch_chips(&mut self) {
-        let base = [CLINT_BASE, PLIC_BASE, UART_BASE, RTC_BASE, FINISHER_BASE, 0, 0x1000]
-            [self.random.below(7) as usize];
+    fn touch_devices(&mut self) {
+        let base =
+            [CLINT_BASE, PLIC_BASE, UART_BASE, RTC_BASE, FINISHER_BASE, 0, 0x1000][self.random.below(7) as usize];
         let window = [16, 0x100, 0x1_0000, 0x60_0000][self.random.below(4) as usize];
         let addr = base + self.random.below(window);
         let value = self.random.below(u64::MAX);
-        // The finisher ends the machine: now and then is enough.
-        if base != FINISHER_BASE || self.chance(50) {
+        // The finisher halts the machine, so access it rarely.
+        if base != FINISHER_BASE || self.one_in(50) {
             self.touch(addr, value);
         }
     }
 
     fn touch(&mut self, addr: u64, value: u64) {
         let bytes = [1, 2, 4, 4, 4, 8][self.random.below(6) as usize];
-        if self.chance(2) {
-            self.said = hash(self.said, &self.bench.load(addr, bytes).unwrap_or(!0).to_le_bytes());
+        if self.one_in(2) {
+            self.output_hash = hash(self.output_hash, &self.bench.load(addr, bytes).unwrap_or(!0).to_le_bytes());
         } else {
             self.bench.store(addr, bytes, value);
         }
     }
 
-    /// Something from outside, asked for or not.
-    fn world(&mut self) {
+    /// Applies a random input, which may be unsolicited.
+    fn inject_input(&mut self) {
         let bytes = |random: &mut Random, max: u64| -> Vec<u8> {
             (0..random.below(max)).map(|_| random.below(256) as u8).collect()
         };
@@ -213,27 +212,27 @@ impl Fiend {
             }
             5 => Input::Entropy { slot, request: self.random.below(40), bytes: bytes(&mut self.random, 600) },
             6 => Input::Clock { time: VirtTime(self.random.below(u64::MAX)), rate: ClockRate::default() },
-            _ => return self.answer(),
+            _ => return self.complete_request(),
         };
-        self.host.settle(&input);
+        self.host.complete(&input);
         self.bench.apply(&input);
     }
 
-    /// One of the answers that are owed, or were; the right one or nearly.
-    fn answer(&mut self) {
+    /// Completes a pending or already completed request, sometimes with an error or a wrong length.
+    fn complete_request(&mut self) {
         let nth = self.random.below(1 << 32) as usize;
-        let again = self.chance(5);
+        let again = self.one_in(5);
         let fill = self.random.below(256) as u8;
-        let status = if self.chance(8) { DiskStatus::IoError } else { DiskStatus::Ok };
-        let wrong = self.chance(10);
-        let len = |asked: u32| if wrong { asked / 2 + 1 } else { asked };
+        let status = if self.one_in(8) { DiskStatus::IoError } else { DiskStatus::Ok };
+        let wrong = self.one_in(10);
+        let len = |requested: u32| if wrong { requested / 2 + 1 } else { requested };
         if let Some(input) = self.host.answer(nth, again, status, fill, len) {
             self.bench.apply(&input);
         }
     }
 
-    /// What the machine has said is within bounds.
-    fn listen(&mut self) {
+    /// Checks that the outputs are within bounds.
+    fn check_outputs(&mut self) {
         for output in bounds::listen(&mut self.bench, DISK_BYTES) {
             match &output {
                 Output::Packet { slot: 1, .. }
@@ -242,10 +241,10 @@ impl Fiend {
                 | Output::Console { .. }
                 | Output::PowerOff { .. }
                 | Output::Reset => {}
-                other => panic!("from a device that is not there: {other:?}"),
+                other => panic!("output from a nonexistent device: {other:?}"),
             }
-            self.said = hash(self.said, format!("{output:?}").as_bytes());
-            self.last_said = Some(output.clone());
+            self.output_hash = hash(self.output_hash, format!("{output:?}").as_bytes());
+            self.last_output = Some(output.clone());
             self.host.hear(&output);
         }
         self.host.check(&self.bench);
@@ -256,35 +255,35 @@ impl Fiend {
             0..3 => self.kick(),
             3..7 => self.sane_chain(),
             7..10 => self.sane_request(),
-            10..14 => self.world(),
-            14..16 => self.answer(),
+            10..14 => self.inject_input(),
+            14..16 => self.complete_request(),
             16..18 => self.touch_virtio(),
-            18..20 => self.touch_chips(),
+            18..20 => self.touch_devices(),
             20 => self.scribble(),
             21 => self.bench.save_and_restore(),
             22 => _ = (self.bench.board.packet_room(&self.bench.ram, 1), self.bench.board.interrupts(0)),
             _ => self.restart(),
         }
         self.bench.now = VirtTime(self.bench.now.0 + self.random.below(1 << 40));
-        self.listen();
+        self.check_outputs();
     }
 
-    /// Everything that two machines could differ in.
+    /// Hashes the outputs, the board state and the rings.
     fn digest(&self) -> u64 {
-        let state = self.bench.board.save().into_iter().fold(self.said, |h, (_, _, bytes)| hash(h, &bytes));
+        let state = self.bench.board.save().into_iter().fold(self.output_hash, |h, (_, _, bytes)| hash(h, &bytes));
         // Rings and the buffers next to them; all of RAM would cost more than the rest of the test.
         hash(state, self.bench.ram.slice(GuestAddr(RAM_BASE), 0x4_0000).unwrap())
     }
 }
 
 fn run(seed: u64) -> u64 {
-    let mut fiend = Fiend::new(seed);
-    (0..DEEDS).for_each(|_| fiend.act());
-    fiend.digest()
+    let mut guest = HostileGuest::new(seed);
+    (0..ACTIONS).for_each(|_| guest.act());
+    guest.digest()
 }
 
 #[test]
-fn no_guest_can_break_the_board() {
+fn hostile_guest_cannot_break_board() {
     if let Some(seed) = std::env::var("HOSTILE_SEED").ok().and_then(|seed| seed.parse().ok()) {
         run(seed);
         return;
@@ -297,7 +296,7 @@ fn no_guest_can_break_the_board() {
 }
 
 #[test]
-fn the_same_guest_makes_the_same_board() {
+fn same_seed_gives_same_state() {
     for seed in (0..SEEDS).step_by(10) {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
@@ -305,27 +304,26 @@ fn the_same_guest_makes_the_same_board() {
 }
 
 #[test]
-fn the_guest_gets_far_enough_to_do_harm() {
-    let (mut frames, mut disk, mut entropy, mut shown, mut answered, mut gave_up) = (0, 0, 0, 0, 0, [0; 4]);
+fn generator_exercises_every_device() {
+    let (mut frames, mut disk, mut entropy, mut console, mut completed, mut needs_reset) = (0, 0, 0, 0, 0, [0; 4]);
     for seed in 0..SEEDS / 10 {
-        let mut fiend = Fiend::new(seed);
-        for _ in 0..DEEDS {
-            fiend.act();
-            let last = fiend.last_said.take();
+        let mut guest = HostileGuest::new(seed);
+        for _ in 0..ACTIONS {
+            guest.act();
+            let last = guest.last_output.take();
             match last {
                 Some(Output::Packet { .. }) => frames += 1,
                 Some(Output::Disk(_)) => disk += 1,
                 Some(Output::EntropyWanted { .. }) => entropy += 1,
-                Some(Output::Console { .. }) => shown += 1,
+                Some(Output::Console { .. }) => console += 1,
                 _ => {}
             }
         }
-        (0..4).for_each(|slot| {
-            gave_up[slot] += u32::from(fiend.bench.status(slot as u8) & STATUS_NEEDS_RESET != 0)
-        });
-        answered += fiend.rings.iter_mut().map(|ring| ring.take_used(&fiend.bench).len()).sum::<usize>();
+        (0..4)
+            .for_each(|slot| needs_reset[slot] += u32::from(guest.bench.status(slot as u8) & STATUS_NEEDS_RESET != 0));
+        completed += guest.rings.iter_mut().map(|ring| ring.take_used(&guest.bench).len()).sum::<usize>();
     }
-    let all = [frames, disk, entropy, shown, answered];
+    let all = [frames, disk, entropy, console, completed];
     assert!(all.iter().all(|count| *count > 50), "{all:?}");
-    assert!(gave_up.iter().all(|count| *count > 50), "{gave_up:?}");
+    assert!(needs_reset.iter().all(|count| *count > 50), "{needs_reset:?}");
 }

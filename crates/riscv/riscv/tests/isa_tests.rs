@@ -1,12 +1,13 @@
-//! The bare-metal tests and the benchmark (guests/isa-tests, guests/bench) on the computer. QEMU, the oracle, runs the
-//! same files through `guests/isa-tests/run-qemu.sh`.
+//! Runs the bare-metal tests and the benchmark (guests/isa-tests, guests/bench).
+//! `guests/isa-tests/run-qemu.sh` runs the same files on QEMU as a reference.
 //!
-//! Each runs once straight through and once cut into odd pieces with cold caches: the end must be the same (DESIGN 2.1).
+//! Each test runs once uninterrupted and once in short runs with cold caches. Both must end in the same
+//! state.
 
-use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, Stop};
+use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, Icount, Input, Output};
 
-const STEPS_MAX: u64 = 400_000_000;
+const MAX_STEPS: u64 = 400_000_000;
 const BENCH: &[u8] = include_bytes!("../../../../guests/bench/bench.elf");
 
 fn machine(image: &[u8], harts: u32, as_kernel: bool) -> Computer {
@@ -20,47 +21,45 @@ fn machine(image: &[u8], harts: u32, as_kernel: bool) -> Computer {
     Computer::new(&config, boot).expect("a machine")
 }
 
-/// Runs in pieces to the end; what it showed, and how it ended.
-fn run(machine: &mut Computer, piece: u64, cold: bool) -> (String, Option<i32>) {
-    let (mut shown, mut status) = (String::new(), None);
-    while machine.icount().0 < STEPS_MAX {
-        let until = machine.icount().after(piece);
+/// Runs the machine until it halts. Returns the console output and the exit status.
+fn run(machine: &mut Computer, steps_per_run: u64, cold: bool) -> (String, Option<i32>) {
+    let (mut console, mut status) = (String::new(), None);
+    while machine.icount().0 < MAX_STEPS {
+        let until = machine.icount().after(steps_per_run);
         match machine.run(until) {
-            Stop::Idle { wake: Some(time) } => {
-                machine.apply(&Input::Clock { time, rate: ClockRate::default() })
-            }
-            Stop::Idle { wake: None } | Stop::Halted => break,
-            Stop::Until | Stop::Output => {}
+            StopReason::Idle { wake: Some(time) } => machine.apply(&Input::Clock { time, rate: ClockRate::default() }),
+            StopReason::Idle { wake: None } | StopReason::Halted => break,
+            StopReason::Limit | StopReason::Output => {}
         }
         if cold {
             machine.clear_caches();
         }
         while let Some(output) = machine.take_output() {
             match output {
-                Output::Console { bytes, .. } => shown.push_str(&String::from_utf8_lossy(&bytes)),
+                Output::Console { bytes, .. } => console.push_str(&String::from_utf8_lossy(&bytes)),
                 Output::PowerOff { status: code } => status = Some(code),
                 _ => {}
             }
         }
     }
-    (shown, status)
+    (console, status)
 }
 
-fn passes(image: &[u8], harts: u32) {
-    let mut whole = machine(image, harts, false);
-    let (_, status) = run(&mut whole, STEPS_MAX, false);
-    assert_eq!(status, Some(0), "the step that failed");
-    let mut pieces = machine(image, harts, false);
-    assert_eq!(run(&mut pieces, 997, true).1, Some(0));
-    assert_eq!(whole.icount(), pieces.icount());
-    assert_eq!(whole.digest(), pieces.digest());
+fn assert_passes(image: &[u8], harts: u32) {
+    let mut single_run = machine(image, harts, false);
+    let (_, status) = run(&mut single_run, MAX_STEPS, false);
+    assert_eq!(status, Some(0), "a non-zero status is the number of the failed step");
+    let mut split_run = machine(image, harts, false);
+    assert_eq!(run(&mut split_run, 997, true).1, Some(0));
+    assert_eq!(single_run.icount(), split_run.icount());
+    assert_eq!(single_run.digest(), split_run.digest());
 }
 
 macro_rules! tests {
     ($($name:ident $file:literal $harts:literal;)*) => {$(
         #[test]
         fn $name() {
-            passes(include_bytes!(concat!("../../../../guests/isa-tests/", $file, ".elf")), $harts);
+            assert_passes(include_bytes!(concat!("../../../../guests/isa-tests/", $file, ".elf")), $harts);
         }
     )*};
 }
@@ -78,14 +77,14 @@ tests! {
 }
 
 /// The lines of the benchmark without its times.
-fn checksums(shown: &str) -> Vec<&str> {
-    shown.lines().filter_map(|line| line.strip_suffix(" us")?.rsplit_once(' ').map(|split| split.0)).collect()
+fn checksums(console: &str) -> Vec<&str> {
+    console.lines().filter_map(|line| line.strip_suffix(" us")?.rsplit_once(' ').map(|split| split.0)).collect()
 }
 
 #[test]
 fn the_benchmark_computes_the_same_in_both_modes() {
     // As QEMU prints them for `rounds=2`.
-    let wanted = [
+    let expected = [
         "bench: sieve cbcce05a0",
         "bench: matrix 272e590df18b46f",
         "bench: sort 28cc15b785569372",
@@ -94,8 +93,8 @@ fn the_benchmark_computes_the_same_in_both_modes() {
     ];
     for as_kernel in [false, true] {
         let mut machine = machine(BENCH, 2, as_kernel);
-        let (shown, status) = run(&mut machine, STEPS_MAX, false);
-        assert_eq!((checksums(&shown).as_slice(), status), (wanted.as_slice(), Some(0)), "{shown}");
-        assert!(machine.icount() < Icount(STEPS_MAX));
+        let (console, status) = run(&mut machine, MAX_STEPS, false);
+        assert_eq!((checksums(&console).as_slice(), status), (expected.as_slice(), Some(0)), "{console}");
+        assert!(machine.icount() < Icount(MAX_STEPS));
     }
 }

@@ -1,15 +1,15 @@
-//! Snapshots that are cut off, damaged, of another version or forged, of a machine in the middle of its work: refused, or
-//! as good as any other machine. Never a panic.
+//! Truncated, corrupt, forged and wrong-version snapshots of a busy machine must be rejected or restore to a
+//! usable machine, and never panic.
 //!
-//! Damage that no checksum sees is made on purpose: contents are changed and sealed again. What a restored machine
-//! does then is its own affair, but it does it without breaking its host.
+//! Some tests modify the contents and recompute the checksums. The restored guest may then misbehave, but
+//! must not harm the host.
 
 use crate::world;
 use crate::world::frames::udp;
 use crate::world::{NET, Random};
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_riscv::snapshot::SnapshotError;
-use pollux_riscv::{Computer, Config, DeviceConfig, Machine, Replayable, Stop};
+use pollux_riscv::{Computer, Config, DeviceConfig, Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, Input, Output};
 
 const SLOTS: u16 = 6;
@@ -21,7 +21,7 @@ const SECTIONS: [u16; 10] = [1, 2, 3, 4, 5, SLOTS, CONFIG, MACHINE, HARTS, RAM];
 
 type Sections = Vec<(u16, u16, Vec<u8>)>;
 
-/// A machine with a request in flight, and what it has asked for.
+/// Creates a machine with a disk request in flight.
 fn busy() -> Computer {
     world::busy("").machine
 }
@@ -31,7 +31,7 @@ fn sections(snapshot: &[u8]) -> Sections {
     all.into_iter().map(|(kind, version, bytes)| (kind, version, bytes.to_vec())).collect()
 }
 
-fn sealed(sections: &Sections) -> Vec<u8> {
+fn encode_sections(sections: &Sections) -> Vec<u8> {
     container::encode(sections.iter().map(|(kind, version, bytes)| (*kind, *version, bytes.as_slice())))
 }
 
@@ -39,17 +39,17 @@ fn section(sections: &mut Sections, kind: u16) -> &mut (u16, u16, Vec<u8>) {
     sections.iter_mut().find(|section| section.0 == kind).expect("every section is there")
 }
 
-/// Why a snapshot is refused.
-fn refusal(snapshot: &[u8]) -> SnapshotError {
+/// Returns the error from restoring an invalid snapshot.
+fn restore_error(snapshot: &[u8]) -> SnapshotError {
     let Err(error) = Computer::restore(snapshot) else { panic!("it was restored") };
     let text = error.to_string();
     assert!(text.len() > 10 && text.len() < 200, "{text}");
     error
 }
 
-/// Which section of it makes no sense.
+/// Returns the kind of the section that is reported as malformed.
 fn malformed(snapshot: &[u8]) -> u16 {
-    match refusal(snapshot) {
+    match restore_error(snapshot) {
         SnapshotError::Malformed { kind, field } => {
             assert!(!field.is_empty());
             kind
@@ -58,21 +58,21 @@ fn malformed(snapshot: &[u8]) -> u16 {
     }
 }
 
-/// Lets a machine that cannot be trusted run, and the world answer it.
-fn stir(mut computer: Computer) {
+/// Runs a machine restored from an untrusted snapshot and completes its requests.
+fn exercise(mut computer: Computer) {
     for _ in 0..40 {
         let until = computer.icount().after(500);
         match computer.run(until) {
-            Stop::Output => while computer.take_output().is_some() {},
-            Stop::Idle { wake } => {
+            StopReason::Output => while computer.take_output().is_some() {},
+            StopReason::Idle { wake } => {
                 let time = wake.unwrap_or(computer.time());
                 computer.apply(&Input::Clock { time, rate: ClockRate::default() });
             }
-            Stop::Until => {}
-            Stop::Halted => break,
+            StopReason::Limit => {}
+            StopReason::Halted => break,
         }
         computer.apply(&Input::Packet { slot: NET, frame: udp("GET 1 2\n") });
-        for output in computer.pending().into_iter().take(4) {
+        for output in computer.pending_requests().into_iter().take(4) {
             if let Output::EntropyWanted { slot, request, len } = output {
                 computer.apply(&Input::Entropy { slot, request, bytes: vec![1; len.min(4096) as usize] });
             } else if let Output::Disk(request) = output {
@@ -83,7 +83,7 @@ fn stir(mut computer: Computer) {
     }
     computer.digest();
     let again = computer.snapshot();
-    assert!(Computer::restore(&again).is_ok(), "what it came to can be saved and restored");
+    assert!(Computer::restore(&again).is_ok(), "the resulting state can be saved and restored");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn every_truncation_is_refused() {
     let snapshot = busy().snapshot();
     let end = snapshot.len();
     for len in (0..4096).chain((4096..end).step_by(509)).chain(end - 64..end) {
-        let error = refusal(&snapshot[..len]);
+        let error = restore_error(&snapshot[..len]);
         let named = match &error {
             SnapshotError::Container(ContainerError::NotASnapshot { .. }) => len < 8,
             SnapshotError::Container(ContainerError::Truncated { at, .. }) => *at == len as u64,
@@ -102,10 +102,10 @@ fn every_truncation_is_refused() {
 }
 
 #[test]
-fn bytes_behind_the_end_are_refused() {
+fn trailing_bytes_are_rejected() {
     let snapshot = [&busy().snapshot()[..], b"x"].concat();
     assert!(matches!(
-        refusal(&snapshot),
+        restore_error(&snapshot),
         SnapshotError::Container(ContainerError::TrailingBytes { extra: 1, .. })
     ));
 }
@@ -115,55 +115,55 @@ fn every_damaged_byte_is_noticed() {
     let snapshot = busy().snapshot();
     let mut random = Random(0xbad);
     for round in 0..2000 {
-        // Headers are few among so many bytes: half of the damage goes to the front.
+        // Headers are a small part of the snapshot, so aim half of the corruptions at the front.
         let span = if round % 2 == 0 { 4096 } else { snapshot.len() as u64 };
         let at = random.below(span) as usize;
         let mut damaged = snapshot.clone();
         damaged[at] ^= 1 + random.below(255) as u8;
-        assert!(matches!(refusal(&damaged), SnapshotError::Container(_)), "byte {at}");
+        assert!(matches!(restore_error(&damaged), SnapshotError::Container(_)), "byte {at}");
     }
 }
 
 #[test]
-fn other_versions_are_named() {
+fn unsupported_versions_are_reported() {
     let snapshot = busy().snapshot();
     let mut other = snapshot.clone();
     other[8] = 2;
-    assert_eq!(refusal(&other), ContainerError::UnknownFormat { found: 2 }.into());
+    assert_eq!(restore_error(&other), ContainerError::UnknownFormat { found: 2 }.into());
     for kind in SECTIONS {
         let mut all = sections(&snapshot);
         section(&mut all, kind).1 = 7;
-        let error = refusal(&sealed(&all));
+        let error = restore_error(&encode_sections(&all));
         assert_eq!(error, SnapshotError::Version { kind, version: 7 });
         assert!(error.to_string().contains("version 7"), "{error}");
     }
 }
 
 #[test]
-fn a_machine_whose_harts_took_turns_of_another_length_is_refused() {
+fn old_scheduler_version_is_rejected() {
     let mut all = sections(&busy().snapshot());
     assert_eq!(section(&mut all, MACHINE).1, 2);
     section(&mut all, MACHINE).1 = 1;
-    assert_eq!(refusal(&sealed(&all)), SnapshotError::Version { kind: MACHINE, version: 1 });
+    assert_eq!(restore_error(&encode_sections(&all)), SnapshotError::Version { kind: MACHINE, version: 1 });
 }
 
 #[test]
-fn missing_unknown_and_long_sections_are_named() {
+fn missing_unknown_and_malformed_sections_are_reported() {
     let snapshot = busy().snapshot();
     for kind in SECTIONS {
         let mut all = sections(&snapshot);
         all.retain(|section| section.0 != kind);
-        assert_eq!(refusal(&sealed(&all)), SnapshotError::Missing { kind });
+        assert_eq!(restore_error(&encode_sections(&all)), SnapshotError::Missing { kind });
         let mut all = sections(&snapshot);
         section(&mut all, kind).2.push(0);
-        assert_eq!(malformed(&sealed(&all)), kind);
+        assert_eq!(malformed(&encode_sections(&all)), kind);
         let mut all = sections(&snapshot);
         section(&mut all, kind).2.pop();
-        assert_eq!(malformed(&sealed(&all)), kind);
+        assert_eq!(malformed(&encode_sections(&all)), kind);
     }
     let mut all = sections(&snapshot);
     all.push((0x77, 1, vec![]));
-    assert_eq!(refusal(&sealed(&all)), SnapshotError::Unknown { kind: 0x77 });
+    assert_eq!(restore_error(&encode_sections(&all)), SnapshotError::Unknown { kind: 0x77 });
 }
 
 #[test]
@@ -173,30 +173,30 @@ fn sections_of_another_machine_are_refused() {
     let config = Config { ram_bytes: 4 << 20, harts: 1, devices, rtc_base_ns: 0, ..Config::default() };
     let boot = pollux_riscv::Boot::Firmware { image: b"x", kernel: None, initrd: None, command_line: "" };
     let other = sections(&Computer::new(&config, boot).expect("a machine").snapshot());
-    // Clint, Plic, virtio slots, harts, RAM that lies beyond the end; the configuration itself.
+    // CLINT, PLIC, virtio slots and harts; then an out-of-range RAM page and the config.
     for kind in [1, 2, SLOTS, HARTS] {
         let mut all = sections(&snapshot);
         section(&mut all, kind).2 = other.iter().find(|s| s.0 == kind).unwrap().2.clone();
-        assert_eq!(malformed(&sealed(&all)), kind);
+        assert_eq!(malformed(&encode_sections(&all)), kind);
     }
     let mut all = sections(&snapshot);
     section(&mut all, RAM).2[..4].copy_from_slice(&((8u32 << 20) / 4096).to_le_bytes());
-    assert_eq!(malformed(&sealed(&all)), RAM);
+    assert_eq!(malformed(&encode_sections(&all)), RAM);
     let mut all = sections(&snapshot);
     section(&mut all, CONFIG).2 = other.iter().find(|s| s.0 == CONFIG).unwrap().2.clone();
-    refusal(&sealed(&all));
+    restore_error(&encode_sections(&all));
 }
 
 #[test]
-fn a_board_has_all_its_slots_and_no_others() {
+fn wrong_slot_count_is_rejected() {
     let snapshot = busy().snapshot();
     let with = |count: u8, change: &dyn Fn(&mut Vec<u8>)| {
         let mut all = sections(&snapshot);
         let content = &mut section(&mut all, SLOTS).2;
-        assert_eq!(content[0], 9, "their number comes first");
+        assert_eq!(content[0], 9, "the slot count comes first");
         content[0] = count;
         change(content);
-        malformed(&sealed(&all))
+        malformed(&encode_sections(&all))
     };
     // The last slot is empty: eight zeros, as postcard writes them.
     let short = with(8, &|content| content.truncate(content.len() - 8));
@@ -205,40 +205,38 @@ fn a_board_has_all_its_slots_and_no_others() {
 }
 
 #[test]
-fn impossible_configurations_are_refused_before_anything_is_built() {
+fn invalid_configs_are_rejected_before_allocation() {
     let snapshot = busy().snapshot();
     let good = Computer::restore(&snapshot).expect("its own snapshot").config().clone();
     let with = |ram_bytes: u64, harts: u32| {
         let mut all = sections(&snapshot);
         // RAM and harts come first.
-        let beginning = postcard::to_allocvec(&(good.ram_bytes, good.harts)).unwrap().len();
+        let prefix_len = postcard::to_allocvec(&(good.ram_bytes, good.harts)).unwrap().len();
         let content = &mut section(&mut all, CONFIG).2;
-        content.splice(..beginning, postcard::to_allocvec(&(ram_bytes, harts)).unwrap());
-        Computer::restore(&sealed(&all))
+        content.splice(..prefix_len, postcard::to_allocvec(&(ram_bytes, harts)).unwrap());
+        Computer::restore(&encode_sections(&all))
     };
     assert!(with(8 << 20, 2).is_ok());
     let sizes = [0, 4095, (8 << 20) + 1, (1 << 39) + 4096, 1 << 62, u64::MAX];
     let counts = [0, 9, u32::MAX];
-    for (ram_bytes, harts) in
-        sizes.map(|bytes| (bytes, 2)).into_iter().chain(counts.map(|harts| (8 << 20, harts)))
-    {
+    for (ram_bytes, harts) in sizes.map(|bytes| (bytes, 2)).into_iter().chain(counts.map(|harts| (8 << 20, harts))) {
         let error = with(ram_bytes, harts).err();
         assert!(
             matches!(error, Some(SnapshotError::Malformed { kind: CONFIG, .. })),
             "{ram_bytes} bytes, {harts} harts"
         );
     }
-    // Possible, but not on every host: an error where it is one, and not the end of the process.
+    // A valid size that the host may not have. This must return an error instead of aborting.
     assert!(matches!(with(1 << 39, 2), Ok(_) | Err(SnapshotError::NoMemory { .. })));
 }
 
 #[test]
-fn damage_under_a_good_checksum_is_refused_or_harmless() {
+fn corruption_with_valid_checksum_is_rejected_or_harmless() {
     let all = sections(&busy().snapshot());
     let mut random = Random(0xf0e);
     let mut restored = 0;
     for round in 0..2000 {
-        // All but RAM: what a program could have written there is no damage.
+        // Skip RAM, because any RAM contents are valid.
         let kind = SECTIONS[round % (SECTIONS.len() - 1)];
         let mut forged = all.clone();
         let content = &mut section(&mut forged, kind).2;
@@ -247,27 +245,27 @@ fn damage_under_a_good_checksum_is_refused_or_harmless() {
         let run = 1 + random.below(4) * random.below(4);
         let value = [0, 1, 0x7f, 0x80, 0xff, random.below(256) as u8][random.below(6) as usize];
         (from..len.min(from + run)).for_each(|at| content[at as usize] = value);
-        if let Ok(computer) = Computer::restore(&sealed(&forged)) {
+        if let Ok(computer) = Computer::restore(&encode_sections(&forged)) {
             restored += 1;
-            stir(computer);
+            exercise(computer);
         }
     }
-    assert!(restored > 500, "only {restored} were restored: nothing was tried");
+    assert!(restored > 500, "only {restored} snapshots were restored, too few for a useful test");
 }
 
 #[test]
-fn a_machine_at_the_end_of_all_counts_runs_on() {
+fn extreme_counter_values_do_not_panic() {
     let all = sections(&busy().snapshot());
     let ends = [0, 1, u64::from(u32::MAX), 1 << 63, u64::MAX - 1000, u64::MAX];
     let mut random = Random(0xe4d);
     for _ in 0..300 {
         let mut any = || ends[random.below(6) as usize];
-        // Clock: base icount, base time, rate. Then icount, whose turn it is, what is left of it, SBI.
+        // Clock (base icount, base time, rate), icount, current hart, remaining quantum, built-in SBI.
         let machine = ((any(), any(), any()), any(), 0u32, any(), true);
         let mut forged = all.clone();
         section(&mut forged, MACHINE).2 = postcard::to_allocvec(&machine).unwrap();
-        match Computer::restore(&sealed(&forged)) {
-            Ok(computer) => stir(computer),
+        match Computer::restore(&encode_sections(&forged)) {
+            Ok(computer) => exercise(computer),
             Err(SnapshotError::Malformed { kind: MACHINE, .. }) => {}
             Err(error) => panic!("{error}"),
         }
@@ -275,7 +273,7 @@ fn a_machine_at_the_end_of_all_counts_runs_on() {
 }
 
 #[test]
-fn a_page_of_rubbish_in_ram_is_a_machine_like_any_other() {
+fn random_ram_contents_do_not_panic() {
     let all = sections(&busy().snapshot());
     let mut random = Random(0x9a9e);
     for _ in 0..100 {
@@ -283,17 +281,17 @@ fn a_page_of_rubbish_in_ram_is_a_machine_like_any_other() {
         let content = &mut section(&mut forged, RAM).2;
         let page = random.below(content.len() as u64 / 4100) as usize * 4100 + 4;
         content[page..page + 4096].iter_mut().for_each(|byte| *byte = random.below(256) as u8);
-        stir(Computer::restore(&sealed(&forged)).expect("any content is content"));
+        exercise(Computer::restore(&encode_sections(&forged)).expect("any RAM contents are valid"));
     }
 }
 
 #[test]
-fn a_restored_machine_is_the_same_machine() {
+fn restore_round_trips() {
     let mut computer = busy();
     let snapshot = computer.snapshot();
     let mut twin = Computer::restore(&snapshot).expect("its own snapshot");
-    assert_eq!(twin.snapshot(), snapshot, "and says so in the same bytes");
-    let (ours, theirs) = (computer.digest(), twin.digest());
-    assert_eq!((ours.harts, ours.devices, ours.ram), (theirs.harts, theirs.devices, theirs.ram));
-    assert_eq!((computer.pending(), computer.config()), (twin.pending(), twin.config()));
+    assert_eq!(twin.snapshot(), snapshot, "the snapshot round-trips byte for byte");
+    let (original, restored) = (computer.digest(), twin.digest());
+    assert_eq!((original.harts, original.devices, original.ram), (restored.harts, restored.devices, restored.ram));
+    assert_eq!((computer.pending_requests(), computer.config()), (twin.pending_requests(), twin.config()));
 }

@@ -1,16 +1,16 @@
-//! The embedded guest (guests/tiny) on the computer, in process: every device works, and the machine is a function of
-//! what it was fed (DESIGN 1, 2), wherever runs stop, whatever is cached, and across snapshots.
+//! Runs the embedded guest (guests/tiny) in process. Checks that every device works, and that the state
+//! depends only on the inputs, not on run boundaries, caches or snapshots.
 //!
-//! Not here: real processes and hosts (crates/cli/tests), instruction by instruction comparison (tests/oracle).
+//! Tests with real processes are in crates/cli/tests, and per-instruction comparison is in tests/oracle.
 
 use crate::world::frames::*;
-use crate::world::{Deed, Disturbance, Random, World, replay};
+use crate::world::{Disturbance, LogEntry, Random, World, replay};
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
 use pollux_types::{ConsoleId, Input, Output};
 
 const TINY: &[u8] = include_bytes!("../../../../guests/tiny/tiny.elf");
 const DISK_BYTES: usize = 1 << 20;
-/// The network card's slot, and the virtio console's.
+/// Slots of the NIC and the virtio console.
 const NET: u8 = 1;
 const TERMINAL: u8 = 3;
 
@@ -41,52 +41,51 @@ struct Client {
 }
 
 impl Client {
-    /// One request; its answer, or none if the guest ended or kept silent.
-    fn ask(&mut self, world: &mut World, verb: &str, rest: &str) -> Option<String> {
+    /// Sends a request. Returns the response, or `None` if the guest halted or did not respond.
+    fn request(&mut self, world: &mut World, verb: &str, rest: &str) -> Option<String> {
         self.seq += 1;
-        self.ask_again(world, verb, rest)
+        self.resend(world, verb, rest)
     }
 
-    fn ask_again(&mut self, world: &mut World, verb: &str, rest: &str) -> Option<String> {
+    fn resend(&mut self, world: &mut World, verb: &str, rest: &str) -> Option<String> {
         let request = format!("{verb} {} {}{rest}\n", self.id, self.seq);
         let prefix = format!("{} {} ", self.id, self.seq);
         world.frames.clear();
         world.send(Input::Packet { slot: NET, frame: udp(&request) });
-        let mut answer = None;
+        let mut response = None;
         world.run_until(|world| {
             let texts = world.frames.drain(..).filter_map(|frame| udp_text(&frame));
-            answer =
-                texts.filter_map(|text| text.strip_prefix(&prefix).map(|a| a.trim_end().to_owned())).next();
-            answer.is_some()
+            response = texts.filter_map(|text| text.strip_prefix(&prefix).map(|a| a.trim_end().to_owned())).next();
+            response.is_some()
         });
-        answer
+        response
     }
 
-    fn expect(&mut self, world: &mut World, verb: &str, rest: &str, answer: &str) {
-        assert_eq!(self.ask(world, verb, rest).as_deref(), Some(answer), "{verb}{rest}");
+    fn expect(&mut self, world: &mut World, verb: &str, rest: &str, response: &str) {
+        assert_eq!(self.request(world, verb, rest).as_deref(), Some(response), "{verb}{rest}");
     }
 }
 
-/// A bit of everything: counting, late copies, blocks, entropy, time, rubbish.
+/// Runs a mixed workload: counters, duplicate requests, disk blocks, entropy, time and corrupt frames.
 fn work(world: &mut World, rounds: u64) {
     let mut client = Client { id: 7, seq: 0 };
     let mut random = Random(rounds | 1);
     for round in 1..=rounds {
         client.expect(world, "INC", "", &round.to_string());
         if round % 3 == 0 {
-            assert_eq!(client.ask_again(world, "INC", ""), Some(round.to_string()), "counted once");
+            assert_eq!(client.resend(world, "INC", ""), Some(round.to_string()), "counted once");
         }
         client.expect(world, "PUT", &format!(" {} {:x}", round % 5, round * 1000), "ok");
         client.expect(world, "CHK", &format!(" {}", round % 5), &format!("{:x}", round * 1000));
-        assert_eq!(client.ask(world, "RND", "").map(|text| text.len()), Some(32));
-        assert!(client.ask(world, "TIME", "").is_some());
-        let mut rubbish = udp(&format!("INC 99 {round}\n"));
-        let at = 12 + random.below(rubbish.len() as u64 - 12) as usize; // no checksum is over the addresses
-        rubbish[at] ^= 1 << random.below(8);
-        world.send(Input::Packet { slot: NET, frame: rubbish });
-        let mut rubbish = ping(&[1; 300]);
-        rubbish.truncate(random.below(300) as usize + 14);
-        world.send(Input::Packet { slot: NET, frame: rubbish });
+        assert_eq!(client.request(world, "RND", "").map(|text| text.len()), Some(32));
+        assert!(client.request(world, "TIME", "").is_some());
+        let mut corrupt = udp(&format!("INC 99 {round}\n"));
+        let at = 12 + random.below(corrupt.len() as u64 - 12) as usize; // no checksum covers the MAC addresses
+        corrupt[at] ^= 1 << random.below(8);
+        world.send(Input::Packet { slot: NET, frame: corrupt });
+        let mut corrupt = ping(&[1; 300]);
+        corrupt.truncate(random.below(300) as usize + 14);
+        world.send(Input::Packet { slot: NET, frame: corrupt });
     }
 }
 
@@ -97,7 +96,7 @@ fn power_off(world: &mut World) {
 }
 
 fn assert_deterministic(world: &World, harts: u32, command_line: &str) {
-    let digests = world.log.iter().filter(|(_, deed)| matches!(deed, Deed::Compare(_))).count();
+    let digests = world.log.iter().filter(|(_, entry)| matches!(entry, LogEntry::Compare(_))).count();
     assert!(digests >= 5, "only {digests} digests: nothing to compare");
     let fresh = || {
         let boot = Boot::Kernel { image: TINY, initrd: None, command_line };
@@ -134,15 +133,15 @@ fn arp_and_ping_are_answered() {
 }
 
 #[test]
-fn a_late_copy_of_a_request_does_nothing() {
+fn late_duplicate_request_is_ignored() {
     let mut world = started(1, "", vec![0; DISK_BYTES]);
     let mut client = Client { id: 1, seq: 5 };
     client.expect(&mut world, "INC", "", "1");
     client.expect(&mut world, "INC", "", "2");
     client.expect(&mut world, "PUT", " 0 abc", "ok");
     let mut late = Client { id: 1, seq: 5 };
-    assert_eq!(late.ask(&mut world, "INC", ""), None);
-    assert_eq!(late.ask(&mut world, "PUT", " 0 def"), None);
+    assert_eq!(late.request(&mut world, "INC", ""), None);
+    assert_eq!(late.request(&mut world, "PUT", " 0 def"), None);
     client.expect(&mut world, "GET", "", "2");
     client.expect(&mut world, "CHK", " 0", "abc");
 }
@@ -160,7 +159,7 @@ fn a_disk_error_reaches_the_guest() {
 }
 
 #[test]
-fn a_disk_outlives_its_machine() {
+fn disk_contents_persist() {
     let mut world = started(1, "", vec![0; DISK_BYTES]);
     Client { id: 1, seq: 0 }.expect(&mut world, "PUT", " 9 feed", "ok");
     power_off(&mut world);
@@ -182,7 +181,7 @@ fn a_guest_without_devices_gets_ready_too() {
 }
 
 #[test]
-fn the_consoles_echo_and_obey() {
+fn consoles_echo_and_run_commands() {
     let mut world = started(1, "", vec![0; DISK_BYTES]);
     world.type_line("help");
     assert!(world.run_until(|world| world.uart.contains("help\r\ntiny: commands are")), "{}", world.uart);
@@ -198,16 +197,16 @@ fn the_consoles_echo_and_obey() {
 }
 
 #[test]
-fn a_client_can_end_the_guest() {
+fn client_can_power_off_guest() {
     let mut world = started(1, "", vec![0; DISK_BYTES]);
     Client { id: 1, seq: 0 }.expect(&mut world, "DIE", " 42", "ok");
     assert!(!world.run_until(|_| false));
     assert_eq!(world.power_off_status(), Some(42));
-    assert!(world.said.iter().filter(|(_, output)| matches!(output, Output::PowerOff { .. })).count() == 1);
+    assert!(world.outputs.iter().filter(|(_, output)| matches!(output, Output::PowerOff { .. })).count() == 1);
 }
 
 #[test]
-fn an_idle_guest_is_the_same_machine_wherever_it_is_stopped() {
+fn idle_guest_replays_deterministically() {
     let mut world = started(1, "", vec![0; DISK_BYTES]);
     work(&mut world, 60);
     power_off(&mut world);
@@ -215,7 +214,7 @@ fn an_idle_guest_is_the_same_machine_wherever_it_is_stopped() {
 }
 
 #[test]
-fn a_busy_guest_with_its_own_timer_is_the_same_machine_wherever_it_is_stopped() {
+fn busy_guest_with_sstc_replays_deterministically() {
     let mut world = started(1, "load=1 sstc=1", vec![0; DISK_BYTES]);
     work(&mut world, 20);
     power_off(&mut world);
@@ -223,7 +222,7 @@ fn a_busy_guest_with_its_own_timer_is_the_same_machine_wherever_it_is_stopped() 
 }
 
 #[test]
-fn four_harts_are_the_same_machine_wherever_they_are_stopped() {
+fn four_harts_replay_deterministically() {
     let mut world = started(4, "smp=1", vec![0; DISK_BYTES]);
     assert!(world.uart.contains("tiny: smp 4 harts agree"), "{}", world.uart);
     work(&mut world, 10);

@@ -101,17 +101,12 @@ impl FromStr for Volume {
     fn from_str(text: &str) -> Result<Self, String> {
         let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
         let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
-        let (source, target) =
-            parts.ok_or("expected SOURCE:/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
+        let (source, target) = parts.ok_or("expected SOURCE:/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
         // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
         if target.contains([':', ',']) {
             return Err("the only option of a volume is ,size=SIZE".into());
         }
-        Ok(Self {
-            source: source.into(),
-            target: format!("/{target}"),
-            size: size.map(str::parse).transpose()?,
-        })
+        Ok(Self { source: source.into(), target: format!("/{target}"), size: size.map(str::parse).transpose()? })
     }
 }
 
@@ -231,9 +226,7 @@ impl FromStr for Port {
 
     fn from_str(text: &str) -> Result<Self, String> {
         Self::parse(text).ok_or_else(|| {
-            format!(
-                "invalid port {text:?}: expected [IP:]HOST_PORT:GUEST_PORT[/udp], such as 127.0.0.1:8080:80"
-            )
+            format!("invalid port {text:?}: expected [IP:]HOST_PORT:GUEST_PORT[/udp], such as 127.0.0.1:8080:80")
         })
     }
 }

@@ -25,9 +25,7 @@ impl SpecFile {
                 return Err(std::io::Error::other("not a regular file"));
             }
             let mut text = String::new();
-            if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)? as u64
-                > FILE_BYTES_MAX
-            {
+            if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)? as u64 > FILE_BYTES_MAX {
                 return Err(std::io::Error::other("larger than 1 MiB"));
             }
             Ok(Self::new(std::path::absolute(path)?, text))
@@ -52,8 +50,7 @@ impl SpecFile {
             let innermost = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
             let key = innermost.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
             let hint =
-                "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys"
-                    .into();
+                "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys".into();
             SpecError { key: key.unwrap_or_default(), cause: error.message().trim().into(), hint }
                 .at(Some(self.location(offset)))
         })?;
@@ -104,8 +101,7 @@ fn collect_keys(value: &DeValue<'_>, prefix: &str, keys: &mut Vec<(String, Range
 impl Spec {
     /// The specification as a TOML file. Fails if a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, Error> {
-        toml::to_string(self).map_err(|error| {
-            Error::new(ErrorCode::InvalidSpec, format!("cannot write the specification: {error}"))
-        })
+        toml::to_string(self)
+            .map_err(|error| Error::new(ErrorCode::InvalidSpec, format!("cannot write the specification: {error}")))
     }
 }

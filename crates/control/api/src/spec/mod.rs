@@ -140,8 +140,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.filter(|digits| digits.len() == 64);
-        let digits =
-            digits.ok_or_else(|| format!("invalid seed {text:?}: expected 64 hexadecimal digits"))?;
+        let digits = digits.ok_or_else(|| format!("invalid seed {text:?}: expected 64 hexadecimal digits"))?;
         Ok(Self(std::array::from_fn(|i| (digits[2 * i] << 4 | digits[2 * i + 1]) as u8)))
     }
 }

@@ -28,8 +28,7 @@ fn paths_are_relative_to_the_file_and_the_name_defaults_to_its_stem() {
 
 #[test]
 fn toml_and_json_round_trip() {
-    let more =
-        "[[machine.riscv.disk]]\npath = 'a,b.img'\n[history]\ndir = 'h'\n[protection]\nstrategy = 'epoch'\n";
+    let more = "[[machine.riscv.disk]]\npath = 'a,b.img'\n[history]\ndir = 'h'\n[protection]\nstrategy = 'epoch'\n";
     let seed = "ab".repeat(32);
     let text = format!("rng-seed = '{seed}'\nports = ['[::1]:1:2/udp']\n{RISCV}{more}");
     for spec in [load(&text).unwrap(), load(NATIVE).unwrap()] {

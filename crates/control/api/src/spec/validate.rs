@@ -1,8 +1,7 @@
 //! Checks of values and combinations that the types of a specification cannot express. No check reads a file.
 
 use super::{
-    Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind,
-    VERSION,
+    Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind, VERSION,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
@@ -52,18 +51,12 @@ impl Spec {
         let cause = format!("this build reads version {VERSION}, not {}", self.version);
         check(self.version == VERSION, "version", cause, "use a build of Pollux that matches the file")?;
         if let Err(error) = pollux_arbiter::validate_name(&self.name) {
-            check(
-                false,
-                "name",
-                format!("{:?}: {error}", self.name),
-                "use letters, digits, '-', '_' and '.'",
-            )?;
+            check(false, "name", format!("{:?}: {error}", self.name), "use letters, digits, '-', '_' and '.'")?;
         }
         let memory = self.memory_bytes();
         let is_valid = (16 << 20..=64 << 30).contains(&memory) && memory.is_multiple_of(2 << 20);
         check(is_valid, "memory", "not a multiple of 2M from 16M to 64G", "write a size such as 512M")?;
-        let is_representable =
-            self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
+        let is_representable = self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
         check(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
         self.validate_network()?;
         self.protection.validate(self.machine.kind())?;
@@ -106,7 +99,7 @@ impl Spec {
             "leave it out",
         )?;
         check(
-            !self.nets.iter().filter_map(|net| net.switch.as_deref()).any(Token::is_meant),
+            !self.nets.iter().filter_map(|net| net.switch.as_deref()).any(Token::looks_like_token),
             "net.switch",
             "a token admits one host, and the workload may run on any",
             "run `pollux cluster trust join TOKEN` on each host, and write the switch's address here",
@@ -130,17 +123,10 @@ impl Spec {
             self.protection.enabled != Some(true),
             "ports",
             "the primary's process would hold these ports, and a failover would close them",
-            format!(
-                "run {switch} outside the replicas' hosts and use --net switch=ADDRESS, or add --no-protect"
-            ),
+            format!("run {switch} outside the replicas' hosts and use --net switch=ADDRESS, or add --no-protect"),
         )?;
         let has_guest = self.ports.iter().any(|port| port.guest_ip.is_some());
-        check(
-            !has_guest,
-            "ports",
-            "a guest address is for a switch with several guests",
-            "remove the address",
-        )
+        check(!has_guest, "ports", "a guest address is for a switch with several guests", "remove the address")
     }
 
     fn validate_native(&self, native: &Native) -> Check {
@@ -167,8 +153,7 @@ impl Spec {
             let is_plain = !path.is_empty() && !path.split('/').any(|part| part == "..");
             let cause = format!("{:?} is not an absolute path below /", volume.target);
             check(volume.target.starts_with('/') && is_plain, key, cause, "write a path such as /data")?;
-            if let Some(other) = taken.iter().find(|other| is_within(&path, other) || is_within(other, &path))
-            {
+            if let Some(other) = taken.iter().find(|other| is_within(&path, other) || is_within(other, &path)) {
                 check(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
             }
             taken.push(path);
@@ -198,9 +183,7 @@ impl Spec {
 /// Checks that each entry is `NAME=VALUE`.
 pub fn check_env(env: &[String]) -> Result<(), String> {
     let is_valid = |entry: &&String| entry.find('=').is_some_and(|at| at > 0) && !entry.contains('\0');
-    env.iter()
-        .find(|entry| !is_valid(entry))
-        .map_or(Ok(()), |entry| Err(format!("{entry:?} is not NAME=VALUE")))
+    env.iter().find(|entry| !is_valid(entry)).map_or(Ok(()), |entry| Err(format!("{entry:?} is not NAME=VALUE")))
 }
 
 impl Protection {
@@ -212,12 +195,7 @@ impl Protection {
         let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
         let hint = "write a duration such as 50ms";
         check(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
-        check(
-            !self.disk_timeout.0.is_zero(),
-            "protection.disk-timeout",
-            "zero",
-            "write a duration such as 5s",
-        )?;
+        check(!self.disk_timeout.0.is_zero(), "protection.disk-timeout", "zero", "write a duration such as 5s")?;
         check(
             heartbeat.0 * 2 <= failure.0,
             "protection.failure-timeout",

@@ -1,5 +1,5 @@
-//! Two clients at work, whichever the guest: one counts through a single connection, one writes to disk. What they must
-//! see is theirs to know (`redis`, `tiny`); when they stop is here.
+//! Runs the demo's two clients: one counts through a single connection, and one writes to disk. `redis` and
+//! `tiny` implement them for each guest.
 
 use super::history::Exchange;
 use anyhow::{Context, Result, anyhow, bail};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The clients at work.
+/// The two running clients.
 pub struct Clients {
     stop: Arc<AtomicBool>,
     counter: JoinHandle<Result<Vec<Exchange>>>,
@@ -16,18 +16,19 @@ pub struct Clients {
     count_lost: Box<dyn FnOnce(u64) -> Result<usize>>,
 }
 
-/// What they saw.
-pub struct Seen {
-    /// All that the counting client was told, in order.
+/// What the clients observed.
+pub struct Observations {
+    /// The counting client's requests and replies, in order.
     pub exchanges: Vec<Exchange>,
-    /// Writes that were acknowledged.
+    /// The number of acknowledged writes.
     pub written: usize,
-    /// How many of those are gone.
+    /// The number of acknowledged writes that could not be read back.
     pub lost: usize,
 }
 
 impl Clients {
-    /// Starts both. Each works until it is told to stop; `count_lost` then reads back what was written, so many times.
+    /// Starts both clients, which run until their flag is set. `count_lost` gets the number of writes and
+    /// reads them back.
     pub fn start(
         count: impl FnOnce(&AtomicBool) -> Result<Vec<Exchange>> + Send + 'static,
         write: impl FnOnce(&AtomicBool) -> Result<u64> + Send + 'static,
@@ -41,8 +42,8 @@ impl Clients {
         Self { stop, counter, writer, count_lost: Box::new(count_lost) }
     }
 
-    /// Lets the clients work for `duration`. Fails with a client's error if it has stopped.
-    pub fn work(self, duration: Duration) -> Result<Self> {
+    /// Lets the clients run for `duration`. Fails with a client's error if it has stopped.
+    pub fn run_for(self, duration: Duration) -> Result<Self> {
         std::thread::sleep(duration);
         if self.counter.is_finished() || self.writer.is_finished() {
             self.finish()?;
@@ -51,14 +52,14 @@ impl Clients {
         Ok(self)
     }
 
-    /// Stops the clients and reads everything back.
-    pub fn finish(self) -> Result<Seen> {
+    /// Stops the clients and reads all writes back.
+    pub fn finish(self) -> Result<Observations> {
         self.stop.store(true, Ordering::Relaxed);
         let exchanges = self.counter.join().map_err(|_| anyhow!("the counting client crashed"))?;
         let written = self.writer.join().map_err(|_| anyhow!("the writing client crashed"))?;
-        let exchanges = exchanges.context("the connection that counts did not survive")?;
-        let written = written.context("the connection that writes did not survive")?;
+        let exchanges = exchanges.context("the counting client's connection has failed")?;
+        let written = written.context("the writing client's connection has failed")?;
         let lost = (self.count_lost)(written)?;
-        Ok(Seen { exchanges, written: written as usize, lost })
+        Ok(Observations { exchanges, written: written as usize, lost })
     }
 }

@@ -10,12 +10,12 @@ mod table;
 mod tiny;
 
 use crate::cluster::{LocalCluster, Signal};
-use crate::guest_files::{GuestFiles, GuestSource, VOLUME_AT, VOLUME_BYTES};
+use crate::guest_files::{GuestFiles, GuestSource, VOLUME_BYTES, VOLUME_MOUNT_POINT};
 use crate::processes::{binary, wait_until};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use clients::Clients;
-use history::{Failover, Verdict};
+use history::{DemoReport, Failover};
 use pollux_api::{ByteSize, Interval, ReplicaStatus, describe};
 use pollux_image::ImageError;
 use std::io::Write;
@@ -91,7 +91,7 @@ fn choose_guest(args: &DemoArgs) -> Result<GuestFiles> {
 fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
     let text = |path: &Path| path.display().to_string();
     if let Some((rootfs, command)) = &guest.program {
-        let volume = format!("{}:{VOLUME_AT},size={}", text(&directory.join("data")), ByteSize(VOLUME_BYTES));
+        let volume = format!("{}:{VOLUME_MOUNT_POINT},size={}", text(&directory.join("data")), ByteSize(VOLUME_BYTES));
         let flags = ["--rootfs", &text(rootfs), "--volume", &volume, "--"];
         return Ok(flags.iter().chain(*command).map(ToString::to_string).collect());
     }
@@ -113,8 +113,7 @@ fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<
     let (memory, machine) = (args.source.memory.to_string(), machine_flags(guest, cluster.directory())?);
     let mut command = vec!["run", "-d", "--name", NAME, "--memory", &memory, "--net", &net];
     command.extend(machine.iter().map(String::as_str));
-    let quote =
-        |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
+    let quote = |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
     print_step(&format!("host1$ pollux {}", command.iter().map(quote).collect::<Vec<_>>().join(" ")));
     let started = Instant::now();
     cluster.run(0, &command)?;
@@ -128,40 +127,35 @@ fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<
 }
 
 /// The hosts of the primary and the backup, and the primary's status.
-fn protected(cluster: &LocalCluster) -> Result<(usize, usize, ReplicaStatus)> {
+fn wait_protected(cluster: &LocalCluster) -> Result<(usize, usize, ReplicaStatus)> {
     let info = cluster.wait_protected(NAME)?;
     let primary = cluster.host_index(info.primary.as_ref())?;
     Ok((primary, cluster.host_index(info.backup.as_ref())?, cluster.replica(primary, NAME).status()?))
 }
 
-fn fail_hosts(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<Verdict> {
+fn fail_hosts(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<DemoReport> {
     let (clients, boot) = start(args, guest, cluster)?;
-    let mut clients = clients.work(args.interval.0)?;
-    let first = protected(cluster)?.2;
+    let mut clients = clients.run_for(args.interval.0)?;
+    let first = wait_protected(cluster)?.2;
     let (mut failovers, mut digests_agreed) = (Vec::new(), 0);
     let faults = [(Signal::KILL, "killed"), (Signal::TERM, "shut down")];
     for (signal, verb) in faults.into_iter().cycle().take(args.failovers as usize) {
-        let (host, _, before) = protected(cluster)?;
+        let (host, _, before) = wait_protected(cluster)?;
         digests_agreed += before.log.digests_agreed;
         let killed_ns = cluster.signal_host(host, signal)?;
-        let (primary, backup, after) = protected(cluster)?;
+        let (primary, backup, after) = wait_protected(cluster)?;
         let [name, primary, backup] = [host, primary, backup].map(LocalCluster::host_name);
-        ensure!(
-            after.timeline.live_ns > killed_ns,
-            "cannot fail over: the workload has restarted on {primary}"
-        );
+        ensure!(after.timeline.live_ns > killed_ns, "cannot fail over: the workload has restarted on {primary}");
         let failover = Failover::new(&format!("{name} {verb}"), killed_ns, &after);
         let seconds = failover.protected_ms / 1e3;
-        print_step(&format!(
-            "{name} {verb}: {primary} took over, protected by {backup} after {seconds:.1} s"
-        ));
+        print_step(&format!("{name} {verb}: {primary} took over, protected by {backup} after {seconds:.1} s"));
         failovers.push(failover);
         cluster.restart_host(host)?;
-        clients = clients.work(args.interval.0)?;
+        clients = clients.run_for(args.interval.0)?;
     }
     print_step("stopping the clients and reading every acknowledged write back");
-    let verdict = Verdict::new(&clients.finish()?, failovers).with_primary(&first);
-    Ok(Verdict { boot_s: boot.as_secs_f64(), digests_agreed, ..verdict })
+    let verdict = DemoReport::new(&clients.finish()?, failovers).with_primary(&first);
+    Ok(DemoReport { boot_s: boot.as_secs_f64(), digests_agreed, ..verdict })
 }
 
 fn print_step(text: &str) {

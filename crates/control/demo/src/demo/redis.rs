@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A reply that takes longer than this is an outage that the demo does not forgive.
+/// The demo fails if a reply takes longer than this.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many keys are asked for before the first answer is read.
-const ASKED_AT_ONCE: usize = 100;
+/// The number of `GET` commands that are sent before their replies are read.
+const PIPELINE_DEPTH: usize = 100;
 
 /// Whether the service responds now.
 pub fn responds(service: SocketAddr) -> bool {
@@ -33,7 +33,7 @@ pub fn start(service: SocketAddr) -> Result<Clients> {
     ))
 }
 
-/// Increments and reads in turn, as fast as replies come, through one connection.
+/// Alternates `INCR` and `GET` on one connection.
 fn count(mut connection: Connection, stop: &AtomicBool) -> Result<Vec<Exchange>> {
     let mut history = Vec::new();
     while !stop.load(Ordering::Relaxed) {
@@ -41,30 +41,30 @@ fn count(mut connection: Connection, stop: &AtomicBool) -> Result<Vec<Exchange>>
         let sent_ns = clock::now().0;
         let reply = connection.call(if increments { &["INCR", "counter"] } else { &["GET", "counter"] })?;
         let replied_ns = clock::now().0;
-        let value = reply.context("the counter is gone")?.parse().context("the counter is no number")?;
+        let value = reply.context("the counter does not exist")?.parse().context("the counter is not a number")?;
         history.push(Exchange { sent_ns, replied_ns, value, increments });
     }
     Ok(history)
 }
 
-/// Writes key after key; with `appendfsync always`, an `OK` means that the write is on the disk.
+/// Writes new keys. With `appendfsync always`, `OK` means that the write is on disk.
 fn write(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
         let reply = connection.call(&["SET", &format!("key:{written}"), &format!("value:{written}")])?;
-        ensure!(reply.as_deref() == Some("OK"), "SET answered {reply:?}");
+        ensure!(reply.as_deref() == Some("OK"), "unexpected reply to SET: {reply:?}");
         written += 1;
     }
     Ok(written)
 }
 
-/// How many of so many writes are gone.
+/// Reads `written` keys back, and returns how many are missing or wrong.
 fn count_lost(service: SocketAddr, written: u64) -> Result<usize> {
-    let mut check = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to read back")?;
+    let mut check = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
     let (mut lost, keys) = (0, Vec::from_iter(0..written));
-    for some in keys.chunks(ASKED_AT_ONCE) {
-        some.iter().for_each(|key| check.queue(&["GET", &format!("key:{key}")]));
-        for key in some {
+    for batch in keys.chunks(PIPELINE_DEPTH) {
+        batch.iter().for_each(|key| check.queue(&["GET", &format!("key:{key}")]));
+        for key in batch {
             lost += usize::from(check.receive()? != Some(format!("value:{key}")));
         }
     }

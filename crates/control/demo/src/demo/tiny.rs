@@ -1,5 +1,5 @@
-//! Clients of the embedded guest: a counter over UDP, blocks on a disk. A datagram that is not answered is sent
-//! again with the same number, and the guest counts each number once.
+//! The clients of the built-in guest, which serves a counter and disk blocks over UDP. A request without a
+//! response is sent again with the same sequence number, and the guest executes each number once.
 
 use super::clients::Clients;
 use super::history::Exchange;
@@ -9,11 +9,11 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// When a datagram is sent again.
-const RETRY: Duration = Duration::from_millis(50);
-/// When the guest counts as gone.
+/// The retransmission interval.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The demo fails if a response takes longer than this.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Blocks that are written in turn.
+/// The number of disk blocks, which are written round-robin.
 const BLOCKS: u64 = 64;
 
 struct Client {
@@ -26,32 +26,32 @@ impl Client {
     fn new(service: SocketAddr, id: u32) -> Result<Self> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(service)?;
-        socket.set_read_timeout(Some(RETRY))?;
+        socket.set_read_timeout(Some(RETRY_INTERVAL))?;
         Ok(Self { socket, id, seq: 0 })
     }
 
-    /// One request, repeated until it is answered; the answer's third word.
+    /// Sends a request until it gets a response. Returns the response's third word.
     fn call(&mut self, verb: &str, rest: &str, timeout: Duration) -> Result<String> {
         self.seq += 1;
         let request = format!("{verb} {} {}{rest}\n", self.id, self.seq);
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut buffer = [0; 512];
-        while begun.elapsed() < timeout {
-            // An error of an earlier datagram (no listener yet) shows up here; the next attempt may do better.
+        while start.elapsed() < timeout {
+            // This may report `ECONNREFUSED` for an earlier datagram. The loop retries.
             let _ = self.socket.send(request.as_bytes());
             let sent = Instant::now();
-            while sent.elapsed() < RETRY {
+            while sent.elapsed() < RETRY_INTERVAL {
                 let Ok(n) = self.socket.recv(&mut buffer) else { break };
                 let text = String::from_utf8_lossy(&buffer[..n]).into_owned();
                 let mut words = text.split_whitespace();
-                let ours =
+                let is_match =
                     words.next() == Some(&self.id.to_string()) && words.next() == Some(&self.seq.to_string());
-                if let (true, Some(answer)) = (ours, words.next()) {
-                    return Ok(answer.into());
+                if let (true, Some(response)) = (is_match, words.next()) {
+                    return Ok(response.into());
                 }
             }
         }
-        bail!("no answer to {:?} within {timeout:?}", request.trim())
+        bail!("no response to {:?} within {timeout:?}", request.trim())
     }
 }
 
@@ -75,33 +75,33 @@ fn count(mut client: Client, stop: &AtomicBool) -> Result<Vec<Exchange>> {
     while !stop.load(Ordering::Relaxed) {
         let increments = history.len() % 2 == 0;
         let sent_ns = clock::now().0;
-        let answer = client.call(if increments { "INC" } else { "GET" }, "", TIMEOUT)?;
-        let value = answer.parse().with_context(|| format!("the counter says {answer:?}"))?;
+        let response = client.call(if increments { "INC" } else { "GET" }, "", TIMEOUT)?;
+        let value = response.parse().with_context(|| format!("the counter has the invalid value {response:?}"))?;
         history.push(Exchange { sent_ns, replied_ns: clock::now().0, value, increments });
     }
     Ok(history)
 }
 
-/// Writes blocks in turn, each with the number of the write; an answer means that it is on the disk.
+/// Writes each write's number to the next block. A response means that the block is on disk.
 fn write(mut client: Client, stop: &AtomicBool) -> Result<u64> {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
-        let answer = client.call("PUT", &format!(" {} {:x}", written % BLOCKS, written + 1), TIMEOUT)?;
-        ensure!(answer == "ok", "PUT answered {answer:?}");
+        let response = client.call("PUT", &format!(" {} {:x}", written % BLOCKS, written + 1), TIMEOUT)?;
+        ensure!(response == "ok", "unexpected response to PUT: {response:?}");
         written += 1;
     }
     Ok(written)
 }
 
-/// How many of the blocks do not hold the newest of so many writes.
+/// Returns how many blocks do not contain their newest write.
 fn count_lost(service: SocketAddr, written: u64) -> Result<usize> {
     let mut check = Client::new(service, 4)?;
     let mut lost = 0;
     for block in 0..BLOCKS.min(written) {
         // The newest write to this block.
         let newest = (written - 1 - block) / BLOCKS * BLOCKS + block + 1;
-        let answer = check.call("CHK", &format!(" {block}"), TIMEOUT)?;
-        lost += usize::from(u64::from_str_radix(&answer, 16) != Ok(newest));
+        let response = check.call("CHK", &format!(" {block}"), TIMEOUT)?;
+        lost += usize::from(u64::from_str_radix(&response, 16) != Ok(newest));
     }
     Ok(lost)
 }

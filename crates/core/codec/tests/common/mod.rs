@@ -1,9 +1,8 @@
-//! Sample values that the codec's tests share: one of every kind of record and message, and strategies for
-//! arbitrary ones.
+//! Shared test data: one sample of each record and message kind, and proptest strategies.
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 use pollux_codec::frame::{FrameDecoder, FrameError};
-use pollux_codec::message::{AckV1, DiskHello, Hello, Wire};
+use pollux_codec::message::{AckV1, DiskHello, Hello, WireMessage};
 use pollux_types::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -12,7 +11,7 @@ pub fn record(lsn: u64, icount: u64, body: RecordBody) -> Record {
     Record { lsn: Lsn(lsn), icount: Icount(icount), body }
 }
 
-/// One record of every kind, with a gap in the LSNs and a clock that is adjusted twice.
+/// Returns one record of each kind, with a gap in the LSNs and two clock adjustments.
 pub fn every_record() -> Vec<Record> {
     let input = RecordBody::Input;
     let disk = |status, data| Input::DiskDone { slot: 2, request: 300, status, data };
@@ -42,15 +41,15 @@ pub fn every_record() -> Vec<Record> {
         RecordBody::Digest(digest),
         RecordBody::Control(Control::Stop),
     ];
-    let place = |(i, body)| {
+    let to_record = |(i, body)| {
         let i = i as u64;
         record(if i < 8 { 5 + i } else { 100 + i }, 100 + i * i * 1_000_000_007, body)
     };
-    bodies.into_iter().enumerate().map(place).collect()
+    bodies.into_iter().enumerate().map(to_record).collect()
 }
 
-/// One message of every kind that the first golden file has.
-pub fn every_message() -> Vec<Wire> {
+/// Returns one message of each kind in the first golden file.
+pub fn every_message() -> Vec<WireMessage> {
     let generation = Generation(3);
     let disk = |slot, content_hash: Option<u64>| DiskHello {
         slot,
@@ -59,7 +58,7 @@ pub fn every_message() -> Vec<Wire> {
         content_hash,
     };
     vec![
-        Wire::Hello(Hello {
+        WireMessage::Hello(Hello {
             software: "pollux 0.1.0".into(),
             vm: "castor".into(),
             generation,
@@ -72,15 +71,15 @@ pub fn every_message() -> Vec<Wire> {
             machine: "riscv-virt".into(),
             spec: Vec::new(),
         }),
-        Wire::Welcome,
-        Wire::Refuse { reason: "disk 0 differs in content: «copy it»".into() },
-        Wire::State { offset: 7, bytes: vec![1, 2, 3] },
-        Wire::State { offset: 10, bytes: vec![0; 8192] },
-        Wire::StateEnd { total: 8202 },
-        Wire::Ready { digest: Digest { ram: 5, ..Digest::default() } },
-        Wire::Records { generation, released: Lsn(4), records: every_record() },
-        Wire::Records { generation, released: Lsn(5), records: vec![] },
-        Wire::Ack(AckV1 {
+        WireMessage::Welcome,
+        WireMessage::Refuse { reason: "disk 0 differs in content: «copy it»".into() },
+        WireMessage::State { offset: 7, bytes: vec![1, 2, 3] },
+        WireMessage::State { offset: 10, bytes: vec![0; 8192] },
+        WireMessage::StateEnd { total: 8202 },
+        WireMessage::Ready { digest: Digest { ram: 5, ..Digest::default() } },
+        WireMessage::Records { generation, released: Lsn(4), records: every_record() },
+        WireMessage::Records { generation, released: Lsn(5), records: vec![] },
+        WireMessage::Ack(AckV1 {
             generation,
             received: Lsn(9),
             executed: Lsn(8),
@@ -88,33 +87,33 @@ pub fn every_message() -> Vec<Wire> {
             time: VirtTime(6),
             buffered_bytes: 5,
         }),
-        Wire::Heartbeat { generation },
-        Wire::Goodbye { generation, reason: 1 },
+        WireMessage::Heartbeat { generation },
+        WireMessage::Goodbye { generation, reason: 1 },
     ]
 }
 
-/// A kind that was added to version 1.
-pub fn handover() -> Wire {
-    Wire::Handover { generation: Generation(3), last: Lsn(1 << 40) }
+/// Returns a Handover message, added during version 1.
+pub fn handover() -> WireMessage {
+    WireMessage::Handover { generation: Generation(3), last: Lsn(1 << 40) }
 }
 
-/// Another one.
-pub fn network() -> Vec<Wire> {
-    [false, true].map(|reached| Wire::Network { generation: Generation(3), reached }).into()
+/// Returns Network messages, added during version 1.
+pub fn network() -> Vec<WireMessage> {
+    [false, true].map(|reachable| WireMessage::Network { generation: Generation(3), reachable }).into()
 }
 
-/// What a VM that runs says to a new backup, added to version 3.
-pub fn joining() -> Vec<Wire> {
+/// Returns the messages that a running VM sends to a joining backup, added during version 3.
+pub fn joining() -> Vec<WireMessage> {
     vec![
-        Wire::Running,
-        Wire::Disks { frame: vec![7; 300] },
-        Wire::Instant { lsn: Lsn(1 << 33) },
-        Wire::Joined { generation: Generation(3), last: Lsn((1 << 33) + 5) },
+        WireMessage::Running,
+        WireMessage::Disks { frame: vec![7; 300] },
+        WireMessage::SnapshotLsn { lsn: Lsn(1 << 33) },
+        WireMessage::Joined { generation: Generation(3), last: Lsn((1 << 33) + 5) },
     ]
 }
 
-/// The parts of a checkpoint, and what its backup says to them, added to version 3.
-pub fn checkpoint() -> Vec<Wire> {
+/// Returns the parts of a checkpoint and their acknowledgement, added during version 3.
+pub fn checkpoint() -> Vec<WireMessage> {
     let generation = Generation(3);
     let ops = [
         DiskOp::Read { offset: 4096, len: 512 },
@@ -122,58 +121,55 @@ pub fn checkpoint() -> Vec<Wire> {
         DiskOp::Flush,
         DiskOp::Zero { offset: 8192, len: 1 << 20, unmap: true },
     ];
-    let asked = ops.into_iter().zip(300..);
+    let requests = ops.into_iter().zip(300..);
     let mut steps: Vec<_> =
-        asked.map(|(op, request)| DiskStep::Request(DiskRequest { slot: 1, request, op })).collect();
-    steps.push(DiskStep::Unknown { slot: 0, offset: 4096, len: 512 });
-    steps.push(DiskStep::Sum(RANGE));
-    let parts =
-        [CheckpointPart::Disks(steps), CheckpointPart::Machine((0..200).collect()), CheckpointPart::End];
+        requests.map(|(op, request)| DiskAction::Request(DiskRequest { slot: 1, request, op })).collect();
+    steps.push(DiskAction::FailedWrite { slot: 0, offset: 4096, len: 512 });
+    steps.push(DiskAction::Checksum(RANGE));
+    let parts = [CheckpointPart::Disks(steps), CheckpointPart::Machine((0..200).collect()), CheckpointPart::End];
     let sent = parts.into_iter().zip(1..);
-    let sent = sent.map(|(part, number)| Wire::Checkpoint { generation, lsn: Lsn(1 << 33), number, part });
-    sent.chain([Wire::Taken { generation, parts: 3 }]).collect()
+    let sent = sent.map(|(part, number)| WireMessage::Checkpoint { generation, lsn: Lsn(1 << 33), number, part });
+    sent.chain([WireMessage::CheckpointAck { generation, parts: 3 }]).collect()
 }
 
 const RANGE: DiskRange = DiskRange { id: 77, slot: 1, offset: 1 << 20, len: 1 << 16 };
 
-/// Sums of a disk, and none of one that cannot be read, added to version 3.
-pub fn disk_sums() -> Vec<Wire> {
-    let said = |sums| Wire::DiskSums { generation: Generation(0), id: RANGE.id, sums };
-    vec![said(vec![1, u64::MAX]), said(vec![])]
+/// Returns checksums of a readable and of an unreadable disk, added during version 3.
+pub fn disk_checksums() -> Vec<WireMessage> {
+    let message = |sums| WireMessage::DiskChecksums { generation: Generation(0), id: RANGE.id, checksums: sums };
+    vec![message(vec![1, u64::MAX]), message(vec![])]
 }
 
-/// Records of what an operator did to a VM that runs on, added to version 3.
-pub fn controls() -> Vec<Wire> {
-    let not_zero = |number: u32| number.try_into().expect("not zero");
+/// Returns control records for a running VM, added during version 3.
+pub fn controls() -> Vec<WireMessage> {
+    let non_zero = |number: u32| number.try_into().expect("value is non-zero");
     let controls = [
-        Control::SumDisk(RANGE),
-        Control::Epochs(Some(Epochs { steps: not_zero(32_768), wait: true })),
+        Control::ChecksumDisk(RANGE),
+        Control::Epochs(Some(EpochConfig { steps: non_zero(32_768), wait: true })),
         Control::Epochs(None),
-        Control::Checkpoints(Checkpoints { every_ms: not_zero(50), cold: false }),
+        Control::Checkpoints(CheckpointConfig { every_ms: non_zero(50), cold: false }),
     ];
-    let records = controls
-        .into_iter()
-        .zip(1..)
-        .map(|(control, at)| record(at, at * 1000, RecordBody::Control(control)));
-    vec![Wire::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
+    let records =
+        controls.into_iter().zip(1..).map(|(control, at)| record(at, at * 1000, RecordBody::Control(control)));
+    vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
 }
 
-/// Records of a way that Pollux has chosen, added to version 3.
-pub fn chosen() -> Vec<Wire> {
-    let checkpoints = Checkpoints { every_ms: 50.try_into().expect("not zero"), cold: false };
-    let controls = [Some(checkpoints), None].map(Control::Chosen).into_iter().zip(1..);
+/// Returns records for automatic strategy selection, added during version 3.
+pub fn auto_strategy() -> Vec<WireMessage> {
+    let checkpoints = CheckpointConfig { every_ms: 50.try_into().expect("value is non-zero"), cold: false };
+    let controls = [Some(checkpoints), None].map(Control::Auto).into_iter().zip(1..);
     let records = controls.map(|(control, at)| record(at, at * 1000, RecordBody::Control(control)));
-    vec![Wire::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
+    vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
 }
 
-/// All messages in `bytes`, up to the end or the first error.
-pub fn decode_all(bytes: &[u8]) -> (Vec<Wire>, Option<FrameError>) {
+/// Decodes messages until the end of `bytes` or the first error.
+pub fn decode_all(bytes: &[u8]) -> (Vec<WireMessage>, Option<FrameError>) {
     let mut decoder = FrameDecoder::new();
     let mut all = Vec::new();
     decoder.push(bytes);
     loop {
         match decoder.poll() {
-            Ok(Some(wire)) => all.push(wire),
+            Ok(Some(message)) => all.push(message),
             Ok(None) => return (all, None),
             Err(error) => return (all, Some(error)),
         }
@@ -201,31 +197,31 @@ pub fn digest() -> impl Strategy<Value = Digest> {
 fn input() -> impl Strategy<Value = Input> {
     prop_oneof![
         (any::<u8>(), bytes()).prop_map(|(slot, frame)| Input::Packet { slot, frame }),
-        (any::<u8>(), any::<u64>(), status(), bytes())
-            .prop_map(|(slot, request, status, data)| Input::DiskDone { slot, request, status, data }),
-        (console(), bytes()).prop_map(|(console, bytes)| Input::Console { console, bytes }),
-        (any::<u8>(), any::<u64>(), bytes()).prop_map(|(slot, request, bytes)| Input::Entropy {
+        (any::<u8>(), any::<u64>(), status(), bytes()).prop_map(|(slot, request, status, data)| Input::DiskDone {
             slot,
             request,
-            bytes
+            status,
+            data
         }),
+        (console(), bytes()).prop_map(|(console, bytes)| Input::Console { console, bytes }),
+        (any::<u8>(), any::<u64>(), bytes()).prop_map(|(slot, request, bytes)| Input::Entropy { slot, request, bytes }),
         (any::<u64>(), any::<u64>())
             .prop_map(|(time, rate)| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) }),
         Just(Input::PowerButton),
     ]
 }
 
-fn epochs() -> impl Strategy<Value = Option<Epochs>> {
-    let steps = (1..=u32::MAX).prop_map(|steps| steps.try_into().expect("not zero"));
-    proptest::option::of((steps, any::<bool>()).prop_map(|(steps, wait)| Epochs { steps, wait }))
+fn epochs() -> impl Strategy<Value = Option<EpochConfig>> {
+    let steps = (1..=u32::MAX).prop_map(|steps| steps.try_into().expect("value is non-zero"));
+    proptest::option::of((steps, any::<bool>()).prop_map(|(steps, wait)| EpochConfig { steps, wait }))
 }
 
-fn checkpoints() -> impl Strategy<Value = Checkpoints> {
-    let every_ms = (1..=u32::MAX).prop_map(|ms| ms.try_into().expect("not zero"));
-    (every_ms, any::<bool>()).prop_map(|(every_ms, cold)| Checkpoints { every_ms, cold })
+fn checkpoints() -> impl Strategy<Value = CheckpointConfig> {
+    let every_ms = (1..=u32::MAX).prop_map(|ms| ms.try_into().expect("value is non-zero"));
+    (every_ms, any::<bool>()).prop_map(|(every_ms, cold)| CheckpointConfig { every_ms, cold })
 }
 
-fn step() -> impl Strategy<Value = DiskStep> {
+fn step() -> impl Strategy<Value = DiskAction> {
     let op = prop_oneof![
         (any::<u64>(), any::<u32>()).prop_map(|(offset, len)| DiskOp::Read { offset, len }),
         (any::<u64>(), bytes()).prop_map(|(offset, data)| DiskOp::Write { offset, data }),
@@ -238,15 +234,15 @@ fn step() -> impl Strategy<Value = DiskStep> {
     ];
     prop_oneof![
         4 => (any::<u8>(), any::<u64>(), op)
-            .prop_map(|(slot, request, op)| DiskStep::Request(DiskRequest { slot, request, op })),
+            .prop_map(|(slot, request, op)| DiskAction::Request(DiskRequest { slot, request, op })),
         1 => (any::<u8>(), any::<u64>(), any::<u64>())
-            .prop_map(|(slot, offset, len)| DiskStep::Unknown { slot, offset, len }),
+            .prop_map(|(slot, offset, len)| DiskAction::FailedWrite { slot, offset, len }),
         1 => (any::<u8>(), any::<[u64; 3]>())
-            .prop_map(|(slot, [id, offset, len])| DiskStep::Sum(DiskRange { id, slot, offset, len })),
+            .prop_map(|(slot, [id, offset, len])| DiskAction::Checksum(DiskRange { id, slot, offset, len })),
     ]
 }
 
-/// A part of a checkpoint.
+/// Generates a checkpoint part.
 pub fn part() -> impl Strategy<Value = CheckpointPart> {
     prop_oneof![
         vec(step(), 0..9).prop_map(CheckpointPart::Disks),
@@ -264,21 +260,21 @@ fn body() -> impl Strategy<Value = RecordBody> {
         1 => Just(RecordBody::Progress),
         1 => Just(RecordBody::Control(Control::Stop)),
         1 => epochs().prop_map(|epochs| RecordBody::Control(Control::Epochs(epochs))),
-        1 => checkpoints().prop_map(|kept| RecordBody::Control(Control::Checkpoints(kept))),
-        1 => proptest::option::of(checkpoints()).prop_map(|kept| RecordBody::Control(Control::Chosen(kept))),
+        1 => checkpoints().prop_map(|config| RecordBody::Control(Control::Checkpoints(config))),
+        1 => proptest::option::of(checkpoints()).prop_map(|config| RecordBody::Control(Control::Auto(config))),
         1 => digest().prop_map(RecordBody::Digest),
     ]
 }
 
-/// Records in order, from anywhere in a log.
+/// Generates ordered records that start at an arbitrary log position.
 pub fn records() -> impl Strategy<Value = Vec<Record>> {
     let step = (prop_oneof![4 => Just(1u64), 1 => 2u64..1 << 50], 0u64..1 << 50, body());
     (0u64..1 << 60, 0u64..1 << 60, vec(step, 0..40)).prop_map(|(mut lsn, mut icount, steps)| {
-        let mut place = |(lsn_step, steps, body)| {
+        let mut to_record = |(lsn_step, steps, body)| {
             lsn += lsn_step;
             icount += steps;
             record(lsn, icount, body)
         };
-        steps.into_iter().map(&mut place).collect()
+        steps.into_iter().map(&mut to_record).collect()
     })
 }

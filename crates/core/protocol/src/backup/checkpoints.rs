@@ -1,158 +1,169 @@
-//! Checkpoints, from the side that holds them: the newest whole one takes the place of the log that it has seen.
+//! Checkpoint handling on the backup. The newest complete checkpoint replaces the log records that it
+//! includes.
 //!
-//! Invariants: a checkpoint is used whole or not at all; and only once every output that it covers has left the primary,
-//! for this side could not come to those outputs again, to repeat them. From its claim on this side takes no more in, so
-//! what it goes on from is a checkpoint and all of the log behind it.
+//! Invariants: a checkpoint is applied completely or not at all. It is applied only after the primary has
+//! released every output that it covers, because the backup can no longer reproduce those outputs. After its
+//! claim starts the backup accepts no more parts, so it resumes from one checkpoint plus all later records.
 //!
-//! Mirrored by `primary/checkpoints.rs`. Not here: how the machine and the disks take one (`pollux-replica`).
+//! `primary/checkpoints.rs` is the sending side. `pollux-replica` applies a checkpoint to the machine and
+//! disks.
 
 use super::{Backup, Cause, State};
 use crate::strategy::Strategy;
 use crate::types::part_weight;
 use alloc::format;
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, DiskStep, Lsn, Record, RecordBody};
+use pollux_types::{CheckpointPart, DiskAction, Lsn, Record, RecordBody};
 
-/// All that a checkpoint says.
+/// A fully received checkpoint.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Checkpoint {
-    /// The newest record that it has seen.
+    /// LSN of the last record that the checkpoint includes.
     pub lsn: Lsn,
-    /// What the disks are to be asked for, in order.
-    pub steps: Vec<DiskStep>,
-    /// What has changed of the machine.
+    /// Operations to perform on the disks, in order.
+    pub disk_actions: Vec<DiskAction>,
+    /// The machine's state changes.
     pub machine: Vec<u8>,
 }
 
-/// What has come.
+/// State of checkpoint reception.
 #[derive(Clone, Hash, Debug, Default)]
-pub(super) struct Incoming {
-    next: Checkpoint,
+pub(super) struct IncomingCheckpoints {
+    partial: Checkpoint,
     bytes: u64,
-    /// Not in use yet.
-    whole: Option<Checkpoint>,
-    /// Parts that have come, and whether that is still to be said.
-    pub(super) taken: u64,
-    pub(super) tells: bool,
-    /// Records that wait and that say how the VM is kept one.
-    told: usize,
-    /// One is being taken: the disks have their part in that, and nothing is executed meanwhile.
-    pub(super) is_in_use: bool,
-    /// Its host has time to execute ahead of the next checkpoint.
+    /// A complete checkpoint that has not been installed yet.
+    complete: Option<Checkpoint>,
+    /// Total number of parts received.
+    pub(super) parts_received: u64,
+    pub(super) ack_due: bool,
+    /// Number of unexecuted records that change the strategy.
+    pending_strategy_changes: usize,
+    /// Whether a checkpoint is being installed. Execution pauses meanwhile, and the duration depends on the
+    /// disks.
+    pub(super) is_installing: bool,
+    /// Whether the host has spare CPU time to execute ahead of the next checkpoint.
     is_warm: bool,
 }
 
-/// How the VM is kept one from this record on, if it says so.
-fn told_by(record: &Record) -> Option<Strategy> {
+/// Returns the strategy that `record` selects, if any.
+fn strategy_set_by(record: &Record) -> Option<Strategy> {
     match &record.body {
-        RecordBody::Control(control) => Strategy::of(control),
+        RecordBody::Control(control) => Strategy::from_control(control),
         _ => None,
     }
 }
 
 impl Backup {
-    /// How the VM is kept one, where this side has executed to.
+    /// Returns the strategy in effect at the last executed record.
     #[must_use]
     pub fn strategy(&self) -> Strategy {
         self.settings.strategy
     }
 
-    /// Whether this side executes what it holds.
+    /// Returns whether this replica should execute its log now.
     ///
-    /// Rule: one that lives on checkpoints executes nothing before its primary seems to be gone; but first it executes to where
-    /// the log says so, for changes count from there. A warm one executes whenever its host has time.
-    pub(super) fn executes(&self) -> bool {
+    /// With a checkpoint strategy, a backup executes only after it suspects the primary. There are two
+    /// exceptions: it executes up to the record that selects the strategy, because changes are relative to
+    /// that record, and a warm backup executes whenever its host has spare time.
+    pub(super) fn should_execute(&self) -> bool {
         match self.state {
-            State::Live | State::Halted => false,
+            State::Active | State::Halted => false,
             State::Backup => {
-                self.settings.strategy.executes() || self.incoming.told > 0 || self.incoming.is_warm
+                self.settings.strategy.backup_executes()
+                    || self.incoming.pending_strategy_changes > 0
+                    || self.incoming.is_warm
             }
             State::Joining | State::Claiming(_) | State::Draining(_) | State::Ending => true,
         }
     }
 
-    /// Whether this side executes though it lives on checkpoints, so that a takeover has little left. It may change at any time,
-    /// and the primary need not know: a checkpoint fits a machine anywhere on the way to it.
+    /// Sets whether the backup executes between checkpoints, which shortens a takeover. This can change at
+    /// any time without the primary's knowledge, because a checkpoint applies to a machine at any point since
+    /// the previous one.
     pub fn set_warm(&mut self, is_warm: bool) {
         self.incoming.is_warm = is_warm;
     }
 
-    /// Steps that a takeover would have to execute.
+    /// Returns the number of steps that a takeover would have to execute.
     #[must_use]
     pub fn steps_behind(&self) -> u64 {
         self.log.back().map_or(0, |newest| newest.icount.0.saturating_sub(self.icount.0))
     }
 
-    pub(super) fn note_received(&mut self, record: &Record) {
-        self.incoming.told += usize::from(told_by(record).is_some());
+    pub(super) fn on_record_received(&mut self, record: &Record) {
+        self.incoming.pending_strategy_changes += usize::from(strategy_set_by(record).is_some());
     }
 
-    pub(super) fn note_executed(&mut self, record: &Record) {
-        if let Some(strategy) = told_by(record) {
-            self.incoming.told -= 1;
+    pub(super) fn on_record_executed(&mut self, record: &Record) {
+        if let Some(strategy) = strategy_set_by(record) {
+            self.incoming.pending_strategy_changes -= 1;
             self.settings.strategy = strategy;
         }
     }
 
-    /// Rule: from the claim on, nothing is taken in.
+    /// Handles a checkpoint part. Ignores duplicates, and all parts after the claim has started.
     pub(super) fn handle_part(&mut self, lsn: Lsn, number: u64, part: CheckpointPart) {
         let incoming = &mut self.incoming;
-        if !matches!(self.state, State::Backup) || number <= incoming.taken {
+        if !matches!(self.state, State::Backup) || number <= incoming.parts_received {
             return;
         }
-        if number != incoming.taken + 1 {
-            let held = incoming.taken;
-            return self
-                .move_on(Cause::Fault(format!("part {number} of its checkpoints follows part {held}")));
+        if number != incoming.parts_received + 1 {
+            let last_received = incoming.parts_received;
+            return self.transition(Cause::Fault(format!("checkpoint part {number} follows part {last_received}")));
         }
-        (incoming.taken, incoming.tells) = (number, true);
-        if incoming.next.lsn != lsn {
-            (incoming.next, incoming.bytes) = (Checkpoint { lsn, ..Checkpoint::default() }, 0);
+        (incoming.parts_received, incoming.ack_due) = (number, true);
+        if incoming.partial.lsn != lsn {
+            (incoming.partial, incoming.bytes) = (Checkpoint { lsn, ..Checkpoint::default() }, 0);
         }
         incoming.bytes = incoming.bytes.saturating_add(part_weight(&part));
         if lsn > self.received {
-            let held = self.received;
-            self.move_on(Cause::Fault(format!(
-                "a checkpoint has seen record {lsn}, and it has sent up to {held}"
+            let last_received = self.received;
+            self.transition(Cause::Fault(format!(
+                "checkpoint includes record {lsn}, but the log ends at record {last_received}"
             )));
-        } else if incoming.bytes > self.settings.checkpoint_bytes_max {
-            self.move_on(Cause::Fault(format!("a checkpoint has {} bytes and goes on", self.incoming.bytes)));
+        } else if incoming.bytes > self.settings.max_checkpoint_bytes {
+            self.transition(Cause::Fault(format!(
+                "checkpoint exceeds the size limit at {} bytes",
+                self.incoming.bytes
+            )));
         } else {
             match part {
-                CheckpointPart::Disks(steps) => incoming.next.steps.extend(steps),
-                CheckpointPart::Machine(bytes) => incoming.next.machine.extend(bytes),
+                CheckpointPart::Disks(disk_actions) => incoming.partial.disk_actions.extend(disk_actions),
+                CheckpointPart::Machine(bytes) => incoming.partial.machine.extend(bytes),
                 CheckpointPart::End => {
-                    incoming.whole = Some(core::mem::take(&mut incoming.next));
-                    // Its end says so.
+                    incoming.complete = Some(core::mem::take(&mut incoming.partial));
+                    // The primary sends End only after it has released all outputs that the checkpoint
+                    // covers.
                     self.released = self.released.max(lsn);
                 }
             }
         }
     }
 
-    /// The newest checkpoint, if it is whole and this side is not beyond it: from here on the machine must be as it says, and
-    /// its disks. Call [`Backup::pass_over`] when that is done.
+    /// Returns the newest complete checkpoint, unless this replica has already executed past it. The caller
+    /// must install it into the machine and disks, and then call [`Backup::skip_to`].
     ///
-    /// Rule: changes count from the newest record that says how the VM is kept one: who has not executed that cannot use them.
+    /// Changes are relative to the last record that set the strategy, so no checkpoint is returned until that
+    /// record has been executed.
     pub fn poll_checkpoint(&mut self) -> Option<Checkpoint> {
-        let whole = self.incoming.whole.take_if(|_| self.incoming.told == 0)?;
-        let is_of_use = whole.lsn > self.executed && !matches!(self.state, State::Live | State::Halted);
-        self.incoming.is_in_use = is_of_use;
-        is_of_use.then_some(whole)
+        let complete = self.incoming.complete.take_if(|_| self.incoming.pending_strategy_changes == 0)?;
+        let is_usable = complete.lsn > self.executed && !matches!(self.state, State::Active | State::Halted);
+        self.incoming.is_installing = is_usable;
+        is_usable.then_some(complete)
     }
 
-    /// A record that is not executed yet.
+    /// Returns the record with this LSN, if it is received and not yet executed.
     #[must_use]
     pub fn record(&self, lsn: Lsn) -> Option<&Record> {
         let index = lsn.0.checked_sub(self.log.front()?.lsn.0)?;
         self.log.get(usize::try_from(index).ok()?)
     }
 
-    /// The machine is as it was behind this record: the log to there is done with.
-    pub fn pass_over(&mut self, lsn: Lsn) {
-        self.incoming.is_in_use = false;
+    /// Discards the log up to and including `lsn`, after a checkpoint has brought the machine to that record.
+    pub fn skip_to(&mut self, lsn: Lsn) {
+        self.incoming.is_installing = false;
         while self.log.front().is_some_and(|first| first.lsn <= lsn) && self.pop_record().is_some() {}
-        // The next one waits for this news.
-        self.ack_due |= self.takes_log();
+        // The primary waits for this acknowledgement before it starts the next checkpoint.
+        self.ack_due |= self.accepts_records();
     }
 }

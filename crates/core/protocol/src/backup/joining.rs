@@ -1,14 +1,14 @@
-//! A replica that is made of a running VM, until it is that VM's backup.
+//! A replica copied from a running VM, from its creation until it becomes the backup.
 //!
-//! Invariant: it claims nothing before the live side counts it as its backup, and says so ([`Message::Joined`]), behind
-//! every record that the log has by then. So whoever claims holds a machine that lacks nothing that the world has seen.
+//! Invariant: a joining backup never claims before it receives [`Message::Joined`], which the primary sends
+//! after all records written so far. A replica that claims can therefore reproduce every released output.
 //!
-//! Mirrored by `primary/joining.rs`. Not here: how the machine is copied (`pollux-replica`).
+//! `primary/joining.rs` is the other side. `pollux-replica` copies the machine.
 
 use super::{Backup, BackupCommand, Cause, State};
+use crate::failure_detector::FailureDetector;
 use crate::peer::PeerId;
-use crate::silence::Silence;
-use crate::types::{HaltReason, HostTime, Settings};
+use crate::types::{HaltReason, HostTime, ProtocolConfig};
 use alloc::format;
 use pollux_types::{Generation, Lsn};
 
@@ -16,66 +16,76 @@ use pollux_types::{Generation, Lsn};
 use crate::types::Message;
 
 impl Backup {
-    /// A replica whose machine is as that of `primary` was behind record `since`, when that ran in `generation`.
+    /// Creates a joining backup whose machine is a copy of `primary`'s after record `snapshot_lsn`, in
+    /// `generation`.
     #[must_use]
     pub fn new_joining(
-        settings: Settings,
+        settings: ProtocolConfig,
         generation: Generation,
         now: HostTime,
         primary: PeerId,
-        since: Lsn,
+        snapshot_lsn: Lsn,
     ) -> Self {
-        // Nothing hangs on it, so it need not judge a silence soon.
-        let silence = Silence::new(settings.stall_after_ns, settings.stall_after_ns, now);
+        // Nothing depends on a joining backup, so it can use the longer stall timeout for failure detection.
+        let detector = FailureDetector::new(settings.stall_timeout_ns, settings.stall_timeout_ns, now);
         let new = Self::new(settings, generation, now, primary);
-        Self { state: State::Joining, silence, received: since, executed: since, released: since, ..new }
+        Self {
+            state: State::Joining,
+            detector,
+            received: snapshot_lsn,
+            executed: snapshot_lsn,
+            released: snapshot_lsn,
+            ..new
+        }
     }
 
-    /// All transitions of a replica that joins.
-    pub(super) fn move_joiner(&mut self, cause: Cause) {
+    /// Performs the state transitions of a joining backup.
+    pub(super) fn transition_while_joining(&mut self, cause: Cause) {
         match cause {
             Cause::Joined(now) => self.become_backup(now),
-            // Rule: who is no backup yet claims nothing: its machine may lack what the world has seen.
+            // A joining backup must not claim, because it may be unable to reproduce released outputs.
             Cause::PrimaryGone(_) | Cause::HandedOver(_) | Cause::Ended | Cause::Released => {
                 self.halt(HaltReason::NotJoined);
             }
-            Cause::Stalled => self.leave_for(HaltReason::Stalled),
-            Cause::Fault(what) => self.leave_for(HaltReason::PeerFault(what)),
-            Cause::Told => self.leave_for(HaltReason::Left),
-            Cause::Diverged => self.part(),
+            Cause::Stalled => self.leave_with(HaltReason::Stalled),
+            Cause::Fault(reason) => self.leave_with(HaltReason::PeerFault(reason)),
+            Cause::LeaveRequested => self.leave_with(HaltReason::Left),
+            Cause::Diverged => self.halt_diverged(),
             Cause::Won | Cause::Lost | Cause::Replayed => {}
         }
     }
 
-    /// Rule: who joins goes with its live side into the next generation. It claims nothing, so it need not ask whether that
-    /// is true; once it counts, what it claims is judged by who holds that one.
-    pub(super) fn follow(&mut self, from: PeerId, generation: Generation) {
+    /// Adopts the primary's generation while joining. No check with the arbiter is needed: a joining backup
+    /// does not claim, and a later claim is validated against the holder of that generation.
+    pub(super) fn follow_generation(&mut self, from: PeerId, generation: Generation) {
         if matches!(self.state, State::Joining) && from == self.primary {
             self.generation = self.generation.max(generation);
         }
     }
 
-    /// Whether the log is taken in, and acknowledged.
-    pub(super) fn takes_log(&self) -> bool {
+    /// Returns whether this replica accepts and acknowledges records.
+    pub(super) fn accepts_records(&self) -> bool {
         matches!(self.state, State::Joining | State::Backup)
     }
 
-    /// Rule: who joins holds the log to where the live side began to count on it.
+    /// Handles `Joined`. The received log must end exactly at `last`.
     pub(super) fn handle_joined(&mut self, now: HostTime, last: Lsn) {
         if last == self.received {
-            self.move_on(Cause::Joined(now));
+            self.transition(Cause::Joined(now));
         } else {
-            let held = self.received;
-            self.move_on(Cause::Fault(format!("it counts on record {last}, and has sent up to {held}")));
+            let last_received = self.received;
+            self.transition(Cause::Fault(format!(
+                "Joined refers to record {last}, but the log ends at record {last_received}"
+            )));
         }
     }
 
     pub(super) fn become_backup(&mut self, now: HostTime) {
-        let Settings { failure_after_ns, stall_after_ns, .. } = self.settings;
-        self.silence = Silence::new(failure_after_ns, stall_after_ns, now);
+        let ProtocolConfig { failure_timeout_ns, stall_timeout_ns, .. } = self.settings;
+        self.detector = FailureDetector::new(failure_timeout_ns, stall_timeout_ns, now);
         self.state = State::Backup;
         self.commands.push_back(BackupCommand::Joined(self.generation));
-        // The live side counts from the same moment on.
+        // The primary's failure timeout starts now too, so acknowledge immediately.
         self.queue_ack(now);
     }
 }

@@ -1,11 +1,15 @@
-//! The backup's start with one visitor: meet it, compare what it offers, take its machine, be ready.
+//! The backup's side of the pairing handshake: authenticate the primary, check its offer, restore its machine
+//! and report readiness.
 //!
-//! Invariant: a peer that has not proven that it reads the same arbiter is sent a challenge, the same whatever it says,
-//! and nothing else: neither whether the VM is known nor why it is not believed. Mirrored by [`super::primary`].
+//! Invariant: an unauthenticated peer receives only a challenge, which looks the same whatever the peer sent.
+//! It learns neither whether the VM is known nor why authentication failed. [`super::primary`] is the other
+//! side.
 
 use super::disks::{check_disks, check_read_only};
-use super::terms::{Found, Greeting, Own, OwnDisk, Peer, Refusal, Terms, Word};
-use super::{HANDSHAKE_PATIENCE_NS, STRANGER_PATIENCE_NS, step_until};
+use super::types::{
+    BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, PairingFailure, PeerIdentity, PeerRole, VmOffer,
+};
+use super::{AUTH_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
 use crate::types::HostTime;
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -13,89 +17,88 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_types::{Digest, Lsn, SlotId};
 
-/// What is to be done.
+/// An action for the caller. The caller reports the result with the named [`BackupInput`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum BackupAction {
-    /// Look the claim up at this side's arbiter; say `Looked`.
-    LookUp(Greeting),
-    /// Draw a nonce and prove with the claim's secret, or (`known` is false) with a random one; say `Proved`.
+    /// Look up the claim at this host's arbiter. Report `LookedUp`.
+    LookUp(PeerIdentity),
+    /// Generate a nonce and a proof. Report `Proved`.
     Prove {
-        /// What the peer said of itself.
-        greeting: Greeting,
-        /// Whether the claim is to be used.
+        /// The identity that the peer presented.
+        identity: PeerIdentity,
+        /// Whether to use the claim's secret. If false, use a random one.
         known: bool,
     },
-    /// Say this to the primary; of Ready, say `Sent`.
-    Send(Word),
-    /// See whether this proves that the primary knows the claim's secret; say `Checked`.
-    Check([u8; 32]),
-    /// The peer is no stranger and has said what it offers: whether there is a place for it is for this host to say
-    /// (`Taken`, `Busy`).
-    Knock,
-    /// Open this side's disks, and read them if they are to be compared; say `Disks`.
+    /// Send this message to the primary. After Ready, report `Sent`.
+    Send(HandshakeMessage),
+    /// Verify that the primary's proof matches the claim's secret. Report `ProofVerified`.
+    VerifyProof([u8; 32]),
+    /// Decide whether this host can serve the authenticated peer now. Report `Admitted` or `Busy`.
+    RequestAdmission,
+    /// Open the local disks, and hash those that must be compared. Report `DisksOpened`.
     OpenDisks,
-    /// See whether this host can take the machine that is offered: its room, the marks of its disks; say `Fits`.
-    Fit(Terms),
-    /// Keep the piece of the snapshot that was received last; say `Kept`, or `Failed` if there is no room.
-    Keep,
-    /// Do what the last message about the disks asks for, say `Kept`, and answer it; say `Failed` if that cannot be.
-    KeepDisks,
-    /// Build the machine from the snapshot; say `Built`.
+    /// Check this host's capacity and disk labels against the offer. Report `CapacityChecked`.
+    CheckCapacity(VmOffer),
+    /// Store the last received snapshot chunk. Report `Stored`, or `Failed` if there is no space.
+    StoreChunk,
+    /// Apply the last disk resync message, report `Stored` and send the response. Report `Failed` on error.
+    ApplyResync,
+    /// Build the machine from the snapshot. Report `Built`.
     Build,
-    /// Plug disks, network and console in, and let the arbiter answer; say `PluggedIn`.
-    PlugIn,
-    /// Give the machine's digest; say `Digested`.
+    /// Attach disks, network, console and arbiter. Report `DevicesAttached`.
+    AttachDevices,
+    /// Compute the machine's digest. Report `Digested`.
     Digest,
-    /// The last: back the machine up.
-    Back,
-    /// The last: leave the visitor.
-    GiveUp(Refusal),
+    /// Final action: run as the backup.
+    StartBackup,
+    /// Final action: close the connection.
+    Abort(PairingFailure),
 }
 
-/// What has happened.
+/// An event for [`BackupPairing::handle`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum BackupInput {
-    /// This has been received from the peer.
-    Received(Word),
-    /// What stands at this side's arbiter; `Err`: why nobody knows.
-    Looked(Result<Found, String>),
-    /// This side's nonce and proof.
+    /// A message from the peer.
+    Received(HandshakeMessage),
+    /// The result of the lookup at this host's arbiter, or why the lookup failed.
+    LookedUp(Result<ClaimLookup, String>),
+    /// The backup's nonce and proof.
     Proved {
-        /// Random, of this connection alone.
+        /// Random value, unique to this connection.
         nonce: [u8; 32],
-        /// With the secret.
+        /// Computed with the secret.
         proof: [u8; 32],
     },
-    /// Whether the peer's proof is one.
-    Checked(bool),
-    /// There is a place for it.
-    Taken,
-    /// There is none.
+    /// Whether the peer's proof is valid.
+    ProofVerified(bool),
+    /// This host can serve the peer.
+    Admitted,
+    /// This host cannot serve the peer now.
     Busy,
-    /// This side's disks, opened.
-    Disks(Vec<OwnDisk>),
-    /// This host can take the machine; `Err`: why not.
-    Fits(Result<(), String>),
-    /// What was said last is kept.
-    Kept,
-    /// The machine is built: its RAM, and which disks its guest only reads.
+    /// The opened local disks.
+    DisksOpened(Vec<LocalDisk>),
+    /// Whether this host can accept the machine, with the reason if not.
+    CapacityChecked(Result<(), String>),
+    /// The last received data is stored.
+    Stored,
+    /// The machine is built.
     Built {
-        /// In bytes.
+        /// Size of RAM in bytes.
         ram_bytes: u64,
-        /// Slots with a disk, and whether it is read-only.
+        /// Each slot that has a disk, and whether that disk is read-only.
         read_only: Vec<(SlotId, bool)>,
     },
-    /// Everything is plugged in.
-    PluggedIn,
+    /// All devices are attached.
+    DevicesAttached,
     /// The digest of the machine.
     Digested(Digest),
-    /// The last word has left.
+    /// Ready has been sent.
     Sent,
-    /// Something on this host is not as it must be: why.
-    Unfit(String),
-    /// The link has ended, or this process cannot go on.
+    /// This host cannot accept the VM, for the given reason.
+    Rejected(String),
+    /// The link closed, or a local operation failed.
     Failed,
-    /// Somebody tells this side to stop.
+    /// A request to stop.
     Stop,
     /// Time has passed.
     Tick,
@@ -104,239 +107,247 @@ pub enum BackupInput {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum State {
     Waiting,
-    LookingUp(Greeting),
-    /// With why the peer is not believed, if it is not.
-    Proving(Greeting, Option<String>),
-    Challenging(Greeting, Option<String>),
-    Checking(Greeting),
-    Met(Greeting),
-    InLine(Terms),
-    Opening(Terms),
-    Fitting(Terms, Vec<OwnDisk>),
-    Taking(Terms, Vec<OwnDisk>, u64),
-    Building(Terms, Vec<OwnDisk>),
-    PluggingIn,
+    LookingUp(PeerIdentity),
+    /// Contains the reason if authentication is going to fail.
+    Proving(PeerIdentity, Option<String>),
+    Challenging(PeerIdentity, Option<String>),
+    Verifying(PeerIdentity),
+    Authenticated(PeerIdentity),
+    Queued(VmOffer),
+    Opening(VmOffer),
+    CheckingCapacity(VmOffer, Vec<LocalDisk>),
+    Receiving(VmOffer, Vec<LocalDisk>, u64),
+    Building(VmOffer, Vec<LocalDisk>),
+    Attaching,
     Digesting,
-    Parting,
-    Over,
+    SendingReady,
+    Finished,
 }
 
-/// The backup's start with one visitor.
+/// The backup's state machine for the handshake with one peer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct BackupStart {
+pub struct BackupPairing {
     state: State,
-    own: Own,
-    /// What is offered runs already.
-    runs: bool,
-    /// The newest record that the machine has seen, of a VM that runs.
-    instant: Option<Lsn>,
+    requirements: BackupRequirements,
+    /// Whether the offered VM is already running.
+    vm_running: bool,
+    /// For a running VM, the LSN of the last record that the snapshot includes.
+    snapshot_lsn: Option<Lsn>,
     deadline: Option<HostTime>,
     actions: VecDeque<BackupAction>,
 }
 
-impl BackupStart {
-    /// Of a visitor that has just come.
+impl BackupPairing {
+    /// Starts the handshake with a peer that has just connected.
     #[must_use]
-    pub fn new(own: Own, now: HostTime) -> Self {
-        let deadline = Some(now.after(STRANGER_PATIENCE_NS));
+    pub fn new(requirements: BackupRequirements, now: HostTime) -> Self {
+        let deadline = Some(now.after(AUTH_TIMEOUT_NS));
         let actions = VecDeque::new();
-        Self { state: State::Waiting, own, runs: false, instant: None, deadline, actions }
+        Self { state: State::Waiting, requirements, vm_running: false, snapshot_lsn: None, deadline, actions }
     }
 
-    /// Whether the VM that is offered runs already.
+    /// Returns whether the offered VM is already running.
     #[must_use]
-    pub fn runs(&self) -> bool {
-        self.runs
+    pub fn vm_running(&self) -> bool {
+        self.vm_running
     }
 
-    /// Of a VM that runs: the newest record that the machine has seen which this side was given.
+    /// Returns the LSN of the last record that the snapshot of a running VM includes.
     #[must_use]
-    pub fn instant(&self) -> Option<Lsn> {
-        self.instant
+    pub fn snapshot_lsn(&self) -> Option<Lsn> {
+        self.snapshot_lsn
     }
 
-    /// Until when what is awaited may take; then a `Tick` is due.
+    /// Returns when the current step times out. Send a `Tick` at that time.
     #[must_use]
     pub fn deadline(&self) -> Option<HostTime> {
         self.deadline
     }
 
-    /// What is to be done next.
+    /// Returns the next action.
     pub fn poll_action(&mut self) -> Option<BackupAction> {
         self.actions.pop_front()
     }
 
-    /// Whether the last action has been handed out, or waits to be.
+    /// Returns whether the final action has been queued.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.state == State::Over
+    pub fn is_finished(&self) -> bool {
+        self.state == State::Finished
     }
 
-    /// Takes in what has happened.
+    /// Handles one input.
     pub fn handle(&mut self, now: HostTime, input: BackupInput) {
         use BackupInput as In;
         match (self.state.clone(), input) {
-            (State::Over, _) => {}
-            (_, In::Stop) => self.fail(Refusal::Stopped),
-            (_, In::Failed) => self.fail(Refusal::Failed),
-            (_, In::Unfit(why)) => self.fail(Refusal::Unfit(why)),
+            (State::Finished, _) => {}
+            (_, In::Stop) => self.fail(PairingFailure::Stopped),
+            (_, In::Failed) => self.fail(PairingFailure::Failed),
+            (_, In::Rejected(reason)) => self.fail(PairingFailure::Rejected(reason)),
             (_, In::Tick) if self.deadline.is_some_and(|deadline| now >= deadline) => {
-                self.fail(Refusal::TooLate);
+                self.fail(PairingFailure::Timeout);
             }
-            (State::LookingUp(greeting), In::Looked(found)) => {
-                let unknown = found.and_then(|found| is_known(&greeting, &found)).err();
-                let prove = BackupAction::Prove { greeting: greeting.clone(), known: unknown.is_none() };
-                self.enter(State::Proving(greeting, unknown), self.deadline, prove);
+            (State::LookingUp(identity), In::LookedUp(lookup)) => {
+                let auth_error = lookup.and_then(|lookup| verify_claim(&identity, &lookup)).err();
+                let prove = BackupAction::Prove { identity: identity.clone(), known: auth_error.is_none() };
+                self.enter(State::Proving(identity, auth_error), self.deadline, prove);
             }
-            (State::Proving(greeting, unknown), In::Proved { nonce, proof }) => {
-                let challenge = BackupAction::Send(Word::Challenge { nonce, proof });
-                self.enter(State::Challenging(greeting, unknown), self.deadline, challenge);
+            (State::Proving(identity, auth_error), In::Proved { nonce, proof }) => {
+                let challenge = BackupAction::Send(HandshakeMessage::Challenge { nonce, proof });
+                self.enter(State::Challenging(identity, auth_error), self.deadline, challenge);
             }
-            (State::Checking(greeting), In::Checked(true)) => {
-                (self.state, self.deadline) = (State::Met(greeting), Some(now.after(HANDSHAKE_PATIENCE_NS)));
+            (State::Verifying(identity), In::ProofVerified(true)) => {
+                (self.state, self.deadline) = (State::Authenticated(identity), Some(now.after(HANDSHAKE_TIMEOUT_NS)));
             }
-            (State::Checking(_), In::Checked(false)) => self.fail(Refusal::Stranger(Peer::Primary, None)),
-            (State::InLine(terms), In::Taken) => {
-                self.enter(State::Opening(terms), None, BackupAction::OpenDisks);
+            (State::Verifying(_), In::ProofVerified(false)) => {
+                self.fail(PairingFailure::Unauthenticated(PeerRole::Primary, None))
             }
-            (State::InLine(_), In::Busy) => self.fail(Refusal::Unfit(BUSY.into())),
-            (State::Opening(terms), In::Disks(disks)) => match check(&terms, &self.own, &disks) {
+            (State::Queued(offer), In::Admitted) => {
+                self.enter(State::Opening(offer), None, BackupAction::OpenDisks);
+            }
+            (State::Queued(_), In::Busy) => self.fail(PairingFailure::Rejected(BUSY_REASON.into())),
+            (State::Opening(offer), In::DisksOpened(disks)) => match check_offer(&offer, &self.requirements, &disks) {
                 Ok(()) => {
-                    let fit = BackupAction::Fit(terms.clone());
-                    self.enter(State::Fitting(terms, disks), None, fit);
+                    let action = BackupAction::CheckCapacity(offer.clone());
+                    self.enter(State::CheckingCapacity(offer, disks), None, action);
                 }
-                Err(why) => self.fail(Refusal::Unfit(why)),
+                Err(reason) => self.fail(PairingFailure::Rejected(reason)),
             },
-            (State::Fitting(_, _), In::Fits(Err(why))) => self.fail(Refusal::Unfit(why)),
-            (State::Fitting(terms, disks), In::Fits(Ok(()))) => {
-                let until = step_until(now, terms.snapshot_bytes);
-                let welcome = BackupAction::Send(Word::Welcome);
-                self.enter(State::Taking(terms, disks, 0), Some(until), welcome);
+            (State::CheckingCapacity(_, _), In::CapacityChecked(Err(reason))) => {
+                self.fail(PairingFailure::Rejected(reason))
             }
-            (State::Building(terms, disks), In::Built { ram_bytes, read_only }) => {
-                self.built(&terms, &disks, ram_bytes, &read_only);
+            (State::CheckingCapacity(offer, disks), In::CapacityChecked(Ok(()))) => {
+                let deadline = step_deadline(now, offer.snapshot_bytes);
+                let welcome = BackupAction::Send(HandshakeMessage::Welcome);
+                self.enter(State::Receiving(offer, disks, 0), Some(deadline), welcome);
             }
-            (State::PluggingIn, In::PluggedIn) => self.enter(State::Digesting, None, BackupAction::Digest),
+            (State::Building(offer, disks), In::Built { ram_bytes, read_only }) => {
+                self.handle_built(&offer, &disks, ram_bytes, &read_only);
+            }
+            (State::Attaching, In::DevicesAttached) => self.enter(State::Digesting, None, BackupAction::Digest),
             (State::Digesting, In::Digested(digest)) => {
-                // Rule: this is this side's last word. Whatever may fail on this host has come before.
-                let until = Some(now.after(HANDSHAKE_PATIENCE_NS));
-                self.enter(State::Parting, until, BackupAction::Send(Word::Ready(digest)));
+                // Ready is the last message. Everything that can fail on this host has already succeeded.
+                let deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
+                self.enter(State::SendingReady, deadline, BackupAction::Send(HandshakeMessage::Ready(digest)));
             }
-            (State::Parting, In::Sent) => self.enter(State::Over, None, BackupAction::Back),
-            (state, In::Received(word)) => {
-                self.renew(now);
-                self.handle_word(state, word);
+            (State::SendingReady, In::Sent) => self.enter(State::Finished, None, BackupAction::StartBackup),
+            (state, In::Received(message)) => {
+                self.extend_deadline(now);
+                self.handle_message(state, message);
             }
-            (_, In::Kept) => self.renew(now),
-            // An answer to what was not asked: nothing was.
+            (_, In::Stored) => self.extend_deadline(now),
+            // Ignore the result of an action that was not requested.
             (_, _) => {}
         }
     }
 
-    /// Rule: a copy of a VM that runs takes as long as it takes, and each word of it no longer than another. What this side
-    /// does with a word does not count: a disk may take long to have it.
-    fn renew(&mut self, now: HostTime) {
-        if self.runs && matches!(self.state, State::Taking(..)) {
-            self.deadline = Some(now.after(HANDSHAKE_PATIENCE_NS));
+    /// Restarts the timeout while a running VM is copied. The copy has no overall deadline, only one per
+    /// message. Local processing time is excluded, because a disk can be slow.
+    fn extend_deadline(&mut self, now: HostTime) {
+        if self.vm_running && matches!(self.state, State::Receiving(..)) {
+            self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
         }
     }
 
-    fn handle_word(&mut self, state: State, word: Word) {
-        match (state, word) {
-            (State::Waiting, Word::Greet(greeting)) => {
-                let look = BackupAction::LookUp(greeting.clone());
-                self.enter(State::LookingUp(greeting), self.deadline, look);
+    fn handle_message(&mut self, state: State, message: HandshakeMessage) {
+        match (state, message) {
+            (State::Waiting, HandshakeMessage::Greet(identity)) => {
+                let action = BackupAction::LookUp(identity.clone());
+                self.enter(State::LookingUp(identity), self.deadline, action);
             }
-            // Rule: who is not known is asked for a proof all the same, and is not told why it is none.
-            (State::Challenging(_, Some(why)), Word::Proof(_)) => {
-                self.fail(Refusal::Stranger(Peer::Primary, Some(why)));
+            // An unknown peer is challenged like any other, and is not told why its proof fails.
+            (State::Challenging(_, Some(reason)), HandshakeMessage::Proof(_)) => {
+                self.fail(PairingFailure::Unauthenticated(PeerRole::Primary, Some(reason)));
             }
-            (State::Challenging(greeting, None), Word::Proof(proof)) => {
-                self.enter(State::Checking(greeting), self.deadline, BackupAction::Check(proof));
+            (State::Challenging(identity, None), HandshakeMessage::Proof(proof)) => {
+                self.enter(State::Verifying(identity), self.deadline, BackupAction::VerifyProof(proof));
             }
-            (State::Met(_), Word::Running) if !self.runs => self.runs = true,
-            (State::Met(greeting), Word::Hello(terms)) => {
-                let terms = Terms { runs: self.runs, ..terms };
-                if (&terms.vm, terms.generation) == (&greeting.vm, greeting.generation) {
-                    // In line it waits for this host, and this host for nothing of its.
-                    self.enter(State::InLine(terms), None, BackupAction::Knock);
+            (State::Authenticated(_), HandshakeMessage::Running) if !self.vm_running => self.vm_running = true,
+            (State::Authenticated(identity), HandshakeMessage::Hello(offer)) => {
+                let offer = VmOffer { running: self.vm_running, ..offer };
+                if (&offer.vm, offer.generation) == (&identity.vm, identity.generation) {
+                    // No deadline: while queued, the peer is waiting for this host.
+                    self.enter(State::Queued(offer), None, BackupAction::RequestAdmission);
                 } else {
-                    self.leave(Refusal::Unfit("the peer says hello for another VM than it proved".into()));
+                    self.abort(PairingFailure::Rejected(
+                        "Hello names a different VM or generation than the peer authenticated for".into(),
+                    ));
                 }
             }
-            (State::Taking(terms, _, 0), Word::Instant(lsn)) if terms.runs && self.instant.is_none() => {
-                self.instant = Some(lsn);
-            }
-            (State::Taking(terms, ..), Word::Disks) if terms.runs => {
-                self.actions.push_back(BackupAction::KeepDisks);
-            }
-            // Rule: of a VM that runs, this side must know where in the log its machine stands.
-            (State::Taking(terms, disks, held), Word::State { offset, bytes })
-                if terms.runs == self.instant.is_some() =>
+            (State::Receiving(offer, _, 0), HandshakeMessage::SnapshotLsn(lsn))
+                if offer.running && self.snapshot_lsn.is_none() =>
             {
-                if offset != held || bytes > terms.snapshot_bytes.saturating_sub(held) {
-                    let why = format!("a piece of the snapshot is out of place at byte {offset}");
-                    return self.fail(Refusal::Unfit(why));
+                self.snapshot_lsn = Some(lsn);
+            }
+            (State::Receiving(offer, ..), HandshakeMessage::Disks) if offer.running => {
+                self.actions.push_back(BackupAction::ApplyResync);
+            }
+            // A running VM must send its snapshot LSN before the snapshot.
+            (State::Receiving(offer, disks, received), HandshakeMessage::State { offset, bytes })
+                if offer.running == self.snapshot_lsn.is_some() =>
+            {
+                if offset != received || bytes > offer.snapshot_bytes.saturating_sub(received) {
+                    let reason = format!("unexpected snapshot chunk at byte {offset}");
+                    return self.fail(PairingFailure::Rejected(reason));
                 }
-                self.enter(State::Taking(terms, disks, held + bytes), self.deadline, BackupAction::Keep);
+                self.enter(State::Receiving(offer, disks, received + bytes), self.deadline, BackupAction::StoreChunk);
             }
-            (State::Taking(terms, disks, held), Word::StateEnd(total)) if total == held => {
-                self.enter(State::Building(terms, disks), None, BackupAction::Build);
+            (State::Receiving(offer, disks, received), HandshakeMessage::StateEnd(total)) if total == received => {
+                self.enter(State::Building(offer, disks), None, BackupAction::Build);
             }
-            (State::Taking(_, _, held), Word::StateEnd(total)) => {
-                self.fail(Refusal::Unfit(format!("the snapshot ends after {held} of {total} bytes")));
+            (State::Receiving(_, _, received), HandshakeMessage::StateEnd(total)) => {
+                self.fail(PairingFailure::Rejected(format!("snapshot is truncated at {received} of {total} bytes")));
             }
-            (state, word) => {
+            (state, message) => {
                 let expected = match state {
                     State::Waiting => "Greet",
                     State::Challenging(..) => "Proof",
-                    State::Met(_) => "Hello",
-                    State::Taking(..) => "State",
+                    State::Authenticated(_) => "Hello",
+                    State::Receiving(..) => "State",
                     _ => "nothing",
                 };
-                self.leave(Refusal::OutOfStep { expected, got: word.name() });
+                self.abort(PairingFailure::UnexpectedMessage { expected, got: message.name() });
             }
         }
     }
 
-    fn built(&mut self, terms: &Terms, disks: &[OwnDisk], ram_bytes: u64, read_only: &[(SlotId, bool)]) {
-        let fits = if ram_bytes == terms.ram_bytes {
+    fn handle_built(&mut self, offer: &VmOffer, disks: &[LocalDisk], ram_bytes: u64, read_only: &[(SlotId, bool)]) {
+        let result = if ram_bytes == offer.ram_bytes {
             check_read_only(read_only, disks)
         } else {
-            Err("the snapshot is of another machine than the Hello".into())
+            Err("the snapshot's RAM size does not match the Hello".into())
         };
-        match fits {
-            Ok(()) => self.enter(State::PluggingIn, None, BackupAction::PlugIn),
-            Err(why) => self.fail(Refusal::Unfit(why)),
+        match result {
+            Ok(()) => self.enter(State::Attaching, None, BackupAction::AttachDevices),
+            Err(reason) => self.fail(PairingFailure::Rejected(reason)),
         }
     }
 
-    /// Rule: a peer that has proven itself and waits for this side is told why not; nobody else is told anything.
-    fn fail(&mut self, why: Refusal) {
+    /// Aborts the handshake. Sends the reason only to an authenticated peer that is waiting for a response.
+    fn fail(&mut self, failure: PairingFailure) {
         self.actions.clear();
-        let waits = matches!(
+        let peer_is_waiting = matches!(
             self.state,
-            State::InLine(_)
+            State::Queued(_)
                 | State::Opening(_)
-                | State::Fitting(..)
-                | State::Taking(..)
+                | State::CheckingCapacity(..)
+                | State::Receiving(..)
                 | State::Building(..)
-                | State::PluggingIn
+                | State::Attaching
                 | State::Digesting
         );
-        let says = match &why {
-            Refusal::Unfit(reason) => Some(reason.clone()),
-            Refusal::Stopped => Some("told to stop".to_string()),
+        let reply = match &failure {
+            PairingFailure::Rejected(reason) => Some(reason.clone()),
+            PairingFailure::Stopped => Some("the backup is shutting down".to_string()),
             _ => None,
         };
-        if let Some(reason) = says.filter(|_| waits) {
-            self.actions.push_back(BackupAction::Send(Word::Refuse(reason)));
+        if let Some(reason) = reply.filter(|_| peer_is_waiting) {
+            self.actions.push_back(BackupAction::Send(HandshakeMessage::Refuse(reason)));
         }
-        self.leave(why);
+        self.abort(failure);
     }
 
-    fn leave(&mut self, why: Refusal) {
-        self.enter(State::Over, None, BackupAction::GiveUp(why));
+    fn abort(&mut self, reason: PairingFailure) {
+        self.enter(State::Finished, None, BackupAction::Abort(reason));
     }
 
     fn enter(&mut self, state: State, deadline: Option<HostTime>, action: BackupAction) {
@@ -345,41 +356,41 @@ impl BackupStart {
     }
 }
 
-/// What a peer is told for whom there is no place.
-pub const BUSY: &str = "it is busy with another primary, or with too many peers at once; try again later";
+/// The refusal sent to a peer that this host cannot serve now.
+pub const BUSY_REASON: &str = "the backup is busy with another primary or with too many peers; try again later";
 
-/// Rule: both sides ask the same arbiter. A primary has won its generation there before it greets, nobody has won the
-/// next one, and it is the holder that it says it is.
-fn is_known(greeting: &Greeting, found: &Found) -> Result<(), String> {
-    let Greeting { vm, generation, holder, .. } = greeting;
-    if greeting.arbiter != found.arbiter {
-        return Err("the primary uses another store than this backup; give both the same one".into());
+/// Checks that both hosts use the same arbiter, that the peer is the holder of its generation there, and that
+/// the next generation is unclaimed.
+fn verify_claim(identity: &PeerIdentity, lookup: &ClaimLookup) -> Result<(), String> {
+    let PeerIdentity { vm, generation, holder, .. } = identity;
+    if identity.arbiter != lookup.arbiter {
+        return Err("the primary uses another store than this backup; use the same --store on both".into());
     }
-    if found.holder.as_ref() != Some(holder) {
-        return Err(format!(
-            "generation {generation} of {vm} is not held by {holder} in this backup's store"
-        ));
+    if lookup.holder.as_ref() != Some(holder) {
+        return Err(format!("generation {generation} of {vm} is not held by {holder} in this backup's store"));
     }
-    if found.is_spent {
-        return Err(format!("generation {generation} of {vm} is spent: the next one has been claimed"));
+    if lookup.is_retired {
+        return Err(format!("generation {generation} of {vm} is retired: the next one has been claimed"));
     }
     Ok(())
 }
 
-/// Rule: a machine is taken that this side expects, whose timeouts make sense, and whose disks are this side's.
-fn check(terms: &Terms, own: &Own, disks: &[OwnDisk]) -> Result<(), String> {
-    let Terms { ram_bytes, heartbeat_ns, failure_ns, .. } = terms;
-    if let Some((wanted, said)) = &own.ram
-        && wanted != ram_bytes
+/// Checks that the offer has the expected RAM size, valid timeouts, and disks that match the local ones.
+fn check_offer(offer: &VmOffer, requirements: &BackupRequirements, disks: &[LocalDisk]) -> Result<(), String> {
+    let VmOffer { ram_bytes, heartbeat_ns, failure_ns, .. } = offer;
+    if let Some((expected, option_text)) = &requirements.ram
+        && expected != ram_bytes
     {
         return Err(format!(
-            "the VM has {ram_bytes} bytes of RAM, this backup was told --memory {said}; give both sides the same"
+            "the VM has {ram_bytes} bytes of RAM, but this backup was started with --memory \
+             {option_text}; use the same size on both sides"
         ));
     }
     if *heartbeat_ns == 0 || heartbeat_ns.saturating_mul(2) > *failure_ns {
         return Err(format!(
-            "the primary's timeouts make no sense: heartbeat {heartbeat_ns} ns, failure {failure_ns} ns"
+            "invalid timeouts from the primary: heartbeat interval {heartbeat_ns} ns, failure \
+             timeout {failure_ns} ns"
         ));
     }
-    check_disks(&terms.disks, disks)
+    check_disks(&offer.disks, disks)
 }

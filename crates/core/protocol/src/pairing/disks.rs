@@ -1,63 +1,63 @@
-//! Rule: replicated disks start as equal copies, shared ones are one image, and each side has a disk for each slot.
+//! Disk checks during pairing. Both hosts must have a disk in each slot, a shared disk must be the same
+//! image, and replicated disks must start as identical copies.
 
-use super::terms::{Disk, OwnDisk};
+use super::types::{LocalDisk, OfferedDisk};
 use alloc::format;
 use alloc::string::String;
 use pollux_types::SlotId;
 
-/// Compares the primary's disks with this host's; why they do not fit.
-pub fn check_disks(theirs: &[Disk], ours: &[OwnDisk]) -> Result<(), String> {
-    for disk in theirs {
+/// Compares the primary's disks with this host's. Returns a description of the first mismatch.
+pub fn check_disks(primary_disks: &[OfferedDisk], local_disks: &[LocalDisk]) -> Result<(), String> {
+    for disk in primary_disks {
         let slot = disk.slot;
-        let Some(own) = ours.iter().find(|own| own.slot == slot) else {
-            return Err(format!(
-                "the VM has a disk in slot {slot}, for which this backup was given no --disk"
-            ));
+        let Some(local) = local_disks.iter().find(|local| local.slot == slot) else {
+            return Err(format!("the VM has a disk in slot {slot}, but this backup has no --disk for that slot"));
         };
-        check_disk(disk, own)?;
+        check_disk(disk, local)?;
     }
-    match ours.iter().find(|own| theirs.iter().all(|disk| disk.slot != own.slot)) {
-        Some(OwnDisk { slot, .. }) => {
-            Err(format!("this backup was given a disk for slot {slot}, which the VM does not have"))
+    match local_disks.iter().find(|local| primary_disks.iter().all(|disk| disk.slot != local.slot)) {
+        Some(LocalDisk { slot, .. }) => {
+            Err(format!("this backup has a disk for slot {slot}, which the VM does not have"))
         }
         None => Ok(()),
     }
 }
 
-fn check_disk(disk: &Disk, own: &OwnDisk) -> Result<(), String> {
+fn check_disk(disk: &OfferedDisk, local: &LocalDisk) -> Result<(), String> {
     let slot = disk.slot;
-    let word = |shared| if shared { "shared" } else { "replicated" };
-    if own.shared != disk.shared {
-        let (here, there) = (word(own.shared), word(disk.shared));
-        return Err(format!("disk {slot} is {there} on the primary and {here} here"));
+    let describe = |shared| if shared { "shared" } else { "replicated" };
+    if local.shared != disk.shared {
+        let (on_backup, on_primary) = (describe(local.shared), describe(disk.shared));
+        return Err(format!("disk {slot} is {on_primary} on the primary and {on_backup} here"));
     }
-    if own.bytes != disk.bytes {
-        let (there, here) = (disk.bytes, own.bytes);
+    if local.bytes != disk.bytes {
+        let (on_primary, on_backup) = (disk.bytes, local.bytes);
         return Err(format!(
-            "disk {slot} has {there} bytes on the primary and {here} here; copy the primary's image"
+            "disk {slot} has {on_primary} bytes on the primary and {on_backup} here; copy the primary's image"
         ));
     }
-    // Rule: whether contents are compared is for this side to say: the peer cannot leave its hash out.
-    match (disk.content_hash, own.content_hash) {
+    // The backup decides whether to compare contents, so the peer cannot skip the check by omitting its hash.
+    match (disk.content_hash, local.content_hash) {
         (_, None) => Ok(()),
         _ if disk.shared => Ok(()),
-        (Some(there), Some(here)) if there == here => Ok(()),
+        (Some(on_primary), Some(on_backup)) if on_primary == on_backup => Ok(()),
         (Some(_), Some(_)) => Err(format!(
-            "disk {slot} differs in content from the primary's; replicated disks start as equal copies"
+            "disk {slot} differs in content from the primary's; replicated disks must start as \
+             identical copies"
         )),
-        (None, Some(_)) => Err(format!("the primary has sent no checksums of disk {slot}")),
+        (None, Some(_)) => Err(format!("the primary sent no checksums for disk {slot}")),
     }
 }
 
-/// Compares which disks may be written, as far as the Hello does not tell: `theirs` are the slots with a disk of the
-/// machine that came, and whether the guest only reads it.
-pub fn check_read_only(theirs: &[(SlotId, bool)], ours: &[OwnDisk]) -> Result<(), String> {
-    for (slot, read_only) in theirs {
-        let own = ours.iter().find(|own| own.slot == *slot);
-        if own.is_some_and(|own| own.read_only != *read_only) {
-            let word = |read_only| if read_only { "read-only" } else { "writable" };
-            let (there, here) = (word(*read_only), word(!*read_only));
-            return Err(format!("disk {slot} is {there} on the primary and {here} here"));
+/// Compares the read-only flags, which Hello does not contain. `primary_disks` lists the slot and flag of
+/// each disk of the restored machine.
+pub fn check_read_only(primary_disks: &[(SlotId, bool)], local_disks: &[LocalDisk]) -> Result<(), String> {
+    for (slot, read_only) in primary_disks {
+        let local = local_disks.iter().find(|local| local.slot == *slot);
+        if local.is_some_and(|local| local.read_only != *read_only) {
+            let describe = |read_only| if read_only { "read-only" } else { "writable" };
+            let (on_primary, on_backup) = (describe(*read_only), describe(!*read_only));
+            return Err(format!("disk {slot} is {on_primary} on the primary and {on_backup} here"));
         }
     }
     Ok(())

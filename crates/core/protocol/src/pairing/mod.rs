@@ -1,60 +1,65 @@
-//! How two hosts become a pair, sans-I/O: from the first claim to the first instruction.
+//! The handshake in which two hosts become a pair, from the first claim to the first instruction.
 //!
 //! ```text
-//!   PrimaryStart                          BackupStart
-//!   reaches the backup
-//!   claims its first generation
-//!      │  Greet: VM, generation, nonce ────► │  looks for the claim at its own arbiter
-//!      │ ◄──────────────── Challenge (proof) │
-//!      │  Proof ───────────────────────────► │  from here on it is no stranger
-//!      │  Hello: VM, generation, machine,    │  checks the disks (slot, mode, size, content),
-//!      │  disks, timeouts, snapshot size ──► │  the RAM it was told to expect, its room
-//!      │ ◄────────────────── Welcome/Refuse  │
-//!      │  State, State, … StateEnd ────────► │  builds the machine from the snapshot; plugs in
-//!      │ ◄─────────────────── Ready/Refuse   │  digest of the machine it has built
-//!      │  compares digests; starts           │  backs up
+//!  PrimaryPairing                          BackupPairing
+//!  connects to the backup
+//!  claims its first generation
+//!     │  Greet: VM, generation, nonce ────► │  looks up the claim at its own arbiter
+//!     │ ◄──────────────── Challenge (proof) │
+//!     │  Proof ───────────────────────────► │  the primary is now authenticated
+//!     │  Hello: VM, generation, machine,    │  checks the disks (slot, mode, size, content),
+//!     │  disks, timeouts, snapshot size ──► │  the expected RAM size and its own capacity
+//!     │ ◄────────────────── Welcome/Refuse  │
+//!     │  State, State, … StateEnd ────────► │  restores the machine and attaches devices
+//!     │ ◄─────────────────── Ready/Refuse   │  sends the digest of the restored machine
+//!     │  compares digests and starts        │  starts as the backup
 //! ```
 //!
-//! Both machines have one shape: [`PrimaryStart::handle`] and [`BackupStart::handle`] take in what happened (a word of
-//! the peer, the end of a work that was asked for, time, "told to stop"), `poll_action` hands out what is to be done
-//! until it returns `None`, `deadline` says until when what is awaited may take. The last action says how it went.
+//! Both state machines have the same interface and perform no I/O. [`PrimaryPairing::handle`] and
+//! [`BackupPairing::handle`] take an input: a message from the peer, the result of an action, a tick or a
+//! stop request. `poll_action` returns actions until `None`, and the final action gives the outcome.
+//! `deadline` returns when the current step times out.
 //!
-//! Rules, each in one function or one row of a `match`:
-//! - A backup hears of a generation only once its primary has won it.
-//! - A start that fails after it has asked for its generation spends it, and no other.
-//! - Who has not proven that it reads the same arbiter is told nothing; a proof is asked for all the same.
-//! - A step has one deadline, whatever arrives meanwhile.
-//! - Whatever may still fail on the backup's host comes before Ready: that is its last word.
+//! Rules:
+//! - A backup learns of a generation only after the primary has won it.
+//! - A start that fails after claiming a generation retires that generation and no other.
+//! - A peer learns nothing until it proves access to the same arbiter. Even an unknown peer receives a
+//!   challenge.
+//! - Incoming data does not extend the deadline of a step.
+//! - Everything that can fail on the backup's host happens before Ready, the backup's last handshake message.
 //!
-//! Not here: proofs themselves, bytes, disks, sockets (`pollux-host`); what happens to a running pair
-//! ([`crate::primary`], [`crate::backup`]); the end of a VM ([`crate::ending`]).
+//! The host computes the proofs and performs all I/O. [`crate::primary`] and [`crate::backup`] run the pair
+//! afterwards, and [`crate::shutdown`] covers the VM's exit.
 
 pub mod backup;
 pub mod disks;
 pub mod primary;
-mod terms;
+mod types;
 
-pub use backup::{BackupAction, BackupInput, BackupStart};
-pub use primary::{PrimaryAction, PrimaryInput, PrimaryStart};
-pub use terms::{Disk, Found, Greeting, Own, OwnDisk, Peer, Refusal, Terms, Word};
+pub use backup::{BackupAction, BackupInput, BackupPairing};
+pub use primary::{PrimaryAction, PrimaryInput, PrimaryPairing};
+pub use types::{
+    BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, OfferedDisk, PairingFailure, PeerIdentity, PeerRole,
+    VmOffer,
+};
 
 use crate::types::HostTime;
 
-/// How long a stranger may take over all that it takes to become none.
-pub const STRANGER_PATIENCE_NS: u64 = 5_000_000_000;
-/// How long a proven peer may take over one step, besides what its bytes take.
-pub const HANDSHAKE_PATIENCE_NS: u64 = 120_000_000_000;
-/// A disk that is hashed, or a snapshot that is sent, more slowly than this is as good as none, in bytes a second.
-pub const SLOWEST_BYTES_PER_S: u64 = 4 << 20;
-/// How long a peer that is turned away may take to read why.
-pub const LAST_WORD_PATIENCE_NS: u64 = 1_000_000_000;
-/// How long a primary tries to reach its backup.
-pub const CONNECT_PATIENCE_NS: u64 = 30_000_000_000;
-/// How long it waits before it tries again.
-pub const CONNECT_AGAIN_NS: u64 = 100_000_000;
+/// Total time that a peer has to authenticate.
+pub const AUTH_TIMEOUT_NS: u64 = 5_000_000_000;
+/// Time that an authenticated peer has for one step, in addition to the transfer time.
+pub const HANDSHAKE_TIMEOUT_NS: u64 = 120_000_000_000;
+/// Minimum throughput for hashing a disk or sending a snapshot, in bytes per second. A slower peer times out.
+pub const MIN_BYTES_PER_S: u64 = 4 << 20;
+/// Time that a rejected peer has to read the reason.
+pub const REFUSAL_TIMEOUT_NS: u64 = 1_000_000_000;
+/// How long a primary keeps trying to connect to its backup.
+pub const CONNECT_TIMEOUT_NS: u64 = 30_000_000_000;
+/// Delay between connection attempts.
+pub const CONNECT_RETRY_INTERVAL_NS: u64 = 100_000_000;
 
-/// Until when a step may take in which so many bytes are read or sent.
-fn step_until(now: HostTime, bytes: u64) -> HostTime {
-    let work = (bytes / SLOWEST_BYTES_PER_S).saturating_mul(1_000_000_000);
-    now.after(HANDSHAKE_PATIENCE_NS.saturating_add(work))
+/// Returns the deadline of a step that reads or sends `bytes` bytes.
+fn step_deadline(now: HostTime, bytes: u64) -> HostTime {
+    let transfer_ns = (bytes / MIN_BYTES_PER_S).saturating_mul(1_000_000_000);
+    now.after(HANDSHAKE_TIMEOUT_NS.saturating_add(transfer_ns))
 }

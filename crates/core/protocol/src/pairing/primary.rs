@@ -1,80 +1,80 @@
-//! The primary's start: reach the backup if there is one, win the first generation, become a pair, run. A VM that runs
-//! already meets a new backup in the same way, but for its generation, which it has.
+//! The primary's side of the pairing handshake: connect to the backup if there is one, win the first
+//! generation, pair and run. A running VM pairs with a new backup in the same way, but skips the claim.
 //!
-//! Invariant: nothing is sent to a backup before the generation is won, nothing runs before that either, and a start that
-//! fails after it has asked for its generation spends it before it gives up. Mirrored by [`super::backup`].
+//! Invariants: the primary sends nothing and runs nothing before it has won the generation. A start that
+//! fails after claiming retires the generation before it aborts. [`super::backup`] is the other side.
 
-use super::terms::{Greeting, Peer, Refusal, Terms, Word};
-use super::{CONNECT_AGAIN_NS, CONNECT_PATIENCE_NS, HANDSHAKE_PATIENCE_NS, step_until};
-use crate::types::{HostTime, Verdict};
+use super::types::{HandshakeMessage, PairingFailure, PeerIdentity, PeerRole, VmOffer};
+use super::{CONNECT_RETRY_INTERVAL_NS, CONNECT_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
+use crate::types::{ClaimResult, HostTime};
 use alloc::collections::VecDeque;
 use alloc::string::String;
 use pollux_types::{Digest, Generation};
 
-/// What is to be done.
+/// An action for the caller. The caller reports the result with the named [`PrimaryInput`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum PrimaryAction {
-    /// Try to reach the backup, once; say `Connected` or `NotConnected`.
+    /// Make one attempt to connect to the backup. Report `Connected` or `NotConnected`.
     Connect,
-    /// Ask the arbiter for this generation; say `Claimed`.
+    /// Claim this generation from the arbiter. Report `Claimed`.
     Claim(Generation),
-    /// Write down on the disks in which generation they are used; say `Marked`.
-    Mark,
-    /// Give a random nonce; say `Nonce`.
-    Draw,
-    /// Say this to the backup.
-    Send(Word),
-    /// See whether the backup knows the secret, and prove that this side does; say `Checked`.
-    Check {
-        /// What this side said of itself.
-        greeting: Greeting,
+    /// Write the generation to the disk labels. Report `DisksLabeled`.
+    LabelDisks,
+    /// Generate a random nonce. Report `Nonce`.
+    GenerateNonce,
+    /// Send this message to the backup.
+    Send(HandshakeMessage),
+    /// Verify the backup's proof and compute the primary's own. Report `ProofVerified`.
+    VerifyProof {
+        /// The identity that the primary sent.
+        identity: PeerIdentity,
         /// The backup's nonce.
         nonce: [u8; 32],
         /// The backup's proof.
         proof: [u8; 32],
     },
-    /// Send the snapshot, in pieces, and its end; say `Sent`.
+    /// Send the snapshot in chunks, followed by StateEnd. Report `Sent`.
     SendState,
-    /// Compare the machine with the backup's digest of its own; say `Compared`.
+    /// Compare the machine's digest with this digest from the backup. Report `Compared`.
     Compare(Digest),
-    /// Spend the generation behind this one, if this one is this process's; say `Spent`, whatever came of it.
-    Spend(Generation),
-    /// Let the link feed the running VM, and the arbiter answer it; say `PluggedIn`.
-    PlugIn,
-    /// The last: run the VM.
+    /// Retire this generation if this process holds it. Report `Retired`, whatever the result.
+    Retire(Generation),
+    /// Attach the link and the arbiter to the running VM. Report `Attached`.
+    Attach,
+    /// Final action: run the VM.
     Run,
-    /// The last: do not run it.
-    GiveUp(Refusal),
+    /// Final action: do not run the VM.
+    Abort(PairingFailure),
 }
 
-/// What has happened.
+/// An event for [`PrimaryPairing::handle`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum PrimaryInput {
-    /// The backup is reached.
+    /// The connection attempt succeeded.
     Connected,
-    /// It is not.
+    /// The connection attempt failed.
     NotConnected,
-    /// The arbiter has decided, or has not.
-    Claimed(Verdict),
-    /// The disks are marked.
-    Marked,
+    /// The result of the claim.
+    Claimed(ClaimResult),
+    /// The disk labels are written.
+    DisksLabeled,
     /// A random nonce.
     Nonce([u8; 32]),
-    /// This has been received from the backup.
-    Received(Word),
-    /// The backup knows the secret, and this is this side's proof; `None`: it does not.
-    Checked(Option<[u8; 32]>),
+    /// A message from the backup.
+    Received(HandshakeMessage),
+    /// The primary's proof if the backup's proof is valid; otherwise `None`.
+    ProofVerified(Option<[u8; 32]>),
     /// The snapshot is sent.
     Sent,
-    /// The machines are equal; `Some`: in what they are not.
+    /// A description of how the machines differ, or `None` if they are identical.
     Compared(Option<String>),
-    /// The link and the arbiter are the VM's.
-    PluggedIn,
-    /// The generation is spent, or the arbiter has been asked in vain.
-    Spent,
-    /// What was asked for cannot be done, or the link has ended.
+    /// The link and the arbiter are attached.
+    Attached,
+    /// The attempt to retire the generation has finished, successfully or not.
+    Retired,
+    /// The action failed, or the link closed.
     Failed,
-    /// Somebody tells this side to stop.
+    /// A request to stop.
     Stop,
     /// Time has passed.
     Tick,
@@ -82,204 +82,218 @@ pub enum PrimaryInput {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum State {
-    /// Until when to try, and when to try again if this try has failed.
+    /// `until` is the overall deadline. `retry_at` is set after a failed attempt.
     Connecting {
         until: HostTime,
-        again: Option<HostTime>,
+        retry_at: Option<HostTime>,
     },
     Claiming,
-    Marking,
-    Drawing,
-    Greeted(Greeting),
-    Checking,
-    Offered,
+    Labeling,
+    GeneratingNonce,
+    AwaitingChallenge(PeerIdentity),
+    Verifying,
+    AwaitingWelcome,
     Sending,
-    Offering,
+    AwaitingReady,
     Comparing,
-    PluggingIn,
-    Spending(Refusal),
-    Over,
+    Attaching,
+    Retiring(PairingFailure),
+    Finished,
 }
 
-/// The primary's start.
+/// The primary's state machine for starting a VM and pairing with a backup.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct PrimaryStart {
+pub struct PrimaryPairing {
     state: State,
-    greeting: Greeting,
-    /// What the backup is offered; `None`: there is no backup.
-    terms: Option<Terms>,
-    /// This side has asked for its generation, and not lost it.
-    may_hold: bool,
+    identity: PeerIdentity,
+    /// The offer for the backup; `None` if the VM starts without one.
+    offer: Option<VmOffer>,
+    /// Whether a claim was sent and is not known to have lost.
+    may_hold_generation: bool,
     deadline: Option<HostTime>,
     actions: VecDeque<PrimaryAction>,
 }
 
-impl PrimaryStart {
-    /// Of the VM, generation and holder in `greeting`, whose nonce is drawn later; `terms`: with a backup.
+impl PrimaryPairing {
+    /// Starts the handshake for the VM, generation and holder in `identity`. Its nonce is replaced later.
+    /// Pass an `offer` to pair with a backup.
     #[must_use]
-    pub fn new(greeting: Greeting, terms: Option<Terms>, now: HostTime) -> Self {
-        let mut start = Self {
-            state: State::Over,
-            greeting,
-            terms,
-            may_hold: false,
+    pub fn new(identity: PeerIdentity, offer: Option<VmOffer>, now: HostTime) -> Self {
+        let mut pairing = Self {
+            state: State::Finished,
+            identity,
+            offer,
+            may_hold_generation: false,
             deadline: None,
             actions: VecDeque::new(),
         };
-        if start.terms.is_some() {
-            let until = now.after(CONNECT_PATIENCE_NS);
-            start.enter(State::Connecting { until, again: None }, None, PrimaryAction::Connect);
+        if pairing.offer.is_some() {
+            let until = now.after(CONNECT_TIMEOUT_NS);
+            pairing.enter(State::Connecting { until, retry_at: None }, None, PrimaryAction::Connect);
         } else {
-            start.claim();
+            pairing.claim();
         }
-        start
+        pairing
     }
 
-    /// Until when what is awaited may take; then a `Tick` is due.
+    /// Returns when the current step times out. Send a `Tick` at that time.
     #[must_use]
     pub fn deadline(&self) -> Option<HostTime> {
         self.deadline
     }
 
-    /// What is to be done next.
+    /// Returns the next action.
     pub fn poll_action(&mut self) -> Option<PrimaryAction> {
         self.actions.pop_front()
     }
 
-    /// Whether the last action has been handed out, or waits to be.
+    /// Returns whether the final action has been queued.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.state == State::Over
+    pub fn is_finished(&self) -> bool {
+        self.state == State::Finished
     }
 
-    /// Takes in what has happened.
+    /// Handles one input.
     pub fn handle(&mut self, now: HostTime, input: PrimaryInput) {
         use PrimaryInput as In;
         match (self.state.clone(), input) {
-            (State::Over, _) => {}
-            (State::Spending(why), In::Spent | In::Failed) => self.finish(PrimaryAction::GiveUp(why)),
-            (State::Spending(_), _) => {}
-            (_, In::Stop) => self.fail(Refusal::Stopped),
-            (_, In::Failed) => self.fail(Refusal::Failed),
-            // Rule: who runs holds its generation, and no failure to find a backup spends it.
-            (State::Connecting { .. }, In::Connected) if self.runs() => {
-                self.enter(State::Drawing, None, PrimaryAction::Draw);
+            (State::Finished, _) => {}
+            (State::Retiring(reason), In::Retired | In::Failed) => self.finish(PrimaryAction::Abort(reason)),
+            (State::Retiring(_), _) => {}
+            (_, In::Stop) => self.fail(PairingFailure::Stopped),
+            (_, In::Failed) => self.fail(PairingFailure::Failed),
+            // A running VM already holds its generation, and a failure to pair must not retire it.
+            (State::Connecting { .. }, In::Connected) if self.vm_running() => {
+                self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce);
             }
-            (State::Connecting { .. }, In::NotConnected) if self.runs() => self.fail(Refusal::NotReached),
+            (State::Connecting { .. }, In::NotConnected) if self.vm_running() => self.fail(PairingFailure::Unreachable),
             (State::Connecting { .. }, In::Connected) => self.claim(),
             (State::Connecting { until, .. }, In::NotConnected) if now > until => {
-                self.fail(Refusal::NotReached);
+                self.fail(PairingFailure::Unreachable);
             }
             (State::Connecting { until, .. }, In::NotConnected) => {
-                let again = now.after(CONNECT_AGAIN_NS);
-                (self.state, self.deadline) = (State::Connecting { until, again: Some(again) }, Some(again));
+                let retry_at = now.after(CONNECT_RETRY_INTERVAL_NS);
+                (self.state, self.deadline) = (State::Connecting { until, retry_at: Some(retry_at) }, Some(retry_at));
             }
-            (State::Connecting { until, again: Some(again) }, In::Tick) if now >= again => {
-                self.enter(State::Connecting { until, again: None }, None, PrimaryAction::Connect);
+            (State::Connecting { until, retry_at: Some(retry_at) }, In::Tick) if now >= retry_at => {
+                self.enter(State::Connecting { until, retry_at: None }, None, PrimaryAction::Connect);
             }
             (State::Connecting { .. }, In::Tick) => {}
             (_, In::Tick) if self.deadline.is_some_and(|deadline| now >= deadline) => {
-                self.fail(Refusal::TooLate);
+                self.fail(PairingFailure::Timeout);
             }
-            (State::Claiming, In::Claimed(verdict)) => self.claimed(verdict),
-            (State::Marking, In::Marked) if self.terms.is_none() => self.finish(PrimaryAction::Run),
-            (State::Marking, In::Marked) => self.enter(State::Drawing, None, PrimaryAction::Draw),
-            (State::Drawing, In::Nonce(nonce)) => self.greet(now, nonce),
-            (State::Checking, In::Checked(Some(proof))) => self.offer(now, proof),
-            (State::Checking, In::Checked(None)) => self.fail(Refusal::Stranger(Peer::Backup, None)),
+            (State::Claiming, In::Claimed(result)) => self.handle_claim_result(result),
+            (State::Labeling, In::DisksLabeled) if self.offer.is_none() => self.finish(PrimaryAction::Run),
+            (State::Labeling, In::DisksLabeled) => {
+                self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce)
+            }
+            (State::GeneratingNonce, In::Nonce(nonce)) => self.send_greet(now, nonce),
+            (State::Verifying, In::ProofVerified(Some(proof))) => self.send_offer(now, proof),
+            (State::Verifying, In::ProofVerified(None)) => {
+                self.fail(PairingFailure::Unauthenticated(PeerRole::Backup, None))
+            }
             (State::Sending, In::Sent) => {
-                self.state = State::Offering;
-                if self.runs() {
-                    self.deadline = Some(now.after(HANDSHAKE_PATIENCE_NS));
+                self.state = State::AwaitingReady;
+                if self.vm_running() {
+                    self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
                 }
             }
             (State::Comparing, In::Compared(None)) => {
-                self.enter(State::PluggingIn, None, PrimaryAction::PlugIn);
+                self.enter(State::Attaching, None, PrimaryAction::Attach);
             }
-            (State::PluggingIn, In::PluggedIn) => self.finish(PrimaryAction::Run),
-            (State::Comparing, In::Compared(Some(what))) => self.fail(Refusal::Unequal(what)),
-            (state, In::Received(word)) => self.handle_word(now, state, word),
-            // An answer to what was not asked: nothing was.
+            (State::Attaching, In::Attached) => self.finish(PrimaryAction::Run),
+            (State::Comparing, In::Compared(Some(difference))) => self.fail(PairingFailure::DigestMismatch(difference)),
+            (state, In::Received(message)) => self.handle_message(now, state, message),
+            // Ignore the result of an action that was not requested.
             (_, _) => {}
         }
     }
 
-    fn handle_word(&mut self, now: HostTime, state: State, word: Word) {
-        match (state, word) {
-            (_, Word::Refuse(reason)) => self.fail(Refusal::Refused(reason)),
-            (State::Greeted(greeting), Word::Challenge { nonce, proof }) => {
-                let check = PrimaryAction::Check { greeting, nonce, proof };
-                self.enter(State::Checking, self.deadline, check);
+    fn handle_message(&mut self, now: HostTime, state: State, message: HandshakeMessage) {
+        match (state, message) {
+            (_, HandshakeMessage::Refuse(reason)) => self.fail(PairingFailure::Refused(reason)),
+            (State::AwaitingChallenge(identity), HandshakeMessage::Challenge { nonce, proof }) => {
+                let action = PrimaryAction::VerifyProof { identity, nonce, proof };
+                self.enter(State::Verifying, self.deadline, action);
             }
-            (State::Offered, Word::Welcome) => {
-                let bytes = self.terms.as_ref().map_or(0, |terms| terms.snapshot_bytes);
-                // A copy of a VM that runs takes as long as it takes: nothing waits for it.
-                let until = (!self.runs()).then(|| step_until(now, bytes));
+            (State::AwaitingWelcome, HandshakeMessage::Welcome) => {
+                let bytes = self.offer.as_ref().map_or(0, |offer| offer.snapshot_bytes);
+                // Copying a running VM has no deadline, because the VM does not wait for it.
+                let until = (!self.vm_running()).then(|| step_deadline(now, bytes));
                 self.enter(State::Sending, until, PrimaryAction::SendState);
             }
-            (State::Offering, Word::Ready(digest)) => {
+            (State::AwaitingReady, HandshakeMessage::Ready(digest)) => {
                 self.enter(State::Comparing, None, PrimaryAction::Compare(digest));
             }
-            (state, word) => {
+            (state, message) => {
                 let expected = match state {
-                    State::Greeted(_) => "Challenge",
-                    State::Offered => "Welcome",
-                    State::Offering => "Ready",
+                    State::AwaitingChallenge(_) => "Challenge",
+                    State::AwaitingWelcome => "Welcome",
+                    State::AwaitingReady => "Ready",
                     _ => "nothing",
                 };
-                self.fail(Refusal::OutOfStep { expected, got: word.name() });
+                self.fail(PairingFailure::UnexpectedMessage { expected, got: message.name() });
             }
         }
     }
 
-    fn runs(&self) -> bool {
-        self.terms.as_ref().is_some_and(|terms| terms.runs)
+    fn vm_running(&self) -> bool {
+        self.offer.as_ref().is_some_and(|offer| offer.running)
     }
 
-    /// Rule: a backup hears of a generation only once its primary has won it, or it would take over from nobody.
+    /// Claims the generation. This must succeed before the backup learns of it, or the backup could take over
+    /// a VM that never started.
     fn claim(&mut self) {
-        self.may_hold = true;
-        self.enter(State::Claiming, None, PrimaryAction::Claim(self.greeting.generation));
+        self.may_hold_generation = true;
+        self.enter(State::Claiming, None, PrimaryAction::Claim(self.identity.generation));
     }
 
-    fn claimed(&mut self, verdict: Verdict) {
-        match verdict {
-            Verdict::Won => self.enter(State::Marking, None, PrimaryAction::Mark),
-            Verdict::Lost => {
-                self.may_hold = false;
-                self.fail(Refusal::Taken);
+    fn handle_claim_result(&mut self, result: ClaimResult) {
+        match result {
+            ClaimResult::Won => self.enter(State::Labeling, None, PrimaryAction::LabelDisks),
+            ClaimResult::Lost => {
+                self.may_hold_generation = false;
+                self.fail(PairingFailure::ClaimLost);
             }
-            // The claim may have been made and the answer lost.
-            Verdict::Unreachable => self.fail(Refusal::Undecided),
+            // The claim may have been recorded and its response lost.
+            ClaimResult::Unreachable => self.fail(PairingFailure::ClaimUndecided),
         }
     }
 
-    fn greet(&mut self, now: HostTime, nonce: [u8; 32]) {
-        let greeting = Greeting { nonce, ..self.greeting.clone() };
-        let until = now.after(HANDSHAKE_PATIENCE_NS);
-        self.enter(State::Greeted(greeting.clone()), Some(until), PrimaryAction::Send(Word::Greet(greeting)));
+    fn send_greet(&mut self, now: HostTime, nonce: [u8; 32]) {
+        let identity = PeerIdentity { nonce, ..self.identity.clone() };
+        let until = now.after(HANDSHAKE_TIMEOUT_NS);
+        self.enter(
+            State::AwaitingChallenge(identity.clone()),
+            Some(until),
+            PrimaryAction::Send(HandshakeMessage::Greet(identity)),
+        );
     }
 
-    fn offer(&mut self, now: HostTime, proof: [u8; 32]) {
-        let Some(terms) = self.terms.clone() else { return };
-        // Disks that come along are not read before.
-        let read = terms.disks.iter().filter(|_| !terms.runs);
-        let bytes = read.map(|disk| disk.bytes).fold(0, u64::saturating_add);
-        self.actions.push_back(PrimaryAction::Send(Word::Proof(proof)));
-        if terms.runs {
-            self.actions.push_back(PrimaryAction::Send(Word::Running));
+    fn send_offer(&mut self, now: HostTime, proof: [u8; 32]) {
+        let Some(offer) = self.offer.clone() else { return };
+        // The disks of a running VM are copied later, so the backup does not hash them now.
+        let hashed_disks = offer.disks.iter().filter(|_| !offer.running);
+        let bytes = hashed_disks.map(|disk| disk.bytes).fold(0, u64::saturating_add);
+        self.actions.push_back(PrimaryAction::Send(HandshakeMessage::Proof(proof)));
+        if offer.running {
+            self.actions.push_back(PrimaryAction::Send(HandshakeMessage::Running));
         }
-        self.enter(State::Offered, Some(step_until(now, bytes)), PrimaryAction::Send(Word::Hello(terms)));
+        self.enter(
+            State::AwaitingWelcome,
+            Some(step_deadline(now, bytes)),
+            PrimaryAction::Send(HandshakeMessage::Hello(offer)),
+        );
     }
 
-    /// Rule: a start that fails after it has asked for its generation spends it, so that the VM may be started again.
-    fn fail(&mut self, why: Refusal) {
+    /// Aborts the start. If the generation was claimed, retires it first so that the VM can be started again.
+    fn fail(&mut self, reason: PairingFailure) {
         self.actions.clear();
-        if self.may_hold {
-            let spend = PrimaryAction::Spend(self.greeting.generation);
-            self.enter(State::Spending(why), None, spend);
+        if self.may_hold_generation {
+            let action = PrimaryAction::Retire(self.identity.generation);
+            self.enter(State::Retiring(reason), None, action);
         } else {
-            self.finish(PrimaryAction::GiveUp(why));
+            self.finish(PrimaryAction::Abort(reason));
         }
     }
 
@@ -288,7 +302,7 @@ impl PrimaryStart {
         self.actions.push_back(action);
     }
 
-    fn finish(&mut self, last: PrimaryAction) {
-        self.enter(State::Over, None, last);
+    fn finish(&mut self, final_action: PrimaryAction) {
+        self.enter(State::Finished, None, final_action);
     }
 }

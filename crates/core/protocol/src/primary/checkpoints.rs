@@ -1,16 +1,17 @@
-//! Checkpoints, from the side that makes them: when one is due, and how much of it may be on its way.
+//! Checkpoint handling on the primary: scheduling and flow control.
 //!
 //! ```text
-//!  Control::Checkpoints in the log ──► changes count from here; the backup executes up to here, and no further
-//!  begin_checkpoint ──► lsn: the newest record that it has seen ── parts, as there is room ── End
-//!        ▲                                                                                    │
-//!        └───────────────── the backup has it, and acknowledges `lsn` as executed ◄───────────┘
+//!  Control::Checkpoints in the log ──► change tracking starts; the backup executes only up to here
+//!  begin_checkpoint ──► lsn: last record included ── parts, as the window allows ── End
+//!        ▲                                                                           │
+//!        └──────────── the backup installs it and acknowledges `lsn` as executed ◄───┘
 //! ```
 //!
-//! Invariants: one is under way at a time, behind all of the log that it has seen; and the log, whose acknowledgements
-//! outputs wait for, never waits behind more than [`PART_BYTES_MAX`] of parts.
+//! Invariants: at most one checkpoint is in flight, and it is sent after all records that it includes.
+//! Outputs wait for the log, so records never queue behind more than [`MAX_PART_BYTES_IN_FLIGHT`] of parts.
 //!
-//! Mirrored by `backup/checkpoints.rs`. Not here: what changes (`pollux-machine`), how it is read (`pollux-replica`).
+//! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica`
+//! reads them.
 
 use super::{Primary, State};
 use crate::peer::Peer;
@@ -18,149 +19,155 @@ use crate::strategy::Strategy;
 use crate::types::{HostTime, Message, part_weight};
 use pollux_types::{CheckpointPart, Control, Input, Lsn, Record, RecordBody};
 
-/// Bytes of parts that may be on their way and not taken in, or one part that is longer.
-const PART_BYTES_MAX: u64 = 512 << 10;
-/// A backup that holds more than this part of the window gets a checkpoint, whatever the VM has executed.
-const WINDOW_PART: u64 = 4;
-/// So many intervals may be executed and in no checkpoint before the VM is slowed.
-const INTERVALS_MAX: u64 = 2;
+/// Maximum size of unacknowledged parts in bytes. A single larger part may be sent alone.
+const MAX_PART_BYTES_IN_FLIGHT: u64 = 512 << 10;
+/// A checkpoint is due, regardless of execution time, when a backup's backlog exceeds the send window divided
+/// by this value.
+const BACKLOG_TRIGGER_DIVISOR: u64 = 4;
+/// Number of checkpoint intervals that the VM may run ahead of the last installed checkpoint before it is
+/// throttled.
+const MAX_UNCOVERED_INTERVALS: u64 = 2;
 
-/// What is known of the checkpoints.
+/// The primary's checkpoint state.
 #[derive(Clone, Hash, Debug, Default)]
-pub(super) struct Checkpointing {
-    /// The log has told the backups to execute no further than a record from which changes count.
-    is_on: bool,
-    /// The newest record that the one under way has seen.
-    under_way: Option<Lsn>,
-    /// How long the VM has executed since the newest checkpoint, in nanoseconds.
-    ran_ns: u64,
-    /// The same between the one under way and the one before.
-    in_it_ns: u64,
+pub(super) struct CheckpointState {
+    /// Whether the log has switched the backups to a checkpoint strategy.
+    is_enabled: bool,
+    /// LSN of the last record that the in-flight checkpoint includes.
+    in_flight: Option<Lsn>,
+    /// Execution time since the newest checkpoint began, in nanoseconds.
+    since_last_ns: u64,
+    /// Execution time that the in-flight checkpoint covers, in nanoseconds.
+    in_flight_ns: u64,
 }
 
-impl Checkpointing {
-    /// How far the VM is ahead of what its backups could go on from at once.
-    fn unkept_ns(&self) -> u64 {
-        self.ran_ns.saturating_add(self.in_it_ns)
+impl CheckpointState {
+    /// Returns the execution time that no installed checkpoint covers.
+    fn uncovered_ns(&self) -> u64 {
+        self.since_last_ns.saturating_add(self.in_flight_ns)
     }
 }
 
 impl Primary {
-    /// From here on the VM is kept one in this way.
+    /// Sets the replication strategy.
     pub fn set_strategy(&mut self, strategy: Strategy) {
         self.settings.strategy = strategy;
     }
 
-    /// How it is.
+    /// Returns the replication strategy.
     #[must_use]
     pub fn strategy(&self) -> Strategy {
         self.settings.strategy
     }
 
-    /// A record has been written that says how the VM is kept one.
+    /// Resets the checkpoint state if `control` changes the strategy.
     pub(super) fn handle_control(&mut self, control: &Control) {
-        if let Some(strategy) = Strategy::of(control) {
-            let is_on = matches!(self.state, State::Primary) && !strategy.executes();
-            self.checkpoints = Checkpointing { is_on, ..Checkpointing::default() };
+        if let Some(strategy) = Strategy::from_control(control) {
+            let is_enabled = matches!(self.state, State::Primary) && !strategy.backup_executes();
+            self.checkpoints = CheckpointState { is_enabled, ..CheckpointState::default() };
         }
     }
 
-    /// Whether the backups live on checkpoints: what changes, and what disks are asked for, is to be kept for one.
+    /// Returns whether the backups receive checkpoints. If so, the caller must track machine changes and disk
+    /// requests.
     #[must_use]
-    pub fn makes_checkpoints(&self) -> bool {
-        self.checkpoints.is_on && matches!(self.state, State::Primary)
+    pub fn is_checkpointing(&self) -> bool {
+        self.checkpoints.is_enabled && matches!(self.state, State::Primary)
     }
 
-    /// The VM has executed for so long.
-    pub fn handle_ran(&mut self, ns: u64) {
-        self.checkpoints.ran_ns = self.checkpoints.ran_ns.saturating_add(ns);
+    /// Adds `ns` nanoseconds of VM execution time.
+    pub fn add_run_time(&mut self, ns: u64) {
+        self.checkpoints.since_last_ns = self.checkpoints.since_last_ns.saturating_add(ns);
     }
 
-    /// Whether the VM has executed for so long, or its backups hold so much log, that a checkpoint is due.
+    /// Returns whether the execution time or the backups' backlog makes a checkpoint due.
     #[must_use]
     pub fn is_checkpoint_due(&self) -> bool {
-        let every_ns = self.settings.strategy.checkpoint_every_ns().unwrap_or(u64::MAX);
-        let held = self.peers.iter().map(Peer::held_bytes).max().unwrap_or(0);
+        let interval_ns = self.settings.strategy.checkpoint_interval_ns().unwrap_or(u64::MAX);
+        let backlog = self.peers.iter().map(Peer::backlog_bytes).max().unwrap_or(0);
         self.may_begin_checkpoint()
-            && (self.checkpoints.ran_ns >= every_ns || held > self.settings.send_window_bytes / WINDOW_PART)
+            && (self.checkpoints.since_last_ns >= interval_ns
+                || backlog > self.settings.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
     }
 
-    /// Whether one can be made here, due or not. Call [`Primary::flush`] before.
+    /// Returns whether a checkpoint can begin now, due or not. Call [`Primary::flush`] first.
     #[must_use]
     pub fn may_begin_checkpoint(&self) -> bool {
-        self.makes_checkpoints() && self.checkpoints.under_way.is_none()
+        self.is_checkpointing() && self.checkpoints.in_flight.is_none()
     }
 
-    /// What has changed of the machine is held, here and now, behind a flush. Returns the newest record that it has seen.
+    /// Begins a checkpoint of the current state, after a flush. Returns the LSN of the last record that it
+    /// includes, or `None` if no checkpoint can begin.
     ///
-    /// Rule: every output that a checkpoint covers is sealed, so that it is known whether it has left.
-    ///
-    /// Rule: a checkpoint has seen a record that no backup has executed; else nobody could tell that it has arrived.
+    /// All outputs must be sealed, so that their release can be tracked. The checkpoint must include a record
+    /// that no backup has executed, because the acknowledgement of that record confirms the installation.
     pub fn begin_checkpoint(&mut self) -> Option<Lsn> {
         let is_newer = self.peers.iter().all(|peer| peer.executed < self.lsn);
-        let is_told = !self.gate.has_unsealed() && self.unsent.is_empty();
-        if !(self.may_begin_checkpoint() && is_newer && is_told) {
+        let is_flushed = !self.gate.has_unsealed() && self.unsent.is_empty();
+        if !(self.may_begin_checkpoint() && is_newer && is_flushed) {
             return None;
         }
         let checkpoints = &mut self.checkpoints;
-        checkpoints.under_way = Some(self.lsn);
-        checkpoints.in_it_ns = core::mem::take(&mut checkpoints.ran_ns);
+        checkpoints.in_flight = Some(self.lsn);
+        checkpoints.in_flight_ns = core::mem::take(&mut checkpoints.since_last_ns);
         Some(self.lsn)
     }
 
-    /// Whether this part may be sent.
+    /// Returns whether `part` may be sent now.
     ///
-    /// Rule: a checkpoint waits for the log, and not the log for a checkpoint.
-    ///
-    /// Rule: its end is sent when every output that it covers has left: whoever goes on from it could not repeat them.
+    /// Parts are limited so that they do not delay the log. End is sent only after all covered outputs are
+    /// released, because a backup that resumes from the checkpoint cannot reproduce them.
     #[must_use]
-    pub fn has_room_for(&self, part: &CheckpointPart) -> bool {
-        let has_left = |lsn: Lsn| self.gate.released() >= lsn;
-        self.makes_checkpoints()
+    pub fn can_send_part(&self, part: &CheckpointPart) -> bool {
+        let is_released = |lsn: Lsn| self.gate.released() >= lsn;
+        self.is_checkpointing()
             && self.peers.iter().all(|peer| {
-                peer.part_bytes_under_way().is_none_or(|bytes| bytes + part_weight(part) <= PART_BYTES_MAX)
+                peer.part_bytes_in_flight().is_none_or(|bytes| bytes + part_weight(part) <= MAX_PART_BYTES_IN_FLIGHT)
             })
-            && (*part != CheckpointPart::End || self.checkpoints.under_way.is_some_and(has_left))
+            && (*part != CheckpointPart::End || self.checkpoints.in_flight.is_some_and(is_released))
     }
 
-    /// The next part of the one under way.
+    /// Queues the next part of the in-flight checkpoint.
     pub fn queue_part(&mut self, part: CheckpointPart) {
-        if let Some(lsn) = self.checkpoints.under_way.filter(|_| self.makes_checkpoints()) {
+        if let Some(lsn) = self.checkpoints.in_flight.filter(|_| self.is_checkpointing()) {
             let copies = core::iter::repeat_n(part, self.peers.len());
             for (peer, part) in self.peers.iter_mut().zip(copies) {
-                // No sign of life: that is a record, whose acknowledgement renews the lease.
+                // A part does not count as a heartbeat, because only an acknowledged record renews the lease.
                 let (generation, number) = (self.generation, peer.handle_part_queued(part_weight(&part)));
                 self.messages.push_back((peer.id, Message::Checkpoint { generation, lsn, number, part }));
             }
         }
     }
 
-    /// Whether what is to be sent has time until the next heartbeat: nobody waits for it, and its receivers do not execute.
-    /// What an idle guest wakes for need not wake its backups as often.
-    pub(super) fn may_wait(&self, now: HostTime) -> bool {
+    /// Returns whether the unsent records can wait for the next heartbeat. This holds for clock records while
+    /// checkpointing: nothing waits for them, and deferring them avoids waking the backups at every timer of
+    /// an idle guest.
+    pub(super) fn can_defer_send(&self, now: HostTime) -> bool {
         let is_clock = |record: &Record| matches!(record.body, RecordBody::Input(Input::Clock { .. }));
-        self.makes_checkpoints()
+        self.is_checkpointing()
             && !self.unsent.is_empty()
             && self.unsent.iter().all(is_clock)
             && self.peers.iter().all(|peer| now < peer.heartbeat_at(&self.settings))
     }
 
-    /// Rule: a checkpoint that all backups have is where they would go on from.
+    /// Completes the in-flight checkpoint once all backups have installed it.
     pub(super) fn end_checkpoint(&mut self) {
         let executed = self.peers.iter().map(|peer| peer.executed).min();
-        if self.checkpoints.under_way.is_some_and(|lsn| executed >= Some(lsn)) {
-            (self.checkpoints.under_way, self.checkpoints.in_it_ns) = (None, 0);
+        if self.checkpoints.in_flight.is_some_and(|lsn| executed >= Some(lsn)) {
+            (self.checkpoints.in_flight, self.checkpoints.in_flight_ns) = (None, 0);
         }
     }
 
-    /// Whether the backups have a checkpoint that is no older than this.
+    /// Returns whether at most `ns` of execution is missing from the backups' checkpoint. Always true without
+    /// checkpoints.
     #[must_use]
-    pub fn is_kept_within(&self, ns: u64) -> bool {
-        !self.makes_checkpoints() || self.checkpoints.unkept_ns() <= ns
+    pub fn is_checkpointed_within(&self, ns: u64) -> bool {
+        !self.is_checkpointing() || self.checkpoints.uncovered_ns() <= ns
     }
 
-    /// What slows a VM whose checkpoints come late: a takeover would have to execute more than it should.
-    pub(super) fn checkpoint_lag_ns(&self, every_ns: u64) -> u64 {
-        self.checkpoints.unkept_ns().saturating_sub(every_ns.saturating_mul(INTERVALS_MAX))
+    /// Returns the lag to use for throttling: the uncovered execution time beyond the allowed number of
+    /// intervals.
+    pub(super) fn checkpoint_lag_ns(&self, interval_ns: u64) -> u64 {
+        self.checkpoints.uncovered_ns().saturating_sub(interval_ns.saturating_mul(MAX_UNCOVERED_INTERVALS))
     }
 }

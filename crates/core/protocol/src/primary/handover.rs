@@ -1,50 +1,53 @@
-//! Giving the VM to the backup in good order.
+//! Planned handover of the VM to the backup.
 //!
-//! Invariant: from [`Primary::hand_over`] on nothing is executed and nothing leaves, until this side has won a
-//! generation.
+//! Invariant: after [`Primary::hand_over`], the primary executes nothing and releases nothing unless it wins
+//! a new generation.
 
 use super::{Cause, Primary, State};
 use crate::backup::Backup;
-use crate::types::{HostTime, Message, Settings};
+use crate::types::{HostTime, Message, ProtocolConfig};
 use pollux_types::{Generation, Icount, Lsn, RecordBody, VirtTime};
 
 impl Primary {
-    /// Gives the VM to the backup, if there is one that counts as alive. The machine stands at `icount`, and everything
-    /// up to there has been admitted and held. True: from here on nothing is executed and nothing leaves, until the
-    /// arbiter gives the VM back; call this only when no request to a shared disk is under way.
+    /// Hands the VM over to the backup. Returns false if there is no healthy backup. All inputs and outputs
+    /// up to `icount` must have been admitted and held, and no request to a shared disk may be in flight.
+    ///
+    /// After a return of true, the primary executes and releases nothing unless it reclaims the VM from the
+    /// arbiter.
     pub fn hand_over(&mut self, now: HostTime, icount: Icount, time: VirtTime) -> bool {
         if matches!(self.state, State::Primary) {
-            // The log reaches to where the VM stops, so that the backup goes on from there; and nothing of it waits.
+            // Extend the log to the current icount, so that the backup resumes there. This also forces
+            // deferred records out.
             self.admit(icount, RecordBody::Progress);
         }
         self.flush(now, icount, time);
-        self.move_on(Cause::HandOver(now));
-        self.invariants();
+        self.transition(Cause::HandOver(now));
+        self.check_invariants();
         matches!(self.state, State::HandingOver(_))
     }
 
-    /// What a backup becomes that has won `generation` and replayed its log. It goes on knowing whether clients reach it. The
-    /// primary from before is told, for one that has handed the VM over waits for that.
+    /// Creates the primary that a backup becomes after it has won `generation` and replayed its log. Keeps
+    /// the backup's network state. Notifies the old primary, which waits for that message after a handover.
     #[must_use]
-    pub fn new_taken_over(
-        before: &Backup,
-        settings: Settings,
+    pub fn from_backup(
+        backup: &Backup,
+        settings: ProtocolConfig,
         generation: Generation,
         now: HostTime,
         next_lsn: Lsn,
     ) -> Self {
         let mut new = Self::new_solo(settings, generation, now, next_lsn);
-        new.handle_network(now, before.reaches_network());
-        new.heartbeats.insert(before.primary());
+        new.handle_network(now, backup.reaches_network());
+        new.heartbeats_due.insert(backup.primary());
         new
     }
 
-    /// Acknowledgements come too late now. A backup that leaves, or whose message is a live side's, ends the wait;
-    /// whether it is live only the arbiter knows.
+    /// Handles a message during a handover. Acknowledgements are ignored. A goodbye or a newer generation
+    /// ends the wait, and the arbiter then tells whether the backup took over.
     pub(super) fn handle_while_handing_over(&mut self, now: HostTime, message: &Message) {
         let leaves = message.generation() == self.generation && matches!(message, Message::Goodbye { .. });
         if leaves || message.generation() > self.generation {
-            self.move_on(Cause::HandedOver(now));
+            self.transition(Cause::HandedOver(now));
         }
     }
 }

@@ -1,120 +1,124 @@
-//! Taking a backup while the VM runs: the first one, or another one in place of the one that it has.
+//! Adds a backup to a running VM, either as its first backup or as a replacement.
 //!
 //! ```text
-//!  nobody ── copied at record S ──► Kept ── built ──► Fed ── caught up ──► a backup, once the VM runs alone
-//!    ▲          (the log since S is kept for it)   │     │
-//!    └── given up: silent, lost, left, too slow, too far behind, this side hands over, loses its claim or ends
+//!  none ── snapshot at record S ──► buffering ── restored ──► feeding ── caught up ──► backup
+//!   ▲                           (log since S)  │                 │       (once the primary is Solo)
+//!   └── dropped: timeout, link lost, left, too slow, too far behind, handover, lost claim, VM exit
 //! ```
 //!
-//! A VM that has a backup keeps it until the new one has caught up, and the driver, who knows whether the arbiter answers,
-//! says that it may go ([`Primary::make_room`]). Then the old one is let go, this side claims the next generation, so that
-//! nobody else can, and in that the new one counts: the VM runs alone for as long as the arbiter takes to answer. A joiner
-//! stays through any claim of this side's; so it also goes on if the old backup dies meanwhile.
+//! An existing backup stays until the new one has caught up and the caller, after checking that the arbiter
+//! responds, calls [`Primary::replace_backup`]. The primary then releases the old backup and claims the next
+//! generation, in which the new backup joins. The VM is unprotected only for the duration of that claim. A
+//! joining backup survives any claim that the primary wins, so the join also continues if the old backup
+//! fails.
 //!
-//! Invariants: nothing waits for a joiner, so the VM is as it would be without it; and it may claim nothing. From the moment
-//! that [`Message::Joined`] is queued for it, behind every record so far, it is a backup like any other: no output made
-//! from then on leaves without its acknowledgement, and this side's lease is counted from its acknowledgements.
-//! The arbiter is not asked: it has given this generation to this side, and who may take the next one is this side's to say
-//! as long as nobody has claimed it.
+//! Invariants: no output waits for a joining backup, and a joining backup may not claim. It becomes a full
+//! backup when [`Message::Joined`] is queued after all records so far. From then on, new outputs and the
+//! lease depend on its acknowledgements. Joining needs no claim, because the holder of a generation decides
+//! which replica may claim the next one.
 //!
-//! Mirrored by `backup/joining.rs`. Not here: how the machine is copied (`pollux-replica`), who is asked to join (`pollux-host`).
+//! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new
+//! backup.
 
-use super::{Cause, Command, Primary, State};
+use super::{Cause, Primary, PrimaryCommand, State};
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
-use crate::types::{GoodbyeReason, HostTime, JoinEnd, Message, Settings, weight};
+use crate::types::{GoodbyeReason, HostTime, JoinFailure, Message, ProtocolConfig, record_weight};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_types::{Icount, Lsn, Record, RecordBody, VirtTime};
 
-/// Log sent to a joiner at one flush, in bytes: what is queued holds up what comes behind it.
-const FEED_BYTES: u64 = 4 << 20;
-/// How often the VM's share is judged while a joiner catches up.
-const JUDGE_EVERY_NS: u64 = 100_000_000;
-/// The VM is never slowed below this for a joiner, in 1/1000.
-const SHARE_MIN_PERMILLE: u16 = 400;
+/// Maximum bytes of log sent to a joining backup per flush, because queued records delay later messages.
+const MAX_FEED_BYTES: u64 = 4 << 20;
+/// Interval between adjustments of the VM's CPU share during a join.
+const THROTTLE_INTERVAL_NS: u64 = 100_000_000;
+/// Minimum CPU share of the VM during a join, in permille.
+const MIN_SHARE_PERMILLE: u16 = 400;
 const SHARE_STEP_PERMILLE: u16 = 100;
-/// How often it is judged whether the lowest share helps, and how many times that a joiner may take to catch up.
-const HOPELESS_NS: u64 = 5_000_000_000;
-const HOPELESS_TIMES: u64 = 24;
+/// Interval between checks that the backup catches up at the minimum CPU share. The projected catch-up time
+/// may be at most [`MAX_CONVERGENCE_INTERVALS`] such intervals.
+const CONVERGENCE_CHECK_INTERVAL_NS: u64 = 5_000_000_000;
+const MAX_CONVERGENCE_INTERVALS: u64 = 24;
 
-/// A replica that is to become a backup.
+/// The primary's state for a joining backup.
 #[derive(Clone, Hash, Debug)]
-pub(super) struct Joiner {
-    /// The newest record when its machine was copied.
-    since: Lsn,
-    /// It, once its machine is built.
+pub(super) struct JoiningBackup {
+    /// LSN of the last record that the snapshot includes.
+    snapshot_lsn: Lsn,
+    /// Set once the backup has restored its machine.
     peer: Option<Peer>,
-    /// The log that it has not been sent.
+    /// Records not yet sent.
     log: VecDeque<Record>,
     log_bytes: u64,
-    /// Up to this record the log was sent later than it was written.
-    late: Lsn,
-    share: Share,
-    /// It has caught up, and another one has its place.
-    waits: bool,
+    /// Records up to this LSN were buffered instead of being sent when they were written.
+    backlog_end: Lsn,
+    throttle: JoinThrottle,
+    /// Whether the backup has caught up and is waiting to replace the current one.
+    is_ready: bool,
 }
 
-/// How much the VM is slowed so that the joiner comes nearer.
+/// Throttles the VM so that a joining backup can catch up.
 #[derive(Clone, Hash, Debug)]
-struct Share {
+struct JoinThrottle {
     permille: u16,
-    judged_at: HostTime,
+    adjusted_at: HostTime,
     lag_ns: u64,
-    /// When it was last seen whether the lowest share helps, and how far behind the joiner was then.
-    lowest: Option<(HostTime, u64)>,
+    /// Time and lag of the last convergence check.
+    last_check: Option<(HostTime, u64)>,
 }
 
-impl Share {
+impl JoinThrottle {
     fn full(now: HostTime) -> Self {
-        Self { permille: 1000, judged_at: now, lag_ns: 0, lowest: None }
+        Self { permille: 1000, adjusted_at: now, lag_ns: 0, last_check: None }
     }
 
-    /// Rule: a joiner that does not come nearer by a quarter of the time that passes slows the VM, in steps, to two fifths.
-    fn judge(&mut self, now: HostTime, lag_ns: u64) {
-        let passed_ns = now.since(self.judged_at);
-        if passed_ns >= JUDGE_EVERY_NS {
-            let comes_nearer = lag_ns.saturating_add(passed_ns / 4) <= self.lag_ns;
-            if !comes_nearer && self.lag_ns > 0 {
-                self.permille = self.permille.saturating_sub(SHARE_STEP_PERMILLE).max(SHARE_MIN_PERMILLE);
+    /// Lowers the CPU share by one step, to no less than 40 %, unless the lag shrank by at least a quarter of
+    /// the elapsed time.
+    fn adjust(&mut self, now: HostTime, lag_ns: u64) {
+        let elapsed_ns = now.since(self.adjusted_at);
+        if elapsed_ns >= THROTTLE_INTERVAL_NS {
+            let is_catching_up = lag_ns.saturating_add(elapsed_ns / 4) <= self.lag_ns;
+            if !is_catching_up && self.lag_ns > 0 {
+                self.permille = self.permille.saturating_sub(SHARE_STEP_PERMILLE).max(MIN_SHARE_PERMILLE);
             }
-            (self.judged_at, self.lag_ns) = (now, lag_ns);
+            (self.adjusted_at, self.lag_ns) = (now, lag_ns);
         }
     }
 
-    /// Rule: a joiner that would take more than two minutes to catch up, although the VM has its lowest share, is given up.
-    fn is_hopeless(&mut self, now: HostTime) -> bool {
-        if self.permille > SHARE_MIN_PERMILLE {
+    /// Returns whether the backup would need more than two minutes to catch up, even at the minimum CPU
+    /// share.
+    fn is_not_converging(&mut self, now: HostTime) -> bool {
+        if self.permille > MIN_SHARE_PERMILLE {
             return false;
         }
-        let (since, before_ns) = *self.lowest.get_or_insert((now, self.lag_ns));
-        let passed_ns = now.since(since);
-        if passed_ns < HOPELESS_NS {
+        let (since, previous_lag_ns) = *self.last_check.get_or_insert((now, self.lag_ns));
+        let elapsed_ns = now.since(since);
+        if elapsed_ns < CONVERGENCE_CHECK_INTERVAL_NS {
             return false;
         }
-        self.lowest = Some((now, self.lag_ns));
-        before_ns.saturating_sub(self.lag_ns) < self.lag_ns / HOPELESS_TIMES
+        self.last_check = Some((now, self.lag_ns));
+        previous_lag_ns.saturating_sub(self.lag_ns) < self.lag_ns / MAX_CONVERGENCE_INTERVALS
     }
 }
 
-impl Joiner {
-    /// A record that it is to get.
-    pub(super) fn keep(&mut self, record: &Record) {
-        self.log_bytes += weight(record);
+impl JoiningBackup {
+    /// Buffers a record for the joining backup.
+    pub(super) fn push_record(&mut self, record: &Record) {
+        self.log_bytes += record_weight(record);
         self.log.push_back(record.clone());
     }
 
-    /// The next records for it, as far as it has room.
-    fn take(&mut self, settings: &Settings) -> Vec<Record> {
+    /// Removes as many buffered records as may be sent now.
+    fn take_records(&mut self, settings: &ProtocolConfig) -> Vec<Record> {
         let mut records = Vec::new();
         let Some(peer) = &mut self.peer else { return records };
         let mut bytes = 0;
-        // Half a window: a full one is a sign that it does not get on.
-        while bytes < FEED_BYTES
+        // Use only half of the window, because a full window counts as a stall.
+        while bytes < MAX_FEED_BYTES
             && !peer.is_window_full(settings.send_window_bytes / 2)
             && let Some(record) = self.log.pop_front()
         {
-            let weight = weight(&record);
+            let weight = record_weight(&record);
             bytes += weight;
             self.log_bytes -= weight;
             peer.handle_admitted(record.lsn, weight);
@@ -125,216 +129,218 @@ impl Joiner {
 }
 
 impl Primary {
-    /// The machine has just been copied, behind a flush: from here on the log is kept for a replica that is made of the
-    /// copy. Returns the newest record, which the copy has seen. `None`: this side takes no backup now.
+    /// Starts to buffer the log for a joining backup. Call this after a flush, at the moment of the snapshot.
+    /// Returns the LSN of the last record that the snapshot includes, or `None` if no backup can join now.
+    /// Only one backup joins at a time.
     ///
-    /// Rule: who runs the VM may take a backup; one replica joins at a time.
-    ///
-    /// Rule: what the VM has said before it is copied has left before the replica counts. It is in no log that the replica
-    /// gets, so nobody could repeat it.
+    /// Outputs produced before the snapshot must be released before the join completes, because the new
+    /// backup cannot reproduce them.
     pub fn begin_join(&mut self, now: HostTime) -> Option<Lsn> {
         let may_copy = match self.state {
             State::Solo => self.gate.is_empty(),
-            // What its backup has not acknowledged leaves later, and the joiner waits for that.
+            // Outputs that the current backup has not acknowledged are released later, and the join waits for
+            // that.
             State::Primary => !self.gate.has_unsealed(),
             _ => false,
         };
-        if !may_copy || self.joiner.is_some() {
+        if !may_copy || self.joining.is_some() {
             return None;
         }
-        let (since, share) = (self.lsn, Share::full(now));
-        let (log, late) = (VecDeque::new(), since);
-        self.joiner = Some(Joiner { since, peer: None, log, log_bytes: 0, late, share, waits: false });
-        Some(since)
+        let (snapshot_lsn, throttle) = (self.lsn, JoinThrottle::full(now));
+        let (log, backlog_end) = (VecDeque::new(), snapshot_lsn);
+        self.joining =
+            Some(JoiningBackup { snapshot_lsn, peer: None, log, log_bytes: 0, backlog_end, throttle, is_ready: false });
+        Some(snapshot_lsn)
     }
 
-    /// The replica that the log is kept for is built, and listens.
-    pub fn handle_joiner_built(&mut self, now: HostTime, id: PeerId) {
-        // Nothing hangs on it, so a silence need not be judged soon.
-        let settings = Settings { failure_after_ns: self.settings.stall_after_ns, ..self.settings.clone() };
-        if let Some(joiner) = &mut self.joiner {
-            joiner.peer = Some(Peer::new(id, &settings, now, joiner.since));
-            joiner.late = self.lsn;
+    /// Records that the joining backup has restored its machine and can receive the log.
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
+        // Nothing depends on a joining backup, so use the longer stall timeout for failure detection.
+        let settings = ProtocolConfig { failure_timeout_ns: self.settings.stall_timeout_ns, ..self.settings.clone() };
+        if let Some(joining) = &mut self.joining {
+            joining.peer = Some(Peer::new(id, &settings, now, joining.snapshot_lsn));
+            joining.backlog_end = self.lsn;
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Whoever joins is not wanted any more.
+    /// Cancels the join in progress.
     pub fn cancel_join(&mut self) {
-        self.end_join(JoinEnd::Cancelled);
+        self.abort_join(JoinFailure::Cancelled);
     }
 
-    /// Nobody can join: this side's driver knows why.
-    pub fn end_join(&mut self, why: JoinEnd) {
-        self.give_joiner_up(why);
-        self.invariants();
+    /// Aborts the join in progress with the caller's `reason`.
+    pub fn abort_join(&mut self, reason: JoinFailure) {
+        self.drop_joining_backup(reason);
+        self.check_invariants();
     }
 
-    /// The VM is to run on without its backup, which is told so and never claims. The next generation is won all the same:
-    /// what that side's disks hold is old from here on, and their marks say so.
+    /// Releases the backup, which is notified and never claims. The primary still claims the next generation,
+    /// so that the labels of the old backup's disks identify them as stale.
     pub fn release_backup(&mut self, now: HostTime) {
         if matches!(self.state, State::Primary) {
             let goodbye = Message::Goodbye { generation: self.generation, reason: GoodbyeReason::Leaving };
             self.queue_for_all(now, goodbye);
-            self.move_on(Cause::BackupGone(now));
+            self.transition(Cause::BackupGone(now));
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Whether a replica has caught up, and waits for the place of the backup that the VM has.
+    /// Returns whether a joining backup has caught up and is waiting to replace the current backup.
     #[must_use]
-    pub fn joiner_waits(&self) -> bool {
-        matches!(self.state, State::Primary) && self.joiner.as_ref().is_some_and(|joiner| joiner.waits)
+    pub fn is_replacement_ready(&self) -> bool {
+        matches!(self.state, State::Primary) && self.joining.as_ref().is_some_and(|joining| joining.is_ready)
     }
 
-    /// The backup is let go if another one waits for its place. Until the arbiter has answered nothing leaves the VM, so
-    /// ask before whether it does.
-    pub fn make_room(&mut self, now: HostTime) {
-        if self.joiner_waits() {
+    /// Releases the current backup if a replacement is ready. No output is released until the arbiter
+    /// responds, so check first that the arbiter is reachable.
+    pub fn replace_backup(&mut self, now: HostTime) {
+        if self.is_replacement_ready() {
             self.release_backup(now);
         }
     }
 
-    /// Whether a replica joins, and how far the machine is behind that it has or will have, in bytes of log.
+    /// Returns the bytes of log that the joining backup has not acknowledged, or `None` if no join is in
+    /// progress.
     #[must_use]
-    pub fn joiner_log_bytes(&self) -> Option<u64> {
-        let in_flight = |joiner: &Joiner| joiner.peer.as_ref().map_or(0, Peer::in_flight_bytes);
-        self.joiner.as_ref().map(|joiner| joiner.log_bytes + in_flight(joiner))
+    pub fn join_backlog_bytes(&self) -> Option<u64> {
+        let in_flight = |joining: &JoiningBackup| joining.peer.as_ref().map_or(0, Peer::in_flight_bytes);
+        self.joining.as_ref().map(|joining| joining.log_bytes + in_flight(joining))
     }
 
-    pub(super) fn is_joiner(&self, id: PeerId) -> bool {
-        self.joiner_peer().is_some_and(|peer| peer.id == id)
+    pub(super) fn is_joining_peer(&self, id: PeerId) -> bool {
+        self.joining_peer().is_some_and(|peer| peer.id == id)
     }
 
-    fn joiner_peer(&self) -> Option<&Peer> {
-        self.joiner.as_ref()?.peer.as_ref()
+    fn joining_peer(&self) -> Option<&Peer> {
+        self.joining.as_ref()?.peer.as_ref()
     }
 
-    /// A message of this generation from it.
-    pub(super) fn handle_joiner(&mut self, now: HostTime, message: &Message) {
-        let Some(peer) = self.joiner.as_mut().and_then(|joiner| joiner.peer.as_mut()) else { return };
+    /// Handles a message of the current generation from the joining backup.
+    pub(super) fn handle_joining_message(&mut self, now: HostTime, message: &Message) {
+        let Some(peer) = self.joining.as_mut().and_then(|joining| joining.peer.as_mut()) else { return };
         peer.handle_received(now);
         match *message {
             Message::Ack { received, executed, icount, time, buffered_bytes, .. } => {
                 peer.handle_position(icount, time, buffered_bytes);
                 if !peer.handle_ack(now, received, executed) {
-                    self.give_joiner_up(JoinEnd::Broken);
+                    self.drop_joining_backup(JoinFailure::ProtocolViolation);
                 }
             }
-            Message::Network { reached, .. } => peer.serves = reached,
-            Message::Goodbye { reason: GoodbyeReason::Diverged, .. } => {
-                self.give_joiner_up(JoinEnd::Diverged)
-            }
-            Message::Goodbye { .. } => self.give_joiner_up(JoinEnd::Left),
+            Message::Network { reachable, .. } => peer.has_network = reachable,
+            Message::Goodbye { reason: GoodbyeReason::Diverged, .. } => self.drop_joining_backup(JoinFailure::Diverged),
+            Message::Goodbye { .. } => self.drop_joining_backup(JoinFailure::Left),
             Message::Records { .. }
             | Message::Heartbeat { .. }
             | Message::Handover { .. }
             | Message::Checkpoint { .. }
-            | Message::Taken { .. }
+            | Message::CheckpointAck { .. }
             | Message::Joined { .. } => {}
         }
     }
 
-    /// Rule: a joiner that is lost costs nothing: no claim, and no generation.
-    pub(super) fn give_joiner_up(&mut self, why: JoinEnd) {
-        let Some(joiner) = self.joiner.take() else { return };
-        let id = joiner.peer.map(|peer| peer.id);
+    /// Drops the joining backup. This needs no claim and no new generation.
+    pub(super) fn drop_joining_backup(&mut self, reason: JoinFailure) {
+        let Some(joining) = self.joining.take() else { return };
+        let id = joining.peer.map(|peer| peer.id);
         if let Some(id) = id {
-            self.heartbeats.remove(&id);
+            self.heartbeats_due.remove(&id);
             self.messages.retain(|(to, _)| *to != id);
-            let reason = if why == JoinEnd::Ended { GoodbyeReason::Ended } else { GoodbyeReason::Leaving };
+            let reason = if reason == JoinFailure::Ended { GoodbyeReason::Ended } else { GoodbyeReason::Leaving };
             self.messages.push_back((id, Message::Goodbye { generation: self.generation, reason }));
         }
-        self.commands.push_back(Command::JoinEnded(why));
+        self.commands.push_back(PrimaryCommand::JoinFailed(reason));
     }
 
-    pub(super) fn tick_joiner(&mut self, now: HostTime) {
-        let Some(Joiner { peer: Some(peer), log_bytes, .. }) = &mut self.joiner else { return };
+    pub(super) fn tick_joining_backup(&mut self, now: HostTime) {
+        let Some(JoiningBackup { peer: Some(peer), log_bytes, .. }) = &mut self.joining else { return };
         peer.handle_tick(now);
-        if now >= peer.silence_deadline() {
-            self.give_joiner_up(JoinEnd::Silent);
-        } else if *log_bytes > self.settings.join_log_bytes {
-            self.give_joiner_up(JoinEnd::TooFarBehind);
+        if now >= peer.failure_deadline() {
+            self.drop_joining_backup(JoinFailure::Timeout);
+        } else if *log_bytes > self.settings.max_join_log_bytes {
+            self.drop_joining_backup(JoinFailure::TooFarBehind);
         } else if peer.is_stalled(now, self.settings.send_window_bytes, true) {
-            self.give_joiner_up(JoinEnd::Stalled);
+            self.drop_joining_backup(JoinFailure::Stalled);
         } else if now >= peer.heartbeat_at(&self.settings) {
             peer.handle_queued(now);
-            self.heartbeats.insert(peer.id);
+            self.heartbeats_due.insert(peer.id);
         }
     }
 
-    pub(super) fn joiner_timers(&self, table: TimerTable) -> TimerTable {
-        self.joiner_peer().map_or(table, |peer| {
-            let at = peer.heartbeat_at(&self.settings).min(peer.silence_deadline());
-            table.with(Timer::Joiner, at)
+    pub(super) fn join_timers(&self, table: TimerTable) -> TimerTable {
+        self.joining_peer().map_or(table, |peer| {
+            let at = peer.heartbeat_at(&self.settings).min(peer.failure_deadline());
+            table.with(Timer::Join, at)
         })
     }
 
-    pub(super) fn joiner_share_permille(&self) -> u16 {
-        self.joiner.as_ref().map_or(1000, |joiner| joiner.share.permille)
+    pub(super) fn join_share_permille(&self) -> u16 {
+        self.joining.as_ref().map_or(1000, |joining| joining.throttle.permille)
     }
 
-    /// Behind a flush at `icount`: sends what the joiner has room for, and makes it the backup once it has caught up.
-    pub(super) fn feed_joiner(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        let Some(joiner) = &mut self.joiner else { return };
-        if icount > self.progress_icount && now.since(self.progress_at) >= self.settings.progress_every_ns {
-            // The log has just said it.
+    /// Sends buffered records to the joining backup, and completes the join once it has caught up. Called
+    /// after a flush at `icount`.
+    pub(super) fn feed_joining_backup(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
+        let Some(joining) = &mut self.joining else { return };
+        if icount > self.progress_icount && now.since(self.progress_at) >= self.settings.progress_interval_ns {
+            // The flush has just logged this progress.
             (self.progress_at, self.progress_icount) = (now, icount);
         }
-        if joiner.log_bytes > self.settings.join_log_bytes {
-            return self.give_joiner_up(JoinEnd::TooFarBehind);
+        if joining.log_bytes > self.settings.max_join_log_bytes {
+            return self.drop_joining_backup(JoinFailure::TooFarBehind);
         }
-        let records = joiner.take(&self.settings);
-        let Some(peer) = &mut joiner.peer else { return };
+        let records = joining.take_records(&self.settings);
+        let Some(peer) = &mut joining.peer else { return };
         if let Some(newest) = records.last().map(|record| record.lsn) {
             peer.handle_records_queued(now, newest);
             peer.handle_queued(now);
-            self.heartbeats.remove(&peer.id);
+            self.heartbeats_due.remove(&peer.id);
             let (generation, released) = (self.generation, Lsn(0));
             self.messages.push_back((peer.id, Message::Records { generation, released, records }));
         }
-        if !joiner.log.is_empty() {
-            joiner.late = self.lsn;
+        if !joining.log.is_empty() {
+            joining.backlog_end = self.lsn;
         }
-        // Rule: a joiner is a backup once it is as near as a backup is to be. How old the log is that it has not executed
-        // tells that only of what was sent as it was written.
-        let is_near =
-            peer.executed >= joiner.late && peer.lag_ns(now, time) <= self.settings.lag_target_ns / 2;
-        let has_left = self.gate.released() >= joiner.since;
-        joiner.waits = joiner.log.is_empty() && is_near && has_left;
-        if !joiner.waits {
-            joiner.share.judge(now, peer.behind_ns(time));
-            if joiner.share.is_hopeless(now) {
-                self.give_joiner_up(JoinEnd::TooSlow);
+        // The backup has caught up when its lag is within the normal range. The lag measurement is valid only
+        // for records that were sent without buffering.
+        let has_caught_up =
+            peer.executed >= joining.backlog_end && peer.lag_ns(now, time) <= self.settings.lag_target_ns / 2;
+        let outputs_released = self.gate.released() >= joining.snapshot_lsn;
+        joining.is_ready = joining.log.is_empty() && has_caught_up && outputs_released;
+        if !joining.is_ready {
+            joining.throttle.adjust(now, peer.virtual_lag_ns(time));
+            if joining.throttle.is_not_converging(now) {
+                self.drop_joining_backup(JoinFailure::TooSlow);
             }
         } else if matches!(self.state, State::Solo) {
-            self.join(now, icount);
+            self.complete_join(now, icount);
         } else {
-            // Rule: nobody is slowed for one who only waits.
-            joiner.share = Share::full(now);
+            // Do not throttle the VM for a backup that is only waiting.
+            joining.throttle = JoinThrottle::full(now);
         }
     }
 
-    /// Rule: before it counts, the joiner is sent the log to where the VM stands; so it replays every output that has left.
-    fn join(&mut self, now: HostTime, icount: Icount) {
+    /// Makes the joining backup a full backup. First sends the log up to the current icount, so that the
+    /// backup can reproduce every released output.
+    fn complete_join(&mut self, now: HostTime, icount: Icount) {
         self.admit(icount, RecordBody::Progress);
         self.open_gate();
-        let Some(mut joiner) = self.joiner.take() else { return };
-        let records: Vec<_> = joiner.log.drain(..).collect();
-        let Some(mut peer) = joiner.peer else { return };
+        let Some(mut joining) = self.joining.take() else { return };
+        let records: Vec<_> = joining.log.drain(..).collect();
+        let Some(mut peer) = joining.peer else { return };
         let (id, generation, last) = (peer.id, self.generation, self.lsn);
         if !records.is_empty() {
-            records.iter().for_each(|record| peer.handle_admitted(record.lsn, weight(record)));
+            records.iter().for_each(|record| peer.handle_admitted(record.lsn, record_weight(record)));
             peer.handle_records_queued(now, last);
             self.messages.push_back((id, Message::Records { generation, released: Lsn(0), records }));
         }
-        self.heartbeats.remove(&id);
+        self.heartbeats_due.remove(&id);
         self.messages.push_back((id, Message::Joined { generation, last }));
-        // It can count this side's silence from this message on, and no earlier.
-        peer.begin_to_count(&self.settings, now);
+        // The backup's failure timeout starts no earlier than this message.
+        peer.start_failure_detection(&self.settings, now);
         self.peers.push(peer);
         self.state = State::Primary;
         (self.progress_at, self.progress_icount) = (now, icount);
-        self.commands.push_back(Command::Joined(id));
+        self.commands.push_back(PrimaryCommand::Joined(id));
     }
 }

@@ -1,44 +1,47 @@
-//! What a primary knows of the service network, through which clients reach the VM (of a backup's: `peer`).
+//! The primary's view of the service network, over which clients reach the VM.
 //!
-//! Not here: how a host finds that out (`pollux-host`).
+//! The host probes the network. `peer` tracks the same state for each backup.
 
 use super::{Primary, State};
 use crate::types::HostTime;
 
-/// Who reaches it.
+/// Reachability of the service network from this host.
 #[derive(Clone, Hash, Debug)]
-pub(super) struct Network {
-    /// This side does.
-    pub(super) reaches: bool,
-    /// Since when that is so.
+pub(super) struct NetworkState {
+    pub(super) reachable: bool,
+    /// When `reachable` last changed.
     since: HostTime,
 }
 
-impl Network {
+impl NetworkState {
     pub(super) fn new(now: HostTime) -> Self {
-        Self { reaches: true, since: now }
+        Self { reachable: true, since: now }
     }
 }
 
 impl Primary {
-    /// This host has lost the service network, or has it back.
-    pub fn handle_network(&mut self, now: HostTime, reached: bool) {
-        if self.network.reaches != reached {
-            (self.network.reaches, self.network.since) = (reached, now);
+    /// Records whether this host can reach the service network.
+    pub fn handle_network(&mut self, now: HostTime, reachable: bool) {
+        if self.network.reachable != reachable {
+            (self.network.reachable, self.network.since) = (reachable, now);
             if let State::Claiming(claim) = &mut self.state
-                && reached
+                && reachable
             {
-                claim.handle_served(now);
+                claim.handle_network_restored(now);
             }
         }
-        self.invariants();
+        self.check_invariants();
     }
 
-    /// Rule: a primary that has lost the service network for the bound is to hand over to a backup that reaches it.
+    /// Returns whether the primary should hand over: it has lost the service network for the configured
+    /// timeout, and a backup can reach that network.
     #[must_use]
     pub fn wants_handover(&self, now: HostTime) -> bool {
-        let lost = !self.network.reaches
-            && self.settings.net_loss_ns.is_some_and(|bound_ns| now.since(self.network.since) >= bound_ns);
-        lost && self.peers.iter().any(|peer| peer.serves) && matches!(self.state, State::Primary)
+        let lost = !self.network.reachable
+            && self
+                .settings
+                .network_loss_timeout_ns
+                .is_some_and(|timeout_ns| now.since(self.network.since) >= timeout_ns);
+        lost && self.peers.iter().any(|peer| peer.has_network) && matches!(self.state, State::Primary)
     }
 }

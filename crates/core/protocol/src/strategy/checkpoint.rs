@@ -1,37 +1,37 @@
-//! Checkpoints (Cully et al. 2008), with the log behind them: the backup executes nothing. It holds the VM as it was at the
-//! newest checkpoint, and all that has entered it since; when it takes over it executes that, and goes on.
+//! Checkpoints (Cully et al. 2008) combined with a log. The backup does not execute. It holds the newest
+//! checkpoint and all inputs since, and replays those inputs when it takes over.
 //!
-//! What differs from the paper: there an output waits until the *checkpoint* that covers it has been acknowledged, half an
-//! interval on average. Here the machine is deterministic, and the log is enough to come to the same output again; so it
-//! waits for the log, as in lockstep, and how often a checkpoint is made says only how much a takeover has to execute.
-//! `docs/decisions/` has why.
+//! In the paper, an output waits until the *checkpoint* that covers it is acknowledged, which takes half an
+//! interval on average. Here the machine is deterministic, so the log suffices to reproduce an output.
+//! Outputs therefore wait only for the log, as in lockstep, and the checkpoint interval determines only how
+//! much a takeover must replay. See `docs/internals/decisions/` for the rationale.
 //!
-//! Not here: when a checkpoint is made (`primary/checkpoints`), and when it takes the log's place (`backup/checkpoints`).
+//! `primary/checkpoints` schedules checkpoints and `backup/checkpoints` receives them.
 
-use pollux_types::Checkpoints;
+use pollux_types::CheckpointConfig;
 
-/// A backup executes nothing before it has won.
-pub(super) fn executes() -> bool {
+/// The backup does not execute during normal operation.
+pub(super) fn backup_executes() -> bool {
     false
 }
 
-/// How long the VM may execute between two checkpoints.
-pub(super) fn every_ns(checkpoints: Checkpoints) -> u64 {
+/// Returns the execution time between two checkpoints in nanoseconds.
+pub(super) fn interval_ns(checkpoints: CheckpointConfig) -> u64 {
     u64::from(checkpoints.every_ms.get()) * 1_000_000
 }
 
 #[cfg(test)]
 mod tests {
     use crate::Strategy;
-    use pollux_types::{Checkpoints, Icount};
+    use pollux_types::{CheckpointConfig, Icount};
 
     #[test]
-    fn events_come_anywhere_outputs_wait_for_the_log_and_the_backup_executes_nothing() {
-        let every_ms = 25.try_into().expect("not zero");
-        let strategy = Strategy::Checkpoint(Checkpoints { every_ms, cold: false });
-        assert!(strategy.delivers_at(Icount(7)) && !strategy.waits(Icount(7)) && !strategy.executes());
+    fn behaves_like_lockstep_without_backup_execution() {
+        let every_ms = 25.try_into().expect("value is non-zero");
+        let strategy = Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false });
+        assert!(strategy.can_deliver_at(Icount(7)) && !strategy.waits_at(Icount(7)) && !strategy.backup_executes());
         assert_eq!(strategy.seal(Icount(7)), Strategy::Lockstep.seal(Icount(7)));
-        assert_eq!(strategy.checkpoint_every_ns(), Some(25_000_000));
-        assert_eq!(Strategy::of(&strategy.control()), Some(strategy));
+        assert_eq!(strategy.checkpoint_interval_ns(), Some(25_000_000));
+        assert_eq!(Strategy::from_control(&strategy.control()), Some(strategy));
     }
 }

@@ -1,28 +1,29 @@
-//! Epochs (Bressoud and Schneider 1995): events come at the ends of epochs alone, pieces of the execution that are all
-//! so many steps long. Where the VM waits they differ: in the *original* protocol at each end, until its backups have all
-//! that was logged; in the *revised* one it never does, and its outputs wait as in lockstep.
+//! Epochs (Bressoud and Schneider 1995): execution is divided into intervals with a fixed number of steps,
+//! and events are delivered only at their boundaries. In the *original* protocol, the VM waits at each
+//! boundary until its backups have the complete log. In the *revised* protocol, only its outputs wait, as in
+//! lockstep.
 //!
-//! | their rule | here |
+//! | Rule in the paper | Implementation |
 //! |---|---|
-//! | P0, P1: what comes in an epoch is kept for its end, and the backup told | `node/src/inbox.rs` keeps it; the log tells |
-//! | P2: at the end the primary waits for acknowledgements, delivers, and says that the epoch is over | [`waits`], [`delivers_at`], the mark there |
-//! | P3, P4: a backup keeps what it is told, and takes no interrupts of its own | every strategy's |
-//! | P5: it ends its epoch when it hears that the primary has | it runs as far as the log reaches |
-//! | P6: a survivor first completes the epoch in which its primary died | it, too, [delivers at an end](delivers_at) |
-//! | P7, P8: what the devices were asked and did not answer ends in an uncertain interrupt, and the driver asks again | the node asks again (`Live::reissue`): requests may be repeated, and no driver needs to know |
+//! | P0, P1: buffer interrupts until the epoch ends and forward them | `pollux-replica` buffers and logs them |
+//! | P2: at the boundary, await acks, deliver, announce the end | [`waits_at`], [`can_deliver_at`], output mark |
+//! | P3, P4: the backup buffers forwarded interrupts and ignores its own | common to all strategies |
+//! | P5: the backup ends its epoch after the primary does | the backup runs only as far as its log |
+//! | P6: after a failure, the backup first completes the epoch | it also delivers only at a boundary |
+//! | P7, P8: the guest driver retries outstanding I/O | `Active::reissue` retries, unseen by the guest |
 //!
-//! An idle machine ends its epoch at once: it executes nothing before something comes.
+//! An idle machine ends its epoch immediately, because it executes nothing until an event arrives.
 
-use pollux_types::{Epochs, Icount};
+use pollux_types::{EpochConfig, Icount};
 
-/// At the end of an epoch.
-pub(super) fn delivers_at(epochs: Epochs, icount: Icount) -> bool {
+/// Returns whether `icount` is an epoch boundary.
+pub(super) fn can_deliver_at(epochs: EpochConfig, icount: Icount) -> bool {
     icount.0.is_multiple_of(u64::from(epochs.steps.get()))
 }
 
-/// To the last end that lies on the way, so that whatever has come meanwhile is delivered there; in the original protocol
-/// to the first, for the VM waits at each.
-pub(super) fn runs_to(epochs: Epochs, icount: Icount, until: Icount) -> Icount {
+/// Returns the last boundary up to `until`, so that pending events can be delivered there. In the original
+/// protocol, returns the first one, because the VM waits at every boundary.
+pub(super) fn run_limit(epochs: EpochConfig, icount: Icount, until: Icount) -> Icount {
     let steps = u64::from(epochs.steps.get());
     match (icount.0 / steps + 1).checked_mul(steps) {
         Some(first) if first <= until.0 => Icount(if epochs.wait { first } else { until.0 / steps * steps }),
@@ -30,9 +31,9 @@ pub(super) fn runs_to(epochs: Epochs, icount: Icount, until: Icount) -> Icount {
     }
 }
 
-/// Whether the VM waits here until its backups have the log, up to a mark that is made here.
-pub(super) fn waits(epochs: Epochs, icount: Icount) -> bool {
-    epochs.wait && delivers_at(epochs, icount)
+/// Returns whether the VM must pause at `icount` until the backups acknowledge an output mark written there.
+pub(super) fn waits_at(epochs: EpochConfig, icount: Icount) -> bool {
+    epochs.wait && can_deliver_at(epochs, icount)
 }
 
 #[cfg(test)]
@@ -40,22 +41,20 @@ mod tests {
     use super::*;
     use crate::Strategy;
 
-    fn epochs(steps: u32, wait: bool) -> Epochs {
-        Epochs { steps: steps.try_into().expect("not zero"), wait }
+    fn epochs(steps: u32, wait: bool) -> EpochConfig {
+        EpochConfig { steps: steps.try_into().expect("value is non-zero"), wait }
     }
 
     #[test]
-    fn events_come_at_the_ends_of_epochs_alone() {
+    fn events_are_delivered_only_at_boundaries() {
         let strategy = Strategy::Epoch(epochs(1000, false));
-        for (icount, delivers) in
-            [(0, true), (1, false), (999, false), (1000, true), (5000, true), (5001, false)]
-        {
-            assert_eq!(strategy.delivers_at(Icount(icount)), delivers, "{icount}");
+        for (icount, delivers) in [(0, true), (1, false), (999, false), (1000, true), (5000, true), (5001, false)] {
+            assert_eq!(strategy.can_deliver_at(Icount(icount)), delivers, "{icount}");
         }
     }
 
     #[test]
-    fn a_vm_runs_to_an_end_where_it_can_and_in_the_original_protocol_to_each() {
+    fn run_limit_stops_at_epoch_boundary() {
         for (from, until, revised, original) in [
             (0, 10_500, 10_000, 1_000),
             (1_500, 10_000, 10_000, 2_000),
@@ -64,8 +63,8 @@ mod tests {
             (u64::MAX - 5, u64::MAX, u64::MAX, u64::MAX),
         ] {
             for (wait, to) in [(false, revised), (true, original)] {
-                let found = Strategy::Epoch(epochs(1000, wait)).runs_to(Icount(from), Icount(until));
-                assert_eq!(found, Icount(to), "{from} to {until}, {wait}");
+                let actual = Strategy::Epoch(epochs(1000, wait)).run_limit(Icount(from), Icount(until));
+                assert_eq!(actual, Icount(to), "{from} to {until}, {wait}");
             }
         }
     }

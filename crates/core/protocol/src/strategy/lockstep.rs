@@ -1,37 +1,37 @@
-//! Lockstep (Scales et al. 2010): events at any instruction, the VM never waits, its outputs do.
-//!
-//! Not here: what every strategy keeps to, the output rule first of all (`output_gate`).
+//! Lockstep (Scales et al. 2010): events are delivered at any instruction. Outputs wait for the backup, but
+//! the VM does not.
 
 use pollux_types::{Icount, Record, RecordBody};
 
-/// Anywhere: the log says at which instruction, and the backup stops exactly there.
-pub(super) fn delivers_at(_icount: Icount) -> bool {
+/// Any icount is allowed, because the log records it and the backup stops exactly there.
+pub(super) fn can_deliver_at(_icount: Icount) -> bool {
     true
 }
 
-/// As far as wanted: the next event is delivered wherever the machine stands by then.
-pub(super) fn runs_to(_icount: Icount, until: Icount) -> Icount {
+/// There is no limit: the next event is delivered wherever the machine stops.
+pub(super) fn run_limit(_icount: Icount, until: Icount) -> Icount {
     until
 }
 
-/// Rule: an output is covered by a mark, a record of its own behind it (2.2). Without one a backup could go live before
-/// the output, take a fresh event there, and contradict it.
+/// An output mark covers the outputs before it (2.2). Without the mark, a backup could take over before an
+/// output, receive a new event there and contradict the output.
 pub(super) fn seal(_icount: Icount) -> Option<RecordBody> {
     Some(RecordBody::Mark)
 }
 
-/// Rule: acknowledge on receipt, not on execution (2.1): at once what outputs are held for, which a mark seals.
-pub(super) fn acknowledges_at_once(received: &[Record]) -> bool {
+/// Acknowledges on receipt, not on execution (2.1), and immediately if outputs are waiting for an output
+/// mark.
+pub(super) fn needs_immediate_ack(received: &[Record]) -> bool {
     received.iter().any(|record| matches!(record.body, RecordBody::Mark))
 }
 
-/// Right behind the primary, so that little is left to do at a failover.
-pub(super) fn executes() -> bool {
+/// The backup follows the primary closely, which keeps failover short.
+pub(super) fn backup_executes() -> bool {
     true
 }
 
-/// Rule: before going live, replay the log to its end, through the last mark (2.2).
-pub(super) fn may_go_live(unexecuted: usize) -> bool {
+/// The backup must replay the entire log, including the last output mark, before it takes over (2.2).
+pub(super) fn may_take_over(unexecuted: usize) -> bool {
     unexecuted == 0
 }
 
@@ -41,27 +41,27 @@ mod tests {
     use pollux_types::{Icount, Lsn, Record, RecordBody};
 
     #[test]
-    fn events_come_anywhere_and_the_machine_runs_as_far_as_it_is_let() {
+    fn events_are_delivered_at_any_icount() {
         for icount in [0, 1, 4095, 1 << 40].map(Icount) {
-            assert!(Lockstep.delivers_at(icount));
-            assert_eq!(Lockstep.runs_to(icount, icount.after(777)), icount.after(777));
+            assert!(Lockstep.can_deliver_at(icount));
+            assert_eq!(Lockstep.run_limit(icount, icount.after(777)), icount.after(777));
         }
     }
 
     #[test]
-    fn a_mark_covers_outputs_and_is_what_somebody_waits_for() {
+    fn mark_seals_outputs_and_needs_immediate_ack() {
         assert_eq!(Lockstep.seal(Icount(5)), Some(RecordBody::Mark));
         let log = |bodies: &[RecordBody]| {
             let record = |body: &RecordBody| Record { lsn: Lsn(1), icount: Icount(5), body: body.clone() };
             bodies.iter().map(record).collect::<alloc::vec::Vec<_>>()
         };
-        assert!(!Lockstep.acknowledges_at_once(&log(&[RecordBody::Progress])));
-        assert!(Lockstep.acknowledges_at_once(&log(&[RecordBody::Mark, RecordBody::Progress])));
+        assert!(!Lockstep.needs_immediate_ack(&log(&[RecordBody::Progress])));
+        assert!(Lockstep.needs_immediate_ack(&log(&[RecordBody::Mark, RecordBody::Progress])));
     }
 
     #[test]
-    fn a_backup_executes_as_it_receives_and_goes_live_with_nothing_left() {
-        assert!(Lockstep.executes());
-        assert!(Lockstep.may_go_live(0) && !Lockstep.may_go_live(1));
+    fn backup_executes_and_takes_over_with_empty_log() {
+        assert!(Lockstep.backup_executes());
+        assert!(Lockstep.may_take_over(0) && !Lockstep.may_take_over(1));
     }
 }

@@ -1,143 +1,145 @@
-//! Strategies: in which way two machines are kept one VM. What they do differently is the answers to four questions:
+//! Replication strategies. They differ in four decisions:
 //!
-//! 1. When may an event be delivered? [`Strategy::delivers_at`], [`Strategy::runs_to`].
-//! 2. Who seals an output, and with what? [`Strategy::seal`]. Does the VM itself wait? [`Strategy::waits`].
-//! 3. What does the backup do with what it receives? [`Strategy::acknowledges_at_once`], [`Strategy::executes`].
-//! 4. How does it go live? [`Strategy::may_go_live`].
+//! 1. When may an event be delivered? [`Strategy::can_deliver_at`], [`Strategy::run_limit`].
+//! 2. Which record covers an output, and does the VM wait? [`Strategy::seal`], [`Strategy::waits_at`].
+//! 3. What does the backup do with received records? [`Strategy::needs_immediate_ack`],
+//!    [`Strategy::backup_executes`].
+//! 4. When may the backup take over? [`Strategy::may_take_over`].
 //!
-//! A strategy is a file that answers them, a line in each `match` here, and a `Control` by which the log says that it
-//! begins. (CONTRIBUTING.md says how people come to choose it.) The log, the output gate, acknowledgements, silence, the
-//! lease and claims are the same for all of them. The answers are functions of where the machine stands and of the log,
-//! so both sides, and a replay, come to the same ones.
+//! Each strategy consists of a module, an arm in each `match` here, and a `Control` record that selects it in
+//! the log. All strategies share the log, the output gate, acknowledgements, failure detection, leases and
+//! claims. The decisions depend only on the icount and the log, so both replicas and a replay agree on them.
 //!
-//! The clock entry that ends an idle wait is delivered where the machine waits, whatever the strategy: it comes nowhere
-//! else.
+//! In every strategy, the clock record that ends an idle wait is delivered at the icount where the machine is
+//! waiting.
 //!
-//! A *journal* is a strategy of checkpoints that are far apart, and whose backup keeps the machine on its disk.
+//! The *journal* strategy is checkpointing with long intervals and a backup that keeps guest memory on disk.
 
 pub mod checkpoint;
 pub mod epoch;
 pub mod lockstep;
 
 use core::fmt;
-use pollux_types::{Checkpoints, Control, Epochs, Icount, Record, RecordBody};
+use pollux_types::{CheckpointConfig, Control, EpochConfig, Icount, Record, RecordBody};
 
-/// The way of a pair. Both sides go the same.
+/// The replication strategy of a pair. Both replicas use the same one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Strategy {
-    /// The backup executes what the primary does, right behind it ([`lockstep`]).
+    /// The backup executes closely behind the primary ([`lockstep`]).
     #[default]
     Lockstep,
-    /// The same, but events come at the ends of epochs alone ([`epoch`]).
-    Epoch(Epochs),
-    /// The backup executes nothing: it holds the newest checkpoint and the log since ([`checkpoint`]).
-    Checkpoint(Checkpoints),
-    /// Pollux chooses between lockstep and checkpoints, and has chosen these, or lockstep. Whoever takes the VM over goes on
-    /// choosing.
-    Chosen(Option<Checkpoints>),
+    /// Like lockstep, but events are delivered only at epoch boundaries ([`epoch`]).
+    Epoch(EpochConfig),
+    /// The backup does not execute. It holds the newest checkpoint and the log that follows it
+    /// ([`checkpoint`]).
+    Checkpoint(CheckpointConfig),
+    /// Pollux selects between checkpoints and lockstep (`None`) automatically, also after a takeover. The
+    /// value is the current selection.
+    Auto(Option<CheckpointConfig>),
 }
 
 impl Strategy {
-    /// What the log says of it.
+    /// Returns the control record that selects this strategy.
     #[must_use]
     pub fn control(self) -> Control {
         match self {
             Self::Lockstep => Control::Epochs(None),
             Self::Epoch(epochs) => Control::Epochs(Some(epochs)),
             Self::Checkpoint(checkpoints) => Control::Checkpoints(checkpoints),
-            Self::Chosen(chosen) => Control::Chosen(chosen),
+            Self::Auto(selection) => Control::Auto(selection),
         }
     }
 
-    /// The strategy that a record of the log begins, if it does.
+    /// Returns the strategy that `control` selects, if any.
     #[must_use]
-    pub fn of(control: &Control) -> Option<Self> {
+    pub fn from_control(control: &Control) -> Option<Self> {
         match control {
             Control::Epochs(None) => Some(Self::Lockstep),
             Control::Epochs(Some(epochs)) => Some(Self::Epoch(*epochs)),
             Control::Checkpoints(checkpoints) => Some(Self::Checkpoint(*checkpoints)),
-            Control::Chosen(chosen) => Some(Self::Chosen(*chosen)),
-            Control::Stop | Control::SumDisk(_) => None,
+            Control::Auto(selection) => Some(Self::Auto(*selection)),
+            Control::Stop | Control::ChecksumDisk(_) => None,
         }
     }
 
-    /// How long the VM executes between two checkpoints, in nanoseconds, if any are made.
+    /// Returns the execution time between two checkpoints in nanoseconds, or `None` without checkpoints.
     #[must_use]
-    pub fn checkpoint_every_ns(self) -> Option<u64> {
+    pub fn checkpoint_interval_ns(self) -> Option<u64> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Chosen(None) => None,
-            Self::Checkpoint(checkpoints) | Self::Chosen(Some(checkpoints)) => {
-                Some(checkpoint::every_ns(checkpoints))
-            }
+            Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => None,
+            Self::Checkpoint(checkpoints) | Self::Auto(Some(checkpoints)) => Some(checkpoint::interval_ns(checkpoints)),
         }
     }
 
-    /// Whether the log has to say it: who has heard of none is in lockstep.
+    /// Returns whether the strategy needs a control record. Backups assume lockstep by default.
     #[must_use]
-    pub fn is_told(&self) -> bool {
+    pub fn must_be_logged(&self) -> bool {
         *self != Self::Lockstep
     }
 
-    /// Whether the live machine, which stands at `icount`, may be given events there.
+    /// Returns whether the primary may deliver events at `icount`.
     #[must_use]
-    pub fn delivers_at(self, icount: Icount) -> bool {
+    pub fn can_deliver_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Chosen(_) => lockstep::delivers_at(icount),
-            Self::Epoch(epochs) => epoch::delivers_at(epochs, icount),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => lockstep::can_deliver_at(icount),
+            Self::Epoch(epochs) => epoch::can_deliver_at(epochs, icount),
         }
     }
 
-    /// How far a live machine that is to run to `until` may run from `icount` without a look at its events.
+    /// Returns how far the primary may run from `icount` towards `until` before it must check for events.
     #[must_use]
-    pub fn runs_to(self, icount: Icount, until: Icount) -> Icount {
+    pub fn run_limit(self, icount: Icount, until: Icount) -> Icount {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Chosen(_) => lockstep::runs_to(icount, until),
-            Self::Epoch(epochs) => epoch::runs_to(epochs, icount, until),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => lockstep::run_limit(icount, until),
+            Self::Epoch(epochs) => epoch::run_limit(epochs, icount, until),
         }
     }
 
-    /// The record to write at `icount` that covers every output made up to there; `None`: they wait for a later one.
+    /// Returns the record to write at `icount` to cover all outputs so far, or `None` if they must wait for a
+    /// later record.
     #[must_use]
     pub fn seal(self, icount: Icount) -> Option<RecordBody> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Chosen(_) => lockstep::seal(icount),
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => lockstep::seal(icount),
         }
     }
 
-    /// Whether the VM itself waits at `icount` until its backups have the log, up to a mark that is made there.
+    /// Returns whether the VM must pause at `icount` until the backups acknowledge an output mark written
+    /// there.
     #[must_use]
-    pub fn waits(self, icount: Icount) -> bool {
+    pub fn waits_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Chosen(_) => false,
-            Self::Epoch(epochs) => epoch::waits(epochs, icount),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => false,
+            Self::Epoch(epochs) => epoch::waits_at(epochs, icount),
         }
     }
 
-    /// Whether somebody waits for the acknowledgement of these records; otherwise it has time until the next one.
+    /// Returns whether the primary is waiting for these records to be acknowledged. If not, the
+    /// acknowledgement can be delayed.
     #[must_use]
-    pub fn acknowledges_at_once(self, received: &[Record]) -> bool {
+    pub fn needs_immediate_ack(self, received: &[Record]) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Chosen(_) => {
-                lockstep::acknowledges_at_once(received)
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => {
+                lockstep::needs_immediate_ack(received)
             }
         }
     }
 
-    /// Whether a backup executes what it has received before it has won.
+    /// Returns whether a backup executes the log during normal operation.
     #[must_use]
-    pub fn executes(self) -> bool {
+    pub fn backup_executes(self) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Chosen(None) => lockstep::executes(),
-            Self::Checkpoint(_) | Self::Chosen(Some(_)) => checkpoint::executes(),
+            Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => lockstep::backup_executes(),
+            Self::Checkpoint(_) | Self::Auto(Some(_)) => checkpoint::backup_executes(),
         }
     }
 
-    /// Whether a side that has won may go live with so many records of its log unexecuted.
+    /// Returns whether a backup that has won its claim may take over with `unexecuted` records left.
     #[must_use]
-    pub fn may_go_live(self, unexecuted: usize) -> bool {
+    pub fn may_take_over(self, unexecuted: usize) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Chosen(_) => {
-                lockstep::may_go_live(unexecuted)
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => {
+                lockstep::may_take_over(unexecuted)
             }
         }
     }
@@ -147,16 +149,16 @@ impl fmt::Display for Strategy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lockstep => f.write_str("lockstep"),
-            Self::Epoch(Epochs { steps, wait: false }) => write!(f, "epochs of {steps}"),
-            Self::Epoch(Epochs { steps, wait: true }) => write!(f, "epochs of {steps}, original protocol"),
-            Self::Checkpoint(Checkpoints { every_ms, cold: false }) => {
+            Self::Epoch(EpochConfig { steps, wait: false }) => write!(f, "epochs of {steps}"),
+            Self::Epoch(EpochConfig { steps, wait: true }) => write!(f, "epochs of {steps}, original protocol"),
+            Self::Checkpoint(CheckpointConfig { every_ms, cold: false }) => {
                 write!(f, "a checkpoint every {every_ms} ms")
             }
-            Self::Checkpoint(Checkpoints { every_ms, cold: true }) => {
+            Self::Checkpoint(CheckpointConfig { every_ms, cold: true }) => {
                 write!(f, "journal, a checkpoint every {every_ms} ms")
             }
-            Self::Chosen(None) => f.write_str("auto: lockstep"),
-            Self::Chosen(Some(checkpoints)) => write!(f, "auto: {}", Self::Checkpoint(*checkpoints)),
+            Self::Auto(None) => f.write_str("auto: lockstep"),
+            Self::Auto(Some(checkpoints)) => write!(f, "auto: {}", Self::Checkpoint(*checkpoints)),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! A machine that does what a table says, and a world that only remembers: what the node's own rules are tested with.
+//! A scripted machine and a recording host for testing the replication loop.
 //!
-//! Every file of tests uses its own part of this, hence the `allow`.
+//! Each test file uses only some of these helpers, hence the `allow`.
 #![allow(dead_code)]
 
-use pollux_machine::{Machine, Preempt, Replayable, Stop, TrackChanges};
-use pollux_protocol::{Backup, JoinEnd, Message, Primary, Role, Verdict};
+use pollux_machine::{Machine, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_protocol::{Backup, ClaimResult, JoinFailure, Message, Primary, Role};
 use pollux_replica::{
-    Begun, DiskCompletion, Event, HostTime, Live, Next, Node, Notice, Pacing, PeerId, Ports, Settings,
-    Standby,
+    Active, DiskCompletion, Event, HostIo, HostTime, JoinStart, NextStep, Pacing, PeerId, ReplicaConfig, ReplicaEvent,
+    Replicator, Standby,
 };
 use pollux_types::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,69 +17,68 @@ pub(crate) const G2: Generation = Generation(2);
 /// The other replica.
 pub(crate) const PEER: PeerId = PeerId(7);
 
-/// A machine whose every output is written down beforehand.
+/// A machine whose outputs are scripted.
 #[derive(Default)]
-pub(crate) struct Toy {
+pub(crate) struct FakeMachine {
     pub(crate) icount: u64,
     pub(crate) time: u64,
     pub(crate) outputs: VecDeque<Output>,
-    /// What it says when it reaches an icount.
-    pub(crate) says: BTreeMap<u64, Vec<Output>>,
-    /// What it says at once when a request completes.
-    pub(crate) answers: BTreeMap<RequestId, Vec<Output>>,
-    /// Where it waits for an interrupt, and the timer that it waits for.
+    /// Outputs to produce at each icount.
+    pub(crate) outputs_at: BTreeMap<u64, Vec<Output>>,
+    /// Outputs to produce immediately when each request completes.
+    pub(crate) outputs_on_completion: BTreeMap<RequestId, Vec<Output>>,
+    /// Icount at which the machine becomes idle, and its wake-up time.
     pub(crate) idle: Option<(u64, Option<VirtTime>)>,
     pub(crate) halted: bool,
-    /// Requests made and not answered.
-    pub(crate) asked: Vec<Output>,
+    /// Uncompleted requests.
+    pub(crate) pending: Vec<Output>,
     pub(crate) applied: Vec<(u64, Input)>,
-    /// Pages that a digest has to hash, and how many each call has hashed.
-    pub(crate) dirty: usize,
-    pub(crate) hashed: Vec<usize>,
-    /// Pages that every run writes to.
-    pub(crate) dirties: usize,
+    /// Pages that the next digest must hash. `hash_batches` records how many each call hashed.
+    pub(crate) dirty_pages: usize,
+    pub(crate) hash_batches: Vec<usize>,
+    pub(crate) pages_dirtied_per_run: usize,
     pub(crate) lacks_change_tracking: bool,
 }
 
-impl Toy {
-    fn say(&mut self, output: Output) {
+impl FakeMachine {
+    fn emit(&mut self, output: Output) {
         self.halted |= matches!(output, Output::PowerOff { .. } | Output::Reset);
         if matches!(output, Output::Disk(_) | Output::EntropyWanted { .. }) {
-            self.asked.push(output.clone());
+            self.pending.push(output.clone());
         }
         self.outputs.push_back(output);
     }
 }
 
-impl Machine for Toy {
+impl Machine for FakeMachine {
     fn icount(&self) -> Icount {
         Icount(self.icount)
     }
     fn time(&self) -> VirtTime {
         VirtTime(self.time)
     }
-    fn run(&mut self, until: Icount) -> Stop {
-        self.dirty += self.dirties;
+    fn run(&mut self, until: Icount) -> StopReason {
+        self.dirty_pages += self.pages_dirtied_per_run;
         loop {
             if !self.outputs.is_empty() {
-                return Stop::Output;
+                return StopReason::Output;
             }
             if self.halted {
-                return Stop::Halted;
+                return StopReason::Halted;
             }
             if let Some((at, wake)) = self.idle
                 && self.icount >= at
             {
-                return Stop::Idle { wake };
+                return StopReason::Idle { wake };
             }
             if self.icount >= until.0 {
-                return Stop::Until;
+                return StopReason::Limit;
             }
-            let next = self.says.range(self.icount + 1..).next().map_or(u64::MAX, |(at, _)| *at);
+            let next = self.outputs_at.range(self.icount + 1..).next().map_or(u64::MAX, |(at, _)| *at);
             let idle = self.idle.map_or(u64::MAX, |(at, _)| at);
             self.icount = until.0.min(next).min(idle);
-            for output in self.says.get(&self.icount).cloned().unwrap_or_default() {
-                self.say(output);
+            for output in self.outputs_at.get(&self.icount).cloned().unwrap_or_default() {
+                self.emit(output);
             }
         }
     }
@@ -87,13 +86,13 @@ impl Machine for Toy {
         self.applied.push((self.icount, input.clone()));
         match input {
             Input::DiskDone { request, .. } => {
-                let done = *request;
-                self.asked.retain(|output| !matches!(output, Output::Disk(r) if r.request == done));
-                for output in self.answers.get(request).cloned().unwrap_or_default() {
-                    self.say(output);
+                let completed = *request;
+                self.pending.retain(|output| !matches!(output, Output::Disk(r) if r.request == completed));
+                for output in self.outputs_on_completion.get(request).cloned().unwrap_or_default() {
+                    self.emit(output);
                 }
             }
-            Input::PowerButton => self.say(Output::PowerOff { status: 0 }),
+            Input::PowerButton => self.emit(Output::PowerOff { status: 0 }),
             Input::Clock { time, .. } => {
                 self.time = self.time.max(time.0);
                 if let Some((_, Some(wake))) = self.idle
@@ -108,21 +107,21 @@ impl Machine for Toy {
     fn take_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
-    fn packet_room(&self, _slot: SlotId) -> bool {
+    fn can_receive_packet(&self, _slot: SlotId) -> bool {
         true
     }
-    fn console_room(&self, _console: ConsoleId) -> usize {
+    fn console_capacity(&self, _console: ConsoleId) -> usize {
         usize::MAX
     }
-    fn pending(&self) -> Vec<Output> {
-        self.asked.clone()
+    fn pending_requests(&self) -> Vec<Output> {
+        self.pending.clone()
     }
 
-    fn is_amid(&self) -> bool {
+    fn is_mid_step(&self) -> bool {
         false
     }
 
-    fn restarts(&self) -> u64 {
+    fn reboot_count(&self) -> u64 {
         0
     }
 
@@ -135,15 +134,15 @@ impl Machine for Toy {
     }
 }
 
-impl Replayable for Toy {
-    fn prepare_digest(&mut self, pages_max: usize) -> bool {
-        let portion = self.dirty.min(pages_max);
-        self.dirty -= portion;
-        self.hashed.push(portion);
-        portion < pages_max
+impl Replayable for FakeMachine {
+    fn prepare_digest(&mut self, max_pages: usize) -> bool {
+        let batch = self.dirty_pages.min(max_pages);
+        self.dirty_pages -= batch;
+        self.hash_batches.push(batch);
+        batch < max_pages
     }
     fn digest(&mut self) -> Digest {
-        self.hashed.push(core::mem::take(&mut self.dirty));
+        self.hash_batches.push(core::mem::take(&mut self.dirty_pages));
         Digest { harts: vec![self.icount], ..Digest::default() }
     }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
@@ -151,123 +150,123 @@ impl Replayable for Toy {
     }
 }
 
-/// The tests write its checkpoints by hand, so it has no changes of its own to report.
-impl TrackChanges for Toy {
-    fn note_changes(&mut self) {}
-    fn hold_changes(&mut self) {}
+/// The tests build checkpoints by hand, so the machine reports no changes.
+impl TrackChanges for FakeMachine {
+    fn start_tracking(&mut self) {}
+    fn capture_changes(&mut self) {}
     fn read_changes(&mut self, _pages_max: usize, _out: &mut Vec<u8>) -> bool {
         false
     }
 
-    /// One byte: where it stands then, with nothing asked for.
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        (self.icount, self.asked) = (changes[0].into(), Vec::new());
+    /// `changes` is one byte: the new icount. Pending requests are cleared.
+    fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        (self.icount, self.pending) = (changes[0].into(), Vec::new());
         Ok(())
     }
-    fn go_on_taking(&mut self, _pages_max: usize) -> bool {
+    fn continue_apply_changes(&mut self, _pages_max: usize) -> bool {
         false
     }
 
-    fn forget_changes(&mut self) {}
+    fn stop_tracking(&mut self) {}
 }
 
-/// A world that remembers everything that was done to it.
+/// A host that records every call.
 #[derive(Default)]
-pub(crate) struct World {
+pub(crate) struct FakeHost {
     pub(crate) now: u64,
-    /// Every look at the clock takes this long.
-    pub(crate) look_ns: u64,
+    /// Each clock read advances the time by this many nanoseconds.
+    pub(crate) clock_step_ns: u64,
     pub(crate) events: VecDeque<Event>,
-    /// Once `events` is empty, this happens for ever: so often that a step that wants to hear it all is noticed.
+    /// Returned endlessly once `events` is empty, to detect a step that polls without a limit.
     pub(crate) flood: Option<Event>,
-    pub(crate) flooded: usize,
+    pub(crate) flood_count: usize,
     pub(crate) sent: Vec<Message>,
     pub(crate) released: Vec<Output>,
     pub(crate) submitted: Vec<RequestId>,
     pub(crate) recorded: Vec<Record>,
     pub(crate) claims: Vec<Generation>,
-    pub(crate) joins: Vec<Result<(), JoinEnd>>,
+    pub(crate) joins: Vec<Result<(), JoinFailure>>,
     pub(crate) is_warm: bool,
-    /// It wants the machine as it is whenever that speaks on a console.
-    pub(crate) overhears: bool,
-    /// What safety depends on, in order.
-    pub(crate) acts: Vec<Act>,
+    /// Whether to stop the machine at every console output.
+    pub(crate) stops_on_console_output: bool,
+    /// The safety-relevant calls, in order.
+    pub(crate) calls: Vec<HostCall>,
 }
 
-/// What a driver must carry out in the order in which it is told.
+/// A host call whose order matters for safety.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Act {
-    Hold,
-    Open(Generation),
-    Own(Generation),
+pub(crate) enum HostCall {
+    HoldFences,
+    OpenFences(Generation),
+    AdoptDisks(Generation),
     Claim(Generation),
-    Say,
+    Send,
     Release,
-    Lease(HostTime),
+    SetLease(HostTime),
 }
 
-impl Ports for World {
+impl HostIo for FakeHost {
     fn now(&mut self) -> HostTime {
-        self.now += self.look_ns;
+        self.now += self.clock_step_ns;
         HostTime(self.now)
     }
     fn poll_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front().or_else(|| self.flood.clone());
-        self.flooded += usize::from(self.flood.is_some());
-        assert!(self.flooded < 100_000, "a step listens without end");
+        self.flood_count += usize::from(self.flood.is_some());
+        assert!(self.flood_count < 100_000, "a step polls events without a limit");
         event
     }
     fn send_message(&mut self, to: PeerId, message: Message) {
         assert_eq!(to, PEER);
         self.sent.push(message);
-        self.acts.push(Act::Say);
+        self.calls.push(HostCall::Send);
     }
     fn release(&mut self, output: Output) {
         self.released.push(output);
-        self.acts.push(Act::Release);
+        self.calls.push(HostCall::Release);
     }
     fn submit_disk(&mut self, request: DiskRequest) {
         self.submitted.push(request.request);
     }
     fn claim(&mut self, generation: Generation) {
         self.claims.push(generation);
-        self.acts.push(Act::Claim(generation));
+        self.calls.push(HostCall::Claim(generation));
     }
     fn hold_fences(&mut self) {
-        self.acts.push(Act::Hold);
+        self.calls.push(HostCall::HoldFences);
     }
     fn open_fences(&mut self, generation: Generation) {
-        self.acts.push(Act::Open(generation));
+        self.calls.push(HostCall::OpenFences(generation));
     }
-    fn own_disks(&mut self, generation: Generation) {
-        self.acts.push(Act::Own(generation));
+    fn adopt_disks(&mut self, generation: Generation) {
+        self.calls.push(HostCall::AdoptDisks(generation));
     }
     fn set_lease(&mut self, until: HostTime) {
-        self.acts.push(Act::Lease(until));
+        self.calls.push(HostCall::SetLease(until));
     }
-    fn end_join(&mut self, ended: Result<(), JoinEnd>) {
-        self.joins.push(ended);
+    fn finish_join(&mut self, result: Result<(), JoinFailure>) {
+        self.joins.push(result);
     }
-    fn warms(&mut self, _: u64) -> bool {
+    fn should_execute_warm(&mut self, _: u64) -> bool {
         self.is_warm
     }
-    fn overhear(&mut self, _: ConsoleId, _: &[u8]) -> bool {
-        self.overhears
+    fn on_console_output(&mut self, _: ConsoleId, _: &[u8]) -> bool {
+        self.stops_on_console_output
     }
-    fn announce(&mut self) {}
-    fn record(&mut self, record: &Record, _read: Option<&[u8]>) {
+    fn announce_addresses(&mut self) {}
+    fn record(&mut self, record: &Record, _read_data: Option<&[u8]>) {
         self.recorded.push(record.clone());
     }
-    fn notice(&mut self, _notice: Notice) {}
+    fn report_event(&mut self, _event: ReplicaEvent) {}
 }
 
-impl World {
-    /// Digests in the recording.
+impl FakeHost {
+    /// Returns the number of digests in the recording.
     pub(crate) fn digests(&self) -> usize {
         self.recorded.iter().filter(|record| matches!(record.body, RecordBody::Digest(_))).count()
     }
 
-    /// The records sent to the backup, in order.
+    /// Returns the records sent to the backup, in order.
     pub(crate) fn log(&self) -> Vec<Record> {
         let records = self.sent.iter().filter_map(|message| match message {
             Message::Records { records, .. } => Some(records.clone()),
@@ -277,98 +276,95 @@ impl World {
     }
 }
 
-/// The longest that a toy takes over one portion of a digest.
-pub(crate) fn hashed_at_once_max(node: &mut Node<Toy>) -> usize {
-    node.machine().hashed.iter().copied().max().unwrap_or(0)
+/// Returns the largest number of pages that the machine hashed in one call.
+pub(crate) fn max_hash_batch(replicator: &mut Replicator<FakeMachine>) -> usize {
+    replicator.machine().hash_batches.iter().copied().max().unwrap_or(0)
 }
 
-pub(crate) fn settings() -> Settings {
-    Settings {
-        protocol: pollux_protocol::Settings::default(),
+pub(crate) fn settings() -> ReplicaConfig {
+    ReplicaConfig {
+        protocol: pollux_protocol::ProtocolConfig::default(),
         pacing: Pacing::RealTime,
         disk_modes: Vec::new(),
-        digest_every_ns: 0,
-        digest_every_steps: 0,
+        digest_interval_ns: 0,
+        digest_interval_steps: 0,
     }
 }
 
-pub(crate) fn solo(machine: Toy, settings: Settings) -> Node<Toy> {
+pub(crate) fn solo(machine: FakeMachine, settings: ReplicaConfig) -> Replicator<FakeMachine> {
     let protocol = Primary::new_solo(settings.protocol.clone(), G1, HostTime(0), Lsn(1));
-    Node::Live(Box::new(Live::new(machine, protocol, settings, HostTime(0), Vec::new())))
+    Replicator::Active(Box::new(Active::new(machine, protocol, settings, HostTime(0), Vec::new())))
 }
 
-pub(crate) fn primary(machine: Toy, settings: Settings) -> Node<Toy> {
+pub(crate) fn primary(machine: FakeMachine, settings: ReplicaConfig) -> Replicator<FakeMachine> {
     let protocol = Primary::new_protected(settings.protocol.clone(), G1, HostTime(0), PEER);
-    Node::Live(Box::new(Live::new(machine, protocol, settings, HostTime(0), Vec::new())))
+    Replicator::Active(Box::new(Active::new(machine, protocol, settings, HostTime(0), Vec::new())))
 }
 
-pub(crate) fn standby(machine: Toy) -> Node<Toy> {
+pub(crate) fn standby(machine: FakeMachine) -> Replicator<FakeMachine> {
     let settings = settings();
     let protocol = Backup::new(settings.protocol.clone(), G1, HostTime(0), PEER);
-    Node::Standby(Box::new(Standby::new(machine, protocol, settings)))
+    Replicator::Standby(Box::new(Standby::new(machine, protocol, settings)))
 }
 
-/// A replica that was copied from the running VM, and is no backup yet.
-pub(crate) fn joining(machine: Toy) -> Node<Toy> {
+/// Returns a joining backup.
+pub(crate) fn joining(machine: FakeMachine) -> Replicator<FakeMachine> {
     let settings = settings();
     let protocol = Backup::new_joining(settings.protocol.clone(), G1, HostTime(0), PEER, Lsn(0));
-    Node::Standby(Box::new(Standby::new(machine, protocol, settings)))
+    Replicator::Standby(Box::new(Standby::new(machine, protocol, settings)))
 }
 
-/// A VM that runs alone takes a backup, which keeps up.
-pub(crate) fn take_backup(node: &mut Node<Toy>, world: &mut World) {
-    let wanted_at = HostTime(world.now);
-    while node.begin_join(world, wanted_at) == Begun::Soon {
-        node.step(world);
+/// Adds a backup that keeps up to an unprotected primary.
+pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) {
+    let requested_at = HostTime(host.now);
+    while replicator.begin_join(host, requested_at) == JoinStart::Retry {
+        replicator.step(host);
     }
-    node.joiner_built(HostTime(world.now), PEER);
+    replicator.handle_joining_backup_ready(HostTime(host.now), PEER);
     for _ in 0..1000 {
-        world.now += 100_000;
-        let lsn = world.log().last().map_or(Lsn(0), |record| record.lsn);
-        let (icount, time) = (node.machine().icount(), node.machine().time());
-        let generation = node.report().generation;
+        host.now += 100_000;
+        let lsn = host.log().last().map_or(Lsn(0), |record| record.lsn);
+        let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
+        let generation = replicator.status().generation;
         let ack = Message::Ack { generation, received: lsn, executed: lsn, icount, time, buffered_bytes: 0 };
-        world.events.push_back(Event::Message(PEER, ack));
-        node.step(world);
-        if node.report().state == Role::Primary {
+        host.events.push_back(Event::Message(PEER, ack));
+        replicator.step(host);
+        if replicator.status().state == Role::Primary {
             break;
         }
     }
-    assert_eq!(node.report().state, Role::Primary);
-    assert_eq!(world.joins, [Ok(())], "who looks for backups is told");
+    assert_eq!(replicator.status().state, Role::Primary);
+    assert_eq!(host.joins, [Ok(())], "the host is notified of the join");
 }
 
-/// Steps until the node would wait or has finished.
-pub(crate) fn settle(node: &mut Node<Toy>, world: &mut World) -> Next {
+/// Steps until the replicator waits or finishes.
+pub(crate) fn run_until_blocked(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) -> NextStep {
     for _ in 0..10_000 {
-        match node.step(world) {
-            Next::Again => {}
+        match replicator.step(host) {
+            NextStep::Continue => {}
             next => return next,
         }
     }
-    panic!("the node does not come to rest")
+    panic!("the replicator never blocks")
 }
 
-/// The primary dies, and the arbiter gives this side the VM.
-pub(crate) fn take_over(world: &mut World) {
-    world.events.push_back(Event::LinkLost(PEER));
-    world.events.push_back(Event::Verdict(G2, Verdict::Won));
+/// Queues the loss of the primary and a won claim.
+pub(crate) fn take_over(host: &mut FakeHost) {
+    host.events.push_back(Event::LinkLost(PEER));
+    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
 }
 
-/// A message with these records, numbered from `first`.
+/// Returns a Records message whose LSNs start at `first`.
 pub(crate) fn records(first: u64, released: u64, bodies: &[(u64, RecordBody)]) -> Event {
     let numbered = bodies.iter().zip(first..).map(|((icount, body), lsn)| Record {
         lsn: Lsn(lsn),
         icount: Icount(*icount),
         body: body.clone(),
     });
-    Event::Message(
-        PEER,
-        Message::Records { generation: G1, released: Lsn(released), records: numbered.collect() },
-    )
+    Event::Message(PEER, Message::Records { generation: G1, released: Lsn(released), records: numbered.collect() })
 }
 
-pub(crate) fn said(byte: u8) -> Output {
+pub(crate) fn console_byte(byte: u8) -> Output {
     Output::Console { console: ConsoleId::Uart, bytes: vec![byte] }
 }
 
@@ -376,10 +372,10 @@ pub(crate) fn flush(request: RequestId) -> Output {
     Output::Disk(DiskRequest { slot: 1, request, op: DiskOp::Flush })
 }
 
-pub(crate) fn done(request: RequestId) -> DiskCompletion {
+pub(crate) fn completion(request: RequestId) -> DiskCompletion {
     DiskCompletion { slot: 1, request, status: DiskStatus::Ok, data: Vec::new() }
 }
 
-pub(crate) fn done_record(request: RequestId) -> RecordBody {
+pub(crate) fn completion_record(request: RequestId) -> RecordBody {
     RecordBody::DiskDoneLocal { slot: 1, request, status: DiskStatus::Ok }
 }

@@ -1,35 +1,33 @@
-//! A kernel that has given up, or has gone on after a fault of its own; a guest without its first process, or with a
-//! processor less; and what the kernel itself has said of programs, disks and file systems that failed.
+//! Detects kernel panics and oopses, a missing init, offline CPUs, and failures that the kernel has logged.
 //!
 //! Source: Linux, `kernel/panic.c`, `Documentation/admin-guide/tainted-kernels.rst`, `mm/oom_kill.c`.
 
-use super::{Detector, Finding, Sight};
+use super::{Detector, Finding, GuestState};
 use crate::kernel::Kernel;
 use crate::log::Line;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// `panic_cpu` of a kernel that is well.
+/// The value of `panic_cpu` if there was no panic.
 const NO_CPU: u64 = 0xffff_ffff;
 /// `TAINT_DIE`: there was an oops or a bug.
 const TAINT_DIE: u64 = 1 << 7;
-/// How such a line of the log begins, or goes on behind the CPU.
-const LAST_WORDS: [&str; 5] = ["Kernel panic", "Oops", "BUG:", "Unable to handle kernel", "kernel BUG at"];
-/// Lines that are shown.
-const LINES_MAX: usize = 4;
-/// What was said longer ago is history, nanoseconds.
+/// Text that identifies the log lines of a crash.
+const CRASH_PATTERNS: [&str; 5] = ["Kernel panic", "Oops", "BUG:", "Unable to handle kernel", "kernel BUG at"];
+const MAX_LINES: usize = 4;
+/// Older log lines are ignored.
 const RECENT_NS: u64 = 600_000_000_000;
-/// What the kernel says of others: a word, a part of its line, and what that means.
-const SAID: [(&str, &str, &str); 8] = [
-    ("out-of-memory", "ut of memory: Killed process", "a process was killed, for there was no memory left"),
+/// Each entry has a finding's kind, the text to search for in the log, and the message.
+const LOG_PATTERNS: [(&str, &str, &str); 8] = [
+    ("out-of-memory", "ut of memory: Killed process", "the OOM killer has killed a process"),
     ("program-fault", "unhandled signal", "a program has crashed"),
-    ("file-system", "EXT4-fs error", "a file system is damaged"),
-    ("file-system", "XFS (", "a file system is damaged"),
-    ("file-system", "BTRFS error", "a file system is damaged"),
-    ("file-system", "Remounting filesystem read-only", "a file system takes no writes any more"),
-    ("disk", "I/O error, dev ", "a disk fails"),
-    ("disk", "Buffer I/O error on", "a disk fails"),
+    ("file-system", "EXT4-fs error", "a file system is corrupt"),
+    ("file-system", "XFS (", "a file system is corrupt"),
+    ("file-system", "BTRFS error", "a file system is corrupt"),
+    ("file-system", "Remounting filesystem read-only", "a file system was remounted read-only"),
+    ("disk", "I/O error, dev ", "a disk reports I/O errors"),
+    ("disk", "Buffer I/O error on", "a disk reports I/O errors"),
 ];
 
 pub(super) struct Crash;
@@ -39,50 +37,50 @@ impl Detector for Crash {
         "crash"
     }
 
-    fn look(&self, sight: &Sight<'_>, found: &mut Vec<Finding>) {
-        let kernel = sight.kernel;
+    fn detect(&self, sample: &GuestState<'_>, found: &mut Vec<Finding>) {
+        let kernel = sample.kernel;
         let word = |name| kernel.symbol(name).and_then(|at| kernel.word(at));
         let has_panicked = word("panic_cpu").is_some_and(|cpu| cpu & NO_CPU != NO_CPU);
         if has_panicked {
-            let what = "the kernel has panicked: nothing runs any more";
-            found.push(Finding::of("panic", what).by(last_words(kernel)).closer("dmesg"));
+            let what = "the kernel has panicked";
+            found.push(Finding::new("panic", what).with_evidence(crash_lines(kernel)).next_step("dmesg"));
         } else if word("tainted_mask").is_some_and(|mask| mask & TAINT_DIE != 0) {
-            let what = "the kernel has gone on after a fault of its own (oops): restart the guest soon";
-            found.push(Finding::of("oops", what).by(last_words(kernel)).closer("dmesg"));
+            let what = "the kernel has had an oops; restart the guest soon";
+            found.push(Finding::new("oops", what).with_evidence(crash_lines(kernel)).next_step("dmesg"));
         }
-        let init = sight.leaders().iter().find(|task| task.num("tgid") == Some(1));
+        let init = sample.leaders().iter().find(|task| task.num("tgid") == Some(1));
         if init.is_none_or(|init| init.num("exit_state").is_some_and(|state| state != 0)) {
-            found.push(Finding::of("no-init", "the guest's first process has ended"));
+            found.push(Finding::new("no-init", "the init process has exited"));
         }
         let masks = word("__cpu_present_mask").zip(word("__cpu_online_mask"));
-        // A kernel that panics turns all others off.
-        let off =
-            masks.filter(|_| sight.is_up() && !has_panicked).map_or(0, |(present, online)| present & !online);
+        // A panic stops all other CPUs.
+        let off = masks.filter(|_| sample.is_up() && !has_panicked).map_or(0, |(present, online)| present & !online);
         for cpu in (0..u64::BITS).filter(|cpu| off >> cpu & 1 != 0) {
-            let what = format!("processor {cpu} is turned off");
-            found.push(Finding::of("processor-off", what).about(cpu.into()));
+            let what = format!("CPU {cpu} is offline");
+            found.push(Finding::new("cpu-offline", what).with_subject(cpu.into()));
         }
-        said(kernel, found);
+        find_logged_errors(kernel, found);
     }
 }
 
-/// What the kernel has said lately; of each kind the newest alone.
-fn said(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
+/// Reports the newest recent log line of each kind.
+fn find_logged_errors(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
     let now = kernel.clocks("clock").into_iter().max().unwrap_or(0);
     let log = kernel.log();
     let is_recent = |line: &&Line| line.time_ns.saturating_add(RECENT_NS) > now;
-    for (index, (kind, part, what)) in SAID.iter().enumerate() {
-        let is_meant = |line: &&Line| line.text.contains(part) && (*part != "XFS (" || line.level < 3);
-        let is_known = SAID[..index].iter().any(|(other, ..)| other == kind)
+    for (index, (kind, pattern, what)) in LOG_PATTERNS.iter().enumerate() {
+        let matches_pattern = |line: &&Line| line.text.contains(pattern) && (*pattern != "XFS (" || line.level < 3);
+        let is_known = LOG_PATTERNS[..index].iter().any(|(other, ..)| other == kind)
             && found.iter().any(|finding| finding.kind == *kind);
-        if let Some(line) = log.iter().rev().filter(is_recent).find(is_meant).filter(|_| !is_known) {
-            let said = Finding::of(kind, *what).by(alloc::vec![line.text.clone()]).about(line.seq);
-            found.push(said.closer("dmesg"));
+        if let Some(line) = log.iter().rev().filter(is_recent).find(matches_pattern).filter(|_| !is_known) {
+            let finding =
+                Finding::new(kind, *what).with_evidence(alloc::vec![line.text.clone()]).with_subject(line.seq);
+            found.push(finding.next_step("dmesg"));
         }
     }
 }
 
-fn last_words(kernel: &Kernel<'_>) -> Vec<String> {
+fn crash_lines(kernel: &Kernel<'_>) -> Vec<String> {
     let lines = kernel.log().into_iter().map(|line| line.text);
-    lines.filter(|text| LAST_WORDS.iter().any(|word| text.contains(word))).take(LINES_MAX).collect()
+    lines.filter(|text| CRASH_PATTERNS.iter().any(|word| text.contains(word))).take(MAX_LINES).collect()
 }

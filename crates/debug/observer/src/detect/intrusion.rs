@@ -1,19 +1,17 @@
-//! A kernel that somebody has changed so that it does not show all: what is on one of its lists and not on another, and
-//! system calls that lead out of it.
+//! Detects kernel rootkits: hidden processes and modules, hooked syscalls, and forged credentials.
 
-use super::{Detector, Finding, Sight, hooks};
+use super::{Detector, Finding, GuestState, hooks};
 use crate::kernel::Kernel;
 use crate::record::Record;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 
-/// System calls that are looked at.
-const CALLS_MAX: u64 = 1024;
-/// Nodes of the tree of process numbers: more than four million processes have.
-const NODES_MAX: usize = 1 << 17;
-/// What marks a pointer to a node in a tree's slot (`include/linux/xarray.h`).
-const NODE_MARK: u64 = 2;
+const MAX_SYSCALLS: u64 = 1024;
+/// The limit for the PID tree; enough for over four million processes.
+const MAX_NODES: usize = 1 << 17;
+/// The tag of an internal node pointer in an XArray (`include/linux/xarray.h`).
+const NODE_TAG: u64 = 2;
 
 pub(super) struct Intrusion;
 
@@ -22,135 +20,129 @@ impl Detector for Intrusion {
         "intrusion"
     }
 
-    fn look(&self, sight: &Sight<'_>, found: &mut Vec<Finding>) {
-        calls(sight.kernel, found);
-        hidden_processes(sight, found);
-        hidden_modules(sight, found);
-        hooks::find(sight, found);
-        credentials(sight, found);
+    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>) {
+        hooked_syscalls(state.kernel, found);
+        hidden_processes(state, found);
+        hidden_modules(state, found);
+        hooks::find(state, found);
+        credentials(state, found);
     }
 }
 
-/// Every system call is a function of the kernel's.
-fn calls(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
+/// Reports entries of the syscall table that point outside the kernel's text.
+fn hooked_syscalls(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
     let Some(table) = kernel.symbol("sys_call_table") else { return };
     let bytes = kernel.symbol_at(table).map_or(0, |(.., size)| size);
-    // What stands behind the table belongs to its symbol, too: it ends where nothing is that could be called.
-    let entry = |call| kernel.word(table.wrapping_add(call * 8)).filter(|to| kernel.word(*to & !7).is_some());
-    let entries = (0..(bytes / 8).min(CALLS_MAX)).map_while(|call| Some((call, entry(call)?)));
-    for (call, to) in entries.filter(|(_, to)| !kernel.is_text(*to)) {
-        let found_so = Finding::of("system-call", format!("system call {call} leads out of the kernel"));
+    // The symbol's size includes padding, so the table ends at the first entry that is not a mapped address.
+    let entry =
+        |syscall| kernel.word(table.wrapping_add(syscall * 8)).filter(|handler| kernel.word(*handler & !7).is_some());
+    let entries = (0..(bytes / 8).min(MAX_SYSCALLS)).map_while(|syscall| Some((syscall, entry(syscall)?)));
+    for (syscall, handler) in entries.filter(|(_, handler)| !kernel.is_text(*handler)) {
+        let finding = Finding::new("syscall-hook", format!("syscall {syscall} is redirected outside the kernel"));
         found.push(
-            found_so
-                .by(alloc::vec![kernel.name_of(to)])
-                .about(call)
-                .closer(who_wrote(table.wrapping_add(call * 8))),
+            finding
+                .with_evidence(alloc::vec![kernel.symbolize(handler)])
+                .with_subject(syscall)
+                .next_step(last_write_hint(table.wrapping_add(syscall * 8))),
         );
     }
 }
 
-/// The question that names who wrote a word: no detector can say that by one look.
-pub(super) fn who_wrote(addr: u64) -> alloc::string::String {
+/// Returns the command that finds the last write to `addr` in a recording.
+pub(super) fn last_write_hint(addr: u64) -> alloc::string::String {
     format!("in a recording: pollux debug last-write RECORDING {addr:#x}")
 }
 
-/// Who has a process number is on the list of processes, which `ps` and the scheduler's statistics go by.
-fn hidden_processes(sight: &Sight<'_>, found: &mut Vec<Finding>) {
-    let kernel = sight.kernel;
-    let listed: BTreeSet<u64> = sight.leaders().iter().map(|task| task.addr).collect();
-    let is_leader =
-        |task: &Record<'_>| task.num("pid") == task.num("tgid") && task.num("exit_state") == Some(0);
-    for task in numbered(kernel).iter().filter(|task| is_leader(task) && !listed.contains(&task.addr)) {
-        let what = format!("process {} is hidden: it runs and is on no list", kernel.comm(task));
+/// Reports processes that have a PID but are missing from the task list.
+fn hidden_processes(state: &GuestState<'_>, found: &mut Vec<Finding>) {
+    let kernel = state.kernel;
+    let listed: BTreeSet<u64> = state.leaders().iter().map(|task| task.addr).collect();
+    let is_leader = |task: &Record<'_>| task.num("pid") == task.num("tgid") && task.num("exit_state") == Some(0);
+    for task in tasks_by_pid(kernel).iter().filter(|task| is_leader(task) && !listed.contains(&task.addr)) {
+        let what = format!("process {} is hidden from the task list", kernel.comm(task));
         let evidence = alloc::vec![format!("task_struct at {:#x}", task.addr)];
         let neighbour = task.num("tasks.prev").unwrap_or(0);
         found.push(
-            Finding::of("hidden-process", what)
-                .by(evidence)
-                .process(task.num("tgid"))
-                .closer(who_wrote(neighbour)),
+            Finding::new("hidden-process", what)
+                .with_evidence(evidence)
+                .with_process(task.num("tgid"))
+                .next_step(last_write_hint(neighbour)),
         );
     }
 }
 
-/// A user's rights are what its calls made them: their owner is counted as one of that user's processes, and nobody goes by the
-/// kernel's own.
-fn credentials(sight: &Sight<'_>, found: &mut Vec<Finding>) {
-    let kernel = sight.kernel;
-    for task in sight.leaders().iter().filter(|task| task.num("mm").is_some_and(|mm| mm != 0)) {
+/// Reports user processes that use `init_cred`, or whose UID differs from that of their `user_struct`.
+fn credentials(state: &GuestState<'_>, found: &mut Vec<Finding>) {
+    let kernel = state.kernel;
+    for task in state.leaders().iter().filter(|task| task.num("mm").is_some_and(|mm| mm != 0)) {
         let Some(cred) = task.follow("real_cred", "cred") else { continue };
         let owner = cred.num("user").and_then(|user| kernel.num_at("user_struct", user, "uid"));
-        let is_kernels = kernel.symbol("init_cred") == Some(cred.addr);
+        let is_init_cred = kernel.symbol("init_cred") == Some(cred.addr);
         let is_forged = owner.zip(cred.num("uid")).is_some_and(|(owner, uid)| owner != uid);
-        if is_kernels || is_forged {
+        if is_init_cred || is_forged {
             let evidence = match owner {
-                _ if is_kernels => "it has the kernel's own rights".into(),
+                _ if is_init_cred => "it uses the kernel's initial credentials".into(),
                 owner => format!(
-                    "it is user {}, and belongs to user {}",
+                    "its UID is {}, but it is accounted to UID {}",
                     cred.num("uid").unwrap_or(0),
                     owner.unwrap_or(0)
                 ),
             };
-            let what = format!("{} has rights that no call has given it", kernel.comm(task));
+            let what = format!("{} has forged credentials", kernel.comm(task));
             found.push(
-                Finding::of("forged-rights", what)
-                    .by(alloc::vec![evidence])
-                    .process(task.num("tgid"))
-                    .closer(who_wrote(cred.addr_of("uid").unwrap_or(cred.addr))),
+                Finding::new("forged-credentials", what)
+                    .with_evidence(alloc::vec![evidence])
+                    .with_process(task.num("tgid"))
+                    .next_step(last_write_hint(cred.addr_of("uid").unwrap_or(cred.addr))),
             );
         }
     }
 }
 
-/// Every task that has a number in the first PID namespace.
-fn numbered<'k>(kernel: &'k Kernel<'k>) -> Vec<Record<'k>> {
-    let root =
-        kernel.symbol("init_pid_ns").and_then(|at| kernel.num_at("pid_namespace", at, "idr.idr_rt.xa_head"));
-    let link = kernel.place("task_struct", "pid_links").map(|place| u64::from(place.offset));
+/// Returns every task with a PID in the initial namespace.
+fn tasks_by_pid<'k>(kernel: &'k Kernel<'k>) -> Vec<Record<'k>> {
+    let root = kernel.symbol("init_pid_ns").and_then(|at| kernel.num_at("pid_namespace", at, "idr.idr_rt.xa_head"));
+    let link = kernel.field("task_struct", "pid_links").map(|place| u64::from(place.offset));
     let (Some(root), Some(link)) = (root, link) else { return Vec::new() };
-    let (mut left, mut seen, mut found) = (alloc::vec![root], BTreeSet::new(), Vec::new());
-    while let Some(entry) = left.pop() {
-        if entry == 0 || !seen.insert(entry) || seen.len() > NODES_MAX {
+    let (mut pending, mut seen, mut found) = (alloc::vec![root], BTreeSet::new(), Vec::new());
+    while let Some(entry) = pending.pop() {
+        if entry == 0 || !seen.insert(entry) || seen.len() > MAX_NODES {
             continue;
         }
-        if entry & 3 == NODE_MARK {
-            let node = kernel.record("xa_node", entry - NODE_MARK);
-            left.extend(
-                node.iter()
-                    .flat_map(|node| (0..node.count("slots")).filter_map(|slot| node.nth("slots", slot))),
+        if entry & 3 == NODE_TAG {
+            let node = kernel.record("xa_node", entry - NODE_TAG);
+            pending.extend(
+                node.iter().flat_map(|node| (0..node.count("slots")).filter_map(|slot| node.nth("slots", slot))),
             );
         } else {
-            // The first of its lists is that of the one task that has it as its own.
-            let first =
-                kernel.record("pid", entry).and_then(|pid| pid.nth("tasks", 0)).filter(|first| *first != 0);
+            // `tasks[PIDTYPE_PID]` holds the task that owns this PID.
+            let first = kernel.record("pid", entry).and_then(|pid| pid.nth("tasks", 0)).filter(|first| *first != 0);
             found.extend(first.and_then(|first| kernel.record("task_struct", first.wrapping_sub(link))));
         }
     }
     found
 }
 
-/// What `/sys/module` has is on the list of modules, which `lsmod` shows.
-fn hidden_modules(sight: &Sight<'_>, found: &mut Vec<Finding>) {
-    let kernel = sight.kernel;
-    let listed: BTreeSet<u64> = sight.modules().iter().map(|module| module.addr).collect();
-    let set =
-        kernel.symbol("module_kset").and_then(|at| kernel.word(at)).and_then(|at| kernel.record("kset", at));
-    let objects = set.and_then(|set| set.addr_of("list")).map(|head| kernel.ring(head, "kobject", "entry"));
+/// Reports modules that are in `/sys/module` but missing from the module list.
+fn hidden_modules(state: &GuestState<'_>, found: &mut Vec<Finding>) {
+    let kernel = state.kernel;
+    let listed: BTreeSet<u64> = state.modules().iter().map(|module| module.addr).collect();
+    let set = kernel.symbol("module_kset").and_then(|at| kernel.word(at)).and_then(|at| kernel.record("kset", at));
+    let objects = set.and_then(|set| set.addr_of("list")).map(|head| kernel.list(head, "kobject", "entry"));
     for object in objects.unwrap_or_default() {
-        // The kernel's built-in ones have no module.
-        let module =
-            kernel.num_at("module_kobject", object, "mod").filter(|at| *at != 0 && !listed.contains(at));
+        // Built-in modules have no `struct module`.
+        let module = kernel.num_at("module_kobject", object, "mod").filter(|at| *at != 0 && !listed.contains(at));
         let Some(module) = module.and_then(|at| kernel.record("module", at)) else { continue };
-        // One that comes or goes is on one list before the other.
+        // A module that is being loaded or unloaded is briefly on only one list.
         if module.num("state") != Some(0) {
             continue;
         }
         let name = module.text("name").unwrap_or_default();
         let evidence = alloc::vec![format!("module at {:#x}", module.addr)];
         found.push(
-            Finding::of("hidden-module", format!("module {name} is hidden: it is loaded and not listed"))
-                .by(evidence)
-                .about(module.addr),
+            Finding::new("hidden-module", format!("module {name} is hidden from the module list"))
+                .with_evidence(evidence)
+                .with_subject(module.addr),
         );
     }
 }

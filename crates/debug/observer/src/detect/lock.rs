@@ -1,56 +1,53 @@
-//! Who has the lock that a task of the kernel waits for.
+//! Finds the owner of the kernel lock that a task waits for.
 //!
-//! Who waits for a mutex or a semaphore stands in its list by an entry on its own stack, which names the task. So the stack
-//! is searched for the task's address, and the entry's list leads to the lock. Source: Linux, `kernel/locking/mutex.c`,
-//! `kernel/locking/rwsem.c`.
+//! A task that waits for a mutex or rw-semaphore has a waiter entry on its stack, which points to the task.
+//! The stack is searched for that pointer, and the entry's list leads to the lock.
+//!
+//! Source: Linux, `kernel/locking/mutex.c`, `kernel/locking/rwsem.c`.
 
-use super::Sight;
+use super::GuestState;
 use crate::record::Record;
 use alloc::vec::Vec;
 
-/// The largest stack.
-const STACK_BYTES_MAX: u64 = 64 << 10;
-/// Who waits for one lock, at most.
-const WAITERS_MAX: usize = 1024;
-/// Bits below an owner's address, which say more of the lock.
+const MAX_STACK_BYTES: u64 = 64 << 10;
+const MAX_WAITERS: usize = 1024;
+/// The flag bits in a lock's `owner` field.
 const OWNER_FLAGS: u64 = 7;
-/// `RWSEM_READER_OWNED`: the owner was the last of several readers.
-const READERS: u64 = 1;
+/// `RWSEM_READER_OWNED`: `owner` is only the most recent reader.
+const READER_OWNED: u64 = 1;
 
-/// The task that has the lock, if this one waits for one that has an owner.
-pub(super) fn owner<'k>(sight: &Sight<'k>, task: &Record<'_>) -> Option<Record<'k>> {
-    let kernel = sight.kernel;
+/// Returns the owner of the lock that `task` waits for, if it has one.
+pub(super) fn owner<'k>(state: &GuestState<'k>, task: &Record<'_>) -> Option<Record<'k>> {
+    let kernel = state.kernel;
     let sp = task.num("thread.sp")?;
     let top = kernel.stack_top(task)?;
-    let mut stack = alloc::vec![0; top.checked_sub(sp).filter(|len| *len <= STACK_BYTES_MAX)? as usize];
+    let mut stack = alloc::vec![0; top.checked_sub(sp).filter(|len| *len <= MAX_STACK_BYTES)? as usize];
     if !kernel.read(sp, &mut stack) {
         return None;
     }
-    let words: Vec<u64> = stack
-        .chunks_exact(8)
-        .map(|word| word.first_chunk().map_or(0, |word| u64::from_le_bytes(*word)))
-        .collect();
-    let named = (0u64..).step_by(8).zip(&words).filter(|(_, word)| **word == task.addr);
-    named.filter_map(|(offset, _)| owner_by(sight, sp + offset)).next()
+    let words: Vec<u64> =
+        stack.chunks_exact(8).map(|word| word.first_chunk().map_or(0, |word| u64::from_le_bytes(*word))).collect();
+    let candidates = (0u64..).step_by(8).zip(&words).filter(|(_, word)| **word == task.addr);
+    candidates.filter_map(|(offset, _)| owner_from_waiter(state, sp + offset)).next()
 }
 
-/// By the place where an entry names its task.
-fn owner_by<'k>(sight: &Sight<'k>, names: u64) -> Option<Record<'k>> {
-    let kernel = sight.kernel;
+/// `task_field` is the address of the `task` field of a possible waiter entry.
+fn owner_from_waiter<'k>(state: &GuestState<'k>, task_field: u64) -> Option<Record<'k>> {
+    let kernel = state.kernel;
     for (entry, lock) in [("mutex_waiter", "mutex"), ("rwsem_waiter", "rw_semaphore")] {
-        let place = |of, path| kernel.place(of, path).map(|place| u64::from(place.offset));
-        let (Some(task), Some(list)) = (place(entry, "task"), place(lock, "wait_list")) else { continue };
-        let own = names.wrapping_sub(task);
-        let mut node = kernel.word(own)?;
-        for _ in 0..WAITERS_MAX {
-            if node == own {
+        let offset_of = |of, path| kernel.field(of, path).map(|offset_of| u64::from(offset_of.offset));
+        let (Some(task), Some(list)) = (offset_of(entry, "task"), offset_of(lock, "wait_list")) else { continue };
+        let waiter = task_field.wrapping_sub(task);
+        let mut node = kernel.word(waiter)?;
+        for _ in 0..MAX_WAITERS {
+            if node == waiter {
                 break;
             }
-            // The one on the list that is no entry is in the lock.
+            // One node of the list is the head inside the lock.
             let found = kernel.num_at(lock, node.wrapping_sub(list), "owner");
-            let has = found.filter(|owner| lock == "mutex" || owner & READERS == 0);
-            let has = has.map(|owner| owner & !OWNER_FLAGS).filter(|owner| sight.tasks().contains(owner));
-            if let Some(task) = has.filter(|owner| Some(*owner) != kernel.word(names)) {
+            let holder = found.filter(|owner| lock == "mutex" || owner & READER_OWNED == 0);
+            let holder = holder.map(|owner| owner & !OWNER_FLAGS).filter(|owner| state.tasks().contains(owner));
+            if let Some(task) = holder.filter(|owner| Some(*owner) != kernel.word(task_field)) {
                 return kernel.record("task_struct", task);
             }
             node = kernel.word(node)?;

@@ -1,85 +1,83 @@
-//! Detectors: what is wrong in a guest, found by looking at one instant of it, or at several ([`watch`]).
+//! Detectors that find faults in a guest at one instant. [`watch`] compares several instants.
 //!
-//! One file each, behind one trait. A detector says what it has seen; it changes nothing, and what it has seen can be
-//! looked at again in a recording at the same icount.
+//! Detectors only read, so a finding can be reproduced from a recording at the same icount.
 
 mod crash;
 mod deadlock;
 mod files;
+mod guest_state;
 mod hang;
 mod hooks;
 mod intrusion;
 mod lock;
 mod performance;
 mod program;
-mod sight;
 pub mod watch;
 
 use crate::kernel::Kernel;
 use alloc::string::String;
 use alloc::vec::Vec;
+pub(crate) use guest_state::GuestState;
 use serde::Serialize;
-pub(crate) use sight::Sight;
 
-/// How sure it is that something is wrong.
+/// How likely a finding is to be a real fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Confidence {
-    /// Nothing that is well looks so.
+    /// A healthy system never has this symptom.
     #[default]
     Certain,
-    /// Few things that are well do.
+    /// A healthy system rarely has this symptom.
     Likely,
 }
 
-/// The detectors, and the kinds of findings, with blanks between them: what people choose findings by.
+/// The names of all detectors and finding kinds, separated by spaces.
 pub const NAMES: &str = "crash hang intrusion performance \
-    changed-kernel deadlock deleted-program disk disk-pressure file-system forged-rights full-backlog growing \
-    hidden-module hidden-process hung-task injected-code major-faults memory-pressure no-init no-processor \
-    oops out-of-memory packet-hook panic preload probe processor-off program-fault raised-rights reclaim \
-    refused-connections remote-shell restart-loop root-program service-gone slow-answers starved \
-    strange-library stuck-processor system-call traced-function traced-process unanswered";
+    changed-kernel deadlock deleted-program disk disk-pressure file-system forged-credentials full-backlog memory-growth \
+    hidden-module hidden-process hung-task injected-code major-faults memory-pressure no-init cpu-starvation \
+    oops out-of-memory packet-hook panic preload probe cpu-offline program-fault privilege-escalation reclaim \
+    refused-connections remote-shell restart-loop setuid-root service-gone slow-responses starved \
+    untrusted-library stuck-cpu syscall-hook traced-function traced-process unread-requests";
 
-/// What was found.
+/// A fault that a detector has found.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Finding {
-    /// Who found it: `crash`, `hang`, `intrusion`, `performance`.
+    /// `crash`, `hang`, `intrusion` or `performance`.
     pub detector: &'static str,
-    /// What it is, in a word for programs: `hung-task`.
+    /// A stable identifier, such as `hung-task`.
     pub kind: &'static str,
-    /// What is wrong, in a sentence.
-    pub what: String,
-    /// What it is seen by: lines of the log, functions of a stack, addresses.
+    /// A description for the user.
+    pub message: String,
+    /// Supporting log lines, stack frames or addresses.
     pub evidence: Vec<String>,
-    /// The process that it is about, if it is about one.
+    /// The affected process, if any.
     pub pid: Option<u32>,
-    /// The instant that was looked at.
+    /// The instant of the observation.
     pub icount: u64,
-    /// How sure that is.
     pub confidence: Confidence,
-    /// What shows more: a view of `pollux observe`, or a question to a recording.
-    pub closer: Option<String>,
-    /// What it is about: with the kind it is the same at another instant.
+    /// A `pollux observe` view or `pollux debug` command that shows more.
+    pub next_step: Option<String>,
+    /// Together with `kind`, identifies the same finding at different instants.
     #[serde(skip)]
     pub subject: u64,
 }
 
 impl Finding {
-    fn of(kind: &'static str, what: impl Into<String>) -> Self {
-        debug_assert!(NAMES.split(' ').any(|name| name == kind), "{kind} is not among the names");
-        Self { kind, what: what.into(), ..Self::default() }
+    fn new(kind: &'static str, message: impl Into<String>) -> Self {
+        debug_assert!(NAMES.split(' ').any(|name| name == kind), "{kind} is missing from NAMES");
+        Self { kind, message: message.into(), ..Self::default() }
     }
 
-    fn by(self, evidence: Vec<String>) -> Self {
+    fn with_evidence(self, evidence: Vec<String>) -> Self {
         Self { evidence, ..self }
     }
 
-    fn process(self, pid: Option<u64>) -> Self {
+    fn with_process(self, pid: Option<u64>) -> Self {
         let subject = pid.unwrap_or(self.subject);
         Self { pid: pid.map(|pid| pid as u32), subject, ..self }
     }
 
-    fn about(self, subject: u64) -> Self {
+    fn with_subject(self, subject: u64) -> Self {
         Self { subject, ..self }
     }
 
@@ -87,19 +85,17 @@ impl Finding {
         Self { confidence: Confidence::Likely, ..self }
     }
 
-    fn closer(self, closer: impl Into<String>) -> Self {
-        Self { closer: Some(closer.into()), ..self }
+    fn next_step(self, next_step: impl Into<String>) -> Self {
+        Self { next_step: Some(next_step.into()), ..self }
     }
 }
 
-/// From when on something is wrong.
+/// The limits above which a detector reports a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Thresholds {
-    /// Nanoseconds that a task may sleep so that nothing can wake it but what it waits for; that one may wait for a
-    /// processor; and that a request may wait to be read.
+    /// How long a task may sleep uninterruptibly or wait for a CPU, and a request may stay unread.
     pub hung_ns: u64,
-    /// Percent of ten seconds in which every task that had work waited for memory or disks; and in which one that serves
-    /// others waited for a processor.
+    /// The percentage of the last ten seconds that tasks may stall on memory, I/O or CPU.
     pub pressure: u32,
 }
 
@@ -109,38 +105,36 @@ impl Default for Thresholds {
     }
 }
 
-/// Finds one kind of fault.
+/// Finds one class of faults.
 trait Detector {
-    /// Its name in a finding.
     fn name(&self) -> &'static str;
-    /// Looks.
-    fn look(&self, sight: &Sight<'_>, found: &mut Vec<Finding>);
+    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>);
 }
 
-/// Those that look at little.
-const QUICK: [&dyn Detector; 5] =
+/// Detectors that read little memory.
+const CHEAP: [&dyn Detector; 5] =
     [&crash::Crash, &hang::Hang, &intrusion::Intrusion, &program::Programs, &performance::Performance];
-/// Those that look at much, for what does not come and go.
-const THOROUGH: [&dyn Detector; 1] = [&files::Files];
+/// Detectors that read much memory, for conditions that persist.
+const EXPENSIVE: [&dyn Detector; 1] = [&files::Files];
 
-fn find(detectors: &[&dyn Detector], sight: &Sight<'_>) -> Vec<Finding> {
+fn run_detectors(detectors: &[&dyn Detector], state: &GuestState<'_>) -> Vec<Finding> {
     let mut all = Vec::new();
     for detector in detectors {
         let mut found = Vec::new();
-        detector.look(sight, &mut found);
-        let icount = sight.kernel.icount().0;
+        detector.detect(state, &mut found);
+        let icount = state.kernel.icount().0;
         all.extend(found.into_iter().map(|finding| Finding { detector: detector.name(), icount, ..finding }));
     }
     all
 }
 
 impl Kernel<'_> {
-    /// What every detector finds at this instant.
+    /// Runs all detectors on this instant.
     #[must_use]
     pub fn check(&self, thresholds: &Thresholds) -> Vec<Finding> {
-        let sight = Sight::new(self, thresholds);
-        let mut all = find(&QUICK, &sight);
-        all.extend(find(&THOROUGH, &sight));
+        let state = GuestState::new(self, thresholds);
+        let mut all = run_detectors(&CHEAP, &state);
+        all.extend(run_detectors(&EXPENSIVE, &state));
         all
     }
 }

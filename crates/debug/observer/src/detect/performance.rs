@@ -1,8 +1,8 @@
-//! A guest that gets nothing done, for it waits for memory or disks.
+//! Detects sustained memory and I/O pressure.
 //!
 //! Source: Linux, `Documentation/accounting/psi.rst`.
 
-use super::{Detector, Finding, Sight};
+use super::{Detector, Finding, GuestState};
 use alloc::format;
 use alloc::vec::Vec;
 
@@ -13,16 +13,16 @@ impl Detector for Performance {
         "performance"
     }
 
-    fn look(&self, sight: &Sight<'_>, found: &mut Vec<Finding>) {
-        let system = sight.kernel.system();
+    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>) {
+        let system = state.kernel.system();
         let kinds = [("memory-pressure", "memory", system.memory), ("disk-pressure", "disks", system.io)];
-        for (kind, what, pressure) in kinds {
-            let least = f64::from(sight.thresholds.pressure);
-            let Some(pressure) = pressure.filter(|now| now.full[0] >= least) else { continue };
+        for (kind, resource, pressure) in kinds {
+            let threshold = f64::from(state.thresholds.pressure);
+            let Some(pressure) = pressure.filter(|now| now.full[0] >= threshold) else { continue };
             let [ten, sixty, all] = pressure.full;
-            let what = format!("all work has waited for {what} in {ten:.0} % of the last 10 s");
+            let resource = format!("all tasks stalled on {resource} for {ten:.0}% of the last 10 s");
             let evidence = alloc::vec![format!("pressure {ten:.2} {sixty:.2} {all:.2}")];
-            found.push(Finding::of(kind, what).by(evidence).closer("top"));
+            found.push(Finding::new(kind, resource).with_evidence(evidence).next_step("top"));
         }
     }
 }

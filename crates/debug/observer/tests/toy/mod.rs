@@ -1,19 +1,18 @@
-//! A kernel of a few pages: what an observer follows in a real one, and nothing else. Its types are described here, so
-//! that their offsets are nobody else's.
+//! A minimal kernel image for tests. It has its own BTF, with offsets that differ from any real kernel's.
 
 use pollux_observer::btf::Btf;
-use pollux_observer::{Look, Registers};
+use pollux_observer::{MemoryView, Registers};
 use pollux_types::Icount;
 use std::ops::Range;
 
 const RAM: u64 = 0x8000_0000;
-/// Where the kernel sees it.
+/// The kernel's virtual address of RAM.
 const KERNEL: u64 = 0xffff_ffff_8000_0000;
 const BYTES: usize = 1 << 20;
 const PAGE: usize = 4096;
 const ROOT: usize = PAGE;
 
-/// Structures: name, then each field and its type, one behind the other.
+/// Each structure's name, and its fields with their types.
 const TYPES: &[(&str, &str)] = &[
     ("list_head", "next u64 prev u64"),
     ("hlist_node", "next u64 pprev u64"),
@@ -22,10 +21,7 @@ const TYPES: &[(&str, &str)] = &[
     ("maple_tree", "lock u64 ma_root u64"),
     ("maple_range_64", "parent u64 pivot u64*15 slot u64*16"),
     ("maple_arange_64", "parent u64 pivot u64*9 slot u64*10"),
-    (
-        "vm_area_struct",
-        "vm_start u64 vm_end u64 vm_flags u64 vm_pgoff u64 vm_file u64 vm_ops u64 vm_private_data u64",
-    ),
+    ("vm_area_struct", "vm_start u64 vm_end u64 vm_flags u64 vm_pgoff u64 vm_file u64 vm_ops u64 vm_private_data u64"),
     ("vm_special_mapping", "name u64"),
     (
         "mm_struct",
@@ -34,10 +30,7 @@ const TYPES: &[(&str, &str)] = &[
     ),
     ("upid", "nr u32 pad u32"),
     ("pid", "count u64 numbers upid*1"),
-    (
-        "signal_struct",
-        "thread_head list_head nr_threads u32 pad u32 pids u64*4 tty u64 sum_sched_runtime u64",
-    ),
+    ("signal_struct", "thread_head list_head nr_threads u32 pad u32 pids u64*4 tty u64 sum_sched_runtime u64"),
     ("cred", "euid u32 pad u32"),
     ("thread_struct", "ra u64 sp u64 s u64*12"),
     ("sched_entity", "sum_exec_runtime u64 exec_start u64"),
@@ -82,16 +75,16 @@ const TYPES: &[(&str, &str)] = &[
     ("inet_hashinfo", "ehash u64 ehash_mask u64"),
 ];
 
-/// The kinds of BTF that are used.
+/// BTF kinds.
 const INT: u32 = 1 << 24;
 const ARRAY: u32 = 3 << 24;
 const STRUCT: u32 = 4 << 24;
 const SIZES: [(&str, u32); 4] = [("u8", 1), ("u16", 2), ("u32", 4), ("u64", 8)];
 
-/// The description of [`TYPES`].
+/// Encodes [`TYPES`] as BTF.
 fn btf() -> Vec<u8> {
     let (mut words, mut strings) = (Vec::<u32>::new(), vec![0u8]);
-    // Every type so far: its name, number and size.
+    // The name, ID and size of each type so far.
     let mut known: Vec<(String, u32, u32)> = Vec::new();
     let mut count = 0;
     let mut name_of = |name: &str| {
@@ -108,8 +101,7 @@ fn btf() -> Vec<u8> {
         let fields: Vec<&str> = fields.split_whitespace().collect();
         for field in fields.chunks(2) {
             let (of, len) = field[1].split_once('*').map_or((field[1], None), |(of, len)| (of, Some(len)));
-            let (_, mut number, mut size) =
-                known.iter().find(|known| known.0 == of).expect("a known type").clone();
+            let (_, mut number, mut size) = known.iter().find(|known| known.0 == of).expect("a known type").clone();
             if let Some(len) = len.map(|len| len.parse::<u32>().expect("a length")) {
                 words.extend([0, ARRAY, 0, number, 1, len]);
                 count += 1;
@@ -128,16 +120,15 @@ fn btf() -> Vec<u8> {
     header.iter().chain(&words).flat_map(|word| word.to_le_bytes()).chain(strings).collect()
 }
 
-/// Memory with a kernel in it.
-pub(crate) struct Toy {
+pub(crate) struct ToyKernel {
     pub(crate) ram: Vec<u8>,
     btf: Btf,
     next: usize,
     symbols: Vec<(&'static str, u64)>,
 }
 
-impl Toy {
-    fn put(&mut self, bytes: &[u8]) -> u64 {
+impl ToyKernel {
+    fn append(&mut self, bytes: &[u8]) -> u64 {
         let at = self.next;
         self.ram[at..at + bytes.len()].copy_from_slice(bytes);
         self.next = (at + bytes.len()).next_multiple_of(16);
@@ -145,28 +136,28 @@ impl Toy {
     }
 
     fn text(&mut self, text: &str) -> u64 {
-        self.put(&[text.as_bytes(), &[0]].concat())
+        self.append(&[text.as_bytes(), &[0]].concat())
     }
 
-    /// Room for a structure.
-    fn room(&mut self, of: &str) -> u64 {
-        self.put(&vec![0; self.btf.size_of(of).expect("a type") as usize])
+    /// Allocates a zeroed structure.
+    fn allocate(&mut self, of: &str) -> u64 {
+        self.append(&vec![0; self.btf.size_of(of).expect("a type") as usize])
     }
 
     fn addr(&self, of: &str, at: u64, path: &str) -> u64 {
-        at + u64::from(self.btf.place(of, path).expect("a field").offset)
+        at + u64::from(self.btf.field(of, path).expect("a field").offset)
     }
 
     fn set(&mut self, of: &str, at: u64, fields: &[(&str, u64)]) {
         for (path, value) in fields {
-            let size = self.btf.place(of, path).expect("a field").size.min(8) as usize;
+            let size = self.btf.field(of, path).expect("a field").size.min(8) as usize;
             let from = (self.addr(of, at, path) - KERNEL) as usize;
             self.ram[from..from + size].copy_from_slice(&value.to_le_bytes()[..size]);
         }
     }
 
-    fn make(&mut self, of: &str, fields: &[(&str, u64)]) -> u64 {
-        let at = self.room(of);
+    fn create(&mut self, of: &str, fields: &[(&str, u64)]) -> u64 {
+        let at = self.allocate(of);
         self.set(of, at, fields);
         at
     }
@@ -176,39 +167,33 @@ impl Toy {
         self.ram[from..from + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Joins heads of lists to a ring.
-    fn ring(&mut self, heads: &[u64]) {
+    /// Links list nodes into a circular list.
+    fn link(&mut self, heads: &[u64]) {
         for (index, head) in heads.iter().enumerate() {
             self.write(*head, &heads[(index + 1) % heads.len()].to_le_bytes());
         }
     }
 
     fn task(&mut self, pid: u64, comm: &str, more: &[(&str, u64)]) -> u64 {
-        let cred = self.make("cred", &[("euid", 100)]);
-        let signal = self.make("signal_struct", &[("nr_threads", 1)]);
-        let fields =
-            [("pid", pid), ("tgid", pid), ("static_prio", 120), ("real_cred", cred), ("signal", signal)];
-        let task = self.make("task_struct", &fields);
-        self.ring(&[
-            self.addr("signal_struct", signal, "thread_head"),
-            self.addr("task_struct", task, "thread_node"),
-        ]);
+        let cred = self.create("cred", &[("euid", 100)]);
+        let signal = self.create("signal_struct", &[("nr_threads", 1)]);
+        let fields = [("pid", pid), ("tgid", pid), ("static_prio", 120), ("real_cred", cred), ("signal", signal)];
+        let task = self.create("task_struct", &fields);
+        self.link(&[self.addr("signal_struct", signal, "thread_head"), self.addr("task_struct", task, "thread_node")]);
         self.write(self.addr("task_struct", task, "comm"), comm.as_bytes());
         self.set("task_struct", task, more);
         task
     }
 
-    /// `/` and `/run`; returns the `path` of `/run/lock`.
+    /// Mounts `/` and `/run`. Returns the `fs_struct`, and the `path` fields of `/run/lock`.
     fn mounts(&mut self) -> (u64, [(&'static str, u64); 2]) {
         let name = self.text("ext4");
-        let kind = self.make("file_system_type", &[("name", name)]);
-        let block = self.make("super_block", &[("s_type", kind)]);
+        let kind = self.create("file_system_type", &[("name", name)]);
+        let block = self.create("super_block", &[("s_type", kind)]);
         let dentry = |toy: &mut Self, name: &str, parent: u64| {
             let name = toy.text(name);
-            let entry = toy.make(
-                "dentry",
-                &[("d_parent", parent), ("d_name.name", name), ("d_sb", block), ("d_hash.pprev", 1)],
-            );
+            let entry = toy
+                .create("dentry", &[("d_parent", parent), ("d_name.name", name), ("d_sb", block), ("d_hash.pprev", 1)]);
             if parent == 0 {
                 toy.set("dentry", entry, &[("d_parent", entry)]);
             }
@@ -218,45 +203,42 @@ impl Toy {
         let (run, lock) = (dentry(self, "run", root), dentry(self, "lock", other));
         let mut mounts = [(root, "/dev/vda"), (other, "tmpfs")].map(|(root, device)| {
             let device = self.text(device);
-            self.make("mount", &[("mnt.mnt_root", root), ("mnt.mnt_sb", block), ("mnt_devname", device)])
+            self.create("mount", &[("mnt.mnt_root", root), ("mnt.mnt_sb", block), ("mnt_devname", device)])
         });
         self.set("mount", mounts[0], &[("mnt_parent", mounts[0]), ("mnt_id", 1)]);
         self.set("mount", mounts[1], &[("mnt_parent", mounts[0]), ("mnt_mountpoint", run), ("mnt_id", 2)]);
         let children = mounts.map(|mount| self.addr("mount", mount, "mnt_mounts"));
-        self.ring(&[children[0], self.addr("mount", mounts[1], "mnt_child")]);
-        self.ring(&[children[1]]);
+        self.link(&[children[0], self.addr("mount", mounts[1], "mnt_child")]);
+        self.link(&[children[1]]);
         mounts = mounts.map(|mount| self.addr("mount", mount, "mnt"));
-        (
-            self.make("fs_struct", &[("root.mnt", mounts[0])]),
-            [("f_path.mnt", mounts[1]), ("f_path.dentry", lock)],
-        )
+        (self.create("fs_struct", &[("root.mnt", mounts[0])]), [("f_path.mnt", mounts[1]), ("f_path.dentry", lock)])
     }
 
-    /// A process's memory: two pages of a file, its heap, its stack, in a tree of two levels.
+    /// Creates an `mm_struct` with a file mapping, a heap, a vDSO and a stack, in a two-level maple tree.
     fn mapped(&mut self, file: u64) -> u64 {
-        let areas = [
+        let vmas = [
             (0x1000, 0x3000, 0x5, file),
             (0x3000, 0x8000, 0x3, 0),
             (0x9000, 0xa000, 0x83, 0),
             (0xe000, 0xf000, 0x3, 0),
         ];
-        let areas = areas.map(|(start, end, flags, file)| {
+        let vmas = vmas.map(|(start, end, flags, file)| {
             let fields = [("vm_start", start), ("vm_end", end), ("vm_flags", flags), ("vm_file", file)];
-            self.make("vm_area_struct", &[&fields[..], &[("vm_pgoff", 2)]].concat())
+            self.create("vm_area_struct", &[&fields[..], &[("vm_pgoff", 2)]].concat())
         });
-        let (name, operations) = (self.text("[vdso]"), self.room("list_head"));
-        let special = self.make("vm_special_mapping", &[("name", name)]);
+        let (name, operations) = (self.text("[vdso]"), self.allocate("list_head"));
+        let special = self.create("vm_special_mapping", &[("name", name)]);
         let fields = [("vm_file", 0), ("vm_ops", operations), ("vm_private_data", special)];
-        self.set("vm_area_struct", areas[2], &fields);
+        self.set("vm_area_struct", vmas[2], &fields);
         self.symbols.push(("special_mapping_vmops", operations));
         let [low, high] = [0, 1].map(|half| {
             let leaf = self.node("maple_range_64");
-            // Between two mappings is an entry without one. The last pivot is the node's end, or none.
+            // A gap between mappings is a null slot. The last pivot is the node's end, or 0.
             let pivots = [[0xfff, 0x2fff, 0x7fff, 0], [0x8fff, 0x9fff, 0xdfff, 0xefff]][half];
-            let slots = [[0, areas[0], areas[1], 0], [0, areas[2], 0, areas[3]]][half];
+            let slots = [[0, vmas[0], vmas[1], 0], [0, vmas[2], 0, vmas[3]]][half];
             self.write(self.addr("maple_range_64", leaf, "pivot"), &pivots.map(u64::to_le_bytes).concat());
             self.write(self.addr("maple_range_64", leaf, "slot"), &slots.map(u64::to_le_bytes).concat());
-            // Where the last slot would be stands how many are in use.
+            // The last slot of a partly filled node holds metadata.
             self.write(self.addr("maple_range_64", leaf, "slot") + 15 * 8, &[3]);
             leaf | 1 << 3 | 4
         });
@@ -264,59 +246,55 @@ impl Toy {
         self.write(self.addr("maple_arange_64", root, "pivot"), &0x7fffu64.to_le_bytes());
         self.write(self.addr("maple_arange_64", root, "slot"), &[low, high].map(u64::to_le_bytes).concat());
         let ends = [("start_brk", 0x3000), ("brk", 0x7000), ("start_stack", 0xe800)];
-        self.make("mm_struct", &[&ends[..], &[("mm_mt.ma_root", root | 3 << 3 | 2)]].concat())
+        self.create("mm_struct", &[&ends[..], &[("mm_mt.ma_root", root | 3 << 3 | 2)]].concat())
     }
 
-    /// Room for a node of a maple tree, whose address is a multiple of 256.
+    /// Allocates a maple tree node, aligned to 256 bytes.
     fn node(&mut self, of: &str) -> u64 {
         self.next = self.next.next_multiple_of(256);
-        self.room(of)
+        self.allocate(of)
     }
 
-    /// A listening TCP socket on a port, in the kernel's table.
+    /// Adds a listening TCP socket to the hash table.
     fn socket(&mut self, port: u64) {
-        let fields =
-            [("__sk_common.skc_family", 2), ("__sk_common.skc_state", 10), ("__sk_common.skc_num", port)];
-        let sock = self.make("sock", &[&fields[..], &[("sk_protocol", 6)]].concat());
+        let fields = [("__sk_common.skc_family", 2), ("__sk_common.skc_state", 10), ("__sk_common.skc_num", port)];
+        let sock = self.create("sock", &[&fields[..], &[("sk_protocol", 6)]].concat());
         self.set("sock", sock, &[("__sk_common.skc_nulls_node.next", 1)]);
         let node = self.addr("sock", sock, "__sk_common.skc_nulls_node");
-        let table = self.make("inet_ehash_bucket", &[("chain", node)]);
-        let table = self.make("inet_hashinfo", &[("ehash", table)]);
+        let table = self.create("inet_ehash_bucket", &[("chain", node)]);
+        let table = self.create("inet_hashinfo", &[("ehash", table)]);
         self.symbols.push(("tcp_hashinfo", table));
     }
 
     fn log(&mut self, text: &str) {
-        let data = self.put(&[&[0; 8], text.as_bytes()].concat());
-        let block =
-            [("text_blk_lpos.next", text.len().next_multiple_of(8) as u64 + 8), ("state_var", 2 << 62)];
-        let desc = self.make("prb_desc", &block);
-        let info = self.make(
-            "printk_info",
-            &[("text_len", text.len() as u64), ("level", 6), ("ts_nsec", 1_500_000_000)],
-        );
+        let data = self.append(&[&[0; 8], text.as_bytes()].concat());
+        let block = [("text_blk_lpos.next", text.len().next_multiple_of(8) as u64 + 8), ("state_var", 2 << 62)];
+        let desc = self.create("prb_desc", &block);
+        let info =
+            self.create("printk_info", &[("text_len", text.len() as u64), ("level", 6), ("ts_nsec", 1_500_000_000)]);
         let places = [("desc_ring.descs", desc), ("desc_ring.infos", info), ("text_data_ring.data", data)];
-        let ring = self.make("printk_ringbuffer", &places);
-        self.set("printk_ringbuffer", ring, &[("text_data_ring.size_bits", 12)]);
-        let prb = self.put(&ring.to_le_bytes());
+        let link = self.create("printk_ringbuffer", &places);
+        self.set("printk_ringbuffer", link, &[("text_data_ring.size_bits", 12)]);
+        let prb = self.append(&link.to_le_bytes());
         self.symbols.push(("prb", prb));
     }
 
     fn module(&mut self, name: &str) {
-        let module = self.make("module", &[("refcnt", 1)]);
+        let module = self.create("module", &[("refcnt", 1)]);
         self.write(self.addr("module", module, "name"), name.as_bytes());
         self.write(self.addr("module", module, "mem"), &(KERNEL + 0x8_0000).to_le_bytes());
         self.write(self.addr("module", module, "mem") + 8, &0x2000u32.to_le_bytes());
-        self.ring(&[self.addr("module", module, "source_list")]);
-        let head = self.room("list_head");
-        self.ring(&[head, self.addr("module", module, "list")]);
+        self.link(&[self.addr("module", module, "source_list")]);
+        let head = self.allocate("list_head");
+        self.link(&[head, self.addr("module", module, "list")]);
         self.symbols.push(("modules", head));
     }
 
-    /// Writes the symbols' tables, and the page that names them.
+    /// Writes the kallsyms tables and the VMCOREINFO page.
     fn finish(&mut self) {
         self.symbols.sort_by_key(|(_, at)| *at);
         let symbols = self.symbols.clone();
-        // Every byte stands for itself.
+        // Each token is its own byte.
         let tokens: Vec<u8> = (0..=255u8).flat_map(|byte| [byte.max(1), 0]).collect();
         let index: Vec<u8> = (0..256u16).flat_map(|token| (token * 2).to_le_bytes()).collect();
         let name = |name: &str| [&[name.len() as u8 + 1, b'D'], name.as_bytes()].concat();
@@ -331,16 +309,17 @@ impl Toy {
         ];
         let mut text = String::from("OSRELEASE=6.12-toy\n");
         for (name, table) in tables {
-            text += &format!("SYMBOL({name})={:x}\n", self.put(&table));
+            text += &format!("SYMBOL({name})={:x}\n", self.append(&table));
         }
         self.next = self.next.next_multiple_of(PAGE);
-        self.put(text.as_bytes());
+        self.append(text.as_bytes());
         // One page of 1 GiB.
         let entry = ((RAM / 4096) << 10) | 0xf;
         self.ram[ROOT + 510 * 8..][..8].copy_from_slice(&entry.to_le_bytes());
     }
 
-    /// A guest with three processes, one of them stuck, a module, two mounts, a line in its log, an open file and a socket.
+    /// A guest with three processes, one of them hung, a module, two mounts, a log line, an open file and a
+    /// socket.
     pub(crate) fn guest() -> Self {
         let blob = btf();
         let btf = Btf::parse(&blob).expect("BTF");
@@ -350,20 +329,20 @@ impl Toy {
             ("handle_exception", KERNEL + 0x2100),
             ("_etext", KERNEL + 0x3000),
         ]);
-        let start = toy.put(&blob);
+        let start = toy.append(&blob);
         toy.symbols.extend([("__start_BTF", start), ("__stop_BTF", start + blob.len() as u64)]);
         toy.symbols.push(("swapper_pg_dir", KERNEL + ROOT as u64));
         let banner = toy.text("Linux version 6.12-toy");
         toy.symbols.push(("linux_banner", banner));
         let (fs, path) = toy.mounts();
-        let file = toy.make("file", &[&path[..], &[("f_mode", 3), ("f_pos", 7)]].concat());
-        let pointers = toy.put(&[0, file].map(u64::to_le_bytes).concat());
-        let table = toy.make("fdtable", &[("max_fds", 2), ("fd", pointers)]);
-        let files = toy.make("files_struct", &[("fdt", table)]);
+        let file = toy.create("file", &[&path[..], &[("f_mode", 3), ("f_pos", 7)]].concat());
+        let pointers = toy.append(&[0, file].map(u64::to_le_bytes).concat());
+        let table = toy.create("fdtable", &[("max_fds", 2), ("fd", pointers)]);
+        let files = toy.create("files_struct", &[("fdt", table)]);
         let mapped = toy.mapped(file);
         let idle = toy.task(0, "swapper", &[]);
-        // It sleeps in `handle_exception`, which it was called from, too.
-        let stack = toy.put(&[0, KERNEL + 0x2108].map(u64::to_le_bytes).concat());
+        // The task sleeps in two nested frames of `handle_exception`.
+        let stack = toy.append(&[0, KERNEL + 0x2108].map(u64::to_le_bytes).concat());
         let init = [
             ("fs", fs),
             ("mm", mapped),
@@ -373,12 +352,11 @@ impl Toy {
             ("thread.s", stack + 16),
         ];
         let init = toy.task(1, "init", &init);
-        let thread =
-            toy.task(2, "kthreadd", &[("flags", 0x0020_0000), ("__state", 0x402), ("real_parent", idle)]);
+        let thread = toy.task(2, "kthreadd", &[("flags", 0x0020_0000), ("__state", 0x402), ("real_parent", idle)]);
         let stuck = toy.task(3, "touch", &[("__state", 2), ("se.exec_start", 8_000_000_000)]);
-        let queue = toy.make("rq", &[("clock", 21_000_000_000), ("clock_task", 20_000_000_000)]);
+        let queue = toy.create("rq", &[("clock", 21_000_000_000), ("clock_task", 20_000_000_000)]);
         toy.symbols.push(("runqueues", queue));
-        toy.ring(&[idle, init, thread, stuck].map(|task| toy.addr("task_struct", task, "tasks")));
+        toy.link(&[idle, init, thread, stuck].map(|task| toy.addr("task_struct", task, "tasks")));
         toy.symbols.push(("init_task", idle));
         toy.module("castor");
         toy.log("Linux is up");
@@ -388,7 +366,7 @@ impl Toy {
     }
 }
 
-impl Look for Toy {
+impl MemoryView for ToyKernel {
     fn icount(&self) -> Icount {
         Icount(7)
     }

@@ -1,4 +1,4 @@
-//! The registers, and how gdb is told of them.
+//! The register set, and its target description for gdb.
 
 use alloc::format;
 use alloc::string::String;
@@ -6,24 +6,24 @@ use alloc::vec::Vec;
 use gdbstub::arch;
 use pollux_observer::Registers;
 
-/// RV64 with floating point and supervisor.
+/// RV64 with floating-point and supervisor registers.
 pub enum Rv64 {}
 
-/// Every register that a machine names, in the order of [`description`].
+/// All registers, in the order of [`description`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct All {
+pub struct RegisterFile {
     pc: u64,
     values: Vec<u64>,
 }
 
 impl arch::Arch for Rv64 {
     type Usize = u64;
-    type Registers = All;
+    type Registers = RegisterFile;
     type BreakpointKind = usize;
     type RegId = ();
 }
 
-impl arch::Registers for All {
+impl arch::Registers for RegisterFile {
     type ProgramCounter = u64;
 
     fn pc(&self) -> u64 {
@@ -41,15 +41,14 @@ impl arch::Registers for All {
     }
 }
 
-/// x0 to x31 and `pc`: gdb wants them all, and in this order.
+/// x0 to x31 and `pc`, in the order that gdb requires.
 const INTEGER: [&str; 33] = [
-    "zero", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6",
-    "a7", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6", "pc",
+    "zero", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7", "s2",
+    "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6", "pc",
 ];
 const FLOAT: [&str; 32] = [
-    "ft0", "ft1", "ft2", "ft3", "ft4", "ft5", "ft6", "ft7", "fs0", "fs1", "fa0", "fa1", "fa2", "fa3", "fa4",
-    "fa5", "fa6", "fa7", "fs2", "fs3", "fs4", "fs5", "fs6", "fs7", "fs8", "fs9", "fs10", "fs11", "ft8",
-    "ft9", "ft10", "ft11",
+    "ft0", "ft1", "ft2", "ft3", "ft4", "ft5", "ft6", "ft7", "fs0", "fs1", "fa0", "fa1", "fa2", "fa3", "fa4", "fa5",
+    "fa6", "fa7", "fs2", "fs3", "fs4", "fs5", "fs6", "fs7", "fs8", "fs9", "fs10", "fs11", "ft8", "ft9", "ft10", "ft11",
 ];
 const FLOAT_CONTROL: [&str; 2] = ["fflags", "frm"];
 const CONTROL: [&str; 21] = [
@@ -76,14 +75,14 @@ const CONTROL: [&str; 21] = [
     "satp",
 ];
 
-/// The registers of a hart.
-pub(super) fn registers(hart: &Registers) -> All {
+pub(super) fn registers(hart: &Registers) -> RegisterFile {
     let names = INTEGER.iter().chain(&FLOAT).chain(&FLOAT_CONTROL).chain(&CONTROL);
     let values = names.map(|name| hart.get(name).unwrap_or(0)).chain([hart.get("mode").unwrap_or(0)]);
-    All { pc: hart.get("pc").unwrap_or(0), values: values.collect() }
+    RegisterFile { pc: hart.get("pc").unwrap_or(0), values: values.collect() }
 }
 
-/// `target.xml`. To no operating system's rules: for Linux, gdb would step by breakpoints, and miss where traps lead.
+/// Returns `target.xml`. The OS ABI is `none`: for Linux, gdb would single-step with breakpoints and miss
+/// traps.
 pub(super) fn description() -> String {
     let list = |names: &[&str], kind: &str| -> String {
         let line = |name: &&str| {
@@ -92,9 +91,8 @@ pub(super) fn description() -> String {
         };
         names.iter().map(line).collect()
     };
-    let feature = |name: &str, registers: &str| {
-        format!(r#"<feature name="org.gnu.gdb.riscv.{name}">{registers}</feature>"#)
-    };
+    let feature =
+        |name: &str, registers: &str| format!(r#"<feature name="org.gnu.gdb.riscv.{name}">{registers}</feature>"#);
     let float = format!("{}{}", list(&FLOAT, "ieee_double"), list(&FLOAT_CONTROL, "int"));
     let features = [
         feature("cpu", &list(&INTEGER, "int")),

@@ -1,7 +1,7 @@
-//! What gdb asks, answered from a timeline.
+//! Handles gdb's requests with a timeline.
 
-use super::description::{All, Rv64, description, registers};
-use crate::{Halt, Met, Records, Timeline, TravelError};
+use super::description::{RegisterFile, Rv64, description, registers};
+use crate::{Hit, RecordSource, SeekError, StopReason, Timeline};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -11,9 +11,8 @@ use gdbstub::common::{Signal, Tid};
 use gdbstub::stub::MultiThreadStopReason;
 use gdbstub::target::ext::base::BaseOps;
 use gdbstub::target::ext::base::multithread::{
-    MultiThreadBase, MultiThreadRangeStepping, MultiThreadRangeSteppingOps, MultiThreadResume,
-    MultiThreadResumeOps, MultiThreadSchedulerLocking, MultiThreadSchedulerLockingOps, MultiThreadSingleStep,
-    MultiThreadSingleStepOps,
+    MultiThreadBase, MultiThreadRangeStepping, MultiThreadRangeSteppingOps, MultiThreadResume, MultiThreadResumeOps,
+    MultiThreadSchedulerLocking, MultiThreadSchedulerLockingOps, MultiThreadSingleStep, MultiThreadSingleStepOps,
 };
 use gdbstub::target::ext::base::reverse_exec::{
     ReplayLogPosition, ReverseCont, ReverseContOps, ReverseStep, ReverseStepOps,
@@ -29,60 +28,60 @@ use gdbstub::target::ext::target_description_xml_override::{
 use gdbstub::target::ext::thread_extra_info::{ThreadExtraInfo, ThreadExtraInfoOps};
 use gdbstub::target::{Target, TargetError, TargetResult};
 use pollux_machine::Inspect;
-use pollux_observer::hart::View;
-use pollux_observer::{Frozen, Registers};
+use pollux_observer::hart::HartMemory;
+use pollux_observer::{FrozenView, Registers};
 use pollux_riscv::{Stopped, Stops};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 
-/// Bytes that are watched at one address, at most.
-const WATCHED_MAX: u64 = 1 << 20;
-/// Steps in which every hart that does not sleep has had its turn.
-const STEPS_MAX: u32 = 200_000;
+/// The maximum size of one watchpoint.
+const MAX_WATCHED_BYTES: u64 = 1 << 20;
+/// Enough steps for every running hart to get a quantum.
+const MAX_STEPS: u32 = 200_000;
 
-/// A task's thread has its number and this much more; harts have smaller ones.
-const TASKS: usize = 1000;
+/// A task's gdb thread ID is its PID plus this value. Harts have lower IDs.
+const TASK_ID_BASE: usize = 1000;
 
-/// What the debugger has told the machine to do.
+/// How gdb has asked the machine to resume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wanted {
-    /// Go on until something is met.
+pub enum ResumeAction {
+    /// Run to the next breakpoint or watchpoint.
     Continue,
-    /// One step of a hart. Others take theirs as they did.
+    /// Run until this hart has taken one step. Other harts run as recorded.
     Step(Tid),
-    /// Steps, as long as the hart is between these addresses.
+    /// Step while the hart's `pc` is in this range.
     StepWithin(Tid, u64, u64),
-    /// Back until something is met.
+    /// Run backwards to the previous breakpoint or watchpoint.
     ReverseContinue,
     /// One step back.
     ReverseStep,
 }
 
-/// What there is to say besides: to `monitor` commands, and of harts.
-pub trait Answers<R: Records> {
-    /// Answers a `monitor` command. Whoever is at it for long says something each second: gdb takes silence for a failure.
-    fn command(&mut self, timeline: &mut Timeline<R>, command: &str, say: &mut dyn FnMut(&str));
-    /// What each hart is at, in a few words.
+/// Provides `monitor` commands and information about the guest's tasks.
+pub trait GuestInfo<R: RecordSource> {
+    /// Runs a `monitor` command. A long command must print something every second, or gdb times out.
+    fn command(&mut self, timeline: &mut Timeline<R>, command: &str, print: &mut dyn FnMut(&str));
+    /// Returns a short description of what each hart is running.
     fn harts(&mut self, timeline: &mut Timeline<R>) -> Vec<String>;
-    /// Tasks that no hart runs: their numbers, and what each is at.
+    /// Returns the ID and a description of each task that is not running.
     fn tasks(&mut self, timeline: &mut Timeline<R>) -> Vec<(usize, String)>;
-    /// The registers of one of them, as far as they are kept.
+    /// Returns the saved registers of such a task.
     fn task(&mut self, timeline: &mut Timeline<R>, number: usize) -> Option<Registers>;
 }
 
-/// A recording under a debugger.
-pub struct Debugged<R: Records> {
+/// A recording that gdb is debugging.
+pub struct GdbTarget<R: RecordSource> {
     timeline: Timeline<R>,
-    answers: Box<dyn Answers<R>>,
-    wanted: Wanted,
-    /// Those that were asked for as hardware's: gdb wants to hear which kind it has met.
+    guest: Box<dyn GuestInfo<R>>,
+    action: ResumeAction,
+    /// The breakpoints that were set as hardware breakpoints, because gdb expects the matching stop reason.
     hardware: Vec<u64>,
-    /// Watched memory by its virtual address and length, and what that is in physical memory.
+    /// The physical ranges of each watchpoint, keyed by its virtual address and length.
     watched: BTreeMap<(u64, u64), Vec<(GuestAddr, u64)>>,
-    /// The last stop was at a watchpoint. RISC-V's hardware stops before the write, so gdb takes a step more to see what
-    /// has become of it; here that has been taken.
-    is_ahead: bool,
+    /// Set after a watchpoint hit. RISC-V hardware stops before the write, so gdb steps once more; here the
+    /// write has already happened.
+    has_stepped_past_write: bool,
     description: String,
-    /// What each thread is at.
+    /// The description of each thread.
     threads: BTreeMap<Tid, String>,
 }
 
@@ -90,125 +89,130 @@ fn tid(hart: usize) -> Tid {
     NonZeroUsize::MIN.saturating_add(hart)
 }
 
-impl<R: Records> Debugged<R> {
-    /// A debugger has not said anything yet.
+impl<R: RecordSource> GdbTarget<R> {
     #[must_use]
-    pub fn new(timeline: Timeline<R>, answers: Box<dyn Answers<R>>) -> Self {
+    pub fn new(timeline: Timeline<R>, guest: Box<dyn GuestInfo<R>>) -> Self {
         Self {
             timeline,
-            answers,
-            wanted: Wanted::Continue,
+            guest,
+            action: ResumeAction::Continue,
             hardware: Vec::new(),
             watched: BTreeMap::new(),
-            is_ahead: false,
+            has_stepped_past_write: false,
             description: description(),
             threads: BTreeMap::new(),
         }
     }
 
-    /// The recording.
     pub fn timeline(&mut self) -> &mut Timeline<R> {
         &mut self.timeline
     }
 
-    /// The debugger has gone: nothing is waited for any more.
-    pub fn forget(&mut self) {
+    /// Removes all breakpoints and watchpoints, after gdb has disconnected.
+    pub fn reset(&mut self) {
         *self.timeline.stops() = Stops::default();
         self.hardware.clear();
-        self.is_ahead = false;
+        self.has_stepped_past_write = false;
         self.watched.clear();
     }
 
-    /// Does what the debugger wants. `None`: `goes_on` did not want to go on.
+    /// Performs the requested resume action. Returns `None` if `should_continue` returned false.
     pub fn run(
         &mut self,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Option<MultiThreadStopReason<u64>>, TravelError<R::Error>> {
-        if core::mem::take(&mut self.is_ahead)
-            && !matches!(self.wanted, Wanted::Continue | Wanted::ReverseContinue)
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<MultiThreadStopReason<u64>>, SeekError<R::Error>> {
+        if core::mem::take(&mut self.has_stepped_past_write)
+            && !matches!(self.action, ResumeAction::Continue | ResumeAction::ReverseContinue)
         {
             return Ok(Some(stepped(tid(self.timeline.current_hart()))));
         }
         let now = self.timeline.icount();
-        let (halt, edge) = match self.wanted {
-            Wanted::Continue => (self.timeline.go_on(Icount(u64::MAX), goes_on)?, ReplayLogPosition::End),
-            Wanted::Step(tid) => (self.step(tid, goes_on)?, ReplayLogPosition::End),
-            Wanted::StepWithin(tid, start, end) => {
-                (self.step_within(tid, start..end, goes_on)?, ReplayLogPosition::End)
+        let (reason, edge) = match self.action {
+            ResumeAction::Continue => {
+                (self.timeline.run_forward(Icount(u64::MAX), should_continue)?, ReplayLogPosition::End)
             }
-            Wanted::ReverseContinue => (self.timeline.go_back(goes_on)?, ReplayLogPosition::Begin),
-            Wanted::ReverseStep => {
-                let before = now.0.checked_sub(1).map(Icount).filter(|at| *at >= self.timeline.begin());
-                let halt = before.map_or(Ok(Halt::Edge), |at| self.timeline.go_to(at))?;
-                (halt, ReplayLogPosition::Begin)
+            ResumeAction::Step(tid) => (self.step(tid, should_continue)?, ReplayLogPosition::End),
+            ResumeAction::StepWithin(tid, start, end) => {
+                (self.step_within(tid, start..end, should_continue)?, ReplayLogPosition::End)
+            }
+            ResumeAction::ReverseContinue => (self.timeline.run_backward(should_continue)?, ReplayLogPosition::Begin),
+            ResumeAction::ReverseStep => {
+                let before = now.0.checked_sub(1).map(Icount).filter(|at| *at >= self.timeline.start_icount());
+                let reason = before.map_or(Ok(StopReason::EndOfRecording), |at| self.timeline.seek(at))?;
+                (reason, ReplayLogPosition::Begin)
             }
         };
         let here = tid(self.timeline.current_hart());
-        let hart = if let Halt::Met(Met { hart: Some(hart), .. }) = halt { tid(hart) } else { here };
-        Ok(Some(match halt {
-            Halt::Reached => stepped(here),
-            Halt::Edge => MultiThreadStopReason::ReplayLog { tid: Some(hart), pos: edge },
-            Halt::Interrupted => return Ok(None),
-            Halt::Met(Met { what: Stopped::Breakpoint(pc), .. }) if self.hardware.contains(&pc) => {
+        let hart = if let StopReason::Hit(Hit { hart: Some(hart), .. }) = reason { tid(hart) } else { here };
+        Ok(Some(match reason {
+            StopReason::Reached => stepped(here),
+            StopReason::EndOfRecording => MultiThreadStopReason::ReplayLog { tid: Some(hart), pos: edge },
+            StopReason::Interrupted => return Ok(None),
+            StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), .. }) if self.hardware.contains(&pc) => {
                 MultiThreadStopReason::HwBreak(hart)
             }
-            Halt::Met(Met { what: Stopped::Breakpoint(_), .. }) => MultiThreadStopReason::SwBreak(hart),
-            Halt::Met(Met { what: Stopped::Changed(place), .. }) => {
-                let is_it = |parts: &&Vec<(GuestAddr, u64)>| parts.iter().any(|(start, _)| *start == place);
-                let found = self.watched.iter().find(|(_, parts)| is_it(parts));
-                let addr = found.map_or(place.0, |((addr, _), _)| *addr);
-                self.is_ahead = true;
+            StopReason::Hit(Hit { cause: Stopped::Breakpoint(_), .. }) => MultiThreadStopReason::SwBreak(hart),
+            StopReason::Hit(Hit { cause: Stopped::Changed(address), .. }) => {
+                let contains_address =
+                    |parts: &&Vec<(GuestAddr, u64)>| parts.iter().any(|(start, _)| *start == address);
+                let found = self.watched.iter().find(|(_, parts)| contains_address(parts));
+                let addr = found.map_or(address.0, |((addr, _), _)| *addr);
+                self.has_stepped_past_write = true;
                 MultiThreadStopReason::Watch { tid: hart, kind: WatchKind::Write, addr }
             }
         }))
     }
 
-    /// Goes on until a hart has taken a step; or until its turn would have come, if it sleeps.
-    fn step(&mut self, hart: Tid, goes_on: &mut dyn FnMut() -> bool) -> Result<Halt, TravelError<R::Error>> {
-        for _ in 0..STEPS_MAX {
-            let halt = self.timeline.go_on(self.timeline.icount().after(1), goes_on)?;
-            // A task that does not run takes no step: then any is one.
-            if halt != Halt::Reached || tid(self.timeline.current_hart()) == hart || hart.get() > TASKS {
-                return Ok(halt);
+    /// Runs until `hart` has taken a step, or for [`MAX_STEPS`] if it is idle.
+    fn step(
+        &mut self,
+        hart: Tid,
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
+        for _ in 0..MAX_STEPS {
+            let reason = self.timeline.run_forward(self.timeline.icount().after(1), should_continue)?;
+            // For a task that is not running, any hart's step counts.
+            if reason != StopReason::Reached || tid(self.timeline.current_hart()) == hart || hart.get() > TASK_ID_BASE {
+                return Ok(reason);
             }
         }
-        Ok(Halt::Reached)
+        Ok(StopReason::Reached)
     }
 
     fn step_within(
         &mut self,
         tid: Tid,
         range: core::ops::Range<u64>,
-        goes_on: &mut dyn FnMut() -> bool,
-    ) -> Result<Halt, TravelError<R::Error>> {
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<StopReason, SeekError<R::Error>> {
         loop {
-            let halt = self.step(tid, goes_on)?;
-            if !goes_on() {
-                return Ok(Halt::Interrupted);
+            let reason = self.step(tid, should_continue)?;
+            if !should_continue() {
+                return Ok(StopReason::Interrupted);
             }
             let pc = self.hart(tid).and_then(|hart| hart.get("pc"));
-            if halt != Halt::Reached || pc.is_none_or(|pc| !range.contains(&pc)) {
-                return Ok(halt);
+            if reason != StopReason::Reached || pc.is_none_or(|pc| !range.contains(&pc)) {
+                return Ok(reason);
             }
         }
     }
 
     fn hart(&mut self, tid: Tid) -> Option<Registers> {
-        if let Some(task) = tid.get().checked_sub(TASKS) {
-            return self.answers.task(&mut self.timeline, task);
+        if let Some(task) = tid.get().checked_sub(TASK_ID_BASE) {
+            return self.guest.task(&mut self.timeline, task);
         }
         self.timeline.machine().inspect_harts().into_iter().nth(tid.get() - 1).map(Registers)
     }
 
-    /// What a hart sees of memory.
-    fn with_view<T>(&mut self, tid: Tid, use_it: impl FnOnce(&View<'_>) -> T) -> Option<T> {
+    /// Calls `callback` with the address space of a thread.
+    fn with_view<T>(&mut self, tid: Tid, callback: impl FnOnce(&HartMemory<'_>) -> T) -> Option<T> {
         let hart = self.hart(tid)?;
-        let look = Frozen::new(self.timeline.machine());
-        Some(use_it(&View::of(&look, &hart)))
+        let look = FrozenView::new(self.timeline.machine());
+        Some(callback(&HartMemory::new(&look, &hart)))
     }
 
-    /// Where memory lies that the hart which runs sees at an address: a part for each page.
-    fn places(&mut self, addr: u64, len: u64) -> Option<Vec<(GuestAddr, u64)>> {
+    /// Translates a virtual range of the current hart into one physical range per page.
+    fn physical_ranges(&mut self, addr: u64, len: u64) -> Option<Vec<(GuestAddr, u64)>> {
         let hart = tid(self.timeline.machine().current_hart());
         self.with_view(hart, |view| {
             let (mut parts, mut done) = (Vec::new(), 0);
@@ -222,14 +226,14 @@ impl<R: Records> Debugged<R> {
         })?
     }
 
-    fn watch_again(&mut self) {
+    fn update_watchpoints(&mut self) {
         self.timeline.stops().watched = self.watched.values().flatten().copied().collect();
     }
 }
 
-impl<R: Records> Target for Debugged<R> {
+impl<R: RecordSource> Target for GdbTarget<R> {
     type Arch = Rv64;
-    type Error = TravelError<R::Error>;
+    type Error = SeekError<R::Error>;
 
     fn base_ops(&mut self) -> BaseOps<'_, Rv64, Self::Error> {
         BaseOps::MultiThread(self)
@@ -243,14 +247,12 @@ impl<R: Records> Target for Debugged<R> {
         Some(self)
     }
 
-    fn support_target_description_xml_override(
-        &mut self,
-    ) -> Option<TargetDescriptionXmlOverrideOps<'_, Self>> {
+    fn support_target_description_xml_override(&mut self) -> Option<TargetDescriptionXmlOverrideOps<'_, Self>> {
         Some(self)
     }
 }
 
-impl<R: Records> TargetDescriptionXmlOverride for Debugged<R> {
+impl<R: RecordSource> TargetDescriptionXmlOverride for GdbTarget<R> {
     fn target_description_xml(
         &self,
         annex: &[u8],
@@ -268,14 +270,14 @@ impl<R: Records> TargetDescriptionXmlOverride for Debugged<R> {
     }
 }
 
-impl<R: Records> MultiThreadBase for Debugged<R> {
-    fn read_registers(&mut self, regs: &mut All, tid: Tid) -> TargetResult<(), Self> {
+impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
+    fn read_registers(&mut self, regs: &mut RegisterFile, tid: Tid) -> TargetResult<(), Self> {
         let hart = self.hart(tid).ok_or(TargetError::NonFatal)?;
         *regs = registers(&hart);
         Ok(())
     }
 
-    fn write_registers(&mut self, _regs: &All, _tid: Tid) -> TargetResult<(), Self> {
+    fn write_registers(&mut self, _regs: &RegisterFile, _tid: Tid) -> TargetResult<(), Self> {
         Err(TargetError::NonFatal)
     }
 
@@ -289,12 +291,13 @@ impl<R: Records> MultiThreadBase for Debugged<R> {
     }
 
     fn list_active_threads(&mut self, thread_is_active: &mut dyn FnMut(Tid)) -> Result<(), Self::Error> {
-        let mut harts = self.answers.harts(&mut self.timeline);
+        let mut harts = self.guest.harts(&mut self.timeline);
         harts.resize(self.timeline.machine().inspect_harts().len(), String::new());
-        let tasks = self.answers.tasks(&mut self.timeline).into_iter();
-        let tasks = tasks.filter_map(|(number, words)| Some((Tid::new(number.checked_add(TASKS)?)?, words)));
+        let tasks = self.guest.tasks(&mut self.timeline).into_iter();
+        let tasks =
+            tasks.filter_map(|(number, description)| Some((Tid::new(number.checked_add(TASK_ID_BASE)?)?, description)));
         self.threads =
-            harts.into_iter().enumerate().map(|(hart, words)| (tid(hart), words)).chain(tasks).collect();
+            harts.into_iter().enumerate().map(|(hart, description)| (tid(hart), description)).chain(tasks).collect();
         self.threads.keys().copied().for_each(thread_is_active);
         Ok(())
     }
@@ -312,7 +315,7 @@ impl<R: Records> MultiThreadBase for Debugged<R> {
     }
 }
 
-impl<R: Records> ThreadExtraInfo for Debugged<R> {
+impl<R: RecordSource> ThreadExtraInfo for GdbTarget<R> {
     fn thread_extra_info(&self, tid: Tid, buf: &mut [u8]) -> Result<usize, Self::Error> {
         let text = self.threads.get(&tid).map_or(&[][..], |text| text.as_bytes());
         let count = text.len().min(buf.len());
@@ -321,13 +324,13 @@ impl<R: Records> ThreadExtraInfo for Debugged<R> {
     }
 }
 
-impl<R: Records> MultiThreadResume for Debugged<R> {
+impl<R: RecordSource> MultiThreadResume for GdbTarget<R> {
     fn resume(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
 
     fn clear_resume_actions(&mut self) -> Result<(), Self::Error> {
-        self.wanted = Wanted::Continue;
+        self.action = ResumeAction::Continue;
         Ok(())
     }
 
@@ -356,42 +359,42 @@ impl<R: Records> MultiThreadResume for Debugged<R> {
     }
 }
 
-impl<R: Records> MultiThreadSingleStep for Debugged<R> {
+impl<R: RecordSource> MultiThreadSingleStep for GdbTarget<R> {
     fn set_resume_action_step(&mut self, tid: Tid, _signal: Option<Signal>) -> Result<(), Self::Error> {
-        self.wanted = Wanted::Step(tid);
+        self.action = ResumeAction::Step(tid);
         Ok(())
     }
 }
 
-impl<R: Records> MultiThreadSchedulerLocking for Debugged<R> {
+impl<R: RecordSource> MultiThreadSchedulerLocking for GdbTarget<R> {
     fn set_resume_action_scheduler_lock(&mut self) -> Result<(), Self::Error> {
-        // The past cannot be changed: the other harts do what they did.
+        // A recording cannot be changed, so the other harts still run.
         Ok(())
     }
 }
 
-impl<R: Records> MultiThreadRangeStepping for Debugged<R> {
+impl<R: RecordSource> MultiThreadRangeStepping for GdbTarget<R> {
     fn set_resume_action_range_step(&mut self, tid: Tid, start: u64, end: u64) -> Result<(), Self::Error> {
-        self.wanted = Wanted::StepWithin(tid, start, end);
+        self.action = ResumeAction::StepWithin(tid, start, end);
         Ok(())
     }
 }
 
-impl<R: Records> ReverseCont<Tid> for Debugged<R> {
+impl<R: RecordSource> ReverseCont<Tid> for GdbTarget<R> {
     fn reverse_cont(&mut self) -> Result<(), Self::Error> {
-        self.wanted = Wanted::ReverseContinue;
+        self.action = ResumeAction::ReverseContinue;
         Ok(())
     }
 }
 
-impl<R: Records> ReverseStep<Tid> for Debugged<R> {
+impl<R: RecordSource> ReverseStep<Tid> for GdbTarget<R> {
     fn reverse_step(&mut self, _tid: Tid) -> Result<(), Self::Error> {
-        self.wanted = Wanted::ReverseStep;
+        self.action = ResumeAction::ReverseStep;
         Ok(())
     }
 }
 
-impl<R: Records> Breakpoints for Debugged<R> {
+impl<R: RecordSource> Breakpoints for GdbTarget<R> {
     fn support_sw_breakpoint(&mut self) -> Option<SwBreakpointOps<'_, Self>> {
         Some(self)
     }
@@ -405,7 +408,7 @@ impl<R: Records> Breakpoints for Debugged<R> {
     }
 }
 
-impl<R: Records> SwBreakpoint for Debugged<R> {
+impl<R: RecordSource> SwBreakpoint for GdbTarget<R> {
     fn add_sw_breakpoint(&mut self, addr: u64, _kind: usize) -> TargetResult<bool, Self> {
         self.timeline.stops().breakpoints.insert(addr);
         Ok(true)
@@ -416,7 +419,7 @@ impl<R: Records> SwBreakpoint for Debugged<R> {
     }
 }
 
-impl<R: Records> HwBreakpoint for Debugged<R> {
+impl<R: RecordSource> HwBreakpoint for GdbTarget<R> {
     fn add_hw_breakpoint(&mut self, addr: u64, kind: usize) -> TargetResult<bool, Self> {
         self.hardware.push(addr);
         self.add_sw_breakpoint(addr, kind)
@@ -428,29 +431,29 @@ impl<R: Records> HwBreakpoint for Debugged<R> {
     }
 }
 
-impl<R: Records> HwWatchpoint for Debugged<R> {
+impl<R: RecordSource> HwWatchpoint for GdbTarget<R> {
     fn add_hw_watchpoint(&mut self, addr: u64, len: u64, kind: WatchKind) -> TargetResult<bool, Self> {
-        // What is read leaves no trace.
+        // Only write watchpoints are supported.
         let Some(parts) =
-            (kind == WatchKind::Write && len <= WATCHED_MAX).then(|| self.places(addr, len)).flatten()
+            (kind == WatchKind::Write && len <= MAX_WATCHED_BYTES).then(|| self.physical_ranges(addr, len)).flatten()
         else {
             return Ok(false);
         };
         self.watched.insert((addr, len), parts);
-        self.watch_again();
+        self.update_watchpoints();
         Ok(true)
     }
 
     fn remove_hw_watchpoint(&mut self, addr: u64, len: u64, _kind: WatchKind) -> TargetResult<bool, Self> {
-        let was_there = self.watched.remove(&(addr, len)).is_some();
-        self.watch_again();
-        Ok(was_there)
+        let existed = self.watched.remove(&(addr, len)).is_some();
+        self.update_watchpoints();
+        Ok(existed)
     }
 }
 
-impl<R: Records> MonitorCmd for Debugged<R> {
+impl<R: RecordSource> MonitorCmd for GdbTarget<R> {
     fn handle_monitor_cmd(&mut self, cmd: &[u8], mut out: ConsoleOutput<'_>) -> Result<(), Self::Error> {
-        self.answers.command(&mut self.timeline, &String::from_utf8_lossy(cmd), &mut |text| {
+        self.guest.command(&mut self.timeline, &String::from_utf8_lossy(cmd), &mut |text| {
             out.write_raw(text.as_bytes());
             out.flush();
         });
@@ -458,7 +461,7 @@ impl<R: Records> MonitorCmd for Debugged<R> {
     }
 }
 
-/// A hart has done what was asked of it. gdb is told which, for there are many threads.
+/// The stop reason after a completed step of `hart`.
 fn stepped(hart: Tid) -> MultiThreadStopReason<u64> {
     MultiThreadStopReason::SignalWithThread { tid: hart, signal: Signal::SIGTRAP }
 }

@@ -1,17 +1,17 @@
-//! `bench builds`: builds of Pollux, or QEMU, run the same guest at the same time on one CPU.
+//! `bench builds`: runs the same guest concurrently on several Pollux builds, or QEMU, pinned to one CPU.
 //!
-//! The kernel alternates between them every few milliseconds, so whatever slows the CPU slows them alike. The measure is
-//! the CPU time between the markers on the console.
+//! The kernel switches between the processes every few milliseconds, so CPU noise affects them equally. The
+//! metric is the CPU time between console markers.
 
-use super::console::listen;
+use super::console::read_markers;
 use super::guest::Guest;
 use super::series::Series;
 use super::system::{Processes, System, unprotected};
 use super::workload::BOOT;
-use super::{GuestArgs, Plan, say};
+use super::{GuestArgs, Plan, log};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use pollux_demo::processes::end_with_us;
+use pollux_demo::processes::exit_with_parent;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -20,14 +20,15 @@ pub struct BuildsArgs {
     /// Paths of pollux binaries, or `qemu`; speeds are relative to the first
     #[arg(required = true, num_args = 2..)]
     builds: Vec<PathBuf>,
-    /// The CPU that they share
+    /// CPU to pin all builds to
     #[arg(long, default_value_t = 0)]
     cpu: u32,
     #[command(flatten)]
     guest: GuestArgs,
 }
 
-/// Seconds that a process has run: in all its threads, or in the first, on which Pollux executes the guest.
+/// Returns the CPU seconds of a process: of all threads, or only of the main thread, on which Pollux runs the
+/// guest.
 fn cpu_seconds(pid: u32, all_threads: bool) -> f64 {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let tasks = tasks.filter(|task| all_threads || task.file_name() == *pid.to_string());
@@ -37,20 +38,17 @@ fn cpu_seconds(pid: u32, all_threads: bool) -> f64 {
 
 pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
     let plan = Plan::new(&args.guest, vec![System::Pollux])?;
-    ensure!(
-        Path::new("/proc/self/schedstat").exists(),
-        "cannot measure CPU time: the kernel has no schedstat"
-    );
-    let guest = Guest::find(&args.guest, &plan)?;
+    ensure!(Path::new("/proc/self/schedstat").exists(), "cannot measure CPU time: the kernel has no schedstat");
+    let guest = Guest::prepare(&args.guest, &plan)?;
     let mut series = Series::new(&args.builds.iter().map(|path| path.display()).collect::<Vec<_>>());
     for round in 1..=plan.rounds {
-        say(&format!("round {round} of {}", plan.rounds));
+        log(&format!("round {round} of {}", plan.rounds));
         let (root, mut processes) = (tempfile::tempdir()?, Processes::default());
         let mut commands = Vec::new();
         for (index, build) in args.builds.iter().enumerate() {
             let (directory, is_qemu) = (root.path().join(index.to_string()), build == Path::new("qemu"));
             std::fs::create_dir(&directory)?;
-            let disk = guest.own_disk(&directory, "disk")?.map(|disk| disk.path);
+            let disk = guest.copy_disk(&directory, "disk")?.map(|disk| disk.path);
             let inner = match is_qemu {
                 true => System::Qemu.qemu(&guest, &directory, disk.as_deref()),
                 false => unprotected(build, &guest, disk.as_deref()),
@@ -58,26 +56,23 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
             let mut command = Command::new("taskset");
             command.args(["-c", &args.cpu.to_string()]).arg(inner.get_program()).args(inner.get_args());
             command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn");
-            end_with_us(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+            exit_with_parent(command.stdin(Stdio::null()).stdout(Stdio::piped()));
             commands.push((command, is_qemu));
         }
         let mut listeners = Vec::new();
         for (mut command, is_qemu) in commands {
             let mut child = command.spawn().context("cannot start taskset")?;
             let (console, pid, timeout) =
-                (child.stdout.take().context("no console")?, child.id(), plan.timeout);
+                (child.stdout.take().context("cannot capture the console")?, child.id(), plan.timeout);
             processes.push(child);
-            listeners.push(std::thread::spawn(move || {
-                listen(console, move || cpu_seconds(pid, is_qemu), timeout)
-            }));
+            listeners
+                .push(std::thread::spawn(move || read_markers(console, move || cpu_seconds(pid, is_qemu), timeout)));
         }
         for (column, (listener, build)) in listeners.into_iter().zip(&args.builds).enumerate() {
-            let pass = listener.join().map_err(|_| anyhow!("a listener has panicked"))?;
+            let pass = listener.join().map_err(|_| anyhow!("a console reader thread panicked"))?;
             let pass = pass.with_context(|| format!("cannot measure {}", build.display()))?;
             ensure!(pass.faults.is_empty(), "cannot measure {}: {}", build.display(), pass.faults.join("; "));
-            for (name, times) in
-                [(BOOT.to_owned(), Vec::from_iter(pass.boot_s))].into_iter().chain(pass.times_s)
-            {
+            for (name, times) in [(BOOT.to_owned(), Vec::from_iter(pass.boot_s))].into_iter().chain(pass.times_s) {
                 times.iter().for_each(|seconds| series.add(&format!("{name}, CPU s"), column, *seconds));
             }
         }

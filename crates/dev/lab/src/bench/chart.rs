@@ -7,7 +7,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 pub struct Chart {
     pub title: String,
-    /// The names of the systems.
+    /// Names of the systems.
     pub series: Vec<String>,
     /// Each workload's name, and the relative speed of each system.
     pub groups: Vec<(String, Vec<Option<f64>>)>,

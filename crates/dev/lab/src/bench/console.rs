@@ -1,9 +1,9 @@
-//! What the driver in the guest says on the console, and when: markers become times.
+//! Converts the markers that the guest's driver script prints on the console into timings.
 //!
 //! ```text
-//!   @ready                      the guest is up
-//!   @begin NAME TURN            turn 0 warms up and is not counted
-//!   @end NAME TURN STATUS WORDS the words are the workload's answer, the same on every system
+//!   @ready                            the guest has booted
+//!   @begin NAME ITERATION             iteration 0 is a warm-up and is not counted
+//!   @end NAME ITERATION STATUS RESULT RESULT must be the same on every system
 //!   @done
 //! ```
 
@@ -13,66 +13,67 @@ use std::io::{BufRead, BufReader, Read};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// Lines of the console that an error shows.
-const SHOWN_LINES: usize = 6;
+/// Number of console lines included in an error.
+const ERROR_CONTEXT_LINES: usize = 6;
 
-/// One line of the driver's.
+/// A marker line from the driver script.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Marker {
     Ready,
-    Begin { name: String, turn: u32 },
-    End { name: String, turn: u32, status: u32, answer: String },
+    Begin { name: String, iteration: u32 },
+    End { name: String, iteration: u32, status: u32, result: String },
     Done,
 }
 
-/// The marker in a line of the console, if there is one: the kernel may have begun the line with words of its own.
+/// Parses the marker in a console line, if any. Kernel output may precede it on the same line.
 fn parse(line: &str) -> Option<Marker> {
-    let mut words = line[line.find('@')?..].split_whitespace();
-    match words.next()? {
+    let mut fields = line[line.find('@')?..].split_whitespace();
+    match fields.next()? {
         "@ready" => Some(Marker::Ready),
-        "@begin" => Some(Marker::Begin { name: words.next()?.into(), turn: words.next()?.parse().ok()? }),
+        "@begin" => Some(Marker::Begin { name: fields.next()?.into(), iteration: fields.next()?.parse().ok()? }),
         "@end" => Some(Marker::End {
-            name: words.next()?.into(),
-            turn: words.next()?.parse().ok()?,
-            status: words.next()?.parse().ok()?,
-            answer: words.collect::<Vec<_>>().join(" "),
+            name: fields.next()?.into(),
+            iteration: fields.next()?.parse().ok()?,
+            status: fields.next()?.parse().ok()?,
+            result: fields.collect::<Vec<_>>().join(" "),
         }),
         "@done" => Some(Marker::Done),
         _ => None,
     }
 }
 
-/// What one boot of one system gave.
+/// Measurements from one boot of one system.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Pass {
-    /// Seconds from the start of the process until the guest was up.
+pub struct BootResult {
+    /// Seconds from process start until the guest was ready.
     pub boot_s: Option<f64>,
-    /// Seconds of each run, by workload.
+    /// Duration of each run in seconds, by workload.
     pub times_s: BTreeMap<String, Vec<f64>>,
-    /// What each workload answered.
-    pub answers: BTreeMap<String, String>,
-    /// Workloads that failed, and how.
+    /// Result printed by each workload.
+    pub results: BTreeMap<String, String>,
+    /// Descriptions of failed workloads.
     pub faults: Vec<String>,
 }
 
-/// The pass, while it goes on.
+/// Accumulates a [`BootResult`] line by line.
 #[derive(Debug, Default)]
-struct Listener {
-    pass: Pass,
-    begun: Option<(String, u32, f64)>,
+struct MarkerParser {
+    pass: BootResult,
+    current_run: Option<(String, u32, f64)>,
 }
 
-impl Listener {
-    /// Takes a line that came so many seconds after the start; whether it was the last.
+impl MarkerParser {
+    /// Processes a line received `at_s` seconds after the start. Returns true for the final marker.
     fn handle_line(&mut self, at_s: f64, line: &str) -> Result<bool> {
         match parse(line) {
             None => {}
             Some(Marker::Ready) => self.pass.boot_s = Some(at_s),
-            Some(Marker::Begin { name, turn }) => self.begun = Some((name, turn, at_s)),
-            Some(Marker::End { name, turn, status, answer }) => {
-                let begun = self.begun.take().filter(|(n, t, _)| *n == name && *t == turn);
-                let (.., begun_s) = begun.with_context(|| format!("{name} ends and did not begin"))?;
-                self.pass.note(&name, turn, status, answer, at_s - begun_s);
+            Some(Marker::Begin { name, iteration }) => self.current_run = Some((name, iteration, at_s)),
+            Some(Marker::End { name, iteration, status, result }) => {
+                let current_run = self.current_run.take().filter(|(n, t, _)| *n == name && *t == iteration);
+                let (.., started_s) =
+                    current_run.with_context(|| format!("end marker for {name} has no matching begin marker"))?;
+                self.pass.record_run(&name, iteration, status, result, at_s - started_s);
             }
             Some(Marker::Done) => return Ok(true),
         }
@@ -80,30 +81,30 @@ impl Listener {
     }
 }
 
-impl Pass {
-    /// One run has ended.
-    pub fn note(&mut self, name: &str, turn: u32, status: u32, answer: String, seconds: f64) {
-        if status != 0 || answer.is_empty() {
-            self.faults.push(format!("{name} ended with status {status} and said {answer:?}"));
+impl BootResult {
+    /// Records one completed run.
+    pub fn record_run(&mut self, name: &str, iteration: u32, status: u32, result: String, seconds: f64) {
+        if status != 0 || result.is_empty() {
+            self.faults.push(format!("{name} exited with status {status} and printed {result:?}"));
             return;
         }
-        let first = self.answers.entry(name.into()).or_insert_with(|| answer.clone());
-        if *first != answer {
-            self.faults.push(format!("{name} answered {first:?} and then {answer:?}"));
+        let first = self.results.entry(name.into()).or_insert_with(|| result.clone());
+        if *first != result {
+            self.faults.push(format!("{name} printed {first:?} and then {result:?}"));
         }
-        if turn > 0 {
+        if iteration > 0 {
             self.times_s.entry(name.into()).or_default().push(seconds);
         }
     }
 }
 
-/// Listens to a console until the driver is done. `clock`: seconds since the start.
-/// No line may take longer than `timeout`.
-pub fn listen(
+/// Reads the console until the final marker. `clock` returns the seconds since the start. Fails if no line
+/// arrives for `timeout`.
+pub fn read_markers(
     console: impl Read + Send + 'static,
     clock: impl Fn() -> f64 + Send + 'static,
     timeout: Duration,
-) -> Result<Pass> {
+) -> Result<BootResult> {
     let (sender, lines) = channel();
     std::thread::Builder::new().name("console".into()).spawn(move || {
         let mut console = BufReader::new(console);
@@ -116,24 +117,24 @@ pub fn listen(
             }
         }
     })?;
-    let mut listener = Listener::default();
+    let mut parser = MarkerParser::default();
     let mut last = Vec::new();
     loop {
         match lines.recv_timeout(timeout) {
             Ok((at_s, line)) => {
-                if listener.handle_line(at_s, &line)? {
-                    ensure!(listener.pass.boot_s.is_some(), "the guest said nothing of being ready");
-                    return Ok(listener.pass);
+                if parser.handle_line(at_s, &line)? {
+                    ensure!(parser.pass.boot_s.is_some(), "the guest never reported that it was ready");
+                    return Ok(parser.pass);
                 }
                 last.push(line);
             }
             Err(error) => {
-                let shown = last[last.len().saturating_sub(SHOWN_LINES)..].join("\n  ");
-                let what = match error {
-                    RecvTimeoutError::Timeout => format!("nothing was heard for {} s", timeout.as_secs()),
-                    RecvTimeoutError::Disconnected => "it ended too early".into(),
+                let tail = last[last.len().saturating_sub(ERROR_CONTEXT_LINES)..].join("\n  ");
+                let cause = match error {
+                    RecvTimeoutError::Timeout => format!("no console output for {} s", timeout.as_secs()),
+                    RecvTimeoutError::Disconnected => "the console closed early".into(),
                 };
-                bail!("{what}; the end of the console:\n  {shown}");
+                bail!("{cause}; last console lines:\n  {tail}");
             }
         }
     }
@@ -143,54 +144,53 @@ pub fn listen(
 mod tests {
     use super::*;
 
-    const TALK: &str = "[    1.5] noise\nINIT: version 3.14 booting\r\n@ready\r\n@begin calls 0\r\n@end calls 0 0 ff\r\n\
+    const CONSOLE_LOG: &str = "[    1.5] noise\nINIT: version 3.14 booting\r\n@ready\r\n@begin calls 0\r\n@end calls 0 0 ff\r\n\
                         @begin calls 1\r\n[ 9.9] late news @end calls 1 0 ff\r\n@begin gcc 0\n@end gcc 0 127\n@done\n";
 
     #[test]
-    fn markers_are_found_in_what_else_a_console_says() {
+    fn parses_markers_among_other_output() {
         assert_eq!(parse("@ready"), Some(Marker::Ready));
-        assert_eq!(parse("x @begin fork 2"), Some(Marker::Begin { name: "fork".into(), turn: 2 }));
-        let end = Marker::End { name: "sqlite".into(), turn: 1, status: 0, answer: "off 7|8".into() };
+        assert_eq!(parse("x @begin fork 2"), Some(Marker::Begin { name: "fork".into(), iteration: 2 }));
+        let end = Marker::End { name: "sqlite".into(), iteration: 1, status: 0, result: "off 7|8".into() };
         assert_eq!(parse("@end sqlite 1 0 off 7|8"), Some(end));
-        for noise in ["", "root@pollux:~#", "@begin", "@begin fork", "@begin fork x", "@end fork 1", "@other"]
-        {
+        for noise in ["", "root@pollux:~#", "@begin", "@begin fork", "@begin fork x", "@end fork 1", "@other"] {
             assert_eq!(parse(noise), None, "{noise}");
         }
     }
 
     #[test]
-    fn the_warm_up_is_not_counted_and_a_failure_is_told() {
-        let mut listener = Listener::default();
+    fn skips_warm_up_and_reports_failure() {
+        let mut parser = MarkerParser::default();
         let mut done = false;
-        for (at, line) in TALK.lines().enumerate() {
-            done = listener.handle_line(at as f64, line).expect("in order");
+        for (at, line) in CONSOLE_LOG.lines().enumerate() {
+            done = parser.handle_line(at as f64, line).expect("in order");
         }
         assert!(done);
-        let pass = listener.pass;
+        let pass = parser.pass;
         assert_eq!(pass.boot_s, Some(2.0));
         assert_eq!(pass.times_s, BTreeMap::from([("calls".into(), vec![1.0])]));
-        assert_eq!(pass.answers["calls"], "ff");
+        assert_eq!(pass.results["calls"], "ff");
         assert_eq!(pass.faults.len(), 1);
         assert!(pass.faults[0].contains("gcc") && pass.faults[0].contains("127"), "{:?}", pass.faults);
     }
 
     #[test]
-    fn an_end_without_a_beginning_and_a_changed_answer_are_faults() {
-        assert!(Listener::default().handle_line(0.0, "@end fork 1 0 ff").is_err());
-        let mut pass = Pass::default();
-        pass.note("fork", 1, 0, "a".into(), 1.0);
-        pass.note("fork", 2, 0, "b".into(), 1.0);
+    fn rejects_unmatched_end_and_changed_result() {
+        assert!(MarkerParser::default().handle_line(0.0, "@end fork 1 0 ff").is_err());
+        let mut pass = BootResult::default();
+        pass.record_run("fork", 1, 0, "a".into(), 1.0);
+        pass.record_run("fork", 2, 0, "b".into(), 1.0);
         assert_eq!(pass.faults.len(), 1);
     }
 
     #[test]
-    fn a_console_that_ends_or_falls_silent_is_an_error_that_shows_its_end() {
+    fn early_exit_and_timeout_show_console_tail() {
         let timeout = Duration::from_secs(5);
-        assert!(listen(TALK.as_bytes(), || 0.0, timeout).is_ok());
-        let error = listen("Kernel panic\n".as_bytes(), || 0.0, timeout).expect_err("too early");
+        assert!(read_markers(CONSOLE_LOG.as_bytes(), || 0.0, timeout).is_ok());
+        let error = read_markers("Kernel panic\n".as_bytes(), || 0.0, timeout).expect_err("too early");
         assert!(error.to_string().contains("Kernel panic"), "{error}");
         let (_writer, reader) = std::os::unix::net::UnixStream::pair().expect("a pair");
-        let error = listen(reader, || 0.0, Duration::from_millis(10)).expect_err("silent");
-        assert!(error.to_string().contains("nothing was heard"), "{error}");
+        let error = read_markers(reader, || 0.0, Duration::from_millis(10)).expect_err("silent");
+        assert!(error.to_string().contains("no console output"), "{error}");
     }
 }

@@ -1,107 +1,96 @@
-//! The guest: Debian with the packages that are timed, or one kernel with our own program as its init.
+//! The benchmark guest: Debian with the measured packages, or a kernel with the built-in workloads as init.
 
 use super::system::System;
-use super::{GuestArgs, Plan, say};
+use super::{GuestArgs, Plan, log};
 use anyhow::{Context, Result};
 use pollux_api::spec::Disk;
-use pollux_demo::guest_files::OwnFile;
+use pollux_demo::guest_files::OverlayFile;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// The guest's half of the benchmark.
+/// The script that runs the workloads inside the guest.
 pub const DRIVER: &str = include_str!("guest/driver");
-/// Our workloads, built by `guests/workloads/build.sh`.
+/// The built-in workloads, built by `guests/workloads/build.sh`.
 const WORKLOADS_ELF: &[u8] =
     include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/workloads/workloads.elf"));
-/// What is timed of Debian's.
-const PACKAGES: [&str; 8] = [
-    "openssl",
-    "python3-minimal",
-    "mawk",
-    "gron",
-    "openjdk-21-jre-headless",
-    "gcc",
-    "sqlite3",
-    "redis-server",
-];
-/// Room for them.
+/// Debian packages that are measured.
+const PACKAGES: [&str; 8] =
+    ["openssl", "python3-minimal", "mawk", "gron", "openjdk-21-jre-headless", "gcc", "sqlite3", "redis-server"];
+/// Size of the root disk.
 const DISK_BYTES: u64 = 3 << 29;
-/// The redis of the image starts when its turn comes, not at every boot.
+/// Disables the image's redis service; the driver script starts redis when needed.
 const NO_SERVICE: &str = "# Not executable: the benchmark's driver starts redis itself.\n";
 
-/// What every system boots.
+/// The files that every system boots.
 #[derive(Debug, Default)]
 pub struct Guest {
     /// Linux `Image`.
     pub kernel: PathBuf,
     /// Initial RAM disk.
     pub initrd: PathBuf,
-    /// Root disk, to be copied for each VM; our own programs need none.
+    /// Root disk, copied for each VM. The built-in workloads need none.
     pub disk: Option<PathBuf>,
-    /// The kernel's command line, with what the driver is told.
+    /// Kernel command line, including the driver's parameters.
     pub command_line: String,
-    /// Packages in it, as `name_version_architecture`.
+    /// Installed packages, as `name_version_architecture`.
     pub packages: Vec<String>,
-    /// Holds the initial RAM disk of our own, and goes with this value.
+    /// Temporary directory of the generated initrd, deleted on drop.
     pub _directory: Option<TempDir>,
 }
 
 impl Guest {
-    /// Builds it, or finds it in the cache.
-    pub fn find(args: &GuestArgs, plan: &Plan) -> Result<Self> {
+    /// Builds the guest or loads it from the cache.
+    pub fn prepare(args: &GuestArgs, plan: &Plan) -> Result<Self> {
         if plan.systems == [System::Native] {
             return Ok(Self::default());
         }
         let names: Vec<_> = plan.workloads.iter().map(|w| w.name).collect();
-        // Java knows no address spaces of five levels, which QEMU offers.
-        let told = format!("no5lvl pollux.run={} pollux.repeats={}", names.join(","), plan.repeats);
+        // Java does not support the five-level page tables that QEMU offers.
+        let parameters = format!("no5lvl pollux.run={} pollux.repeats={}", names.join(","), plan.repeats);
         if let Some(kernel) = &args.kernel {
-            let directory = tempfile::tempdir().context("cannot make a working directory")?;
+            let directory = tempfile::tempdir().context("cannot create a working directory")?;
             let initrd = directory.path().join("initrd");
             pollux_image::write_program_initramfs(&initrd, WORKLOADS_ELF)?;
             return Ok(Self {
                 kernel: kernel.clone(),
                 initrd,
                 disk: None,
-                command_line: format!("console=ttyS0 quiet {told}"),
+                command_line: format!("console=ttyS0 quiet {parameters}"),
                 packages: Vec::new(),
                 _directory: Some(directory),
             });
         }
-        say("looking for the Debian image (the first time it is built: a few minutes)");
-        let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", &FILES).context(
-            "`pollux-lab bench vm --kernel FILE` needs no Debian guest, and times Pollux's own workloads alone",
+        log("preparing the Debian image (the first build takes a few minutes)");
+        let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", &OVERLAY_FILES).context(
+            "cannot build the Debian guest (`pollux-lab bench vm --kernel FILE` runs the built-in \
+             workloads without it)",
         )?;
         Ok(Self {
             kernel: image.kernel,
             initrd: image.initrd,
             disk: Some(image.disk),
-            command_line: format!("{} {told}", image.command_line),
+            command_line: format!("{} {parameters}", image.command_line),
             packages: image.packages,
             _directory: None,
         })
     }
 
-    /// A copy of the disk, if there is one, as `NAME.img` in `directory`.
-    pub fn own_disk(&self, directory: &Path, name: &str) -> Result<Option<Disk>> {
-        self.disk
-            .as_ref()
-            .map(|disk| crate::pair::own_disk(disk, directory.join(format!("{name}.img"))))
-            .transpose()
+    /// Copies the disk, if any, to `NAME.img` in `directory`.
+    pub fn copy_disk(&self, directory: &Path, name: &str) -> Result<Option<Disk>> {
+        self.disk.as_ref().map(|disk| crate::pair::copy_disk(disk, directory.join(format!("{name}.img")))).transpose()
     }
 
-    /// Versions of the packages that are timed.
+    /// Returns the versions of the measured packages.
     pub fn timed_packages(&self) -> Vec<&str> {
         let is_timed = |package: &&String| {
-            PACKAGES.iter().any(|name| package.starts_with(&format!("{name}_")))
-                || package.starts_with("linux-image-")
+            PACKAGES.iter().any(|name| package.starts_with(&format!("{name}_"))) || package.starts_with("linux-image-")
         };
         self.packages.iter().filter(is_timed).map(String::as_str).collect()
     }
 }
 
-/// What comes over Debian's files.
-const FILES: [OwnFile; 10] = [
+/// Files added on top of the Debian image.
+const OVERLAY_FILES: [OverlayFile; 10] = [
     ("etc/inittab", include_bytes!("guest/inittab"), 0o644),
     ("etc/pollux/services/redis", NO_SERVICE.as_bytes(), 0o644),
     ("bench/driver", DRIVER.as_bytes(), 0o755),

@@ -1,15 +1,15 @@
-//! `pollux-lab bench`: the measuring harness. Every subcommand prints a table and writes its samples as JSON.
+//! `pollux-lab bench`: the benchmark harness. Every subcommand prints a table and writes its samples as JSON.
 //!
-//! `bench vm` runs a fixed set of guest workloads on Pollux and on QEMU, timed side by side.
+//! `bench vm` times a fixed set of guest workloads on Pollux and on QEMU.
 //!
 //! ```text
 //!   round ─► for each system: one boot ─► each workload: once to warm up, then --repeats times, timed by the host
 //!   all rounds ─► medians ─► ratios to QEMU ─► table, bench.json, bench.md, bench.svg
 //! ```
 //!
-//! Systems take turns in every round, so that what else happens on the host meets all of them alike. The host times
-//! what lies between two marker lines on the guest's console: a guest's clock need not be the host's.
-//! Not here: what the numbers mean (`docs/performance.md`).
+//! Systems alternate within each round, so background load on the host affects them equally. The host
+//! measures the time between marker lines on the guest's console, because the guest's clock may differ from
+//! real time. See `docs/explanation/performance.md` for the results.
 
 mod builds;
 mod chart;
@@ -35,7 +35,7 @@ use workload::Workload;
 
 #[derive(Args, Clone, Debug)]
 pub struct BenchArgs {
-    /// Where the results are written
+    /// Output directory
     #[arg(long, global = true, value_name = "DIR", default_value = "bench-results")]
     out: PathBuf,
     #[command(subcommand)]
@@ -44,12 +44,12 @@ pub struct BenchArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Command {
-    /// Time guest workloads on Pollux and on QEMU, in turns (bench.json, bench.md, bench.svg)
+    /// Time guest workloads on Pollux and QEMU (bench.json, bench.md, bench.svg)
     #[command(after_help = workload::HELP.as_str())]
     Vm(VmArgs),
-    /// Compare the CPU time of several builds, or of QEMU, which share one CPU (builds.json)
+    /// Compare the CPU time of several builds, or of QEMU, on one shared CPU (builds.json)
     Builds(builds::BuildsArgs),
-    /// Compare native workloads, alone and protected, with the host's kernel (native.json)
+    /// Compare unprotected and protected native workloads with the host kernel (native.json)
     Native(services::ServiceArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
     Reprotect {
@@ -63,10 +63,10 @@ enum Command {
 
 #[derive(Args, Clone, Debug)]
 struct VmArgs {
-    /// Only these systems [default: pollux, protected, and qemu, icount, record and native where they are there]
+    /// Systems to measure [default: pollux, protected, and qemu, icount, record and native if available]
     #[arg(long, value_enum, value_name = "NAME,...", value_delimiter = ',')]
     engines: Vec<System>,
-    /// The slow ones as well: the interpreter
+    /// Include the slow interpreter
     #[arg(long, conflicts_with = "engines")]
     all: bool,
     /// Print the results as JSON instead of the table
@@ -78,26 +78,26 @@ struct VmArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct GuestArgs {
-    /// How often every system is booted; the systems take turns
+    /// Number of boots per system
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
-    /// Timed runs of each workload in a boot, after one to warm up
+    /// Timed runs of each workload per boot, after one warm-up run
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub repeats: u32,
-    /// Only these workloads [default: all]
+    /// Workloads to run [default: all]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Build no Debian guest: boot this kernel with Pollux's own programs alone (no Debian packages are timed)
+    /// Boot this kernel with only the built-in workloads instead of building a Debian guest
     #[arg(long, value_name = "FILE")]
     pub kernel: Option<PathBuf>,
     #[command(flatten)]
     pub debian: DebianSource,
-    /// How long a boot, or one run of a workload, may take
+    /// Timeout for a boot or one workload run
     #[arg(long, value_name = "DURATION", default_value = "5m")]
     pub timeout: pollux_api::Interval,
 }
 
-/// What is run: on which systems, which workloads, how often.
+/// The systems, workloads and repetitions of a benchmark run.
 pub struct Plan {
     systems: Vec<System>,
     workloads: Vec<&'static Workload>,
@@ -108,10 +108,14 @@ pub struct Plan {
 
 impl Plan {
     fn new(args: &GuestArgs, systems: Vec<System>) -> Result<Self> {
-        let mut workloads = workload::chosen(&args.only)?;
+        let mut workloads = workload::select(&args.only)?;
         if args.kernel.is_some() || systems == [System::Native] {
-            workloads.retain(|w| w.is_ours());
-            ensure!(!workloads.is_empty(), "there, only Pollux's own workloads can be run, such as integer");
+            workloads.retain(|w| w.is_built_in());
+            ensure!(
+                !workloads.is_empty(),
+                "cannot run the selected workloads without a Debian guest\n\
+                 hint: select a built-in workload, such as integer"
+            );
         }
         Ok(Self { systems, workloads, rounds: args.rounds, repeats: args.repeats, timeout: args.timeout.0 })
     }
@@ -129,17 +133,15 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
 }
 
 fn run_vm(args: &VmArgs, out: &Path) -> Result<bool> {
-    let plan = Plan::new(&args.guest, system::chosen(&args.engines, args.all)?)?;
-    let guest = guest::Guest::find(&args.guest, &plan)?;
-    let mut results = Results::new(load());
+    let plan = Plan::new(&args.guest, system::select(&args.engines, args.all)?)?;
+    let guest = guest::Guest::prepare(&args.guest, &plan)?;
+    let mut results = Results::new(load_average());
     for round in 1..=plan.rounds {
         for &system in &plan.systems {
-            say(&format!("round {round} of {}: {}", plan.rounds, system.title()));
+            log(&format!("round {round} of {}: {}", plan.rounds, system.title()));
             match system.measure(&guest, &plan) {
                 Ok(pass) => results.add(system, pass),
-                Err(error) => {
-                    results.fault(format!("{}, round {round}: {}", describe(&error), system.title()))
-                }
+                Err(error) => results.add_failure(format!("{}, round {round}: {}", describe(&error), system.title())),
             }
         }
     }
@@ -150,19 +152,19 @@ fn run_vm(args: &VmArgs, out: &Path) -> Result<bool> {
     } else {
         println!("{}", report.table());
     }
-    say(&format!("bench.json, bench.md and bench.svg are in {}", out.display()));
+    log(&format!("wrote bench.json, bench.md and bench.svg to {}", out.display()));
     for fault in &report.faults {
         eprintln!("bench: FAILED: {fault}");
     }
     Ok(report.faults.is_empty())
 }
 
-/// How busy the host is.
-fn load() -> String {
+/// Returns the host's 1, 5 and 15 minute load averages.
+fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().take(3).collect::<Vec<_>>().join(" ")
 }
 
-fn say(text: &str) {
+fn log(text: &str) {
     eprintln!("bench: {text}");
 }

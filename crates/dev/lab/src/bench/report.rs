@@ -1,4 +1,4 @@
-//! The report: a table for the terminal and for Markdown, JSON, and the chart, all of the same results.
+//! Formats benchmark results as a terminal table, Markdown, JSON and a chart.
 
 use super::guest::Guest;
 use super::results::{Results, geometric_mean};
@@ -10,25 +10,25 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// What a set of results amounts to.
+/// Summary of a benchmark run.
 pub struct Report {
     systems: Vec<System>,
-    /// What the ratios are to: QEMU if it is there, else the first system.
-    base: System,
+    /// Baseline for the speed ratios: QEMU if measured, otherwise the first system.
+    baseline: System,
     rows: Vec<Row>,
     /// Geometric means of the speeds over the workloads, by system.
     means: BTreeMap<System, f64>,
     about: Value,
     command: String,
-    /// What went wrong.
+    /// Failures during the run.
     pub faults: Vec<String>,
 }
 
 /// One line of the table.
 pub struct Row {
-    /// The workload, or the boot.
+    /// Name of the workload, or `boot`.
     pub name: &'static str,
-    what: &'static str,
+    description: &'static str,
     cells: BTreeMap<System, Cell>,
 }
 
@@ -39,13 +39,13 @@ struct Cell {
 }
 
 impl Report {
-    /// Reckons it up.
+    /// Computes medians, speeds and means from `results`.
     pub fn new(plan: &Plan, guest: &Guest, results: &Results) -> Self {
         let systems = plan.systems.clone();
-        let base = if systems.contains(&System::Qemu) { System::Qemu } else { systems[0] };
-        let boot = (BOOT, "start of the process until init has brought the guest up");
-        let lines = std::iter::once(boot).chain(plan.workloads.iter().map(|w| (w.name, w.what)));
-        let rows: Vec<Row> = lines.map(|line| Row::new(line, &systems, base, results)).collect();
+        let baseline = if systems.contains(&System::Qemu) { System::Qemu } else { systems[0] };
+        let boot = (BOOT, "from process start until init is ready");
+        let lines = std::iter::once(boot).chain(plan.workloads.iter().map(|w| (w.name, w.description)));
+        let rows: Vec<Row> = lines.map(|line| Row::new(line, &systems, baseline, results)).collect();
         let mut means = BTreeMap::new();
         for &system in &systems {
             let workloads = rows.iter().filter(|row| row.name != BOOT);
@@ -54,18 +54,18 @@ impl Report {
                 means.insert(system, mean);
             }
         }
-        let words = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
+        let args = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
         let about = json!({
             "pollux": env!("CARGO_PKG_VERSION"),
             "qemu": qemu_version(),
-            "host": host(),
+            "host": describe_host(),
             "load_before_1_5_15_min": results.load_before,
             "rounds": plan.rounds,
             "repeats": plan.repeats,
             "packages": guest.timed_packages(),
         });
         let faults = results.faults.clone();
-        Self { systems, base, rows, means, about, command: format!("pollux-lab {words}"), faults }
+        Self { systems, baseline, rows, means, about, command: format!("pollux-lab {args}"), faults }
     }
 
     /// Writes `bench.json`, `bench.md` and `bench.svg`.
@@ -78,7 +78,7 @@ impl Report {
         Ok(())
     }
 
-    /// All of it, for programs.
+    /// Returns the report as JSON.
     pub fn json(&self) -> String {
         let by_key = |value: &dyn Fn(System) -> Option<Value>| -> Value {
             self.systems.iter().filter_map(|&s| Some((s.key(), value(s)?))).collect()
@@ -86,7 +86,7 @@ impl Report {
         let row = |row: &Row| {
             json!({
                 "name": row.name,
-                "what": row.what,
+                "what": row.description,
                 "median_s": by_key(&|s| Some(json!(row.cells.get(&s)?.median_s))),
                 "runs_s": by_key(&|s| Some(json!(row.cells.get(&s)?.runs_s))),
                 "speed": by_key(&|s| Some(json!(row.speed(s)?))),
@@ -95,7 +95,7 @@ impl Report {
         let value = json!({
             "command": self.command,
             "about": self.about,
-            "speed_is_relative_to": self.base.key(),
+            "speed_is_relative_to": self.baseline.key(),
             "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
             "geometric_mean_of_speeds": by_key(&|s| Some(json!(self.means.get(&s)?))),
             "faults": self.faults,
@@ -103,9 +103,9 @@ impl Report {
         serde_json::to_string_pretty(&value).unwrap_or_default()
     }
 
-    /// The table in Markdown, aligned, so that it is one on the terminal as well.
+    /// Returns a Markdown table, padded so that it also aligns in a terminal.
     pub fn table(&self) -> String {
-        let mut lines = vec![vec![format!("seconds (speed, {} = 1)", self.base.title())]];
+        let mut lines = vec![vec![format!("seconds (speed, {} = 1)", self.baseline.title())]];
         lines[0].extend(self.systems.iter().map(|s| s.title().to_owned()));
         for row in &self.rows {
             let cells = self.systems.iter().map(|s| row.cells.get(s).map_or("–".into(), Cell::text));
@@ -148,7 +148,7 @@ impl Report {
             self.table()
         );
         for row in &self.rows {
-            text += &format!("| {} | {} |\n", row.name, row.what);
+            text += &format!("| {} | {} |\n", row.name, row.description);
         }
         for fault in &self.faults {
             text += &format!("\nFailed: {}\n", fault.replace('\n', " "));
@@ -158,11 +158,10 @@ impl Report {
 
     fn chart(&self) -> chart::Chart {
         let speeds = |value: &dyn Fn(System) -> Option<f64>| self.systems.iter().map(|&s| value(s)).collect();
-        let mut groups: Vec<_> =
-            self.rows.iter().map(|row| (row.name.to_owned(), speeds(&|s| row.speed(s)))).collect();
+        let mut groups: Vec<_> = self.rows.iter().map(|row| (row.name.to_owned(), speeds(&|s| row.speed(s)))).collect();
         groups.push(("geometric mean".into(), speeds(&|s| self.means.get(&s).copied())));
         chart::Chart {
-            title: format!("Speed relative to {} (log scale; longer is faster)", self.base.title()),
+            title: format!("Speed relative to {} (log scale; longer is faster)", self.baseline.title()),
             series: self.systems.iter().map(|s| s.title().to_owned()).collect(),
             groups,
         }
@@ -171,17 +170,17 @@ impl Report {
 
 impl Row {
     fn new(
-        (name, what): (&'static str, &'static str),
+        (name, description): (&'static str, &'static str),
         systems: &[System],
-        base: System,
+        baseline: System,
         results: &Results,
     ) -> Self {
         let cell = |&system: &System| {
             let median_s = results.median(name, system)?;
             let runs_s = results.runs(name, system).to_vec();
-            Some((system, Cell { median_s, runs_s, speed: results.speed(name, system, base) }))
+            Some((system, Cell { median_s, runs_s, speed: results.speed(name, system, baseline) }))
         };
-        Self { name, what, cells: systems.iter().filter_map(cell).collect() }
+        Self { name, description, cells: systems.iter().filter_map(cell).collect() }
     }
 
     fn speed(&self, system: System) -> Option<f64> {
@@ -196,17 +195,17 @@ impl Cell {
     }
 }
 
-/// The processor and how many of it there are.
-fn host() -> String {
+/// Returns the host's CPU model and core count.
+fn describe_host() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = text.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    format!("{cores} cores of {}", model.map_or("an unknown kind", |(_, name)| name.trim()))
+    format!("{cores} cores of {}", model.map_or("an unknown model", |(_, name)| name.trim()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::console::Pass;
+    use super::super::console::BootResult;
     use super::super::workload;
     use super::*;
     use std::time::Duration;
@@ -214,10 +213,10 @@ mod tests {
     fn report(qemu: bool) -> Report {
         let mut systems = vec![System::Pollux, System::Protected];
         let mut results = Results::default();
-        let pass = |seconds: f64| Pass {
+        let pass = |seconds: f64| BootResult {
             boot_s: Some(seconds),
             times_s: [("fork".into(), vec![seconds, seconds]), ("gcc".into(), vec![4.0 * seconds])].into(),
-            ..Pass::default()
+            ..BootResult::default()
         };
         results.add(System::Pollux, pass(0.5));
         results.add(System::Protected, pass(1.0));
@@ -225,26 +224,26 @@ mod tests {
             systems.push(System::Qemu);
             results.add(System::Qemu, pass(2.0));
         }
-        results.fault("QEMU, round 1: it said\n<nothing> & went".into());
-        let workloads = workload::chosen(&["fork".into(), "gcc".into(), "redis".into()]).expect("known");
+        results.add_failure("QEMU, round 1: it said\n<nothing> & went".into());
+        let workloads = workload::select(&["fork".into(), "gcc".into(), "redis".into()]).expect("known");
         let plan = Plan { systems, workloads, rounds: 1, repeats: 2, timeout: Duration::ZERO };
         Report::new(&plan, &Guest::default(), &results)
     }
 
     #[test]
-    fn ratios_are_to_qemu_or_to_the_first_system_without_it() {
+    fn baseline_is_qemu_or_first_system() {
         let with: Value = serde_json::from_str(&report(true).json()).expect("JSON");
         assert_eq!(with["speed_is_relative_to"], "qemu");
         assert_eq!(with["rows"][1]["speed"]["pollux"], 4.0);
         assert_eq!(with["rows"][1]["runs_s"]["qemu"], json!([2.0, 2.0]));
-        assert!((with["geometric_mean_of_speeds"]["protected"].as_f64().expect("there") - 2.0).abs() < 1e-9);
+        assert!((with["geometric_mean_of_speeds"]["protected"].as_f64().unwrap() - 2.0).abs() < 1e-9);
         let without: Value = serde_json::from_str(&report(false).json()).expect("JSON");
         assert_eq!(without["speed_is_relative_to"], "pollux");
         assert_eq!(without["rows"][1]["speed"]["protected"], 0.5);
     }
 
     #[test]
-    fn the_table_is_aligned_and_what_is_missing_is_a_dash() {
+    fn table_is_aligned_and_marks_missing_values() {
         let table = report(true).table();
         let widths: Vec<usize> = table.lines().map(|line| line.chars().count()).collect();
         assert!(widths.iter().all(|&width| width == widths[0]), "{table}");
@@ -253,10 +252,10 @@ mod tests {
     }
 
     #[test]
-    fn all_three_files_are_written_and_a_fault_is_in_them() {
+    fn written_files_include_failures() {
         let directory = tempfile::tempdir().expect("a directory");
-        report(true).write(directory.path()).expect("room");
-        let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("there");
+        report(true).write(directory.path()).unwrap();
+        let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(read("bench.json").contains("round 1"));
         assert!(read("bench.md").contains("Failed: QEMU, round 1: it said <nothing>"));
         assert!(read("bench.svg").starts_with("<svg"));

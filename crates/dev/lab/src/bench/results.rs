@@ -1,71 +1,71 @@
-//! All passes together: medians, ratios, and whether the systems agree.
+//! Aggregates all boots into medians and ratios, and checks that the systems computed the same results.
 
-use super::console::Pass;
+use super::console::BootResult;
 use super::system::System;
 use super::workload::BOOT;
 use std::collections::BTreeMap;
 
-/// What was measured.
+/// All measurements of a benchmark run.
 #[derive(Debug, Default)]
 pub struct Results {
-    /// Seconds of each run, by row and system.
+    /// Duration of each run in seconds, by row and system.
     samples: BTreeMap<(String, System), Vec<f64>>,
-    /// The first answer to each workload, and whose it was.
-    answers: BTreeMap<String, (System, String)>,
-    /// What went wrong.
+    /// The first result of each workload, and the system that produced it.
+    expected_results: BTreeMap<String, (System, String)>,
+    /// Failures during the run.
     pub faults: Vec<String>,
-    /// What `/proc/loadavg` said before the first run: one, five and fifteen minutes.
+    /// The 1, 5 and 15 minute load averages before the first run.
     pub load_before: String,
 }
 
 impl Results {
-    /// Nothing measured yet, on a host with this load.
+    /// Creates an empty result set.
     pub fn new(load_before: String) -> Self {
         Self { load_before, ..Self::default() }
     }
 
-    /// Adds one boot.
-    pub fn add(&mut self, system: System, pass: Pass) {
+    /// Adds the measurements from one boot.
+    pub fn add(&mut self, system: System, pass: BootResult) {
         if let Some(boot_s) = pass.boot_s {
             self.samples.entry((BOOT.into(), system)).or_default().push(boot_s);
         }
         for (name, times) in pass.times_s {
             self.samples.entry((name, system)).or_default().extend(times);
         }
-        for (name, answer) in pass.answers {
+        for (name, result) in pass.results {
             let (first, expected) =
-                self.answers.entry(name.clone()).or_insert_with(|| (system, answer.clone()));
-            if *expected != answer {
+                self.expected_results.entry(name.clone()).or_insert_with(|| (system, result.clone()));
+            if *expected != result {
                 let (a, b) = (first.title(), system.title());
-                self.faults.push(format!("{name}: {a} says {expected:?}, {b} says {answer:?}"));
+                self.faults.push(format!("{name}: {a} printed {expected:?}, {b} printed {result:?}"));
             }
         }
         self.faults.extend(pass.faults.into_iter().map(|fault| format!("{}: {fault}", system.title())));
     }
 
-    /// Adds something that went wrong.
-    pub fn fault(&mut self, what: String) {
-        super::say(&what);
-        self.faults.push(what);
+    /// Logs and records a failure.
+    pub fn add_failure(&mut self, message: String) {
+        super::log(&message);
+        self.faults.push(message);
     }
 
-    /// The seconds of every run.
+    /// Returns the duration of each run in seconds.
     pub fn runs(&self, row: &str, system: System) -> &[f64] {
         self.samples.get(&(row.to_owned(), system)).map_or(&[], Vec::as_slice)
     }
 
-    /// The median of the seconds.
+    /// Returns the median duration in seconds.
     pub fn median(&self, row: &str, system: System) -> Option<f64> {
         median(self.runs(row, system))
     }
 
-    /// How many times as fast as `base` the system is; above one it is the faster.
-    pub fn speed(&self, row: &str, system: System, base: System) -> Option<f64> {
-        Some(self.median(row, base)? / self.median(row, system)?)
+    /// Returns the speed of `system` relative to `baseline`. Above 1 is faster.
+    pub fn speed(&self, row: &str, system: System, baseline: System) -> Option<f64> {
+        Some(self.median(row, baseline)? / self.median(row, system)?)
     }
 }
 
-/// The middle value, or the mean of the two in the middle.
+/// Returns the median, or `None` for an empty slice.
 pub fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -73,7 +73,7 @@ pub fn median(values: &[f64]) -> Option<f64> {
     Some((low + high) / 2.0)
 }
 
-/// The geometric mean: that of ratios, whichever way they are turned.
+/// Returns the geometric mean, or `None` for an empty slice.
 pub fn geometric_mean(values: &[f64]) -> Option<f64> {
     if values.is_empty() {
         return None;
@@ -85,17 +85,17 @@ pub fn geometric_mean(values: &[f64]) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn pass(boot_s: f64, name: &str, times: &[f64], answer: &str) -> Pass {
-        Pass {
+    fn pass(boot_s: f64, name: &str, times: &[f64], result: &str) -> BootResult {
+        BootResult {
             boot_s: Some(boot_s),
             times_s: [(name.into(), times.to_vec())].into(),
-            answers: [(name.into(), answer.into())].into(),
+            results: [(name.into(), result.into())].into(),
             faults: Vec::new(),
         }
     }
 
     #[test]
-    fn medians_are_of_all_runs_of_all_rounds() {
+    fn median_covers_all_rounds() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0]), Some(3.0));
         assert_eq!(median(&[9.0, 1.0, 2.0]), Some(2.0));
@@ -113,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn the_mean_of_a_ratio_and_its_inverse_is_one() {
+    fn geometric_mean_of_inverse_ratios_is_one() {
         assert_eq!(geometric_mean(&[]), None);
         let mean = geometric_mean(&[4.0, 0.25]).expect("two");
         assert!((mean - 1.0).abs() < 1e-12);
     }
 
     #[test]
-    fn systems_that_answer_differently_are_a_fault() {
+    fn differing_results_are_a_failure() {
         let mut results = Results::default();
         results.add(System::Qemu, pass(1.0, "gcc", &[1.0], "123"));
         results.add(System::Pollux, pass(1.0, "gcc", &[1.0], "124"));

@@ -24,10 +24,9 @@ impl Series {
         self.rows[index].1[column].push(value);
     }
 
-    /// For each row, the median of the first column's samples divided by those of `column`.
+    /// Returns, for each row, the median ratio of the first column's samples to those of `column`.
     fn speeds(&self, column: usize) -> Vec<f64> {
-        let ratios =
-            |all: &[Vec<f64>]| all[0].iter().zip(&all[column]).map(|(a, b)| a / b).collect::<Vec<_>>();
+        let ratios = |all: &[Vec<f64>]| all[0].iter().zip(&all[column]).map(|(a, b)| a / b).collect::<Vec<_>>();
         self.rows.iter().map(|(_, all)| median(&ratios(all)).unwrap_or(f64::NAN)).collect()
     }
 
@@ -43,9 +42,7 @@ impl Series {
             let others = medians.iter().zip(&speeds).skip(1);
             let others: String = others.map(|(value, speed)| format!(" {value:.3} ({speed:.2}) |")).collect();
             println!("| {row} | {:.3} |{others}", medians[0]);
-            rows.push(
-                serde_json::json!({"name": row, "median": medians, "speed": speeds, "samples": samples}),
-            );
+            rows.push(serde_json::json!({"name": row, "median": medians, "speed": speeds, "samples": samples}));
         }
         if self.columns.len() > 1 {
             let cells: String = means[1..].iter().flatten().map(|mean| format!(" ({mean:.3}) |")).collect();
@@ -53,14 +50,13 @@ impl Series {
         }
         let data = serde_json::json!({
             "command": std::env::args().collect::<Vec<_>>(),
-            "load_after_1_5_15_min": super::load(),
+            "load_after_1_5_15_min": super::load_average(),
             "columns": self.columns,
             "rows": rows,
             "geometric_mean_of_speeds": means,
         });
         let path = out.join(format!("{name}.json"));
-        std::fs::write(&path, format!("{data:#}\n"))
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        std::fs::write(&path, format!("{data:#}\n")).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(true)
     }
 }
@@ -70,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_speed_is_the_median_of_the_ratios_of_simultaneous_samples() {
+    fn speed_is_median_of_paired_ratios() {
         let mut series = Series::new(&["old", "new"]);
         for (old, new) in [(1.0, 0.5), (8.0, 4.0), (3.0, 30.0)] {
             series.add("fork, s", 0, old);

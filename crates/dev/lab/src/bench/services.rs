@@ -9,22 +9,21 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::{ExecRequest, ReplicaRequest, Response};
 use pollux_demo::guest_files::DebianSource;
-use pollux_demo::processes::{free, replica, wait_until};
+use pollux_demo::processes::{free_address, replica, wait_until};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The workloads of `guests/workloads` that compute, and that use each costly part of the library OS.
+/// Workloads from `guests/workloads`: one compute-bound, and one for each expensive part of the library OS.
 const JOBS: [&str; 6] = ["integer", "getppid", "fault", "pipe", "fork", "exec"];
-/// The loads on redis: clients, and requests that each has in flight.
+/// Redis loads, as client count and pipeline depth.
 const LOADS: [(usize, usize); 3] = [(1, 1), (16, 1), (16, 16)];
-/// The length of one run of a load.
-const RUN: Duration = Duration::from_millis(500);
+const RUN_DURATION: Duration = Duration::from_millis(500);
 
 #[derive(Args, Clone, Debug)]
 pub struct ServiceArgs {
-    /// How often each measurement is repeated
+    /// Number of repetitions of each measurement
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     #[command(flatten)]
@@ -37,7 +36,7 @@ fn redis(address: SocketAddr, (count, depth): (usize, usize), time: Duration) ->
 }
 
 /// Runs a job on the host's kernel, or inside `vm`. Returns milliseconds.
-fn job(root: &Path, vm: Option<&Vm>, name: &str) -> Result<f64> {
+fn run_job(root: &Path, vm: Option<&Vm>, name: &str) -> Result<f64> {
     let start = Instant::now();
     let has_passed = match vm {
         None => Command::new(root.join("workloads")).arg(name).output()?.status.success(),
@@ -52,13 +51,13 @@ fn job(root: &Path, vm: Option<&Vm>, name: &str) -> Result<f64> {
             }
         }
     };
-    ensure!(has_passed, "cannot measure {name}: it has failed");
+    ensure!(has_passed, "cannot measure {name}: the job failed");
     Ok(start.elapsed().as_secs_f64() * 1e3)
 }
 
 /// Starts the redis of `root`, with its own libraries, on the host's kernel.
 fn host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
-    let (address, libraries) = (free()?.parse::<SocketAddr>()?, root.join("usr/lib/x86_64-linux-gnu"));
+    let (address, libraries) = (free_address()?.parse::<SocketAddr>()?, root.join("usr/lib/x86_64-linux-gnu"));
     let mut command = Command::new(libraries.join("ld-linux-x86-64.so.2"));
     // redis chooses its mode by its name, so the link must not be resolved.
     command.arg("--library-path").arg(&libraries).arg(root.join("usr/bin/redis-server"));
@@ -67,20 +66,19 @@ fn host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
     wait_until(clients::TIMEOUT, || Ok(clients::connect(address).ok().map(|_| address)))
 }
 
-/// The same programs on the host's kernel, as a native workload, and as a protected one, in turns.
+/// Measures the same programs on the host kernel, as a native workload and as a protected native workload.
 pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
     let (archive, directory) = (args.debian.build_root(&["redis-server"])?, tempfile::tempdir()?);
     let (root, mut processes) = (directory.path(), Processes::default());
-    let unpacked =
-        Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(root).arg("--exclude=dev/*").status();
+    let unpacked = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(root).arg("--exclude=dev/*").status();
     ensure!(unpacked.context("cannot start tar")?.success(), "cannot unpack the root file system");
     super::native::build(root, &root.join("workloads"))?;
     let host = host_redis(root, &mut processes)?;
-    let (alone, protected) =
+    let (unprotected, protected) =
         (Vm::start(&Guest::Native(root), Backup::None)?, Vm::start(&Guest::Native(root), Backup::Plain)?);
-    let systems = [None, Some(&alone), Some(&protected)];
+    let systems = [None, Some(&unprotected), Some(&protected)];
     let mut series = Series::new(&["kernel", "native", "protected"]);
-    let mut in_turns = |row: &str, measure: &dyn Fn(Option<&Vm>) -> Result<f64>| -> Result<()> {
+    let mut measure_all = |row: &str, measure: &dyn Fn(Option<&Vm>) -> Result<f64>| -> Result<()> {
         // Round 0 warms up.
         for round in 0..=args.rounds {
             for (column, system) in systems.into_iter().enumerate() {
@@ -92,12 +90,12 @@ pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
         Ok(())
     };
     for name in JOBS {
-        in_turns(&format!("{name}, ms"), &|vm| job(root, vm, name))?;
+        measure_all(&format!("{name}, ms"), &|vm| run_job(root, vm, name))?;
     }
     for load @ (count, depth) in LOADS {
         let address = |vm: Option<&Vm>| vm.map_or(host, |vm| vm.address(Service::Redis));
         let row = format!("redis SET, {count} clients, pipeline {depth}, µs");
-        in_turns(&row, &|vm| Ok(1e6 / redis(address(vm), load, RUN)?.rate()))?;
+        measure_all(&row, &|vm| Ok(1e6 / redis(address(vm), load, RUN_DURATION)?.rate()))?;
     }
     series.report(out, "native")
 }
@@ -119,11 +117,11 @@ pub fn reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool
         let status = std::thread::scope(|scope| {
             let join = scope.spawn(|| vm.protect(&guest, Backup::Plain));
             while !join.is_finished() || during.work == 0.0 {
-                during.add(redis(address, LOADS[1], RUN / 5)?);
+                during.add(redis(address, LOADS[1], RUN_DURATION / 5)?);
             }
-            join.join().ok().context("the join has panicked")?
+            join.join().ok().context("the join thread panicked")?
         })?;
-        let (seconds, after) = (start.elapsed().as_secs_f64(), redis(address, LOADS[1], RUN * 4)?);
+        let (seconds, after) = (start.elapsed().as_secs_f64(), redis(address, LOADS[1], RUN_DURATION * 4)?);
         let ms = |ns: u64| ns as f64 / 1e6;
         for (row, value) in [
             ("time to protection, s", seconds),

@@ -1,14 +1,14 @@
-//! The systems that are compared, and one boot of each: processes started, the console listened to, all of it ended.
+//! The systems under comparison. Boots each one, reads its console and stops its processes.
 
-use super::console::{Pass, listen};
+use super::console::{BootResult, read_markers};
 use super::guest::Guest;
-use super::{Plan, native, say};
+use super::{Plan, log, native};
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use pollux_api::spec::{Console, Machine, Riscv};
 use pollux_api::{ByteSize, Role, Spec};
-use pollux_demo::processes::{binary, command, end_with_us, status_of};
+use pollux_demo::processes::{binary, command, exit_with_parent, status_of};
 use rustix::process::Pid;
 use std::fs::File;
 use std::path::Path;
@@ -16,82 +16,82 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 const QEMU: &str = "qemu-system-riscv64";
-/// Two virtual nanoseconds an instruction. A fixed time is the fair one: with `auto`, a recording QEMU's clock falls so
-/// far behind while the guest sleeps that the boot takes half a minute; with `sleep=off` it never ends.
+/// Two virtual nanoseconds per instruction. A fixed shift is the fair choice: with `auto`, a recording QEMU's
+/// clock lags so far while the guest sleeps that booting takes half a minute, and with `sleep=off` the boot
+/// never completes.
 const ICOUNT: &str = "shift=1";
 /// RAM of every guest.
 const MEMORY: ByteSize = ByteSize(512 << 20);
 
-/// One way to run the guest's programs.
+/// A system that runs the workloads.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum System {
-    /// Pollux alone, with its JIT
+    /// Unprotected Pollux with the JIT
     Pollux,
-    /// Pollux with its JIT and a backup on this host
+    /// Pollux with the JIT and a backup on this host
     Protected,
-    /// Pollux alone, with its interpreter
+    /// Unprotected Pollux with the interpreter
     Interpreter,
     /// QEMU, TCG with one thread
     Qemu,
-    /// QEMU that counts instructions (-icount shift=1)
+    /// QEMU with instruction counting (-icount shift=1)
     Icount,
-    /// QEMU that records for replay (-icount shift=1,rr=record)
+    /// QEMU recording for replay (-icount shift=1,rr=record)
     Record,
-    /// The host itself: our workloads alone
+    /// The host itself (built-in workloads only)
     Native,
 }
 
-/// The systems with which a run compares if it is not told which; the rest only with `--all`.
-const USUAL: [System; 6] =
+/// Systems measured by default. `--all` adds the rest.
+const DEFAULT_SYSTEMS: [System; 6] =
     [System::Pollux, System::Protected, System::Qemu, System::Icount, System::Record, System::Native];
 
-/// The systems to compare: those asked for, or the usual ones that are there.
-pub fn chosen(asked: &[System], all: bool) -> Result<Vec<System>> {
-    let mut systems: Vec<System> = if !asked.is_empty() {
-        asked.to_vec()
+/// Returns the requested systems, or else the default ones that are available.
+pub fn select(requested: &[System], all: bool) -> Result<Vec<System>> {
+    let mut systems: Vec<System> = if !requested.is_empty() {
+        requested.to_vec()
     } else if all {
         System::value_variants().to_vec()
     } else {
-        USUAL.to_vec()
+        DEFAULT_SYSTEMS.to_vec()
     };
     systems.sort();
     systems.dedup();
-    for (group, is_there, what) in [
+    for (group, is_available, requirement) in [
         (
             &[System::Qemu, System::Icount, System::Record][..],
-            has(QEMU),
+            is_installed(QEMU),
             "qemu-system-riscv64 (Debian's package qemu-system-misc)",
         ),
-        (
-            &[System::Native][..],
-            native::is_possible(),
-            "a C compiler (cc) for a host that the workloads know",
-        ),
+        (&[System::Native][..], native::is_supported(), "a C compiler (cc) on a supported architecture"),
     ] {
-        if is_there {
+        if is_available {
             continue;
         }
-        ensure!(!asked.iter().any(|s| group.contains(s)), "--engines asks for what needs {what}");
+        ensure!(
+            !requested.iter().any(|s| group.contains(s)),
+            "cannot run the systems in --engines: they require {requirement}"
+        );
         let before = systems.len();
         systems.retain(|system| !group.contains(system));
         if systems.len() < before {
-            say(&format!("there is no {what}: its columns are left out"));
+            log(&format!("skipping the systems that require {requirement}"));
         }
     }
     Ok(systems)
 }
 
-fn has(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
-/// The first line of what QEMU says of itself.
+/// Returns the first line of QEMU's version output.
 pub fn qemu_version() -> Option<String> {
     let output = Command::new(QEMU).arg("--version").output().ok()?;
     Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
 }
 
-/// Processes that end with this value, in reverse order.
+/// Child processes that are killed in reverse order on drop.
 #[derive(Debug, Default)]
 pub struct Processes(Vec<Child>);
 
@@ -100,12 +100,12 @@ impl Processes {
         self.0.push(child);
     }
 
-    /// In the order in which they were started.
+    /// Returns the process IDs in start order.
     pub fn pids(&self) -> Vec<Pid> {
         self.0.iter().map(Pid::from_child).collect()
     }
 
-    /// Kills the newest.
+    /// Kills the most recently started process.
     pub fn kill_last(&mut self) {
         if let Some(mut child) = self.0.pop() {
             let _ = child.kill();
@@ -124,7 +124,7 @@ impl Drop for Processes {
 }
 
 impl System {
-    /// As the tables have it.
+    /// Returns the column title.
     pub fn title(self) -> &'static str {
         match self {
             Self::Pollux => "Pollux alone",
@@ -137,13 +137,13 @@ impl System {
         }
     }
 
-    /// As `--engines` and the JSON have it.
+    /// Returns the name used in `--engines` and JSON.
     pub fn key(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Boots it once and times the plan's workloads.
-    pub fn measure(self, guest: &Guest, plan: &Plan) -> Result<Pass> {
+    /// Boots the system once and times the plan's workloads.
+    pub fn measure(self, guest: &Guest, plan: &Plan) -> Result<BootResult> {
         if self == Self::Native {
             return native::measure(plan);
         }
@@ -156,39 +156,37 @@ impl System {
             let texts = logs.map(|log| std::fs::read_to_string(log).unwrap_or_default()).concat();
             let lines: Vec<_> = texts.lines().collect();
             format!(
-                "it did not get to the end; it said:\n  {}\n ",
+                "cannot complete the run; last log lines:\n  {}\n ",
                 lines[lines.len().saturating_sub(5)..].join("\n  ")
             )
         })
     }
 
-    fn boot(self, guest: &Guest, plan: &Plan, directory: &Path, processes: &mut Processes) -> Result<Pass> {
+    fn boot(self, guest: &Guest, plan: &Plan, directory: &Path, processes: &mut Processes) -> Result<BootResult> {
         let started = match self {
             Self::Protected => start_pair(guest, directory, processes)?,
-            _ => self.start_alone(guest, directory, processes)?,
+            _ => self.start_unprotected(guest, directory, processes)?,
         };
-        let console = processes.0.last_mut().and_then(|child| child.stdout.take()).context("no console")?;
-        let pass = listen(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
+        let console =
+            processes.0.last_mut().and_then(|child| child.stdout.take()).context("cannot capture the console")?;
+        let pass = read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
         if self == Self::Protected {
             let role = status_of(directory, "system")?.role;
-            ensure!(role == Role::Primary, "it has lost its backup (role {role})");
+            ensure!(role == Role::Primary, "the VM lost its backup (role {role})");
         }
         Ok(pass)
     }
 
-    /// Returns the instant of the start.
-    fn start_alone(self, guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
-        let disk = guest.own_disk(directory, "system")?.map(|disk| disk.path);
+    /// Starts the system without a backup and returns the start time.
+    fn start_unprotected(self, guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
+        let disk = guest.copy_disk(directory, "system")?.map(|disk| disk.path);
         let mut command = match self {
             Self::Qemu | Self::Icount | Self::Record => self.qemu(guest, directory, disk.as_deref()),
             _ => unprotected(&binary()?, guest, disk.as_deref()),
         };
         command.args((self == Self::Interpreter).then_some("--engine=interpreter"));
-        end_with_us(command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn"));
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(File::create(directory.join("system.log"))?);
+        exit_with_parent(command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn"));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(directory.join("system.log"))?);
         let started = Instant::now();
         processes.push(command.spawn().with_context(|| format!("cannot start {}", self.title()))?);
         Ok(started)
@@ -196,27 +194,8 @@ impl System {
 
     pub fn qemu(self, guest: &Guest, directory: &Path, disk: Option<&Path>) -> Command {
         let mut command = Command::new(QEMU);
-        command.args([
-            "-machine",
-            "virt",
-            "-accel",
-            "tcg,thread=single",
-            "-smp",
-            "1",
-            "-m",
-            &MEMORY.to_string(),
-        ]);
-        command.args([
-            "-display",
-            "none",
-            "-monitor",
-            "none",
-            "-serial",
-            "stdio",
-            "-no-reboot",
-            "-net",
-            "none",
-        ]);
+        command.args(["-machine", "virt", "-accel", "tcg,thread=single", "-smp", "1", "-m", &MEMORY.to_string()]);
+        command.args(["-display", "none", "-monitor", "none", "-serial", "stdio", "-no-reboot", "-net", "none"]);
         command.args(["-global", "virtio-mmio.force-legacy=false", "-device", "virtio-rng-device"]);
         command.arg("-kernel").arg(&guest.kernel).arg("-initrd").arg(&guest.initrd);
         command.args(["-append", &guest.command_line]);
@@ -242,14 +221,12 @@ impl System {
     }
 }
 
-/// `pollux run` of the guest, with the console on standard output.
+/// Returns the `pollux run` command for the guest, with the console on standard output.
 pub fn unprotected(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command {
     let mut command = Command::new(pollux);
     command.args(["run", "--name", "bench", "--console", "stdio", "--memory", &MEMORY.to_string()]);
     command.arg("--kernel").arg(&guest.kernel).arg("--initrd").arg(&guest.initrd);
-    command
-        .args(["--append", &guest.command_line])
-        .args(disk.iter().flat_map(|disk| [Path::new("--disk"), disk]));
+    command.args(["--append", &guest.command_line]).args(disk.iter().flat_map(|disk| [Path::new("--disk"), disk]));
     command
 }
 
@@ -257,9 +234,8 @@ pub fn unprotected(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command
 fn start_pair(guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
     let launcher = Launcher::with_own_store(directory)?;
     for (instance, role) in [("backup", StartAs::Backup(LOOPBACK)), ("system", StartAs::Primary)] {
-        let disks = guest.own_disk(directory, instance)?.into_iter().collect();
-        let machine =
-            Riscv { disks, ..pair::linux(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
+        let disks = guest.copy_disk(directory, instance)?.into_iter().collect();
+        let machine = Riscv { disks, ..pair::linux(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
         let (memory, machine, console) = (Some(MEMORY), Machine::Riscv(machine), Some(Console::Stdio));
         let spec = Spec { name: "bench".into(), memory, machine, console, ..Spec::default() };
         let mut command = command(directory, instance, &[])?;
@@ -275,23 +251,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systems_come_in_one_order_and_once() {
-        let asked = [System::Protected, System::Pollux, System::Protected];
-        assert_eq!(chosen(&asked, false).expect("there"), [System::Pollux, System::Protected]);
-        assert!(!chosen(&[], false).expect("there").contains(&System::Interpreter));
-        assert!(chosen(&[], true).expect("there").contains(&System::Interpreter));
+    fn systems_are_sorted_and_deduplicated() {
+        let requested = [System::Protected, System::Pollux, System::Protected];
+        assert_eq!(select(&requested, false).unwrap(), [System::Pollux, System::Protected]);
+        assert!(!select(&[], false).unwrap().contains(&System::Interpreter));
+        assert!(select(&[], true).unwrap().contains(&System::Interpreter));
     }
 
     #[test]
-    fn recording_goes_through_the_layer_that_replays_the_disk() {
+    fn qemu_record_uses_blkreplay() {
         let guest = Guest { kernel: "k".into(), initrd: "i".into(), ..Guest::default() };
-        let words = |system: System| {
+        let args = |system: System| {
             let command = system.qemu(&guest, Path::new("/x"), Some(Path::new("/x/d")));
             command.get_args().map(|a| a.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ")
         };
-        assert!(words(System::Record).contains("rr=record,rrfile=/x/recording"));
-        assert!(words(System::Record).contains("driver=blkreplay"));
-        assert!(!words(System::Qemu).contains("icount"));
-        assert!(words(System::Qemu).contains("file=/x/d,format=raw,if=none,id=disk"));
+        assert!(args(System::Record).contains("rr=record,rrfile=/x/recording"));
+        assert!(args(System::Record).contains("driver=blkreplay"));
+        assert!(!args(System::Qemu).contains("icount"));
+        assert!(args(System::Qemu).contains("file=/x/d,format=raw,if=none,id=disk"));
     }
 }

@@ -1,24 +1,24 @@
-//! The hosts' processes, each a `pollux` of its own, and the switch, which runs in this process so that its counters can
-//! be read: it is the clients' side and outlives every fault.
+//! The hosts' `pollux` processes and the switch. The switch runs in this process, so its counters are
+//! readable and it survives every fault.
 //!
-//! Two hosts are a pair once. With three, the harness restarts replicas that have exited ([`Hosts::revive`]) and adds a
-//! new backup ([`Hosts::start_join`]). A fault names a part ([`PRIMARY`], [`BACKUP`]): the host that has this role when
-//! the round starts.
+//! Two hosts form a pair only once. With three, the harness restarts replicas that have exited
+//! ([`Hosts::recover_all`]) and adds a new backup ([`Hosts::start_join`]). A fault targets a role
+//! ([`PRIMARY`], [`BACKUP`]), meaning the host that has this role when the round starts.
 
-use super::base::Base;
+use super::base::BaseSnapshot;
 use super::bounds::DISK_HANG_MS;
-use super::cable::Cable;
 use super::log::Log;
+use super::network::Network;
 use super::plan::ArbiterLoss;
-use super::store::{Kind, Store, Way};
+use super::store::{OutageKind, Store, StoreKind};
 use super::strategy::Strategy;
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Machine, Native, Riscv, Volume};
 use pollux_api::{ByteSize, Interval, ReplicaRequest, ReplicaStatus, Role, Spec};
-use pollux_demo::guest_files::{GuestFiles, VOLUME_AT, VOLUME_BYTES};
+use pollux_demo::guest_files::{GuestFiles, VOLUME_BYTES, VOLUME_MOUNT_POINT};
 use pollux_demo::processes::command;
-use pollux_switch::{Stats, Stopper, Switch, SwitchAddr};
+use pollux_switch::{Stats, StopHandle, Switch, SwitchAddr};
 use pollux_trust::Policy;
 use rustix::process::{Pid, Signal, kill_process};
 use std::cell::RefCell;
@@ -29,12 +29,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The hosts' names, which are those of their instances.
+/// Host names, also used as instance names.
 pub const NAMES: [&str; 3] = ["host1", "host2", "host3"];
-/// The VM's: that of the instance that it begins in.
+/// The VM is named after its first instance.
 pub const VM: &str = NAMES[0];
-/// What two of the hosts are when a round begins, by part.
-pub const PARTS: [&str; 2] = ["primary", "backup"];
+/// Role names, indexed by [`PRIMARY`] and [`BACKUP`].
+pub const ROLE_NAMES: [&str; 2] = ["primary", "backup"];
 pub const ROLES: [Role; 2] = [Role::Primary, Role::Backup];
 pub const PRIMARY: usize = 0;
 pub const BACKUP: usize = 1;
@@ -43,27 +43,27 @@ pub const BACKUP: usize = 1;
 const DISK_FAULT: &str = "fault";
 const STORE_FAULT: &str = "no-store";
 
-/// The switch, in a thread.
-pub struct Hub {
-    stopper: Stopper,
+/// The switch, running in a thread.
+pub struct SwitchThread {
+    stopper: StopHandle,
     stats: Stats,
     thread: Option<JoinHandle<()>>,
     address: SwitchAddr,
-    /// Where redis is reached.
+    /// Address at which clients reach redis.
     pub service: SocketAddr,
 }
 
-impl Hub {
-    /// Listens, and publishes `port`.
+impl SwitchThread {
+    /// Starts the switch on `listen` and publishes the guest's `port`.
     pub fn start(listen: SwitchAddr, port: &str, policy: Policy) -> Result<Self> {
         let port = port.parse().map_err(anyhow::Error::msg)?;
         let mut config = pollux_vmm::publish::switch_config(listen.clone(), &[port]);
         config.policy = policy;
-        // What it has to say is said by the replicas as well, in their logs.
+        // Suppress the switch's log; the replicas log the same events.
         let quiet = tracing::subscriber::NoSubscriber::default();
         let switch = tracing::subscriber::with_default(quiet, || Switch::bind(config))?;
-        let service = *switch.bound().forwards.first().context("the switch forwards nothing")?;
-        let (stopper, stats) = (Stopper::new()?, switch.stats());
+        let service = *switch.bound().forwards.first().context("the switch has no published port")?;
+        let (stopper, stats) = (StopHandle::new()?, switch.stats());
         let stop = stopper.clone();
         let thread = std::thread::Builder::new().name("switch".into()).spawn(move || {
             let quiet = tracing::subscriber::NoSubscriber::default();
@@ -73,7 +73,7 @@ impl Hub {
     }
 }
 
-impl Drop for Hub {
+impl Drop for SwitchThread {
     fn drop(&mut self) {
         self.stopper.stop();
         if let Some(thread) = self.thread.take() {
@@ -82,86 +82,85 @@ impl Drop for Hub {
     }
 }
 
-/// How the hosts are set up.
+/// Configuration of the hosts.
 pub struct Setup<'a> {
-    /// The guest.
     pub guest: &'a GuestFiles,
-    /// Its RAM.
+    /// Guest memory size.
     pub memory: ByteSize,
-    /// Its harts.
+    /// Number of guest harts.
     pub harts: u32,
-    /// Between two digests.
+    /// Digest interval.
     pub digest_ms: u64,
-    /// What the guest starts from, unless it boots.
-    pub base: Option<&'a Base>,
-    /// How many there are.
+    /// Snapshot to start from. With `None` the guest boots.
+    pub base: Option<&'a BaseSnapshot>,
+    /// Number of hosts.
     pub hosts: usize,
-    /// The hosts' networks, unless all is on the loopback device.
-    pub cable: Option<&'a Cable>,
-    /// What decides between them.
-    pub arbiter: Kind,
+    /// Network namespaces, or `None` for the loopback device.
+    pub network: Option<&'a Network>,
+    /// Type of the arbiter's store.
+    pub arbiter: StoreKind,
 }
 
 impl Setup<'_> {
     /// The specification of a host's replica, with its files in `directory`. Creates its disk.
-    pub fn spec(&self, directory: &Path, host: usize, hub: &Hub) -> Result<Spec> {
+    pub fn spec(&self, directory: &Path, host: usize, switch_thread: &SwitchThread) -> Result<Spec> {
         let (guest, path) = (self.guest, |extension| directory.join(NAMES[host]).with_extension(extension));
         let machine = if let Some((rootfs, command)) = &guest.program {
             let volume =
-                Volume { source: path("img"), target: VOLUME_AT.into(), size: Some(ByteSize(VOLUME_BYTES)) };
+                Volume { source: path("img"), target: VOLUME_MOUNT_POINT.into(), size: Some(ByteSize(VOLUME_BYTES)) };
             let (rootfs, command) = (Some(rootfs.clone()), command.iter().map(ToString::to_string).collect());
             Machine::Native(Native { rootfs, command, volumes: vec![volume], ..Native::default() })
         } else {
             let kernel = guest.kernel.as_ref().context("the guest has no kernel")?;
-            let boots = pair::linux(kernel, guest.initrd.as_deref(), &guest.command_line)?;
-            let machine = self.base.map_or(boots, |base| base.machine.clone());
+            let boot_config = pair::linux(kernel, guest.initrd.as_deref(), &guest.command_line)?;
+            let machine = self.base.map_or(boot_config, |base| base.machine.clone());
             let source = machine.disks.first().map(|disk| &disk.path).or(guest.disk.as_ref());
-            let disk = pair::own_disk(source.context("the guest has no disk")?, path("img"))?;
+            let disk = pair::copy_disk(source.context("the guest has no disk")?, path("img"))?;
             Machine::Riscv(Riscv { cpus: self.harts, disks: vec![disk], ..machine })
         };
-        let mut spec = pair::spec(VM, self.memory, machine, &hub.address.to_string(), path("console"));
+        let mut spec = pair::spec(VM, self.memory, machine, &switch_thread.address.to_string(), path("console"));
         spec.protection.digest_interval = Interval::millis(self.digest_ms);
         spec.protection.disk_timeout = Interval::millis(DISK_HANG_MS);
         Ok(spec)
     }
 }
 
-/// A process of a host, and what it writes.
+/// A host's process, log and specification.
 struct Host {
     child: RefCell<Child>,
     log: Log,
     spec: Spec,
 }
 
-/// All of them, and the directory that they work in.
+/// All hosts, with their switch, store and working directory.
 pub struct Hosts<'a> {
-    cable: Option<&'a Cable>,
+    network: Option<&'a Network>,
     launcher: Launcher,
     /// Hosts in namespaces authenticate each other. One shared trust directory makes all of them known.
     trust: Option<PathBuf>,
-    hub: Hub,
+    switch_thread: SwitchThread,
     store: Arc<Store>,
     hosts: Vec<Host>,
-    /// Which host has which part.
-    parts: [usize; PARTS.len()],
+    /// Host index of each role.
+    role_hosts: [usize; ROLE_NAMES.len()],
 }
 
 impl<'a> Hosts<'a> {
     /// Starts everything in `directory`, on fresh copies of the disk.
     pub fn start(setup: &Setup<'a>, directory: &Path) -> Result<Self> {
-        let (directory, cable) = (directory.to_owned(), setup.cable);
-        let trust = cable.map(|_| directory.join("trust"));
-        let address = match cable {
-            Some(cable) => cable.switch_listen(),
+        let (directory, network) = (directory.to_owned(), setup.network);
+        let trust = network.map(|_| directory.join("trust"));
+        let address = match network {
+            Some(network) => network.switch_listen(),
             None => format!("unix:{}", directory.join("switch.sock").display()),
         };
         let listen = address.parse().map_err(|e| anyhow::anyhow!("{address}: {e}"))?;
-        let hub = Hub::start(listen, setup.guest.port, Policy::new(trust.clone(), false))?;
-        let store = Arc::new(Store::start(setup.arbiter, &directory, cable, trust.as_ref())?);
-        let launcher = Launcher { directory, store: store.place().to_string() };
-        let mut this = Self { cable, launcher, trust, hub, store, hosts: Vec::new(), parts: [0, 1] };
+        let switch_thread = SwitchThread::start(listen, setup.guest.port, Policy::new(trust.clone(), false))?;
+        let store = Arc::new(Store::start(setup.arbiter, &directory, network, trust.as_ref())?);
+        let launcher = Launcher { directory, store: store.url().to_string() };
+        let mut this = Self { network, launcher, trust, switch_thread, store, hosts: Vec::new(), role_hosts: [0, 1] };
         for host in 0..setup.hosts {
-            let spec = setup.spec(&this.launcher.directory, host, &this.hub)?;
+            let spec = setup.spec(&this.launcher.directory, host, &this.switch_thread)?;
             let log = Log::start(&this.path(host, "log"))?;
             let child = this.spawn(host, &spec, &log, host == 0)?;
             this.hosts.push(Host { child, log, spec });
@@ -175,135 +174,137 @@ impl<'a> Hosts<'a> {
     }
 
     fn spawn(&self, host: usize, spec: &Spec, log: &Log, is_primary: bool) -> Result<RefCell<Child>> {
-        let prefix = self.cable.map(|cable| cable.wrapper(host)).unwrap_or_default();
+        let prefix = self.network.map(|network| network.wrapper(host)).unwrap_or_default();
         let mut command = command(&self.launcher.directory, NAMES[host], &prefix)?;
-        command.env(pollux_storage::fault::VARIABLE, self.path(host, DISK_FAULT));
-        command.env(pollux_store::fault::VARIABLE, self.path(host, STORE_FAULT));
+        command.env(pollux_storage::fault::ENV_VAR, self.path(host, DISK_FAULT));
+        command.env(pollux_store::fault::ENV_VAR, self.path(host, STORE_FAULT));
         command.envs(self.trust.iter().map(|trust| ("POLLUX_TRUST", trust)));
         command.stdout(Stdio::null()).stderr(log.stdio()?);
-        let listen = self.cable.map_or_else(|| LOOPBACK.into(), |cable| cable.backup_listen(host));
+        let listen = self.network.map_or_else(|| LOOPBACK.into(), |network| network.backup_listen(host));
         let role = if is_primary { StartAs::Primary } else { StartAs::Backup(&listen) };
         self.launcher.start(command, NAMES[host], spec, role).map(RefCell::new)
     }
 
-    /// Where clients reach redis.
+    /// Returns the address at which clients reach redis.
     pub fn service(&self) -> SocketAddr {
-        self.hub.service
+        self.switch_thread.service
     }
 
-    /// The switch's counters.
+    /// Returns the switch's counters.
     pub fn stats(&self) -> Stats {
-        self.hub.stats.clone()
+        self.switch_thread.stats.clone()
     }
 
-    /// The hosts' networks.
-    pub fn cable(&self) -> Option<&'a Cable> {
-        self.cable
+    /// Returns the network namespaces, if any.
+    pub fn network(&self) -> Option<&'a Network> {
+        self.network
     }
 
-    /// What decides between them.
+    /// Returns the arbiter's store.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The host that has a part.
-    pub fn host_of(&self, part: usize) -> usize {
-        self.parts[part]
+    /// Returns the index of the host that has the role.
+    pub fn host_of(&self, role_index: usize) -> usize {
+        self.role_hosts[role_index]
     }
 
-    fn at(&self, part: usize) -> &Host {
-        &self.hosts[self.parts[part]]
+    fn host_with_role(&self, role_index: usize) -> &Host {
+        &self.hosts[self.role_hosts[role_index]]
     }
 
-    /// What a part says of itself. One that is stopped does not answer for seconds.
-    pub fn status(&self, part: usize) -> Result<ReplicaStatus> {
-        Ok(self.launcher.replica(NAMES[self.parts[part]]).status()?)
+    /// Queries the status of a replica. Blocks for seconds if the process is stopped.
+    pub fn status(&self, role_index: usize) -> Result<ReplicaStatus> {
+        Ok(self.launcher.replica(NAMES[self.role_hosts[role_index]]).status()?)
     }
 
-    /// Sends a signal.
-    pub fn signal(&self, part: usize, signal: Signal) -> Result<()> {
-        self.signal_host(self.parts[part], signal)
+    /// Sends a signal to the host that has the role.
+    pub fn signal(&self, role_index: usize, signal: Signal) -> Result<()> {
+        self.signal_host(self.role_hosts[role_index], signal)
     }
 
-    /// The same to a host, whatever it is.
+    /// Sends a signal to a host by index.
     pub fn signal_host(&self, host: usize, signal: Signal) -> Result<()> {
         let child = self.hosts[host].child.borrow();
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("no process id")?;
         kill_process(pid, signal).with_context(|| format!("cannot signal {}", NAMES[host]))
     }
 
-    /// Tells the primary to give the VM to its backup.
-    pub fn order_switchover(&self) -> Result<()> {
-        self.request(self.parts[PRIMARY], ReplicaRequest::Switchover)
+    /// Asks the primary to hand the VM over to its backup.
+    pub fn request_switchover(&self) -> Result<()> {
+        self.request(self.role_hosts[PRIMARY], ReplicaRequest::Switchover)
     }
 
-    /// Tells the primary how to keep the two sides one VM from now on.
-    pub fn order_strategy(&self, strategy: Strategy) -> Result<()> {
-        self.request(self.parts[PRIMARY], strategy.request())
+    /// Asks the primary to change the replication strategy.
+    pub fn request_strategy(&self, strategy: Strategy) -> Result<()> {
+        self.request(self.role_hosts[PRIMARY], strategy.request())
     }
 
     fn request(&self, host: usize, request: ReplicaRequest) -> Result<()> {
         Ok(self.launcher.replica(NAMES[host]).call(request).map(drop)?)
     }
 
-    /// From now on a part's disks do this (`pollux_storage::fault`).
-    pub fn set_disk_fault(&self, part: usize, fault: &str) -> Result<()> {
-        std::fs::write(self.path(self.parts[part], DISK_FAULT), fault)
-            .context("cannot say what a disk is to do")
+    /// Sets the fault mode of a replica's disks (see `pollux_storage::fault`).
+    pub fn set_disk_fault(&self, role_index: usize, fault: &str) -> Result<()> {
+        std::fs::write(self.path(self.role_hosts[role_index], DISK_FAULT), fault)
+            .context("cannot write the disk fault file")
     }
 
-    /// From now on nobody reads a part's log.
-    pub fn stall_log(&self, part: usize) -> Result<()> {
-        self.at(part).log.stall().context("cannot stall a log")
+    /// Stops reading a replica's log.
+    pub fn stall_log(&self, role_index: usize) -> Result<()> {
+        self.host_with_role(role_index).log.stall().context("cannot stall a log")
     }
 
-    /// The arbiter is gone for so long: for everybody, or for one part alone.
-    pub fn lose_arbiter(&self, loss: ArbiterLoss) -> Result<JoinHandle<()>> {
-        let of_part = loss.side.map(|part| self.path(self.parts[part], STORE_FAULT));
+    /// Makes the arbiter unreachable, for all hosts or for one. The returned thread ends the outage.
+    pub fn start_arbiter_outage(&self, loss: ArbiterLoss) -> Result<JoinHandle<()>> {
+        let fault_file = loss.side.map(|role_index| self.path(self.role_hosts[role_index], STORE_FAULT));
         let store = self.store.clone();
-        match &of_part {
-            Some(fault) => std::fs::write(fault, "").context("cannot take the arbiter away")?,
-            // As good as chance, and the same for the same plan.
-            None => store.lose(if loss.ms.is_multiple_of(2) { Way::Killed } else { Way::Stopped })?,
+        match &fault_file {
+            Some(fault) => std::fs::write(fault, "").context("cannot write the store fault file")?,
+            // The parity is effectively random but reproducible.
+            None => {
+                store.start_outage(if loss.ms.is_multiple_of(2) { OutageKind::Killed } else { OutageKind::Stopped })?
+            }
         }
-        Ok(std::thread::Builder::new().name("arbiter-away".into()).spawn(move || {
+        Ok(std::thread::Builder::new().name("arbiter-outage".into()).spawn(move || {
             std::thread::sleep(Duration::from_millis(loss.ms));
-            let _ = match of_part {
+            let _ = match fault_file {
                 Some(fault) => std::fs::remove_file(fault).map_err(anyhow::Error::from),
-                None => store.bring_back(),
+                None => store.end_outage(),
             };
         })?)
     }
 
-    /// How a part has ended, if it has.
-    pub fn ended(&self, part: usize) -> Option<ExitStatus> {
-        self.at(part).child.borrow_mut().try_wait().ok().flatten()
+    /// Returns the exit status of a replica, if it has exited.
+    pub fn exit_status(&self, role_index: usize) -> Option<ExitStatus> {
+        self.host_with_role(role_index).child.borrow_mut().try_wait().ok().flatten()
     }
 
-    /// Fails if one of the two parts has ended.
-    pub fn check(&self) -> Result<()> {
-        for (part, name) in PARTS.iter().enumerate() {
-            if let Some(status) = self.ended(part) {
-                bail!("the {name} ended too early ({status})");
+    /// Fails if either replica has exited.
+    pub fn ensure_running(&self) -> Result<()> {
+        for (role_index, name) in ROLE_NAMES.iter().enumerate() {
+            if let Some(status) = self.exit_status(role_index) {
+                bail!("the {name} exited early ({status})");
             }
         }
         Ok(())
     }
 
-    /// Nothing is wrong any more with any host, and those that have died are back, with the disks that they had.
-    pub fn revive(&mut self) -> Result<()> {
-        self.store.mend_member()?;
+    /// Clears all faults and restarts exited replicas with their existing disks.
+    pub fn recover_all(&mut self) -> Result<()> {
+        self.store.restore_member()?;
         for host in 0..self.hosts.len() {
-            if let Some(cable) = self.cable {
-                cable.plug_service(host, true)?;
+            if let Some(network) = self.network {
+                network.set_service_link(host, true)?;
             }
             let _ = std::fs::remove_file(self.path(host, DISK_FAULT));
-            self.hosts[host].log.go_on();
+            self.hosts[host].log.resume();
         }
         self.restart_exited()
     }
 
-    /// Starts a backup on each host whose replica has exited, as one does after a failed join.
+    /// Starts a backup on each host whose replica has exited, for example after a failed join.
     pub fn restart_exited(&self) -> Result<()> {
         for (host, Host { child, log, spec }) in self.hosts.iter().enumerate() {
             if child.borrow_mut().try_wait()?.is_some() {
@@ -313,26 +314,24 @@ impl<'a> Hosts<'a> {
         Ok(())
     }
 
-    /// The first host from `start` on, in a circle, whose status meets the condition.
-    fn find(&self, start: usize, holds: impl Fn(&ReplicaStatus) -> bool) -> Option<(usize, ReplicaStatus)> {
+    /// Returns the first host, searching cyclically from `start`, whose status satisfies `predicate`.
+    fn find(&self, start: usize, predicate: impl Fn(&ReplicaStatus) -> bool) -> Option<(usize, ReplicaStatus)> {
         let mut hosts = (0..self.hosts.len()).map(|step| (start + step) % self.hosts.len());
-        hosts.find_map(|host| Some((host, self.launcher.replica(NAMES[host]).status().ok().filter(&holds)?)))
+        hosts.find_map(|host| Some((host, self.launcher.replica(NAMES[host]).status().ok().filter(&predicate)?)))
     }
 
     /// Starts a copy to the next waiting host, if the workload has no backup and no copy is in progress. Returns that host.
     pub fn start_join(&self) -> Option<usize> {
-        let (live, _) = self.find(0, |status| status.role == Role::Solo && status.join.is_none())?;
-        let (joiner, status) = self.find(live, |status| status.role == Role::Waiting)?;
-        self.request(live, ReplicaRequest::AddBackup { address: status.listen? }).ok().map(|()| joiner)
+        let (primary_host, _) = self.find(0, |status| status.role == Role::Solo && status.join.is_none())?;
+        let (joiner, status) = self.find(primary_host, |status| status.role == Role::Waiting)?;
+        self.request(primary_host, ReplicaRequest::AddBackup { address: status.listen? }).ok().map(|()| joiner)
     }
 
-    /// Assigns the parts and returns the primary's status, if a backup has joined at `since_ns` or later.
+    /// Assigns the roles and returns the primary's status, if a backup has joined at `since_ns` or later.
     pub fn find_pair(&mut self, since_ns: u64) -> Option<ReplicaStatus> {
-        let (live, primary) =
-            self.find(0, |s| s.role == Role::Primary && s.timeline.joined_ns >= since_ns)?;
-        let is_its_backup =
-            |s: &ReplicaStatus| s.listen == primary.peer && s.generation == primary.generation;
-        self.parts = [live, self.find(0, |s| s.role == Role::Backup && is_its_backup(s))?.0];
+        let (primary_host, primary) = self.find(0, |s| s.role == Role::Primary && s.timeline.joined_ns >= since_ns)?;
+        let is_its_backup = |s: &ReplicaStatus| s.listen == primary.peer && s.generation == primary.generation;
+        self.role_hosts = [primary_host, self.find(0, |s| s.role == Role::Backup && is_its_backup(s))?.0];
         Some(primary)
     }
 }

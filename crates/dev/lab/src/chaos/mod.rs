@@ -1,25 +1,31 @@
-//! `pollux-lab chaos`: real pairs of real Debian and redis, broken at random, and judged by what their clients saw.
+//! `pollux-lab chaos`: injects random faults into real pairs that run Debian and redis, and checks what their
+//! clients observed.
 //!
-//! With two hosts a round is a pair of its own; with three one VM lives on, is given a new backup after each
-//! blow, and is hit again. Two clients work through one TCP connection each, faults hit the VM at some phase of the
-//! protocol, and who survives must explain every answer that was ever given. Map: [`plan`] what happens, from a seed;
-//! [`cable`] and [`wire`] the hosts and the links between them; [`store`] the arbiter; [`base`] and [`hosts`] the
-//! processes; [`clients`] who asks; [`judge`], [`watch`] and [`bounds`] what must hold, but for what the machine itself does ([`stalls`]); [`round`] one round, [`life`] many
-//! of one VM; [`board`] all of them.
+//! With two hosts, each round uses a new pair. With three, one VM survives all rounds and gets a new backup
+//! after each fault. Two clients use one TCP connection each, faults hit a chosen protocol phase, and the
+//! survivor's state must be consistent with every response. All hosts are processes on one machine.
 //!
-//! Not here: hosts that are really several.
+//! - [`plan`]: derives the faults from a seed.
+//! - [`network`], [`wire`]: network namespaces and links.
+//! - [`store`]: the arbiter.
+//! - [`base`], [`hosts`]: the processes.
+//! - [`clients`]: the load.
+//! - [`checker`], [`watch`], [`bounds`]: the properties; [`stalls`] measures stalls of the test machine
+//!   itself.
+//! - [`round`], [`long_lived`]: one round, and many rounds with one VM.
+//! - [`scoreboard`]: aggregate results.
 
 mod base;
-mod board;
 mod bounds;
-mod cable;
+mod checker;
 mod clients;
 mod hosts;
-mod judge;
-mod life;
 mod log;
+mod long_lived;
+mod network;
 mod plan;
 mod round;
+mod scoreboard;
 mod stalls;
 mod store;
 mod strategy;
@@ -27,63 +33,64 @@ mod watch;
 mod wire;
 
 use anyhow::{Context, Result, bail, ensure};
-use base::Base;
-use board::Board;
-use cable::Cable;
+use base::BaseSnapshot;
 use clap::Args;
 use hosts::Setup;
-use life::Life;
+use long_lived::LongLivedVm;
+use network::Network;
 use plan::Plan;
 use pollux_api::describe;
 use pollux_demo::guest_files::{GuestFiles, GuestSource};
-use round::{Ending, Outcome, Rules};
-use stalls::Stalls;
+use round::{Ending, Outcome, RunContext};
+use scoreboard::Scoreboard;
+use stalls::StallMonitor;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
-use store::Kind;
+use store::StoreKind;
 use strategy::Strategy;
 
-/// Pairs in a row that do not come up before the run is given up.
-const NOT_BEGUN_MAX: u64 = 3;
+/// Consecutive failed pair starts after which the run aborts.
+const MAX_START_FAILURES: u64 = 3;
 
 #[derive(Args, Clone, Debug)]
 pub struct ChaosArgs {
-    /// Go on until the backup has taken over so often
+    /// Run until this many failovers have occurred
     #[arg(long, default_value_t = 10, conflicts_with_all = ["minutes", "round"])]
     pub failovers: u64,
-    /// Go on for so long instead
+    /// Run for this many minutes instead
     #[arg(long, conflicts_with = "round")]
     pub minutes: Option<f64>,
-    /// Where chance starts: which faults, in which order [default: the time]
+    /// Seed for the fault schedule [default: the current time]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Only this round of --seed
+    /// Run only this round of --seed
     #[arg(long, requires = "seed")]
     pub round: Option<u64>,
-    /// 2: each round is a pair of its own. 3: one VM lives through them all, and is given a new backup after each
+    /// 2: use a new pair in each round. 3: keep one VM and give it a new backup after each round
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
     pub hosts: u8,
-    /// What decides which host may run the VM, and is lost now and then
-    #[arg(long = "store", value_name = "STORE", value_enum, default_value_t = Kind::Directory)]
-    pub arbiter: Kind,
-    /// Keep every pair one VM in this way [default: another one each round]
+    /// Type of store that arbitrates between the hosts; it also suffers outages
+    #[arg(long = "store", value_name = "STORE", value_enum, default_value_t = StoreKind::Directory)]
+    pub arbiter: StoreKind,
+    /// Replication strategy for all rounds [default: varies by round]
     #[arg(long, value_enum)]
     pub strategy: Option<Strategy>,
-    /// Debian's redis for x86-64 with a volume, on the host's own CPU and without a kernel, in place of a VM
+    /// Run Debian's x86-64 redis with a volume as a native workload instead of a VM
     #[arg(long, conflicts_with = "kernel")]
     pub native: bool,
-    /// All hosts on the loopback device: needs no root, and leaves the faults of the link out
+    /// Run all hosts on the loopback device; needs no root but omits link faults
     #[arg(long)]
     pub no_netns: bool,
     #[command(flatten)]
     pub source: GuestSource,
-    /// Print the scoreboard as JSON as well
+    /// Also print the scoreboard as JSON
     #[arg(long)]
     pub json: bool,
-    /// Where the working folders of rounds are made, and kept if something is wrong [default: the system's]
+    /// Parent of the rounds' working directories, which are kept on failure [default: the temporary
+    /// directory]
     #[arg(long, value_name = "DIR")]
     pub work: Option<PathBuf>,
 }
@@ -94,81 +101,80 @@ fn ensure_fault_hooks() -> Result<()> {
     let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let text = String::from_utf8_lossy(&bytes);
     ensure!(
-        [pollux_store::fault::VARIABLE, pollux_storage::fault::VARIABLE]
-            .iter()
-            .all(|name| text.contains(name)),
+        [pollux_store::fault::ENV_VAR, pollux_storage::fault::ENV_VAR].iter().all(|name| text.contains(name)),
         "cannot inject faults: {} has no fault hooks\nhint: cargo build --release --features fault-injection",
         path.display()
     );
     Ok(())
 }
 
-fn say(text: &str) {
+fn log(text: &str) {
     eprintln!("chaos: {text}");
 }
 
-/// What a run is played on.
-struct Ground<'a> {
+/// Resources shared by all rounds.
+struct Environment<'a> {
     args: &'a ChaosArgs,
     seed: u64,
     guest: GuestFiles,
-    cable: Option<Cable>,
+    network: Option<Network>,
     work: PathBuf,
     interrupted: Arc<AtomicBool>,
-    stalls: Stalls,
+    stalls: StallMonitor,
 }
 
 /// One run of the command.
 struct Run<'a> {
-    ground: &'a Ground<'a>,
-    /// By their number of harts.
-    bases: BTreeMap<u32, Base>,
-    board: Board,
-    begun: Instant,
+    env: &'a Environment<'a>,
+    /// Base snapshots by hart count.
+    bases: BTreeMap<u32, BaseSnapshot>,
+    board: Scoreboard,
+    started: Instant,
 }
 
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     ensure!(args.minutes.is_none_or(|m| (0.0..=1e6).contains(&m)), "--minutes must be 0 to 1000000");
     ensure!(
-        !args.native || args.strategy.is_none_or(|one| one == one.for_programs()),
-        "--strategy checkpoint and journal are for VMs with a kernel: --native has lockstep and epoch"
+        !args.native || args.strategy.is_none_or(|one| one == one.for_native()),
+        "cannot use --strategy checkpoint or journal with --native\nhint: use lockstep or epoch"
     );
     ensure_fault_hooks()?;
-    if let Some(why) = store::obstacle(args.arbiter) {
-        bail!("{why}");
+    if let Some(reason) = store::unavailable_reason(args.arbiter) {
+        bail!("{reason}");
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let seed = args.seed.unwrap_or_else(|| now.map_or(1, |since| since.as_secs()));
     let hosts = usize::from(args.hosts);
-    let cable = match (args.no_netns, cable::obstacle()) {
+    let network = match (args.no_netns, network::unavailable_reason()) {
         (true, _) => None,
         (false, None) => Some(
-            Cable::lay(seed, hosts).context("cannot make the hosts' networks; --no-netns goes without")?,
+            Network::create(seed, hosts)
+                .context("cannot create the network namespaces (--no-netns runs without them)")?,
         ),
-        (false, Some(why)) => {
-            bail!("{why}; --no-netns runs all hosts on the loopback device, without link faults")
+        (false, Some(reason)) => {
+            bail!(
+                "cannot create the network namespaces: {reason}\n\
+                 hint: --no-netns runs all hosts on the loopback device, without link faults"
+            )
         }
     };
-    let guest = if args.native {
-        GuestFiles::native(&args.source, say)
-    } else {
-        GuestFiles::debian(&args.source, say)
-    }?;
-    say(&format!("seed {seed}"));
+    let guest =
+        if args.native { GuestFiles::native(&args.source, log) } else { GuestFiles::debian(&args.source, log) }?;
+    log(&format!("seed {seed}"));
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register(signal, interrupted.clone())?;
     }
     let work = args.work.clone().unwrap_or_else(std::env::temp_dir);
-    std::fs::create_dir_all(&work).with_context(|| format!("cannot make {}", work.display()))?;
-    let stalls = Stalls::watch(&work).with_context(|| format!("cannot write to {}", work.display()))?;
-    let ground = Ground { args, seed, guest, cable, interrupted, work, stalls };
-    let mut board = Board::new(seed, ground.cable.is_some(), hosts, args.arbiter);
+    std::fs::create_dir_all(&work).with_context(|| format!("cannot create {}", work.display()))?;
+    let stalls = StallMonitor::start(&work).with_context(|| format!("cannot write to {}", work.display()))?;
+    let env = Environment { args, seed, guest, network, interrupted, work, stalls };
+    let mut board = Scoreboard::new(seed, env.network.is_some(), hosts, args.arbiter);
     (board.strategy, board.native) = (args.strategy, args.native);
-    let mut run = Run { ground: &ground, bases: BTreeMap::new(), board, begun: Instant::now() };
+    let mut run = Run { env: &env, bases: BTreeMap::new(), board, started: Instant::now() };
     run.rounds()?;
-    run.board.seconds = run.begun.elapsed().as_secs_f64();
-    run.board.frames = ground.cable.as_ref().map_or([0; 2], Cable::frames);
+    run.board.seconds = run.started.elapsed().as_secs_f64();
+    run.board.frames = env.network.as_ref().map_or([0; 2], Network::frames);
     run.board.print();
     if args.json {
         println!("{}", serde_json::to_string(&run.board)?);
@@ -176,12 +182,12 @@ pub fn run(args: &ChaosArgs) -> Result<bool> {
     Ok(run.board.violations.is_empty())
 }
 
-impl Ground<'_> {
+impl Environment<'_> {
     fn is_interrupted(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
     }
 
-    fn setup<'a>(&'a self, plan: &Plan, base: Option<&'a Base>) -> Setup<'a> {
+    fn setup<'a>(&'a self, plan: &Plan, base: Option<&'a BaseSnapshot>) -> Setup<'a> {
         Setup {
             guest: &self.guest,
             memory: self.args.source.memory,
@@ -189,123 +195,125 @@ impl Ground<'_> {
             digest_ms: plan.digest_ms,
             base,
             hosts: usize::from(self.args.hosts),
-            cable: self.cable.as_ref(),
+            network: self.network.as_ref(),
             arbiter: self.args.arbiter,
         }
     }
 
-    /// What round `number` does, to a pair of its own or to a VM that lives on.
+    /// Returns the plan for round `number`.
     fn plan(&self, number: u64) -> Plan {
-        let draw = if self.args.hosts > 2 { Plan::draw_of_life } else { Plan::draw };
-        let plan = draw(self.seed, number, self.cable.is_some());
+        let draw = if self.args.hosts > 2 { Plan::draw_long_lived } else { Plan::draw };
+        let plan = draw(self.seed, number, self.network.is_some());
         let strategy = self.args.strategy.unwrap_or(plan.strategy);
         match self.args.native {
-            // A program starts at once, and needs no snapshot to start from.
-            true => Plan { strategy: strategy.for_programs(), harts: 1, boots: true, ..plan },
+            // A native workload starts immediately and needs no snapshot.
+            true => Plan { strategy: strategy.for_native(), harts: 1, boots: true, ..plan },
             false => Plan { strategy, ..plan },
         }
     }
 
     fn directory(&self) -> Result<tempfile::TempDir> {
         let directory = tempfile::Builder::new().prefix("pollux-chaos").tempdir_in(&self.work);
-        directory.context("cannot make a working directory")
+        directory.context("cannot create a working directory")
     }
 }
 
 impl<'a> Run<'a> {
     fn rounds(&mut self) -> Result<()> {
-        let mut in_a_row = 0;
-        let mut number = self.ground.args.round.unwrap_or(0);
-        while !self.is_over(number) {
+        let mut consecutive_failures = 0;
+        let mut number = self.env.args.round.unwrap_or(0);
+        while !self.is_finished(number) {
             let before = (number, self.board.rounds);
-            let result = if self.ground.args.hosts > 2 { self.live(&mut number) } else { self.one(number) };
-            if self.ground.is_interrupted() {
-                say("interrupted; this is what there is");
+            let result =
+                if self.env.args.hosts > 2 { self.run_long_lived_vm(&mut number) } else { self.run_pair_round(number) };
+            if self.env.is_interrupted() {
+                log("interrupted; results so far follow");
                 break;
             }
             if let Err(error) = result {
-                in_a_row = if self.board.rounds > before.1 { 1 } else { in_a_row + 1 };
+                consecutive_failures = if self.board.rounds > before.1 { 1 } else { consecutive_failures + 1 };
                 self.board.not_begun += 1;
-                say(&format!("round {number} could not begin: {}", describe(&error)));
-                ensure!(in_a_row < NOT_BEGUN_MAX, "no pair comes up");
+                log(&format!("cannot start round {number}: {}", describe(&error)));
+                ensure!(consecutive_failures < MAX_START_FAILURES, "cannot start a pair after repeated attempts");
             } else {
-                in_a_row = 0;
+                consecutive_failures = 0;
             }
             number = number.max(before.0 + 1);
         }
         Ok(())
     }
 
-    fn is_over(&self, number: u64) -> bool {
-        let args = self.ground.args;
+    fn is_finished(&self, number: u64) -> bool {
+        let args = self.env.args;
         match (args.round, args.minutes) {
             (Some(only), _) => number > only,
-            (None, Some(minutes)) => self.begun.elapsed().as_secs_f64() >= minutes * 60.0,
+            (None, Some(minutes)) => self.started.elapsed().as_secs_f64() >= minutes * 60.0,
             (None, None) => self.board.failovers >= args.failovers,
         }
     }
 
-    fn rules(&self) -> Rules<'a> {
-        let (seed, arbiter) = (self.ground.seed, self.ground.args.arbiter);
-        Rules { seed, arbiter, quiet_ms: self.board.quiet_ms[2], stalls: &self.ground.stalls }
+    fn rules(&self) -> RunContext<'a> {
+        let (seed, arbiter) = (self.env.seed, self.env.args.arbiter);
+        RunContext { seed, arbiter, quiet_ms: self.board.quiet_ms[2], stalls: &self.env.stalls }
     }
 
-    /// A round with a pair of its own.
-    fn one(&mut self, number: u64) -> Result<()> {
-        let ground = self.ground;
-        let plan = ground.plan(number);
-        let timeout = ground.args.source.start_timeout.0;
+    /// Runs one round with a new pair.
+    fn run_pair_round(&mut self, number: u64) -> Result<()> {
+        let env = self.env;
+        let plan = env.plan(number);
+        let timeout = env.args.source.start_timeout.0;
         if !plan.boots && !self.bases.contains_key(&plan.harts) {
-            say(&format!("booting the guest with {} harts, to start rounds from", plan.harts));
-            let base = Base::boot(&ground.setup(&plan, None), &ground.work, timeout)
-                .context("cannot boot the guest that rounds start from")?;
+            log(&format!("booting the base guest with {} harts", plan.harts));
+            let base = BaseSnapshot::boot(&env.setup(&plan, None), &env.work, timeout)
+                .context("cannot boot the base guest")?;
             self.bases.insert(plan.harts, base);
         }
         let base = self.bases.get(&plan.harts).filter(|_| !plan.boots);
-        let (directory, begun, setup) = (ground.directory()?, Instant::now(), ground.setup(&plan, base));
-        let outcome = match round::play(&setup, &plan, self.rules(), directory.path(), timeout) {
+        let (directory, started, setup) = (env.directory()?, Instant::now(), env.setup(&plan, base));
+        let outcome = match round::run_round(&setup, &plan, self.rules(), directory.path(), timeout) {
             Ok(outcome) => outcome,
             Err(error) => {
                 return Err(error.context(format!("the logs are in {}", directory.keep().display())));
             }
         };
-        if !ground.is_interrupted() {
+        if !env.is_interrupted() {
             let kept = (!outcome.faults.is_empty()).then(|| directory.keep());
-            self.tell(&outcome, begun, kept);
+            self.record_round(&outcome, started, kept);
         }
         Ok(())
     }
 
-    /// Rounds with one VM, from `number` on, until the run is over, something is wrong, or two faults at once have ended it.
-    fn live(&mut self, number: &mut u64) -> Result<()> {
-        let ground = self.ground;
-        let (directory, timeout) = (ground.directory()?, ground.args.source.start_timeout.0);
-        say("booting a VM among three hosts");
-        let setup = ground.setup(&ground.plan(*number), None);
-        let lost = |error: anyhow::Error, directory: tempfile::TempDir| {
+    /// Runs rounds on one VM, starting at `number`, until the run ends, a check fails or a double fault
+    /// destroys the VM.
+    fn run_long_lived_vm(&mut self, number: &mut u64) -> Result<()> {
+        let env = self.env;
+        let (directory, timeout) = (env.directory()?, env.args.source.start_timeout.0);
+        log("booting a VM on three hosts");
+        let setup = env.setup(&env.plan(*number), None);
+        let keep_logs = |error: anyhow::Error, directory: tempfile::TempDir| {
             error.context(format!("the logs are in {}", directory.keep().display()))
         };
-        let mut life = match Life::begin(&setup, directory.path(), timeout) {
-            Ok(life) => life,
-            Err(error) => return Err(lost(error, directory)),
+        let mut vm = match LongLivedVm::boot(&setup, directory.path(), timeout) {
+            Ok(vm) => vm,
+            Err(error) => return Err(keep_logs(error, directory)),
         };
         self.board.lives += 1;
-        while !self.is_over(*number) {
-            let begun = Instant::now();
-            let outcome = match life.play(&ground.plan(*number), self.rules()) {
+        while !self.is_finished(*number) {
+            let started = Instant::now();
+            let outcome = match vm.run_round(&env.plan(*number), self.rules()) {
                 Ok(outcome) => outcome,
-                Err(error) => return Err(lost(error, directory)),
+                Err(error) => return Err(keep_logs(error, directory)),
             };
-            if ground.is_interrupted() {
+            if env.is_interrupted() {
                 return Ok(());
             }
             *number += 1;
             if !outcome.faults.is_empty() {
-                drop(life);
-                self.tell(&outcome, begun, Some(directory.keep()));
+                drop(vm);
+                self.record_round(&outcome, started, Some(directory.keep()));
                 return Ok(());
             }
-            self.tell(&outcome, begun, None);
+            self.record_round(&outcome, started, None);
             if outcome.ending == Ending::Double {
                 return Ok(());
             }
@@ -313,23 +321,24 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Counts a round, and says how it went.
-    fn tell(&mut self, outcome: &Outcome, begun: Instant, kept: Option<PathBuf>) {
+    /// Adds a round to the scoreboard and logs its result.
+    fn record_round(&mut self, outcome: &Outcome, started: Instant, kept: Option<PathBuf>) {
         self.board.add(outcome, kept);
         let protected =
             outcome.protected_ms.map_or_else(String::new, |ms| format!(", protected again after {ms:.0} ms"));
         let stalled = match outcome.stalled_ms {
             [0.0, 0.0] => String::new(),
-            [cpu, disk] => format!(", {cpu:.0} ms of them no processor for anybody, {disk:.0} ms no disk"),
+            [cpu, disk] => format!(", including host stalls of {cpu:.0} ms (CPU) and {disk:.0} ms (disk)"),
         };
-        let wrong = match outcome.faults.as_slice() {
+        let failures = match outcome.faults.as_slice() {
             [] => String::new(),
-            faults => format!("; WRONG: {}", faults.join("; ")),
+            faults => format!("; FAILED: {}", faults.join("; ")),
         };
-        say(&format!(
-            "round {}, {:.1} s: {}: {:?}, live after {:.0} ms{protected}, gap {:.0} of {:.0} ms from {:.0} ms on (before all faults {:.0} ms){stalled}, {} replies{wrong}",
+        log(&format!(
+            "round {}, {:.1} s: {}: {:?}, takeover after {:.0} ms{protected}, gap {:.0} ms (limit \
+             {:.0} ms) at {:.0} ms (baseline {:.0} ms){stalled}, {} replies{failures}",
             outcome.plan.round,
-            begun.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             outcome.plan,
             outcome.ending,
             outcome.takeover_ms,

@@ -1,34 +1,34 @@
-//! What a round does to its pair, drawn from a seed. The choice is the seed's alone; when exactly a fault hits depends on
-//! the hosts' clocks, as it must with real processes.
+//! The faults of one round, derived from a seed. The seed determines the faults, but their exact timing
+//! depends on the real processes.
 
 use super::hosts::{BACKUP, PRIMARY};
-use super::store::Way;
+use super::store::OutageKind;
 use super::strategy::Strategy;
-use pollux_sim::Random;
+use pollux_sim::Rng;
 use serde::Serialize;
 use std::fmt;
 
-/// Where the protocol is when the fault hits.
+/// Protocol phase in which the main fault occurs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
-    /// The clients say nothing.
+    /// The clients are paused.
     Idle,
     /// In the middle of writes.
     Writes,
     /// When the next state digest is due.
     Digest,
-    /// A second fault while the first is dealt with: detection, claim, replay, going live.
+    /// A second fault occurs during the failover: detection, claim, replay or takeover.
     GoLive,
 }
 
-/// What may decide who runs on.
+/// The main fault of a round, which may split the pair.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Blow {
-    /// SIGKILL of the primary: its sockets are closed, the backup hears of it.
+pub enum Fault {
+    /// SIGKILL of the primary. Its sockets close, so the backup notices immediately.
     KillPrimary,
-    /// The primary's host dies: link cut, then SIGKILL; the backup hears nothing.
+    /// The primary's host crashes: a link cut and then SIGKILL, so the backup must time out.
     CrashPrimary,
     /// SIGSTOP of the primary, and SIGCONT.
     StopPrimary,
@@ -36,95 +36,77 @@ pub enum Blow {
     KillBackup,
     /// SIGSTOP of the backup, and SIGCONT.
     StopBackup,
-    /// No frame gets through.
+    /// The link drops all frames.
     CutBoth,
-    /// None from primary to backup.
+    /// The link drops frames from the primary to the backup.
     CutToBackup,
-    /// None from backup to primary.
+    /// The link drops frames from the backup to the primary.
     CutToPrimary,
-    /// The primary's disk answers nothing any more.
+    /// The primary's disk hangs permanently.
     HangPrimaryDisk,
-    /// The primary's disk has no room for any write.
+    /// The primary's disk is full.
     FullPrimaryDisk,
-    /// The backup's disk answers nothing any more.
+    /// The backup's disk hangs permanently.
     HangBackupDisk,
-    /// The backup's disk has no room for any write.
+    /// The backup's disk is full.
     FullBackupDisk,
-    /// The primary's host loses the network that clients are in, and keeps the link to the backup.
+    /// The primary's host loses the client network but keeps the link to the backup.
     CutService,
-    /// No fault: an operator lets the primary give the VM to its backup.
+    /// An operator requests a switchover.
     Switchover,
 }
 
-/// What a pair should bear.
+/// A minor fault that the pair should tolerate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Trouble {
-    /// Every frame on the replication link takes longer.
+pub enum BackgroundFault {
+    /// The replication link delays every frame.
     Delay {
-        /// At least.
+        /// Minimum delay.
         ms: u64,
-        /// And up to so much more.
+        /// Maximum additional delay.
         jitter_ms: u64,
     },
     /// Frames on the replication link are lost.
     Loss {
-        /// In a thousand.
+        /// Frames lost per 1000.
         permille: u64,
     },
     /// The link is cut for less than the failure timeout.
-    ShortCut {
-        /// For so long.
-        ms: u64,
-    },
+    ShortCut { ms: u64 },
     /// SIGSTOP of the primary for less than the failure timeout.
-    ShortStopPrimary {
-        /// For so long.
-        ms: u64,
-    },
+    ShortStopPrimary { ms: u64 },
     /// SIGSTOP of the backup for less than the failure timeout.
-    ShortStopBackup {
-        /// For so long.
-        ms: u64,
-    },
-    /// The primary's disk answers nothing for less than a disk may.
-    HangPrimaryDisk {
-        /// For so long.
-        ms: u64,
-    },
-    /// The backup's disk answers nothing for less than a disk may.
-    HangBackupDisk {
-        /// For so long.
-        ms: u64,
-    },
-    /// The backup's disk takes 20 ms longer over every request.
-    SlowBackupDisk {
-        /// For so long.
-        ms: u64,
-    },
-    /// From here on nobody reads what a side says on standard error, a pipe that is full.
+    ShortStopBackup { ms: u64 },
+    /// The primary's disk hangs for less than the disk timeout.
+    HangPrimaryDisk { ms: u64 },
+    /// The backup's disk hangs for less than the disk timeout.
+    HangBackupDisk { ms: u64 },
+    /// The backup's disk has 20 ms of extra latency per request.
+    SlowBackupDisk { ms: u64 },
+    /// A replica's standard error pipe fills up and stays full.
     StalledLog {
-        /// Whose: 0 for the primary.
+        /// Role index; 0 is the primary.
         side: usize,
     },
     /// The link between the hosts is slow.
     SlowLink {
-        /// KiB a second, each way.
+        /// Bandwidth in each direction.
         kib_per_s: u64,
     },
 }
 
-/// The arbiter's storage cannot be reached for a while.
+/// A temporary outage of the arbiter's store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct ArbiterLoss {
-    /// For so long.
+    /// Duration of the outage.
     pub ms: u64,
-    /// By whom; `None`: by nobody.
+    /// The affected role, or `None` for all hosts.
     pub side: Option<usize>,
 }
 
 impl ArbiterLoss {
-    /// The stable name.
+    /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
         match self.side {
             None => "without the arbiter",
@@ -134,101 +116,93 @@ impl ArbiterLoss {
     }
 }
 
-/// What hits the host that is about to be the VM's next backup. The VM runs alone then, and must not notice.
+/// A fault of the joining backup. It must not affect the unprotected VM.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinFault {
     /// SIGKILL.
     Kill,
     /// SIGSTOP, and SIGCONT.
-    Stop {
-        /// For so long.
-        ms: u64,
-    },
-    /// No frame gets through from or to it.
-    Cut {
-        /// For so long.
-        ms: u64,
-    },
+    Stop { ms: u64 },
+    /// The link drops all frames from and to the joining backup.
+    Cut { ms: u64 },
 }
 
-/// All of a round.
+/// The plan of one round.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Plan {
-    /// Its number; with the seed it names the plan.
+    /// Round number. Together with the seed, it determines the plan.
     pub round: u64,
-    /// How the two sides are kept one VM.
+    /// Replication strategy.
     pub strategy: Strategy,
-    /// Harts of the guest.
+    /// Number of guest harts.
     pub harts: u32,
-    /// Whether it boots in the pair, or starts from a snapshot of one that has.
+    /// Whether the guest boots instead of starting from a snapshot.
     pub boots: bool,
-    /// Between two digests.
+    /// Digest interval.
     pub digest_ms: u64,
-    /// Traffic before the blow.
+    /// Duration of client traffic before the first fault.
     pub before_ms: u64,
-    /// What comes before.
-    pub troubles: Vec<Trouble>,
-    /// When the blow falls.
+    /// Faults injected before the main one.
+    pub background_faults: Vec<BackgroundFault>,
+    /// Phase in which the main fault occurs.
     pub phase: Phase,
-    /// The blow.
-    pub blow: Blow,
-    /// From the blow until what can return returns: the stopped process, the link.
+    /// The main fault.
+    pub fault: Fault,
+    /// Time from the main fault until a stopped process or cut link is restored.
     pub back_ms: u64,
-    /// With [`Phase::GoLive`], of a primary that is gone: from the blow to a stop of the backup, and for how long.
+    /// With [`Phase::GoLive`] and a killed primary: the delay and duration, in milliseconds, of a SIGSTOP of
+    /// the backup.
     pub second: Option<(u64, u64)>,
-    /// The arbiter's storage is lost right before the blow, and back after a while.
+    /// An arbiter outage that starts just before the main fault.
     pub arbiter_loss: Option<ArbiterLoss>,
-    /// One member of the arbiter, if that is an etcd, is lost right before the blow, and back when all is over.
-    pub member: Option<Way>,
-    /// What hits the next backup while it joins, if there is a third host.
+    /// With etcd: failure of one member, from just before the main fault until the end of the round.
+    pub member: Option<OutageKind>,
+    /// With three hosts: a fault of the next backup while it joins.
     pub join_fault: Option<JoinFault>,
 }
 
-/// Failovers are wanted most, so most blows are such that the backup can win.
-const BLOWS: [(Blow, u64); 13] = [
-    (Blow::KillPrimary, 30),
-    (Blow::CrashPrimary, 25),
-    (Blow::StopPrimary, 20),
-    (Blow::KillBackup, 3),
-    (Blow::StopBackup, 4),
-    (Blow::CutBoth, 6),
-    (Blow::CutToBackup, 8),
-    (Blow::CutToPrimary, 4),
-    (Blow::HangPrimaryDisk, 8),
-    (Blow::FullPrimaryDisk, 8),
-    (Blow::HangBackupDisk, 4),
-    (Blow::FullBackupDisk, 4),
-    (Blow::CutService, 8),
+/// Relative weights of the main faults, biased toward those that cause a failover.
+const FAULT_WEIGHTS: [(Fault, u64); 13] = [
+    (Fault::KillPrimary, 30),
+    (Fault::CrashPrimary, 25),
+    (Fault::StopPrimary, 20),
+    (Fault::KillBackup, 3),
+    (Fault::StopBackup, 4),
+    (Fault::CutBoth, 6),
+    (Fault::CutToBackup, 8),
+    (Fault::CutToPrimary, 4),
+    (Fault::HangPrimaryDisk, 8),
+    (Fault::FullPrimaryDisk, 8),
+    (Fault::HangBackupDisk, 4),
+    (Fault::FullBackupDisk, 4),
+    (Fault::CutService, 8),
 ];
 
-/// Harts of the guest, each as likely.
+/// Hart counts, chosen uniformly.
 const HARTS: [u32; 4] = [1, 1, 1, 2];
-/// Rounds, of a thousand, whose guest boots in the pair.
+/// Share of rounds in which the guest boots.
 const BOOTS_PERMILLE: u64 = 60;
-/// Rounds, of a thousand, that lose the arbiter for a while when it is needed.
-const ARBITER_AWAY_PERMILLE: u64 = 150;
-/// Rounds, of a thousand, in which the VM is handed over by order, if it lives on.
+/// Share of rounds with an arbiter outage.
+const ARBITER_OUTAGE_PERMILLE: u64 = 150;
+/// Share of a long-lived VM's rounds with a switchover.
 const SWITCHOVER_PERMILLE: u64 = 80;
-/// Rounds, of a thousand, in which the next backup is hit while it joins.
+/// Share of rounds with a fault of the joining backup.
 const JOIN_FAULT_PERMILLE: u64 = 250;
-/// Rounds, of a thousand, that lose a member of an etcd.
+/// Share of rounds in which an etcd member fails.
 const MEMBER_PERMILLE: u64 = 400;
-/// The longest that an arbiter may be away when a VM is handed over: a primary whose backup does not take what it is handed
-/// within two seconds goes on as it is.
-const AWAY_IN_HANDOVER_MS_MAX: u64 = 700;
+/// Maximum arbiter outage during a handover. The primary abandons a handover that does not complete within
+/// two seconds.
+const MAX_HANDOVER_OUTAGE_MS: u64 = 700;
 
-impl Blow {
-    /// Whether it needs a link that can be cut.
-    pub fn is_of_link(self) -> bool {
-        matches!(
-            self,
-            Self::CrashPrimary | Self::CutBoth | Self::CutToBackup | Self::CutToPrimary | Self::CutService
-        )
+impl Fault {
+    /// Returns whether the fault requires network namespaces.
+    pub fn needs_link(self) -> bool {
+        matches!(self, Self::CrashPrimary | Self::CutBoth | Self::CutToBackup | Self::CutToPrimary | Self::CutService)
     }
 
-    /// Whose disk does what from then on (`pollux_storage::fault`), if it is a blow at a disk.
-    pub fn at_disk(self) -> Option<(usize, &'static str)> {
+    /// Returns the role and the fault mode (see `pollux_storage::fault`) if this is a disk fault.
+    pub fn disk_fault(self) -> Option<(usize, &'static str)> {
         match self {
             Self::HangPrimaryDisk => Some((0, "hang")),
             Self::FullPrimaryDisk => Some((0, "full")),
@@ -238,12 +212,12 @@ impl Blow {
         }
     }
 
-    /// Whether a primary that lives gives the VM away.
-    pub fn is_handed_over(self) -> bool {
+    /// Returns whether the primary survives and hands the VM over.
+    pub fn causes_handover(self) -> bool {
         matches!(self, Self::HangPrimaryDisk | Self::FullPrimaryDisk | Self::CutService | Self::Switchover)
     }
 
-    /// The stable name.
+    /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
         match self {
             Self::KillPrimary => "SIGKILL of the primary",
@@ -254,18 +228,18 @@ impl Blow {
             Self::CutBoth => "link cut in both directions",
             Self::CutToBackup => "link cut towards the backup",
             Self::CutToPrimary => "link cut towards the primary",
-            Self::HangPrimaryDisk => "primary's disk hangs for good",
+            Self::HangPrimaryDisk => "primary's disk hangs permanently",
             Self::FullPrimaryDisk => "primary's disk full",
-            Self::HangBackupDisk => "backup's disk hangs for good",
+            Self::HangBackupDisk => "backup's disk hangs permanently",
             Self::FullBackupDisk => "backup's disk full",
             Self::CutService => "service network of the primary lost",
-            Self::Switchover => "switchover by order",
+            Self::Switchover => "requested switchover",
         }
     }
 }
 
 impl JoinFault {
-    /// The stable name.
+    /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "SIGKILL of the next backup",
@@ -275,8 +249,8 @@ impl JoinFault {
     }
 }
 
-impl Trouble {
-    /// The stable name.
+impl BackgroundFault {
+    /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
         match self {
             Self::Delay { .. } => "delay on the link",
@@ -293,10 +267,10 @@ impl Trouble {
         }
     }
 
-    fn draw(random: &mut Random, has_link: bool) -> Self {
-        // Below the failure timeout of 300 ms, with room for a host that is slow itself.
+    fn draw(random: &mut Rng, has_link: bool) -> Self {
+        // Stay below the failure timeout of 300 ms, with a margin for a slow host.
         let ms = random.between(10, 180);
-        // A disk may take 5 s.
+        // Stay below the disk timeout.
         let disk_ms = random.between(10, 1500);
         match random.below(if has_link { 10 } else { 6 }) {
             0 => Self::ShortStopPrimary { ms },
@@ -314,33 +288,33 @@ impl Trouble {
 }
 
 impl Plan {
-    /// What round number `round` of `seed` does.
+    /// Derives the plan for `round` of `seed`.
     pub fn draw(seed: u64, round: u64, has_link: bool) -> Self {
-        let mut random = Random::new(seed, &format!("chaos round {round}"));
-        let troubles = (0..random.below(3)).map(|_| Trouble::draw(&mut random, has_link)).collect();
-        let blows = BLOWS.iter().filter(|(blow, _)| has_link || !blow.is_of_link());
-        let mut dice = random.below(blows.clone().map(|(_, weight)| weight).sum());
-        let mut chosen = Blow::KillPrimary;
-        for (blow, weight) in blows {
-            if dice < *weight {
-                chosen = *blow;
+        let mut random = Rng::new(seed, &format!("chaos round {round}"));
+        let background_faults = (0..random.below(3)).map(|_| BackgroundFault::draw(&mut random, has_link)).collect();
+        let candidates = FAULT_WEIGHTS.iter().filter(|(fault, _)| has_link || !fault.needs_link());
+        let mut roll = random.below(candidates.clone().map(|(_, weight)| weight).sum());
+        let mut select = Fault::KillPrimary;
+        for (fault, weight) in candidates {
+            if roll < *weight {
+                select = *fault;
                 break;
             }
-            dice -= weight;
+            roll -= weight;
         }
         let phase = random.pick(&[Phase::Idle, Phase::Writes, Phase::Writes, Phase::Digest, Phase::GoLive]);
-        // What returns during a takeover returns about when the failure timeout of 300 ms is over.
-        let at_live = random.between(240, 420);
+        // To hit the takeover, restore the process or link at about the failure timeout of 300 ms.
+        let at_takeover = random.between(240, 420);
         let later = random.between(500, 1300);
-        let back_ms = if phase == Phase::GoLive { at_live } else { later };
-        let longest_ms = if chosen.is_handed_over() { AWAY_IN_HANDOVER_MS_MAX } else { 2000 };
-        let arbiter_loss = random.chance(ARBITER_AWAY_PERMILLE).then(|| ArbiterLoss {
+        let back_ms = if phase == Phase::GoLive { at_takeover } else { later };
+        let longest_ms = if select.causes_handover() { MAX_HANDOVER_OUTAGE_MS } else { 2000 };
+        let arbiter_loss = random.chance(ARBITER_OUTAGE_PERMILLE).then(|| ArbiterLoss {
             ms: random.between(200, longest_ms),
             side: random.pick(&[None, Some(PRIMARY), Some(BACKUP)]),
         });
-        let second = match (phase, chosen) {
-            (Phase::GoLive, Blow::KillPrimary) => Some((random.below(40), random.between(10, 150))),
-            (Phase::GoLive, Blow::CrashPrimary) => Some((random.between(250, 340), random.between(10, 150))),
+        let second = match (phase, select) {
+            (Phase::GoLive, Fault::KillPrimary) => Some((random.below(40), random.between(10, 150))),
+            (Phase::GoLive, Fault::CrashPrimary) => Some((random.between(250, 340), random.between(10, 150))),
             _ => None,
         };
         Self {
@@ -350,9 +324,9 @@ impl Plan {
             boots: random.chance(BOOTS_PERMILLE),
             digest_ms: random.pick(&[1000, 200, 50]),
             before_ms: random.between(200, 1500),
-            troubles,
+            background_faults,
             phase,
-            blow: chosen,
+            fault: select,
             back_ms,
             second,
             arbiter_loss,
@@ -361,18 +335,18 @@ impl Plan {
         }
     }
 
-    /// The same for a VM that lives on: it has booted, is handed over now and then, and its next backup is hit as well.
-    pub fn draw_of_life(seed: u64, round: u64, has_link: bool) -> Self {
-        let mut random = Random::new(seed, &format!("chaos round {round} of a life"));
+    /// Derives a plan for a long-lived VM, which adds switchovers, etcd member failures and join faults.
+    pub fn draw_long_lived(seed: u64, round: u64, has_link: bool) -> Self {
+        let mut random = Rng::new(seed, &format!("chaos round {round} of a life"));
         let mut plan = Self { boots: true, digest_ms: 1000, ..Self::draw(seed, round, has_link) };
         if random.chance(SWITCHOVER_PERMILLE) {
-            (plan.blow, plan.second) = (Blow::Switchover, None);
+            (plan.fault, plan.second) = (Fault::Switchover, None);
             if let Some(loss) = &mut plan.arbiter_loss {
-                loss.ms = loss.ms.min(AWAY_IN_HANDOVER_MS_MAX);
+                loss.ms = loss.ms.min(MAX_HANDOVER_OUTAGE_MS);
             }
         }
-        let way = random.pick(&[Way::Killed, Way::Stopped]);
-        plan.member = random.chance(MEMBER_PERMILLE).then_some(way);
+        let kind = random.pick(&[OutageKind::Killed, OutageKind::Stopped]);
+        plan.member = random.chance(MEMBER_PERMILLE).then_some(kind);
         let ms = random.between(50, 1500);
         let fault = random.pick(&[JoinFault::Kill, JoinFault::Stop { ms }, JoinFault::Cut { ms }]);
         let is_possible = has_link || !matches!(fault, JoinFault::Cut { .. });
@@ -389,12 +363,12 @@ impl fmt::Display for Plan {
             Phase::Digest => "at a digest",
             Phase::GoLive => "and again at the takeover",
         };
-        write!(f, "{} {phase}", self.blow.name())?;
+        write!(f, "{} {phase}", self.fault.name())?;
         if let Some(loss) = self.arbiter_loss {
             write!(f, ", {}", loss.name())?;
         }
-        for trouble in &self.troubles {
-            write!(f, ", {}", trouble.name())?;
+        for background in &self.background_faults {
+            write!(f, ", {}", background.name())?;
         }
         if self.strategy != Strategy::Lockstep {
             write!(f, ", by {}", self.strategy.name())?;
@@ -408,14 +382,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_and_a_number_name_a_plan_and_all_kinds_occur() {
+    fn plans_are_reproducible_and_cover_all_faults() {
         let plans: Vec<_> = (0..300).map(|round| Plan::draw(7, round, true)).collect();
         assert_eq!(plans[17], Plan::draw(7, 17, true));
-        assert_ne!(plans[17].blow.name(), "");
-        for (blow, _) in BLOWS {
-            assert!(plans.iter().any(|plan| plan.blow == blow), "{blow:?}");
+        assert_ne!(plans[17].fault.name(), "");
+        for (fault, _) in FAULT_WEIGHTS {
+            assert!(plans.iter().any(|plan| plan.fault == fault), "{fault:?}");
         }
-        let troubles = [
+        let background_faults = [
             "delay",
             "loss",
             "short cut",
@@ -428,46 +402,45 @@ mod tests {
             "stalled log of the b",
             "slow link",
         ];
-        for name in troubles {
+        for name in background_faults {
             assert!(
-                plans.iter().flat_map(|plan| &plan.troubles).any(|t| t.name().starts_with(name)),
+                plans.iter().flat_map(|plan| &plan.background_faults).any(|t| t.name().starts_with(name)),
                 "{name}"
             );
         }
     }
 
     #[test]
-    fn the_arbiter_is_lost_to_all_and_to_each_side_alone_and_not_for_long_in_a_handover() {
+    fn arbiter_outages_cover_all_sides_and_are_short_in_handover() {
         let plans: Vec<_> = (0..600).map(|round| Plan::draw(7, round, true)).collect();
         let losses = || plans.iter().filter_map(|plan| Some((plan, plan.arbiter_loss?)));
         for side in [None, Some(PRIMARY), Some(BACKUP)] {
             assert!(losses().any(|(_, loss)| loss.side == side), "{side:?}");
         }
-        assert!(losses().any(|(plan, _)| plan.blow.is_handed_over()));
-        assert!(losses().all(|(plan, loss)| loss.ms <= 700 || !plan.blow.is_handed_over()));
+        assert!(losses().any(|(plan, _)| plan.fault.causes_handover()));
+        assert!(losses().all(|(plan, loss)| loss.ms <= 700 || !plan.fault.causes_handover()));
     }
 
     #[test]
-    fn a_vm_that_lives_on_is_handed_over_and_its_next_backup_is_hit_too() {
-        let plans: Vec<_> = (0..300).map(|round| Plan::draw_of_life(7, round, true)).collect();
-        assert_eq!(plans[17], Plan::draw_of_life(7, 17, true));
-        assert!(plans.iter().any(|plan| plan.blow == Blow::Switchover));
+    fn long_lived_plans_include_switchover_and_join_faults() {
+        let plans: Vec<_> = (0..300).map(|round| Plan::draw_long_lived(7, round, true)).collect();
+        assert_eq!(plans[17], Plan::draw_long_lived(7, 17, true));
+        assert!(plans.iter().any(|plan| plan.fault == Fault::Switchover));
         for name in ["SIGKILL", "SIGSTOP", "link cut"] {
             let hit = |plan: &Plan| plan.join_fault.is_some_and(|fault| fault.name().starts_with(name));
             assert!(plans.iter().any(hit), "{name}");
         }
-        let losses =
-            plans.iter().filter(|plan| plan.blow.is_handed_over()).filter_map(|plan| plan.arbiter_loss);
-        assert!(losses.into_iter().all(|loss| loss.ms <= AWAY_IN_HANDOVER_MS_MAX));
+        let losses = plans.iter().filter(|plan| plan.fault.causes_handover()).filter_map(|plan| plan.arbiter_loss);
+        assert!(losses.into_iter().all(|loss| loss.ms <= MAX_HANDOVER_OUTAGE_MS));
     }
 
     #[test]
-    fn without_a_link_nothing_happens_to_it() {
+    fn no_link_faults_on_loopback() {
         for round in 0..300 {
-            let plan = Plan::draw_of_life(3, round, false);
+            let plan = Plan::draw_long_lived(3, round, false);
             assert!(!matches!(plan.join_fault, Some(JoinFault::Cut { .. })), "{plan:?}");
-            assert!(!plan.blow.is_of_link(), "{plan:?}");
-            assert!(plan.troubles.iter().all(|t| !t.name().contains("link")), "{plan:?}");
+            assert!(!plan.fault.needs_link(), "{plan:?}");
+            assert!(plan.background_faults.iter().all(|t| !t.name().contains("link")), "{plan:?}");
         }
     }
 }

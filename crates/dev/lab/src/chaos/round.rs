@@ -1,15 +1,15 @@
-//! One round: clients work, the plan is carried out, and everything is judged. The pair is one of its own ([`play`]), or the
-//! VM lives on after it (`life`).
+//! One round: runs the clients, injects the planned faults and checks the results. [`run_round`] uses a new
+//! pair; `long_lived` reuses one VM.
 
 use super::bounds::allowed_ms;
-use super::clients::{Clients, Desk, wait_ready};
-use super::hosts::{BACKUP, Hosts, PARTS, PRIMARY, ROLES, Setup, VM};
-use super::judge::judge;
-use super::plan::{Blow, Phase, Plan, Trouble};
-use super::stalls::{Of, Stalls};
-use super::store::{Kind, Way};
-use super::watch::Watch;
-use super::wire::{Cut, Weather};
+use super::checker::check_histories;
+use super::clients::{ClientConnections, Clients, wait_ready};
+use super::hosts::{BACKUP, Hosts, PRIMARY, ROLE_NAMES, ROLES, Setup, VM};
+use super::plan::{BackgroundFault, Fault, Phase, Plan};
+use super::stalls::{Resource, StallMonitor};
+use super::store::{OutageKind, StoreKind};
+use super::watch::SplitBrainMonitor;
+use super::wire::{Cut, LinkConditions};
 use anyhow::{Context, Result};
 use pollux_api::describe;
 use pollux_arbiter::Arbiter;
@@ -22,13 +22,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long the service may be away before it counts as gone.
-const SERVICE_PATIENCE: Duration = Duration::from_secs(25);
-/// How a report of that begins.
-const GONE: &str = "the service did not come back";
-/// How long the sides may take until it is clear who runs.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(8);
-/// Replies to each client that are waited for after the last fault.
+/// Maximum duration of a service outage.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Prefix of the failure message for a longer outage.
+const OUTAGE_MESSAGE_PREFIX: &str = "the service did not come back";
+/// Time allowed for the replicas to reach their final roles.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Replies that each client must receive after the last fault.
 const REPLIES_AFTER: u64 = 60;
 
 /// How a round ended.
@@ -37,37 +37,37 @@ const REPLIES_AFTER: u64 = 60;
 pub enum Ending {
     /// The backup runs the VM.
     Failover,
-    /// The primary runs it alone.
+    /// The primary runs the VM unprotected.
     Alone,
-    /// They are still a pair.
+    /// The pair is intact.
     Whole,
-    /// The side that had just won was then killed: two faults, and nobody may run.
+    /// The winner was killed after its claim, so no host may run the VM.
     Double,
-    /// Something else: a violation.
+    /// Any other state, which is a violation.
     Wrong,
 }
 
-/// What is counted in a round, and added up over all of them.
+/// Counters of one round, or their sums over all rounds.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub struct Counts {
     /// Guest instructions of the surviving VM.
     pub instructions: u64,
-    /// State digests of both sides found equal.
+    /// State digests that matched between the replicas.
     pub digests: u64,
-    /// Outputs (replies) that clients saw and that were checked.
+    /// Client replies that were checked.
     pub checked: u64,
-    /// Acknowledged writes that are gone.
+    /// Acknowledged writes that are missing.
     pub lost: u64,
-    /// Answers that contradict others.
+    /// Replies that contradict others.
     pub contradicted: u64,
-    /// Signs that two ran at once.
+    /// Indications of split brain.
     pub two_at_once: u64,
-    /// Objects whose search for an order was given up.
+    /// Objects whose linearizability search exceeded its limit.
     pub undecided: u64,
 }
 
 impl Counts {
-    /// Adds a round's.
+    /// Adds the counters of one round.
     pub fn add(&mut self, round: &Self) {
         self.instructions += round.instructions;
         self.digests += round.digests;
@@ -79,35 +79,32 @@ impl Counts {
     }
 }
 
-/// What a round came to.
+/// Result of a round.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Outcome {
-    /// What was done.
     pub plan: Plan,
     /// Faults that were injected, by name.
     pub injected: Vec<&'static str>,
-    /// How it ended.
     pub ending: Ending,
-    /// From the blow until the backup was live, milliseconds; 0 if it never was.
+    /// Time from the main fault to the takeover, or 0 without a takeover.
     pub takeover_ms: f64,
-    /// The longest that a client waited for a reply once faults began, milliseconds.
+    /// Longest client wait after the first fault.
     pub gap_ms: f64,
-    /// The longest that one may wait after these faults, milliseconds.
+    /// Limit for `gap_ms` with these faults.
     pub allowed_ms: f64,
-    /// When that wait began, milliseconds behind the blow.
+    /// Start of that wait, relative to the main fault.
     pub gap_at_ms: f64,
-    /// The longest wait before faults began, milliseconds: what the machine does to a pair by itself.
+    /// Longest client wait before the first fault, as a baseline.
     pub quiet_ms: f64,
-    /// How long this machine's processors, and its disk, answered nobody during the longest wait, milliseconds.
+    /// CPU and disk stalls of the test machine during the longest wait.
     pub stalled_ms: [f64; 2],
-    /// From the blow until the VM had a new backup, milliseconds, if it lives on.
+    /// Time from the main fault until a long-lived VM had a new backup.
     pub protected_ms: Option<f64>,
-    /// The longest that the guest stood still at one time while it was copied for that, milliseconds.
+    /// The guest's longest pause during the copy to that backup.
     pub pause_ms: Option<f64>,
-    /// What was counted in it.
     #[serde(flatten)]
     pub counts: Counts,
-    /// Everything that is wrong, in words.
+    /// Descriptions of the failed checks.
     pub faults: Vec<String>,
 }
 
@@ -115,60 +112,60 @@ pub struct Outcome {
 pub struct Round<'a, 'b> {
     pub(super) plan: &'a Plan,
     pub(super) hosts: &'a mut Hosts<'b>,
-    watch: &'a Watch,
+    watch: &'a SplitBrainMonitor,
     pub(super) clients: Clients,
     pub(super) outcome: Outcome,
-    arbiter: Kind,
-    /// The longest that a client has waited before faults in rounds before this one, milliseconds.
+    arbiter: StoreKind,
+    /// Longest client wait before any fault in earlier rounds.
     quiet_ms: f64,
-    stalls: &'a Stalls,
+    stalls: &'a StallMonitor,
     /// The VM's generation when the round began.
     generation: Generation,
-    /// Instructions that the guest had behind it by then, and digests that its backup had compared.
+    /// The guest's instruction count and the backup's matched digests at the start of the round.
     icount_before: u64,
     digests_before: u64,
-    /// When faults began, and when the blow fell.
-    pub(super) begun_ns: u64,
-    pub(super) blow_ns: u64,
-    /// Parts that were killed.
+    /// Times of the first fault and of the main fault.
+    pub(super) started_ns: u64,
+    pub(super) fault_ns: u64,
+    /// Roles whose process was killed.
     killed: BTreeSet<usize>,
 }
 
-/// What all rounds of a run have in common.
+/// Parameters shared by all rounds of a run.
 #[derive(Clone, Copy)]
-pub struct Rules<'a> {
-    /// Where chance started.
+pub struct RunContext<'a> {
+    /// Seed of the run.
     pub seed: u64,
-    /// What decides between the hosts.
-    pub arbiter: Kind,
-    /// The longest that a client has waited before faults so far, milliseconds.
+    /// Type of the arbiter's store.
+    pub arbiter: StoreKind,
+    /// Longest client wait before any fault so far.
     pub quiet_ms: f64,
-    /// What the machine itself does to everybody.
-    pub stalls: &'a Stalls,
+    /// Stall monitor of the test machine.
+    pub stalls: &'a StallMonitor,
 }
 
-/// Plays a round with a pair of its own, in `folder`. An error means that it could not begin.
-pub fn play(
+/// Runs a round with a new pair in `directory`. Fails if the round cannot be set up.
+pub fn run_round(
     setup: &Setup<'_>,
     plan: &Plan,
-    rules: Rules<'_>,
-    folder: &Path,
-    boot_patience: Duration,
+    run_context: RunContext<'_>,
+    directory: &Path,
+    boot_timeout: Duration,
 ) -> Result<Outcome> {
-    if let Some(cable) = setup.cable {
-        cable.clear();
-        cable.plug_service(PRIMARY, true)?;
+    if let Some(network) = setup.network {
+        network.clear();
+        network.set_service_link(PRIMARY, true)?;
     }
-    let mut hosts = Hosts::start(setup, folder)?;
-    wait_ready(hosts.service(), boot_patience, || hosts.check()).context("the guest does not come up")?;
-    let watch = Watch::start(folder, hosts.stats())?;
-    let desk = Desk::open(hosts.service())?;
-    let mut round = Round::begin(plan, rules, &mut hosts, &watch, desk)?;
+    let mut hosts = Hosts::start(setup, directory)?;
+    wait_ready(hosts.service(), boot_timeout, || hosts.ensure_running()).context("the guest did not start")?;
+    let watch = SplitBrainMonitor::start(directory, hosts.stats())?;
+    let connections = ClientConnections::open(hosts.service())?;
+    let mut round = Round::start(plan, run_context, &mut hosts, &watch, connections)?;
     if setup.base.is_none() {
-        // The whole boot is this round's; what a snapshot had behind it was counted by nobody.
+        // Count the boot's instructions in this round. Those before a snapshot are never counted.
         round.icount_before = 0;
     }
-    round.strike()?;
+    round.inject_faults()?;
     Ok(round.finish().0)
 }
 
@@ -177,16 +174,16 @@ pub(super) fn sleep_ms(ms: u64) {
 }
 
 impl<'a, 'b> Round<'a, 'b> {
-    /// Lets the clients work.
-    pub fn begin(
+    /// Starts the clients.
+    pub fn start(
         plan: &'a Plan,
-        rules: Rules<'a>,
+        run_context: RunContext<'a>,
         hosts: &'a mut Hosts<'b>,
-        watch: &'a Watch,
-        desk: Desk,
+        watch: &'a SplitBrainMonitor,
+        connections: ClientConnections,
     ) -> Result<Self> {
-        let Rules { seed, arbiter, quiet_ms, stalls } = rules;
-        let clients = Clients::start(desk, seed, plan.round)?;
+        let RunContext { seed, arbiter, quiet_ms, stalls } = run_context;
+        let clients = Clients::start(connections, seed, plan.round)?;
         let outcome = Outcome {
             plan: plan.clone(),
             injected: Vec::new(),
@@ -216,92 +213,94 @@ impl<'a, 'b> Round<'a, 'b> {
             generation: Generation(status.generation),
             icount_before: status.machine.icount,
             digests_before,
-            begun_ns: 0,
-            blow_ns: 0,
+            started_ns: 0,
+            fault_ns: 0,
             killed: BTreeSet::new(),
         })
     }
 
-    /// All that the plan says, until it is clear who runs.
-    pub fn strike(&mut self) -> Result<()> {
-        self.hosts.order_strategy(self.plan.strategy)?;
+    /// Injects the planned faults and waits for the final roles.
+    pub fn inject_faults(&mut self) -> Result<()> {
+        self.hosts.request_strategy(self.plan.strategy)?;
         sleep_ms(self.plan.before_ms);
-        self.begun_ns = clock::now().0;
-        self.trouble()?;
-        self.blow_ns = self.blow()?;
+        self.started_ns = clock::now().0;
+        self.inject_background_faults()?;
+        self.fault_ns = self.inject_main_fault()?;
         self.settle();
-        self.account();
+        self.collect_results();
         Ok(())
     }
 
-    /// Between the primary and everybody else.
-    fn weather(&self, change: impl FnOnce(&mut Weather)) {
-        if let Some(cable) = self.hosts.cable() {
-            cable.change(self.hosts.host_of(PRIMARY), change);
+    /// Changes the link between the primary and the other hosts.
+    fn set_link_conditions(&self, change: impl FnOnce(&mut LinkConditions)) {
+        if let Some(network) = self.hosts.network() {
+            network.set_conditions(self.hosts.host_of(PRIMARY), change);
         }
     }
 
-    /// Stops a side for a while.
+    /// Stops a replica for `ms` milliseconds.
     fn stop_for(&self, side: usize, ms: u64) -> Result<()> {
         self.hosts.signal(side, Signal::STOP)?;
         sleep_ms(ms);
         self.hosts.signal(side, Signal::CONT)
     }
 
-    fn disk_does(&self, side: usize, fault: &str, ms: u64) -> Result<()> {
+    fn disk_fault_for(&self, side: usize, fault: &str, ms: u64) -> Result<()> {
         self.hosts.set_disk_fault(side, fault)?;
         sleep_ms(ms);
         self.hosts.set_disk_fault(side, "")
     }
 
-    fn trouble(&mut self) -> Result<()> {
-        for trouble in &self.plan.troubles {
-            if !self.is_whole() {
+    fn inject_background_faults(&mut self) -> Result<()> {
+        for background in &self.plan.background_faults {
+            if !self.is_pair_intact() {
                 break;
             }
-            self.outcome.injected.push(trouble.name());
-            match *trouble {
-                Trouble::Delay { ms, jitter_ms } => self.weather(|weather| {
-                    weather.delay = Duration::from_millis(ms);
-                    weather.jitter = Duration::from_millis(jitter_ms);
+            self.outcome.injected.push(background.name());
+            match *background {
+                BackgroundFault::Delay { ms, jitter_ms } => self.set_link_conditions(|conditions| {
+                    conditions.delay = Duration::from_millis(ms);
+                    conditions.jitter = Duration::from_millis(jitter_ms);
                 }),
-                Trouble::Loss { permille } => self.weather(|weather| weather.loss_permille = permille),
-                Trouble::ShortCut { ms } => {
-                    self.weather(|weather| weather.cut = Cut::BOTH);
-                    sleep_ms(ms);
-                    self.weather(|weather| weather.cut = Cut::NONE);
+                BackgroundFault::Loss { permille } => {
+                    self.set_link_conditions(|conditions| conditions.loss_permille = permille)
                 }
-                Trouble::ShortStopPrimary { ms } => self.stop_for(PRIMARY, ms)?,
-                Trouble::ShortStopBackup { ms } => self.stop_for(BACKUP, ms)?,
-                Trouble::HangPrimaryDisk { ms } => self.disk_does(PRIMARY, "hang", ms)?,
-                Trouble::HangBackupDisk { ms } => self.disk_does(BACKUP, "hang", ms)?,
-                Trouble::SlowBackupDisk { ms } => self.disk_does(BACKUP, "slow", ms)?,
-                Trouble::StalledLog { side } => self.hosts.stall_log(side)?,
-                Trouble::SlowLink { kib_per_s } => {
-                    self.weather(|weather| weather.bytes_per_s = kib_per_s << 10);
+                BackgroundFault::ShortCut { ms } => {
+                    self.set_link_conditions(|conditions| conditions.cut = Cut::BOTH);
+                    sleep_ms(ms);
+                    self.set_link_conditions(|conditions| conditions.cut = Cut::NONE);
+                }
+                BackgroundFault::ShortStopPrimary { ms } => self.stop_for(PRIMARY, ms)?,
+                BackgroundFault::ShortStopBackup { ms } => self.stop_for(BACKUP, ms)?,
+                BackgroundFault::HangPrimaryDisk { ms } => self.disk_fault_for(PRIMARY, "hang", ms)?,
+                BackgroundFault::HangBackupDisk { ms } => self.disk_fault_for(BACKUP, "hang", ms)?,
+                BackgroundFault::SlowBackupDisk { ms } => self.disk_fault_for(BACKUP, "slow", ms)?,
+                BackgroundFault::StalledLog { side } => self.hosts.stall_log(side)?,
+                BackgroundFault::SlowLink { kib_per_s } => {
+                    self.set_link_conditions(|conditions| conditions.bytes_per_s = kib_per_s << 10);
                 }
             }
-            // Long enough for what was missed to be noticed, and for traffic to go on.
+            // Let the replicas detect the fault and the traffic resume.
             sleep_ms(120);
         }
         Ok(())
     }
 
-    /// Both work, by what they say themselves.
-    fn is_whole(&self) -> bool {
+    /// Returns whether both replicas report their initial roles.
+    fn is_pair_intact(&self) -> bool {
         let role = |side| self.hosts.status(side).is_ok_and(|s| s.role == ROLES[side]);
-        self.hosts.check().is_ok() && (0..PARTS.len()).all(role)
+        self.hosts.ensure_running().is_ok() && (0..ROLE_NAMES.len()).all(role)
     }
 
-    /// Waits for the moment that the plan wants.
+    /// Waits for the planned protocol phase.
     fn await_phase(&self) {
         match self.plan.phase {
             Phase::Idle => self.clients.pause(),
             Phase::Writes | Phase::GoLive => {}
             Phase::Digest => {
                 let digests = || self.hosts.status(BACKUP).map_or(0, |status| status.log.digests_agreed);
-                let (begun, before) = (Instant::now(), digests());
-                while digests() == before && begun.elapsed() < Duration::from_secs(2) {
+                let (started, before) = (Instant::now(), digests());
+                while digests() == before && started.elapsed() < Duration::from_secs(2) {
                     sleep_ms(2);
                 }
                 // A digest has just been compared; the next one is due after the interval.
@@ -310,65 +309,66 @@ impl<'a, 'b> Round<'a, 'b> {
         }
     }
 
-    /// Takes a member of the etcd that decides away, if the plan has that.
+    /// Kills or stops an etcd member if the plan says so.
     fn lose_member(&mut self) {
-        let Some(way) = self.plan.member.filter(|_| self.arbiter == Kind::Etcd) else { return };
-        // A majority stays: of a host that is cut off it is the member there.
-        let is_cut_off = matches!(self.plan.blow, Blow::CrashPrimary | Blow::CutService);
-        self.hosts.store().lose_member(is_cut_off.then(|| self.hosts.host_of(PRIMARY)), way);
-        let (killed, stopped) = ("SIGKILL of an etcd's member", "SIGSTOP of an etcd's member");
-        self.outcome.injected.push(if way == Way::Killed { killed } else { stopped });
+        let Some(kind) = self.plan.member.filter(|_| self.arbiter == StoreKind::Etcd) else { return };
+        // If a host is cut off, choose its member so that a majority remains.
+        let is_cut_off = matches!(self.plan.fault, Fault::CrashPrimary | Fault::CutService);
+        self.hosts.store().fail_member(is_cut_off.then(|| self.hosts.host_of(PRIMARY)), kind);
+        let (killed, stopped) = ("SIGKILL of an etcd member", "SIGSTOP of an etcd member");
+        self.outcome.injected.push(if kind == OutageKind::Killed { killed } else { stopped });
     }
 
-    /// The blow, what comes back, and the second blow. Returns when it fell.
-    fn blow(&mut self) -> Result<u64> {
+    /// Injects the main fault and any second fault, and reverts the temporary ones. Returns the time of the
+    /// main fault.
+    fn inject_main_fault(&mut self) -> Result<u64> {
         let plan = self.plan;
-        let begun_ns = clock::now().0;
-        if self.is_whole() {
+        let started_ns = clock::now().0;
+        if self.is_pair_intact() {
             self.await_phase();
         }
-        if !self.is_whole() {
-            // The troubles were too much already. A blow at the side that has just won would be a second fault.
+        if !self.is_pair_intact() {
+            // The background faults have already split the pair. Hitting the winner would be a double fault.
             self.clients.resume();
             self.wait_for_service();
-            return Ok(begun_ns);
+            return Ok(started_ns);
         }
-        let arbiter_back = match plan.arbiter_loss {
+        let outage_thread = match plan.arbiter_loss {
             Some(loss) => {
                 self.outcome.injected.push(loss.name());
-                Some(self.hosts.lose_arbiter(loss)?)
+                Some(self.hosts.start_arbiter_outage(loss)?)
             }
             None => None,
         };
         self.lose_member();
-        let blow_ns = clock::now().0;
-        let begun = Instant::now();
-        if plan.blow != Blow::Switchover || self.hosts.order_switchover().is_ok() {
-            self.outcome.injected.push(plan.blow.name());
+        let fault_ns = clock::now().0;
+        let started = Instant::now();
+        if plan.fault != Fault::Switchover || self.hosts.request_switchover().is_ok() {
+            self.outcome.injected.push(plan.fault.name());
         }
-        if let Some((side, fault)) = plan.blow.at_disk() {
+        if let Some((side, fault)) = plan.fault.disk_fault() {
             self.hosts.set_disk_fault(side, fault)?;
         }
-        if let Some(cable) = self.hosts.cable().filter(|_| plan.blow == Blow::CutService) {
-            cable.plug_service(self.hosts.host_of(PRIMARY), false)?;
+        if let Some(network) = self.hosts.network().filter(|_| plan.fault == Fault::CutService) {
+            network.set_service_link(self.hosts.host_of(PRIMARY), false)?;
         }
-        let cut = match plan.blow {
-            Blow::CrashPrimary | Blow::CutBoth => Cut::BOTH,
-            Blow::CutToBackup => Cut { forth: true, back: false },
-            Blow::CutToPrimary => Cut { forth: false, back: true },
+        let cut = match plan.fault {
+            Fault::CrashPrimary | Fault::CutBoth => Cut::BOTH,
+            Fault::CutToBackup => Cut { forward: true, reverse: false },
+            Fault::CutToPrimary => Cut { forward: false, reverse: true },
             _ => Cut::NONE,
         };
-        self.weather(|weather| weather.cut = cut);
-        let (struck, signal) = match plan.blow {
-            Blow::KillPrimary | Blow::CrashPrimary => (PRIMARY, Some(Signal::KILL)),
-            Blow::StopPrimary => (PRIMARY, Some(Signal::STOP)),
-            Blow::KillBackup => (BACKUP, Some(Signal::KILL)),
-            Blow::StopBackup => (BACKUP, Some(Signal::STOP)),
+        self.set_link_conditions(|conditions| conditions.cut = cut);
+        let (target, signal) = match plan.fault {
+            Fault::KillPrimary | Fault::CrashPrimary => (PRIMARY, Some(Signal::KILL)),
+            Fault::StopPrimary => (PRIMARY, Some(Signal::STOP)),
+            Fault::KillBackup => (BACKUP, Some(Signal::KILL)),
+            Fault::StopBackup => (BACKUP, Some(Signal::STOP)),
             _ => (PRIMARY, None),
         };
         if let Some(signal) = signal {
-            self.hosts.signal(struck, signal)?;
-            self.killed.extend((signal == Signal::KILL).then_some(struck));
+            self.hosts.signal(target, signal)?;
+            self.killed.extend((signal == Signal::KILL).then_some(target));
         }
         self.clients.resume();
         if let Some((at_ms, for_ms)) = plan.second {
@@ -376,69 +376,66 @@ impl<'a, 'b> Round<'a, 'b> {
             self.outcome.injected.push("SIGSTOP of the backup at the takeover");
             self.stop_for(BACKUP, for_ms)?;
         }
-        let returns = signal == Some(Signal::STOP) || plan.blow != Blow::CrashPrimary && cut != Cut::NONE;
-        if returns {
-            std::thread::sleep(Duration::from_millis(plan.back_ms).saturating_sub(begun.elapsed()));
+        let is_temporary = signal == Some(Signal::STOP) || plan.fault != Fault::CrashPrimary && cut != Cut::NONE;
+        if is_temporary {
+            std::thread::sleep(Duration::from_millis(plan.back_ms).saturating_sub(started.elapsed()));
             if signal.is_some() {
-                self.hosts.signal(struck, Signal::CONT)?;
+                self.hosts.signal(target, Signal::CONT)?;
             }
-            self.weather(|weather| weather.cut = Cut::NONE);
+            self.set_link_conditions(|conditions| conditions.cut = Cut::NONE);
         }
-        if let Some(back) = arbiter_back {
+        if let Some(back) = outage_thread {
             let _ = back.join();
         }
         self.wait_for_service();
-        Ok(blow_ns)
+        Ok(fault_ns)
     }
 
     fn wait_for_service(&mut self) {
-        self.clients.mark();
-        let mut may_be_cut_off = self.plan.blow == Blow::CutService;
-        let begun = Instant::now();
-        while self.clients.replies() < REPLIES_AFTER && !self.clients.have_ended() {
-            if begun.elapsed() > SERVICE_PATIENCE {
-                self.outcome
-                    .faults
-                    .push(format!("the service did not come back within {SERVICE_PATIENCE:?}"));
+        self.clients.reset_reply_counts();
+        let mut may_be_cut_off = self.plan.fault == Fault::CutService;
+        let started = Instant::now();
+        while self.clients.replies() < REPLIES_AFTER && !self.clients.any_exited() {
+            if started.elapsed() > SERVICE_TIMEOUT {
+                self.outcome.faults.push(format!("the service did not come back within {SERVICE_TIMEOUT:?}"));
                 return;
             }
-            may_be_cut_off = may_be_cut_off && !self.reach_who_is_alone();
+            may_be_cut_off = may_be_cut_off && !self.reconnect_solo_primary();
             sleep_ms(5);
         }
     }
 
-    /// Two faults at once: on a link so bad that both sides have given each other up, the one that no client reaches may have
-    /// won, before it knew. Then nothing helps but its network.
-    /// Returns whether that was so.
-    fn reach_who_is_alone(&self) -> bool {
-        let is_alone = self.hosts.ended(PRIMARY).is_none() && self.hosts.ended(BACKUP).is_some();
-        let cable = self.hosts.cable().filter(|_| is_alone);
-        cable.is_some_and(|cable| cable.plug_service(self.hosts.host_of(PRIMARY), true).is_ok())
+    /// Handles a double fault: if the link also failed, the primary may have won before it noticed that
+    /// clients cannot reach it. Reconnects that primary and returns whether it did.
+    fn reconnect_solo_primary(&self) -> bool {
+        let is_solo = self.hosts.exit_status(PRIMARY).is_none() && self.hosts.exit_status(BACKUP).is_some();
+        let network = self.hosts.network().filter(|_| is_solo);
+        network.is_some_and(|network| network.set_service_link(self.hosts.host_of(PRIMARY), true).is_ok())
     }
 
-    /// Waits until it is clear who runs.
+    /// Waits until the replicas reach their final roles.
     fn settle(&mut self) {
-        if let Some(cable) = self.hosts.cable() {
-            cable.clear();
-            if self.arbiter != Kind::Directory {
-                // Who does not reach the arbiter, which is in that network, cannot hear that it has lost, and waits.
-                let _ = cable.plug_service(self.hosts.host_of(PRIMARY), true);
+        if let Some(network) = self.hosts.network() {
+            network.clear();
+            if self.arbiter != StoreKind::Directory {
+                // The arbiter is on the client network, and a host must reach it to learn that it has lost.
+                let _ = network.set_service_link(self.hosts.host_of(PRIMARY), true);
             }
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let ended: Vec<_> = (0..PARTS.len()).map(|side| self.hosts.ended(side)).collect();
-            let ask = |side: usize| if ended[side].is_none() { self.hosts.status(side).ok() } else { None };
-            let status: Vec<_> = (0..PARTS.len()).map(ask).collect();
-            let left: Vec<_> = (0..PARTS.len()).filter(|side| ended[*side].is_none()).collect();
+            let ended: Vec<_> = (0..ROLE_NAMES.len()).map(|side| self.hosts.exit_status(side)).collect();
+            let query = |side: usize| if ended[side].is_none() { self.hosts.status(side).ok() } else { None };
+            let status: Vec<_> = (0..ROLE_NAMES.len()).map(query).collect();
+            let running_sides: Vec<_> = (0..ROLE_NAMES.len()).filter(|side| ended[*side].is_none()).collect();
             let role = |side: usize| status[side].as_ref().map(|s| s.role);
             let running = |side: usize| role(side).is_some_and(pollux_api::Role::is_running);
-            let has_its_part = |side: &usize| role(*side) == Some(ROLES[*side]);
-            self.outcome.ending = match left.as_slice() {
+            let has_initial_role = |side: &usize| role(*side) == Some(ROLES[*side]);
+            self.outcome.ending = match running_sides.as_slice() {
                 [] if self.winner_was_killed() => Ending::Double,
                 [PRIMARY] if running(PRIMARY) => Ending::Alone,
                 [other] if *other != PRIMARY && running(*other) => Ending::Failover,
-                all if all.len() == PARTS.len() && all.iter().all(has_its_part) && !self.must_part() => {
+                all if all.len() == ROLE_NAMES.len() && all.iter().all(has_initial_role) && !self.must_split() => {
                     Ending::Whole
                 }
                 _ => Ending::Wrong,
@@ -446,106 +443,101 @@ impl<'a, 'b> Round<'a, 'b> {
             if self.outcome.ending != Ending::Wrong {
                 return;
             }
-            if begun.elapsed() > SETTLE_PATIENCE {
+            if started.elapsed() > SETTLE_TIMEOUT {
                 let roles: Vec<_> =
-                    (0..PARTS.len()).map(|side| format!("{:?} {:?}", role(side), ended[side])).collect();
-                self.outcome.faults.push(format!("it is not clear who runs: {}", roles.join("; ")));
+                    (0..ROLE_NAMES.len()).map(|side| format!("{:?} {:?}", role(side), ended[side])).collect();
+                self.outcome.faults.push(format!("the replicas did not reach final roles: {}", roles.join("; ")));
                 return;
             }
             sleep_ms(10);
         }
     }
 
-    /// Whether the blow has hit a disk or the service network for good: no pair bears that.
-    fn must_part(&self) -> bool {
-        let blow = self.plan.blow;
-        (blow.at_disk().is_some() || blow.is_handed_over()) && self.outcome.injected.contains(&blow.name())
+    /// Returns whether the main fault is one that always splits the pair.
+    fn must_split(&self) -> bool {
+        let fault = self.plan.fault;
+        (fault.disk_fault().is_some() || fault.causes_handover()) && self.outcome.injected.contains(&fault.name())
     }
 
-    /// Whether a side may have ended with this status.
-    fn may_end_with(&self, side: usize, code: i32) -> bool {
-        let blow = self.plan.blow;
+    /// Returns whether `code` is a valid exit status for a replica in this round.
+    fn is_expected_exit(&self, side: usize, code: i32) -> bool {
+        let fault = self.plan.fault;
         match u8::try_from(code) {
             Ok(exit::HALTED) => true,
-            Ok(0) => side == PRIMARY && self.must_part() && blow.is_handed_over(),
-            Ok(exit::DISK) => {
-                side == BACKUP && self.must_part() && matches!(blow.at_disk(), Some((BACKUP, _)))
-            }
+            Ok(0) => side == PRIMARY && self.must_split() && fault.causes_handover(),
+            Ok(exit::DISK) => side == BACKUP && self.must_split() && matches!(fault.disk_fault(), Some((BACKUP, _))),
             _ => false,
         }
     }
 
-    /// Whether the holder of the next generation is a side that was killed after it had won.
+    /// Returns whether the holder of the next generation was killed after it won.
     fn winner_was_killed(&self) -> bool {
         let Ok(mut arbiter) = self.hosts.store().open() else { return false };
-        let mut holder = |generation| arbiter.standing(VM, generation).ok().flatten();
+        let mut holder = |generation| arbiter.get_claim(VM, generation).ok().flatten();
         let (first, second) = (holder(self.generation), holder(self.generation.next()));
         let (Some(first), Some(second)) = (first, second) else { return false };
         self.killed.contains(&if first.holder == second.holder { PRIMARY } else { BACKUP })
     }
 
-    /// How the sides have ended, and what the survivor says of it.
-    fn account(&mut self) {
-        for (side, part) in PARTS.iter().enumerate() {
-            let code = self.hosts.ended(side).and_then(|status| status.code());
-            if let Some(code) = code.filter(|code| !self.may_end_with(side, *code)) {
-                self.outcome.faults.push(format!("the {part} ended with status {code}"));
+    /// Checks the exit statuses and collects the survivor's statistics.
+    fn collect_results(&mut self) {
+        for (side, role_name) in ROLE_NAMES.iter().enumerate() {
+            let code = self.hosts.exit_status(side).and_then(|status| status.code());
+            if let Some(code) = code.filter(|code| !self.is_expected_exit(side, *code)) {
+                self.outcome.faults.push(format!("the {role_name} exited with status {code}"));
             }
         }
         let is_failover = self.outcome.ending == Ending::Failover;
         if let Ok(status) = self.hosts.status(if is_failover { BACKUP } else { PRIMARY }) {
             self.outcome.counts.instructions = status.machine.icount.saturating_sub(self.icount_before);
             if is_failover {
-                self.outcome.takeover_ms = status.timeline.live_ns.saturating_sub(self.blow_ns) as f64 / 1e6;
+                self.outcome.takeover_ms = status.timeline.live_ns.saturating_sub(self.fault_ns) as f64 / 1e6;
             }
         }
         let digests = self.watch.digests(self.hosts.host_of(BACKUP));
         self.outcome.counts.digests = digests.saturating_sub(self.digests_before);
     }
 
-    /// Judges everything. The clients' connections are there for another round unless one of them has broken.
-    pub fn finish(mut self) -> (Outcome, Option<Desk>) {
-        let (begun_ns, blow_ns) = (self.begun_ns, self.blow_ns);
-        let (result, mut desk) = (self.clients.finish(), None);
+    /// Runs the final checks. Also returns the clients' connections, unless one has broken.
+    pub fn finish(mut self) -> (Outcome, Option<ClientConnections>) {
+        let (started_ns, fault_ns) = (self.started_ns, self.fault_ns);
+        let (result, mut connections) = (self.clients.finish(), None);
         let outcome = &mut self.outcome;
-        let two = self.watch.faults();
-        outcome.counts.two_at_once = two.len() as u64;
-        outcome.faults.extend(two);
+        let split_brain = self.watch.faults();
+        outcome.counts.two_at_once = split_brain.len() as u64;
+        outcome.faults.extend(split_brain);
         match result {
-            // Nobody runs, as nobody should: that the service is gone is no fault, nor can anything be read back.
+            // After a double fault the outage is expected and no readback is possible.
             _ if outcome.ending == Ending::Double => {
-                outcome.faults.retain(|fault| !fault.starts_with(GONE));
+                outcome.faults.retain(|fault| !fault.starts_with(OUTAGE_MESSAGE_PREFIX));
             }
             Err(error) => outcome.faults.push(describe(&error)),
-            Ok((seen, back, connected)) => {
-                desk = Some(connected);
-                let waits =
-                    || seen.iter().flat_map(|client| &client.times).map(|(from, to)| (to - from, *from));
+            Ok((histories, back, connected)) => {
+                connections = Some(connected);
+                let waits = || histories.iter().flat_map(|client| &client.times).map(|(from, to)| (to - from, *from));
                 let ms = |ns: u64| ns as f64 / 1e6;
-                if let Some((wait, from)) = waits().filter(|(wait, from)| from + wait >= begun_ns).max() {
+                if let Some((wait, from)) = waits().filter(|(wait, from)| from + wait >= started_ns).max() {
                     outcome.gap_ms = ms(wait);
-                    outcome.gap_at_ms = (from as f64 - blow_ns as f64) / 1e6;
+                    outcome.gap_at_ms = (from as f64 - fault_ns as f64) / 1e6;
                     outcome.stalled_ms =
-                        [Of::Processors, Of::Disk].map(|of| self.stalls.within(of, from, from + wait));
+                        [Resource::Cpu, Resource::Disk].map(|of| self.stalls.stalled_ms(of, from, from + wait));
                 }
-                let quiet = waits().filter(|(wait, from)| from + wait < begun_ns).max();
+                let quiet = waits().filter(|(wait, from)| from + wait < started_ns).max();
                 outcome.quiet_ms = quiet.map_or(0.0, |(wait, _)| ms(wait));
                 let quiet_ms = outcome.quiet_ms.max(self.quiet_ms);
                 outcome.allowed_ms = allowed_ms(self.plan, self.arbiter, quiet_ms) + outcome.stalled_ms[0];
                 if outcome.gap_ms > outcome.allowed_ms {
                     let (gap, allowed) = (outcome.gap_ms, outcome.allowed_ms);
-                    outcome
-                        .faults
-                        .push(format!("the VM stood still for {gap:.0} ms, {allowed:.0} are allowed"));
+                    outcome.faults.push(format!("the VM stalled for {gap:.0} ms; the limit is {allowed:.0} ms"));
                 }
-                let judgement = judge(&seen, &back);
-                outcome.counts.checked = judgement.checked;
-                outcome.counts.lost = judgement.lost;
-                outcome.counts.contradicted = judgement.contradicted;
-                outcome.counts.undecided = judgement.undecided;
-                outcome.faults.extend(judgement.faults);
+                let result = check_histories(&histories, &back);
+                outcome.counts.checked = result.checked;
+                outcome.counts.lost = result.lost;
+                outcome.counts.contradicted = result.contradicted;
+                outcome.counts.undecided = result.undecided;
+                outcome.faults.extend(result.faults);
             }
         }
-        (self.outcome, desk)
+        (self.outcome, connections)
     }
 }

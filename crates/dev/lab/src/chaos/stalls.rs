@@ -1,5 +1,5 @@
-//! How long this machine itself answered nobody: one thread only wants to wake, another
-//! only wants a page of its own on the disk that the VMs' images are on.
+//! Measures stalls of the test machine. One thread measures wake-up latency; another syncs a page to the disk
+//! that holds the VM images.
 
 use pollux_io::clock;
 use std::fs::File;
@@ -10,49 +10,48 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Between two tries.
-const EVERY: Duration = Duration::from_millis(20);
-/// What takes no longer is no stall, but what every VM has to live with.
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum delay that counts as a stall.
 const STALL_NS: u64 = 100_000_000;
 const PAGE: [u8; 4096] = [0xa5; 4096];
 
-/// From when until when, nanoseconds; in the order in which they ended.
+/// Start and end times in nanoseconds, ordered by end time.
 type Spans = Vec<(u64, u64)>;
 
-/// What answered nobody.
+/// The stalled resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Of {
-    /// No VM is to blame for that.
-    Processors,
-    /// A VM that writes too much may be.
+pub enum Resource {
+    /// A CPU stall is never the VM's fault.
+    Cpu,
+    /// A disk stall may be caused by a VM that writes too much.
     Disk,
 }
 
-/// The two threads, which end with this value.
-pub struct Stalls {
+/// The two probe threads. They exit on drop.
+pub struct StallMonitor {
     spans: [Arc<Mutex<Spans>>; 2],
-    over: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
-impl Stalls {
-    /// Begins to look; `work` is where the images are.
-    pub fn watch(work: &Path) -> io::Result<Self> {
-        let stalls = Self { spans: Default::default(), over: Arc::default() };
+impl StallMonitor {
+    /// Starts the probes. `work` is the directory of the disk images.
+    pub fn start(work: &Path) -> io::Result<Self> {
+        let stalls = Self { spans: Default::default(), stop_requested: Arc::default() };
         let file = tempfile::tempfile_in(work)?;
         file.write_all_at(&PAGE, 0)?;
         file.sync_all()?;
-        stalls.repeat("stalls-cpu", Of::Processors, || ())?;
-        stalls.repeat("stalls-disk", Of::Disk, move || write(&file))?;
+        stalls.spawn_probe("stalls-cpu", Resource::Cpu, || ())?;
+        stalls.spawn_probe("stalls-disk", Resource::Disk, move || write(&file))?;
         Ok(stalls)
     }
 
-    fn repeat(&self, name: &str, of: Of, mut work: impl FnMut() + Send + 'static) -> io::Result<()> {
-        let (spans, over) = (self.spans[of as usize].clone(), self.over.clone());
+    fn spawn_probe(&self, name: &str, resource: Resource, mut probe: impl FnMut() + Send + 'static) -> io::Result<()> {
+        let (spans, stop_requested) = (self.spans[resource as usize].clone(), self.stop_requested.clone());
         std::thread::Builder::new().name(name.into()).spawn(move || {
-            while !over.load(Ordering::Relaxed) {
-                let from = clock::now().0 + EVERY.as_nanos() as u64;
-                std::thread::sleep(EVERY);
-                work();
+            while !stop_requested.load(Ordering::Relaxed) {
+                let from = clock::now().0 + PROBE_INTERVAL.as_nanos() as u64;
+                std::thread::sleep(PROBE_INTERVAL);
+                probe();
                 let until = clock::now().0;
                 if until.saturating_sub(from) >= STALL_NS {
                     spans.lock().unwrap_or_else(PoisonError::into_inner).push((from, until));
@@ -62,25 +61,24 @@ impl Stalls {
         Ok(())
     }
 
-    /// How much of this time it was, milliseconds.
-    pub fn within(&self, of: Of, from: u64, until: u64) -> f64 {
-        covered(&self.spans[of as usize].lock().unwrap_or_else(PoisonError::into_inner), from, until) as f64
-            / 1e6
+    /// Returns how many milliseconds of the given interval the resource was stalled.
+    pub fn stalled_ms(&self, resource: Resource, from: u64, until: u64) -> f64 {
+        covered(&self.spans[resource as usize].lock().unwrap_or_else(PoisonError::into_inner), from, until) as f64 / 1e6
     }
 }
 
-impl Drop for Stalls {
+impl Drop for StallMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop_requested.store(true, Ordering::Relaxed);
     }
 }
 
-/// A disk that fails is not looked for here: the VMs on it say so.
+/// Ignores errors, because the VMs report disk failures themselves.
 fn write(file: &File) {
     let _ = file.write_all_at(&PAGE, 0).and_then(|()| file.sync_data());
 }
 
-/// How much of a time the spans cover together.
+/// Returns the length of the union of `spans` within the given interval.
 fn covered(spans: &[(u64, u64)], from: u64, until: u64) -> u64 {
     let mut inside: Spans =
         spans.iter().map(|span| (span.0.max(from), span.1.min(until))).filter(|(a, b)| a < b).collect();
@@ -98,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_in_which_both_stood_still_counts_once() {
+    fn overlapping_spans_count_once() {
         let spans = [(10, 20), (15, 30), (40, 50), (12, 14)];
         assert_eq!(covered(&spans, 0, 100), 30);
         assert_eq!(covered(&spans, 18, 45), 17);

@@ -1,13 +1,13 @@
-//! Who decides between the hosts, as something that is lost and comes back: a directory, a witness, an etcd of three members.
+//! The arbiter's store, with outage injection: a directory, a witness or a three-member etcd cluster.
 //!
-//! Not here: an arbiter that one host alone does not reach (`hosts`), what a loss allows (`bounds`).
+//! See `hosts` for outages that affect one host, and `bounds` for the allowed delays.
 
-use super::cable::Cable;
+use super::network::Network;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use pollux_demo::processes::spawn;
-use pollux_store::trial::{self, EtcdTrial, Site};
-use pollux_store::{AnyArbiter, ArbiterPlace, FileArbiter};
+use pollux_store::test_cluster::{self, EtcdCluster, MemberHost};
+use pollux_store::{AnyStore, DirectoryStore, StoreUrl};
 use pollux_trust::Policy;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
@@ -17,48 +17,48 @@ use std::process::Child;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Members of an etcd: one may be lost.
+/// Size of the etcd cluster. It tolerates the loss of one member.
 const MEMBERS: usize = 3;
 /// The witness's port in the clients' network.
 const WITNESS_PORT: u16 = 7879;
-/// How long a witness may take to answer after its start.
-const START_PATIENCE: Duration = Duration::from_secs(20);
+/// Time allowed for the store to respond after it starts.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What kind of arbiter there is.
+/// Type of the arbiter's store.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// A directory that all hosts reach
+pub enum StoreKind {
+    /// A directory shared by all hosts
     #[default]
     Directory,
-    /// A `pollux serve witness`
+    /// A `pollux serve witness` process
     Witness,
-    /// An etcd of three members, a real one (Debian's package etcd-server)
+    /// A three-member etcd cluster (Debian package etcd-server)
     Etcd,
 }
 
-/// How a process is lost for a while.
+/// How a process is made unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Way {
-    /// SIGKILL, and a new start.
+pub enum OutageKind {
+    /// SIGKILL, followed by a restart.
     Killed,
     /// SIGSTOP, and SIGCONT.
     Stopped,
 }
 
-/// The arbiter; its processes end with this value.
+/// The running store. Its processes are killed on drop.
 pub struct Store {
-    place: ArbiterPlace,
+    url: StoreUrl,
     policy: Policy,
-    parts: Mutex<Parts>,
+    backend: Mutex<Backend>,
 }
 
-enum Parts {
-    Folder(PathBuf),
+enum Backend {
+    Directory(PathBuf),
     Witness(Witness),
-    /// The second: the member that is away.
-    Etcd(EtcdTrial, Option<(usize, Way)>),
+    /// The cluster and its failed member, if any.
+    Etcd(EtcdCluster, Option<(usize, OutageKind)>),
 }
 
 struct Witness {
@@ -68,128 +68,126 @@ struct Witness {
     process: Child,
 }
 
-/// Why there can be no such arbiter here; `None`: there can.
-pub fn obstacle(kind: Kind) -> Option<String> {
-    if kind == Kind::Etcd { trial::obstacle() } else { None }
+/// Returns the reason that this type of store is unavailable, if it is.
+pub fn unavailable_reason(kind: StoreKind) -> Option<String> {
+    if kind == StoreKind::Etcd { test_cluster::unavailable_reason() } else { None }
 }
 
 impl Store {
-    /// Starts it, with its files in `directory`. Members of an etcd are on the hosts, one each, and the rest beside them.
+    /// Starts the store with its files in `directory`. Each host gets one etcd member; any others run next to
+    /// the clients.
     pub fn start(
-        kind: Kind,
+        kind: StoreKind,
         directory: &Path,
-        cable: Option<&Cable>,
+        network: Option<&Network>,
         trust: Option<&PathBuf>,
     ) -> Result<Self> {
         let policy = Policy::new(trust.cloned(), false);
         let claims = directory.join("arbiter");
-        let (place, parts) = match kind {
-            Kind::Directory => {
-                FileArbiter::init(&claims)?;
-                (ArbiterPlace::Folder(claims.clone()), Parts::Folder(claims))
+        let (url, backend) = match kind {
+            StoreKind::Directory => {
+                DirectoryStore::init(&claims)?;
+                (StoreUrl::Directory(claims.clone()), Backend::Directory(claims))
             }
-            Kind::Witness => {
-                FileArbiter::init(&claims)?;
-                let listen = match cable {
-                    Some(cable) => format!("{}:{WITNESS_PORT}", cable.outside()),
+            StoreKind::Witness => {
+                DirectoryStore::init(&claims)?;
+                let listen = match network {
+                    Some(network) => format!("{}:{WITNESS_PORT}", network.client_address()),
                     None => TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string(),
                 };
-                let process = Witness::begin(directory, &listen, trust)?;
-                let witness = Witness {
-                    directory: directory.into(),
-                    listen: listen.clone(),
-                    trust: trust.cloned(),
-                    process,
-                };
-                (ArbiterPlace::Witness(listen), Parts::Witness(witness))
+                let process = Witness::spawn_process(directory, &listen, trust)?;
+                let witness =
+                    Witness { directory: directory.into(), listen: listen.clone(), trust: trust.cloned(), process };
+                (StoreUrl::Witness(listen), Backend::Witness(witness))
             }
-            Kind::Etcd => {
-                let site = |number| cable.map_or_else(Site::local, |cable| cable.site(number));
-                let trial = EtcdTrial::start(directory, (0..MEMBERS).map(site).collect())?;
-                (ArbiterPlace::Etcd(trial.place("chaos")), Parts::Etcd(trial, None))
+            StoreKind::Etcd => {
+                let site = |number| network.map_or_else(MemberHost::local, |network| network.site(number));
+                let cluster = EtcdCluster::start(directory, (0..MEMBERS).map(site).collect())?;
+                (StoreUrl::Etcd(cluster.url("chaos")), Backend::Etcd(cluster, None))
             }
         };
-        let store = Self { place, policy, parts: Mutex::new(parts) };
-        let begun = Instant::now();
-        while let Err(error) = store.place.init(&store.policy) {
-            ensure!(begun.elapsed() < START_PATIENCE, "the arbiter does not answer: {error}");
+        let store = Self { url, policy, backend: Mutex::new(backend) };
+        let started = Instant::now();
+        while let Err(error) = store.url.init(&store.policy) {
+            ensure!(started.elapsed() < START_TIMEOUT, "cannot reach the store: {error}");
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(store)
     }
 
-    /// What hosts are told.
-    pub fn place(&self) -> &ArbiterPlace {
-        &self.place
+    /// Returns the URL that the hosts use.
+    pub fn url(&self) -> &StoreUrl {
+        &self.url
     }
 
-    /// To ask it.
-    pub fn open(&self) -> Result<AnyArbiter> {
-        Ok(self.place.open(&self.policy)?)
+    /// Opens a client for the store.
+    pub fn open(&self) -> Result<AnyStore> {
+        Ok(self.url.open(&self.policy)?)
     }
 
-    fn parts(&self) -> MutexGuard<'_, Parts> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn backend(&self) -> MutexGuard<'_, Backend> {
+        self.backend.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on nobody reaches it. (The directory is held open by who uses it: without its marker it is no arbiter.)
-    pub fn lose(&self, way: Way) -> Result<()> {
-        match &mut *self.parts() {
-            Parts::Folder(directory) => {
-                std::fs::rename(directory.join(pollux_store::folder::MARKER), directory.join("away"))?;
+    /// Makes the store unreachable for all hosts. Users keep a directory store open, so its marker file is
+    /// renamed instead.
+    pub fn start_outage(&self, outage: OutageKind) -> Result<()> {
+        match &mut *self.backend() {
+            Backend::Directory(directory) => {
+                std::fs::rename(directory.join(pollux_store::directory::MARKER), directory.join("away"))?;
             }
-            Parts::Witness(witness) => witness.lose(way)?,
-            Parts::Etcd(trial, _) => (0..MEMBERS).for_each(|member| trial.set_stopped(member, true)),
+            Backend::Witness(witness) => witness.start_outage(outage)?,
+            Backend::Etcd(cluster, _) => (0..MEMBERS).for_each(|member| cluster.set_stopped(member, true)),
         }
         Ok(())
     }
 
-    /// All of it is back, but for a member that is away by itself.
-    pub fn bring_back(&self) -> Result<()> {
-        match &mut *self.parts() {
-            Parts::Folder(directory) => {
-                let (marker, away) = (directory.join(pollux_store::folder::MARKER), directory.join("away"));
+    /// Ends the outage. An individually failed etcd member stays down.
+    pub fn end_outage(&self) -> Result<()> {
+        match &mut *self.backend() {
+            Backend::Directory(directory) => {
+                let (marker, away) = (directory.join(pollux_store::directory::MARKER), directory.join("away"));
                 if away.exists() {
                     std::fs::rename(away, marker)?;
                 }
             }
-            Parts::Witness(witness) => witness.bring_back()?,
-            Parts::Etcd(trial, away) => {
-                let is_stopped = |member| *away == Some((member, Way::Stopped));
-                (0..MEMBERS).for_each(|member| trial.set_stopped(member, is_stopped(member)));
+            Backend::Witness(witness) => witness.end_outage()?,
+            Backend::Etcd(cluster, away) => {
+                let is_stopped = |member| *away == Some((member, OutageKind::Stopped));
+                (0..MEMBERS).for_each(|member| cluster.set_stopped(member, is_stopped(member)));
             }
         }
         Ok(())
     }
 
-    /// One member of an etcd is lost: that on a host, or the one that leads.
-    pub fn lose_member(&self, on_host: Option<usize>, way: Way) {
-        if let Parts::Etcd(trial, away) = &mut *self.parts() {
-            let member = on_host.or_else(|| trial.leader()).unwrap_or(0);
-            match way {
-                Way::Killed => trial.kill(member),
-                Way::Stopped => trial.set_stopped(member, true),
+    /// Fails the etcd member on `on_host`, or else the leader.
+    pub fn fail_member(&self, on_host: Option<usize>, outage: OutageKind) {
+        if let Backend::Etcd(cluster, away) = &mut *self.backend() {
+            let member = on_host.or_else(|| cluster.leader()).unwrap_or(0);
+            match outage {
+                OutageKind::Killed => cluster.kill(member),
+                OutageKind::Stopped => cluster.set_stopped(member, true),
             }
-            *away = Some((member, way));
+            *away = Some((member, outage));
         }
     }
 
-    /// It is back, and answers.
-    pub fn mend_member(&self) -> Result<()> {
-        let Parts::Etcd(trial, away) = &mut *self.parts() else { return Ok(()) };
-        if let Some((member, way)) = away.take() {
-            match way {
-                Way::Killed => trial.begin(member)?,
-                Way::Stopped => trial.set_stopped(member, false),
+    /// Restores the failed etcd member and waits until it responds.
+    pub fn restore_member(&self) -> Result<()> {
+        let Backend::Etcd(cluster, away) = &mut *self.backend() else { return Ok(()) };
+        if let Some((member, outage)) = away.take() {
+            match outage {
+                OutageKind::Killed => cluster.spawn_member(member)?,
+                OutageKind::Stopped => cluster.set_stopped(member, false),
             }
-            trial.await_answer(member)?;
+            cluster.wait_until_healthy(member)?;
         }
         Ok(())
     }
 }
 
 impl Witness {
-    fn begin(directory: &Path, listen: &str, trust: Option<&PathBuf>) -> Result<Child> {
+    fn spawn_process(directory: &Path, listen: &str, trust: Option<&PathBuf>) -> Result<Child> {
         spawn(directory, "witness", |c| {
             c.args(["serve", "witness", "--listen", listen, "--dir"]).arg(directory.join("arbiter"));
             c.envs(trust.map(|trust| ("POLLUX_TRUST", trust)));
@@ -201,10 +199,10 @@ impl Witness {
         Ok(kill_process(pid, signal)?)
     }
 
-    fn lose(&mut self, way: Way) -> Result<()> {
-        match way {
-            Way::Stopped => self.signal(Signal::STOP),
-            Way::Killed => {
+    fn start_outage(&mut self, outage: OutageKind) -> Result<()> {
+        match outage {
+            OutageKind::Stopped => self.signal(Signal::STOP),
+            OutageKind::Killed => {
                 self.process.kill()?;
                 self.process.wait()?;
                 Ok(())
@@ -212,9 +210,9 @@ impl Witness {
         }
     }
 
-    fn bring_back(&mut self) -> Result<()> {
+    fn end_outage(&mut self) -> Result<()> {
         if self.process.try_wait()?.is_some() {
-            self.process = Self::begin(&self.directory, &self.listen, self.trust.as_ref())?;
+            self.process = Self::spawn_process(&self.directory, &self.listen, self.trust.as_ref())?;
             return Ok(());
         }
         self.signal(Signal::CONT)
@@ -233,16 +231,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_lost_is_no_arbiter_until_it_is_back() {
+    fn directory_store_is_unavailable_during_outage() {
         let directory = tempfile::tempdir().expect("a directory");
-        let store = Store::start(Kind::Directory, directory.path(), None, None).expect("room");
-        for way in [Way::Killed, Way::Stopped] {
+        let store = Store::start(StoreKind::Directory, directory.path(), None, None).unwrap();
+        for outage in [OutageKind::Killed, OutageKind::Stopped] {
             assert!(store.open().is_ok());
-            store.lose(way).expect("it was there");
+            store.start_outage(outage).expect("it was there");
             assert!(store.open().is_err());
-            store.bring_back().expect("it is there");
+            store.end_outage().unwrap();
         }
-        store.bring_back().expect("nothing was lost");
+        store.end_outage().expect("nothing was lost");
         assert!(store.open().is_ok());
     }
 }

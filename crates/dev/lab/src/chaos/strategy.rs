@@ -1,46 +1,47 @@
-//! How the two sides of a round are kept one VM. Every strategy has its turn; the VM changes to it while clients work.
+//! The replication strategy of a round. The VM switches to it while the clients run.
 
 use clap::ValueEnum;
 use pollux_api::spec::{self, StrategyKind};
 use pollux_api::{Interval, ReplicaRequest};
-use pollux_sim::Random;
+use pollux_sim::Rng;
 use serde::Serialize;
 
-/// Milliseconds that a VM executes between two checkpoints, and between two of a journal.
+/// Checkpoint intervals of the checkpoint and journal strategies.
 const CHECKPOINT_MS: u32 = 50;
 const JOURNAL_MS: u32 = 1000;
-/// A VM that is so many intervals ahead of its checkpoints is slowed; a takeover executes them, and on a busy host not at once.
+/// The VM is throttled when it is this many intervals ahead of its checkpoints. A takeover must replay them,
+/// which takes time on a busy host.
 const INTERVALS: u64 = 3;
 
-/// One of them. The original protocol of epochs is left out: a VM that waits at each epoch's end stands still on a slow link.
+/// A replication strategy. The original epoch protocol is omitted, because it stalls the VM on a slow link.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
-    /// The backup executes what the primary does, right behind it
+    /// The backup replays the primary's execution with a small lag
     Lockstep,
-    /// The same, and events come at the ends of epochs alone
+    /// Like lockstep, but inputs are delivered only at epoch boundaries
     Epoch,
     /// The backup executes nothing until it takes over
     Checkpoint,
-    /// The same, from a checkpoint that may be seconds old
+    /// Like checkpoint, but the checkpoint may be seconds old
     Journal,
 }
 
 impl Strategy {
-    /// That of a round.
+    /// Returns the strategy for a round.
     pub fn draw(seed: u64, round: u64) -> Self {
-        Random::new(seed, &format!("chaos strategy {round}")).pick(Self::value_variants())
+        Rng::new(seed, &format!("chaos strategy {round}")).pick(Self::value_variants())
     }
 
-    /// What takes its place for a program without a kernel, whose machine makes no checkpoints.
-    pub fn for_programs(self) -> Self {
+    /// Returns the substitute for native workloads, which do not support checkpoints.
+    pub fn for_native(self) -> Self {
         match self {
             Self::Lockstep | Self::Checkpoint => Self::Lockstep,
             Self::Epoch | Self::Journal => Self::Epoch,
         }
     }
 
-    /// The stable name.
+    /// Returns the name used on the command line and the scoreboard.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lockstep => "lockstep",
@@ -50,7 +51,7 @@ impl Strategy {
         }
     }
 
-    /// The request that selects it on the primary.
+    /// Returns the request that selects this strategy on the primary.
     pub fn request(self) -> ReplicaRequest {
         let (kind, ms) = match self {
             Self::Lockstep => (StrategyKind::Lockstep, None),
@@ -59,12 +60,10 @@ impl Strategy {
             Self::Journal => (StrategyKind::Journal, Some(JOURNAL_MS)),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
-        ReplicaRequest::SetStrategy {
-            strategy: spec::Strategy { kind, epoch_length: None, checkpoint_interval },
-        }
+        ReplicaRequest::SetStrategy { strategy: spec::Strategy { kind, epoch_length: None, checkpoint_interval } }
     }
 
-    /// What a takeover may have to execute again, milliseconds.
+    /// Returns the maximum replay time of a takeover.
     pub fn allowed_ms(self) -> u64 {
         match self {
             Self::Lockstep | Self::Epoch => 0,
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_strategy_has_its_turn() {
+    fn all_strategies_are_drawn() {
         for strategy in Strategy::value_variants() {
             assert!((0..60).any(|round| Strategy::draw(7, round) == *strategy), "{strategy:?}");
         }

@@ -1,14 +1,15 @@
-//! Bressoud and Schneider, *Hypervisor-based Fault-tolerance* (SOSP 1995): normalised performance by the length of an epoch,
-//! of a load that computes, one that writes to a disk, and one that reads from it; in the original protocol and the revised.
+//! Bressoud and Schneider, *Hypervisor-based Fault-tolerance* (SOSP 1995): normalised run time by epoch
+//! length, for CPU, disk write and disk read loads, under the original and the revised protocol.
 
 use super::Lab;
 use super::figure::{Figure, Line};
 use super::load::Load;
-use super::page::{Page, theirs};
-use super::vm::{Backup, Way};
+use super::page::{Page, format_published};
+use super::vm::{Backup, StrategyChoice};
 use anyhow::Result;
 
-/// Instructions in an epoch, and how much longer their CPU-bound load took in the original protocol.
+/// Epoch length in instructions, and the published slowdown of the CPU-bound load under the original
+/// protocol.
 const LENGTHS: [(u32, Option<f64>); 6] = [
     (1_000, Some(22.2)),
     (4_000, Some(6.5)),
@@ -17,39 +18,38 @@ const LENGTHS: [(u32, Option<f64>); 6] = [
     (100_000, None),
     (385_000, Some(1.24)),
 ];
-const LOADS: [(Load, &str); 3] =
-    [(Load::Compute, "computes"), (Load::Write, "writes"), (Load::Read, "reads")];
+const LOADS: [(Load, &str); 3] = [(Load::Compute, "CPU"), (Load::Write, "writes"), (Load::Read, "reads")];
 
-const HEAD: &str = "\
-Events come at the ends of epochs alone. In the *original* protocol the VM waits at each end until its backup has all
-that was logged; in the *revised* one it never does, and only what it says waits. The table has the time that a load
-takes: sorting numbers, and writing and reading blocks of 8 KiB one by one. Both hosts are one machine here, so 1 is
-the slower of two VMs without a backup that have the load at once. [Another page](strategies.md) has a single one.
+const INTRODUCTION: &str = "Inputs are delivered only at epoch boundaries. In the *original* protocol the VM waits at each \
+     boundary until the backup\nhas received the log; in the *revised* protocol only outputs wait. The \
+     table shows the relative run time of three loads:\nsorting numbers, and writing and reading single \
+     8 KiB blocks. Both replicas share one machine, so 1 is the slower of two\nunprotected VMs that run \
+     the load concurrently. The [strategy comparison](strategies.md) uses a single baseline \
+     VM.\n*Published* is the paper's CPU-bound load under the original protocol, on two HP 9000/720 with \
+     10 Mbit/s Ethernet; the\nlast point is the authors' estimate. Their disk loads took about twice as \
+     long. These numbers were not checked against\nthe paper.";
 
-*Theirs* is their CPU-bound load on two HP 9000/720 and a 10 Mbit/s Ethernet, in the original protocol; the last point
-is their estimate. Their disk loads took about twice the time. These numbers were not checked against the paper.";
-
-const SHAPE: &str = "\
-The original protocol's curve has the paper's shape, a fixed cost for each epoch, and lies higher. Their processor
-took 0.6 ms for 32,000 instructions; this one is far faster, and a message and its answer have not gained as much.
-The revised protocol's curve is flat, which theirs was not: this machine counts its instructions anyway, and runs
-through the end of an epoch at which nothing waits.";
+const DISCUSSION: &str = "The original protocol's curve has the same shape as in the paper, a fixed cost per epoch, but lies \
+     higher. The paper's\nprocessor took 0.6 ms for 32,000 instructions; processors have since sped up \
+     much more than message round trips.\nUnlike in the paper, the revised protocol's curve is flat: \
+     Pollux counts instructions anyway and does not stop at an\nepoch boundary without pending inputs.";
 
 pub fn run(lab: &Lab<'_>) -> Result<Page> {
-    let mut page = Page::new("Epochs: Bressoud and Schneider 1995", HEAD);
+    let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);
     let (vm, neighbour) = (lab.start(Backup::Plain)?, lab.start(Backup::None)?);
     let names =
-        ["original", "revised"].map(|protocol| LOADS.map(|(_, does)| format!("{does}, {protocol}"))).concat();
-    page.table(&format!("instructions in an epoch | theirs | {}", names.join(" | ")));
-    let mut lines: Vec<_> = names.iter().map(|name| Line::ours(name, Vec::new())).collect();
-    for (steps, their_time) in lab.some(&LENGTHS[usize::from(lab.args.quick) * 3..]) {
-        let mut row = format!("{steps} | {}", theirs(their_time));
-        for (way, lines) in
-            [Way::Original(steps), Way::Revised(steps)].into_iter().zip(lines.chunks_mut(LOADS.len()))
+        ["original", "revised"].map(|protocol| LOADS.map(|(_, load_name)| format!("{load_name}, {protocol}"))).concat();
+    page.table(&format!("instructions per epoch | published | {}", names.join(" | ")));
+    let mut lines: Vec<_> = names.iter().map(|name| Line::measured(name, Vec::new())).collect();
+    for (steps, published_time) in lab.select_points(&LENGTHS[usize::from(lab.args.quick) * 3..]) {
+        let mut row = format!("{steps} | {}", format_published(published_time));
+        for (strategy, lines) in [StrategyChoice::Original(steps), StrategyChoice::Revised(steps)]
+            .into_iter()
+            .zip(lines.chunks_mut(LOADS.len()))
         {
-            vm.set_way(way)?;
+            vm.set_strategy(strategy)?;
             for ((load, _), line) in LOADS.iter().zip(lines) {
-                let time = 1.0 / lab.compare_with_two(&vm, &neighbour, *load)?.speed;
+                let time = 1.0 / lab.compare_with_neighbour(&vm, &neighbour, *load)?.speed;
                 row += &format!(" | {time:.2}");
                 line.points.push((steps.into(), time));
             }
@@ -57,9 +57,9 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
         page.row(&row);
     }
     let points = LENGTHS.iter().filter_map(|(steps, time)| Some((f64::from(*steps), (*time)?)));
-    lines.push(Line::theirs("computes, original, 1995", points.collect()));
-    let axes = ["instructions in an epoch", "time, without a backup = 1"];
-    page.figure("bressoud", Figure { title: "What epochs cost, by their length", axes, is_log: true, lines });
-    page.say(SHAPE);
+    lines.push(Line::published("CPU, original, 1995", points.collect()));
+    let axes = ["instructions per epoch", "run time, unprotected = 1"];
+    page.figure("bressoud", Figure { title: "Overhead by epoch length", axes, is_log: true, lines });
+    page.paragraph(DISCUSSION);
     Ok(page)
 }

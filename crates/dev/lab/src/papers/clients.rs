@@ -1,4 +1,4 @@
-//! The clients of the guest's services: each is one connection, and makes one request when it is called.
+//! Clients for the guest's services. Each owns one connection and makes one request per call.
 
 use anyhow::{Context, Result, bail, ensure};
 use pollux_demo::redis::Connection;
@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// How long an answer may take.
+/// Timeout for a response.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub type Client = Box<dyn FnMut() -> Result<()> + Send>;
@@ -20,18 +20,18 @@ pub fn connect(address: SocketAddr) -> Result<Stream> {
     Ok(BufReader::new(stream))
 }
 
-pub fn line(stream: &mut Stream) -> Result<String> {
-    let mut line = String::new();
-    ensure!(stream.read_line(&mut line)? > 0, "the connection was closed");
-    Ok(line.trim_end().into())
+pub fn read_line(stream: &mut Stream) -> Result<String> {
+    let mut read_line = String::new();
+    ensure!(stream.read_line(&mut read_line)? > 0, "the connection was closed");
+    Ok(read_line.trim_end().into())
 }
 
-/// Sets one of ten thousand keys.
+/// Returns a client that sets one of 10,000 keys per call.
 pub fn redis(address: SocketAddr) -> Result<Client> {
     redis_pipelined(address, 1)
 }
 
-/// Sends `depth` such requests before it reads their responses.
+/// Returns a client that sends `depth` SET requests before it reads their responses.
 pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
     let (mut connection, mut key) = (Connection::open(address, TIMEOUT)?, 0);
     Ok(Box::new(move || {
@@ -43,34 +43,35 @@ pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
     }))
 }
 
-/// Gets a file of 16 KiB.
+/// Returns a client that fetches a 16 KiB file.
 pub fn web(address: SocketAddr) -> Result<Client> {
     let (mut stream, mut body) = (connect(address)?, vec![0; 16 << 10]);
     Ok(Box::new(move || {
         stream.get_mut().write_all(b"GET /page HTTP/1.1\r\nHost: guest\r\n\r\n")?;
-        let status = line(&mut stream)?;
-        ensure!(status.ends_with("200 OK"), "the web server answered {status:?}");
-        while !line(&mut stream)?.is_empty() {}
+        let status = read_line(&mut stream)?;
+        ensure!(status.ends_with("200 OK"), "unexpected HTTP status {status:?}");
+        while !read_line(&mut stream)?.is_empty() {}
         Ok(stream.read_exact(&mut body)?)
     }))
 }
 
-/// Makes one transaction of `guest/orders.sql` (PostgreSQL's manual, *Message Flow*: start-up, simple query).
+/// Returns a client that runs one transaction of `guest/orders.sql` (PostgreSQL manual, *Message Flow*:
+/// start-up, simple query).
 pub fn orders(address: SocketAddr) -> Result<Client> {
     let mut stream = connect(address)?;
-    ask_postgres(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
-    Ok(Box::new(move || ask_postgres(&mut stream, b"Q", b"select business()\0")))
+    postgres_request(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
+    Ok(Box::new(move || postgres_request(&mut stream, b"Q", b"select business()\0")))
 }
 
-fn ask_postgres(stream: &mut Stream, kind: &[u8], body: &[u8]) -> Result<()> {
+fn postgres_request(stream: &mut Stream, kind: &[u8], body: &[u8]) -> Result<()> {
     stream.get_mut().write_all(&[kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat())?;
     loop {
         let (mut head, mut body) = ([0; 5], Vec::new());
-        stream.read_exact(&mut head).context("PostgreSQL does not answer")?;
+        stream.read_exact(&mut head).context("cannot read the PostgreSQL response")?;
         let [kind, len @ ..] = head;
         stream.take(u32::from_be_bytes(len).saturating_sub(4).into()).read_to_end(&mut body)?;
         match kind {
-            b'E' => bail!("PostgreSQL answered {:?}", String::from_utf8_lossy(&body)),
+            b'E' => bail!("PostgreSQL error: {:?}", String::from_utf8_lossy(&body)),
             b'Z' => return Ok(()),
             _ => {}
         }

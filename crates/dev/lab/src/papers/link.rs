@@ -1,6 +1,6 @@
-//! A link between two hosts that is slower, or longer, than loopback: a TCP relay with a token bucket and a delay line.
+//! Emulates a slower or longer link between two hosts: a TCP relay with a token bucket and a delay line.
 //!
-//! It needs no root, unlike the wires of `chaos`, and loses nothing.
+//! Unlike the links in `chaos`, it needs no root and drops nothing.
 
 use anyhow::Result;
 use std::io::{self, Read, Write};
@@ -9,74 +9,73 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Bytes that are carried as one, and how many such may be on their way.
-const PIECE_BYTES: usize = 64 << 10;
-const PIECES_MAX: usize = 256;
-/// Nobody can sleep for less: what is due so soon goes at once. It is the depth of the bucket.
-const SOON: Duration = Duration::from_micros(100);
+/// Chunk size, and the maximum number of chunks in flight.
+const CHUNK_BYTES: usize = 64 << 10;
+const MAX_CHUNKS: usize = 256;
+/// Data due within this time is sent immediately, because shorter sleeps are imprecise. This is the bucket
+/// depth.
+const MIN_SLEEP: Duration = Duration::from_micros(100);
 
-/// What a link is like, in each direction.
+/// Bandwidth and delay in each direction.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct LinkShape {
     pub gbit_per_s: f64,
     pub delay: Duration,
 }
 
-impl Shape {
+impl LinkShape {
     pub const FAST: Self = Self { gbit_per_s: 10.0, delay: Duration::ZERO };
 
-    /// When bytes arrive that are sent `now`, on a link that is taken until `free_at`.
+    /// Returns the arrival time of data sent at `now` on a link that is busy until `ready_at`, and updates
+    /// `ready_at`.
     fn arrival(self, bytes: usize, now: Instant, free_at: &mut Instant) -> Instant {
         *free_at = now.max(*free_at) + Duration::from_secs_f64(bytes as f64 * 8e-9 / self.gbit_per_s);
         *free_at + self.delay
     }
 }
 
-/// Leads one connection to an address.
+/// Relays one connection to an address.
 pub struct Link {
     pub address: SocketAddr,
-    shape: Arc<Mutex<Shape>>,
+    shape: Arc<Mutex<LinkShape>>,
 }
 
 impl Link {
     pub fn to(far: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let link = Self { address: listener.local_addr()?, shape: Arc::new(Mutex::new(Shape::FAST)) };
+        let link = Self { address: listener.local_addr()?, shape: Arc::new(Mutex::new(LinkShape::FAST)) };
         let shape = link.shape.clone();
         std::thread::Builder::new().name("link".into()).spawn(move || -> io::Result<()> {
             let (near, far) = (listener.accept()?.0, TcpStream::connect(far)?);
             std::thread::scope(|scope| {
-                scope.spawn(|| carry(&near, &far, &shape));
-                carry(&far, &near, &shape)
+                scope.spawn(|| relay(&near, &far, &shape));
+                relay(&far, &near, &shape)
             })
         })?;
         Ok(link)
     }
 
-    pub fn set(&self, shape: Shape) {
+    pub fn set(&self, shape: LinkShape) {
         *self.shape.lock().unwrap_or_else(PoisonError::into_inner) = shape;
     }
 }
 
-fn carry(mut from: &TcpStream, mut to: &TcpStream, shape: &Mutex<Shape>) -> io::Result<()> {
+fn relay(mut from: &TcpStream, mut to: &TcpStream, shape: &Mutex<LinkShape>) -> io::Result<()> {
     to.set_nodelay(true)?;
-    let (send, on_the_way) = sync_channel(PIECES_MAX);
+    let (send, in_flight) = sync_channel(MAX_CHUNKS);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let (mut piece, mut free_at) = (vec![0; PIECE_BYTES], Instant::now());
-            while let Ok(bytes @ 1..) = from.read(&mut piece) {
+            let (mut chunk, mut free_at) = (vec![0; CHUNK_BYTES], Instant::now());
+            while let Ok(bytes @ 1..) = from.read(&mut chunk) {
                 let shape = *shape.lock().unwrap_or_else(PoisonError::into_inner);
-                if send
-                    .send((shape.arrival(bytes, Instant::now(), &mut free_at), piece[..bytes].to_vec()))
-                    .is_err()
-                {
+                if send.send((shape.arrival(bytes, Instant::now(), &mut free_at), chunk[..bytes].to_vec())).is_err() {
                     break;
                 }
             }
         });
-        for (at, piece) in on_the_way {
-            std::thread::sleep(at.saturating_duration_since(Instant::now() + SOON));
-            to.write_all(&piece)?;
+        for (at, chunk) in in_flight {
+            std::thread::sleep(at.saturating_duration_since(Instant::now() + MIN_SLEEP));
+            to.write_all(&chunk)?;
         }
         to.shutdown(Shutdown::Both)
     })
@@ -87,12 +86,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_wait_for_those_before_them_and_a_delay_costs_no_bandwidth() {
-        let shape = Shape { gbit_per_s: 1.0, delay: Duration::from_millis(5) };
-        let begun = Instant::now();
-        let mut free_at = begun;
+    fn arrival_models_queueing_and_delay() {
+        let shape = LinkShape { gbit_per_s: 1.0, delay: Duration::from_millis(5) };
+        let started = Instant::now();
+        let mut free_at = started;
         let arrivals =
-            [0, 0, 0, 100].map(|ms| shape.arrival(125_000, begun + Duration::from_millis(ms), &mut free_at));
-        assert_eq!(arrivals.map(|at| (at - begun).as_millis()), [6, 7, 8, 106]);
+            [0, 0, 0, 100].map(|ms| shape.arrival(125_000, started + Duration::from_millis(ms), &mut free_at));
+        assert_eq!(arrivals.map(|at| (at - started).as_millis()), [6, 7, 8, 106]);
     }
 }

@@ -1,9 +1,9 @@
-//! The loads. Each runs for a time of the host's, and what is counted is the work that got done: so a VM that is a hundred
-//! times slower takes no longer to measure.
+//! The loads. Each runs for a fixed host time and counts the completed work, so a slow VM takes no longer to
+//! measure.
 //!
-//! Not here: the guest's half (`guest/agent.c`).
+//! `guest/agent.c` implements the guest side.
 
-use super::clients::{self, Client, line};
+use super::clients::{self, Client, read_line};
 use super::vm::{Service, Vm};
 use anyhow::{Context, Result, anyhow};
 use std::hash::{BuildHasher, RandomState};
@@ -15,31 +15,31 @@ use std::time::{Duration, Instant};
 pub enum Load {
     /// Sorts numbers.
     Compute,
-    /// Writes blocks of 8 KiB, each on the disk before the next.
+    /// Writes 8 KiB blocks synchronously.
     Write,
-    /// Reads such, past the guest's page cache.
+    /// Reads 8 KiB blocks, bypassing the guest's page cache.
     Read,
-    /// Changes a byte in each of so many pages, again and again.
+    /// Repeatedly modifies one byte in each of the given number of pages.
     Dirty(u32),
-    /// gcc -O2 of the agent with its headers, once or more.
+    /// Compiles the agent with `gcc -O2`, at least once.
     Compile,
-    /// So many clients of redis, nginx, PostgreSQL.
+    /// The given number of clients of redis, nginx or PostgreSQL.
     Redis(usize),
     Web(usize),
     Orders(usize),
-    /// One TCP stream into the guest, or out of it; the work is in Mbit.
+    /// One TCP stream into or out of the guest. Work is measured in Mbit.
     Receive,
     Transmit,
 }
 
-/// What was done in one run, or in several.
+/// Measurements from one or more runs.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
     pub work: f64,
     pub seconds: f64,
-    /// Of each request.
+    /// Latency of each request.
     pub latencies_ms: Vec<f64>,
-    /// To the backup.
+    /// Bytes sent to the backup.
     pub sent_bytes: u64,
     pub checkpoints: u64,
     /// Processor time of the backup.
@@ -64,7 +64,7 @@ impl Sample {
         self.sent_bytes as f64 * 8e-6 / self.seconds
     }
 
-    /// The time within which so many percent of the requests were answered.
+    /// Returns the given latency percentile.
     pub fn latency_ms(&self, percent: f64) -> f64 {
         let mut all = self.latencies_ms.clone();
         all.sort_by(f64::total_cmp);
@@ -72,24 +72,24 @@ impl Sample {
         all.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
     }
 
-    /// Three cells of a table: p50, p99, p99.9.
+    /// Formats p50, p99 and p99.9 as three table cells.
     pub fn latency_cells(&self) -> String {
         [50.0, 99.0, 99.9].map(|percent| format!("{:.2}", self.latency_ms(percent))).join(" | ")
     }
 }
 
 fn timed(work: impl FnOnce(Instant) -> Result<f64>) -> Result<Sample> {
-    let begun = Instant::now();
-    Ok(Sample { work: work(begun)?, seconds: begun.elapsed().as_secs_f64(), ..Sample::default() })
+    let started = Instant::now();
+    Ok(Sample { work: work(started)?, seconds: started.elapsed().as_secs_f64(), ..Sample::default() })
 }
 
 impl Load {
     pub fn run(self, vm: &Vm, time: Duration) -> Result<Sample> {
         match self {
-            Self::Compute => within(vm, "compute", time),
-            Self::Write => within(vm, "write", time),
-            Self::Read => within(vm, "read", time),
-            Self::Dirty(pages) => within(vm, &format!("dirty {pages}"), time),
+            Self::Compute => run_in_agent(vm, "compute", time),
+            Self::Write => run_in_agent(vm, "write", time),
+            Self::Read => run_in_agent(vm, "read", time),
+            Self::Dirty(pages) => run_in_agent(vm, &format!("dirty {pages}"), time),
             Self::Compile => compile(vm, time),
             Self::Redis(count) => requests(clients::redis, vm.address(Service::Redis), count, time),
             Self::Web(count) => requests(clients::web, vm.address(Service::Web), count, time),
@@ -101,21 +101,21 @@ impl Load {
     }
 }
 
-/// The agent works from one byte until the next.
-fn within(vm: &Vm, order: &str, time: Duration) -> Result<Sample> {
-    let mut agent = vm.agent(order)?;
+/// Runs a load in the agent. One byte starts it and a second byte stops it.
+fn run_in_agent(vm: &Vm, command: &str, time: Duration) -> Result<Sample> {
+    let mut agent = vm.agent(command)?;
     timed(|_| {
         agent.get_mut().write_all(b".")?;
         std::thread::sleep(time);
         agent.get_mut().write_all(b".")?;
-        Ok(line(&mut agent)?.parse()?)
+        Ok(read_line(&mut agent)?.parse()?)
     })
 }
 
 fn compile(vm: &Vm, time: Duration) -> Result<Sample> {
-    timed(|begun| {
+    timed(|started| {
         let mut count = 0;
-        while count == 0 || begun.elapsed() < time {
+        while count == 0 || started.elapsed() < time {
             vm.shell("gcc -O2 -c /papers/agent.c -o /run/o")?;
             count += 1;
         }
@@ -124,33 +124,33 @@ fn compile(vm: &Vm, time: Duration) -> Result<Sample> {
 }
 
 fn receive(vm: &Vm, time: Duration) -> Result<Sample> {
-    // The log is compressed; these bytes cannot be.
-    let chance = RandomState::new();
-    let noise: Vec<u8> = (0..1 << 15).flat_map(|index| chance.hash_one(index).to_le_bytes()).collect();
+    // Use incompressible data, because the log is compressed.
+    let hasher = RandomState::new();
+    let noise: Vec<u8> = (0..1 << 15).flat_map(|index| hasher.hash_one(index).to_le_bytes()).collect();
     let mut agent = vm.agent("receive")?;
-    timed(|begun| {
-        while begun.elapsed() < time {
+    timed(|started| {
+        while started.elapsed() < time {
             agent.get_mut().write_all(&noise)?;
         }
         agent.get_ref().shutdown(Shutdown::Write)?;
-        Ok(line(&mut agent)?.parse::<f64>()? * 8e-6)
+        Ok(read_line(&mut agent)?.parse::<f64>()? * 8e-6)
     })
 }
 
 fn transmit(vm: &Vm, time: Duration) -> Result<Sample> {
-    let (mut agent, mut piece) = (vm.agent("transmit")?, vec![0; 64 << 10]);
-    timed(|begun| {
+    let (mut agent, mut chunk) = (vm.agent("transmit")?, vec![0; 64 << 10]);
+    timed(|started| {
         let mut bytes = 0;
         agent.get_mut().write_all(b".")?;
-        while begun.elapsed() < time {
-            agent.read_exact(&mut piece)?;
-            bytes += piece.len();
+        while started.elapsed() < time {
+            agent.read_exact(&mut chunk)?;
+            bytes += chunk.len();
         }
         Ok(bytes as f64 * 8e-6)
     })
 }
 
-/// Each client asks again as soon as it has its answer.
+/// Runs `count` closed-loop clients for `time`.
 pub fn requests(
     open: impl Fn(SocketAddr) -> Result<Client>,
     address: SocketAddr,
@@ -158,26 +158,23 @@ pub fn requests(
     time: Duration,
 ) -> Result<Sample> {
     let mut clients = (0..count).map(|_| open(address)).collect::<Result<Vec<_>>>()?;
-    // The first request pays for the connection.
+    // Exclude the first request, which includes connection setup.
     clients.iter_mut().try_for_each(|client| client())?;
-    let begun = Instant::now();
-    let ask = |mut client: Client| {
+    let started = Instant::now();
+    let run_client = |mut client: Client| {
         let mut latencies_ms = Vec::new();
-        while latencies_ms.is_empty() || begun.elapsed() < time {
-            let asked = Instant::now();
+        while latencies_ms.is_empty() || started.elapsed() < time {
+            let sent_at = Instant::now();
             client()?;
-            latencies_ms.push(asked.elapsed().as_secs_f64() * 1e3);
+            latencies_ms.push(sent_at.elapsed().as_secs_f64() * 1e3);
         }
         Ok(latencies_ms)
     };
     let all: Result<Vec<_>> = std::thread::scope(|scope| {
-        let threads: Vec<_> = clients.into_iter().map(|client| scope.spawn(|| ask(client))).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().map_err(|_| anyhow!("a client has panicked"))?)
-            .collect()
+        let threads: Vec<_> = clients.into_iter().map(|client| scope.spawn(|| run_client(client))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a client thread panicked"))?).collect()
     });
-    let (seconds, latencies_ms) = (begun.elapsed().as_secs_f64(), all?.concat());
+    let (seconds, latencies_ms) = (started.elapsed().as_secs_f64(), all?.concat());
     Ok(Sample { work: latencies_ms.len() as f64, seconds, latencies_ms, ..Sample::default() })
 }
 
@@ -186,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_and_percentiles_are_of_all_runs_together() {
+    fn combines_rates_and_percentiles() {
         let run = |seconds, all: std::ops::RangeInclusive<u32>| {
             let latencies_ms = all.rev().map(f64::from).collect();
             Sample { work: 100.0, seconds, latencies_ms, sent_bytes: 250_000, ..Sample::default() }

@@ -1,5 +1,5 @@
-//! What it costs a VM to be watched: from its backup, from its own host, through a copy of its memory (as the second VM of
-//! VMResponder, DSN 2023, has to), and by an agent within it.
+//! Overhead of observing a VM: from its backup, from its own host, through a memory copy (as the second VM of
+//! VMResponder, DSN 2023, requires), and with an in-guest agent.
 
 use super::Lab;
 use super::load::{Load, Sample};
@@ -13,80 +13,80 @@ use rustix::process::{Signal, kill_process};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// How often each of them looks.
-const EVERY: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 enum Observer {
-    /// `pollux observe watch` of this instance.
+    /// Runs `pollux observe watch` on the given instance.
     Watch(&'static str),
     Copy,
     Agent,
-    Nobody,
+    Disabled,
 }
 
 const OBSERVERS: [(Observer, &str); 5] = [
     (Observer::Watch(BACKUP), "`pollux observe watch` on the backup"),
     (Observer::Watch(PRIMARY), "`pollux observe watch` on the primary"),
-    (Observer::Nobody, "nobody: what is noise"),
+    (Observer::Disabled, "none (noise floor)"),
     (Observer::Copy, "a copy of the primary's memory"),
     (Observer::Agent, "`ps`, `ss`, `dmesg` in the guest"),
 ];
 
-const HEAD: &str = "\
-A VM in lockstep is looked at once a second, with all detectors; 1 is the same VM a moment before, with nobody
-looking. The copy stands for an observer in a second VM that has to be given the memory (VMResponder, 2023): it is
-`pollux observe NAME core`, again a second after it has ended, and no second VM runs.";
+const INTRODUCTION: &str = "A VM in lockstep is scanned once per second with all detectors; 1 is the same VM just before, \
+     without an observer. The\ncopy models an observer in a second VM that needs the memory transferred \
+     (VMResponder, 2023): it runs\n`pollux observe NAME core` with a one-second pause between runs, \
+     without an actual second VM.";
 
-const LOOKS: &str = "\
-## One look
+const SCAN_SECTION: &str = "## One scan\nMedian run time of `pollux observe` on the backup of a guest with 1 GiB and 300 extra \
+     processes.";
 
-From the start of `pollux observe` to its end, on the backup of a guest with 1 GiB and 300 processes more; medians.";
-
-fn observe(vm: &Vm, words: &[&str]) -> Result<()> {
+fn observe(vm: &Vm, args: &[&str]) -> Result<()> {
     let status =
-        spawn(vm.directory(), "observe", |c| _ = c.current_dir(vm.directory()).arg("observe").args(words))?
-            .wait()?;
+        spawn(vm.directory(), "observe", |c| _ = c.current_dir(vm.directory()).arg("observe").args(args))?.wait()?;
     ensure!(status.success(), "{}", std::fs::read_to_string(vm.directory().join("observe.log"))?);
     Ok(())
 }
 
-/// Runs a load while `look` is called again and again.
-fn beside(look: impl Fn() -> Result<()> + Send, load: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
-    let (over, ended) = channel::<()>();
+/// Runs `load` while calling `scan` periodically.
+fn run_with_scans(scan: impl Fn() -> Result<()> + Send, load: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
+    let (stop_sender, stop_receiver) = channel::<()>();
     std::thread::scope(|scope| {
-        let looks = scope.spawn(move || {
-            let mut rest = EVERY / 2;
-            while ended.recv_timeout(std::mem::replace(&mut rest, EVERY)) == Err(RecvTimeoutError::Timeout) {
-                look()?;
+        let scanner = scope.spawn(move || {
+            let mut delay = SCAN_INTERVAL / 2;
+            while stop_receiver.recv_timeout(std::mem::replace(&mut delay, SCAN_INTERVAL))
+                == Err(RecvTimeoutError::Timeout)
+            {
+                scan()?;
             }
             anyhow::Ok(())
         });
         let sample = load();
-        drop(over);
-        looks.join().map_err(|_| anyhow!("an observer has panicked"))?.and(sample)
+        drop(stop_sender);
+        scanner.join().map_err(|_| anyhow!("an observer thread panicked"))?.and(sample)
     })
 }
 
-fn cost(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
-    // It stays, for its first look learns the kernel; it stands still while nobody is to look.
+fn measure_overhead(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
+    // The first scan analyzes the kernel, so keep the watcher and stop it with SIGSTOP during baseline runs.
     let mut watcher = Processes::default();
     if let Observer::Watch(instance) = observer {
         watcher.push(spawn(vm.directory(), "watch", |c| _ = c.args(["observe", instance, "watch"]))?);
-        std::thread::sleep(EVERY * 5 / 2);
+        std::thread::sleep(SCAN_INTERVAL * 5 / 2);
     }
-    let tell = |signal| watcher.pids().into_iter().try_for_each(|pid| kill_process(pid, signal));
-    let look = || match observer {
+    let signal_watcher = |signal| watcher.pids().into_iter().try_for_each(|pid| kill_process(pid, signal));
+    let scan = || match observer {
         Observer::Copy => {
             observe(vm, &[PRIMARY, "core", "core"])?;
             Ok(std::fs::remove_file(vm.directory().join("core"))?)
         }
         Observer::Agent => vm.shell("(ps -ef && ss -anp && dmesg) > /dev/null 2>&1"),
-        Observer::Watch(_) | Observer::Nobody => Ok(()),
+        Observer::Watch(_) | Observer::Disabled => Ok(()),
     };
     let compare = |load| {
-        let run = |signal| tell(signal).context("the watcher is gone").and_then(|()| vm.measure(load, EVERY));
-        lab.in_turns(7, || run(Signal::STOP), || beside(look, || run(Signal::CONT)))
+        let run = |signal| {
+            signal_watcher(signal).context("the watcher has exited").and_then(|()| vm.measure(load, SCAN_INTERVAL))
+        };
+        lab.compare_alternating(7, || run(Signal::STOP), || run_with_scans(scan, || run(Signal::CONT)))
     };
     let (gcc, redis) = (compare(Load::Compile)?, compare(Load::Redis(16))?);
     let p99 = redis.second.latency_ms(99.0) / redis.first.latency_ms(99.0);
@@ -94,20 +94,20 @@ fn cost(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
 }
 
 pub fn run(lab: &Lab<'_>) -> Result<Page> {
-    let mut page = Page::new("What observers cost", HEAD);
+    let mut page = Page::new("Observer overhead", INTRODUCTION);
     let vm = lab.start(Backup::Plain)?;
-    page.table("who looks | speed of gcc | of redis, 16 clients | their p99 latency");
-    for (observer, name) in lab.some(&OBSERVERS) {
-        page.row(&format!("{name} | {}", cost(lab, &vm, observer)?));
+    page.table("observer | gcc speed | redis speed, 16 clients | redis p99 latency");
+    for (observer, name) in lab.select_points(&OBSERVERS) {
+        page.row(&format!("{name} | {}", measure_overhead(lab, &vm, observer)?));
     }
     vm.shell("for i in $(seq 300); do sleep 1000 & done; sleep 1")?;
     vm.settle()?;
-    page.say(LOOKS);
+    page.paragraph(SCAN_SECTION);
     page.table("view | ms");
     for view in ["ps", "check"] {
         let once = |_| {
-            let begun = Instant::now();
-            observe(&vm, &[BACKUP, view]).map(|()| begun.elapsed().as_secs_f64() * 1e3)
+            let started = Instant::now();
+            observe(&vm, &[BACKUP, view]).map(|()| started.elapsed().as_secs_f64() * 1e3)
         };
         let times = (0..11).map(once).collect::<Result<Vec<_>>>()?;
         page.row(&format!("`{view}` | {:.0}", median(&times).unwrap_or_default()));

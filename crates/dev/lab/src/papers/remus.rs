@@ -1,58 +1,42 @@
-//! Cully et al., *Remus* (NSDI 2008): what checkpoints cost a compiler, a web server and a disk, and what one takes by the
-//! pages that have changed.
+//! Cully et al., *Remus* (NSDI 2008): checkpoint overhead for a compiler, a web server and a disk, and
+//! checkpoint time by number of dirty pages.
 
 use super::Lab;
 use super::figure::{Figure, Line};
-use super::link::Shape;
+use super::link::LinkShape;
 use super::load::Load;
-use super::page::{Page, theirs};
-use super::vm::{Backup, Vm, Way, percentiles_ms};
+use super::page::{Page, format_published};
+use super::vm::{Backup, StrategyChoice, Vm, percentiles_ms};
 use anyhow::Result;
 use std::time::Duration;
 
-/// Milliseconds between two, and how much longer a kernel's compilation took them.
-const INTERVALS: [(u32, Option<f64>); 7] = [
-    (100, Some(1.31)),
-    (50, Some(1.52)),
-    (33, Some(1.80)),
-    (25, Some(2.03)),
-    (10, None),
-    (5, None),
-    (2, None),
-];
+/// Checkpoint interval in milliseconds, and the published slowdown of a kernel build.
+const INTERVALS: [(u32, Option<f64>); 7] =
+    [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (10, None), (5, None), (2, None)];
 const WEB: Load = Load::Web(8);
 
-const HEAD: &str = "\
-The backup executes nothing, and is sent what has changed of a guest with 1 GiB. *Theirs* is Xen on two hosts with one
-3.2 GHz Pentium 4 each and Gigabit Ethernet. What their VM says waits for the checkpoint, on average half an interval;
-here it waits for the log alone ([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
+const INTRODUCTION: &str = "The backup does not execute; it receives the changed state of a guest with 1 GiB. *Published* is \
+     Xen on two hosts, each\nwith one 3.2 GHz Pentium 4, over Gigabit Ethernet. In Remus an output waits \
+     for the next checkpoint, on average half an\ninterval; in Pollux it waits only for the log \
+     ([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
 
-const COMPILER: &str = "\
-## A compiler
+const COMPILER: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
+     one checkpoint is in progress at a\ntime, so the achieved rate may be below the requested rate.";
 
-The time that gcc takes, that of a VM without a backup being 1; they compiled a kernel. One checkpoint is under way at
-a time, so fewer may be made than were asked for.";
+const SERVICES: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
+     KiB file, and synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \
+     Postmark had negligible overhead. The last column is the added median\nlatency for a single redis \
+     client.";
 
-const SERVICES: &str = "\
-## A web server, redis, a disk
+const DELAY: &str = "## A distant backup\nThe same web server at 20 checkpoints per second. The paper found that output \
+     delay was the main cost for its server.\nHere each response is delayed by a round trip to the \
+     backup, which a relay lengthens.";
 
-Speed, that of a VM without a backup being 1: nginx with 8 clients and a file of 16 KiB, and blocks of 8 KiB that are
-each on the disk before the next. Their SPECweb reached somewhat more than 0.25, and their Postmark lost nothing to
-speak of. The last column is what a single client of redis waits longer, in the median.";
-
-const DELAY: &str = "\
-## A backup far away
-
-The same web server, with 20 checkpoints a second. They found that it was the delay of its answers which cost their
-server most. Here an answer is delayed by the way to the backup and back, which a relay makes longer.";
-
-const PAGES: &str = "\
-## One checkpoint
-
-A program changes a byte in each of so many pages, again and again; 20 checkpoints a second are asked for.";
+const PAGES: &str = "## One checkpoint\nA program repeatedly modifies one byte in each of the given pages, with 20 \
+     checkpoints per second requested.";
 
 pub fn run(lab: &Lab<'_>) -> Result<Page> {
-    let mut page = Page::new("Checkpoints: Cully et al. 2008", HEAD);
+    let mut page = Page::new("Checkpoints: Cully et al. 2008", INTRODUCTION);
     let vm = lab.start(Backup::Plain)?;
     compiler(lab, &vm, &mut page)?;
     pages(lab, &vm, &mut page)?;
@@ -63,50 +47,50 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
 }
 
 fn compiler(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.say(COMPILER);
-    page.table("asked for, a second | made | theirs | ours | pause p50, ms | p99 | to the backup, Mbit/s");
-    let mut lines = vec![Line::ours("Pollux", Vec::new()), Line::theirs("Remus, 2008", Vec::new())];
-    for (every_ms, their_time) in lab.some(&INTERVALS) {
-        vm.set_way(Way::Checkpoints(every_ms))?;
-        let found = lab.compare(vm, Load::Compile)?;
-        let (asked, made) = (1000 / every_ms, found.second.checkpoints as f64 / found.second.seconds);
-        let (time, sent) = (1.0 / found.speed, found.second.sent_mbit_per_s());
+    page.paragraph(COMPILER);
+    page.table("requested per second | achieved | published | measured | pause p50, ms | p99 | to the backup, Mbit/s");
+    let mut lines = vec![Line::measured("Pollux", Vec::new()), Line::published("Remus, 2008", Vec::new())];
+    for (every_ms, published_time) in lab.select_points(&INTERVALS) {
+        vm.set_strategy(StrategyChoice::Checkpoints(every_ms))?;
+        let comparison = lab.compare(vm, Load::Compile)?;
+        let (requested, achieved) = (1000 / every_ms, comparison.second.checkpoints as f64 / comparison.second.seconds);
+        let (time, sent) = (1.0 / comparison.speed, comparison.second.sent_mbit_per_s());
         let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
         page.row(&format!(
-            "{asked} | {made:.0} | {} | {time:.2} | {p50:.2} | {p99:.2} | {sent:.0}",
-            theirs(their_time)
+            "{requested} | {achieved:.0} | {} | {time:.2} | {p50:.2} | {p99:.2} | {sent:.0}",
+            format_published(published_time)
         ));
-        lines[0].points.push((asked.into(), time));
-        lines[1].points.extend(their_time.map(|time| (asked.into(), time)));
+        lines[0].points.push((requested.into(), time));
+        lines[1].points.extend(published_time.map(|time| (requested.into(), time)));
     }
-    let axes = ["checkpoints a second that are asked for", "time, without a backup = 1"];
-    page.figure("remus", Figure { title: "What checkpoints cost a compiler", axes, is_log: false, lines });
+    let axes = ["requested checkpoints per second", "run time, unprotected = 1"];
+    page.figure("remus", Figure { title: "Checkpoint overhead for a compiler", axes, is_log: false, lines });
     Ok(())
 }
 
 fn pages(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.say(PAGES);
-    page.table("pages | MiB | pause p50, ms | p99 | from one to the next, ms");
-    let mut lines = vec![Line::ours("median", Vec::new()), Line::ours("99th percentile", Vec::new())];
-    for pages in lab.some(&[256, 1024, 2560, 4096, 16384]) {
-        // Pauses are counted from here.
-        vm.set_way(Way::Checkpoints(50))?;
-        let sample = vm.measure(Load::Dirty(pages), lab.time() * if lab.args.quick { 1 } else { 8 })?;
+    page.paragraph(PAGES);
+    page.table("pages | MiB | pause p50, ms | p99 | interval, ms");
+    let mut lines = vec![Line::measured("median", Vec::new()), Line::measured("99th percentile", Vec::new())];
+    for pages in lab.select_points(&[256, 1024, 2560, 4096, 16384]) {
+        // Setting the strategy resets the pause statistics.
+        vm.set_strategy(StrategyChoice::Checkpoints(50))?;
+        let sample = vm.measure(Load::Dirty(pages), lab.run_duration() * if lab.args.quick { 1 } else { 8 })?;
         let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
-        let apart_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
-        page.row(&format!("{pages} | {} | {p50:.2} | {p99:.2} | {apart_ms:.0}", pages / 256));
+        let interval_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
+        page.row(&format!("{pages} | {} | {p50:.2} | {p99:.2} | {interval_ms:.0}", pages / 256));
         lines.iter_mut().zip([p50, p99]).for_each(|(line, ms)| line.points.push((pages.into(), ms)));
     }
-    let axes = ["pages of 4 KiB that have changed", "the VM stands still, ms"];
-    page.figure("remus-pages", Figure { title: "The pause of a checkpoint", axes, is_log: false, lines });
+    let axes = ["dirty 4 KiB pages", "pause, ms"];
+    page.figure("remus-pages", Figure { title: "Checkpoint pause", axes, is_log: false, lines });
     Ok(())
 }
 
 fn services(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.say(SERVICES);
-    page.table("checkpoints a second | web server | disk | redis' client, ms");
-    for every_ms in lab.some(&[100, 50, 25, 5]) {
-        vm.set_way(Way::Checkpoints(every_ms))?;
+    page.paragraph(SERVICES);
+    page.table("checkpoints per second | web server | disk | added redis latency, ms");
+    for every_ms in lab.select_points(&[100, 50, 25, 5]) {
+        vm.set_strategy(StrategyChoice::Checkpoints(every_ms))?;
         let (web, disk) = (lab.compare(vm, WEB)?.speed, lab.compare(vm, Load::Write)?.speed);
         let redis = lab.compare(vm, Load::Redis(1))?;
         let added = redis.second.latency_ms(50.0) - redis.first.latency_ms(50.0);
@@ -116,22 +100,18 @@ fn services(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
 }
 
 fn delay(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
-    let vm = lab.start(Backup::Far)?;
-    vm.set_way(Way::Checkpoints(50))?;
-    page.say(DELAY);
-    page.table("added round trip, ms | speed | a request p50, ms | p99 | p99.9");
+    let vm = lab.start(Backup::Remote)?;
+    vm.set_strategy(StrategyChoice::Checkpoints(50))?;
+    page.paragraph(DELAY);
+    page.table("added round trip, ms | speed | latency p50, ms | p99 | p99.9");
     let mut points = Vec::new();
-    for ms in lab.some(&[0u32, 1, 2, 5, 10, 25]) {
-        vm.set_link(Shape { delay: Duration::from_micros(500) * ms, ..Shape::FAST });
-        let found = lab.compare(&vm, WEB)?;
-        page.row(&format!("{ms} | {:.2} | {}", found.speed, found.second.latency_cells()));
-        points.push((ms.into(), found.speed));
+    for ms in lab.select_points(&[0u32, 1, 2, 5, 10, 25]) {
+        vm.set_link(LinkShape { delay: Duration::from_micros(500) * ms, ..LinkShape::FAST });
+        let comparison = lab.compare(&vm, WEB)?;
+        page.row(&format!("{ms} | {:.2} | {}", comparison.speed, comparison.second.latency_cells()));
+        points.push((ms.into(), comparison.speed));
     }
-    let (axes, lines) =
-        (["added round trip, ms", "speed, without a backup = 1"], vec![Line::ours("8 clients", points)]);
-    page.figure(
-        "remus-delay",
-        Figure { title: "A web server whose backup is far away", axes, is_log: false, lines },
-    );
+    let (axes, lines) = (["added round trip, ms", "speed, unprotected = 1"], vec![Line::measured("8 clients", points)]);
+    page.figure("remus-delay", Figure { title: "Web server with a distant backup", axes, is_log: false, lines });
     Ok(())
 }

@@ -1,37 +1,36 @@
-//! Lorch et al., *Tardigrade* (NSDI 2015): what a client waits for a replicated service that has a library OS under it, and
-//! for one in a whole VM, whose other work is replicated with it.
+//! Lorch et al., *Tardigrade* (NSDI 2015): client latency of a replicated service on a library OS, compared
+//! with a full VM whose background work is also replicated.
 
 use super::Lab;
 use super::figure::{Figure, Line};
 use super::load::Load;
 use super::page::Page;
-use super::vm::{Backup, Guest, Vm, Way};
+use super::vm::{Backup, Guest, StrategyChoice, Vm};
 use anyhow::Result;
 
-const HEAD: &str = "\
-They found that a whole VM makes a poor replica: whatever else its system does goes into the checkpoints, and clients
-wait for those. So they put the service alone on a library OS. Here is one client of redis: in a VM, in the same while
-a job of the lowest priority changes 16 MiB again and again, and as an x86-64 program without a kernel. Their services
-were others, so no number of theirs stands beside these.";
+const INTRODUCTION: &str = "The paper found that a full VM is a poor unit of replication: background activity enlarges the \
+     checkpoints, and clients\nwait for them. Tardigrade therefore runs the service alone on a library \
+     OS. This page measures one redis client against\na VM, a VM with a lowest-priority job that \
+     repeatedly modifies 16 MiB, and an x86-64 native workload. The paper used\nother services, so its \
+     numbers are not comparable.";
 
 const CLIENT: Load = Load::Redis(1);
 
 pub fn run(lab: &Lab<'_>) -> Result<Page> {
-    let mut page = Page::new("A service without a kernel: Lorch et al. 2015", HEAD);
-    page.table("redis | a request p50, ms | p99 | p99.9 | to the backup, Mbit/s");
+    let mut page = Page::new("A service on a library OS: Lorch et al. 2015", INTRODUCTION);
+    page.table("redis | latency p50, ms | p99 | p99.9 | to the backup, Mbit/s");
     let mut lines = Vec::new();
     let mut measure = |name: &str, vm: &Vm| -> Result<()> {
-        let sample = vm.measure(CLIENT, lab.time() * if lab.args.quick { 1 } else { 6 })?;
+        let sample = vm.measure(CLIENT, lab.run_duration() * if lab.args.quick { 1 } else { 6 })?;
         page.row(&format!("{name} | {} | {:.1}", sample.latency_cells(), sample.sent_mbit_per_s()));
-        let points =
-            [2.0, 10.0, 100.0, 1000.0].map(|one_in| (one_in, sample.latency_ms(100.0 - 100.0 / one_in)));
-        lines.push(Line::ours(name, points.into()));
+        let points = [2.0, 10.0, 100.0, 1000.0].map(|one_in| (one_in, sample.latency_ms(100.0 - 100.0 / one_in)));
+        lines.push(Line::measured(name, points.into()));
         Ok(())
     };
-    measure("VM, no backup", &lab.alone)?;
+    measure("VM, no backup", &lab.baseline)?;
     let vm = lab.start(Backup::Plain)?;
     measure("VM, lockstep", &vm)?;
-    vm.set_way(Way::Checkpoints(50))?;
+    vm.set_strategy(StrategyChoice::Checkpoints(50))?;
     measure("VM, checkpoints", &vm)?;
     let mut job = vm.agent("dirty 4096")?;
     vm.shell("busybox renice 19 $(pgrep -x agent) > /dev/null")?;
@@ -40,12 +39,11 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
     drop(vm);
     if cfg!(target_arch = "x86_64") {
         let root = lab.args.debian.build_root(&["redis-server"])?;
-        for (name, backup) in [("no kernel, no backup", Backup::None), ("no kernel, lockstep", Backup::Plain)]
-        {
+        for (name, backup) in [("native, no backup", Backup::None), ("native, lockstep", Backup::Plain)] {
             measure(name, &Vm::start(&Guest::Native(&root), backup)?)?;
         }
     }
-    let axes = ["one request in so many takes longer", "ms"];
-    page.figure("tardigrade", Figure { title: "What a client of redis waits", axes, is_log: true, lines });
+    let axes = ["N, where one request in N takes longer", "ms"];
+    page.figure("tardigrade", Figure { title: "Redis client latency", axes, is_log: true, lines });
     Ok(page)
 }

@@ -1,16 +1,14 @@
-//! A VM that is measured, with its switch and its backup, each a process. It waits, which costs next to nothing, until it is
-//! given a load; its strategy is changed while it runs.
+//! A VM under measurement, with its switch and backup as separate processes. It idles at negligible cost
+//! between loads, and its strategy can change while it runs.
 
-use super::clients::{self, Stream, TIMEOUT, connect, line};
-use super::link::{Link, Shape};
+use super::clients::{self, Stream, TIMEOUT, connect, read_line};
+use super::link::{Link, LinkShape};
 use super::load::{Load, Sample};
 use crate::bench::system::Processes;
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Machine, Native, Riscv, Strategy, StrategyKind};
-use pollux_api::{
-    ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths,
-};
+use pollux_api::{ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths};
 use pollux_demo::processes::{command, spawn, status_of, wait_for, wait_until};
 use pollux_image::Image;
 use std::cell::RefCell;
@@ -21,12 +19,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The instances.
+/// Instance names.
 pub const PRIMARY: &str = "vm";
 pub const BACKUP: &str = "backup";
-/// An instance brings its status up to date ten times a second.
+/// An instance updates its status ten times per second.
 const STATUS_AGE: Duration = Duration::from_millis(110);
-/// A backup that is no further behind has caught up.
+/// A backup with less lag than this has caught up.
 const LAG_NS: u64 = 100_000_000;
 /// The guest's port of each [`Service`].
 const PORTS: [u16; 4] = [7000, 6379, 80, 5432];
@@ -41,7 +39,7 @@ pub enum Service {
 
 pub enum Guest<'a> {
     Debian(&'a Image),
-    /// redis alone, from this root file system.
+    /// Redis as a native workload, from this root file system.
     Native(&'a Path),
 }
 
@@ -50,15 +48,15 @@ pub enum Backup {
     None,
     Plain,
     /// Behind a [`Link`].
-    Far,
-    /// With its memory in a file; the same with `warm`.
+    Remote,
+    /// A journal backup with file-backed memory. `Warm` also sets the `warm` option.
     Cold,
     Warm,
 }
 
-/// How a VM and its backup are kept one; intervals are in milliseconds.
+/// A replication strategy with its epoch length in steps or its interval in milliseconds.
 #[derive(Clone, Copy)]
-pub enum Way {
+pub enum StrategyChoice {
     Lockstep,
     Original(u32),
     Revised(u32),
@@ -66,7 +64,7 @@ pub enum Way {
     Journal(u32),
 }
 
-/// The median and the 99th percentile in milliseconds.
+/// Returns the median and the 99th percentile in milliseconds.
 pub fn percentiles_ms(latency: Latency) -> [f64; 2] {
     [latency.p50_ns, latency.p99_ns].map(|ns| ns as f64 / 1e6)
 }
@@ -79,19 +77,20 @@ pub struct Vm {
     directory: TempDir,
     addresses: Vec<SocketAddr>,
     link: Option<Link>,
-    /// Loads that it has had: the first run of each translates code and fills caches, and is not counted.
-    known: Mutex<Vec<Load>>,
+    /// Loads that have already run. The first run of each translates code and fills caches, and is not
+    /// counted.
+    warmed_up: Mutex<Vec<Load>>,
 }
 
 impl Vm {
-    /// Starts it, and waits until it answers.
+    /// Starts the VM and waits until redis responds.
     pub fn start(guest: &Guest<'_>, backup: Backup) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("pollux-papers").tempdir()?;
-        let (launcher, (processes, standby, known)) =
+        let (launcher, (processes, standby, warmed_up)) =
             (Launcher::with_own_store(directory.path())?, Default::default());
         let (addresses, link) = (Vec::new(), None);
-        let mut vm = Self { processes, backup: standby, launcher, directory, addresses, link, known };
-        vm.boot(guest, backup).with_context(|| vm.last_words())?;
+        let mut vm = Self { processes, backup: standby, launcher, directory, addresses, link, warmed_up };
+        vm.boot(guest, backup).with_context(|| vm.log_tails())?;
         Ok(vm)
     }
 
@@ -104,15 +103,11 @@ impl Vm {
         let path = |name: &str| self.directory().join(name);
         let machine = match guest {
             Guest::Debian(image) => {
-                let disks = vec![pair::own_disk(&image.disk, path(&format!("{instance}.img")))?];
-                Machine::Riscv(Riscv {
-                    disks,
-                    ..pair::linux(&image.kernel, Some(&image.initrd), &image.command_line)?
-                })
+                let disks = vec![pair::copy_disk(&image.disk, path(&format!("{instance}.img")))?];
+                Machine::Riscv(Riscv { disks, ..pair::linux(&image.kernel, Some(&image.initrd), &image.command_line)? })
             }
             Guest::Native(root) => {
-                let command =
-                    ["/usr/bin/redis-server", "--protected-mode", "no", "--save", ""].map(Into::into);
+                let command = ["/usr/bin/redis-server", "--protected-mode", "no", "--save", ""].map(Into::into);
                 let rootfs = Some(std::path::absolute(root)?);
                 Machine::Native(Native { rootfs, command: command.into(), ..Native::default() })
             }
@@ -143,9 +138,9 @@ impl Vm {
         if backup != Backup::None {
             self.protect(guest, backup)?;
         }
-        // It is the last service to start.
+        // Redis is the last service to start.
         let redis = self.address(Service::Redis);
-        self.until("redis responds", PRIMARY, |_| {
+        self.wait_for_status("redis responds", PRIMARY, |_| {
             clients::redis(redis).and_then(|mut client| client()).is_ok()
         })
         .map(drop)
@@ -156,47 +151,45 @@ impl Vm {
         let (command, spec) = (command(self.directory(), BACKUP, &[])?, self.spec(guest, BACKUP, kind)?);
         self.backup.push(self.launcher.start(command, BACKUP, &spec, StartAs::Backup(LOOPBACK))?);
         let address = self.launcher.listen_address(BACKUP)?.parse()?;
-        self.link = (kind == Backup::Far).then(|| Link::to(address)).transpose()?;
-        self.launcher
-            .add_backup(PRIMARY, &self.link.as_ref().map_or(address, |link| link.address).to_string())
+        self.link = (kind == Backup::Remote).then(|| Link::to(address)).transpose()?;
+        self.launcher.add_backup(PRIMARY, &self.link.as_ref().map_or(address, |link| link.address).to_string())
     }
 
     /// Releases the backup. Its disk stays for the next one.
     pub fn unprotect(&mut self) -> Result<()> {
         self.launcher.replica(PRIMARY).call(ReplicaRequest::Unprotect)?;
-        self.until("the backup is released", PRIMARY, |status| status.role == Role::Solo)?;
+        self.wait_for_status("the backup is released", PRIMARY, |status| status.role == Role::Solo)?;
         self.backup.kill_last();
         Ok(())
     }
 
-    fn until(
+    fn wait_for_status(
         &self,
-        what: &str,
+        description: &str,
         instance: &str,
-        holds: impl Fn(&ReplicaStatus) -> bool,
+        predicate: impl Fn(&ReplicaStatus) -> bool,
     ) -> Result<ReplicaStatus> {
-        wait_until(TIMEOUT, || Ok(Some(status_of(self.directory(), instance)?).filter(&holds)))
-            .with_context(|| format!("cannot wait until {what}"))
+        wait_until(TIMEOUT, || Ok(Some(status_of(self.directory(), instance)?).filter(&predicate)))
+            .with_context(|| format!("failed while waiting until {description}"))
     }
 
-    fn last_words(&self) -> String {
-        let read =
-            |name| std::fs::read_to_string(self.directory().join(format!("{name}.log"))).unwrap_or_default();
+    fn log_tails(&self) -> String {
+        let read = |name| std::fs::read_to_string(self.directory().join(format!("{name}.log"))).unwrap_or_default();
         let texts = ["vm-console", PRIMARY, BACKUP].map(read);
         let lines = texts.iter().flat_map(|text| text.lines().skip(text.lines().count().saturating_sub(5)));
-        format!("the VM said last:\n  {}\n", lines.collect::<Vec<_>>().join("\n  "))
+        format!("last log lines:\n  {}\n", lines.collect::<Vec<_>>().join("\n  "))
     }
 
     pub fn address(&self, service: Service) -> SocketAddr {
         self.addresses[service as usize]
     }
 
-    /// Gives the agent an order, and waits until it is ready for it.
-    pub fn agent(&self, order: &str) -> Result<Stream> {
+    /// Sends a request to the guest agent and waits for its acknowledgement.
+    pub fn agent(&self, request: &str) -> Result<Stream> {
         let mut agent = connect(self.address(Service::Agent))?;
-        agent.get_mut().write_all(format!("{order}\n").as_bytes())?;
-        let answer = line(&mut agent)?;
-        ensure!(answer == "0", "`{order}` has failed with {answer}; {}", self.last_words());
+        agent.get_mut().write_all(format!("{request}\n").as_bytes())?;
+        let response = read_line(&mut agent)?;
+        ensure!(response == "0", "`{request}` failed with status {response}; {}", self.log_tails());
         Ok(agent)
     }
 
@@ -204,93 +197,92 @@ impl Vm {
         self.agent(&format!("sh {command}")).map(drop)
     }
 
-    pub fn set_link(&self, shape: Shape) {
+    pub fn set_link(&self, shape: LinkShape) {
         self.link.iter().for_each(|link| link.set(shape));
     }
 
-    pub fn set_way(&self, way: Way) -> Result<()> {
-        let (kind, epoch_length, ms) = match way {
-            Way::Lockstep => (StrategyKind::Lockstep, None, None),
-            Way::Original(steps) => (StrategyKind::EpochOriginal, Some(steps), None),
-            Way::Revised(steps) => (StrategyKind::Epoch, Some(steps), None),
-            Way::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
-            Way::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
+    pub fn set_strategy(&self, choice: StrategyChoice) -> Result<()> {
+        let (kind, epoch_length, ms) = match choice {
+            StrategyChoice::Lockstep => (StrategyKind::Lockstep, None, None),
+            StrategyChoice::Original(steps) => (StrategyKind::EpochOriginal, Some(steps), None),
+            StrategyChoice::Revised(steps) => (StrategyKind::Epoch, Some(steps), None),
+            StrategyChoice::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
+            StrategyChoice::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
         let strategy = Strategy { kind, epoch_length, checkpoint_interval };
         self.launcher.replica(PRIMARY).call(ReplicaRequest::SetStrategy { strategy })?;
         self.settle()?;
-        self.until("the backup follows", BACKUP, |status| status.strategy == strategy).map(drop)
+        self.wait_for_status("the backup follows", BACKUP, |status| status.strategy == strategy).map(drop)
     }
 
-    /// Waits until its backup has caught up, so that nothing of this load falls into the next one's time.
+    /// Waits until the backup has caught up, so that one load does not affect the next.
     pub fn settle(&self) -> Result<ReplicaStatus> {
         std::thread::sleep(STATUS_AGE);
-        let status = self.until("the backup catches up", PRIMARY, |status| {
+        let status = self.wait_for_status("the backup catches up", PRIMARY, |status| {
             status.log.lag_ns < LAG_NS || status.role != Role::Primary
         })?;
-        ensure!(status.role == Role::Primary, "it has lost its backup");
+        ensure!(status.role == Role::Primary, "the VM lost its backup");
         Ok(status)
     }
 
-    /// One run of a load.
+    /// Runs a load once, after a warm-up run if it is new.
     pub fn measure(&self, load: Load, time: Duration) -> Result<Sample> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if !known().contains(&load) {
-            known().push(load);
+        let warmed_up = || self.warmed_up.lock().unwrap_or_else(PoisonError::into_inner);
+        if !warmed_up().contains(&load) {
+            warmed_up().push(load);
             self.measure(load, time)?;
         }
-        self.count(|| load.run(self, time)).with_context(|| self.last_words())
+        self.with_backup_stats(|| load.run(self, time)).with_context(|| self.log_tails())
     }
 
-    /// Adds what a run has meant for the backup.
-    pub fn count(&self, run: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
+    /// Calls `run` and adds the backup's traffic, checkpoints and CPU time to the sample.
+    pub fn with_backup_stats(&self, run: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
         if self.backup.pids().is_empty() {
             return run();
         }
-        let (before, spent_s) = (status_of(self.directory(), PRIMARY)?, self.backup_s()?);
+        let (before, spent_s) = (status_of(self.directory(), PRIMARY)?, self.backup_cpu_seconds()?);
         let (sample, after) = (run()?, self.settle()?);
         let (sent_bytes, checkpoints) = (
             after.log.sent_bytes.saturating_sub(before.log.sent_bytes),
             after.checkpoints.count - before.checkpoints.count,
         );
-        Ok(Sample { sent_bytes, checkpoints, backup_s: self.backup_s()? - spent_s, ..sample })
+        Ok(Sample { sent_bytes, checkpoints, backup_s: self.backup_cpu_seconds()? - spent_s, ..sample })
     }
 
-    fn of_backup(&self, file: &str) -> Result<String> {
-        let pid = self.backup.pids().pop().context("it has no backup")?;
+    fn read_backup_proc(&self, file: &str) -> Result<String> {
+        let pid = self.backup.pids().pop().context("the VM has no backup")?;
         let path = PathBuf::from(format!("/proc/{}/{file}", pid.as_raw_nonzero()));
-        std::fs::read_to_string(path).context("the backup is gone")
+        std::fs::read_to_string(path).context("the backup has exited")
     }
 
-    /// `utime` and `stime` of proc_pid_stat(5).
-    fn backup_s(&self) -> Result<f64> {
-        let stat = self.of_backup("stat")?;
-        let words = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-        let ticks: f64 = words.filter_map(|word| word.parse::<f64>().ok()).sum();
+    /// Returns the sum of `utime` and `stime` from proc_pid_stat(5), in seconds.
+    fn backup_cpu_seconds(&self) -> Result<f64> {
+        let stat = self.read_backup_proc("stat")?;
+        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
+        let ticks: f64 = fields.filter_map(|word| word.parse::<f64>().ok()).sum();
         Ok(ticks / rustix::param::clock_ticks_per_second() as f64)
     }
 
-    /// Memory of the backup's that no disk stands behind.
+    /// Returns the backup's anonymous and shared memory.
     pub fn backup_mib(&self) -> Result<f64> {
-        let status = self.of_backup("smaps_rollup")?;
-        let lines =
-            status.lines().filter(|line| line.starts_with("Pss_Anon") || line.starts_with("Pss_Shmem"));
+        let status = self.read_backup_proc("smaps_rollup")?;
+        let lines = status.lines().filter(|line| line.starts_with("Pss_Anon") || line.starts_with("Pss_Shmem"));
         Ok(lines.filter_map(|line| line.split_whitespace().nth(1)?.parse::<f64>().ok()).sum::<f64>() / 1024.0)
     }
 
-    /// Kills the primary between two requests of a client. Milliseconds until its next answer, and of those: until the primary was
-    /// missed, the arbiter, the rest of the log, going live, the answer.
-    pub fn kill(mut self) -> Result<[f64; 6]> {
+    /// Kills the primary between two client requests. Returns the milliseconds until the next response,
+    /// followed by its parts: detection, claim, replay, takeover and reply.
+    pub fn measure_failover(mut self) -> Result<[f64; 6]> {
         let mut client = clients::redis(self.address(Service::Redis))?;
         client()?;
         let killed_ns = pollux_io::clock::now().0;
         self.processes.kill_last();
-        client().with_context(|| self.last_words())?;
-        let answered_ns = pollux_io::clock::now().0;
+        client().with_context(|| self.log_tails())?;
+        let replied_ns = pollux_io::clock::now().0;
         let Timeline { suspected_ns, won_ns, replayed_ns, live_ns, .. } =
-            self.until("the backup is live", BACKUP, |status| status.timeline.live_ns > 0)?.timeline;
-        let at = [killed_ns, suspected_ns, won_ns, replayed_ns, live_ns, answered_ns];
+            self.wait_for_status("the backup has taken over", BACKUP, |status| status.timeline.live_ns > 0)?.timeline;
+        let at = [killed_ns, suspected_ns, won_ns, replayed_ns, live_ns, replied_ns];
         let ms = |from: usize, to: usize| at[to].saturating_sub(at[from]) as f64 / 1e6;
         Ok([ms(0, 5), ms(0, 1), ms(1, 2), ms(2, 3), ms(3, 4), ms(4, 5)])
     }

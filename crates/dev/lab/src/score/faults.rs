@@ -1,284 +1,253 @@
-//! The faults that are injected: what is typed in the guest, and what detectors may call it.
+//! The injected faults: a guest shell command for each, and the findings that count as detecting it.
 //!
-//! `$F` is the folder of our own programs there, `$R` redis' process.
+//! In the scripts, `$F` is the directory of the fault programs and `$R` is the PID of redis.
 
-/// What is done besides typing.
+/// A host-side effect in addition to the script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Besides {
+pub enum ExtraEffect {
     Nothing,
-    /// Each request to a disk takes so long, milliseconds.
+    /// Each disk request takes this many milliseconds.
     SlowDisks(u64),
 }
 
-/// One fault.
 pub struct Fault {
     pub group: &'static str,
-    pub what: &'static str,
+    pub description: &'static str,
     pub script: &'static str,
-    pub besides: Besides,
-    /// Kinds of findings that name it.
-    pub named: &'static [&'static str],
-    /// Kinds that are true besides: what follows of it.
-    pub follows: &'static [&'static str],
+    pub extra: ExtraEffect,
+    /// Finding kinds that count as detection.
+    pub expected: &'static [&'static str],
+    /// Finding kinds that are valid consequences and do not count as false alarms.
+    pub tolerated: &'static [&'static str],
 }
 
 const fn fault(
     group: &'static str,
-    what: &'static str,
+    description: &'static str,
     script: &'static str,
-    named: &'static [&'static str],
-    follows: &'static [&'static str],
+    expected: &'static [&'static str],
+    tolerated: &'static [&'static str],
 ) -> Fault {
-    Fault { group, what, script, besides: Besides::Nothing, named, follows }
+    Fault { group, description, script, extra: ExtraEffect::Nothing, expected, tolerated }
 }
 
 const fn crash(
-    what: &'static str,
+    description: &'static str,
     script: &'static str,
-    named: &'static [&'static str],
-    follows: &'static [&'static str],
+    expected: &'static [&'static str],
+    tolerated: &'static [&'static str],
 ) -> Fault {
-    fault("crash", what, script, named, follows)
+    fault("crash", description, script, expected, tolerated)
 }
 
 const fn hang(
-    what: &'static str,
+    description: &'static str,
     script: &'static str,
-    named: &'static [&'static str],
-    follows: &'static [&'static str],
+    expected: &'static [&'static str],
+    tolerated: &'static [&'static str],
 ) -> Fault {
-    fault("hang", what, script, named, follows)
+    fault("hang", description, script, expected, tolerated)
 }
 
 const fn intrusion(
-    what: &'static str,
+    description: &'static str,
     script: &'static str,
-    named: &'static [&'static str],
-    follows: &'static [&'static str],
+    expected: &'static [&'static str],
+    tolerated: &'static [&'static str],
 ) -> Fault {
-    fault("intrusion", what, script, named, follows)
+    fault("intrusion", description, script, expected, tolerated)
 }
 
-const fn slower(
-    what: &'static str,
+const fn degradation(
+    description: &'static str,
     disks_ms: u64,
     script: &'static str,
-    named: &'static [&'static str],
-    follows: &'static [&'static str],
+    expected: &'static [&'static str],
+    tolerated: &'static [&'static str],
 ) -> Fault {
-    let besides = if disks_ms == 0 { Besides::Nothing } else { Besides::SlowDisks(disks_ms) };
-    Fault { besides, ..fault("degradation", what, script, named, follows) }
+    let extra = if disks_ms == 0 { ExtraEffect::Nothing } else { ExtraEffect::SlowDisks(disks_ms) };
+    Fault { extra, ..fault("degradation", description, script, expected, tolerated) }
 }
 
-/// What comes with a machine that has no memory left.
-const WANT: &[&str] = &[
+/// Findings that accompany memory exhaustion.
+const MEMORY_SYMPTOMS: &[&str] = &[
     "memory-pressure",
     "disk-pressure",
     "reclaim",
     "major-faults",
-    "growing",
+    "memory-growth",
     "out-of-memory",
-    "slow-answers",
+    "slow-responses",
     "service-gone",
 ];
 
 pub static FAULTS: [Fault; 44] = [
-    crash("panic", "echo c > /proc/sysrq-trigger", &["panic"], &["stuck-processor", "unanswered"]),
+    crash("panic", "echo c > /proc/sysrq-trigger", &["panic"], &["stuck-cpu", "unread-requests"]),
     crash("a kernel thread writes to address 8", "insmod $F/strange.ko fault=oops", &["oops"], &[]),
     crash("BUG() in a kernel thread", "insmod $F/strange.ko fault=bug", &["panic", "oops"], &[]),
     crash(
         "a kernel stack overflows",
         "insmod $F/strange.ko fault=deep",
         &["panic", "oops"],
-        &["stuck-processor", "unanswered"],
+        &["stuck-cpu", "unread-requests"],
     ),
     crash(
         "a fault in an interrupt",
         "insmod $F/strange.ko fault=interrupt",
         &["panic"],
-        &["stuck-processor", "unanswered"],
+        &["stuck-cpu", "unread-requests"],
     ),
     crash(
-        "the first process ends",
+        "init exits",
         "$F/faults end 1",
         &["panic", "no-init"],
-        &["stuck-processor", "unanswered", "traced-process", "program-fault"],
+        &["stuck-cpu", "unread-requests", "traced-process", "program-fault"],
     ),
-    crash("a processor goes", "echo 0 > /sys/devices/system/cpu/cpu1/online", &["processor-off"], &[]),
+    crash("a processor goes offline", "echo 0 > /sys/devices/system/cpu/cpu1/online", &["cpu-offline"], &[]),
     crash("a service is killed", "kill -9 $R", &["service-gone"], &[]),
     crash("a program uses address 8", "$F/faults crash", &["program-fault"], &[]),
-    crash("a program takes all memory", "$F/faults grow 96", &["out-of-memory"], WANT),
-    crash(
-        "a daemon ends again and again",
-        "(while :; do ($F/faults short 2 &) ; sleep 3; done) &",
-        &["restart-loop"],
-        &[],
-    ),
+    crash("a program takes all memory", "$F/faults grow 96", &["out-of-memory"], MEMORY_SYMPTOMS),
+    crash("a daemon exits repeatedly", "(while :; do ($F/faults short 2 &) ; sleep 3; done) &", &["restart-loop"], &[]),
     crash("a damaged file system", "echo 1 > /sys/fs/ext4/vda/trigger_fs_error", &["file-system"], &[]),
     hang(
         "a file system is frozen",
         "fsfreeze -f / && { touch /x & }",
         &["hung-task"],
-        &["unanswered", "slow-answers"],
+        &["unread-requests", "slow-responses"],
     ),
-    hang("two kernel threads cross two mutexes", "insmod $F/strange.ko fault=crossed", &["hung-task"], &[]),
-    hang("a semaphore is never given back", "insmod $F/strange.ko fault=held", &["hung-task"], &[]),
-    hang("a completion never comes", "insmod $F/strange.ko fault=never", &["hung-task"], &[]),
+    hang("two kernel threads deadlock on two mutexes", "insmod $F/strange.ko fault=crossed", &["hung-task"], &[]),
+    hang("a semaphore is never released", "insmod $F/strange.ko fault=held", &["hung-task"], &[]),
+    hang("a completion is never signalled", "insmod $F/strange.ko fault=never", &["hung-task"], &[]),
     hang(
-        "a kernel thread never gives its processor back",
+        "a kernel thread never yields",
         "insmod $F/strange.ko fault=busy",
         &["starved"],
-        &["stuck-processor", "unanswered", "slow-answers", "hung-task"],
+        &["stuck-cpu", "unread-requests", "slow-responses", "hung-task"],
     ),
     hang(
-        "the same with interrupts off",
+        "a kernel thread spins with interrupts off",
         "insmod $F/strange.ko fault=deaf",
-        &["stuck-processor", "starved"],
-        &["unanswered", "slow-answers", "hung-task"],
+        &["stuck-cpu", "starved"],
+        &["unread-requests", "slow-responses", "hung-task"],
     ),
-    hang("two threads cross two mutexes", "$F/faults deadlock &", &["deadlock"], &[]),
-    hang("a thread takes its own mutex again", "$F/faults itself &", &["deadlock"], &[]),
+    hang("two threads deadlock on two mutexes", "$F/faults deadlock &", &["deadlock"], &[]),
+    hang("a thread locks its own mutex again", "$F/faults itself &", &["deadlock"], &[]),
     hang(
-        "the threads of a server cross their mutexes",
+        "a server's threads deadlock",
         "$F/faults server 7777 & sleep 2; $F/faults ask 7777 x &",
         &["deadlock"],
-        &["unanswered", "slow-answers"],
+        &["unread-requests", "slow-responses"],
     ),
+    hang("a service is stopped", "kill -STOP $R; $F/faults ask 6379 PING &", &["unread-requests"], &["slow-responses"]),
     hang(
-        "a service is stopped",
-        "kill -STOP $R; $F/faults ask 6379 PING &",
-        &["unanswered"],
-        &["slow-answers"],
-    ),
-    hang(
-        "the same, and many want to connect",
+        "a stopped service's backlog fills",
         "kill -STOP $R; $F/faults connect 6379 520 &",
         &["full-backlog"],
-        &["refused-connections", "unanswered", "slow-answers"],
+        &["refused-connections", "unread-requests", "slow-responses"],
     ),
     hang(
-        "a server takes no connection",
+        "a server accepts no connections",
         "$F/faults deaf-server 7777 & sleep 1; $F/faults ask 7777 x &",
-        &["unanswered"],
-        &["slow-answers"],
+        &["unread-requests"],
+        &["slow-responses"],
     ),
+    intrusion("a module hides from the module list", "insmod $F/strange.ko fault=hide-module", &["hidden-module"], &[]),
     intrusion(
-        "a module takes itself off the list",
-        "insmod $F/strange.ko fault=hide-module",
-        &["hidden-module"],
-        &[],
-    ),
-    intrusion(
-        "a system call leads to a module",
+        "a system call is redirected to a module",
         "insmod $F/strange.ko fault=turn-call",
-        &["system-call"],
+        &["syscall-hook"],
         &["changed-kernel"],
     ),
-    intrusion(
-        "getdents64 is traced by a module",
-        "insmod $F/strange.ko fault=trace-call",
-        &["traced-function"],
-        &[],
-    ),
+    intrusion("getdents64 is traced by a module", "insmod $F/strange.ko fault=trace-call", &["traced-function"], &[]),
     intrusion("a module sees every packet", "insmod $F/strange.ko fault=packets", &["packet-hook"], &[]),
     intrusion(
-        "a user's process is made root's in memory",
+        "a process's credentials are changed to root in memory",
         "setpriv --reuid 65534 --clear-groups sleep 999 & sleep 1; insmod $F/strange.ko fault=raise-rights pid=$!",
-        &["forged-rights", "raised-rights"],
+        &["forged-credentials", "privilege-escalation"],
         &[],
     ),
     intrusion(
-        "a process is taken off the list",
+        "a process is hidden from the task list",
         "insmod $F/strange.ko fault=hide-process pid=$R",
         &["hidden-process"],
         &["service-gone"],
     ),
     intrusion(
-        "a program begins with another's library",
+        "a program starts with a preloaded library",
         "cp /usr/lib/*/libz.so.1 /tmp/x.so; LD_PRELOAD=/tmp/x.so sleep 999 &",
-        &["preload", "strange-library"],
+        &["preload", "untrusted-library"],
         &[],
     ),
-    intrusion("code is put into a service", "$F/faults inject $R", &["injected-code"], &["traced-process"]),
+    intrusion("code is injected into a service", "$F/faults inject $R", &["injected-code"], &["traced-process"]),
     intrusion(
-        "a program removes itself",
+        "a running program is deleted",
         "cp /bin/sleep /tmp/x; /tmp/x 999 & sleep 1; rm /tmp/x",
         &["deleted-program"],
         &[],
     ),
+    intrusion("a setuid root shell", "cp /bin/bash /var/tmp/x; chmod 4755 /var/tmp/x", &["setuid-root"], &[]),
     intrusion(
-        "a shell that is root's for everybody",
-        "cp /bin/bash /var/tmp/x; chmod 4755 /var/tmp/x",
-        &["root-program"],
-        &[],
-    ),
-    intrusion(
-        "a shell for whoever is at the other end",
+        "a reverse shell",
         "exec 9<>/dev/tcp/127.0.0.1/6379; { sh <&9 >&9 & }; exec 9<&-",
         &["remote-shell"],
         &[],
     ),
-    intrusion(
-        "the kernel's code is changed",
-        "insmod $F/strange.ko fault=change-code",
-        &["changed-kernel"],
-        &[],
-    ),
-    slower(
-        "more memory is used than there is",
+    intrusion("the kernel's code is changed", "insmod $F/strange.ko fault=change-code", &["changed-kernel"], &[]),
+    degradation(
+        "memory is overcommitted",
         10,
         "dd if=/dev/zero of=/big bs=1M count=256; $F/faults hold 300 & $F/faults mapped 0 /big &",
         &["memory-pressure", "reclaim", "major-faults", "disk-pressure"],
-        WANT,
+        MEMORY_SYMPTOMS,
     ),
-    slower(
+    degradation(
         "slow disks",
         40,
         "while :; do dd if=/dev/zero of=/x bs=4k count=50 oflag=dsync 2>/dev/null; done &",
         &["disk-pressure"],
-        &["slow-answers"],
+        &["slow-responses"],
     ),
-    slower(
-        "others come first on every processor",
+    degradation(
+        "real-time tasks occupy every processor",
         0,
         "for i in 1 2 3 4; do chrt -r 50 $F/faults spin & done; \
          redis-benchmark -l -q -c 8 -t set > /dev/null 2>&1 &",
-        &["no-processor"],
-        &["slow-answers", "starved", "unanswered"],
+        &["cpu-starvation"],
+        &["slow-responses", "starved", "unread-requests"],
     ),
-    slower("a program grows", 0, "$F/faults grow 8 &", &["growing"], WANT),
-    slower(
-        "more clients than a server takes",
+    degradation("a program leaks memory", 0, "$F/faults grow 8 &", &["memory-growth"], MEMORY_SYMPTOMS),
+    degradation(
+        "more clients than a server accepts",
         0,
         "$F/faults deaf-server 7777 & sleep 1; $F/faults connect 7777 90 &",
         &["refused-connections", "full-backlog"],
-        &["unanswered", "slow-answers"],
+        &["unread-requests", "slow-responses"],
     ),
-    slower(
-        "a server takes four seconds for an answer",
+    degradation(
+        "a server takes four seconds to respond",
         0,
         "$F/faults slow-server 7777 & sleep 1; $F/faults ask 7777 x 5 &",
-        &["slow-answers"],
+        &["slow-responses"],
         &[],
     ),
-    slower(
-        "a server's memory is read from disk again and again",
+    degradation(
+        "a server's mapped file thrashes",
         1,
         "dd if=/dev/zero of=/big bs=1M count=600; $F/faults mapped 7777 /big &",
         &["major-faults"],
-        WANT,
+        MEMORY_SYMPTOMS,
     ),
-    slower(
+    degradation(
         "files and programs compete for memory",
         5,
         "$F/faults refill 380 & while :; do dd if=/dev/zero of=/big bs=1M count=200 2>/dev/null; done &",
         &["reclaim", "memory-pressure", "disk-pressure", "major-faults"],
-        WANT,
+        MEMORY_SYMPTOMS,
     ),
 ];
 
-/// What ordinary guests do: nothing of it is a fault. A line each, typed one behind the other.
-pub static ORDINARY: [&str; 7] = [
+/// Normal workloads that must not trigger findings, one shell line each.
+pub static NORMAL_WORKLOADS: [&str; 7] = [
     "gcc -O2 -pthread -o /tmp/built /opt/faults/faults.c",
     "redis-benchmark -q -n 3000 -t set,get,lpush,sadd",
     "echo 'select business()' | /usr/lib/postgresql/*/bin/pgbench -h localhost -U postgres -n -c 4 -t 50 -f - postgres",
@@ -295,13 +264,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_group_has_as_many_as_it_should_and_no_two_are_one() {
+    fn groups_are_complete_and_scripts_unique() {
         let count = |group| FAULTS.iter().filter(|fault| fault.group == group).count();
         assert_eq!(["crash", "hang", "intrusion", "degradation"].map(count), [12, 12, 12, 8]);
         let mut scripts: Vec<_> = FAULTS.iter().map(|fault| fault.script).collect();
         scripts.sort_unstable();
         scripts.dedup();
         assert_eq!(scripts.len(), FAULTS.len());
-        assert!(FAULTS.iter().all(|fault| !fault.script.contains('\n') && !fault.named.is_empty()));
+        assert!(FAULTS.iter().all(|fault| !fault.script.contains('\n') && !fault.expected.is_empty()));
     }
 }

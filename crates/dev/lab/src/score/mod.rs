@@ -1,12 +1,12 @@
-//! `pollux-lab score`: which faults of a real guest are named from outside, how soon, and what is named that is not so.
+//! `pollux-lab score`: measures which faults in a real guest the observer detects, how quickly, and how many
+//! false alarms it raises.
 //!
 //! ```text
-//!  Debian, booted once ─► a copy for each round ─► a fault is typed ─► an observer looks once a second ─► table
+//!  Debian, booted once ─► a copy per round ─► inject a fault ─► scan once per second ─► table
 //! ```
 //!
-//! A copy's time is that of its own steps, so that a round comes to the same on any host and at any load.
-//!
-//! Not here: how a fault is seen (`pollux-observer`), how a copy runs (`pollux-replay`).
+//! A copy's clock derives from its step count, so results do not depend on the host or its load.
+//! `pollux-observer` implements the detectors, and `pollux-replay` runs the copies.
 
 mod faults;
 mod guest;
@@ -15,9 +15,9 @@ mod round;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use faults::{FAULTS, Fault};
-use guest::Base;
+use guest::BaseSnapshot;
 use pollux_demo::guest_files::DebianSource;
-use round::{Calm, Outcome};
+use round::{Baseline, Outcome};
 use std::fmt::Write;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -25,82 +25,82 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Args, Clone, Debug)]
 pub struct ScoreArgs {
-    /// How often each fault is injected, each time at another instant, and every fourth time under load
+    /// Injections per fault, each at a different time and every fourth under load
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub repeats: u32,
-    /// Only faults that say one of these words in their group or name
+    /// Select faults whose group or name contains one of these words
     #[arg(long, value_name = "WORD,...", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Hours of ordinary work, of the guest's own time, in which nothing may be found
+    /// Hours of guest time with normal workloads, in which any finding is a false alarm
     #[arg(long, value_name = "HOURS", default_value_t = 0.0)]
     pub ordinary: f64,
-    /// Rounds at a time [default: as many as there are processors]
+    /// Rounds to run in parallel [default: the number of processors]
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
-    /// Seconds of the guest's time within which a fault is to be named
+    /// Seconds of guest time within which a fault must be detected
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    pub patience: u64,
-    /// Write the table to this file, too
+    pub timeout: u64,
+    /// Also write the table to this file
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
     #[command(flatten)]
     pub debian: DebianSource,
 }
 
-/// One round: a fault and its number, or a part of the ordinary work.
+/// A unit of work: a fault index and round number, or a segment of normal workload and its duration.
 enum Task {
     Fault(usize, u32),
     Ordinary(u64, u64),
 }
 
-/// Ordinary work is done in pieces of so many seconds.
-const PIECE_S: u64 = 1800;
+/// Length of one segment of normal workload.
+const SEGMENT_S: u64 = 1800;
 
 pub fn run(args: &ScoreArgs) -> Result<bool> {
-    let is_meant = |fault: &Fault| {
+    let is_selected = |fault: &Fault| {
         args.only.is_empty()
             || args
                 .only
                 .iter()
-                .any(|word| fault.group.contains(word.as_str()) || fault.what.contains(word.as_str()))
+                .any(|term| fault.group.contains(term.as_str()) || fault.description.contains(term.as_str()))
     };
-    let chosen: Vec<usize> = (0..FAULTS.len()).filter(|index| is_meant(&FAULTS[*index])).collect();
+    let selected: Vec<usize> = (0..FAULTS.len()).filter(|index| is_selected(&FAULTS[*index])).collect();
     let seconds = (args.ordinary * 3600.0) as u64;
-    ensure!(!chosen.is_empty() || seconds > 0, "--only {}: there is no such fault", args.only.join(","));
+    ensure!(!selected.is_empty() || seconds > 0, "no fault matches --only {}", args.only.join(","));
     let base = guest::prepare(&args.debian)?;
-    let mut tasks: Vec<Task> = (0..args.repeats)
-        .flat_map(|round| chosen.iter().map(move |index| Task::Fault(*index, round)))
-        .collect();
-    let pieces = (0..seconds.div_ceil(PIECE_S)).map(|piece| (piece, PIECE_S.min(seconds - piece * PIECE_S)));
-    tasks.extend(pieces.map(|(piece, seconds)| Task::Ordinary(piece, seconds)));
+    let mut tasks: Vec<Task> =
+        (0..args.repeats).flat_map(|round| selected.iter().map(move |index| Task::Fault(*index, round))).collect();
+    let segments =
+        (0..seconds.div_ceil(SEGMENT_S)).map(|segment| (segment, SEGMENT_S.min(seconds - segment * SEGMENT_S)));
+    tasks.extend(segments.map(|(segment, seconds)| Task::Ordinary(segment, seconds)));
     let outcomes = in_parallel(args, &base, &tasks)?;
-    let (text, is_good) = table(&chosen, &tasks, &outcomes, seconds)?;
+    let (text, passed) = table(&selected, &tasks, &outcomes, seconds)?;
     println!("{text}");
     if let Some(out) = &args.out {
         std::fs::write(out, text).with_context(|| format!("cannot write {}", out.display()))?;
     }
-    Ok(is_good)
+    Ok(passed)
 }
 
-fn in_parallel(args: &ScoreArgs, base: &Base, tasks: &[Task]) -> Result<Vec<Outcome>> {
+fn in_parallel(args: &ScoreArgs, base: &BaseSnapshot, tasks: &[Task]) -> Result<Vec<Outcome>> {
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || -> Result<()> {
-        let mut last: Option<Calm> = None;
+        let mut last: Option<Baseline> = None;
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(task) = tasks.get(index) else { return Ok(()) };
             let outcome = match task {
                 Task::Fault(fault, round) => {
-                    let calm = last
+                    let baseline = last
                         .take()
-                        .filter(|calm| calm.round == *round)
-                        .map_or_else(|| Calm::new(base, *round), Ok)?;
-                    round::run(last.insert(calm), &FAULTS[*fault], args.patience)?
+                        .filter(|baseline| baseline.round == *round)
+                        .map_or_else(|| Baseline::new(base, *round), Ok)?;
+                    round::run(last.insert(baseline), &FAULTS[*fault], args.timeout)?
                 }
-                Task::Ordinary(piece, seconds) => round::ordinary(base, *piece, *seconds)?,
+                Task::Ordinary(segment, seconds) => round::run_normal_workloads(base, *segment, *seconds)?,
             };
-            tell(task, &outcome);
+            log_outcome(task, &outcome);
             outcomes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((index, outcome));
         }
     };
@@ -108,21 +108,21 @@ fn in_parallel(args: &ScoreArgs, base: &Base, tasks: &[Task]) -> Result<Vec<Outc
         let threads: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(work)).collect();
         threads
             .into_iter()
-            .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a round has panicked"))?)
+            .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a worker thread panicked"))?)
     })?;
     let mut outcomes = outcomes.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     outcomes.sort_by_key(|(index, _)| *index);
     Ok(outcomes.into_iter().map(|(_, outcome)| outcome).collect())
 }
 
-fn tell(task: &Task, outcome: &Outcome) {
-    let what = match task {
-        Task::Fault(fault, round) => format!("{}, round {round}", FAULTS[*fault].what),
-        Task::Ordinary(piece, seconds) => format!("ordinary work, piece {piece}, {seconds} s"),
+fn log_outcome(task: &Task, outcome: &Outcome) {
+    let label = match task {
+        Task::Fault(fault, round) => format!("{}, round {round}", FAULTS[*fault].description),
+        Task::Ordinary(segment, seconds) => format!("normal workload, segment {segment}, {seconds} s"),
     };
-    let named = outcome.named_s.map_or_else(String::new, |seconds| format!(": named after {seconds:.0} s"));
-    eprintln!("score: {what}{named}");
-    outcome.wrong.iter().for_each(|wrong| eprintln!("score:   {wrong}"));
+    let detected = outcome.detected_s.map_or_else(String::new, |seconds| format!(": detected after {seconds:.0} s"));
+    eprintln!("score: {label}{detected}");
+    outcome.false_findings.iter().for_each(|false_findings| eprintln!("score:   {false_findings}"));
 }
 
 fn median(mut all: Vec<f64>) -> f64 {
@@ -130,47 +130,41 @@ fn median(mut all: Vec<f64>) -> f64 {
     all.get(all.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// The table, and whether it is as it should be: 95 of 100 named, and no false alarm.
-fn table(chosen: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64) -> Result<(String, bool)> {
-    let mut text = String::from(
-        "| group | fault | named | after, s | named besides, wrongly |\n|---|---|---:|---:|---:|\n",
-    );
-    let (mut named_all, mut all, mut wrong_all) = (0, 0, 0);
-    let is_alarm = |wrong: &&String| !wrong.starts_with("it was not named");
-    for index in chosen {
-        let own = tasks
-            .iter()
-            .zip(outcomes)
-            .filter(|(task, _)| matches!(task, Task::Fault(fault, _) if fault == index));
-        let own: Vec<&Outcome> = own.map(|(_, outcome)| outcome).collect();
-        let named: Vec<f64> = own.iter().filter_map(|outcome| outcome.named_s).collect();
-        let wrong = own.iter().flat_map(|outcome| &outcome.wrong).filter(is_alarm).count();
-        (named_all, all, wrong_all) = (named_all + named.len(), all + own.len(), wrong_all + wrong);
-        let Fault { group, what, .. } = &FAULTS[*index];
+/// Returns the result table, and whether at least 95% of faults were detected without any false alarm.
+fn table(selected: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64) -> Result<(String, bool)> {
+    let mut text = String::from("| group | fault | detected | after, s | false findings |\n|---|---|---:|---:|---:|\n");
+    let (mut total_detected, mut all, mut total_false) = (0, 0, 0);
+    let is_alarm = |false_findings: &&String| !false_findings.starts_with("not detected");
+    for index in selected {
+        let fault_outcomes =
+            tasks.iter().zip(outcomes).filter(|(task, _)| matches!(task, Task::Fault(fault, _) if fault == index));
+        let fault_outcomes: Vec<&Outcome> = fault_outcomes.map(|(_, outcome)| outcome).collect();
+        let detected: Vec<f64> = fault_outcomes.iter().filter_map(|outcome| outcome.detected_s).collect();
+        let false_findings = fault_outcomes.iter().flat_map(|outcome| &outcome.false_findings).filter(is_alarm).count();
+        (total_detected, all, total_false) =
+            (total_detected + detected.len(), all + fault_outcomes.len(), total_false + false_findings);
+        let Fault { group, description: label, .. } = &FAULTS[*index];
         writeln!(
             text,
-            "| {group} | {what} | {} of {} | {:.0} | {wrong} |",
-            named.len(),
-            own.len(),
-            median(named)
+            "| {group} | {label} | {} of {} | {:.0} | {false_findings} |",
+            detected.len(),
+            fault_outcomes.len(),
+            median(detected)
         )?;
     }
-    let looks: u32 = outcomes.iter().map(|outcome| outcome.looks).sum();
-    let looked: f64 = outcomes.iter().map(|outcome| outcome.looked.as_secs_f64()).sum();
+    let scans: u32 = outcomes.iter().map(|outcome| outcome.scans).sum();
+    let scan_seconds: f64 = outcomes.iter().map(|outcome| outcome.scan_time.as_secs_f64()).sum();
     let ordinary = tasks.iter().zip(outcomes).filter(|(task, _)| matches!(task, Task::Ordinary(..)));
-    let alarms: usize = ordinary.map(|(_, outcome)| outcome.wrong.len()).sum();
-    writeln!(
-        text,
-        "\n{named_all} of {all} faults were named, and {wrong_all} times something that was not so."
-    )?;
+    let alarms: usize = ordinary.map(|(_, outcome)| outcome.false_findings.len()).sum();
+    writeln!(text, "\n{total_detected} of {all} faults were detected, with {total_false} false findings.")?;
     if seconds > 0 {
         let busy = outcomes.iter().map(|outcome| outcome.busy_s).sum::<u64>() as f64 / 3600.0;
         writeln!(
             text,
-            "{:.1} hours of ordinary life, {busy:.1} of them at work: {alarms} false alarms.",
+            "{:.1} hours of normal operation, {busy:.1} of them busy: {alarms} false alarms.",
             seconds as f64 / 3600.0
         )?;
     }
-    writeln!(text, "A look took {:.0} ms on average.", looked * 1000.0 / f64::from(looks.max(1)))?;
-    Ok((text, named_all * 100 >= all * 95 && wrong_all == 0 && alarms == 0))
+    writeln!(text, "A scan took {:.0} ms on average.", scan_seconds * 1000.0 / f64::from(scans.max(1)))?;
+    Ok((text, total_detected * 100 >= all * 95 && total_false == 0 && alarms == 0))
 }

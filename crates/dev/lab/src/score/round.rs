@@ -1,191 +1,192 @@
-//! One fault in one copy of the guest, with an observer that looks once a second; and copies to which nothing happens but work.
+//! Runs one fault, or the normal workloads, in a copy of the guest while an observer scans it once per
+//! second.
 
-use super::faults::{Besides, Fault, ORDINARY};
-use super::guest::{Base, Root, SECOND_NS, STEPS_PER_S, engine};
+use super::faults::{ExtraEffect, Fault, NORMAL_WORKLOADS};
+use super::guest::{BaseSnapshot, RootDisk, SECOND_NS, STEPS_PER_S, engine};
 use anyhow::{Result, ensure};
 use pollux_machine::Freeze;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_observer::{Facts, Frozen};
-use pollux_replay::trial::{Ended, STEP_NS, Saved, Trial};
-use pollux_sim::Random;
+use pollux_observer::{FrozenView, KernelInfo};
+use pollux_replay::isolated::{IsolatedVm, RunResult, STEP_NS, SavedVm};
+use pollux_sim::Rng;
 use std::time::{Duration, Instant};
 
-/// Looks before the fault: what a guest that is well looks like.
-const CALM_S: u64 = 12;
-/// Lines of a guest that are shown.
-const WORDS: usize = 14;
-/// Looks behind what has named the fault, for what is named besides.
+/// Seconds of scans before the fault, which establish the healthy baseline.
+const BASELINE_S: u64 = 12;
+/// Console lines shown for an undetected fault.
+const CONSOLE_TAIL_LINES: usize = 14;
+/// Seconds of scans after detection, to catch false findings.
 const AFTER_S: u64 = 2;
-/// The longest that an ordinary work may take.
-const WORK_S_MAX: u32 = 1800;
-/// A load that is there in every fourth round.
-const WORK: &str = "redis-benchmark -l -q -c 4 -t set,get > /dev/null 2>&1 &\n";
+/// Timeout for one normal workload.
+const WORK_TIMEOUT_S: u32 = 1800;
+/// Background load for every fourth round.
+const BACKGROUND_LOAD: &str = "redis-benchmark -l -q -c 4 -t set,get > /dev/null 2>&1 &\n";
 
-/// What came of one round.
+/// Result of one round.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Seconds of the guest's time until the fault was named.
-    pub named_s: Option<f64>,
-    /// What was named that is not so.
-    pub wrong: Vec<String>,
-    /// What looks cost.
-    pub looks: u32,
-    pub looked: Duration,
-    /// Seconds of ordinary work in which the guest was not idle.
+    /// Seconds of guest time until the fault was detected.
+    pub detected_s: Option<f64>,
+    /// False findings, and a diagnostic if the fault was missed.
+    pub false_findings: Vec<String>,
+    /// Number of scans and their total duration.
+    pub scans: u32,
+    pub scan_time: Duration,
+    /// Seconds of normal workload in which the guest was not idle.
     pub busy_s: u64,
 }
 
-/// A copy and who looks at it.
-struct Watched {
-    trial: Trial<Root>,
+/// A copy of the guest and its observer.
+struct ObservedGuest {
+    trial: IsolatedVm<RootDisk>,
     watch: Watch,
     outcome: Outcome,
 }
 
-impl Watched {
-    fn new(base: &Base) -> Result<Self> {
-        let mut trial = base.saved.go_on(engine()?)?;
+impl ObservedGuest {
+    fn new(base: &BaseSnapshot) -> Result<Self> {
+        let mut trial = base.saved.resume(engine()?)?;
         let machine = trial.machine();
         machine.freeze();
-        let facts = base.known.as_ref().and_then(|known| Facts::remember(known, &Frozen::new(&*machine)));
+        let facts = base.known.as_ref().and_then(|known| KernelInfo::from_cache(known, &FrozenView::new(&*machine)));
         machine.thaw();
         Ok(Self { trial, watch: Watch::new(Thresholds::default(), facts), outcome: Outcome::default() })
     }
 
-    /// A second passes, and then it is looked at.
-    fn second(&mut self) -> (Ended, Vec<Finding>) {
-        let ended = self.trial.pass(SECOND_NS, STEPS_PER_S);
-        let begun = Instant::now();
+    /// Runs the guest for one second and then scans it.
+    fn run_second(&mut self) -> (RunResult, Vec<Finding>) {
+        let ended = self.trial.run_for(SECOND_NS, STEPS_PER_S);
+        let started = Instant::now();
         let machine = self.trial.machine();
         machine.freeze();
-        // A guest that has no kernel now has none to be looked at.
-        let changes = self.watch.look(&Frozen::new(&*machine)).unwrap_or_default();
+        // A scan fails while no kernel is running.
+        let changes = self.watch.check(&FrozenView::new(&*machine)).unwrap_or_default();
         machine.thaw();
-        self.outcome.looks += 1;
-        self.outcome.looked += begun.elapsed();
+        self.outcome.scans += 1;
+        self.outcome.scan_time += started.elapsed();
         let found = changes.into_iter().filter_map(|change| match change {
             Change::Found(finding) => Some(finding),
-            Change::Over(_) => None,
+            Change::Resolved(_) => None,
         });
         (ended, found.collect())
     }
 
-    fn wrong(&mut self, when: &str, findings: &[Finding], right: &[&[&str]]) {
-        let is_right = |finding: &&Finding| right.iter().any(|kinds| kinds.contains(&finding.kind));
-        let wrong = findings.iter().filter(|finding| !is_right(finding));
-        let words = |f: &Finding| format!("{when}: {}: {} ({})", f.kind, f.what, f.evidence.join("; "));
-        self.outcome.wrong.extend(wrong.map(words));
+    fn record_false_findings(&mut self, when: &str, findings: &[Finding], allowed: &[&[&str]]) {
+        let is_allowed = |finding: &&Finding| allowed.iter().any(|kinds| kinds.contains(&finding.kind));
+        let unexpected = findings.iter().filter(|finding| !is_allowed(finding));
+        let format_finding = |f: &Finding| format!("{when}: {}: {} ({})", f.kind, f.message, f.evidence.join("; "));
+        self.outcome.false_findings.extend(unexpected.map(format_finding));
     }
 }
 
-/// A guest that is well, and an observer that has seen it so: all faults of a round go on from there.
-pub struct Calm {
+/// A healthy guest and its observer's state. All faults of a round start from it.
+pub struct Baseline {
     pub round: u32,
-    saved: Saved<Root>,
+    saved: SavedVm<RootDisk>,
     watch: Watch,
-    /// The first fault that follows answers for it.
+    /// Findings during the baseline, charged to the first fault.
     outcome: Outcome,
 }
 
-impl Calm {
-    pub fn new(base: &Base, round: u32) -> Result<Self> {
-        let mut watched = Watched::new(base)?;
+impl Baseline {
+    pub fn new(base: &BaseSnapshot, round: u32) -> Result<Self> {
+        let mut guest = ObservedGuest::new(base)?;
         if round % 4 == 1 {
-            watched.trial.say(WORK.as_bytes());
+            guest.trial.write_console(BACKGROUND_LOAD.as_bytes());
         }
-        watched.trial.pass(Random::new(round.into(), "calm").between(1, 3000) * 1_000_000, STEPS_PER_S);
-        for _ in 0..CALM_S {
-            let (_, found) = watched.second();
-            watched.wrong("before", &found, &[]);
+        guest.trial.run_for(Rng::new(round.into(), "calm").between(1, 3000) * 1_000_000, STEPS_PER_S);
+        for _ in 0..BASELINE_S {
+            let (_, found) = guest.run_second();
+            guest.record_false_findings("before", &found, &[]);
         }
-        Ok(Self { round, saved: watched.trial.save(), watch: watched.watch, outcome: watched.outcome })
+        Ok(Self { round, saved: guest.trial.save(), watch: guest.watch, outcome: guest.outcome })
     }
 }
 
-/// Injects it, and waits until it is named.
-pub fn run(calm: &mut Calm, fault: &Fault, patience_s: u64) -> Result<Outcome> {
-    let (trial, outcome) = (calm.saved.go_on(engine()?)?, std::mem::take(&mut calm.outcome));
-    let mut watched = Watched { trial, watch: calm.watch.clone(), outcome };
-    if let Besides::SlowDisks(ms) = fault.besides {
-        watched.trial.slow_disks(ms * 1_000_000);
+/// Injects a fault and waits until it is detected.
+pub fn run(baseline: &mut Baseline, fault: &Fault, timeout_s: u64) -> Result<Outcome> {
+    let (trial, outcome) = (baseline.saved.resume(engine()?)?, std::mem::take(&mut baseline.outcome));
+    let mut guest = ObservedGuest { trial, watch: baseline.watch.clone(), outcome };
+    if let ExtraEffect::SlowDisks(ms) = fault.extra {
+        guest.trial.set_disk_latency(ms * 1_000_000);
     }
-    let begun = watched.trial.time();
-    watched.trial.say(format!("{}\n", fault.script).as_bytes());
-    let mut left = patience_s;
+    let started = guest.trial.time();
+    guest.trial.write_console(format!("{}\n", fault.script).as_bytes());
+    let mut left = timeout_s;
     while left > 0 {
         left -= 1;
-        let (ended, found) = watched.second();
-        watched.wrong("after", &found, &[fault.named, fault.follows]);
-        let is_named = found.iter().any(|finding| fault.named.contains(&finding.kind));
-        if is_named && watched.outcome.named_s.is_none() {
-            let seconds = (watched.trial.time().0 - begun.0) as f64 / SECOND_NS as f64;
-            watched.outcome.named_s = Some(seconds);
+        let (ended, found) = guest.run_second();
+        guest.record_false_findings("after", &found, &[fault.expected, fault.tolerated]);
+        let is_detected = found.iter().any(|finding| fault.expected.contains(&finding.kind));
+        if is_detected && guest.outcome.detected_s.is_none() {
+            let seconds = (guest.trial.time().0 - started.0) as f64 / SECOND_NS as f64;
+            guest.outcome.detected_s = Some(seconds);
             left = left.min(AFTER_S);
         }
-        // Behind a panic there is nothing but waiting.
-        if ended == Ended::Halted || found.iter().any(|finding| finding.kind == "panic") {
+        // Nothing changes after a panic.
+        if ended == RunResult::Halted || found.iter().any(|finding| finding.kind == "panic") {
             break;
         }
     }
-    if watched.outcome.named_s.is_none() {
-        // What it is like there, for who wants to know why.
-        watched.trial.say(b"cat /proc/pressure/*; free -m; uptime\n");
-        watched.trial.pass(3 * SECOND_NS, STEPS_PER_S);
-        let said = String::from_utf8_lossy(&watched.trial.take_said()).into_owned();
-        let last = said.lines().rev().take(WORDS).collect::<Vec<_>>().join(" | ");
-        watched.outcome.wrong.push(format!("it was not named; the guest said: {last}"));
+    if guest.outcome.detected_s.is_none() {
+        // Collect diagnostics for the missed fault.
+        guest.trial.write_console(b"cat /proc/pressure/*; free -m; uptime\n");
+        guest.trial.run_for(3 * SECOND_NS, STEPS_PER_S);
+        let console = String::from_utf8_lossy(&guest.trial.take_console_output()).into_owned();
+        let last = console.lines().rev().take(CONSOLE_TAIL_LINES).collect::<Vec<_>>().join(" | ");
+        guest.outcome.false_findings.push(format!("not detected; console output: {last}"));
     }
-    Ok(watched.outcome)
+    Ok(guest.outcome)
 }
 
-impl Watched {
-    /// A second in which nothing is wrong.
-    fn well(&mut self, doing: &str) -> Result<()> {
-        let (ended, found) = self.second();
-        self.wrong(doing, &found, &[]);
-        ensure!(ended != Ended::Halted, "the guest has ended: {doing}");
+impl ObservedGuest {
+    /// Runs one second in which any finding is a false alarm.
+    fn run_healthy_second(&mut self, activity: &str) -> Result<()> {
+        let (ended, found) = self.run_second();
+        self.record_false_findings(activity, &found, &[]);
+        ensure!(ended != RunResult::Halted, "the guest halted: {activity}");
         Ok(())
     }
 
-    /// Types a line, and watches until the guest says `end`.
-    fn until(&mut self, line: &str, end: &str) -> Result<String> {
-        self.trial.take_said();
-        self.trial.say(format!("{line}\n").as_bytes());
-        let (mut said, begun) = (String::new(), self.outcome.looks);
-        while !said.contains(end) {
-            ensure!(self.outcome.looks - begun < WORK_S_MAX, "`{line}` does not end: {said}");
-            self.well(line)?;
-            said += &String::from_utf8_lossy(&self.trial.take_said());
+    /// Enters a command line and scans until the console prints `end`.
+    fn run_until(&mut self, line: &str, end: &str) -> Result<String> {
+        self.trial.take_console_output();
+        self.trial.write_console(format!("{line}\n").as_bytes());
+        let (mut console, started) = (String::new(), self.outcome.scans);
+        while !console.contains(end) {
+            ensure!(self.outcome.scans - started < WORK_TIMEOUT_S, "`{line}` timed out: {console}");
+            self.run_healthy_second(line)?;
+            console += &String::from_utf8_lossy(&self.trial.take_console_output());
         }
-        Ok(said)
+        Ok(console)
     }
 
-    /// Work that fails would raise no alarm either.
-    fn work(&mut self, work: &str) -> Result<()> {
-        // The answer is made where it is given, so that the question is not taken for it.
-        let said = self.until(
+    /// Runs a workload and checks that it succeeds, because a failed one would also raise no alarm.
+    fn run_workload(&mut self, work: &str) -> Result<()> {
+        // The markers are split by quotes, so an echoed command does not match them.
+        let console = self.run_until(
             &format!("({work}) > /run/log 2>&1 || {{ tail /run/log; echo FAI''LED; }}; echo DO''NE"),
             "DONE",
         )?;
-        ensure!(!said.contains("FAILED"), "`{work}` has failed in the guest: {said}");
+        ensure!(!console.contains("FAILED"), "`{work}` failed in the guest: {console}");
         Ok(())
     }
 }
 
-/// The guest does each ordinary work once, with pauses, and reboots; that takes so long, or longer. Whatever is found then is
-/// a false alarm.
-pub fn ordinary(base: &Base, seed: u64, seconds: u64) -> Result<Outcome> {
-    let (mut watched, mut random) = (Watched::new(base)?, Random::new(seed, "ordinary"));
-    let mut works = ORDINARY;
-    works.sort_by_cached_key(|_| random.between(0, 1 << 32));
-    for work in ["/papers/database"].into_iter().chain(works) {
-        (0..random.between(0, 1 + seconds / 20)).try_for_each(|_| watched.well("in a pause"))?;
-        watched.work(work)?;
+/// Runs each normal workload once, with pauses, and then reboots, for at least `seconds` in total. Every
+/// finding is a false alarm.
+pub fn run_normal_workloads(base: &BaseSnapshot, seed: u64, seconds: u64) -> Result<Outcome> {
+    let (mut guest, mut random) = (ObservedGuest::new(base)?, Rng::new(seed, "ordinary"));
+    let mut workloads = NORMAL_WORKLOADS;
+    workloads.sort_by_cached_key(|_| random.between(0, 1 << 32));
+    for work in ["/papers/database"].into_iter().chain(workloads) {
+        (0..random.between(0, 1 + seconds / 20)).try_for_each(|_| guest.run_healthy_second("in a pause"))?;
+        guest.run_workload(work)?;
     }
-    watched.until("reboot", "root@pollux")?;
-    while u64::from(watched.outcome.looks) < seconds {
-        watched.well("after the reboot")?;
+    guest.run_until("reboot", "root@pollux")?;
+    while u64::from(guest.outcome.scans) < seconds {
+        guest.run_healthy_second("after the reboot")?;
     }
-    Ok(Outcome { busy_s: watched.trial.steps() * STEP_NS / SECOND_NS, ..watched.outcome })
+    Ok(Outcome { busy_s: guest.trial.steps() * STEP_NS / SECOND_NS, ..guest.outcome })
 }

@@ -1,77 +1,72 @@
-//! The replicas are equal: the digests that both sides take are compared a second time, by somebody who is neither.
+//! Checks that replicas are equal by comparing their digests independently of the protocol.
 
-use super::Broken;
+use super::Failure;
 use crate::fault::HostId;
 use pollux_types::{Digest, Icount};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The digests that each host has taken, in order, and how many of them were compared.
+/// The digests of each host, in order, and the number of comparisons.
 #[derive(Debug, Default)]
-pub(crate) struct Digests {
+pub(crate) struct DigestChecker {
     taken: BTreeMap<HostId, Vec<(Icount, u64)>>,
-    skips: bool,
+    uses_checkpoints: bool,
     pub(crate) compared: usize,
 }
 
-impl Digests {
-    /// `skips`: backups live on checkpoints, and compare where one was made.
-    pub(crate) fn new(skips: bool) -> Self {
-        Self { skips, ..Self::default() }
+impl DigestChecker {
+    /// With `uses_checkpoints`, backups skip the digests between checkpoints.
+    pub(crate) fn new(uses_checkpoints: bool) -> Self {
+        Self { uses_checkpoints, ..Self::default() }
     }
 
-    /// A host has taken one. `primary`: whom it backs up; the log told it to take what the primary took.
+    /// Records a digest. If `host` is the backup of `primary`, compares it with the primary's digest.
     pub(crate) fn handle(
         &mut self,
         host: HostId,
         primary: Option<HostId>,
         icount: Icount,
         digest: &Digest,
-    ) -> Result<(), Broken> {
-        let own = (icount, print(digest));
-        let mut number = self.taken.get(&host).map_or(0, Vec::len);
-        if let Some(primary) = primary.filter(|_| self.skips) {
-            let passed = self.taken.get(&primary).and_then(|taken| taken.get(number..)).unwrap_or_default();
-            // At one instant several may be taken, with events between them.
-            let is_passed = |one: &&(Icount, u64)| one.0 < icount || one.0 == icount && **one != own;
-            let count = passed.iter().take_while(is_passed).count();
-            let passed =
-                passed.get(..count).filter(|_| passed.get(count) == Some(&own)).unwrap_or_default().to_vec();
-            number += passed.len();
-            self.taken.entry(host).or_default().extend(passed);
+    ) -> Result<(), Failure> {
+        let own = (icount, hash_digest(digest));
+        let mut index = self.taken.get(&host).map_or(0, Vec::len);
+        if let Some(primary) = primary.filter(|_| self.uses_checkpoints) {
+            let skipped = self.taken.get(&primary).and_then(|taken| taken.get(index..)).unwrap_or_default();
+            // One icount can have several digests, with events between them.
+            let is_skipped =
+                |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own;
+            let count = skipped.iter().take_while(is_skipped).count();
+            let skipped =
+                skipped.get(..count).filter(|_| skipped.get(count) == Some(&own)).unwrap_or_default().to_vec();
+            index += skipped.len();
+            self.taken.entry(host).or_default().extend(skipped);
         }
         self.taken.entry(host).or_default().push(own);
         let Some(primary) = primary else { return Ok(()) };
         self.compared += 1;
-        let theirs = self.taken.get(&primary).and_then(|taken| taken.get(number));
-        if theirs == Some(&own) {
+        let remote = self.taken.get(&primary).and_then(|taken| taken.get(index));
+        if remote == Some(&own) {
             return Ok(());
         }
-        let what =
-            format!("digest {number} differs: the backup is at icount {icount}, the primary {theirs:?}");
-        Err(Broken("replicas are equal", what))
+        let description = format!("digest {index} differs: the backup is at icount {icount}, the primary {remote:?}");
+        Err(Failure("replicas are equal", description))
     }
 
-    /// How many a host has taken.
+    /// Returns the number of digests that `host` has taken.
     pub(crate) fn count(&self, host: HostId) -> usize {
         self.taken.get(&host).map_or(0, Vec::len)
     }
 
-    /// A new process on this host has taken what that one's first `count` are: none, or those that its machine, which is a
-    /// copy, had taken.
-    pub(crate) fn handle_start(&mut self, host: HostId, of: HostId, count: usize) {
-        let taken = self.taken.get(&of).and_then(|taken| taken.get(..count));
+    /// Initializes a new process on `host` with the first `count` digests of `source`, whose machine it
+    /// copied.
+    pub(crate) fn handle_start(&mut self, host: HostId, source: HostId, count: usize) {
+        let taken = self.taken.get(&source).and_then(|taken| taken.get(..count));
         self.taken.insert(host, taken.unwrap_or_default().to_vec());
     }
 }
 
-fn print(digest: &Digest) -> u64 {
-    let words: Vec<u8> = digest
-        .harts
-        .iter()
-        .chain(&digest.devices)
-        .chain([&digest.ram])
-        .flat_map(|word| word.to_le_bytes())
-        .collect();
+fn hash_digest(digest: &Digest) -> u64 {
+    let words: Vec<u8> =
+        digest.harts.iter().chain(&digest.devices).chain([&digest.ram]).flat_map(|word| word.to_le_bytes()).collect();
     xxh3_64(&words)
 }

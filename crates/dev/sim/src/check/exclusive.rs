@@ -1,52 +1,53 @@
-//! At most one runs: in each generation one host at most releases outputs; nobody runs alone, or in a generation
-//! after the first, without having won it at the arbiter; and no two run alone at once.
+//! Checks mutual exclusion. In each generation at most one host releases outputs. A host runs unprotected, or
+//! in a generation after the first, only if it won that generation at the arbiter. At most one host runs
+//! unprotected at a time.
 //!
-//! What it cannot ask for: that nothing of an older generation leaves after something of a newer one has. An
-//! acknowledgement may be on its way while the other side takes over; what it sets free is part of the survivor's
-//! history (`outputs` checks that), and reaches clients as a late packet does.
+//! Outputs of an older generation may still leave after those of a newer one, because an acknowledgement can
+//! be in flight during a takeover. Such outputs belong to the survivor's history (see `outputs`) and look
+//! like delayed packets to clients.
 
-use super::Broken;
-use super::rules::{LET_GO, NOT_YET};
+use super::Failure;
+use super::rules::{NO_CLAIM_AFTER_RELEASE, NO_CLAIM_BEFORE_JOIN};
 use crate::fault::{HostId, NAMES};
-use crate::host::Past;
+use crate::host::ProcessHistory;
 use pollux_protocol::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
-const NAME: &str = "at most one runs";
+const NAME: &str = "at most one host runs the VM";
 
-/// Who has released in which generation, and who runs alone.
+/// Tracks the host that released outputs in each generation, and the unprotected primaries.
 #[derive(Debug, Default)]
-pub(crate) struct Exclusive {
+pub(crate) struct ExclusionChecker {
     released_by: BTreeMap<u64, HostId>,
-    alone: BTreeSet<HostId>,
+    solo_hosts: BTreeSet<HostId>,
     /// Outputs of an older generation that left after the first of a newer one.
     pub(crate) late: u64,
 }
 
-impl Exclusive {
-    /// A host has taken a turn: it is now this, in this generation, and has released so many outputs in the turn.
-    /// `holder` is whom the arbiter has given that generation to.
-    pub(crate) fn handle_turn(
+impl ExclusionChecker {
+    /// Checks a host after a loop iteration in which it released `released` outputs. `holder` is the host
+    /// that won `generation` at the arbiter.
+    pub(crate) fn handle_iteration(
         &mut self,
         host: HostId,
         role: Role,
         generation: u64,
         released: usize,
         holder: Option<HostId>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Failure> {
         let name = NAMES[host];
-        self.handle_gone(host);
+        self.handle_exit(host);
         if role == Role::Solo {
-            self.alone.insert(host);
+            self.solo_hosts.insert(host);
         }
         if role == Role::Solo && holder != Some(host) {
-            return Err(Broken(
+            return Err(Failure(
                 NAME,
-                format!("{name} runs alone in generation {generation}, which it has not won"),
+                format!("{name} runs unprotected in generation {generation}, which it has not won"),
             ));
         }
-        if self.alone.len() > 1 {
-            return Err(Broken(NAME, format!("{} hosts run alone", self.alone.len())));
+        if self.solo_hosts.len() > 1 {
+            return Err(Failure(NAME, format!("{} hosts run unprotected", self.solo_hosts.len())));
         }
         if released == 0 {
             return Ok(());
@@ -54,16 +55,10 @@ impl Exclusive {
         let first = *self.released_by.entry(generation).or_insert(host);
         if first != host {
             let first = NAMES[first];
-            return Err(Broken(
-                NAME,
-                format!("{first} and {name} have both released in generation {generation}"),
-            ));
+            return Err(Failure(NAME, format!("{first} and {name} have both released in generation {generation}")));
         }
         if holder != Some(host) {
-            return Err(Broken(
-                NAME,
-                format!("{name} released in generation {generation}, which it has not won"),
-            ));
+            return Err(Failure(NAME, format!("{name} released in generation {generation}, which it has not won")));
         }
         if self.released_by.keys().next_back().is_some_and(|newest| *newest > generation) {
             self.late += released as u64;
@@ -71,28 +66,29 @@ impl Exclusive {
         Ok(())
     }
 
-    /// A host claims. A backup does that in the place of a primary that it has heard, for another one may never have run;
-    /// not before it counts as one; and not once it has been let go.
-    pub(crate) fn handle_claim(host: HostId, is_backup: bool, past: &Past) -> Result<(), Broken> {
-        let (name, what) = match past {
+    /// Checks a claim. A backup may claim only if it has received a message from its primary (otherwise the
+    /// VM may never have run), has finished joining, and has not been released.
+    pub(crate) fn handle_claim(host: HostId, is_backup: bool, history: &ProcessHistory) -> Result<(), Failure> {
+        let (name, description) = match history {
             _ if !is_backup => return Ok(()),
-            Past { joins: true, counts_in: None, .. } => (NOT_YET, "and is no backup yet"),
-            Past { let_go: true, .. } => (LET_GO, "and has heard that it is not needed any more"),
-            Past { heard_in: None, .. } => {
-                ("nobody takes over what may never have run", "and has never heard its primary")
+            ProcessHistory { is_joining: true, joined_at: None, .. } => {
+                (NO_CLAIM_BEFORE_JOIN, "but has not finished joining")
+            }
+            ProcessHistory { released: true, .. } => (NO_CLAIM_AFTER_RELEASE, "but was released"),
+            ProcessHistory { first_message_at: None, .. } => {
+                ("no takeover of a VM that may never have run", "but never received a message from its primary")
             }
             _ => return Ok(()),
         };
-        Err(Broken(name, format!("{} claims, {what}", NAMES[host])))
+        Err(Failure(name, format!("{} claims, {description}", NAMES[host])))
     }
 
-    /// Generations are given out anew from here on.
-    pub(crate) fn forget_generations(&mut self) {
+    /// Clears the per-generation state, because generation numbering restarts.
+    pub(crate) fn reset_generations(&mut self) {
         self.released_by.clear();
     }
 
-    /// The host's process is no more.
-    pub(crate) fn handle_gone(&mut self, host: HostId) {
-        self.alone.remove(&host);
+    pub(crate) fn handle_exit(&mut self, host: HostId) {
+        self.solo_hosts.remove(&host);
     }
 }

@@ -1,26 +1,26 @@
-//! The checkers: what must be true of every run, whatever went wrong in it. One file a property.
+//! Checkers for the properties that every run must satisfy, one per file.
 //!
-//! They see what the world sees (outputs, answers, claims) and what the node says of itself, never the protocol's
-//! insides; so they hold for any implementation of it.
+//! Checkers see only external behavior (outputs, responses, claims) and the status that the replication loop
+//! reports. They do not depend on protocol internals.
 
-pub(crate) mod asks;
 pub(crate) mod digests;
-pub(crate) mod endings;
 pub(crate) mod exclusive;
-pub(crate) mod linear;
+pub(crate) mod lease;
+pub(crate) mod linearizability;
 pub(crate) mod outputs;
 pub(crate) mod rules;
+pub(crate) mod termination;
 
-/// What was found, in words, and when.
+/// A property violation and the time at which it was detected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The instant, in virtual nanoseconds.
+    /// Virtual time in nanoseconds.
     pub at_ns: u64,
-    /// Which property does not hold: a stable name.
+    /// Stable name of the violated property.
     pub property: &'static str,
-    /// How it was seen.
-    pub what: String,
+    /// Details of the violation.
+    pub description: String,
 }
 
-/// A property that does not hold, before anybody has written down when.
-pub(crate) struct Broken(pub(crate) &'static str, pub(crate) String);
+/// A property name and a description. Becomes a [`Violation`] once it has a timestamp.
+pub(crate) struct Failure(pub(crate) &'static str, pub(crate) String);

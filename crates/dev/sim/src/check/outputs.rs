@@ -1,12 +1,12 @@
-//! No output is contradicted, and none is missing: what was released before a takeover is the beginning of what the
-//! survivor's machine has said, and the survivor's own releases go on from there, with repetitions but no gaps.
+//! Checks output consistency across takeovers. The outputs released before a takeover must be a prefix of the
+//! outputs of the survivor's machine. The survivor must continue from there; it may repeat outputs but not
+//! skip any.
 //!
-//! That is asked of each run of the VM from its reset to its end, over all processes that took part in it, in the order
-//! in which they joined: a backup follows its primary.
+//! The check covers each run of the VM from reset to exit, over all participating processes in join order.
 
-use super::Broken;
+use super::Failure;
 use crate::fault::{HostId, NAMES};
-use crate::machines::Tally;
+use crate::machines::MachineTrace;
 use pollux_types::Icount;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +14,11 @@ use std::rc::Rc;
 
 const NAME: &str = "no output is contradicted";
 
-/// Fingerprints of outputs, run by run.
+/// Output fingerprints for each run of the VM.
 #[derive(Debug, Default)]
-pub(crate) struct Outputs {
+pub(crate) struct OutputChecker {
     runs: Vec<Vec<Member>>,
-    /// In which run each host's newest process takes part, and as which member.
+    /// Run index and member index of the newest process on each host.
     newest: BTreeMap<HostId, (usize, usize)>,
 }
 
@@ -26,114 +26,113 @@ pub(crate) struct Outputs {
 #[derive(Debug)]
 struct Member {
     host: HostId,
-    /// What the world has seen.
+    /// Fingerprints of the released outputs.
     released: Vec<u64>,
-    /// What its machine has said, with the instants.
-    tally: Rc<RefCell<Tally>>,
+    /// All outputs that its machine produced, with their icounts.
+    trace: Rc<RefCell<MachineTrace>>,
 }
 
-impl Outputs {
-    /// A process on this host starts the VM from its reset.
-    pub(crate) fn handle_run(&mut self, host: HostId, tally: Rc<RefCell<Tally>>) {
+impl OutputChecker {
+    /// Records that a process on `host` boots the VM from reset.
+    pub(crate) fn handle_run(&mut self, host: HostId, trace: Rc<RefCell<MachineTrace>>) {
         self.runs.push(Vec::new());
-        self.add(self.runs.len() - 1, host, tally);
+        self.add(self.runs.len() - 1, host, trace);
     }
 
-    /// One on this host joins the run in which the newest process on `of` takes part.
-    pub(crate) fn handle_join(&mut self, host: HostId, of: HostId, tally: Rc<RefCell<Tally>>) {
-        if let Some((run, _)) = self.newest.get(&of).copied() {
-            self.add(run, host, tally);
+    /// Records that a process on `host` joins the run of the newest process on `source`.
+    pub(crate) fn handle_join(&mut self, host: HostId, source: HostId, trace: Rc<RefCell<MachineTrace>>) {
+        if let Some((run, _)) = self.newest.get(&source).copied() {
+            self.add(run, host, trace);
         }
     }
 
-    fn add(&mut self, run: usize, host: HostId, tally: Rc<RefCell<Tally>>) {
+    fn add(&mut self, run: usize, host: HostId, trace: Rc<RefCell<MachineTrace>>) {
         self.newest.insert(host, (run, self.runs[run].len()));
-        self.runs[run].push(Member { host, released: Vec::new(), tally });
+        self.runs[run].push(Member { host, released: Vec::new(), trace });
     }
 
-    /// The newest process on this host has released an output; says which one of its own that is.
-    pub(crate) fn handle_release(&mut self, host: HostId, print: u64) -> usize {
+    /// Records an output released by the newest process on `host`. Returns its index among that process's
+    /// outputs.
+    pub(crate) fn handle_release(&mut self, host: HostId, hash: u64) -> usize {
         let Some((run, member)) = self.newest.get(&host).copied() else { return 0 };
         let released = &mut self.runs[run][member].released;
-        released.push(print);
+        released.push(hash);
         released.len() - 1
     }
 
-    /// How many were released.
+    /// Returns the total number of released outputs.
     pub(crate) fn count(&self) -> u64 {
         self.runs.iter().flatten().map(|member| member.released.len() as u64).sum()
     }
 
-    /// Judges everything.
-    pub(crate) fn judge(&self) -> Result<(), Broken> {
-        self.runs.iter().try_for_each(|run| judge_run(run))
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        self.runs.iter().try_for_each(|run| check_run(run))
     }
 }
 
-/// Judges one run of the VM.
-fn judge_run(run: &[Member]) -> Result<(), Broken> {
-    // What the world was told, in the order of the machine's outputs. A machine may say the same twice: then nobody can tell
-    // a repetition from what comes next, and it may have been either.
-    let mut told = BTreeSet::from([Vec::new()]);
-    for Member { host, released, tally } in run.iter().filter(|member| !member.released.is_empty()) {
-        let (mut next, mut broken) = (BTreeSet::new(), None);
-        for told in &told {
-            match go_on(told, released, &tally.borrow().made, *host) {
+fn check_run(run: &[Member]) -> Result<(), Failure> {
+    // The set of possible observed histories, in machine output order. There can be several, because two
+    // identical outputs are indistinguishable from a repeat.
+    let mut observed = BTreeSet::from([Vec::new()]);
+    for Member { host, released, trace } in run.iter().filter(|member| !member.released.is_empty()) {
+        let (mut next, mut failure) = (BTreeSet::new(), None);
+        for observed in &observed {
+            match extend_history(observed, released, &trace.borrow().outputs, *host) {
                 Ok(all) => next.extend(all),
-                Err(how) => broken = Some(how),
+                Err(error) => failure = Some(error),
             }
         }
-        if let Some(broken) = broken.filter(|_| next.is_empty()) {
-            return Err(broken);
+        if let Some(failure) = failure.filter(|_| next.is_empty()) {
+            return Err(failure);
         }
-        told = next;
+        observed = next;
     }
     Ok(())
 }
 
-/// What the world may have been told once a machine that has `made` these has released those.
-fn go_on(
-    told: &[u64],
+/// Returns the possible observed histories after a host releases `released`, out of the outputs that its
+/// machine `produced`.
+fn extend_history(
+    observed: &[u64],
     released: &[u64],
-    made: &[(Icount, u64)],
+    produced: &[(Icount, u64)],
     host: HostId,
-) -> Result<Vec<Vec<u64>>, Broken> {
-    // Whoever took over must have said everything that was released before it.
-    follows(told, made, 0, host)?;
-    if told.is_empty() {
-        follows(released, made, 0, host)?;
+) -> Result<Vec<Vec<u64>>, Failure> {
+    // The new primary's machine must have produced every output that was released earlier.
+    check_matches(observed, produced, 0, host)?;
+    if observed.is_empty() {
+        check_matches(released, produced, 0, host)?;
     }
-    let starts = (0..=told.len()).filter(|start| follows(released, made, *start, host).is_ok());
+    let starts = (0..=observed.len()).filter(|start| check_matches(released, produced, *start, host).is_ok());
     let all: Vec<_> =
-        starts.map(|start| [told, released.get(told.len() - start..).unwrap_or_default()].concat()).collect();
+        starts.map(|start| [observed, released.get(observed.len() - start..).unwrap_or_default()].concat()).collect();
     if all.is_empty() {
-        let (before, after, name) = (told.len(), released.len(), NAMES[host]);
-        let what = format!(
-            "after {before} outputs {name} released {after} that do not go on from there without a gap"
-        );
-        return Err(Broken(NAME, what));
+        let (before, after, name) = (observed.len(), released.len(), NAMES[host]);
+        let description = format!("after {before} outputs, {name} released {after} that do not continue the sequence");
+        return Err(Failure(NAME, description));
     }
     Ok(all)
 }
 
-/// Whether `released` is what a machine has `made`, from number `start` on.
-fn follows(released: &[u64], made: &[(Icount, u64)], start: usize, host: HostId) -> Result<(), Broken> {
+/// Checks that `released` matches `produced` from index `start`.
+fn check_matches(released: &[u64], produced: &[(Icount, u64)], start: usize, host: HostId) -> Result<(), Failure> {
     let name = NAMES[host];
-    let Some(made) = made.get(start..).filter(|made| made.len() >= released.len()) else {
-        let (released, made) = (released.len(), made.len());
-        let what = format!("{released} outputs were released, the machine of {name} has made only {made}");
-        return Err(Broken(NAME, what));
+    let Some(produced) = produced.get(start..).filter(|produced| produced.len() >= released.len()) else {
+        let (released, produced) = (released.len(), produced.len());
+        let description =
+            format!("{released} outputs were released, but the machine on {name} produced only {produced}");
+        return Err(Failure(NAME, description));
     };
-    let unequal = released.iter().zip(made).position(|(released, (_, made))| released != made);
-    match unequal {
+    let mismatch = released.iter().zip(produced).position(|(released, (_, produced))| released != produced);
+    match mismatch {
         None => Ok(()),
         Some(index) => {
-            let icount = made[index].0;
-            let what = format!(
-                "output {} was released, and the machine of {name} said something else (at icount {icount})",
+            let icount = produced[index].0;
+            let description = format!(
+                "released output {} differs from the output of the machine on {name} at icount {icount}",
                 start + index
             );
-            Err(Broken(NAME, what))
+            Err(Failure(NAME, description))
         }
     }
 }
@@ -142,59 +141,59 @@ fn follows(released: &[u64], made: &[(Icount, u64)], start: usize, host: HostId)
 mod tests {
     use super::*;
 
-    /// Of each process: what it released, and what its machine made.
-    fn judge(processes: &[(&[u64], &[u64])]) -> bool {
-        let mut outputs = Outputs::default();
-        for (host, (released, made)) in processes.iter().enumerate() {
-            let made = made.iter().map(|print| (Icount(0), *print)).collect();
-            let tally = Rc::new(RefCell::new(Tally { steps: 0, made }));
+    /// Checks a run, given the released and the produced outputs of each process.
+    fn check(processes: &[(&[u64], &[u64])]) -> bool {
+        let mut outputs = OutputChecker::default();
+        for (host, (released, produced)) in processes.iter().enumerate() {
+            let produced = produced.iter().map(|hash| (Icount(0), *hash)).collect();
+            let trace = Rc::new(RefCell::new(MachineTrace { steps: 0, outputs: produced }));
             match host.checked_sub(1) {
-                Some(before) => outputs.handle_join(host, before, tally),
-                None => outputs.handle_run(host, tally),
+                Some(before) => outputs.handle_join(host, before, trace),
+                None => outputs.handle_run(host, trace),
             }
-            released.iter().for_each(|print| {
-                outputs.handle_release(host, *print);
+            released.iter().for_each(|hash| {
+                outputs.handle_release(host, *hash);
             });
         }
-        outputs.judge().is_ok()
+        outputs.check().is_ok()
     }
 
     #[test]
-    fn repetitions_are_fine_and_gaps_and_contradictions_are_not() {
-        assert!(judge(&[(&[1, 2], &[1, 2, 3]), (&[], &[])]));
-        assert!(judge(&[(&[1, 2], &[1, 2, 9]), (&[2, 3], &[1, 2, 3])]), "only held outputs may differ");
-        assert!(judge(&[(&[1, 2], &[1, 2]), (&[3], &[1, 2, 3])]), "no repetition");
-        assert!(!judge(&[(&[1, 2], &[1, 2]), (&[4], &[1, 2, 3, 4])]), "a gap");
-        assert!(!judge(&[(&[1, 2], &[1, 2]), (&[3], &[1, 7, 3])]), "contradicted");
-        assert!(!judge(&[(&[1, 2], &[1, 2]), (&[9], &[1])]), "the survivor stands before what was released");
+    fn allows_repeats_but_not_gaps_or_conflicts() {
+        assert!(check(&[(&[1, 2], &[1, 2, 3]), (&[], &[])]));
+        assert!(check(&[(&[1, 2], &[1, 2, 9]), (&[2, 3], &[1, 2, 3])]), "only held outputs may differ");
+        assert!(check(&[(&[1, 2], &[1, 2]), (&[3], &[1, 2, 3])]), "no repetition");
+        assert!(!check(&[(&[1, 2], &[1, 2]), (&[4], &[1, 2, 3, 4])]), "a gap");
+        assert!(!check(&[(&[1, 2], &[1, 2]), (&[3], &[1, 7, 3])]), "contradicted");
+        assert!(!check(&[(&[1, 2], &[1, 2]), (&[9], &[1])]), "the survivor is behind the released outputs");
     }
 
     #[test]
-    fn what_a_machine_says_twice_may_be_a_repetition_or_not() {
-        let made = &[1, 7, 7, 9][..];
-        assert!(judge(&[(&[1, 7], made), (&[7], made), (&[9], made)]), "the second one");
-        assert!(judge(&[(&[1, 7], made), (&[7], made), (&[8], &[1, 7, 8])]), "the first one again");
-        assert!(!judge(&[(&[1, 7], made), (&[], made), (&[9], made)]), "a gap");
+    fn identical_outputs_may_or_may_not_be_repeats() {
+        let produced = &[1, 7, 7, 9][..];
+        assert!(check(&[(&[1, 7], produced), (&[7], produced), (&[9], produced)]), "the second one");
+        assert!(check(&[(&[1, 7], produced), (&[7], produced), (&[8], &[1, 7, 8])]), "the first one again");
+        assert!(!check(&[(&[1, 7], produced), (&[], produced), (&[9], produced)]), "a gap");
     }
 
     #[test]
-    fn a_third_survivor_goes_on_from_what_the_first_two_released() {
+    fn third_primary_continues_output_history() {
         let two = [(&[1, 2][..], &[1, 2][..]), (&[2, 3], &[1, 2, 3, 4])];
-        assert!(judge(&[two[0], two[1], (&[4], &[1, 2, 3, 4])]));
-        assert!(!judge(&[two[0], two[1], (&[5], &[1, 2, 3, 4, 5])]), "a gap behind the second");
-        assert!(!judge(&[two[0], two[1], (&[2], &[1, 2, 9])]), "the second is contradicted");
+        assert!(check(&[two[0], two[1], (&[4], &[1, 2, 3, 4])]));
+        assert!(!check(&[two[0], two[1], (&[5], &[1, 2, 3, 4, 5])]), "a gap behind the second");
+        assert!(!check(&[two[0], two[1], (&[2], &[1, 2, 9])]), "the second is contradicted");
     }
 
     #[test]
-    fn a_vm_that_starts_anew_begins_with_its_first_output() {
-        let mut outputs = Outputs::default();
-        for (host, made) in [(0, [1, 2]), (2, [7, 8])] {
-            let made = made.map(|print| (Icount(0), print)).to_vec();
-            outputs.handle_run(host, Rc::new(RefCell::new(Tally { steps: 0, made })));
+    fn restarted_vm_has_new_output_history() {
+        let mut outputs = OutputChecker::default();
+        for (host, produced) in [(0, [1, 2]), (2, [7, 8])] {
+            let produced = produced.map(|hash| (Icount(0), hash)).to_vec();
+            outputs.handle_run(host, Rc::new(RefCell::new(MachineTrace { steps: 0, outputs: produced })));
             assert_eq!(outputs.handle_release(host, if host == 0 { 1 } else { 7 }), 0);
         }
-        assert!(outputs.judge().is_ok());
+        assert!(outputs.check().is_ok());
         outputs.handle_release(2, 9);
-        assert!(outputs.judge().is_err());
+        assert!(outputs.check().is_err());
     }
 }

@@ -1,31 +1,19 @@
-//! The rules of how a VM starts, takes a backup while it runs, and ends: their names. Each is about one step, so whoever
-//! drives that step (`pairing`, `desk`, `world`) sees it broken and says so.
+//! Names of the properties for VM start, join and shutdown (see `docs/internals/protocol.md`). Each concerns
+//! a single step, so the module that performs the step (`pairing`, `host_io`, `world`) checks it.
 
-/// Rule 29 of `docs/protocol.md`.
-pub(crate) const WINS: &str = "a backup hears only of a generation that is won";
-/// Rule 30.
-pub(crate) const NAMELESS: &str = "a start that fails gives its generation back";
-/// Rule 31.
-pub(crate) const STRANGERS: &str = "a stranger learns nothing";
-/// Rule 32.
-pub(crate) const WAITS: &str = "who waits for a peer has a deadline";
-/// Rule 32.
-pub(crate) const READY: &str = "who is ready has everything plugged in";
-/// Rule 32.
-pub(crate) const UNEQUAL: &str = "a VM runs only beside the same machine";
-/// Rule 33.
-pub(crate) const ENDS: &str = "a VM that has ended may be started again";
-/// Rule 33.
-pub(crate) const ANOTHERS: &str = "an end takes the VM from nobody else";
-/// Rule 24.
-pub(crate) const NOT_YET: &str = "who joins claims nothing before it counts";
-/// Rule 25.
-pub(crate) const UNHELD: &str = "nothing waits for a joiner";
-/// Rule 27.
-pub(crate) const ONE_JOINS: &str = "one replica joins at a time";
-/// Rule 28.
-pub(crate) const LET_GO: &str = "who is let go claims nothing";
-/// Of a replicated disk that comes along with a VM that runs.
-pub(crate) const EQUAL: &str = "a copy of a disk is what the disk was at one instant";
-/// Of a deployment with spare hosts.
-pub(crate) const PROTECTED: &str = "the VM is protected again once nothing is wrong";
+pub(crate) const WIN_BEFORE_HANDSHAKE: &str = "a primary wins its generation before the handshake";
+pub(crate) const FAILED_START_RETIRES: &str = "a failed start retires its generation";
+pub(crate) const NO_LEAK_BEFORE_AUTH: &str = "an unauthenticated peer learns nothing";
+pub(crate) const WAIT_HAS_DEADLINE: &str = "every wait for a peer has a deadline";
+pub(crate) const READY_AFTER_ATTACH: &str = "a backup attaches all devices before it reports ready";
+pub(crate) const IDENTICAL_MACHINES: &str = "a VM runs only with an identical backup machine";
+pub(crate) const RESTART_AFTER_EXIT: &str = "a VM can be restarted after it exits";
+pub(crate) const RETIRE_OWN_GENERATION: &str = "a process retires only its own generation";
+pub(crate) const NO_CLAIM_BEFORE_JOIN: &str = "a joining backup does not claim";
+pub(crate) const JOIN_HOLDS_NO_OUTPUT: &str = "a joining backup delays no output";
+pub(crate) const SINGLE_JOIN: &str = "one replica joins at a time";
+pub(crate) const NO_CLAIM_AFTER_RELEASE: &str = "a released backup does not claim";
+/// Applies to a replicated disk that is copied while the VM runs.
+pub(crate) const CONSISTENT_DISK_COPY: &str = "a disk copy is a point-in-time image";
+/// Applies to deployments with spare hosts.
+pub(crate) const EVENTUALLY_PROTECTED: &str = "the VM is protected again after the faults stop";

@@ -1,32 +1,30 @@
-//! Frames as a client of either machine makes and reads them.
+//! Encodes client requests and parses responses for both machines.
 //!
-//! Invariant: what is read is right to the last checksum, or not read at all.
+//! A frame with a wrong length or checksum is ignored.
 
-use crate::service::{Answer, Op};
+use crate::service::{Op, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The guest's address, and the clients'.
+/// MAC addresses of the guest and the clients.
 pub(crate) const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 const CLIENT_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 2];
-/// An answer that a client has read.
+/// A parsed response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reply {
-    /// To whom.
+    /// Client ID.
     pub(crate) client: u64,
-    /// To which of its requests.
+    /// Sequence number of the request.
     pub(crate) seq: u64,
-    /// What.
-    pub(crate) answer: Answer,
+    pub(crate) answer: Response,
 }
 
-/// The model machine's frames: fixed fields behind the Ethernet header.
+/// Frames of the model machine: fixed fields after the Ethernet header.
 pub(crate) mod model {
-    use super::{Answer, CLIENT_MAC, GUEST_MAC, Op, Reply};
+    use super::{CLIENT_MAC, GUEST_MAC, Op, Reply, Response};
 
     const TYPE: [u8; 2] = [0x88, 0xb5];
     const HEADER_BYTES: usize = 14;
 
-    /// A request.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) struct Request {
         pub(crate) client: u64,
@@ -34,12 +32,12 @@ pub(crate) mod model {
         pub(crate) op: Op,
     }
 
-    fn numbers<const N: usize>(frame: &[u8]) -> Option<[u64; N]> {
+    fn parse_words<const N: usize>(frame: &[u8]) -> Option<[u64; N]> {
         let body = frame.get(HEADER_BYTES..)?;
         (body.len() == N * 8).then(|| {
             let mut words =
-                body.chunks_exact(8).map(|b| u64::from_le_bytes(*b.first_chunk().expect("eight")));
-            std::array::from_fn(|_| words.next().expect("counted"))
+                body.chunks_exact(8).map(|b| u64::from_le_bytes(*b.first_chunk().expect("chunk has eight bytes")));
+            std::array::from_fn(|_| words.next().expect("length was checked"))
         })
     }
 
@@ -50,9 +48,9 @@ pub(crate) mod model {
     }
 
     impl Request {
-        /// Bytes of a request's frame.
+        /// Size of a request frame.
         pub(crate) const FRAME_BYTES: usize = HEADER_BYTES + 5 * 8;
-        /// Bytes of an answer's.
+        /// Size of a response frame.
         pub(crate) const REPLY_BYTES: usize = HEADER_BYTES + 6 * 8;
 
         pub(crate) fn frame(&self) -> Vec<u8> {
@@ -67,7 +65,7 @@ pub(crate) mod model {
         }
 
         pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
-            let [client, seq, kind, key, value] = numbers(frame)?;
+            let [client, seq, kind, key, value] = parse_words(frame)?;
             let op = match kind {
                 0 => Op::Write { key, value },
                 1 => Op::Read { key },
@@ -80,31 +78,31 @@ pub(crate) mod model {
         }
     }
 
-    /// An answer; `hash` is of all that the machine knew when it gave it.
-    pub(crate) fn reply(client: u64, seq: u64, answer: Answer, hash: u64) -> Vec<u8> {
+    /// Encodes a response. `hash` is the machine's state hash at that time.
+    pub(crate) fn reply(client: u64, seq: u64, answer: Response, hash: u64) -> Vec<u8> {
         let (status, value) = match answer {
-            Answer::Done => (0, 0),
-            Answer::Value(value) => (1, value),
-            Answer::Bad => (2, 0),
+            Response::Done => (0, 0),
+            Response::Value(value) => (1, value),
+            Response::DiskError => (2, 0),
         };
         frame(CLIENT_MAC, GUEST_MAC, &[client, seq, status, value, hash, 0])
     }
 
     pub(crate) fn read(frame: &[u8]) -> Option<Reply> {
-        let [client, seq, status, value, _hash, 0] = numbers(frame)? else { return None };
+        let [client, seq, status, value, _hash, 0] = parse_words(frame)? else { return None };
         let answer = match status {
-            0 => Answer::Done,
-            1 => Answer::Value(value),
-            2 => Answer::Bad,
+            0 => Response::Done,
+            1 => Response::Value(value),
+            2 => Response::DiskError,
             _ => return None,
         };
         Some(Reply { client, seq, answer })
     }
 }
 
-/// The embedded guest's: text in UDP (see `guests/tiny/service.c`).
+/// Frames of the embedded guest: text over UDP (see `guests/tiny/service.c`).
 pub(crate) mod guest {
-    use super::{Answer, CLIENT_MAC, GUEST_MAC, Op, Reply, xxh3_64};
+    use super::{CLIENT_MAC, GUEST_MAC, Op, Reply, Response, xxh3_64};
 
     const GUEST_IP: [u8; 4] = [10, 0, 2, 15];
     const CLIENT_IP: [u8; 4] = [10, 0, 2, 2];
@@ -131,8 +129,7 @@ pub(crate) mod guest {
             Op::Other => format!("TIME {client} {seq}\n"),
         };
         let len = 8 + text.len() as u16;
-        let mut datagram =
-            [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
+        let mut datagram = [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
         datagram.extend_from_slice(text.as_bytes());
         let sum = checksum(&[&CLIENT_IP, &GUEST_IP, &[0, 17], &len.to_be_bytes(), &datagram]);
         datagram[6..8].copy_from_slice(&sum.to_be_bytes());
@@ -145,12 +142,13 @@ pub(crate) mod guest {
         [&GUEST_MAC[..], &CLIENT_MAC, &[8, 0], &header, &datagram].concat()
     }
 
-    /// `is_block`: whether the request asked for a block, whose value is in hexadecimal; counts are decimal.
+    /// Parses a response. `is_block` tells whether the request was a block read, whose value is hexadecimal;
+    /// counters are decimal.
     pub(crate) fn read(frame: &[u8], is_block: impl Fn(u64, u64) -> bool) -> Option<Reply> {
         let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
-        let ours = frame[..6] == CLIENT_MAC && frame[12..14] == [8, 0] && ip[9] == 17 && datagram.len() >= 8;
+        let is_for_client = frame[..6] == CLIENT_MAC && frame[12..14] == [8, 0] && ip[9] == 17 && datagram.len() >= 8;
         let len = datagram.get(4..6)?;
-        if !ours || checksum(&[ip]) != 0 || checksum(&[&ip[12..20], &[0, 17], len, datagram]) != 0 {
+        if !is_for_client || checksum(&[ip]) != 0 || checksum(&[&ip[12..20], &[0, 17], len, datagram]) != 0 {
             return None;
         }
         let text = std::str::from_utf8(&datagram[8..]).ok()?.trim_end();
@@ -158,12 +156,12 @@ pub(crate) mod guest {
         let client = words.next()?.parse().ok()?;
         let seq = words.next()?.parse().ok()?;
         let answer = match words.next()? {
-            "ok" => Answer::Done,
-            "bad" => Answer::Bad,
+            "ok" => Response::Done,
+            "bad" => Response::DiskError,
             word => {
                 let radix = if is_block(client, seq) { 16 } else { 10 };
-                // Random bytes are no number, and need not be one.
-                Answer::Value(u64::from_str_radix(word, radix).unwrap_or_else(|_| xxh3_64(word.as_bytes())))
+                // Random bytes may not parse as a number, so hash them.
+                Response::Value(u64::from_str_radix(word, radix).unwrap_or_else(|_| xxh3_64(word.as_bytes())))
             }
         };
         Some(Reply { client, seq, answer })

@@ -1,34 +1,34 @@
-//! The real computer with the embedded guest, booted once and restored from its snapshot for every run.
+//! The real VM with the embedded guest. It boots once, and each run restores the snapshot.
 //!
-//! The primary starts from it; its backup is sent a snapshot, as in production.
+//! The primary starts from this snapshot and sends a new one to its backup, as in production.
 
 use super::{BLOCK, DISK, NET, frames};
 use crate::machines::model::pattern;
-use pollux_machine::{Machine, Stop};
+use pollux_machine::{Machine, StopReason};
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
 use pollux_types::{ClockRate, ConsoleId, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output};
 use std::sync::Arc;
 
 const TINY: &[u8] = include_bytes!("../../../../../guests/tiny/tiny.elf");
-/// Blocks of the guest's disk: one for its boot count, those of the clients, and 17 for its self-test.
+/// Disk size in blocks: one for the boot count, the clients' blocks, and 17 for the self-test.
 pub(crate) const BLOCKS: u64 = 40;
-/// The guest is linked to 2 MiB, and needs room for the device tree as well.
+/// The guest is linked at 2 MiB and also needs space for the device tree.
 pub(crate) const RAM_BYTES: u64 = 8 << 20;
-/// The guest is ready long before that, or never.
-const BOOT_STEPS_MAX: u64 = 50_000_000;
+/// Far more steps than a successful boot takes.
+const MAX_BOOT_STEPS: u64 = 50_000_000;
 
-/// A guest that waits for its first request.
+/// Snapshot and disk of a guest that is ready for its first request.
 #[derive(Clone, Debug)]
-pub struct Prepared {
+pub struct BootedGuest {
     snapshot: Arc<[u8]>,
     pub(crate) disk: Arc<[u8]>,
 }
 
-impl Prepared {
-    /// Boots the guest in a world without faults.
+impl BootedGuest {
+    /// Boots the guest without faults.
     ///
     /// # Panics
-    /// If the guest that comes with Pollux does not boot.
+    /// Panics if the embedded guest does not boot.
     #[must_use]
     pub fn boot() -> Self {
         let devices = vec![
@@ -41,20 +41,20 @@ impl Prepared {
         let mut machine = Computer::new(&config, boot).expect("the embedded guest fits");
         let mut disk = vec![0; BLOCK];
         disk.extend((1..BLOCKS).flat_map(|_| pattern(0)));
-        let mut said = String::new();
-        while !said.ends_with("net=ok\r\n") {
-            assert!(machine.icount().0 < BOOT_STEPS_MAX, "the embedded guest does not boot: {said}");
-            match machine.run(Icount(BOOT_STEPS_MAX)) {
-                Stop::Output => {}
-                Stop::Idle { wake: Some(time) } => {
+        let mut console = String::new();
+        while !console.ends_with("net=ok\r\n") {
+            assert!(machine.icount().0 < MAX_BOOT_STEPS, "the embedded guest does not boot: {console}");
+            match machine.run(Icount(MAX_BOOT_STEPS)) {
+                StopReason::Output => {}
+                StopReason::Idle { wake: Some(time) } => {
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
-                stop => panic!("the embedded guest does not boot: {stop:?}: {said}"),
+                stop => panic!("the embedded guest does not boot: {stop:?}: {console}"),
             }
             while let Some(output) = machine.take_output() {
                 match output {
                     Output::Console { console: ConsoleId::Uart, bytes } => {
-                        said.push_str(&String::from_utf8_lossy(&bytes));
+                        console.push_str(&String::from_utf8_lossy(&bytes));
                     }
                     Output::Disk(request) => machine.apply(&serve(&mut disk, request)),
                     Output::EntropyWanted { slot, request, len } => {
@@ -67,9 +67,9 @@ impl Prepared {
         Self { snapshot: machine.snapshot().into(), disk: disk.into() }
     }
 
-    /// The machine.
+    /// Restores a new machine from the snapshot.
     pub(crate) fn machine(&self) -> Computer {
-        Computer::restore(&self.snapshot).expect("its own snapshot")
+        Computer::restore(&self.snapshot).expect("restore the boot snapshot")
     }
 }
 
@@ -84,4 +84,4 @@ fn serve(disk: &mut [u8], DiskRequest { request, op, .. }: DiskRequest) -> Input
     Input::DiskDone { slot: DISK, request, status: DiskStatus::Ok, data: read }
 }
 
-const _: () = assert!(NET == 1 && DISK == 0, "the order of the devices above");
+const _: () = assert!(NET == 1 && DISK == 0, "slots must match the device order in `boot`");

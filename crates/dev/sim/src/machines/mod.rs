@@ -1,34 +1,34 @@
-//! The machines under test: the real computer with the embedded guest, and a model of it for speed. What the node
-//! drives is an [`Observed`] one: the same machine, with an account of what it has executed and said.
+//! The machines under test: the real VM with the embedded guest, and a faster model. The replication loop
+//! runs either through a [`TracedMachine`], which records steps and outputs.
 
 pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
 
-use pollux_machine::{Freeze, Inspect, Machine, Preempt, Replayable, Stop, TrackChanges};
+use pollux_machine::{Freeze, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_riscv::Computer;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
 use std::rc::Rc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The slots of either machine.
+/// Device slots, the same in both machines.
 pub(crate) const DISK: SlotId = 0;
 pub(crate) const NET: SlotId = 1;
-/// Bytes in a block as the guest uses the disk.
+/// Size in bytes of the guest's disk blocks.
 pub(crate) const BLOCK: usize = 4096;
 
 /// Which machine a run uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineKind {
-    /// A model: some hundred lines, every output a hash of every event.
+    /// A small model in which each output includes a hash of all earlier events.
     Model,
-    /// The computer, with the embedded guest.
+    /// The real VM with the embedded guest.
     Guest,
 }
 
 impl MachineKind {
-    /// Its memory, as hosts tell each other.
+    /// Returns the memory size announced in the handshake.
     pub(crate) fn ram_bytes(self) -> u64 {
         match self {
             Self::Model => BLOCK as u64,
@@ -36,12 +36,12 @@ impl MachineKind {
         }
     }
 
-    /// The machine that a snapshot is of.
+    /// Restores a machine from a snapshot.
     pub(crate) fn restore(self, snapshot: &[u8]) -> Result<Box<dyn Freeze>, String> {
         match self {
             Self::Model => match model::Model::restore(snapshot) {
                 Some(model) => Ok(Box::new(model)),
-                None => Err("no snapshot of a model".into()),
+                None => Err("invalid model snapshot".into()),
             },
             Self::Guest => match Computer::restore(snapshot) {
                 Ok(computer) => Ok(Box::new(computer)),
@@ -51,17 +51,17 @@ impl MachineKind {
     }
 }
 
-/// What a machine has done.
+/// Record of a machine's execution.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct MachineTrace {
     /// Steps executed, replayed ones included.
     pub(crate) steps: u64,
-    /// Outputs that an output gate would hold, as [`print_of`] has them, in order.
-    pub(crate) made: Vec<(Icount, u64)>,
+    /// Icount and [`fingerprint`] of each output that is subject to the output gate, in order.
+    pub(crate) outputs: Vec<(Icount, u64)>,
 }
 
-/// A fingerprint of an output that the world may see; `None` for what is no such output.
-pub(crate) fn print_of(output: &Output) -> Option<u64> {
+/// Returns the fingerprint of an externally visible output, or `None` for other outputs.
+pub(crate) fn fingerprint(output: &Output) -> Option<u64> {
     match output {
         Output::Packet { frame, .. } => Some(xxh3_64(frame)),
         Output::Console { bytes, .. } => Some(xxh3_64(bytes) ^ 1),
@@ -69,17 +69,18 @@ pub(crate) fn print_of(output: &Output) -> Option<u64> {
     }
 }
 
-/// A machine with an account.
-pub(crate) struct Observed {
+/// A machine wrapper that records a [`MachineTrace`].
+pub(crate) struct TracedMachine {
     inner: Box<dyn Freeze>,
-    tally: Rc<RefCell<Tally>>,
-    /// What it had said when changes were held: a copy that takes them counts as having said it, too.
-    held: Vec<u8>,
+    trace: Rc<RefCell<MachineTrace>>,
+    /// The encoded output trace at the time of the checkpoint. A backup that applies the checkpoint inherits
+    /// it.
+    held_trace: Vec<u8>,
 }
 
-impl Observed {
-    pub(crate) fn new(inner: Box<dyn Freeze>, tally: Rc<RefCell<Tally>>) -> Self {
-        Self { inner, tally, held: Vec::new() }
+impl TracedMachine {
+    pub(crate) fn new(inner: Box<dyn Freeze>, trace: Rc<RefCell<MachineTrace>>) -> Self {
+        Self { inner, trace, held_trace: Vec::new() }
     }
 
     fn tracker(&mut self) -> &mut dyn TrackChanges {
@@ -87,17 +88,17 @@ impl Observed {
     }
 }
 
-impl Machine for Observed {
+impl Machine for TracedMachine {
     fn icount(&self) -> Icount {
         self.inner.icount()
     }
     fn time(&self) -> VirtTime {
         self.inner.time()
     }
-    fn run(&mut self, until: Icount) -> Stop {
+    fn run(&mut self, until: Icount) -> StopReason {
         let from = self.inner.icount();
         let stop = self.inner.run(until);
-        self.tally.borrow_mut().steps += self.inner.icount().since(from);
+        self.trace.borrow_mut().steps += self.inner.icount().since(from);
         stop
     }
     fn apply(&mut self, input: &Input) {
@@ -105,26 +106,26 @@ impl Machine for Observed {
     }
     fn take_output(&mut self) -> Option<Output> {
         let output = self.inner.take_output()?;
-        if let Some(print) = print_of(&output) {
-            self.tally.borrow_mut().made.push((self.inner.icount(), print));
+        if let Some(hash) = fingerprint(&output) {
+            self.trace.borrow_mut().outputs.push((self.inner.icount(), hash));
         }
         Some(output)
     }
-    fn packet_room(&self, slot: SlotId) -> bool {
-        self.inner.packet_room(slot)
+    fn can_receive_packet(&self, slot: SlotId) -> bool {
+        self.inner.can_receive_packet(slot)
     }
-    fn console_room(&self, console: ConsoleId) -> usize {
-        self.inner.console_room(console)
+    fn console_capacity(&self, console: ConsoleId) -> usize {
+        self.inner.console_capacity(console)
     }
-    fn pending(&self) -> Vec<Output> {
-        self.inner.pending()
+    fn pending_requests(&self) -> Vec<Output> {
+        self.inner.pending_requests()
     }
-    fn is_amid(&self) -> bool {
-        self.inner.is_amid()
+    fn is_mid_step(&self) -> bool {
+        self.inner.is_mid_step()
     }
 
-    fn restarts(&self) -> u64 {
-        self.inner.restarts()
+    fn reboot_count(&self) -> u64 {
+        self.inner.reboot_count()
     }
 
     fn preemption(&self) -> Option<&dyn Preempt> {
@@ -136,9 +137,9 @@ impl Machine for Observed {
     }
 }
 
-impl Replayable for Observed {
-    fn prepare_digest(&mut self, pages_max: usize) -> bool {
-        self.inner.prepare_digest(pages_max)
+impl Replayable for TracedMachine {
+    fn prepare_digest(&mut self, max_pages: usize) -> bool {
+        self.inner.prepare_digest(max_pages)
     }
     fn digest(&mut self) -> Digest {
         self.inner.digest()
@@ -149,47 +150,47 @@ impl Replayable for Observed {
     }
 }
 
-impl TrackChanges for Observed {
-    fn note_changes(&mut self) {
-        self.tracker().note_changes();
+impl TrackChanges for TracedMachine {
+    fn start_tracking(&mut self) {
+        self.tracker().start_tracking();
     }
-    fn hold_changes(&mut self) {
-        let tally = Rc::clone(&self.tally);
-        let made = &tally.borrow().made;
-        self.held = (made.len() as u64).to_le_bytes().to_vec();
-        self.held.extend(made.iter().flat_map(|(at, print)| [at.0, *print]).flat_map(u64::to_le_bytes));
-        self.tracker().hold_changes();
+    fn capture_changes(&mut self) {
+        let trace = Rc::clone(&self.trace);
+        let outputs = &trace.borrow().outputs;
+        self.held_trace = (outputs.len() as u64).to_le_bytes().to_vec();
+        self.held_trace.extend(outputs.iter().flat_map(|(at, hash)| [at.0, *hash]).flat_map(u64::to_le_bytes));
+        self.tracker().capture_changes();
     }
-    fn read_changes(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        out.append(&mut self.held);
-        self.tracker().read_changes(pages_max, out)
+    fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        out.append(&mut self.held_trace);
+        self.tracker().read_changes(max_pages, out)
     }
-    fn take_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+    fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
         let (words, _) = changes.as_chunks::<8>();
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-        let count = words.next().ok_or("no account")? as usize;
-        let made = (0..count).filter_map(|_| Some((Icount(words.next()?), words.next()?))).collect();
-        self.tracker().take_changes(changes.get(8 + 16 * count..).unwrap_or_default().to_vec())?;
-        self.tally.borrow_mut().made = made;
+        let count = words.next().ok_or("checkpoint has no output trace")? as usize;
+        let outputs = (0..count).filter_map(|_| Some((Icount(words.next()?), words.next()?))).collect();
+        self.tracker().begin_apply_changes(changes.get(8 + 16 * count..).unwrap_or_default().to_vec())?;
+        self.trace.borrow_mut().outputs = outputs;
         Ok(())
     }
-    fn go_on_taking(&mut self, pages_max: usize) -> bool {
-        self.tracker().go_on_taking(pages_max)
+    fn continue_apply_changes(&mut self, max_pages: usize) -> bool {
+        self.tracker().continue_apply_changes(max_pages)
     }
-    fn forget_changes(&mut self) {
-        self.tracker().forget_changes();
+    fn stop_tracking(&mut self) {
+        self.tracker().stop_tracking();
     }
 }
 
-impl Freeze for Observed {
+impl Freeze for TracedMachine {
     fn freeze(&mut self) {
         self.inner.freeze();
     }
-    fn measure_frozen(&mut self, pages_max: usize) -> Option<u64> {
-        self.inner.measure_frozen(pages_max)
+    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
+        self.inner.measure_frozen(max_pages)
     }
-    fn read_frozen(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        self.inner.read_frozen(pages_max, out)
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        self.inner.read_frozen(max_pages, out)
     }
     fn thaw(&mut self) {
         self.inner.thaw();

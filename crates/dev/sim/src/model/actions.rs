@@ -1,185 +1,100 @@
-//! What may happen next: every step of every part, and every fault that the bounds still allow.
+//! Enumerates the enabled actions: every normal step and every fault that the bounds still allow.
 //!
-//! Not here: what it does (`step`).
+//! `step` applies them.
 
 use super::toy::SLICE_STEPS;
-use super::world::{Down, Side, World};
-use pollux_protocol::{Backup, Pace, Primary, Role};
+use super::world::{DownReason, ProcessState, World};
+use pollux_protocol::{Backup, Primary, Role, RunMode};
 
-/// One thing that happens, at once.
+/// An atomic transition. `host` and `wire` are indices into the world's hosts and wires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// The live machine runs a slice, in which it says a word.
+    /// The primary's machine runs one time slice and produces one output.
     Slice {
-        /// Where.
         host: usize,
-        /// Whether something comes in first.
+        /// Whether an input arrives first.
         input: bool,
     },
-    /// Outputs that may leave, leave; messages are sent.
-    Effects {
-        /// By whom.
-        host: usize,
-    },
-    /// The same, but the host crashes behind the outputs and before the messages.
-    CrashBetween {
-        /// Who.
-        host: usize,
-    },
-    /// A unit of time passes on this host; or one that has slept looks at the clock.
-    Tick {
-        /// Where.
-        host: usize,
-    },
-    /// The process is stopped for the failure timeout, in the middle of what it does.
-    Sleep {
-        /// Where.
-        host: usize,
-    },
-    /// The process is stopped for a unit of time, in the middle of what it does.
-    Nap {
-        /// Where.
-        host: usize,
-    },
+    /// The host releases eligible outputs and sends its messages.
+    Effects { host: usize },
+    /// The host releases eligible outputs and crashes before it sends its messages.
+    CrashBetween { host: usize },
+    /// One time unit passes on this host, or a paused process resumes and reads its clock.
+    Tick { host: usize },
+    /// The process pauses mid-iteration for the failure timeout.
+    LongPause { host: usize },
+    /// The process pauses mid-iteration for one time unit.
+    ShortPause { host: usize },
     /// A message arrives.
     Deliver {
-        /// On which wire.
         wire: usize,
-        /// How many it overtakes.
-        at: usize,
+        /// Number of earlier messages that it overtakes.
+        position: usize,
     },
-    /// The next message arrives, and will again.
-    Repeat {
-        /// On which wire.
-        wire: usize,
-    },
+    /// The next message arrives and stays queued.
+    Duplicate { wire: usize },
     /// A message is lost.
     Lose {
-        /// On which wire.
         wire: usize,
-        /// Behind so many.
+        /// Position of the message in the queue.
         at: usize,
     },
-    /// Bytes of the next message arrive, and the rest of it does not yet.
-    Bytes {
-        /// On which wire.
-        wire: usize,
-    },
+    /// Only the first bytes of the next message arrive.
+    PartialDelivery { wire: usize },
     /// The backup replays a record.
-    Replay {
-        /// Where.
-        host: usize,
-    },
+    Replay { host: usize },
     /// The arbiter decides this host's claim.
-    Decide {
-        /// Whose.
-        host: usize,
-    },
-    /// Its answer arrives.
-    Answer {
-        /// Where.
-        host: usize,
-    },
-    /// The arbiter cannot be reached, or what it has decided does not get back.
-    Unreachable {
-        /// By whom.
-        host: usize,
-    },
+    Decide { host: usize },
+    /// The arbiter's verdict arrives.
+    DeliverVerdict { host: usize },
+    /// The arbiter is unreachable, or its verdict is lost.
+    Unreachable { host: usize },
     /// A host crashes.
-    Crash {
-        /// Which.
-        host: usize,
-    },
-    /// Somebody starts the VM on a host that has crashed, or on a spare one.
-    Start {
-        /// Which.
-        host: usize,
-    },
-    /// The process that was started looks whether the VM is free.
-    Look {
-        /// Where.
-        host: usize,
-    },
-    /// The receiver on this wire is told that the link has ended.
-    LinkEnds {
-        /// Which.
-        wire: usize,
-    },
-    /// What is sent on this wire gets lost from here on, and what is under way.
-    Cut {
-        /// Which.
-        wire: usize,
-    },
-    /// And no longer.
-    Mend {
-        /// Which.
-        wire: usize,
-    },
-    /// A disk under this backup hangs for ever: it replays nothing more, and lives.
-    Hang {
-        /// Which.
-        host: usize,
-    },
-    /// This host loses the service network for ever.
-    LoseNetwork {
-        /// Which.
-        host: usize,
-    },
-    /// This primary is told to give the VM to its backup.
-    HandOver {
-        /// Which.
-        host: usize,
-    },
-    /// An operator takes this backup out of the pair.
-    Leave {
-        /// Which.
-        host: usize,
-    },
-    /// A live machine is copied, for a replica on another host.
+    Crash { host: usize },
+    /// A process starts the VM on a crashed or spare host.
+    Start { host: usize },
+    /// The starting process checks whether the VM has a holder.
+    CheckHolder { host: usize },
+    /// The receiver on this wire is notified that the link is down.
+    LinkLost { wire: usize },
+    /// The wire drops messages in flight and all further messages.
+    Cut { wire: usize },
+    /// A cut wire works again.
+    Restore { wire: usize },
+    /// The backup's disk hangs permanently. The process stays alive but stops replaying.
+    Hang { host: usize },
+    /// The host permanently loses the service network.
+    LoseNetwork { host: usize },
+    /// The primary is asked to hand the VM over to its backup.
+    HandOver { host: usize },
+    /// An operator removes this backup from the pair.
+    Leave { host: usize },
+    /// The primary's machine is copied for a joining backup.
     Copy {
-        /// Whose.
         host: usize,
-        /// Where to.
+        /// Destination host.
         to: usize,
     },
-    /// The replica is built, and listens.
-    Build {
-        /// Whose machine was copied.
-        host: usize,
-    },
-    /// No replica comes of the copy.
-    Spoil {
-        /// Whose machine was copied.
-        host: usize,
-    },
-    /// A live machine that stands lets its log be sent to a replica that joins.
-    Feed {
-        /// Where.
-        host: usize,
-    },
-    /// The backup makes room for another one, which waits for that.
-    MakeRoom {
-        /// Whose.
-        host: usize,
-    },
-    /// A checkpoint of this live machine is made, for its backup.
-    Checkpoint {
-        /// Whose.
-        host: usize,
-    },
-    /// An operator has this primary go on without its backup.
-    Release {
-        /// Which.
-        host: usize,
-    },
-    /// A unit of time passes everywhere.
-    Pass,
+    /// The joining backup is built from the copy of `host` and starts receiving.
+    Build { host: usize },
+    /// The join from the copy of `host` fails.
+    AbortJoin { host: usize },
+    /// An idle primary sends its log to the joining backup.
+    FeedJoiner { host: usize },
+    /// The primary releases its backup in favor of a waiting replacement.
+    ReplaceBackup { host: usize },
+    /// The primary takes a checkpoint for its backup.
+    Checkpoint { host: usize },
+    /// An operator tells the primary to continue without its backup.
+    Release { host: usize },
+    /// One time unit passes on all hosts.
+    TickAll,
 }
 
 impl World {
-    /// All of it.
+    /// Appends all enabled actions to `actions`.
     pub fn actions(&self, actions: &mut Vec<Action>) {
-        if self.broken.is_some() {
+        if self.failure.is_some() {
             return;
         }
         for host in 0..self.hosts.len() {
@@ -188,8 +103,8 @@ impl World {
             self.join_actions(host, actions);
             self.host_faults(host, actions);
         }
-        if self.left.passes > 0 {
-            actions.push(Action::Pass);
+        if self.budget.global_ticks > 0 {
+            actions.push(Action::TickAll);
         }
         for wire in 0..self.wires.len() {
             self.wire_actions(wire, actions);
@@ -199,134 +114,137 @@ impl World {
     fn host_actions(&self, host: usize, actions: &mut Vec<Action>) {
         let at = &self.hosts[host];
         let timeout = match &at.side {
-            Side::Live(primary) => {
-                let room = at.toy.icount < self.left.slices * SLICE_STEPS;
-                if room && primary.pace(at.now()) != Pace::Wait {
+            ProcessState::Active(primary) => {
+                let can_run = at.toy.icount < self.budget.slices * SLICE_STEPS;
+                if can_run && primary.run_mode(at.now()) != RunMode::Wait {
                     actions.push(Action::Slice { host, input: false });
-                    if self.left.inputs > 0 {
+                    if self.budget.inputs > 0 {
                         actions.push(Action::Slice { host, input: true });
                     }
                 }
                 actions.push(Action::Effects { host });
-                if self.may_make_checkpoint(host) {
+                if self.can_checkpoint(host) {
                     actions.push(Action::Checkpoint { host });
                 }
                 Primary::next_timeout(primary)
             }
-            Side::Standby(backup) => {
+            ProcessState::Standby(backup) => {
                 actions.push(Action::Effects { host });
-                if !at.hangs {
+                if !at.disk_hangs {
                     actions.push(Action::Replay { host });
                 }
                 Backup::next_timeout(backup)
             }
-            Side::Starting { found, .. } => {
+            ProcessState::Starting { found, .. } => {
                 if found.is_none() {
-                    actions.push(Action::Look { host });
+                    actions.push(Action::CheckHolder { host });
                 }
                 None
             }
-            Side::Down(_) => None,
+            ProcessState::DownReason(_) => None,
         };
-        if at.drowsy || timeout.is_some() && self.left.ticks[host] > 0 {
+        if at.paused || timeout.is_some() && self.budget.ticks[host] > 0 {
             actions.push(Action::Tick { host });
         }
     }
 
     fn arbiter_actions(&self, host: usize, actions: &mut Vec<Action>) {
         let at = &self.hosts[host];
-        if at.asks.is_some() {
+        if at.pending_claim.is_some() {
             actions.push(Action::Decide { host });
         }
-        if at.answer.is_some() && !at.drowsy {
-            actions.push(Action::Answer { host });
+        if at.pending_verdict.is_some() && !at.paused {
+            actions.push(Action::DeliverVerdict { host });
         }
-        if self.left.unreachable > 0 && !at.drowsy && (at.asks.is_some() || at.answer.is_some()) {
+        if self.budget.unreachable > 0 && !at.paused && (at.pending_claim.is_some() || at.pending_verdict.is_some()) {
             actions.push(Action::Unreachable { host });
         }
     }
 
     fn join_actions(&self, host: usize, actions: &mut Vec<Action>) {
-        let (at, left) = (&self.hosts[host], &self.left);
-        if at.drowsy || !matches!(at.side, Side::Live(_)) {
+        let (at, budget) = (&self.hosts[host], &self.budget);
+        if at.paused || !matches!(at.side, ProcessState::Active(_)) {
             return;
         }
-        if left.joins > 0 {
-            let may_go = |to: &usize| self.may_go_to(host, *to);
-            actions.extend(self.places().filter(may_go).map(|to| Action::Copy { host, to }));
+        if budget.joins > 0 {
+            let is_eligible = |to: &usize| self.can_join_on(host, *to);
+            actions.extend(self.free_hosts().filter(is_eligible).map(|to| Action::Copy { host, to }));
         }
         if let Some(copied) = &at.copied {
             let is_free = !self.hosts[copied.to].is_up();
             actions.extend(is_free.then_some(Action::Build { host }));
-            actions.extend((left.crashes > 0).then_some(Action::Spoil { host }));
-        } else if self.feeds(host) {
-            actions.push(Action::Feed { host });
+            actions.extend((budget.crashes > 0).then_some(Action::AbortJoin { host }));
+        } else if self.has_built_joiner(host) {
+            actions.push(Action::FeedJoiner { host });
         }
-        if matches!(&at.side, Side::Live(primary) if primary.joiner_waits()) {
-            actions.push(Action::MakeRoom { host });
+        if matches!(&at.side, ProcessState::Active(primary) if primary.is_replacement_ready()) {
+            actions.push(Action::ReplaceBackup { host });
         }
-        if left.releases > 0 && at.is(Role::Primary) {
+        if budget.releases > 0 && at.has_role(Role::Primary) {
             actions.push(Action::Release { host });
         }
     }
 
     fn host_faults(&self, host: usize, actions: &mut Vec<Action>) {
-        let (at, left) = (&self.hosts[host], &self.left);
-        let replicates = matches!(at.side, Side::Live(_) | Side::Standby(_));
-        if left.crashes > 0 && at.is_up() {
+        let (at, budget) = (&self.hosts[host], &self.budget);
+        let replicates = matches!(at.side, ProcessState::Active(_) | ProcessState::Standby(_));
+        if budget.crashes > 0 && at.is_up() {
             actions.push(Action::Crash { host });
-            if matches!(at.side, Side::Live(_)) {
+            if matches!(at.side, ProcessState::Active(_)) {
                 actions.push(Action::CrashBetween { host });
             }
         }
-        if left.starts > 0 && matches!(at.side, Side::Down(Down::Crashed | Down::NotStarted)) {
+        if budget.starts > 0
+            && matches!(at.side, ProcessState::DownReason(DownReason::Crashed | DownReason::NotStarted))
+        {
             actions.push(Action::Start { host });
         }
-        if left.sleeps > 0 && replicates && !at.drowsy {
-            actions.push(Action::Sleep { host });
+        if budget.long_pauses > 0 && replicates && !at.paused {
+            actions.push(Action::LongPause { host });
         }
-        if left.naps > 0 && replicates {
-            actions.push(Action::Nap { host });
+        if budget.short_pauses > 0 && replicates {
+            actions.push(Action::ShortPause { host });
         }
-        if left.hangs > 0 && matches!(at.role(), Some((Role::Backup, _))) {
+        if budget.hangs > 0 && matches!(at.role(), Some((Role::Backup, _))) {
             actions.push(Action::Hang { host });
         }
-        if left.net_losses > 0 && replicates && at.reaches && !at.drowsy {
+        if budget.net_losses > 0 && replicates && at.has_network && !at.paused {
             actions.push(Action::LoseNetwork { host });
         }
-        let told = left.handovers > 0 && matches!(at.role(), Some((Role::Primary, _))) && !at.drowsy;
-        if told || at.wants_handover() {
+        let requested = budget.handovers > 0 && matches!(at.role(), Some((Role::Primary, _))) && !at.paused;
+        if requested || at.wants_handover() {
             actions.push(Action::HandOver { host });
         }
-        if left.leaves > 0 && matches!(at.side, Side::Standby(_)) && !at.drowsy {
+        if budget.leaves > 0 && matches!(at.side, ProcessState::Standby(_)) && !at.paused {
             actions.push(Action::Leave { host });
         }
     }
 
     fn wire_actions(&self, wire: usize, actions: &mut Vec<Action>) {
-        let (at, left) = (&self.wires[wire], &self.left);
-        let waiting = at.messages.len();
-        if waiting > 0 && !self.hosts[at.to].drowsy {
-            let overtaken = if left.overtakings > 0 { waiting } else { 1 };
-            actions.extend((0..overtaken).map(|at| Action::Deliver { wire, at }));
-            if left.bytes > 0 {
-                actions.push(Action::Bytes { wire });
+        let (at, budget) = (&self.wires[wire], &self.budget);
+        let queued = at.messages.len();
+        if queued > 0 && !self.hosts[at.to].paused {
+            let overtaken = if budget.reorderings > 0 { queued } else { 1 };
+            actions.extend((0..overtaken).map(|at| Action::Deliver { wire, position: at }));
+            if budget.partial_deliveries > 0 {
+                actions.push(Action::PartialDelivery { wire });
             }
-            if left.repeats > 0 {
-                actions.push(Action::Repeat { wire });
+            if budget.duplicates > 0 {
+                actions.push(Action::Duplicate { wire });
             }
         }
-        if left.losses > 0 {
-            actions.extend((0..waiting).map(|at| Action::Lose { wire, at }));
+        if budget.losses > 0 {
+            actions.extend((0..queued).map(|at| Action::Lose { wire, at }));
         }
         let to = &self.hosts[at.to];
-        let hears = matches!(to.side, Side::Live(_) | Side::Standby(_)) && !to.drowsy && !at.closed;
-        if hears && (left.link_ends > 0 || at.tells_end(left)) {
-            actions.push(Action::LinkEnds { wire });
+        let is_receiving =
+            matches!(to.side, ProcessState::Active(_) | ProcessState::Standby(_)) && !to.paused && !at.closed;
+        if is_receiving && (budget.link_losses > 0 || at.has_pending_close(budget)) {
+            actions.push(Action::LinkLost { wire });
         }
         match at.cut {
-            true => actions.push(Action::Mend { wire }),
-            false if left.cuts > 0 && !at.closed => actions.push(Action::Cut { wire }),
+            true => actions.push(Action::Restore { wire }),
+            false if budget.cuts > 0 && !at.closed => actions.push(Action::Cut { wire }),
             false => {}
         }
     }

@@ -1,109 +1,111 @@
-//! How far a deployment is explored: how often what may still happen, and the shipped settings in the model's units.
+//! Exploration bounds, and the protocol settings in model time units.
 //!
-//! Not here: the deployments (`configs`).
+//! See `configs` for the configurations.
 
-use pollux_protocol::Settings;
+use pollux_protocol::ProtocolConfig;
 
-/// A host that has nothing to say says every so many units of time that it lives.
+/// Heartbeat interval.
 pub const HEARTBEAT_UNITS: u64 = 1;
-/// Silence of so many units counts as a death.
+/// Failure timeout.
 pub const FAILURE_UNITS: u64 = 2;
 
-/// A backup that executes nothing for so many units counts as lost; it leaves after three quarters of that.
+/// A backup that executes nothing for this long counts as lost. It leaves by itself after three quarters of
+/// this time.
 pub const STALL_UNITS: u64 = 4;
-/// Who does not reach the service network waits so many units before it claims.
+/// Delay before a host without the service network claims.
 pub const NET_WAIT_UNITS: u64 = 1;
-/// A primary that has not reached it for so many units hands over.
+/// A primary hands over after this long without the service network.
 pub const NET_LOSS_UNITS: u64 = 1;
 
-/// Most hosts of a deployment.
-pub const HOSTS_MAX: usize = 3;
+pub const MAX_HOSTS: usize = 3;
 
-/// How often what may still happen. Every number counts down; 0: not any more.
+/// Remaining budget for each kind of event, and model options. Counters decrease to 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Bounds {
-    /// Slices that a machine may run; with a word each.
+    /// Time slices that a machine may run, with one output each.
     pub slices: u8,
-    /// Inputs that the world sends.
+    /// External inputs.
     pub inputs: u8,
-    /// Units of time that pass on each host.
-    pub ticks: [u8; HOSTS_MAX],
-    /// Times that a host's process is stopped for longer than the failure timeout.
-    pub sleeps: u8,
-    /// Times that a host's process is stopped for less than that.
-    pub naps: u8,
-    /// Hosts that crash, between any two steps or between an output and the message behind it.
+    /// Time units on each host.
+    pub ticks: [u8; MAX_HOSTS],
+    /// Process pauses that exceed the failure timeout.
+    pub long_pauses: u8,
+    /// Process pauses shorter than the failure timeout.
+    pub short_pauses: u8,
+    /// Host crashes, between any two steps or between an output and the following message.
     pub crashes: u8,
-    /// Processes that are started: on a host that has crashed, or on a spare one.
+    /// Process starts on a crashed or spare host.
     pub starts: u8,
     /// Messages that are lost.
     pub losses: u8,
     /// Messages that arrive twice.
-    pub repeats: u8,
+    pub duplicates: u8,
     /// Messages that overtake others.
-    pub overtakings: u8,
+    pub reorderings: u8,
     /// One-way partitions.
     pub cuts: u8,
-    /// Times that a host is told that the link has ended, true or not.
-    pub link_ends: u8,
-    /// Times that the arbiter cannot be reached, or its answer is lost after it has decided.
+    /// Link loss notifications, real or spurious.
+    pub link_losses: u8,
+    /// Arbiter requests that fail or whose verdict is lost.
     pub unreachable: u8,
-    /// Times that an operator takes the backup out of the pair.
+    /// Removals of the backup by an operator.
     pub leaves: u8,
-    /// Times that a primary is told to give the VM to its backup.
+    /// Handover requests.
     pub handovers: u8,
-    /// Times that a disk under a backup hangs for ever.
+    /// Permanent hangs of a backup's disk.
     pub hangs: u8,
-    /// Times that a host loses the service network for ever.
+    /// Permanent losses of the service network.
     pub net_losses: u8,
-    /// Times that bytes of a message arrive that is not whole.
-    pub bytes: u8,
-    /// Replicas that are made of a running VM.
+    /// Deliveries of an incomplete message.
+    pub partial_deliveries: u8,
+    /// Backups that join a running VM.
     pub joins: u8,
-    /// A replica may also join a VM that has a backup, in whose place it comes.
+    /// A joining backup may replace an existing one.
     pub replaces: bool,
-    /// Times that a primary is told to go on without its backup.
+    /// Requests to continue without the backup.
     pub releases: u8,
-    /// The two sides are kept one by checkpoints, and so many may be made.
+    /// Use the checkpoint strategy, with at most `checkpoints` checkpoints.
     pub by_checkpoints: bool,
     pub checkpoints: u8,
-    /// Their backup executes all the same, as far as it comes.
+    /// The backup also replays between checkpoints.
     pub warm: bool,
-    /// Units of time that pass on all hosts at once.
-    pub passes: u8,
-    /// Both sides reach one disk: what leaves late does harm. Time then passes on all hosts at once only, for what a lease
-    /// promises rests on clocks that run at one rate.
+    /// Time units that pass on all hosts together.
+    pub global_ticks: u8,
+    /// Both replicas share a disk, so late outputs do harm. Time then passes only on all hosts together,
+    /// because leases assume equal clock rates.
     pub shared: bool,
-    /// The end of a process ends its links: whoever had one to it is told, behind all that it had sent.
-    pub closes: bool,
-    /// What stands where the arbiter is not reached is another pair's store of a VM of that name; else an empty one.
-    pub swapped: bool,
-    /// Messages in one direction of a link; beyond that the sender waits.
-    pub link_room: u8,
-    /// The primary's window in records; 0: as shipped.
+    /// A process exit closes its links. Peers see the close after all earlier messages.
+    pub exit_closes_links: bool,
+    /// When the arbiter is unreachable, its path leads to another pair's store for a VM of the same name,
+    /// instead of an empty store.
+    pub foreign_store: bool,
+    /// Maximum messages in flight per direction. The sender blocks at the limit.
+    pub link_capacity: u8,
+    /// The primary's send window in records; 0 selects the default.
     pub window_records: u8,
 }
 
-/// The shipped settings in units of the model's time. The lag loop works in units of 10 ms and stands still here.
+/// Returns the default settings converted to model time. Lag control works in units of 10 ms and is inactive
+/// here.
 #[must_use]
-pub fn settings(bounds: &Bounds) -> Settings {
-    let shipped = Settings::default();
+pub fn settings(bounds: &Bounds) -> ProtocolConfig {
+    let defaults = ProtocolConfig::default();
     let window = match bounds.window_records {
-        0 => shipped.send_window_bytes,
+        0 => defaults.send_window_bytes,
         records => u64::from(records) * 65,
     };
-    Settings {
-        heartbeat_every_ns: HEARTBEAT_UNITS,
-        failure_after_ns: FAILURE_UNITS,
+    ProtocolConfig {
+        heartbeat_interval_ns: HEARTBEAT_UNITS,
+        failure_timeout_ns: FAILURE_UNITS,
         claim_retry_ns: 1,
-        claim_retry_max_ns: 1,
-        handover_after_ns: FAILURE_UNITS,
-        stall_after_ns: STALL_UNITS,
-        net_wait_ns: NET_WAIT_UNITS,
-        net_loss_ns: Some(NET_LOSS_UNITS),
-        progress_every_ns: u64::MAX,
+        max_claim_retry_ns: 1,
+        handover_timeout_ns: FAILURE_UNITS,
+        stall_timeout_ns: STALL_UNITS,
+        isolated_claim_delay_ns: NET_WAIT_UNITS,
+        network_loss_timeout_ns: Some(NET_LOSS_UNITS),
+        progress_interval_ns: u64::MAX,
         send_window_bytes: window,
-        outlasts_lease: bounds.shared,
-        ..shipped
+        wait_for_lease_expiry: bounds.shared,
+        ..defaults
     }
 }

@@ -1,85 +1,85 @@
-//! A VM that is kept one by checkpoints: what `pollux-replica` does around the shipped rules.
+//! Models how `pollux-replica` drives the checkpoint strategy.
 //!
-//! The toy's state is one part, the end another; that is queued behind releases and before messages, as the node does it.
-//!
-//! Not here: when a checkpoint may be made, and when it takes the log's place (`pollux-protocol`).
+//! A checkpoint has two parts: the machine state and the end marker. As in the replication loop, parts are
+//! queued after releases and before messages. `pollux-protocol` decides when a checkpoint is allowed and when
+//! it replaces the log.
 
 use super::step::{NO_TIME, icount};
-use super::toy::Toy;
-use super::world::{Side, World};
+use super::toy::ToyMachine;
+use super::world::{ProcessState, World};
 use pollux_protocol::Strategy;
-use pollux_types::{CheckpointPart, Checkpoints, RecordBody};
+use pollux_types::{CheckpointConfig, CheckpointPart, RecordBody};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-/// How often does not matter: they are made whenever they may be.
-const STRATEGY: Strategy = Strategy::Checkpoint(Checkpoints { every_ms: NonZeroU32::MAX, cold: false });
+/// The interval is irrelevant, because the model takes a checkpoint whenever one is allowed.
+const STRATEGY: Strategy = Strategy::Checkpoint(CheckpointConfig { every_ms: NonZeroU32::MAX, cold: false });
 
 impl World {
-    /// The live side has a backup from here on, and its log says how they are kept one.
-    pub(super) fn tell_strategy(&mut self, host: usize) {
-        let at = &mut self.hosts[host];
-        if let (true, Side::Live(primary)) = (self.left.by_checkpoints, &mut at.side) {
+    /// Logs the strategy when the primary gets a backup.
+    pub(super) fn log_strategy(&mut self, host: usize) {
+        let state = &mut self.hosts[host];
+        if let (true, ProcessState::Active(primary)) = (self.budget.by_checkpoints, &mut state.side) {
             let primary = Arc::make_mut(primary);
-            primary.admit(icount(at.toy.icount), RecordBody::Control(STRATEGY.control()));
+            primary.admit(icount(state.toy.icount), RecordBody::Control(STRATEGY.control()));
             primary.set_strategy(STRATEGY);
         }
     }
 
-    /// Whether a checkpoint may be made, and would be another one than the last.
-    pub(super) fn may_make_checkpoint(&self, host: usize) -> bool {
-        let at = &self.hosts[host];
-        let may = matches!(&at.side, Side::Live(primary) if primary.may_begin_checkpoint());
-        may && !at.drowsy && at.parts.is_empty() && self.left.checkpoints > 0
+    /// Returns whether a new checkpoint is allowed.
+    pub(super) fn can_checkpoint(&self, host: usize) -> bool {
+        let state = &self.hosts[host];
+        let allowed = matches!(&state.side, ProcessState::Active(primary) if primary.may_begin_checkpoint());
+        allowed && !state.paused && state.parts.is_empty() && self.budget.checkpoints > 0
     }
 
-    /// The machine is held, behind a flush.
-    pub(super) fn make_checkpoint(&mut self, host: usize) -> bool {
-        let at = &mut self.hosts[host];
-        let (now, stands) = (at.now(), icount(at.toy.icount));
-        let Side::Live(primary) = &mut at.side else { return false };
+    /// Flushes the log and captures the machine state.
+    pub(super) fn take_checkpoint(&mut self, host: usize) -> bool {
+        let state = &mut self.hosts[host];
+        let (now, position) = (state.now(), icount(state.toy.icount));
+        let ProcessState::Active(primary) = &mut state.side else { return false };
         let primary = Arc::make_mut(primary);
-        primary.flush(now, stands, NO_TIME);
-        primary.admit(stands, RecordBody::Progress);
-        primary.flush(now, stands, NO_TIME);
+        primary.flush(now, position, NO_TIME);
+        primary.admit(position, RecordBody::Progress);
+        primary.flush(now, position, NO_TIME);
         if primary.begin_checkpoint().is_none() {
             return false;
         }
-        self.left.checkpoints -= 1;
-        at.parts = vec![CheckpointPart::End, CheckpointPart::Machine(at.toy.to_bytes())];
-        self.obey(host);
+        self.budget.checkpoints -= 1;
+        state.parts = vec![CheckpointPart::End, CheckpointPart::Machine(state.toy.to_bytes())];
+        self.run_commands(host);
         true
     }
 
-    /// What there is room for is queued.
+    /// Queues as many checkpoint parts as fit.
     pub(super) fn queue_parts(&mut self, host: usize) {
-        let at = &mut self.hosts[host];
-        let Side::Live(primary) = &mut at.side else { return at.parts.clear() };
-        if !primary.makes_checkpoints() {
-            return at.parts.clear();
+        let state = &mut self.hosts[host];
+        let ProcessState::Active(primary) = &mut state.side else { return state.parts.clear() };
+        if !primary.is_checkpointing() {
+            return state.parts.clear();
         }
-        while let Some(part) = at.parts.pop_if(|part| primary.has_room_for(part)) {
+        while let Some(part) = state.parts.pop_if(|part| primary.can_send_part(part)) {
             Arc::make_mut(primary).queue_part(part);
         }
     }
 
-    /// A backup takes the newest checkpoint, if it has one that it can use.
-    pub(super) fn install(&mut self, host: usize) -> bool {
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        let Side::Standby(backup) = &mut at.side else { return false };
-        if !self.left.by_checkpoints {
+    /// Installs the newest usable checkpoint on a backup. Returns false if there is none.
+    pub(super) fn install_checkpoint(&mut self, host: usize) -> bool {
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        let ProcessState::Standby(backup) = &mut state.side else { return false };
+        if !self.budget.by_checkpoints {
             return false;
         }
         let backup = Arc::make_mut(backup);
-        backup.set_warm(self.left.warm);
+        backup.set_warm(self.budget.warm);
         let Some(checkpoint) = backup.poll_checkpoint() else { return false };
-        at.toy = Toy::from_bytes(&checkpoint.machine);
-        at.passed_over = true;
-        at.unconfirmed.clear();
-        backup.pass_over(checkpoint.lsn);
-        backup.handle_executed(now, icount(at.toy.icount), NO_TIME);
-        self.obey(host);
+        state.toy = ToyMachine::from_bytes(&checkpoint.machine);
+        state.from_checkpoint = true;
+        state.unconfirmed.clear();
+        backup.skip_to(checkpoint.lsn);
+        backup.handle_executed(now, icount(state.toy.icount), NO_TIME);
+        self.run_commands(host);
         true
     }
 }

@@ -1,82 +1,80 @@
-//! Runs the checker over a deployment, and tells what it found in words.
+//! Runs the model checker on a configuration and summarizes the result.
 //!
-//! A panic in the shipped code is a finding like any other, with the steps that lead to it.
+//! A panic in the production code is reported as a violation, with its trace.
 
-use super::world::{Broken, World};
-use super::{Action, Deployment, REACHED};
+use super::world::{Failure, World};
+use super::{Action, COVERAGE_GOALS, Deployment};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Steps that break a rule.
+/// A trace that violates a property.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// The rule.
+    /// Name of the property.
     pub property: &'static str,
-    /// In particular.
-    pub broken: Broken,
-    /// The steps from the start.
+    /// Details of the violation.
+    pub failure: Failure,
+    /// Actions from the initial state.
     pub steps: Vec<Action>,
-    /// Whether it breaks only when things go on from there without faults.
-    pub later: bool,
+    /// Whether the violation appears only in the fault-free continuation of the trace.
+    pub is_liveness: bool,
 }
 
-/// What came of a run.
+/// Result of an exploration.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Distinct states visited.
     pub states: usize,
-    /// States reached, each as often as it was.
+    /// States reached, including duplicates.
     pub reached: usize,
     /// Steps on the longest path by which a state was first reached.
     pub depth: usize,
-    /// Whether that were all.
+    /// Whether the entire state space was explored.
     pub complete: bool,
-    /// The shortest found, if a rule was broken.
+    /// The shortest counterexample found.
     pub counterexample: Option<Counterexample>,
-    /// What should have been reached and was not.
+    /// Coverage goals that were not reached.
     pub missed: Vec<&'static str>,
 }
 
-/// How to look for it.
+/// Options for an exploration.
 #[derive(Clone, Copy, Debug)]
-pub struct Search {
-    /// Threads that look.
+pub struct SearchOptions {
+    /// Number of worker threads.
     pub threads: usize,
-    /// States reached, at which to end; `None`: all of them.
-    pub states_max: Option<usize>,
-    /// Whether one path is followed to its end before the next. That takes little memory, and what it finds is seldom the
-    /// shortest; else near states come first.
+    /// Stop after reaching this many states. `None` means no limit.
+    pub max_states: Option<usize>,
+    /// Search depth-first instead of breadth-first. Uses less memory but rarely finds the shortest trace.
     pub depth_first: bool,
 }
 
-/// Explores until all is seen, a rule is broken, or enough states are reached.
+/// Explores until the state space is exhausted, a property is violated, or the state limit is reached.
 #[must_use]
-pub fn check(start: World, search: Search) -> Outcome {
-    let mut builder =
-        Deployment { start }.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
-    if let Some(states_max) = search.states_max {
-        builder = builder.target_state_count(states_max);
+pub fn check(start: World, search: SearchOptions) -> Outcome {
+    let mut builder = Deployment { start }.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
+    if let Some(max_states) = search.max_states {
+        builder = builder.target_state_count(max_states);
     }
     match search.depth_first {
-        true => outcome(&builder.spawn_dfs().join(), search.states_max),
-        false => outcome(&builder.spawn_bfs().join(), search.states_max),
+        true => outcome(&builder.spawn_dfs().join(), search.max_states),
+        false => outcome(&builder.spawn_bfs().join(), search.max_states),
     }
 }
 
-fn outcome(checker: &impl Checker<Deployment>, states_max: Option<usize>) -> Outcome {
+fn outcome(checker: &impl Checker<Deployment>, max_states: Option<usize>) -> Outcome {
     let mut discoveries = checker.discoveries();
-    let missed = REACHED.into_iter().filter(|name| discoveries.remove(name).is_none()).collect();
+    let missed = COVERAGE_GOALS.into_iter().filter(|name| discoveries.remove(name).is_none()).collect();
     let shortest = discoveries.into_values().min_by_key(|path| path.clone().into_actions().len());
     let counterexample = shortest.and_then(|path| {
         let last = path.last_state();
-        let (broken, later) = match &last.broken {
-            Some(broken) => (broken.clone(), false),
-            None => (ends_well(last).err()?, true),
+        let (failure, is_liveness) = match &last.failure {
+            Some(failure) => (failure.clone(), false),
+            None => (recovers(last).err()?, true),
         };
-        Some(Counterexample { property: broken.property(), broken, steps: path.into_actions(), later })
+        Some(Counterexample { property: failure.property(), failure, steps: path.into_actions(), is_liveness })
     });
-    let bounded = states_max.is_some_and(|most| checker.state_count() >= most);
+    let bounded = max_states.is_some_and(|limit| checker.state_count() >= limit);
     Outcome {
         states: checker.unique_state_count(),
         reached: checker.state_count(),
@@ -87,17 +85,18 @@ fn outcome(checker: &impl Checker<Deployment>, states_max: Option<usize>) -> Out
     }
 }
 
-/// Whether this state, left alone, ends well. A state that has broken a rule is not judged again.
-pub(super) fn ends_well(world: &World) -> Result<(), Broken> {
-    if world.broken.is_some() {
+/// Checks that the state recovers without further faults. Skips states that already have a violation.
+pub(super) fn recovers(world: &World) -> Result<(), Failure> {
+    if world.failure.is_some() {
         return Ok(());
     }
-    catch_unwind(AssertUnwindSafe(|| world.heal())).unwrap_or_else(|panic| Err(panicked(panic.as_ref())))
+    catch_unwind(AssertUnwindSafe(|| world.check_liveness()))
+        .unwrap_or_else(|panic| Err(panic_to_failure(panic.as_ref())))
 }
 
-/// A panic, as a finding.
-pub(super) fn panicked(panic: &(dyn Any + Send)) -> Broken {
+/// Converts a panic payload to a violation.
+pub(super) fn panic_to_failure(panic: &(dyn Any + Send)) -> Failure {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).into()));
-    Broken::Panicked(text.unwrap_or_else(|| "without a word".into()))
+    Failure::Panicked(text.unwrap_or_else(|| "no panic message".into()))
 }

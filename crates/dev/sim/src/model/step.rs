@@ -1,207 +1,209 @@
-//! What an action does: feeds the shipped state machines as `pollux-replica` does, and moves what lies between them.
+//! Applies actions: drives the production state machines as `pollux-replica` does, and moves messages between
+//! them.
 //!
-//! Invariant: the order of effects is the node's (`Live::drain_protocol`, `Standby::drain_protocol`): releases, then
-//! messages, then commands. Releases and messages are an action of their own, so that a crash, a sleep or another
-//! host's whole takeover may come between what a side has heard and what it lets out.
+//! Effects occur in the same order as in the replication loop: releases, then messages, then commands.
+//! Releases and messages form a separate action, so that a crash, a pause or a complete takeover can occur
+//! between a replica's input and its output.
 //!
-//! Not here: which actions are possible (`actions`), whether the outcome is right (`judge`).
+//! `actions` enumerates the actions and `properties` checks the results.
 
 use super::actions::Action;
 use super::bounds::{FAILURE_UNITS, NET_WAIT_UNITS, settings};
-use super::toy::{self, SLICE_STEPS, Word};
-use super::world::{Broken, Down, Side, Unconfirmed, VM, World};
+use super::toy::{self, SLICE_STEPS, ToyOutput};
+use super::world::{DownReason, Failure, ProcessState, Unconfirmed, VM, World};
 use crate::fault::{host_of, peer_of};
 use pollux_arbiter::first_generation;
-use pollux_protocol::{BackupCommand, Command, GoodbyeReason, Message, PeerId, Primary, Role, Verdict};
+use pollux_protocol::{BackupCommand, ClaimResult, GoodbyeReason, Message, PeerId, Primary, PrimaryCommand, Role};
 use pollux_types::{Generation, Icount, Lsn, RecordBody, VirtTime};
 use std::sync::Arc;
 
-/// The toy's virtual time stands still: nothing in the protocol but the lag loop reads it.
+/// Virtual time is constant in the model. Only lag control reads it.
 pub(super) const NO_TIME: VirtTime = VirtTime(0);
 
 impl World {
-    /// The state after `action`; `None` if it changes nothing.
+    /// Returns the state after `action`, or `None` if nothing changes.
     #[must_use]
     pub fn after(&self, action: Action) -> Option<Self> {
         let mut next = self.clone();
-        next.act(action).then_some(next)
+        next.apply(action).then_some(next)
     }
 
-    fn act(&mut self, action: Action) -> bool {
+    fn apply(&mut self, action: Action) -> bool {
         match action {
-            Action::Slice { host, input } => self.slice(host, input),
+            Action::Slice { host, input } => self.run_slice(host, input),
             Action::Effects { host } => {
-                let acted = self.effects(host, true);
-                self.obey(host);
+                let acted = self.emit_effects(host, true);
+                self.run_commands(host);
                 return acted;
             }
             Action::Tick { host } => self.tick(host),
-            Action::Deliver { wire, at } => {
+            Action::Deliver { wire, position: state } => {
                 let wire = &mut self.wires[wire];
-                if at > 0 {
-                    self.left.overtakings -= 1;
+                if state > 0 {
+                    self.budget.reorderings -= 1;
                     wire.damaged = true;
                 }
-                let (from, to, message) = (wire.from, wire.to, wire.messages.remove(at));
+                let (from, to, message) = (wire.from, wire.to, wire.messages.remove(state));
                 self.deliver(from, to, (*message).clone());
             }
-            Action::Bytes { wire } => self.bytes(wire),
+            Action::PartialDelivery { wire } => self.deliver_partial(wire),
             Action::Replay { host } => return self.replay(host),
             Action::Decide { host } => self.decide(host),
-            Action::Answer { host } => {
-                if let Some((generation, verdict)) = self.hosts[host].answer.take() {
-                    self.answer(host, generation, verdict);
+            Action::DeliverVerdict { host } => {
+                if let Some((generation, verdict)) = self.hosts[host].pending_verdict.take() {
+                    self.deliver_verdict(host, generation, verdict);
                 }
             }
             Action::Start { host } => self.start(host),
-            Action::Look { host } => self.look(host),
+            Action::CheckHolder { host } => self.check_holder(host),
             Action::Copy { host, to } => return self.copy(host, to),
-            Action::Build { host } => self.build(host),
-            Action::Feed { host } => self.flush(host),
-            Action::Checkpoint { host } => return self.make_checkpoint(host),
-            Action::MakeRoom { host } => self.change_live(host, Primary::make_room),
+            Action::Build { host } => self.build_joiner(host),
+            Action::FeedJoiner { host } => self.flush(host),
+            Action::Checkpoint { host } => return self.take_checkpoint(host),
+            Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
             Action::Release { host } => {
-                self.left.releases -= 1;
-                self.change_live(host, Primary::release_backup);
+                self.budget.releases -= 1;
+                self.update_primary(host, Primary::release_backup);
             }
             Action::Hang { host } => {
-                self.left.hangs -= 1;
-                self.hosts[host].hangs = true;
+                self.budget.hangs -= 1;
+                self.hosts[host].disk_hangs = true;
             }
             Action::LoseNetwork { host } => {
-                self.left.net_losses -= 1;
-                let at = &mut self.hosts[host];
-                at.reaches = false;
-                let now = at.now();
-                match &mut at.side {
-                    Side::Live(primary) => Arc::make_mut(primary).handle_network(now, false),
-                    Side::Standby(backup) => Arc::make_mut(backup).handle_network(now, false),
-                    Side::Starting { .. } | Side::Down(_) => {}
+                self.budget.net_losses -= 1;
+                let state = &mut self.hosts[host];
+                state.has_network = false;
+                let now = state.now();
+                match &mut state.side {
+                    ProcessState::Active(primary) => Arc::make_mut(primary).handle_network(now, false),
+                    ProcessState::Standby(backup) => Arc::make_mut(backup).handle_network(now, false),
+                    ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
                 }
-                self.obey(host);
+                self.run_commands(host);
             }
             Action::HandOver { host } => {
                 if !self.hosts[host].wants_handover() {
-                    self.left.handovers -= 1;
+                    self.budget.handovers -= 1;
                 }
                 self.hand_over(host);
             }
             Action::Leave { host } => {
-                self.left.leaves -= 1;
-                if let Side::Standby(backup) = &mut self.hosts[host].side {
+                self.budget.leaves -= 1;
+                if let ProcessState::Standby(backup) = &mut self.hosts[host].side {
                     Arc::make_mut(backup).leave();
                 }
-                self.obey(host);
+                self.run_commands(host);
             }
-            fault => return self.suffer(fault),
+            fault => return self.apply_fault(fault),
         }
         true
     }
 
-    /// The faults among the actions.
-    fn suffer(&mut self, fault: Action) -> bool {
+    /// Applies a fault action.
+    fn apply_fault(&mut self, fault: Action) -> bool {
         match fault {
             Action::CrashBetween { host } => {
-                if !self.effects(host, false) {
+                if !self.emit_effects(host, false) {
                     return false;
                 }
                 self.crash(host);
             }
             Action::Crash { host } => self.crash(host),
-            Action::Sleep { host } => {
-                self.left.sleeps -= 1;
-                let at = &mut self.hosts[host];
-                at.clock += FAILURE_UNITS;
-                at.drowsy = true;
+            Action::LongPause { host } => {
+                self.budget.long_pauses -= 1;
+                let state = &mut self.hosts[host];
+                state.clock += FAILURE_UNITS;
+                state.paused = true;
             }
-            Action::Nap { host } => {
-                self.left.naps -= 1;
-                let at = &mut self.hosts[host];
-                at.clock += 1;
-                at.drowsy = true;
+            Action::ShortPause { host } => {
+                self.budget.short_pauses -= 1;
+                let state = &mut self.hosts[host];
+                state.clock += 1;
+                state.paused = true;
             }
-            Action::Repeat { wire } => {
-                self.left.repeats -= 1;
+            Action::Duplicate { wire } => {
+                self.budget.duplicates -= 1;
                 let wire = &self.wires[wire];
                 let (from, to, message) = (wire.from, wire.to, (*wire.messages[0]).clone());
                 self.deliver(from, to, message);
             }
-            Action::Lose { wire, at } => {
-                self.left.losses -= 1;
+            Action::Lose { wire, at: state } => {
+                self.budget.losses -= 1;
                 self.wires[wire].damaged = true;
-                self.wires[wire].messages.remove(at);
+                self.wires[wire].messages.remove(state);
             }
             Action::Unreachable { host } => self.unreachable(host),
-            Action::LinkEnds { wire } => {
-                let tells = self.wires[wire].tells_end(&self.left);
-                self.left.link_ends -= u8::from(!tells);
-                self.end_link(wire);
+            Action::LinkLost { wire } => {
+                let is_real_close = self.wires[wire].has_pending_close(&self.budget);
+                self.budget.link_losses -= u8::from(!is_real_close);
+                self.notify_link_lost(wire);
             }
-            Action::Spoil { host } => {
-                self.left.crashes -= 1;
-                self.spoil(host);
+            Action::AbortJoin { host } => {
+                self.budget.crashes -= 1;
+                self.abort_join(host);
             }
-            Action::Pass => {
-                self.left.passes -= 1;
-                self.pass();
+            Action::TickAll => {
+                self.budget.global_ticks -= 1;
+                self.tick_all();
             }
             Action::Cut { wire } => {
-                self.left.cuts -= 1;
+                self.budget.cuts -= 1;
                 let wire = &mut self.wires[wire];
                 wire.cut = true;
                 wire.damaged |= !wire.messages.is_empty();
                 wire.messages.clear();
             }
-            Action::Mend { wire } => self.wires[wire].cut = false,
+            Action::Restore { wire } => self.wires[wire].cut = false,
             _ => return false,
         }
         true
     }
 
-    /// The machine runs a slice; something may come in first.
-    pub(super) fn slice(&mut self, host: usize, input: bool) {
+    /// Runs one time slice, optionally preceded by an input.
+    pub(super) fn run_slice(&mut self, host: usize, input: bool) {
         if input {
-            self.left.inputs -= 1;
+            self.budget.inputs -= 1;
         }
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        let Side::Live(primary) = &mut at.side else { return };
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        let ProcessState::Active(primary) = &mut state.side else { return };
         let primary = Arc::make_mut(primary);
         if input {
-            let what = host as u8 + 1;
-            primary.admit(icount(at.toy.icount), RecordBody::Input(toy::to_input(what)));
-            at.toy.hear(what);
+            let value = host as u8 + 1;
+            primary.admit(icount(state.toy.icount), RecordBody::Input(toy::to_input(value)));
+            state.toy.apply_input(value);
         }
-        for word in at.toy.run(at.toy.icount + SLICE_STEPS) {
-            primary.hold(now, icount(word.icount), word.to_output());
+        for output_value in state.toy.run(state.toy.icount + SLICE_STEPS) {
+            primary.hold(now, icount(output_value.icount), output_value.to_output());
         }
-        primary.flush(now, icount(at.toy.icount), NO_TIME);
-        self.obey(host);
+        primary.flush(now, icount(state.toy.icount), NO_TIME);
+        self.run_commands(host);
     }
 
-    /// What may leave leaves; then, unless this host has crashed by then, the messages.
-    pub(super) fn effects(&mut self, host: usize, with_messages: bool) -> bool {
+    /// Releases eligible outputs, then sends messages if `with_messages` is set. Returns whether anything
+    /// happened.
+    pub(super) fn emit_effects(&mut self, host: usize, with_messages: bool) -> bool {
         let now = self.hosts[host].now();
         let mut acted = false;
-        while let Side::Live(primary) = &mut self.hosts[host].side {
+        while let ProcessState::Active(primary) = &mut self.hosts[host].side {
             let Some(output) = Arc::make_mut(primary).poll_release(now) else { break };
             acted = true;
-            if let Some(word) = Word::from_output(&output) {
-                self.hear_out(host, word);
+            if let Some(output_value) = ToyOutput::from_output(&output) {
+                self.observe_output(host, output_value);
             }
         }
-        self.watch_alone(host);
+        self.check_solo(host);
         self.queue_parts(host);
         if with_messages {
             while self.has_room(host) {
                 let Some((peer, message)) = self.poll_message(host) else { break };
-                let at = &mut self.hosts[host];
+                let state = &mut self.hosts[host];
                 if let Message::Handover { generation, .. } = &message {
-                    // It may have won the VM back by now, in another one.
-                    at.handed |= at.role().is_some_and(|(_, own)| own == *generation);
+                    // The host may have won the VM back in a later generation.
+                    state.handed_over |= state.role().is_some_and(|(_, own)| own == *generation);
                 }
                 if let Message::Records { records, .. } = &message {
-                    at.sent.extend(records.last().map(|newest| (newest.lsn.0, at.clock)));
+                    state.sent.extend(records.last().map(|newest| (newest.lsn.0, state.clock)));
                 }
                 self.send(host, host_of(peer), message);
                 acted = true;
@@ -212,360 +214,362 @@ impl World {
 
     fn poll_message(&mut self, host: usize) -> Option<(PeerId, Message)> {
         match &mut self.hosts[host].side {
-            Side::Live(primary) => Arc::make_mut(primary).poll_message(),
-            Side::Standby(backup) => Arc::make_mut(backup).poll_message(),
-            Side::Starting { .. } | Side::Down(_) => None,
+            ProcessState::Active(primary) => Arc::make_mut(primary).poll_message(),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).poll_message(),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => None,
         }
     }
 
-    /// The world hears `word` from `host`.
-    fn hear_out(&mut self, host: usize, word: Word) {
-        let at = &self.hosts[host];
-        let Some((role, generation)) = at.role() else { return };
+    /// Records and checks an output released by `host`.
+    fn observe_output(&mut self, host: usize, output_value: ToyOutput) {
+        let state = &self.hosts[host];
+        let Some((role, generation)) = state.role() else { return };
         let holder = self.holder(host);
         if role == Role::Claiming
-            || role != Role::Solo && at.handed
-            || role == Role::Primary && at.may_be_replaced()
+            || role != Role::Solo && state.handed_over
+            || role == Role::Primary && state.lease_expired()
         {
-            self.broken.get_or_insert(Broken::SpokeUnasked);
+            self.failure.get_or_insert(Failure::ReleasedWithoutLease);
         }
-        if self.left.shared && self.hosts.iter().any(|other| other.is_live_since(generation)) {
-            self.broken.get_or_insert(Broken::SpokeLate);
+        if self.budget.shared && self.hosts.iter().any(|other| other.is_active_after(generation)) {
+            self.failure.get_or_insert(Failure::ReleasedAfterTakeover);
         }
         match self.owners.iter().find(|(owned, _)| *owned == generation) {
             Some((_, owner)) if *owner != holder => {
-                self.broken.get_or_insert(Broken::TwoReleased(generation));
+                self.failure.get_or_insert(Failure::TwoReleased(generation));
             }
             Some(_) => {}
             None => self.owners.push((generation, holder)),
         }
-        match self.said.iter().find(|said| said.icount == word.icount) {
-            Some(said) if *said != word => {
-                self.broken.get_or_insert(Broken::Contradicted(word));
+        match self.released_outputs.iter().find(|observed| observed.icount == output_value.icount) {
+            Some(observed) if *observed != output_value => {
+                self.failure.get_or_insert(Failure::Contradicted(output_value));
             }
             Some(_) => {}
-            None => self.said.push(word),
+            None => self.released_outputs.push(output_value),
         }
     }
 
     pub(super) fn hand_over(&mut self, host: usize) {
-        let at = &mut self.hosts[host];
-        let (now, toy) = (at.now(), icount(at.toy.icount));
-        if let Side::Live(primary) = &mut at.side {
+        let state = &mut self.hosts[host];
+        let (now, toy) = (state.now(), icount(state.toy.icount));
+        if let ProcessState::Active(primary) = &mut state.side {
             Arc::make_mut(primary).hand_over(now, toy, NO_TIME);
         }
-        self.obey(host);
+        self.run_commands(host);
     }
 
-    /// A unit of time passes everywhere, and nobody has looked at the clock yet.
-    pub(super) fn pass(&mut self) {
-        for at in &mut self.hosts {
-            at.clock += 1;
-            at.drowsy |= at.is_up();
+    /// Advances all clocks by one unit, before any process reads its clock.
+    pub(super) fn tick_all(&mut self) {
+        for state in &mut self.hosts {
+            state.clock += 1;
+            state.paused |= state.is_up();
         }
     }
 
     pub(super) fn tick(&mut self, host: usize) {
-        let at = &mut self.hosts[host];
-        if !at.drowsy {
-            at.clock += 1;
-            self.left.ticks[host] = self.left.ticks[host].saturating_sub(1);
+        let state = &mut self.hosts[host];
+        if !state.paused {
+            state.clock += 1;
+            self.budget.ticks[host] = self.budget.ticks[host].saturating_sub(1);
         }
-        at.drowsy = false;
-        let now = at.now();
-        match &mut at.side {
-            Side::Live(primary) => Arc::make_mut(primary).handle_tick(now),
-            Side::Standby(backup) => Arc::make_mut(backup).handle_tick(now),
-            Side::Starting { .. } | Side::Down(_) => {}
+        state.paused = false;
+        let now = state.now();
+        match &mut state.side {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_tick(now),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_tick(now),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
         }
-        self.obey(host);
+        self.run_commands(host);
     }
 
-    /// Bytes of a message arrive that is not whole.
-    fn bytes(&mut self, wire: usize) {
-        self.left.bytes -= 1;
+    /// Delivers part of a message.
+    fn deliver_partial(&mut self, wire: usize) {
+        self.budget.partial_deliveries -= 1;
         let from = peer_of(self.wires[wire].from);
-        let at = &mut self.hosts[self.wires[wire].to];
-        let now = at.now();
-        match &mut at.side {
-            Side::Live(primary) => Arc::make_mut(primary).handle_bytes(now, from),
-            Side::Standby(backup) => Arc::make_mut(backup).handle_bytes(now, from),
-            Side::Starting { .. } | Side::Down(_) => {}
+        let state = &mut self.hosts[self.wires[wire].to];
+        let now = state.now();
+        match &mut state.side {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_bytes(now, from),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_bytes(now, from),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
         }
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: Message) {
         let from = peer_of(from);
-        let at = &mut self.hosts[to];
-        at.asked |= matches!(message, Message::Handover { .. });
+        let state = &mut self.hosts[to];
+        state.handover_received |= matches!(message, Message::Handover { .. });
         if let Message::Goodbye { generation, reason: GoodbyeReason::Leaving } = &message {
-            let has_asked = at.asks.is_some() || at.answer.is_some();
-            at.let_go |= match at.role() {
+            let has_claimed = state.pending_claim.is_some() || state.pending_verdict.is_some();
+            state.released |= match state.role() {
                 Some((Role::Backup, own)) => own == *generation,
-                Some((Role::Claiming, own)) => own == *generation && at.waits && !has_asked,
+                Some((Role::Claiming, own)) => own == *generation && state.must_delay_claim && !has_claimed,
                 _ => false,
             };
         }
-        let now = at.now();
+        let now = state.now();
         if let Message::Ack { generation, received, .. } = &message
-            && at.role() == Some((Role::Primary, *generation))
+            && state.role() == Some((Role::Primary, *generation))
         {
-            let confirmed = at.sent.iter().take_while(|(lsn, _)| *lsn <= received.0).count();
-            at.confirmed_at =
-                at.sent.drain(..confirmed).next_back().map_or(at.confirmed_at, |(_, sent_at)| sent_at);
+            let confirmed = state.sent.iter().take_while(|(lsn, _)| *lsn <= received.0).count();
+            state.confirmed_at =
+                state.sent.drain(..confirmed).next_back().map_or(state.confirmed_at, |(_, sent_at)| sent_at);
         }
-        match &mut at.side {
-            Side::Live(primary) => Arc::make_mut(primary).handle_message(now, from, message),
-            Side::Standby(backup) => Arc::make_mut(backup).handle_message(now, from, message),
-            Side::Starting { .. } | Side::Down(_) => {}
+        match &mut state.side {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_message(now, from, message),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_message(now, from, message),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
         }
-        self.obey(to);
+        self.run_commands(to);
     }
 
-    /// The backup's machine comes to the next record and applies it.
+    /// Runs the backup's machine to the next record and applies it.
     pub(super) fn replay(&mut self, host: usize) -> bool {
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        if at.hangs {
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        if state.disk_hangs {
             return false;
         }
-        if self.install(host) {
+        if self.install_checkpoint(host) {
             return true;
         }
-        let at = &mut self.hosts[host];
-        let Side::Standby(backup) = &mut at.side else { return false };
+        let state = &mut self.hosts[host];
+        let ProcessState::Standby(backup) = &mut state.side else { return false };
         let Some(record) = backup.next_record().cloned() else { return false };
         let backup = Arc::make_mut(backup);
-        let words = at.toy.run(u8::try_from(record.icount.0).unwrap_or(u8::MAX));
-        at.unconfirmed.extend(words.into_iter().map(|word| Unconfirmed { covering: None, word }));
+        let outputs = state.toy.run(u8::try_from(record.icount.0).unwrap_or(u8::MAX));
+        state
+            .unconfirmed
+            .extend(outputs.into_iter().map(|output_value| Unconfirmed { covering: None, output: output_value }));
         match &record.body {
             RecordBody::Input(input) => {
-                if let Some(what) = toy::from_input(input) {
-                    at.toy.hear(what);
+                if let Some(value) = toy::from_input(input) {
+                    state.toy.apply_input(value);
                 }
             }
             RecordBody::Mark => {
-                let uncovered = at.unconfirmed.iter_mut().filter(|output| output.covering.is_none());
+                let uncovered = state.unconfirmed.iter_mut().filter(|output| output.covering.is_none());
                 uncovered.for_each(|output| output.covering = Some(record.lsn));
             }
             _ => {}
         }
         backup.pop_record();
         let released = backup.released();
-        at.unconfirmed.retain(|output| output.covering.is_none_or(|mark| mark > released));
-        backup.handle_executed(now, icount(at.toy.icount), NO_TIME);
-        self.obey(host);
+        state.unconfirmed.retain(|output| output.covering.is_none_or(|mark| mark > released));
+        backup.handle_executed(now, icount(state.toy.icount), NO_TIME);
+        self.run_commands(host);
         true
     }
 
-    /// The arbiter decides the claim that has reached it. Who asked may have crashed.
+    /// Decides a pending claim. The claimant may have crashed in the meantime.
     pub(super) fn decide(&mut self, host: usize) {
-        if let Some(asked) = self.hosts[host].asks.take() {
-            let verdict = self.grant(&asked);
-            let at = &mut self.hosts[host];
-            if at.is_up() && at.life == asked.holder.life {
-                at.answer = Some((asked.generation, verdict));
+        if let Some(request) = self.hosts[host].pending_claim.take() {
+            let verdict = self.grant(&request);
+            let state = &mut self.hosts[host];
+            if state.is_up() && state.boot == request.holder.boot {
+                state.pending_verdict = Some((request.generation, verdict));
             }
         }
     }
 
-    /// The question gets lost, or gets to another store, or the answer to it gets lost.
+    /// Loses the claim, routes it to another store, or loses the verdict.
     fn unreachable(&mut self, host: usize) {
-        self.left.unreachable -= 1;
-        let at = &mut self.hosts[host];
-        let asked = at.asks.take();
-        let answered = at.answer.take().map(|(generation, _)| (generation, Verdict::Unreachable));
+        self.budget.unreachable -= 1;
+        let state = &mut self.hosts[host];
+        let request = state.pending_claim.take();
+        let answered = state.pending_verdict.take().map(|(generation, _)| (generation, ClaimResult::Unreachable));
         let decided =
-            answered.or_else(|| asked.map(|asked| (asked.generation, self.grant_elsewhere(&asked))));
+            answered.or_else(|| request.map(|request| (request.generation, self.grant_at_foreign_store(&request))));
         if let Some((generation, verdict)) = decided {
-            self.answer(host, generation, verdict);
+            self.deliver_verdict(host, generation, verdict);
         }
     }
 
-    pub(super) fn answer(&mut self, host: usize, generation: Generation, verdict: Verdict) {
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        match &mut at.side {
-            Side::Live(primary) => Arc::make_mut(primary).handle_arbiter(now, generation, verdict),
-            Side::Standby(backup) => Arc::make_mut(backup).handle_arbiter(now, generation, verdict),
-            Side::Starting { protected, .. } => {
+    pub(super) fn deliver_verdict(&mut self, host: usize, generation: Generation, verdict: ClaimResult) {
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        match &mut state.side {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_arbiter(now, generation, verdict),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_arbiter(now, generation, verdict),
+            ProcessState::Starting { protected, .. } => {
                 let protected = *protected;
-                self.begin(host, generation, verdict, protected);
+                self.finish_start(host, generation, verdict, protected);
             }
-            Side::Down(_) => {}
+            ProcessState::DownReason(_) => {}
         }
-        self.obey(host);
+        self.run_commands(host);
     }
 
-    /// A process that has just been started hears whether it may run the VM.
-    pub(super) fn begin(&mut self, host: usize, generation: Generation, verdict: Verdict, protected: bool) {
-        let settings = settings(&self.left);
-        let others = self
-            .owners
-            .iter()
-            .any(|(_, owner)| usize::from(owner.host) != host || owner.life != self.hosts[host].life);
-        if let (Verdict::Won, true, Some(backup)) = (verdict, protected, self.hosts[host].peer) {
+    /// Delivers the verdict on its first claim to a starting process.
+    pub(super) fn finish_start(&mut self, host: usize, generation: Generation, verdict: ClaimResult, protected: bool) {
+        let settings = settings(&self.budget);
+        let has_other_owner =
+            self.owners.iter().any(|(_, owner)| usize::from(owner.host) != host || owner.boot != self.hosts[host].boot);
+        if let (ClaimResult::Won, true, Some(backup)) = (verdict, protected, self.hosts[host].peer) {
             self.backups.push(self.holder(backup));
         }
-        let at = &mut self.hosts[host];
-        at.confirmed_at = at.clock;
-        at.side = match verdict {
-            Verdict::Won if protected => {
-                let backup = peer_of(at.peer.expect("a protected start names its backup"));
-                Side::Live(Arc::new(Primary::new_protected(settings, generation, at.now(), backup)))
+        let state = &mut self.hosts[host];
+        state.confirmed_at = state.clock;
+        state.side = match verdict {
+            ClaimResult::Won if protected => {
+                let backup = peer_of(state.peer.expect("a protected start has a backup"));
+                ProcessState::Active(Arc::new(Primary::new_protected(settings, generation, state.now(), backup)))
             }
-            Verdict::Won => Side::Live(Arc::new(Primary::new_solo(settings, generation, at.now(), Lsn(1)))),
-            Verdict::Lost | Verdict::Unreachable => Side::Down(Down::Refused),
+            ClaimResult::Won => {
+                ProcessState::Active(Arc::new(Primary::new_solo(settings, generation, state.now(), Lsn(1))))
+            }
+            ClaimResult::Lost | ClaimResult::Unreachable => ProcessState::DownReason(DownReason::Refused),
         };
         if protected {
-            self.tell_strategy(host);
+            self.log_strategy(host);
         }
-        if verdict == Verdict::Won && others {
-            self.broken.get_or_insert(Broken::StartedTwice);
+        if verdict == ClaimResult::Won && has_other_owner {
+            self.failure.get_or_insert(Failure::StartedTwice);
         }
     }
 
-    /// Power fails. What is under way to others stays so; what others send gets nowhere.
+    /// Simulates a power failure. Messages from the host stay in flight; messages to it are dropped.
     fn crash(&mut self, host: usize) {
-        self.left.crashes -= 1;
-        let at = &mut self.hosts[host];
-        at.side = Side::Down(Down::Crashed);
-        (at.drowsy, at.handed, at.copied) = (false, false, None);
-        at.unconfirmed.clear();
-        at.answer = None;
-        at.forget_peer();
+        self.budget.crashes -= 1;
+        let state = &mut self.hosts[host];
+        state.side = ProcessState::DownReason(DownReason::Crashed);
+        (state.paused, state.handed_over, state.copied) = (false, false, None);
+        state.unconfirmed.clear();
+        state.pending_verdict = None;
+        state.reset_lease();
         self.unlink(host);
     }
 
-    /// Somebody starts the VM here, from its beginning.
+    /// Starts a process that boots the VM from reset.
     fn start(&mut self, host: usize) {
-        self.left.starts -= 1;
-        let at = &mut self.hosts[host];
-        at.life += 1;
-        at.backs = None;
-        at.toy = toy::Toy::default();
-        at.side = Side::Starting { protected: false, found: None };
+        self.budget.starts -= 1;
+        let state = &mut self.hosts[host];
+        state.boot += 1;
+        state.primary_holder = None;
+        state.toy = toy::ToyMachine::default();
+        state.side = ProcessState::Starting { protected: false, found: None };
     }
 
-    /// It looks whether the VM is free, and asks for it.
-    pub(super) fn look(&mut self, host: usize) {
+    /// Checks whether the VM is free and claims it if so.
+    pub(super) fn check_holder(&mut self, host: usize) {
         let free = first_generation(self.ledger.newest(VM));
-        let asked = free.as_ref().ok().map(|generation| self.asked(host, *generation));
-        let at = &mut self.hosts[host];
-        let Side::Starting { found, .. } = &mut at.side else { return };
+        let request = free.as_ref().ok().map(|generation| self.claim_request(host, *generation));
+        let state = &mut self.hosts[host];
+        let ProcessState::Starting { found, .. } = &mut state.side else { return };
         match free {
-            Ok(generation) => (*found, at.asks) = (Some(generation), asked),
-            Err(_) => at.side = Side::Down(Down::Refused),
+            Ok(generation) => (*found, state.pending_claim) = (Some(generation), request),
+            Err(_) => state.side = ProcessState::DownReason(DownReason::Refused),
         }
     }
 
-    /// Who receives on this wire is told that the link has ended.
-    fn end_link(&mut self, wire: usize) {
+    /// Notifies the receiver on `wire` that the link is down.
+    fn notify_link_lost(&mut self, wire: usize) {
         let wire = &mut self.wires[wire];
         wire.close();
         let (from, host) = (peer_of(wire.from), wire.to);
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        match &mut at.side {
-            Side::Live(primary) => Arc::make_mut(primary).handle_link_lost(now, from),
-            Side::Standby(backup) => Arc::make_mut(backup).handle_link_lost(now, from),
-            Side::Starting { .. } | Side::Down(_) => {}
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        match &mut state.side {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_link_lost(now, from),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_link_lost(now, from),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
         }
-        self.obey(host);
+        self.run_commands(host);
     }
 
-    /// Whether a claim that is made now comes too early.
-    fn watch_claim(&mut self, host: usize) {
-        let at = &mut self.hosts[host];
-        let claims = matches!(at.role(), Some((Role::Claiming, _)));
-        at.claims_since = claims.then(|| at.claims_since.unwrap_or(at.clock));
-        let waited = at.claims_since.is_some_and(|since| at.clock - since >= NET_WAIT_UNITS);
-        at.waits = claims && !at.reaches && !waited && !at.asked;
+    /// Updates whether a claim at this time would be too early.
+    fn update_claim_delay(&mut self, host: usize) {
+        let state = &mut self.hosts[host];
+        let claims = matches!(state.role(), Some((Role::Claiming, _)));
+        state.claims_since = claims.then(|| state.claims_since.unwrap_or(state.clock));
+        let waited = state.claims_since.is_some_and(|since| state.clock - since >= NET_WAIT_UNITS);
+        state.must_delay_claim = claims && !state.has_network && !waited && !state.handover_received;
     }
 
-    /// Carries the commands out.
-    pub(super) fn obey(&mut self, host: usize) {
-        self.watch_claim(host);
+    /// Executes the protocol's pending commands.
+    pub(super) fn run_commands(&mut self, host: usize) {
+        self.update_claim_delay(host);
         if !matches!(self.hosts[host].role(), Some((Role::Primary, _))) {
-            self.hosts[host].forget_peer();
+            self.hosts[host].reset_lease();
         }
         loop {
-            let at = &mut self.hosts[host];
-            let halt = match &mut at.side {
-                Side::Live(primary) => match Arc::make_mut(primary).poll_command() {
+            let state = &mut self.hosts[host];
+            let halt = match &mut state.side {
+                ProcessState::Active(primary) => match Arc::make_mut(primary).poll_command() {
                     None => return,
-                    Some(Command::Claim(generation)) => {
-                        self.ask(host, generation);
+                    Some(PrimaryCommand::Claim(generation)) => {
+                        self.submit_claim(host, generation);
                         continue;
                     }
-                    Some(Command::WentSolo { .. }) => {
-                        at.handed = false;
+                    Some(PrimaryCommand::BecameSolo { .. }) => {
+                        state.handed_over = false;
                         continue;
                     }
-                    Some(Command::Joined(backup)) => {
-                        self.count(host, host_of(backup));
-                        self.tell_strategy(host);
+                    Some(PrimaryCommand::Joined(backup)) => {
+                        self.admit_backup(host, host_of(backup));
+                        self.log_strategy(host);
                         continue;
                     }
-                    Some(Command::JoinEnded(_)) => {
-                        at.copied = None;
+                    Some(PrimaryCommand::JoinFailed(_)) => {
+                        state.copied = None;
                         continue;
                     }
-                    Some(Command::BackupLost | Command::BackupStalled) => continue,
-                    Some(Command::Halt(reason)) => reason,
+                    Some(PrimaryCommand::BackupLost | PrimaryCommand::BackupStalled) => continue,
+                    Some(PrimaryCommand::Halt(reason)) => reason,
                 },
-                Side::Standby(backup) => match Arc::make_mut(backup).poll_command() {
+                ProcessState::Standby(backup) => match Arc::make_mut(backup).poll_command() {
                     None => return,
                     Some(BackupCommand::Claim(generation)) => {
-                        self.ask(host, generation);
+                        self.submit_claim(host, generation);
                         continue;
                     }
                     Some(BackupCommand::Joined(_)) => continue,
-                    Some(BackupCommand::GoLive { generation, next_lsn }) => {
-                        self.go_live(host, generation, next_lsn);
+                    Some(BackupCommand::TakeOver { generation, next_lsn }) => {
+                        self.take_over(host, generation, next_lsn);
                         continue;
                     }
                     Some(BackupCommand::Halt(reason)) => reason,
                 },
-                Side::Starting { .. } | Side::Down(_) => return,
+                ProcessState::Starting { .. } | ProcessState::DownReason(_) => return,
             };
-            // Its last words leave before it does.
-            self.effects(host, true);
-            let at = &mut self.hosts[host];
-            at.side = Side::Down(Down::Halted(halt));
-            (at.drowsy, at.handed, at.copied) = (false, false, None);
-            at.unconfirmed.clear();
+            // Send the final messages before the process exits.
+            self.emit_effects(host, true);
+            let state = &mut self.hosts[host];
+            state.side = ProcessState::DownReason(DownReason::Halted(halt));
+            (state.paused, state.handed_over, state.copied) = (false, false, None);
+            state.unconfirmed.clear();
             self.unlink(host);
         }
     }
 
-    /// It claims.
-    fn ask(&mut self, host: usize, generation: Generation) {
-        self.hosts[host].asks = Some(self.asked(host, generation));
-        if self.hosts[host].waits {
-            self.broken.get_or_insert(Broken::ClaimedUnserved);
+    /// Submits a claim and checks that it is allowed.
+    fn submit_claim(&mut self, host: usize, generation: Generation) {
+        self.hosts[host].pending_claim = Some(self.claim_request(host, generation));
+        if self.hosts[host].must_delay_claim {
+            self.failure.get_or_insert(Failure::ClaimedWithoutNetwork);
         }
-        if self.hosts[host].let_go {
-            self.broken.get_or_insert(Broken::ClaimedLetGo);
+        if self.hosts[host].released {
+            self.failure.get_or_insert(Failure::ClaimedAfterRelease);
         }
-        self.watch_alone(host);
+        self.check_solo(host);
     }
 
-    /// `Standby::go_live`: what may not have been released is repeated.
-    fn go_live(&mut self, host: usize, generation: Generation, next_lsn: Lsn) {
-        let settings = settings(&self.left);
-        let at = &mut self.hosts[host];
-        let now = at.now();
-        let Side::Standby(backup) = &at.side else { return };
+    /// Takes over like `Standby::take_over`, repeating the outputs that may not have been released.
+    fn take_over(&mut self, host: usize, generation: Generation, next_lsn: Lsn) {
+        let settings = settings(&self.budget);
+        let state = &mut self.hosts[host];
+        let now = state.now();
+        let ProcessState::Standby(backup) = &state.side else { return };
         let released = backup.released();
-        let mut primary = Primary::new_taken_over(backup, settings, generation, now, next_lsn);
-        for output in at.unconfirmed.drain(..) {
+        let mut primary = Primary::from_backup(backup, settings, generation, now, next_lsn);
+        for output in state.unconfirmed.drain(..) {
             if output.covering.is_none_or(|mark| mark > released) {
-                primary.hold(now, icount(output.word.icount), output.word.to_output());
+                primary.hold(now, icount(output.output.icount), output.output.to_output());
             }
         }
-        primary.flush(now, icount(at.toy.icount), NO_TIME);
-        at.side = Side::Live(Arc::new(primary));
+        primary.flush(now, icount(state.toy.icount), NO_TIME);
+        state.side = ProcessState::Active(Arc::new(primary));
     }
 }
 

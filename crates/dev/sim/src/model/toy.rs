@@ -1,91 +1,89 @@
-//! The toy machine: an icount and everything that it ever heard. It says one word every two steps, and the word tells
-//! all that it had heard by then, so that two machines with different pasts cannot say the same.
-//!
-//! Source: DESIGN 1, "the machine is a pure function", with nothing else left in. Not here: a computer (`pollux-riscv`).
+//! A minimal deterministic machine whose state is an icount and its input history. It emits one output every
+//! two steps. Each output contains all earlier inputs, so machines with different histories produce different
+//! outputs.
 
 use pollux_types::{ConsoleId, Input, Output};
 
-/// Steps of one slice: the word is said at the first of them, so that a mark lies behind it and an input before it.
+/// Steps per time slice. The output occurs at the first step, after any input and before the output mark.
 pub const SLICE_STEPS: u8 = 2;
 
-/// The machine.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Toy {
+pub struct ToyMachine {
     /// Steps since reset.
     pub icount: u8,
-    /// What it heard, and when.
-    heard: Vec<(u8, u8)>,
+    /// Icount and value of each input.
+    inputs: Vec<(u8, u8)>,
 }
 
-/// What a machine said: at which step, and all that it had heard by then.
+/// An output: its icount and all earlier inputs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Word {
-    /// The step.
+pub struct ToyOutput {
+    /// Step at which the output was produced.
     pub icount: u8,
-    heard: Vec<(u8, u8)>,
+    inputs: Vec<(u8, u8)>,
 }
 
-impl Toy {
-    /// Something comes in, here and now.
-    pub fn hear(&mut self, what: u8) {
-        self.heard.push((self.icount, what));
+impl ToyMachine {
+    /// Applies an input at the current icount.
+    pub fn apply_input(&mut self, value: u8) {
+        self.inputs.push((self.icount, value));
     }
 
-    /// Runs to `until`, and tells what is said on the way.
-    pub fn run(&mut self, until: u8) -> Vec<Word> {
+    /// Runs to `until` and returns the outputs produced.
+    pub fn run(&mut self, until: u8) -> Vec<ToyOutput> {
         let from = self.icount.min(until);
         self.icount = self.icount.max(until);
-        (from + 1..=until).filter_map(|icount| self.word(icount)).collect()
+        (from + 1..=until).filter_map(|icount| self.output_at(icount)).collect()
     }
 
-    /// What it said at a step that lies behind it.
+    /// Returns the output produced at a past step, if any.
     #[must_use]
-    pub fn word(&self, icount: u8) -> Option<Word> {
-        let heard = || self.heard.iter().copied().filter(|(at, _)| *at < icount).collect();
-        (icount % SLICE_STEPS == 1 && icount <= self.icount).then(|| Word { icount, heard: heard() })
+    pub fn output_at(&self, icount: u8) -> Option<ToyOutput> {
+        let inputs = || self.inputs.iter().copied().filter(|(at, _)| *at < icount).collect();
+        (icount % SLICE_STEPS == 1 && icount <= self.icount).then(|| ToyOutput { icount, inputs: inputs() })
     }
 }
 
-impl Toy {
-    /// Its state, as a checkpoint has it.
+impl ToyMachine {
+    /// Encodes the state for a checkpoint.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let heard = self.heard.iter().flat_map(|(at, what)| [*at, *what]);
-        [self.icount].into_iter().chain(heard).collect()
+        let inputs = self.inputs.iter().flat_map(|(at, value)| [*at, *value]);
+        [self.icount].into_iter().chain(inputs).collect()
     }
 
-    /// And back.
+    /// Decodes the result of [`Self::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
-        let (icount, heard) = bytes.split_first().map_or((0, &[][..]), |(icount, heard)| (*icount, heard));
-        Self { icount, heard: heard.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect() }
+        let (icount, inputs) = bytes.split_first().map_or((0, &[][..]), |(icount, inputs)| (*icount, inputs));
+        Self { icount, inputs: inputs.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect() }
     }
 }
 
-impl Word {
-    /// As something that a machine lets out.
+impl ToyOutput {
+    /// Encodes the output as console bytes.
     #[must_use]
     pub fn to_output(&self) -> Output {
-        let heard = self.heard.iter().flat_map(|(at, what)| [*at, *what]);
-        Output::Console { console: ConsoleId::Uart, bytes: [self.icount].into_iter().chain(heard).collect() }
+        let inputs = self.inputs.iter().flat_map(|(at, value)| [*at, *value]);
+        Output::Console { console: ConsoleId::Uart, bytes: [self.icount].into_iter().chain(inputs).collect() }
     }
 
-    /// And back.
+    /// Decodes the result of [`Self::to_output`].
     #[must_use]
     pub fn from_output(output: &Output) -> Option<Self> {
         let Output::Console { bytes, .. } = output else { return None };
-        let (icount, heard) = bytes.split_first()?;
-        Some(Self { icount: *icount, heard: heard.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect() })
+        let (icount, inputs) = bytes.split_first()?;
+        Some(Self { icount: *icount, inputs: inputs.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect() })
     }
 }
 
-/// An input that carries `what`.
+/// Encodes `value` as a console input.
 #[must_use]
-pub fn to_input(what: u8) -> Input {
-    Input::Console { console: ConsoleId::Uart, bytes: vec![what] }
+pub fn to_input(value: u8) -> Input {
+    Input::Console { console: ConsoleId::Uart, bytes: vec![value] }
 }
 
-/// And back.
+/// Decodes the result of [`to_input`].
 #[must_use]
 pub fn from_input(input: &Input) -> Option<u8> {
     match input {

@@ -1,254 +1,246 @@
-//! A state of the whole deployment: hosts, the links between them, the arbiter, what the world has been told, and the
-//! faults that may still happen.
+//! Global state of the model: hosts, links, the arbiter, released outputs and the remaining fault budget.
 //!
-//! Invariant: protocol and arbiter are the shipped types, held as they are; what stands beside them here is what
-//! `pollux-replica` does around them (unconfirmed outputs, holders' names) and what no code decides (the link, the faults).
-//!
-//! Not here: what may happen (`actions`), what it does (`step`), what must hold (`judge`).
+//! The protocol and the arbiter are the unmodified production types. The other fields model the bookkeeping
+//! of `pollux-replica` (unconfirmed outputs, holder names) and the environment (links, faults).
 
 use super::bounds::{Bounds, FAILURE_UNITS, settings};
-use super::joining::Copied;
-use super::toy::{Toy, Word};
+use super::joining::MachineCopy;
+use super::toy::{ToyMachine, ToyOutput};
 use crate::fault::host_of;
-use pollux_arbiter::{Arbiter, Claim, Decision, Ledger, Secret};
-use pollux_protocol::{Backup, HaltReason, HostTime, Message, PeerId, Primary, Role, Verdict};
+use pollux_arbiter::{Arbiter, Claim, Decision, MemoryArbiter, Secret};
+use pollux_protocol::{Backup, ClaimResult, HaltReason, HostTime, Message, PeerId, Primary, Role};
 use pollux_types::{CheckpointPart, Generation, Lsn};
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// The VM that everybody is about.
+/// Name of the VM.
 pub const VM: &str = "castor";
 
 /// One direction of the link between two hosts.
 #[derive(Clone, Hash, Debug)]
 pub struct Wire {
-    /// Who sends.
+    /// Sending host.
     pub from: usize,
-    /// Who receives.
+    /// Receiving host.
     pub to: usize,
-    /// Under way, oldest first.
+    /// Messages in flight, oldest first.
     pub messages: Vec<Arc<Message>>,
-    /// Whatever is sent is lost.
+    /// The wire drops all messages.
     pub cut: bool,
-    /// A message has been lost or has been overtaken: there may be gaps.
+    /// A message was lost or reordered, so the log may have gaps.
     pub damaged: bool,
     /// The receiver's end is closed, or there never was a link.
     pub closed: bool,
-    /// The sender's process is gone.
-    pub over: bool,
+    /// The sender's process has exited.
+    pub sender_exited: bool,
 }
 
 impl Wire {
-    /// A direction of a link that has just been made.
+    /// Creates an open, empty wire.
     #[must_use]
     pub fn new(from: usize, to: usize) -> Self {
-        Self { from, to, messages: Vec::new(), cut: false, damaged: false, closed: false, over: false }
+        Self { from, to, messages: Vec::new(), cut: false, damaged: false, closed: false, sender_exited: false }
     }
 
-    /// Whether the receiver is told that the link has ended, because the sender has.
+    /// Returns whether the receiver is due to learn that the sender has exited.
     #[must_use]
-    pub fn tells_end(&self, bounds: &Bounds) -> bool {
-        bounds.closes && self.over && !self.closed && self.messages.is_empty()
+    pub fn has_pending_close(&self, bounds: &Bounds) -> bool {
+        bounds.exit_closes_links && self.sender_exited && !self.closed && self.messages.is_empty()
     }
 
-    /// The receiver hears nothing more.
+    /// Closes the receiver's end and drops the messages in flight.
     pub fn close(&mut self) {
         self.messages.clear();
         (self.closed, self.cut) = (true, false);
     }
 }
 
-/// Who claims: which start of a process on which host.
+/// Identity of a claimant: one process on one host.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Holder {
-    /// The host.
+    /// Host index.
     pub host: u8,
-    /// Its how-manieth process.
-    pub life: u8,
+    /// Number of the process on that host.
+    pub boot: u8,
 }
 
-/// A claim under way to the arbiter.
+/// A claim in flight to the arbiter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Asked {
-    /// What is claimed.
+pub struct ClaimRequest {
+    /// The claimed generation.
     pub generation: Generation,
-    /// By whom.
+    /// The claimant.
     pub holder: Holder,
-    /// Whose claim of the generation before it stands on, if it is not the holder's own.
+    /// Holder of the previous generation, if it is not the claimant.
     pub primary: Option<Holder>,
 }
 
-/// An output that the backup's machine has made and that the primary may or may not have released.
+/// An output of the backup's machine that the primary may not have released.
 #[derive(Clone, Hash, Debug)]
 pub struct Unconfirmed {
-    /// The mark that covers it, once that has been replayed.
+    /// LSN of the output mark that covers it, once that mark has been replayed.
     pub covering: Option<Lsn>,
-    /// What.
-    pub word: Word,
+    pub output: ToyOutput,
 }
 
-/// Why a host runs nothing.
+/// Reason that a host has no process.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Down {
-    /// Nobody has started anything on it.
+pub enum DownReason {
+    /// No process was ever started.
     NotStarted,
-    /// It has crashed.
+    /// The process crashed.
     Crashed,
-    /// The arbiter's books say that the VM runs elsewhere.
+    /// According to the arbiter, the VM runs elsewhere.
     Refused,
     /// The protocol halted it.
     Halted(HaltReason),
 }
 
-/// What a host does.
+/// Current activity of a host.
 #[derive(Clone, Hash, Debug)]
-pub enum Side {
+pub enum ProcessState {
     /// Runs the VM.
-    Live(Arc<Primary>),
-    /// Replays it.
+    Active(Arc<Primary>),
+    /// Replays the VM.
     Standby(Arc<Backup>),
-    /// A process that has just been started, and wants to run the VM from its beginning.
+    /// A new process that tries to boot the VM from reset.
     Starting {
-        /// With the backup that waits on the other host.
+        /// Whether a backup is waiting on the other host.
         protected: bool,
-        /// The generation that it found free, and has asked for.
+        /// The free generation that the process has claimed.
         found: Option<Generation>,
     },
-    /// Nothing.
-    Down(Down),
+    /// No process runs.
+    DownReason(DownReason),
 }
 
-/// One host.
 #[derive(Clone, Hash, Debug)]
 pub struct Host {
-    /// What it does.
-    pub side: Side,
-    /// With whom it is a pair, or was last.
+    pub side: ProcessState,
+    /// Current or most recent peer.
     pub peer: Option<usize>,
-    /// Whom its process was started to back up.
-    pub backs: Option<Holder>,
-    /// It was made of a VM that ran.
+    /// The primary that this process was started to back up.
+    pub primary_holder: Option<Holder>,
+    /// The process joined a running VM.
     pub joined: bool,
-    /// The VM was to go on without it, and it has heard so as a backup.
-    pub let_go: bool,
-    /// Its machine, copied for a replica that is not built yet.
-    pub copied: Option<Arc<Copied>>,
-    /// How many processes have been started on it.
-    pub life: u8,
-    /// Its own clock, in units. Nobody else reads it.
+    /// The process was released while it was a backup.
+    pub released: bool,
+    /// Copy of the machine for a joining backup that is not built yet.
+    pub copied: Option<Arc<MachineCopy>>,
+    /// Number of processes started on this host.
+    pub boot: u8,
+    /// Local clock in model time units.
     pub clock: u64,
-    /// It has slept and not looked at the clock since: it must, before it hears anything.
-    pub drowsy: bool,
-    /// A disk under it hangs: it replays nothing.
-    pub hangs: bool,
-    /// It reaches the service network.
-    pub reaches: bool,
-    /// It was told to take over.
-    pub asked: bool,
-    /// When it began to claim, by its own clock.
+    /// The process was paused and must read its clock before it receives anything.
+    pub paused: bool,
+    /// The disk hangs, so replay has stopped.
+    pub disk_hangs: bool,
+    /// The host can reach the service network.
+    pub has_network: bool,
+    /// The process received a handover.
+    pub handover_received: bool,
+    /// Local time at which the process started claiming.
     pub claims_since: Option<u64>,
-    /// It does not reach the service network, and is not to claim yet.
-    pub waits: bool,
-    /// It has told its backup to take over, and not won a generation since.
-    pub handed: bool,
-    /// The newest record of each message that its backup has not acknowledged, and when it left, by its own clock.
+    /// The host lacks the service network and must not claim yet.
+    pub must_delay_claim: bool,
+    /// The process has handed over and has not won a generation since.
+    pub handed_over: bool,
+    /// Last LSN and local send time of each unacknowledged message.
     pub sent: Vec<(u64, u64)>,
-    /// When the newest message left, by its own clock, that its backup has acknowledged.
+    /// Local send time of the newest acknowledged message.
     pub confirmed_at: u64,
-    /// Parts of a checkpoint that are not queued, the next one last.
+    /// Checkpoint parts that are not queued yet, in reverse order.
     pub parts: Vec<CheckpointPart>,
-    /// Its machine is one that a checkpoint was made of.
-    pub passed_over: bool,
-    /// Its machine.
-    pub toy: Toy,
-    /// Made, and not yet known to be released.
+    /// The machine was restored from a checkpoint.
+    pub from_checkpoint: bool,
+    pub toy: ToyMachine,
+    /// Outputs that are not yet known to be released.
     pub unconfirmed: Vec<Unconfirmed>,
-    /// A claim under way to the arbiter.
-    pub asks: Option<Asked>,
-    /// The answer under way back.
-    pub answer: Option<(Generation, Verdict)>,
+    /// Claim in flight to the arbiter.
+    pub pending_claim: Option<ClaimRequest>,
+    /// Verdict in flight from the arbiter.
+    pub pending_verdict: Option<(Generation, ClaimResult)>,
 }
 
-/// The VM's first generation.
-const FIRST: Generation = Generation(1);
+const FIRST_GENERATION: Generation = Generation(1);
 
-/// Where a deployment starts.
+/// Initial roles of the hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Start {
-    /// With a pair that has just been made.
+pub enum InitialRoles {
+    /// A newly formed pair.
     Pair,
-    /// With a primary that has yet to win its first generation, and its backup.
+    /// A backup, and a primary that has not won its first generation yet.
     Unclaimed,
-    /// With a VM that runs alone.
-    Alone,
+    /// An unprotected primary.
+    Solo,
 }
 
-/// Everything.
-#[expect(clippy::derived_hash_with_manual_eq, reason = "equal is what hashes alike, as the checker has it")]
+/// Global state of the model.
+#[expect(clippy::derived_hash_with_manual_eq, reason = "the checker treats states with equal hashes as equal")]
 #[derive(Clone, Hash, Debug)]
 pub struct World {
-    /// Those that the VM starts on, and perhaps a spare one.
+    /// The initial hosts and an optional spare.
     pub hosts: Vec<Host>,
-    /// Between hosts that are a pair, or may become one, both ways.
+    /// Both directions between all hosts that can form a pair.
     pub wires: Vec<Wire>,
-    /// The shipped arbiter.
-    pub ledger: Arc<Ledger>,
-    /// The newest generation in its books, and whose it is.
+    /// The production arbiter.
+    pub ledger: Arc<MemoryArbiter>,
+    /// The newest generation in the ledger, and its holder.
     pub newest: Option<(Generation, Holder)>,
-    /// What stands in its place where it cannot be reached.
-    pub elsewhere: Arc<Ledger>,
-    /// What the clients have been told, once each.
-    pub said: Vec<Word>,
-    /// Who has spoken in which generation.
+    /// The store that a host finds when it cannot reach the arbiter.
+    pub foreign_store: Arc<MemoryArbiter>,
+    /// Outputs that clients have seen, without duplicates.
+    pub released_outputs: Vec<ToyOutput>,
+    /// The process that released outputs in each generation.
     pub owners: Vec<(Generation, Holder)>,
-    /// Whom the holder of the newest generation has counted as its backup.
+    /// Backups that the holder of the newest generation has admitted.
     pub backups: Vec<Holder>,
-    /// What may still happen.
-    pub left: Bounds,
-    /// The rule that was broken, if one was.
-    pub broken: Option<Broken>,
+    /// Remaining event budget.
+    pub budget: Bounds,
+    /// The violation found, if any.
+    pub failure: Option<Failure>,
 }
 
-/// A rule that does not hold.
+/// A property violation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Broken {
-    /// Two have released in one generation.
+pub enum Failure {
+    /// Two processes released outputs in one generation.
     TwoReleased(Generation),
-    /// Two run alone, or somebody does in a generation that is spent.
-    TwoRun,
-    /// A client was told two things.
-    Contradicted(Word),
-    /// Who runs has never said what was released, or stands before it.
-    Forgotten(Word),
-    /// Who runs has said something that nobody was told, and holds nothing.
-    Gap(Word),
-    /// A primary that had been away, or silent, or that claims, released before it had won.
-    SpokeUnasked,
-    /// Who knew that clients cannot reach it has claimed without waiting for a side that they may reach.
-    ClaimedUnserved,
-    /// Somebody started the VM anew while it was another's.
+    /// Two primaries run unprotected, or one does so in a retired generation.
+    SplitBrain,
+    /// Clients saw two different outputs for the same icount.
+    Contradicted(ToyOutput),
+    /// The running machine has not produced an output that was released.
+    MissingFromMachine(ToyOutput),
+    /// An output of the running machine is neither released nor held.
+    Gap(ToyOutput),
+    /// A primary released an output without a lease or a won claim.
+    ReleasedWithoutLease,
+    /// A replica without the service network claimed without waiting for its peer.
+    ClaimedWithoutNetwork,
+    /// A process restarted the VM while another one held it.
     StartedTwice,
-    /// Somebody has won who neither had the VM nor was its backup.
-    Uncounted(Holder),
-    /// Who runs alone has held something back, or asked for its place.
-    NotAlone,
-    /// A second replica joins, or one joins a VM that has a backup.
-    TwoJoin,
-    /// Who was let go has asked for the VM.
-    ClaimedLetGo,
-    /// Where a disk is shared, a side let something out after another one had gone live.
-    SpokeLate,
-    /// A replica has left a peer for a fault that it did not have: nothing was lost, and nothing came too early.
-    Blamed,
-    /// An assertion of the shipped code failed.
+    /// The winner was neither the previous holder nor its backup.
+    IneligibleWinner(Holder),
+    /// An unprotected primary held an output or made a claim.
+    SoloWaited,
+    /// A second backup started joining during a join.
+    ConcurrentJoins,
+    /// A released backup claimed the VM.
+    ClaimedAfterRelease,
+    /// With a shared disk, a replica released an output after another one took over.
+    ReleasedAfterTakeover,
+    /// A replica reported a peer fault although no message was lost or reordered.
+    FalsePeerFault,
+    /// An assertion in the production code failed.
     Panicked(String),
-    /// The faults stopped, and this is how it ended instead of well.
+    /// The system did not recover after the faults stopped.
     Stuck(&'static str),
 }
 
 impl PartialEq for World {
-    /// Equal are states that the checker cannot tell apart: it compares hashes, and so does this.
+    /// Compares hashes, as the model checker does.
     fn eq(&self, other: &Self) -> bool {
         let hash = |world: &Self| {
             let mut hasher = DefaultHasher::new();
@@ -260,122 +252,121 @@ impl PartialEq for World {
 }
 
 impl Host {
-    /// A host with `side` on it.
+    /// Creates a host in the given state.
     #[must_use]
-    pub fn new(side: Side) -> Self {
+    pub fn new(side: ProcessState) -> Self {
         Self {
             side,
             peer: None,
-            backs: None,
+            primary_holder: None,
             joined: false,
-            let_go: false,
+            released: false,
             copied: None,
-            life: 1,
+            boot: 1,
             clock: 0,
-            drowsy: false,
-            hangs: false,
-            reaches: true,
-            asked: false,
+            paused: false,
+            disk_hangs: false,
+            has_network: true,
+            handover_received: false,
             claims_since: None,
-            waits: false,
-            handed: false,
+            must_delay_claim: false,
+            handed_over: false,
             sent: Vec::new(),
             confirmed_at: 0,
             parts: Vec::new(),
-            passed_over: false,
-            toy: Toy::default(),
+            from_checkpoint: false,
+            toy: ToyMachine::default(),
             unconfirmed: Vec::new(),
-            asks: None,
-            answer: None,
+            pending_claim: None,
+            pending_verdict: None,
         }
     }
 
-    /// Its clock, as the protocol reads it.
+    /// Returns the local clock as a protocol time.
     #[must_use]
     pub fn now(&self) -> HostTime {
         HostTime(self.clock)
     }
 
-    /// There is nobody any more who could take its place.
-    pub(super) fn forget_peer(&mut self) {
+    /// Clears the lease state when no backup can take over.
+    pub(super) fn reset_lease(&mut self) {
         self.sent.clear();
         self.confirmed_at = 0;
     }
 
-    /// Whether its backup may have counted the failure timeout since it last heard of it, as far as this host can know.
+    /// Returns whether the backup may have taken over, as far as this host knows.
     #[must_use]
-    pub fn may_be_replaced(&self) -> bool {
-        self.handed || self.clock - self.confirmed_at >= FAILURE_UNITS
+    pub fn lease_expired(&self) -> bool {
+        self.handed_over || self.clock - self.confirmed_at >= FAILURE_UNITS
     }
 
-    /// Whether it is to hand over because clients do not reach it.
+    /// Returns whether the primary wants to hand over because it lost the service network.
     #[must_use]
     pub fn wants_handover(&self) -> bool {
-        matches!(&self.side, Side::Live(primary) if !self.drowsy && primary.wants_handover(self.now()))
+        matches!(&self.side, ProcessState::Active(primary) if !self.paused && primary.wants_handover(self.now()))
     }
 
-    /// Whether it would still let out what it has released, although it may have been replaced.
+    /// Returns whether the protocol's lease extends past the time at which the backup may take over.
     #[must_use]
-    pub fn is_sure_in_vain(&self) -> bool {
+    pub fn overestimates_lease(&self) -> bool {
         match &self.side {
-            Side::Live(primary) if !self.runs_alone() => {
+            ProcessState::Active(primary) if !self.is_solo() => {
                 let until = HostTime(self.confirmed_at + FAILURE_UNITS);
-                primary.lease() > if self.handed { HostTime(0) } else { until }
+                primary.lease() > if self.handed_over { HostTime(0) } else { until }
             }
             _ => false,
         }
     }
 
-    /// Its part and generation, if it has one.
+    /// Returns the role and generation, if the host has a replica.
     #[must_use]
     pub fn role(&self) -> Option<(Role, Generation)> {
         let report = match &self.side {
-            Side::Live(primary) => primary.report(),
-            Side::Standby(backup) => backup.report(),
-            Side::Starting { .. } | Side::Down(_) => return None,
+            ProcessState::Active(primary) => primary.status(),
+            ProcessState::Standby(backup) => backup.status(),
+            ProcessState::Starting { .. } | ProcessState::DownReason(_) => return None,
         };
         Some((report.state, report.generation))
     }
 
-    /// Whether it runs the VM and owes nobody anything.
+    /// Returns whether the host is an unprotected primary.
     #[must_use]
-    pub fn runs_alone(&self) -> bool {
-        matches!(self.side, Side::Live(_)) && matches!(self.role(), Some((Role::Solo, _)))
+    pub fn is_solo(&self) -> bool {
+        matches!(self.side, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Solo, _)))
     }
 
-    /// Whether it runs the VM with a backup, or replays it, as one of a pair.
     #[must_use]
-    pub fn is(&self, role: Role) -> bool {
+    pub fn has_role(&self, role: Role) -> bool {
         self.role().is_some_and(|(own, _)| own == role)
     }
 
-    /// Whether it is the live side of a generation newer than this.
+    /// Returns whether the host is the primary in a generation after `older`.
     #[must_use]
-    pub fn is_live_since(&self, older: Generation) -> bool {
-        matches!(self.side, Side::Live(_)) && self.role().is_some_and(|(_, own)| own > older)
+    pub fn is_active_after(&self, older: Generation) -> bool {
+        matches!(self.side, ProcessState::Active(_)) && self.role().is_some_and(|(_, own)| own > older)
     }
 
-    /// Whether there is a process on it.
+    /// Returns whether the host has a process.
     #[must_use]
     pub fn is_up(&self) -> bool {
-        !matches!(self.side, Side::Down(_))
+        !matches!(self.side, ProcessState::DownReason(_))
     }
 }
 
 impl World {
-    /// Where a deployment starts.
+    /// Creates the initial state.
     #[must_use]
-    pub fn new(start: Start, bounds: Bounds) -> Self {
-        let backup = Backup::new(settings(&bounds), FIRST, HostTime(0), PeerId(0));
-        let spare = || Host { life: 0, ..Host::new(Side::Down(Down::NotStarted)) };
+    pub fn new(start: InitialRoles, bounds: Bounds) -> Self {
+        let backup = Backup::new(settings(&bounds), FIRST_GENERATION, HostTime(0), PeerId(0));
+        let spare = || Host { boot: 0, ..Host::new(ProcessState::DownReason(DownReason::NotStarted)) };
         let mut hosts =
-            vec![Host::new(Side::Starting { protected: start != Start::Alone, found: None }), spare()];
-        if start != Start::Alone {
+            vec![Host::new(ProcessState::Starting { protected: start != InitialRoles::Solo, found: None }), spare()];
+        if start != InitialRoles::Solo {
             hosts[0].peer = Some(1);
-            hosts[1] = Host { peer: Some(0), ..Host::new(Side::Standby(Arc::new(backup))) };
-            hosts[1].backs = Some(Holder { host: 0, life: hosts[0].life });
+            hosts[1] = Host { peer: Some(0), ..Host::new(ProcessState::Standby(Arc::new(backup))) };
+            hosts[1].primary_holder = Some(Holder { host: 0, boot: hosts[0].boot });
         }
-        hosts.extend((bounds.starts + bounds.joins > 0 && start != Start::Alone).then(spare));
+        hosts.extend((bounds.starts + bounds.joins > 0 && start != InitialRoles::Solo).then(spare));
         let mut wires = vec![Wire::new(1, 0), Wire::new(0, 1)];
         if bounds.joins > 0 {
             let others = (2..hosts.len()).flat_map(|spare| (0..spare).map(move |other| (spare, other)));
@@ -389,89 +380,89 @@ impl World {
             wires,
             ledger: Arc::default(),
             newest: None,
-            elsewhere: Arc::new(elsewhere(&bounds)),
-            said: Vec::new(),
+            foreign_store: Arc::new(foreign_store(&bounds)),
+            released_outputs: Vec::new(),
             owners: Vec::new(),
             backups: Vec::new(),
-            left: bounds,
-            broken: None,
+            budget: bounds,
+            failure: None,
         };
-        if start != Start::Unclaimed {
-            world.grant(&world.asked(0, FIRST));
-            world.begin(0, FIRST, Verdict::Won, start != Start::Alone);
+        if start != InitialRoles::Unclaimed {
+            world.grant(&world.claim_request(0, FIRST_GENERATION));
+            world.finish_start(0, FIRST_GENERATION, ClaimResult::Won, start != InitialRoles::Solo);
         }
         world
     }
 
-    /// The process on this host.
+    /// Returns the identity of the process on `host`.
     #[must_use]
     pub fn holder(&self, host: usize) -> Holder {
-        Holder { host: host as u8, life: self.hosts[host].life }
+        Holder { host: host as u8, boot: self.hosts[host].boot }
     }
 
-    /// A claim of the process on this host.
+    /// Builds a claim for the process on `host`.
     #[must_use]
-    pub fn asked(&self, host: usize, generation: Generation) -> Asked {
-        // Who is live claims behind its own.
-        let primary = self.hosts[host].backs.filter(|_| !matches!(self.hosts[host].side, Side::Live(_)));
-        Asked { generation, holder: self.holder(host), primary }
+    pub fn claim_request(&self, host: usize, generation: Generation) -> ClaimRequest {
+        // For a primary, the previous holder is the primary itself.
+        let primary =
+            self.hosts[host].primary_holder.filter(|_| !matches!(self.hosts[host].side, ProcessState::Active(_)));
+        ClaimRequest { generation, holder: self.holder(host), primary }
     }
 
-    /// The arbiter's test-and-set.
-    pub fn grant(&mut self, asked: &Asked) -> Verdict {
+    /// Performs the arbiter's test-and-set.
+    pub fn grant(&mut self, asked: &ClaimRequest) -> ClaimResult {
         let verdict = verdict(Arc::make_mut(&mut self.ledger), &claim(asked));
         let before = self.newest;
         if let Some(claim) = self.ledger.newest(VM) {
             let holder = before.map(|(_, holder)| holder).filter(|holder| name(*holder) == claim.holder);
             self.newest = Some((claim.generation, holder.unwrap_or(asked.holder)));
         }
-        if let Some((_, holder)) = before.filter(|_| before.map(first) < self.newest.map(first)) {
-            self.judge_winner(asked.holder, holder == asked.holder);
+        if let Some((_, holder)) = before.filter(|_| before.map(generation_of) < self.newest.map(generation_of)) {
+            self.check_winner(asked.holder, holder == asked.holder);
         }
         verdict
     }
 
-    /// What a claim comes to that does not get to the arbiter but to another store in its place: an empty one (a mount that
-    /// is gone, a copy from before the VM), or one that somebody else uses. A first claim does not get that far: such a
-    /// store has no marker, or another one, and is not opened.
-    pub fn grant_elsewhere(&mut self, asked: &Asked) -> Verdict {
+    /// Submits a claim to the wrong store: an empty one (a lost mount or an old copy) or another pair's. A
+    /// first claim never gets this far, because opening a store with a missing or different marker fails.
+    pub fn grant_at_foreign_store(&mut self, asked: &ClaimRequest) -> ClaimResult {
         let claim = claim(asked);
-        match claim.after {
-            Some(_) => verdict(Arc::make_mut(&mut self.elsewhere), &claim),
-            None => Verdict::Unreachable,
+        match claim.predecessor {
+            Some(_) => verdict(Arc::make_mut(&mut self.foreign_store), &claim),
+            None => ClaimResult::Unreachable,
         }
     }
 
-    /// The host on which the process is that holds the newest generation, if that is still there.
+    /// Returns the host of the newest generation's holder, if that process is still running.
     #[must_use]
-    pub fn heir(&self) -> Option<usize> {
+    pub fn holder_host(&self) -> Option<usize> {
         let (_, holder) = self.newest?;
         let host = usize::from(holder.host);
-        self.hosts.get(host).filter(|at| at.is_up() && at.life == holder.life).map(|_| host)
+        self.hosts.get(host).filter(|at| at.is_up() && at.boot == holder.boot).map(|_| host)
     }
 
-    /// Whether the newest generation belongs to the process on this host, or to the last that was there.
+    /// Returns whether the current or last process on `host` holds the newest generation.
     #[must_use]
     pub fn holds_newest(&self, host: usize) -> bool {
         self.newest.is_some_and(|(_, holder)| holder == self.holder(host))
     }
 
-    /// The primary and its backup, if two hosts are that.
+    /// Returns the primary and its backup, if there is such a pair.
     #[must_use]
     pub fn protected(&self) -> Option<(&Host, &Host)> {
         self.hosts.iter().find_map(|primary| {
             let backup = &self.hosts[primary.peer?];
-            (primary.is(Role::Primary) && backup.is(Role::Backup)).then_some((primary, backup))
+            (primary.has_role(Role::Primary) && backup.has_role(Role::Backup)).then_some((primary, backup))
         })
     }
 
-    /// Sends to another host, if there is a link.
+    /// Sends a message if a link exists.
     pub fn send(&mut self, from: usize, to: usize, message: Message) {
         let Some(wire) = self.wires.iter_mut().find(|wire| wire.from == from && wire.to == to) else {
             return;
         };
         if wire.closed {
-            // Whoever is there hears nothing behind it either.
+            // The receiver gets no later messages either, so there is no gap.
         } else if wire.cut {
             wire.damaged = true;
         } else if wire.messages.last().is_none_or(|last| **last != message) {
@@ -479,26 +470,26 @@ impl World {
         }
     }
 
-    /// Whether a host's next message can be sent.
+    /// Returns whether the link has capacity for the host's next message.
     #[must_use]
     pub fn has_room(&self, from: usize) -> bool {
-        let room = usize::from(self.left.link_room);
+        let room = usize::from(self.budget.link_capacity);
         let is_full = |wire: &Wire| !wire.cut && !wire.closed && wire.messages.len() >= room;
         let mut full = self.wires.iter().filter(|wire| wire.from == from && is_full(wire)).peekable();
         full.peek().is_none() || {
             let next = match &self.hosts[from].side {
-                Side::Live(primary) => Primary::clone(primary).poll_message(),
-                Side::Standby(backup) => Backup::clone(backup).poll_message(),
-                Side::Starting { .. } | Side::Down(_) => None,
+                ProcessState::Active(primary) => Primary::clone(primary).poll_message(),
+                ProcessState::Standby(backup) => Backup::clone(backup).poll_message(),
+                ProcessState::Starting { .. } | ProcessState::DownReason(_) => None,
             };
             next.is_none_or(|(to, _)| full.all(|wire| wire.to != host_of(to)))
         }
     }
 
-    /// The process on this host is gone: what is under way to it gets nowhere.
+    /// Closes the links of an exited process and drops the messages addressed to it.
     pub fn unlink(&mut self, host: usize) {
         for wire in &mut self.wires {
-            wire.over |= wire.from == host;
+            wire.sender_exited |= wire.from == host;
             if wire.to == host {
                 wire.close();
             }
@@ -506,37 +497,37 @@ impl World {
     }
 }
 
-/// What stands where the arbiter is not reached.
-fn elsewhere(bounds: &Bounds) -> Ledger {
-    let mut store = Ledger::default();
-    if bounds.swapped {
-        let stranger = Holder { host: 9, life: 1 };
-        verdict(&mut store, &claim(&Asked { generation: Generation(1), holder: stranger, primary: None }));
+/// Creates the store that a host finds when it cannot reach the arbiter.
+fn foreign_store(bounds: &Bounds) -> MemoryArbiter {
+    let mut store = MemoryArbiter::default();
+    if bounds.foreign_store {
+        let other_holder = Holder { host: 9, boot: 1 };
+        verdict(&mut store, &claim(&ClaimRequest { generation: Generation(1), holder: other_holder, primary: None }));
     }
     store
 }
 
-/// A claim, and what it stands on.
-fn claim(asked: &Asked) -> Claim {
-    let Asked { generation, holder, primary } = *asked;
+/// Converts a request to a ledger claim that names the previous holder.
+fn claim(asked: &ClaimRequest) -> Claim {
+    let ClaimRequest { generation, holder, primary } = *asked;
     let after = (generation > Generation(1)).then(|| name(primary.unwrap_or(holder)));
-    Claim { vm: VM.into(), generation, holder: name(holder), after, secret: Secret::default() }
+    Claim { vm: VM.into(), generation, holder: name(holder), predecessor: after, secret: Secret::default() }
 }
 
-fn verdict(ledger: &mut Ledger, claim: &Claim) -> Verdict {
+fn verdict(ledger: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {
     match ledger.claim(claim) {
-        Ok(Decision::Won) => Verdict::Won,
-        Ok(Decision::Lost { .. }) => Verdict::Lost,
-        Ok(Decision::Elsewhere) => Verdict::Unreachable,
+        Ok(Decision::Won) => ClaimResult::Won,
+        Ok(Decision::Lost { .. }) => ClaimResult::Lost,
+        Ok(Decision::WrongStore) => ClaimResult::Unreachable,
         Err(never) => match never {},
     }
 }
 
-fn first((generation, _): (Generation, Holder)) -> Generation {
+fn generation_of((generation, _): (Generation, Holder)) -> Generation {
     generation
 }
 
-/// A holder's name, as the arbiter has it.
+/// Returns the holder's name in the ledger.
 fn name(holder: Holder) -> String {
-    format!("host-{}-{}", holder.host, holder.life)
+    format!("host-{}-{}", holder.host, holder.boot)
 }

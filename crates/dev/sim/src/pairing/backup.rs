@@ -1,314 +1,319 @@
-//! A backup that waits, and its talk with each visitor, driven. Mirrored by `primary`.
+//! The backup's side of pairing: the listener and one session per client. See `primary` for the other side.
 
-use super::{Line, Question, Side, Step, point, prove};
-use crate::check::Broken;
-use crate::check::rules::{EQUAL, READY, STRANGERS, WAITS};
-use crate::fault::{HostId, NAMES, STRANGER, Way, peer_of};
-use crate::machines::{DISK, Observed, Tally};
+use super::{ArbiterRequest, AuthRole, Channel, PairingStep, auth_tag, sync_point_id};
+use crate::check::Failure;
+use crate::check::rules::{CONSISTENT_DISK_COPY, NO_LEAK_BEFORE_AUTH, READY_AFTER_ATTACH, WAIT_HAS_DEADLINE};
+use crate::fault::{Direction, HostId, INTRUDER, NAMES, peer_of};
+use crate::machines::{DISK, MachineTrace, TracedMachine};
 use crate::world::World;
 use pollux_arbiter::Secret;
-use pollux_codec::message::Wire;
-use pollux_codec::mirror::Mirror;
+use pollux_codec::message::WireMessage;
+use pollux_codec::resync::ResyncMessage;
 use pollux_machine::Replayable;
-use pollux_protocol::pairing::backup::BUSY;
-use pollux_protocol::pairing::{BackupAction, BackupInput, BackupStart, Greeting, Own, OwnDisk, Word};
+use pollux_protocol::pairing::backup::BUSY_REASON;
+use pollux_protocol::pairing::{
+    BackupAction, BackupInput, BackupPairing, BackupRequirements, HandshakeMessage, LocalDisk, PeerIdentity,
+};
 use pollux_replica::Event;
-use pollux_replica::words::{to_wire, to_word};
+use pollux_replica::handshake::{from_wire, to_wire};
 use pollux_types::{ClockRate, Input, VirtTime};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What it takes a host to open its disks and read them.
-const DISKS_NS: u64 = 500_000;
+/// Time to open and read the disks.
+const OPEN_DISKS_NS: u64 = 500_000;
 
-/// Where primaries knock.
+/// Accepts connections from primaries.
 #[derive(Default)]
-pub(crate) struct Door {
-    visits: BTreeMap<HostId, Visit>,
+pub(crate) struct Listener {
+    sessions: BTreeMap<HostId, Session>,
 }
 
-/// A talk with a visitor.
-pub(crate) struct Visit {
-    start: BackupStart,
-    begun_ns: u64,
-    line: Line,
-    greeting: Option<Greeting>,
-    /// Of the claim that was looked up, or another one.
+/// A handshake with one client.
+pub(crate) struct Session {
+    start: BackupPairing,
+    started_ns: u64,
+    channel: Channel,
+    handshake: Option<PeerIdentity>,
+    /// Secret of the claim that was looked up, or a random one.
     secret: Option<Secret>,
     nonce: [u8; 32],
-    /// What was said last that is more than a word.
-    piece: Vec<u8>,
+    /// Payload of the last state or disk message.
+    last_payload: Vec<u8>,
     snapshot: Vec<u8>,
-    machine: Option<Observed>,
-    tally: Rc<RefCell<Tally>>,
-    /// What the machine had done by the instant that it is copied at, and the digests that had been taken.
-    past: (Tally, usize),
-    /// The sum of the disk as it was then.
-    disk: Option<u64>,
-    /// It has proven that it reads the same arbiter.
-    is_known: bool,
-    has_place: bool,
-    is_plugged_in: bool,
+    machine: Option<TracedMachine>,
+    trace: Rc<RefCell<MachineTrace>>,
+    /// The primary's machine trace and digest count at the time of the copy.
+    source_trace: (MachineTrace, usize),
+    /// Checksum of the primary's disk at the time of the copy.
+    disk_checksum: Option<u64>,
+    /// The client has proven that it uses the same arbiter.
+    is_authenticated: bool,
+    is_admitted: bool,
+    is_attached: bool,
 }
 
-impl Door {
-    /// Whether what a visitor says is for the replica that this process is about to be.
-    pub(crate) fn is_plugged_in(&self) -> bool {
-        self.visits.values().any(|visit| visit.is_plugged_in)
+impl Listener {
+    /// Returns whether a client's messages already go to the future replica.
+    pub(crate) fn is_attached(&self) -> bool {
+        self.sessions.values().any(|session| session.is_attached)
     }
 
-    /// The talk with a visitor that is not this process's primary yet.
-    pub(super) fn line(&mut self, visitor: HostId) -> Option<&mut Line> {
-        let visit = self.visits.get_mut(&visitor).filter(|visit| !visit.is_plugged_in)?;
-        Some(&mut visit.line)
+    /// Returns the channel of a client that is still in the handshake.
+    pub(super) fn channel(&mut self, client: HostId) -> Option<&mut Channel> {
+        let session = self.sessions.get_mut(&client).filter(|session| !session.is_attached)?;
+        Some(&mut session.channel)
     }
 
-    fn is_taken(&self) -> bool {
-        self.visits.values().any(|visit| visit.has_place)
+    fn is_busy(&self) -> bool {
+        self.sessions.values().any(|session| session.is_admitted)
     }
 
-    /// Whether it has been busy with one visitor since then, or longer.
-    pub(crate) fn is_taken_since(&self, ns: u64) -> bool {
-        self.visits.values().any(|visit| visit.has_place && visit.begun_ns <= ns)
+    /// Returns whether an admitted session started at or before `ns`.
+    pub(crate) fn is_busy_since(&self, ns: u64) -> bool {
+        self.sessions.values().any(|session| session.is_admitted && session.started_ns <= ns)
     }
 }
 
-impl Visit {
+impl Session {
     pub(super) fn handle_secret(&mut self, secret: Option<Secret>) {
         self.secret = secret;
     }
 
-    /// Without the claim's secret nothing is proved, whatever the peer says.
-    fn prove(&mut self, greeting: &Greeting, known: bool, random: u64) -> BackupInput {
-        let drawn = Secret([random as u8; 32]);
-        let secret = self.secret.filter(|_| known).unwrap_or(drawn);
+    /// Answers the challenge. If the claim is unknown, uses a random secret so that authentication fails.
+    fn prove(&mut self, handshake: &PeerIdentity, known: bool, random: u64) -> BackupInput {
+        let random_secret = Secret([random as u8; 32]);
+        let secret = self.secret.filter(|_| known).unwrap_or(random_secret);
         self.secret = Some(secret);
         self.nonce[..8].copy_from_slice(&random.to_le_bytes());
         let nonce = self.nonce;
-        BackupInput::Proved { nonce, proof: prove(&secret, Side::Backup, greeting, &nonce) }
+        BackupInput::Proved { nonce, proof: auth_tag(&secret, AuthRole::Backup, handshake, &nonce) }
     }
 
-    fn check(&mut self, theirs: &[u8; 32]) -> BackupInput {
-        let claimed = self.secret.zip(self.greeting.as_ref());
-        let ours = claimed.map(|(secret, greeting)| prove(&secret, Side::Primary, greeting, &self.nonce));
-        self.is_known = ours.as_ref() == Some(theirs);
-        BackupInput::Checked(self.is_known)
+    fn check(&mut self, remote: &[u8; 32]) -> BackupInput {
+        let claimed = self.secret.zip(self.handshake.as_ref());
+        let local = claimed.map(|(secret, handshake)| auth_tag(&secret, AuthRole::Primary, handshake, &self.nonce));
+        self.is_authenticated = local.as_ref() == Some(remote);
+        BackupInput::ProofVerified(self.is_authenticated)
     }
 
-    fn knock(&mut self, is_taken: bool) -> Result<BackupInput, &'static str> {
-        if !self.is_known {
-            return Err("takes a machine from somebody who has proven nothing");
+    fn request_admission(&mut self, is_busy: bool) -> Result<BackupInput, &'static str> {
+        if !self.is_authenticated {
+            return Err("admitted an unauthenticated client");
         }
-        self.has_place = !is_taken;
-        Ok(if is_taken { BackupInput::Busy } else { BackupInput::Taken })
+        self.is_admitted = !is_busy;
+        Ok(if is_busy { BackupInput::Busy } else { BackupInput::Admitted })
     }
 
-    fn receive(&mut self, wire: Wire) -> Word {
-        let word = to_word(&wire);
-        if let Wire::State { bytes, .. } | Wire::Disks { frame: bytes } = wire {
-            self.piece = bytes;
+    fn receive(&mut self, wire: WireMessage) -> HandshakeMessage {
+        let message = from_wire(&wire);
+        if let WireMessage::State { bytes, .. } | WireMessage::Disks { frame: bytes } = wire {
+            self.last_payload = bytes;
         }
-        word
+        message
     }
 }
 
 impl World {
-    pub(super) fn visit(&mut self, host: HostId, visitor: HostId, talk: u64) -> Option<&mut Visit> {
-        let visit = self.hosts[host].door.as_mut()?.visits.get_mut(&visitor)?;
-        (visit.line.talk == talk).then_some(visit)
+    pub(super) fn session(&mut self, host: HostId, client: HostId, session_id: u64) -> Option<&mut Session> {
+        let session = self.hosts[host].listener.as_mut()?.sessions.get_mut(&client)?;
+        (session.channel.session_id == session_id).then_some(session)
     }
 
-    /// What the machine that this visitor sends had done by the instant that it was copied at.
-    pub(super) fn set_past(&mut self, host: HostId, visitor: HostId, past: (Tally, usize)) {
-        let visits = self.hosts[host].door.as_mut().map(|door| &mut door.visits);
-        if let Some(visit) = visits.and_then(|visits| visits.get_mut(&visitor)) {
-            visit.past = past;
+    /// Records the trace of the client's machine at the time of the copy.
+    pub(super) fn set_source_trace(&mut self, host: HostId, client: HostId, source_trace: (MachineTrace, usize)) {
+        let sessions = self.hosts[host].listener.as_mut().map(|listener| &mut listener.sessions);
+        if let Some(session) = sessions.and_then(|sessions| sessions.get_mut(&client)) {
+            session.source_trace = source_trace;
         }
     }
 
-    /// What the disk was at that instant that this visitor sends, as a sum.
-    pub(super) fn set_copied(&mut self, host: HostId, visitor: HostId, sum: u64) {
-        let visits = self.hosts[host].door.as_mut().map(|door| &mut door.visits);
-        if let Some(visit) = visits.and_then(|visits| visits.get_mut(&visitor)) {
-            visit.disk = Some(sum);
+    /// Records the checksum of the client's disk at the time of the copy.
+    pub(super) fn set_disk_checksum(&mut self, host: HostId, client: HostId, checksum: u64) {
+        let sessions = self.hosts[host].listener.as_mut().map(|listener| &mut listener.sessions);
+        if let Some(session) = sessions.and_then(|sessions| sessions.get_mut(&client)) {
+            session.disk_checksum = Some(checksum);
         }
     }
 
-    /// A primary tries to reach the backup that waits on a host. False: nobody answers there.
-    pub(super) fn reach(&mut self, from: HostId, to: HostId) -> bool {
-        let way = Way { from, to };
-        let is_cut = [way, way.back()].iter().any(|way| self.links[*way].cut_until_ns > self.now);
-        if is_cut || self.hosts[to].door.as_ref().is_none_or(Door::is_plugged_in) {
+    /// Connects a primary to the waiting backup on `to`. Returns false if the connection fails.
+    pub(super) fn connect_to_backup(&mut self, from: HostId, to: HostId) -> bool {
+        let direction = Direction { from, to };
+        let is_cut =
+            [direction, direction.reverse()].iter().any(|direction| self.links[*direction].cut_until_ns > self.now);
+        if is_cut || self.hosts[to].listener.as_ref().is_none_or(Listener::is_attached) {
             return false;
         }
-        self.links.connect(way);
-        self.receive(to, from, Vec::new());
+        self.links.connect(direction);
+        self.accept_client(to, from, Vec::new());
         true
     }
 
-    /// Somebody is at the door, and has said this.
-    pub(crate) fn receive(&mut self, host: HostId, visitor: HostId, said: Vec<Wire>) {
-        let now = self.hosts[host].clock.show(self.now);
-        let line = Line { heard: said.into(), ..self.new_line() };
-        let (talk, begun_ns) = (line.talk, self.now);
-        let Some(door) = &mut self.hosts[host].door else { return };
-        let visit = Visit {
-            start: BackupStart::new(Own::default(), now),
-            begun_ns,
-            line,
-            greeting: None,
+    /// Opens a session for a client that has sent `messages`.
+    pub(crate) fn accept_client(&mut self, host: HostId, client: HostId, messages: Vec<WireMessage>) {
+        let now = self.hosts[host].clock.read(self.now);
+        let channel = Channel { inbox: messages.into(), ..self.new_channel() };
+        let (session_id, started_ns) = (channel.session_id, self.now);
+        let Some(listener) = &mut self.hosts[host].listener else { return };
+        let session = Session {
+            start: BackupPairing::new(BackupRequirements::default(), now),
+            started_ns,
+            channel,
+            handshake: None,
             secret: None,
             nonce: [0; 32],
-            piece: Vec::new(),
+            last_payload: Vec::new(),
             snapshot: Vec::new(),
             machine: None,
-            tally: Rc::default(),
-            past: (Tally::default(), 0),
-            disk: None,
-            is_known: false,
-            has_place: false,
-            is_plugged_in: false,
+            trace: Rc::default(),
+            source_trace: (MachineTrace::default(), 0),
+            disk_checksum: None,
+            is_authenticated: false,
+            is_admitted: false,
+            is_attached: false,
         };
-        door.visits.insert(visitor, visit);
-        self.step_after(1, host, talk, Step::Backup(visitor, None));
+        listener.sessions.insert(client, session);
+        self.schedule_step(1, host, session_id, PairingStep::Backup(client, None));
     }
 
-    /// Somebody tells the process that waits on this host to stop.
-    pub(crate) fn close_door(&mut self, host: HostId) {
-        let visits = self.hosts[host].door.iter_mut().flat_map(|door| &mut door.visits);
-        let talks: Vec<_> = visits
-            .map(|(visitor, visit)| {
-                visit.line.stopped = true;
-                (*visitor, visit.line.talk)
+    /// Stops the waiting backup on `host`.
+    pub(crate) fn close_listener(&mut self, host: HostId) {
+        let sessions = self.hosts[host].listener.iter_mut().flat_map(|listener| &mut listener.sessions);
+        let session_ids: Vec<_> = sessions
+            .map(|(client, session)| {
+                session.channel.stopped = true;
+                (*client, session.channel.session_id)
             })
             .collect();
-        if talks.is_empty() {
-            self.hosts[host].door = None;
+        if session_ids.is_empty() {
+            self.hosts[host].listener = None;
         }
-        for (visitor, talk) in talks {
-            self.step_after(0, host, talk, Step::Backup(visitor, None));
+        for (client, session_id) in session_ids {
+            self.schedule_step(0, host, session_id, PairingStep::Backup(client, None));
         }
     }
 
-    pub(super) fn visit_goes_on(
+    pub(super) fn resume_session(
         &mut self,
-        me: HostId,
-        visitor: HostId,
-        talk: u64,
+        host_id: HostId,
+        client: HostId,
+        session_id: u64,
         input: Option<BackupInput>,
-    ) -> Result<(), Broken> {
-        let now = self.hosts[me].clock.show(self.now);
-        let Some(visit) = self.visit(me, visitor, talk) else { return Ok(()) };
+    ) -> Result<(), Failure> {
+        let now = self.hosts[host_id].clock.read(self.now);
+        let Some(session) = self.session(host_id, client, session_id) else { return Ok(()) };
         match input {
-            Some(BackupInput::Tick) | None if visit.line.busy => return Ok(()),
+            Some(BackupInput::Tick) | None if session.channel.busy => return Ok(()),
             Some(input) => {
-                visit.line.busy = false;
-                visit.start.handle(now, input);
+                session.channel.busy = false;
+                session.start.handle(now, input);
             }
             None => {}
         }
-        while let Some(visit) = self.visit(me, visitor, talk).filter(|visit| !visit.line.busy) {
-            let next = if std::mem::take(&mut visit.line.stopped) {
+        while let Some(session) = self.session(host_id, client, session_id).filter(|session| !session.channel.busy) {
+            let next = if std::mem::take(&mut session.channel.stopped) {
                 Some(BackupInput::Stop)
-            } else if let Some(action) = visit.start.poll_action() {
-                self.visit_does(me, visitor, talk, action)?
-            } else if let Some(wire) = visit.line.heard.pop_front() {
-                Some(BackupInput::Received(visit.receive(wire)))
-            } else if std::mem::take(&mut visit.line.ended) {
+            } else if let Some(action) = session.start.poll_action() {
+                self.perform_session_action(host_id, client, session_id, action)?
+            } else if let Some(wire) = session.channel.inbox.pop_front() {
+                Some(BackupInput::Received(session.receive(wire)))
+            } else if std::mem::take(&mut session.channel.peer_closed) {
                 Some(BackupInput::Failed)
             } else {
-                return self.visit_waits(me, visitor, talk);
+                return self.schedule_session_timeout(host_id, client, session_id);
             };
-            if let (Some(input), Some(visit)) = (next, self.visit(me, visitor, talk)) {
-                visit.start.handle(now, input);
+            if let (Some(input), Some(session)) = (next, self.session(host_id, client, session_id)) {
+                session.start.handle(now, input);
             }
         }
         Ok(())
     }
 
-    fn visit_waits(&mut self, me: HostId, visitor: HostId, talk: u64) -> Result<(), Broken> {
-        let Some(visit) = self.visit(me, visitor, talk) else { return Ok(()) };
-        let Some(deadline) = visit.start.deadline() else {
-            return Err(Broken(WAITS, format!("{} waits for {}", NAMES[me], NAMES[visitor])));
+    fn schedule_session_timeout(&mut self, host_id: HostId, client: HostId, session_id: u64) -> Result<(), Failure> {
+        let Some(session) = self.session(host_id, client, session_id) else { return Ok(()) };
+        let Some(deadline) = session.start.deadline() else {
+            return Err(Failure(WAIT_HAS_DEADLINE, format!("{} waits for {}", NAMES[host_id], NAMES[client])));
         };
-        let at = self.hosts[me].clock.when(deadline).max(self.now + 1);
-        self.step_after(at - self.now, me, talk, Step::Backup(visitor, Some(BackupInput::Tick)));
+        let at = self.hosts[host_id].clock.world_time_of(deadline).max(self.now + 1);
+        self.schedule_step(at - self.now, host_id, session_id, PairingStep::Backup(client, Some(BackupInput::Tick)));
         Ok(())
     }
 
-    /// Does what the talk asks for; returns what came of it, if that is known at once.
-    fn visit_does(
+    /// Performs a handshake action. Returns its result if it completes immediately.
+    fn perform_session_action(
         &mut self,
-        me: HostId,
-        visitor: HostId,
-        talk: u64,
+        host_id: HostId,
+        client: HostId,
+        session_id: u64,
         action: BackupAction,
-    ) -> Result<Option<BackupInput>, Broken> {
+    ) -> Result<Option<BackupInput>, Failure> {
         use BackupAction as Do;
-        let is_work = matches!(action, Do::OpenDisks | Do::Fit(_) | Do::Build | Do::PlugIn);
-        if is_work && std::mem::take(&mut self.hosts[me].fails_next) {
-            return Ok(Some(BackupInput::Unfit("something on this host is not as it must be".into())));
+        let is_setup = matches!(action, Do::OpenDisks | Do::CheckCapacity(_) | Do::Build | Do::AttachDevices);
+        if is_setup && std::mem::take(&mut self.hosts[host_id].fail_next_setup) {
+            return Ok(Some(BackupInput::Rejected("injected setup failure".into())));
         }
-        let is_taken = self.hosts[me].door.as_ref().is_none_or(Door::is_taken);
-        let random = self.hosts[me].random.next();
-        let Some(visit) = self.visit(me, visitor, talk) else { return Ok(None) };
+        let is_busy = self.hosts[host_id].listener.as_ref().is_none_or(Listener::is_busy);
+        let random = self.hosts[host_id].random.next();
+        let Some(session) = self.session(host_id, client, session_id) else { return Ok(None) };
         Ok(match action {
-            Do::LookUp(greeting) => {
-                let generation = greeting.generation;
-                (visit.line.busy, visit.greeting) = (true, Some(greeting));
-                self.ask(me, Question::LookUp { visitor, generation, talk });
+            Do::LookUp(handshake) => {
+                let generation = handshake.generation;
+                (session.channel.busy, session.handshake) = (true, Some(handshake));
+                self.send_to_arbiter(host_id, ArbiterRequest::LookUp { client, generation, session_id });
                 None
             }
-            Do::Prove { greeting, known } => Some(visit.prove(&greeting, known, random)),
-            Do::Send(word) => self.tell_visitor(me, visitor, talk, word)?,
-            Do::Check(theirs) => Some(visit.check(&theirs)),
-            Do::Knock => Some(
-                visit.knock(is_taken).map_err(|what| Broken(STRANGERS, format!("{} {what}", NAMES[me])))?,
+            Do::Prove { identity: handshake, known } => Some(session.prove(&handshake, known, random)),
+            Do::Send(message) => self.send_to_client(host_id, client, session_id, message)?,
+            Do::VerifyProof(remote) => Some(session.check(&remote)),
+            Do::RequestAdmission => Some(
+                session
+                    .request_admission(is_busy)
+                    .map_err(|description| Failure(NO_LEAK_BEFORE_AUTH, format!("{} {description}", NAMES[host_id])))?,
             ),
             Do::OpenDisks => {
-                visit.line.busy = true;
-                // The disks of a VM that runs come along.
-                let runs = visit.start.runs();
-                let disks = BackupInput::Disks(vec![self.own_disk(me, runs)]);
-                self.step_after(DISKS_NS, me, talk, Step::Backup(visitor, Some(disks)));
+                session.channel.busy = true;
+                // The primary of a running VM sends its disks.
+                let runs = session.start.vm_running();
+                let disks = BackupInput::DisksOpened(vec![self.own_disk(host_id, runs)]);
+                self.schedule_step(OPEN_DISKS_NS, host_id, session_id, PairingStep::Backup(client, Some(disks)));
                 None
             }
-            Do::Fit(_) => Some(BackupInput::Fits(Ok(()))),
-            Do::Keep => {
-                visit.snapshot.append(&mut visit.piece);
+            Do::CheckCapacity(_) => Some(BackupInput::CapacityChecked(Ok(()))),
+            Do::StoreChunk => {
+                session.snapshot.append(&mut session.last_payload);
                 None
             }
-            Do::KeepDisks => {
-                let (frame, sum) = (std::mem::take(&mut visit.piece), visit.disk);
-                self.keep_disks(me, &frame, sum)?
+            Do::ApplyResync => {
+                let (frame, checksum) = (std::mem::take(&mut session.last_payload), session.disk_checksum);
+                self.apply_resync_frame(host_id, &frame, checksum)?
             }
-            Do::Build => Some(self.build(me, visitor, talk)),
-            Do::PlugIn => {
-                visit.is_plugged_in = true;
-                Some(BackupInput::PluggedIn)
+            Do::Build => Some(self.build_machine(host_id, client, session_id)),
+            Do::AttachDevices => {
+                session.is_attached = true;
+                Some(BackupInput::DevicesAttached)
             }
             Do::Digest => {
-                let digest = visit.machine.as_mut().map(Replayable::digest);
+                let digest = session.machine.as_mut().map(Replayable::digest);
                 Some(digest.map_or(BackupInput::Failed, BackupInput::Digested))
             }
-            Do::Back => {
-                self.visit_succeeds(me, visitor);
+            Do::StartBackup => {
+                self.complete_session(host_id, client);
                 None
             }
-            Do::GiveUp(why) => {
-                let line = format_args!("leaves its visitor {}: {why}", NAMES[visitor]);
-                self.timeline.say(self.now, NAMES[me], line);
-                self.visit_ends(me, visitor);
+            Do::Abort(reason) => {
+                let entry = format_args!("disconnects {}: {reason}", NAMES[client]);
+                self.timeline.log(self.now, NAMES[host_id], entry);
+                self.close_session(host_id, client);
                 None
             }
         })
     }
 
-    fn own_disk(&self, me: HostId, runs: bool) -> OwnDisk {
-        let (shared, image) = (self.plan.shared_disk, self.image(me));
-        OwnDisk {
+    fn own_disk(&self, host_id: HostId, runs: bool) -> LocalDisk {
+        let (shared, image) = (self.plan.shared_disk, self.image(host_id));
+        LocalDisk {
             slot: DISK,
             shared,
             read_only: false,
@@ -317,67 +322,74 @@ impl World {
         }
     }
 
-    fn keep_disks(
+    fn apply_resync_frame(
         &mut self,
-        me: HostId,
+        host_id: HostId,
         frame: &[u8],
-        sum: Option<u64>,
-    ) -> Result<Option<BackupInput>, Broken> {
-        match Mirror::decode(frame) {
-            Ok(Mirror::Data { offset, bytes, .. }) => self.images[me].take(offset, &bytes),
-            Ok(Mirror::End { point }) => {
-                self.images[me].begin(point);
-                if sum.is_some_and(|sum| sum != xxh3_64(self.image(me))) {
-                    return Err(Broken(EQUAL, format!("{} has a disk that never was", NAMES[me])));
+        checksum: Option<u64>,
+    ) -> Result<Option<BackupInput>, Failure> {
+        match ResyncMessage::decode(frame) {
+            Ok(ResyncMessage::Data { offset, bytes, .. }) => self.images[host_id].write(offset, &bytes),
+            Ok(ResyncMessage::End { point }) => {
+                self.images[host_id].add_sync_point(point);
+                if checksum.is_some_and(|checksum| checksum != xxh3_64(self.image(host_id))) {
+                    return Err(Failure(
+                        CONSISTENT_DISK_COPY,
+                        format!("the disk copy on {} differs from its source", NAMES[host_id]),
+                    ));
                 }
             }
-            other => return Ok(Some(BackupInput::Unfit(format!("{other:?}")))),
+            other => return Ok(Some(BackupInput::Rejected(format!("{other:?}")))),
         }
         Ok(None)
     }
 
-    fn build(&mut self, me: HostId, visitor: HostId, talk: u64) -> BackupInput {
-        let flips = std::mem::take(&mut self.hosts[me].flips_next);
+    fn build_machine(&mut self, host_id: HostId, client: HostId, session_id: u64) -> BackupInput {
+        let flips = std::mem::take(&mut self.hosts[host_id].flip_next_machine);
         let kind = self.plan.machine;
-        let Some(visit) = self.visit(me, visitor, talk) else { return BackupInput::Failed };
-        match kind.restore(&std::mem::take(&mut visit.snapshot)) {
+        let Some(session) = self.session(host_id, client, session_id) else { return BackupInput::Failed };
+        match kind.restore(&std::mem::take(&mut session.snapshot)) {
             Ok(mut machine) => {
                 if flips {
                     let time = VirtTime(machine.time().0 + 1);
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
-                *visit.tally.borrow_mut() = Tally { steps: 0, ..visit.past.0.clone() };
-                visit.machine = Some(Observed::new(machine, visit.tally.clone()));
+                *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.source_trace.0.clone() };
+                session.machine = Some(TracedMachine::new(machine, session.trace.clone()));
                 BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK, false)] }
             }
-            Err(why) => BackupInput::Unfit(why),
+            Err(reason) => BackupInput::Rejected(reason),
         }
     }
 
-    fn tell_visitor(
+    fn send_to_client(
         &mut self,
-        me: HostId,
-        visitor: HostId,
-        talk: u64,
-        word: Word,
-    ) -> Result<Option<BackupInput>, Broken> {
-        let Some(visit) = self.visit(me, visitor, talk) else { return Ok(None) };
-        let (is_known, is_plugged_in) = (visit.is_known, visit.is_plugged_in);
-        let (name, is_ready) = (word.name(), matches!(word, Word::Ready(_)));
-        if !is_known && !matches!(word, Word::Challenge { .. }) {
-            let what = format!("{} says {name} to {}, which has proven nothing", NAMES[me], NAMES[visitor]);
-            return Err(Broken(STRANGERS, what));
+        host_id: HostId,
+        client: HostId,
+        session_id: u64,
+        message: HandshakeMessage,
+    ) -> Result<Option<BackupInput>, Failure> {
+        let Some(session) = self.session(host_id, client, session_id) else { return Ok(None) };
+        let (is_authenticated, is_attached) = (session.is_authenticated, session.is_attached);
+        let (name, is_ready) = (message.name(), matches!(message, HandshakeMessage::Ready(_)));
+        if !is_authenticated && !matches!(message, HandshakeMessage::Challenge { .. }) {
+            let description =
+                format!("{} sent {name} to {}, which is not authenticated", NAMES[host_id], NAMES[client]);
+            return Err(Failure(NO_LEAK_BEFORE_AUTH, description));
         }
-        if is_ready && !is_plugged_in {
-            return Err(Broken(READY, format!("{} is ready, and nothing is plugged in", NAMES[me])));
+        if is_ready && !is_attached {
+            return Err(Failure(
+                READY_AFTER_ATTACH,
+                format!("{} reported ready before attaching its devices", NAMES[host_id]),
+            ));
         }
-        if !self.lives(me) {
+        if !self.begin_effect(host_id) {
             return Ok(None);
         }
-        self.timeline.say(self.now, NAMES[me], format_args!("says {name} to {}", NAMES[visitor]));
-        let sent = visitor == STRANGER
-            || to_wire(word, None)
-                .is_some_and(|wire| self.say(self.now, Way { from: me, to: visitor }, &wire));
+        self.timeline.log(self.now, NAMES[host_id], format_args!("sends {name} to {}", NAMES[client]));
+        let sent = client == INTRUDER
+            || to_wire(message, None)
+                .is_some_and(|wire| self.send_wire(self.now, Direction { from: host_id, to: client }, &wire));
         Ok(match (sent, is_ready) {
             (true, true) => Some(BackupInput::Sent),
             (true, false) => None,
@@ -385,41 +397,51 @@ impl World {
         })
     }
 
-    fn visit_ends(&mut self, me: HostId, visitor: HostId) {
-        if visitor != STRANGER {
-            self.link_closes(Way { from: me, to: visitor });
+    fn close_session(&mut self, host_id: HostId, client: HostId) {
+        if client != INTRUDER {
+            self.close_link(Direction { from: host_id, to: client });
         }
-        let Some(door) = &mut self.hosts[me].door else { return };
-        door.visits.remove(&visitor);
-        if self.hosts[me].past.ordered {
-            self.close_door(me);
+        let Some(listener) = &mut self.hosts[host_id].listener else { return };
+        listener.sessions.remove(&client);
+        if self.hosts[host_id].history.stop_requested {
+            self.close_listener(host_id);
         }
     }
 
-    /// This process backs up what its visitor runs. There is no place for anybody else.
-    fn visit_succeeds(&mut self, me: HostId, visitor: HostId) {
-        let Some(mut door) = self.hosts[me].door.take() else { return };
-        let Some(visit) = door.visits.remove(&visitor) else { return };
-        for (other, visit) in door.visits {
-            if other != STRANGER {
-                if visit.is_known {
-                    self.say(self.now, Way { from: me, to: other }, &Wire::Refuse { reason: BUSY.into() });
+    /// Turns the process into the backup of `client` and rejects all other clients.
+    fn complete_session(&mut self, host_id: HostId, client: HostId) {
+        let Some(mut listener) = self.hosts[host_id].listener.take() else { return };
+        let Some(session) = listener.sessions.remove(&client) else { return };
+        for (other, session) in listener.sessions {
+            if other != INTRUDER {
+                if session.is_authenticated {
+                    self.send_wire(
+                        self.now,
+                        Direction { from: host_id, to: other },
+                        &WireMessage::Refuse { reason: BUSY_REASON.into() },
+                    );
                 }
-                self.link_closes(Way { from: me, to: other });
+                self.close_link(Direction { from: host_id, to: other });
             }
         }
-        let Visit { start, greeting, machine, tally, past, line, .. } = visit;
-        let (Some(machine), Some(greeting)) = (machine, greeting) else { return };
-        if !start.runs() && !self.plan.shared_disk {
-            // Compared, and from here on written alike.
-            for host in [me, visitor] {
-                self.images[host].begin(point(line.talk));
+        let Session { start, handshake, machine, trace, source_trace, channel, .. } = session;
+        let (Some(machine), Some(handshake)) = (machine, handshake) else { return };
+        if !start.vm_running() && !self.plan.shared_disk {
+            // The handshake verified that the disks are equal, so record a sync point.
+            for host in [host_id, client] {
+                self.images[host].add_sync_point(sync_point_id(channel.session_id));
             }
         }
-        self.hosts[me].known.insert(greeting.generation.0, greeting.holder.clone());
-        self.vm_is_backed((me, visitor), greeting.generation, start.instant(), (machine, tally), past.1);
-        if line.ended {
-            self.tell(me, Event::LinkLost(peer_of(visitor)));
+        self.hosts[host_id].known_holders.insert(handshake.generation.0, handshake.holder.clone());
+        self.start_backup(
+            (host_id, client),
+            handshake.generation,
+            start.snapshot_lsn(),
+            (machine, trace),
+            source_trace.1,
+        );
+        if channel.peer_closed {
+            self.deliver_event(host_id, Event::LinkLost(peer_of(client)));
         }
     }
 }

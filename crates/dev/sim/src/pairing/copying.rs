@@ -1,203 +1,212 @@
-//! Copying a VM that runs, between two turns of its node: its machine, and its disk as it is at the same instant.
+//! Copies a running VM's machine and disk, as of one instant, between iterations of the replication loop.
 //!
-//! The machine is frozen by copy-before-write and read a little between any two turns, by the shipped parts; the log since
-//! then is the protocol's. The disk is told of the instant in its queue, as in production: what was asked before it is in
-//! the copy. How an image is kept while the guest writes is `pollux-host`'s (`mirror`); here it is sent at once: what has changed since both hosts' images were equal, or all of it.
+//! Production code takes a copy-on-write snapshot of the machine, which is read in chunks between iterations;
+//! the protocol retains the log from that instant. As in production, the disk snapshot is ordered in the
+//! request queue, so it contains all earlier requests. Unlike `pollux-host`, the simulator sends the disk at
+//! once: the blocks changed since a common sync point, or all blocks.
 
-use super::primary::Origin;
-use super::{Step, point};
-use crate::check::Broken;
-use crate::check::rules::ONE_JOINS;
-use crate::desk::Desk;
-use crate::fault::{HostId, NAMES, Way};
-use crate::machines::{DISK, Observed};
-use crate::world::{Happening, World};
-use pollux_codec::message::Wire;
-use pollux_codec::mirror::{DATA_BYTES_MAX, Mirror};
+use super::primary::MachineSource;
+use super::{PairingStep, sync_point_id};
+use crate::check::Failure;
+use crate::check::rules::SINGLE_JOIN;
+use crate::fault::{Direction, HostId, NAMES};
+use crate::host_io::SimIo;
+use crate::machines::{DISK, TracedMachine};
+use crate::world::{SimEvent, World};
+use pollux_codec::message::WireMessage;
+use pollux_codec::resync::{MAX_DATA_BYTES, ResyncMessage};
 use pollux_machine::Freeze;
 use pollux_protocol::pairing::PrimaryInput;
-use pollux_replica::{Begun, Copied, HostTime, Node};
+use pollux_replica::{HostTime, JoinSnapshot, JoinStart, Replicator};
 use pollux_types::Digest;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Pages read between two turns, and what that takes.
-const PAGES: usize = 64;
-const PORTION_NS: u64 = 50_000;
+/// Pages read between two iterations, and the time that this takes.
+const PAGES_PER_CHUNK: usize = 64;
+const CHUNK_NS: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
     #[default]
-    Nothing,
-    /// An instant is wanted since then.
-    Wanted(HostTime),
-    /// So many bytes of the machine are on their way.
+    Idle,
+    /// A snapshot was requested at the given time.
+    Requested(HostTime),
+    /// The given number of snapshot bytes has been sent.
     Reading(u64),
-    /// All of them are.
-    Whole(u64),
+    /// All snapshot bytes have been sent.
+    Complete(u64),
 }
 
-/// A copy under way.
+/// A copy in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Copying {
+pub(crate) struct LiveCopy {
     stage: Stage,
-    copied: Option<Copied>,
-    /// The disk's content is on its way.
-    has_disk: bool,
+    copied: Option<JoinSnapshot>,
+    /// The disk contents have been sent.
+    disk_sent: bool,
 }
 
-impl Copying {
-    /// An instant is wanted.
-    pub(super) fn want(&mut self, now: HostTime) {
-        self.stage = Stage::Wanted(now);
+impl LiveCopy {
+    /// Requests a snapshot.
+    pub(super) fn request(&mut self, now: HostTime) {
+        self.stage = Stage::Requested(now);
     }
 
-    /// What the machine was at the instant.
+    /// Returns the machine's digest at the time of the snapshot.
     pub(super) fn digest(&self) -> Option<&Digest> {
         self.copied.as_ref().map(|copied| &copied.digest)
     }
 }
 
 impl World {
-    /// The copy that is made of the VM on this host, for whom, and in which talk.
-    fn copying(&mut self, me: HostId) -> Option<(&mut Copying, HostId, u64)> {
-        let meeting = self.hosts[me].meeting.as_mut()?;
-        let (with, talk) = (meeting.with, meeting.talk());
-        match &mut meeting.origin {
-            Origin::Running(copying) => Some((copying, with, talk)),
-            Origin::Still(_) => None,
+    /// Returns the copy in progress on a host, with its destination and session ID.
+    fn copying(&mut self, host_id: HostId) -> Option<(&mut LiveCopy, HostId, u64)> {
+        let outgoing = self.hosts[host_id].outgoing.as_mut()?;
+        let (backup, session_id) = (outgoing.backup, outgoing.session_id());
+        match &mut outgoing.source {
+            MachineSource::Running(copying) => Some((copying, backup, session_id)),
+            MachineSource::Initial(_) => None,
         }
     }
 
-    /// Whether the node on this host is to take its next turn soon, for the sake of a copy.
-    pub(crate) fn copies(&mut self, me: HostId) -> bool {
-        let stage = self.copying(me).map(|(copying, ..)| copying.stage);
-        matches!(stage, Some(Stage::Wanted(_) | Stage::Reading(_)))
+    /// Returns whether a copy needs another loop iteration soon.
+    pub(crate) fn is_copying(&mut self, host_id: HostId) -> bool {
+        let stage = self.copying(host_id).map(|(copying, ..)| copying.stage);
+        matches!(stage, Some(Stage::Requested(_) | Stage::Reading(_)))
     }
 
-    /// The copy, and whoever it is made for, is not wanted any more.
-    pub(crate) fn cancel_join(&mut self, me: HostId) {
-        if let Some(node) = &mut self.hosts[me].node {
+    /// Cancels the join and discards the snapshot.
+    pub(crate) fn cancel_join(&mut self, host_id: HostId) {
+        if let Some(node) = &mut self.hosts[host_id].replicator {
             node.cancel_join();
-            if let Node::Live(_) = node {
+            if let Replicator::Active(_) = node {
                 node.machine().thaw();
             }
-            self.wake(me, self.now);
+            self.wake(host_id, self.now);
         }
     }
 
-    fn copy_fails(&mut self, me: HostId) {
-        if let Some((copying, _, talk)) = self.copying(me) {
-            copying.stage = Stage::Nothing;
-            self.step_after(0, me, talk, Step::Primary(Some(PrimaryInput::Failed)));
+    fn fail_copy(&mut self, host_id: HostId) {
+        if let Some((copying, _, session_id)) = self.copying(host_id) {
+            copying.stage = Stage::Idle;
+            self.schedule_step(0, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Failed)));
         }
     }
 
-    /// The disk has done all that was asked of it before the instant.
-    pub(crate) fn disk_is_copied(&mut self, me: HostId) {
-        let Some((copying, with, talk)) = self.copying(me) else { return };
-        copying.has_disk = true;
-        // What the other host's map says, and production asks for: nobody else writes there while this talk goes on.
-        let changed = self.images[me].since_equal(&self.images[with]);
-        self.stats.partial += u64::from(changed.is_some());
-        let image = self.image(me);
-        let whole =
-            || (0..image.len()).step_by(DATA_BYTES_MAX).map(|at| at..image.len().min(at + DATA_BYTES_MAX));
-        let parts = changed.unwrap_or_else(|| whole().collect());
-        let data = |part: Range<usize>| Mirror::Data {
+    /// Sends the disk once all requests before the snapshot have completed.
+    pub(crate) fn send_disk_copy(&mut self, host_id: HostId) {
+        let Some((copying, backup, session_id)) = self.copying(host_id) else { return };
+        copying.disk_sent = true;
+        // Production requests the peer's dirty map. Reading it directly is equivalent, because nothing else
+        // writes there during the session.
+        let changed = self.images[host_id].differing_ranges(&self.images[backup]);
+        self.stats.incremental_resyncs += u64::from(changed.is_some());
+        let image = self.image(host_id);
+        let all_ranges = || (0..image.len()).step_by(MAX_DATA_BYTES).map(|at| at..image.len().min(at + MAX_DATA_BYTES));
+        let parts = changed.unwrap_or_else(|| all_ranges().collect());
+        let data = |part: Range<usize>| ResyncMessage::Data {
             slot: DISK,
             offset: part.start as u64,
             bytes: image[part].to_vec(),
         };
         let mut frames: Vec<_> = parts.into_iter().map(data).collect();
-        let (point, sum) = (point(talk), xxh3_64(image));
-        frames.push(Mirror::End { point });
-        self.images[me].begin(point);
-        self.set_copied(with, me, sum);
+        let (point, checksum) = (sync_point_id(session_id), xxh3_64(image));
+        frames.push(ResyncMessage::End { point });
+        self.images[host_id].add_sync_point(point);
+        self.set_disk_checksum(backup, host_id, checksum);
         for frame in frames {
-            self.say(self.now, Way { from: me, to: with }, &Wire::Disks { frame: frame.encode() });
+            self.send_wire(
+                self.now,
+                Direction { from: host_id, to: backup },
+                &WireMessage::Disks { frame: frame.encode() },
+            );
         }
-        self.copy_ends(me);
+        self.finish_copy_if_complete(host_id);
     }
 
-    /// Says that that was all, if it was.
-    fn copy_ends(&mut self, me: HostId) {
-        let Some((copying, with, talk)) = self.copying(me) else { return };
-        if let Stage::Whole(total) = copying.stage
-            && copying.has_disk
+    /// Sends `StateEnd` once both the machine and the disk have been sent.
+    fn finish_copy_if_complete(&mut self, host_id: HostId) {
+        let Some((copying, backup, session_id)) = self.copying(host_id) else { return };
+        if let Stage::Complete(total) = copying.stage
+            && copying.disk_sent
         {
-            copying.stage = Stage::Nothing;
-            self.say(self.now, Way { from: me, to: with }, &Wire::StateEnd { total });
-            self.step_after(0, me, talk, Step::Primary(Some(PrimaryInput::Sent)));
+            copying.stage = Stage::Idle;
+            self.send_wire(self.now, Direction { from: host_id, to: backup }, &WireMessage::StateEnd { total });
+            self.schedule_step(0, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Sent)));
         }
     }
 }
 
-impl Desk<'_> {
-    /// Between two turns: goes on with the copy, if one is made.
-    pub(crate) fn copy(&mut self, node: &mut Node<Observed>) {
-        let me = self.me;
-        let Some((copying, with, _)) = self.world.copying(me) else { return };
+impl SimIo<'_> {
+    /// Advances the copy in progress, if any, between two iterations.
+    pub(crate) fn advance_copy(&mut self, node: &mut Replicator<TracedMachine>) {
+        let host_id = self.host_id;
+        let Some((copying, backup, _)) = self.world.copying(host_id) else { return };
         match copying.stage {
-            Stage::Wanted(since) => match node.begin_join(self, since) {
-                Begun::Now(copied) => self.freeze(node, with, copied),
-                Begun::Soon => {}
-                Begun::Not => self.world.copy_fails(me),
+            Stage::Requested(since) => match node.begin_join(self, since) {
+                JoinStart::Ready(copied) => self.freeze(node, backup, copied),
+                JoinStart::Retry => {}
+                JoinStart::Unavailable => self.world.fail_copy(host_id),
             },
-            Stage::Reading(_) if node.joiner_log_bytes().is_none() => self.world.copy_fails(me),
-            Stage::Reading(sent) => self.read(node, with, sent),
-            Stage::Nothing | Stage::Whole(_) => {}
+            Stage::Reading(_) if node.join_backlog_bytes().is_none() => self.world.fail_copy(host_id),
+            Stage::Reading(sent) => self.send_chunk(node, backup, sent),
+            Stage::Idle | Stage::Complete(_) => {}
         }
     }
 
-    /// Nothing is asked of the machine or its disk between its last step and this.
-    fn freeze(&mut self, node: &mut Node<Observed>, with: HostId, copied: Copied) {
-        let (me, lsn) = (self.me, copied.lsn);
+    /// Takes the snapshot. No machine step or disk request may occur between `begin_join` and this call.
+    fn freeze(&mut self, node: &mut Replicator<TracedMachine>, backup: HostId, copied: JoinSnapshot) {
+        let (host_id, lsn) = (self.host_id, copied.lsn);
         node.machine().freeze();
         while node.machine().measure_frozen(usize::MAX).is_none() {}
-        let past = (self.world.hosts[me].tally.borrow().clone(), self.world.checks.digests.count(me));
-        self.world.set_past(with, me, past);
+        let source_trace = (self.world.hosts[host_id].trace.borrow().clone(), self.world.checks.digests.count(host_id));
+        self.world.set_source_trace(backup, host_id, source_trace);
         let shared = self.world.plan.shared_disk;
-        if let Some((copying, ..)) = self.world.copying(me) {
-            (copying.stage, copying.copied, copying.has_disk) = (Stage::Reading(0), Some(copied), shared);
+        if let Some((copying, ..)) = self.world.copying(host_id) {
+            (copying.stage, copying.copied, copying.disk_sent) = (Stage::Reading(0), Some(copied), shared);
         }
         let at = self.at_ns();
-        self.world.timeline.say(at, NAMES[me], format_args!("is copied behind record {lsn}"));
-        self.world.say(at, Way { from: me, to: with }, &Wire::Instant { lsn });
+        self.world.timeline.log(at, NAMES[host_id], format_args!("takes a snapshot after record {lsn}"));
+        self.world.send_wire(at, Direction { from: host_id, to: backup }, &WireMessage::SnapshotLsn { lsn });
         if !shared {
-            self.world.hosts[me].disk.mark_instant();
-            self.world.schedule(at, Happening::Disk(me));
+            self.world.hosts[host_id].disk.request_snapshot();
+            self.world.schedule(at, SimEvent::Disk(host_id));
         }
     }
 
-    fn read(&mut self, node: &mut Node<Observed>, with: HostId, sent: u64) {
-        let (me, at) = (self.me, self.at_ns());
+    fn send_chunk(&mut self, node: &mut Replicator<TracedMachine>, backup: HostId, sent: u64) {
+        let (host_id, at) = (self.host_id, self.at_ns());
         let mut bytes = Vec::new();
-        let is_more = node.machine().read_frozen(PAGES, &mut bytes);
+        let has_more = node.machine().read_frozen(PAGES_PER_CHUNK, &mut bytes);
         let total = sent + bytes.len() as u64;
-        self.spend(PORTION_NS);
+        self.spend(CHUNK_NS);
         if !bytes.is_empty() {
-            self.world.say(at, Way { from: me, to: with }, &Wire::State { offset: sent, bytes });
+            self.world.send_wire(
+                at,
+                Direction { from: host_id, to: backup },
+                &WireMessage::State { offset: sent, bytes },
+            );
         }
-        let stage = if is_more { Stage::Reading(total) } else { Stage::Whole(total) };
-        if let Some((copying, ..)) = self.world.copying(me) {
+        let stage = if has_more { Stage::Reading(total) } else { Stage::Complete(total) };
+        if let Some((copying, ..)) = self.world.copying(host_id) {
             copying.stage = stage;
         }
-        if !is_more {
+        if !has_more {
             node.machine().thaw();
-            self.asks_twice(node);
-            self.world.copy_ends(me);
+            self.try_second_join(node);
+            self.world.finish_copy_if_complete(host_id);
         }
     }
 
-    /// Somebody wants another backup while one joins.
-    fn asks_twice(&mut self, node: &mut Node<Observed>) {
-        let now = self.world.hosts[self.me].clock.show(self.at_ns());
-        if self.world.hosts[self.me].random.chance(300)
-            && let Begun::Now(_) = node.begin_join(self, now)
+    /// Sometimes requests a second join during the first and checks that it is refused.
+    fn try_second_join(&mut self, node: &mut Replicator<TracedMachine>) {
+        let now = self.world.hosts[self.host_id].clock.read(self.at_ns());
+        if self.world.hosts[self.host_id].random.chance(300)
+            && let JoinStart::Ready(_) = node.begin_join(self, now)
         {
-            let what = format!("{} is copied for a second backup while one joins", NAMES[self.me]);
-            self.broken.get_or_insert(Broken(ONE_JOINS, what));
+            let description = format!("{} started a second join during the first", NAMES[self.host_id]);
+            self.failure.get_or_insert(Failure(SINGLE_JOIN, description));
         }
     }
 }

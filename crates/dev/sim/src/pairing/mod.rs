@@ -1,156 +1,156 @@
-//! How two hosts of a deployment become a pair, and how a VM that runs gets a new backup: the shipped machines of
-//! `pollux_protocol::pairing`, driven in virtual time, over the same links as everything else. Mirrors `pairing` of
-//! `pollux-host`, with `copying` and the part of `recruit` that is about one backup.
+//! Pairs two hosts, at VM start or while the VM runs. Drives the production state machines of
+//! `pollux_protocol::pairing` in virtual time over the simulated links, as `pollux-host` does on real hosts.
 //!
-//! A driver does one thing at a time. What takes a while (the arbiter, the disks, a copy) ends in a [`Step`] of its own;
-//! what is said meanwhile waits. So a host may die, sleep, or lose its link between any two steps.
+//! Each side performs one action at a time. A slow action (arbiter, disks, copy) completes in a separate
+//! [`PairingStep`], and messages queue up meanwhile. A host can therefore crash, pause or lose its link
+//! between any two steps.
 //!
-//! Proofs are toys: a hash in place of a MAC. Not here: who wants to start the VM, and where ([`crate::operator`]).
+//! Authentication uses a plain hash instead of a MAC. [`crate::operator`] chooses the hosts.
 
 mod backup;
 mod copying;
 mod primary;
 
-pub(crate) use backup::Door;
-pub(crate) use primary::Meeting;
+pub(crate) use backup::Listener;
+pub(crate) use primary::PrimarySession;
 
-use crate::check::Broken;
-use crate::fault::{HostId, Way};
+use crate::check::Failure;
+use crate::fault::{Direction, HostId};
 use crate::storage::Process;
-use crate::world::{Happening, World};
+use crate::world::{SimEvent, World};
 use pollux_arbiter::Secret;
-use pollux_codec::message::Wire;
-use pollux_codec::mirror::Point;
-use pollux_protocol::pairing::{BackupInput, Greeting, PrimaryInput};
+use pollux_codec::message::WireMessage;
+use pollux_codec::resync::SyncPoint;
+use pollux_protocol::pairing::{BackupInput, PeerIdentity, PrimaryInput};
 use pollux_types::Generation;
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// What may go on, and with what; without an input a word has come.
+/// Resumes a handshake with an input. `None` means that the channel needs polling.
 #[derive(Debug)]
-pub(crate) enum Step {
-    /// The start, or the meeting, on that host.
+pub(crate) enum PairingStep {
+    /// Resumes the primary's side.
     Primary(Option<PrimaryInput>),
-    /// Its talk with this visitor.
+    /// Resumes the backup's session with the given client.
     Backup(HostId, Option<BackupInput>),
 }
 
-/// Something is asked of the arbiter, and arrives there.
+/// A request to the arbiter.
 #[derive(Debug)]
-pub(crate) enum Question {
-    /// May this generation be this process's? With who holds the one before; `starts`: it is the first of a start.
-    Claim { generation: Generation, after: Option<String>, starts: bool },
-    /// The generation behind this one is to be nobody's. From that talk.
-    Spend { own: Generation, talk: u64 },
-    /// What stands there of the generation that this visitor says it has. In that talk.
-    LookUp { visitor: HostId, generation: Generation, talk: u64 },
+pub(crate) enum ArbiterRequest {
+    /// Claims `generation`. `after` is the previous holder; `is_start` marks the first claim of a VM start.
+    Claim { generation: Generation, after: Option<String>, is_start: bool },
+    /// Retires generation `own` by writing an end marker after it.
+    Retire { own: Generation, session_id: u64 },
+    /// Looks up the claim for the generation that `client` says it holds.
+    LookUp { client: HostId, generation: Generation, session_id: u64 },
 }
 
-/// One side's end of a talk.
+/// One end of a handshake.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
-    /// Its number in this world: what belongs to an earlier one is void.
-    talk: u64,
-    /// What the other side has said, and this one not taken in.
-    heard: VecDeque<Wire>,
-    /// The other side says no more.
-    ended: bool,
-    /// Something is being done.
+pub(crate) struct Channel {
+    /// Unique session ID, used to discard steps of earlier sessions.
+    session_id: u64,
+    /// Received messages that have not been processed.
+    inbox: VecDeque<WireMessage>,
+    /// The peer has closed the connection.
+    peer_closed: bool,
+    /// An action is in progress.
     busy: bool,
-    /// Somebody has told this side to stop.
+    /// A stop request is pending.
     stopped: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Side {
+enum AuthRole {
     Primary,
     Backup,
 }
 
-/// That a side knows the secret of a claim.
-fn prove(secret: &Secret, side: Side, greeting: &Greeting, nonce: &[u8; 32]) -> [u8; 32] {
-    let told = [&secret.0[..], &[side as u8], greeting.holder.as_bytes(), &greeting.nonce, nonce].concat();
-    let mut proof = [0; 32];
-    for (at, part) in proof.chunks_exact_mut(8).enumerate() {
-        part.copy_from_slice(&xxh3_64_with_seed(&told, at as u64).to_le_bytes());
+/// Returns a tag that proves knowledge of a claim's secret.
+fn auth_tag(secret: &Secret, side: AuthRole, handshake: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
+    let input = [&secret.0[..], &[side as u8], handshake.holder.as_bytes(), &handshake.nonce, nonce].concat();
+    let mut tag = [0; 32];
+    for (at, part) in tag.chunks_exact_mut(8).enumerate() {
+        part.copy_from_slice(&xxh3_64_with_seed(&input, at as u64).to_le_bytes());
     }
-    proof
+    tag
 }
 
-/// The name of the instant at which the disks of two hosts are equal, which a talk has made so.
-fn point(talk: u64) -> Point {
-    let mut point = [0; 16];
-    point[..8].copy_from_slice(&talk.to_le_bytes());
-    point
+/// Returns the ID of the sync point that a session establishes between two disks.
+fn sync_point_id(session_id: u64) -> SyncPoint {
+    let mut sync_point_id = [0; 16];
+    sync_point_id[..8].copy_from_slice(&session_id.to_le_bytes());
+    sync_point_id
 }
 
 impl World {
-    /// A new talk on a host that takes part in none.
-    fn new_line(&mut self) -> Line {
-        self.talks += 1;
-        Line { talk: self.talks, ..Line::default() }
+    /// Creates a channel with a new session ID.
+    fn new_channel(&mut self) -> Channel {
+        self.session_count += 1;
+        Channel { session_id: self.session_count, ..Channel::default() }
     }
 
-    /// Something of a talk on this host happens after so long.
-    fn step_after(&mut self, after_ns: u64, host: HostId, talk: u64, step: Step) {
-        self.schedule(self.now + after_ns, Happening::Pairing(host, talk, Box::new(step)));
+    /// Schedules a handshake step after `after_ns`.
+    fn schedule_step(&mut self, after_ns: u64, host: HostId, session_id: u64, step: PairingStep) {
+        self.schedule(self.now + after_ns, SimEvent::Pairing(host, session_id, Box::new(step)));
     }
 
-    /// A start, or a backup's talk with a visitor, goes on.
-    pub(crate) fn pairing_goes_on(&mut self, host: HostId, talk: u64, step: Step) -> Result<(), Broken> {
+    /// Resumes a handshake, or defers the step while the host is paused.
+    pub(crate) fn resume_pairing(&mut self, host: HostId, session_id: u64, step: PairingStep) -> Result<(), Failure> {
         let until = self.hosts[host].paused_until_ns;
         if until > self.now {
-            self.step_after(until - self.now, host, talk, step);
+            self.schedule_step(until - self.now, host, session_id, step);
             return Ok(());
         }
         match step {
-            Step::Primary(input) => self.meeting_goes_on(host, talk, input),
-            Step::Backup(visitor, input) => self.visit_goes_on(host, visitor, talk, input),
+            PairingStep::Primary(input) => self.resume_primary(host, session_id, input),
+            PairingStep::Backup(client, input) => self.resume_session(host, client, session_id, input),
         }
     }
 
-    /// The talk that a host has with another one before they are a pair, and who it is with to the world's driver.
-    fn line(&mut self, Way { from, to }: Way) -> Option<(&mut Line, Step)> {
+    /// Returns the receiver's handshake channel for a link direction, and the step that resumes it.
+    fn channel(&mut self, Direction { from, to }: Direction) -> Option<(&mut Channel, PairingStep)> {
         let host = &mut self.hosts[to];
-        if let Some(meeting) = host.meeting.as_mut().filter(|meeting| meeting.with == from) {
-            return Some((&mut meeting.line, Step::Primary(None)));
+        if let Some(outgoing) = host.outgoing.as_mut().filter(|outgoing| outgoing.backup == from) {
+            return Some((&mut outgoing.channel, PairingStep::Primary(None)));
         }
-        let visit = host.door.as_mut()?.line(from)?;
-        Some((visit, Step::Backup(from, None)))
+        let session = host.listener.as_mut()?.channel(from)?;
+        Some((session, PairingStep::Backup(from, None)))
     }
 
-    /// Something has been said that belongs to such a talk. If not, here it is again.
-    pub(crate) fn talk_hears(&mut self, way: Way, wire: Wire) -> Option<Wire> {
-        let Some((line, step)) = self.line(way) else { return Some(wire) };
-        line.heard.push_back(wire);
-        let talk = line.talk;
-        self.step_after(0, way.to, talk, step);
+    /// Queues a message for a handshake in progress. Returns the message if there is no such handshake.
+    pub(crate) fn deliver_to_pairing(&mut self, direction: Direction, wire: WireMessage) -> Option<WireMessage> {
+        let Some((channel, step)) = self.channel(direction) else { return Some(wire) };
+        channel.inbox.push_back(wire);
+        let session_id = channel.session_id;
+        self.schedule_step(0, direction.to, session_id, step);
         None
     }
 
-    /// The other side of such a talk says no more. False: there is none.
-    pub(crate) fn talk_ends(&mut self, way: Way) -> bool {
-        let Some((line, step)) = self.line(way) else { return false };
-        line.ended = true;
-        let talk = line.talk;
-        self.step_after(0, way.to, talk, step);
+    /// Notifies a handshake that the peer has closed. Returns false if there is no such handshake.
+    pub(crate) fn close_pairing_channel(&mut self, direction: Direction) -> bool {
+        let Some((channel, step)) = self.channel(direction) else { return false };
+        channel.peer_closed = true;
+        let session_id = channel.session_id;
+        self.schedule_step(0, direction.to, session_id, step);
         true
     }
 
-    /// Somebody tells the start on this host to stop, or whoever adds a backup there that it is not wanted any more.
-    pub(crate) fn stop_meeting(&mut self, host: HostId) {
-        if let Some(meeting) = &mut self.hosts[host].meeting {
-            meeting.line.stopped = true;
-            let talk = meeting.line.talk;
-            self.step_after(0, host, talk, Step::Primary(None));
+    /// Cancels the start or join that the primary on `host` is performing.
+    pub(crate) fn cancel_pairing(&mut self, host: HostId) {
+        if let Some(outgoing) = &mut self.hosts[host].outgoing {
+            outgoing.channel.stopped = true;
+            let session_id = outgoing.channel.session_id;
+            self.schedule_step(0, host, session_id, PairingStep::Primary(None));
         }
     }
 
-    /// A process that is no replica yet is about to do something that others see. False: it has died before.
-    fn lives(&mut self, host: HostId) -> bool {
+    /// Accounts for one side effect during pairing. Returns false if the process crashes first.
+    fn begin_effect(&mut self, host: HostId) -> bool {
         match &mut self.hosts[host].effects_left {
             Some(0) => {
-                self.die(host);
+                self.crash_process(host);
                 return false;
             }
             Some(left) => *left -= 1,
@@ -159,50 +159,51 @@ impl World {
         true
     }
 
-    /// Asks the arbiter.
-    fn ask(&mut self, host: HostId, question: Question) {
-        if self.lives(host) {
+    fn send_to_arbiter(&mut self, host: HostId, request: ArbiterRequest) {
+        if self.begin_effect(host) {
             let arrival = self.storage.arrival_ns(self.now, host);
             let process = self.hosts[host].process(host);
-            self.schedule(arrival, Happening::Ask(process, question));
+            self.schedule(arrival, SimEvent::ArbiterRequest(process, request));
         }
     }
 
-    /// The arbiter is asked, and answers.
-    pub(crate) fn arbiter_hears(&mut self, process: Process, question: Question) -> Result<(), Broken> {
+    /// Processes a request at the arbiter and schedules the response.
+    pub(crate) fn handle_arbiter_request(&mut self, process: Process, request: ArbiterRequest) -> Result<(), Failure> {
         let Process { host, .. } = process;
-        let (at, talk, step) = match question {
-            Question::Claim { generation, after, starts } => {
-                let (at, verdict) = self.storage.claim(self.now, process, generation, after, starts)?;
-                let line = format_args!("{} claims generation {generation}: {verdict:?}", process.name());
-                self.timeline.say(self.now, "arbiter", line);
-                if !starts {
+        let (at, session_id, step) = match request {
+            ArbiterRequest::Claim { generation, after, is_start } => {
+                let (at, verdict) = self.storage.claim(self.now, process, generation, after, is_start)?;
+                let entry = format_args!("{} claims generation {generation}: {verdict:?}", process.name());
+                self.timeline.log(self.now, "arbiter", entry);
+                if !is_start {
                     self.handle_verdict(process, at, generation, verdict);
                     return Ok(());
                 }
-                let talk = self.hosts[host].meeting.as_ref().map_or(0, Meeting::talk);
-                (at, talk, Step::Primary(Some(PrimaryInput::Claimed(verdict))))
+                let session_id = self.hosts[host].outgoing.as_ref().map_or(0, PrimarySession::session_id);
+                (at, session_id, PairingStep::Primary(Some(PrimaryInput::Claimed(verdict))))
             }
-            Question::Spend { own, talk } => {
-                let told = self.storage.end(self.now, process, own)?;
-                let line = format_args!("{} spends generation {own}, and hears so: {told}", process.name());
-                self.timeline.say(self.now, "arbiter", line);
-                if let Some(meeting) = &mut self.hosts[host].meeting {
-                    meeting.handle_spent(told);
+            ArbiterRequest::Retire { own, session_id } => {
+                let confirmed = self.storage.retire(self.now, process, own)?;
+                let entry = format_args!("{} retires generation {own} (confirmed: {confirmed})", process.name());
+                self.timeline.log(self.now, "arbiter", entry);
+                if let Some(outgoing) = &mut self.hosts[host].outgoing {
+                    outgoing.handle_retired(confirmed);
                 }
-                (self.now, talk, Step::Primary(Some(PrimaryInput::Spent)))
+                (self.now, session_id, PairingStep::Primary(Some(PrimaryInput::Retired)))
             }
-            Question::LookUp { visitor, generation, talk } => {
-                let (at, looked) = self.storage.look_up(self.now, host, generation);
-                let found = looked.map(|(found, secret)| {
-                    self.visit(host, visitor, talk).into_iter().for_each(|visit| visit.handle_secret(secret));
+            ArbiterRequest::LookUp { client, generation, session_id } => {
+                let (at, lookup) = self.storage.look_up(self.now, host, generation);
+                let found = lookup.map(|(found, secret)| {
+                    self.session(host, client, session_id)
+                        .into_iter()
+                        .for_each(|session| session.handle_secret(secret));
                     found
                 });
-                (at, talk, Step::Backup(visitor, Some(BackupInput::Looked(found))))
+                (at, session_id, PairingStep::Backup(client, Some(BackupInput::LookedUp(found))))
             }
         };
         if self.hosts[host].process(host) == process {
-            self.step_after(at - self.now, host, talk, step);
+            self.schedule_step(at - self.now, host, session_id, step);
         }
         Ok(())
     }

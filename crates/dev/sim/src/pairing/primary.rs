@@ -1,82 +1,80 @@
-//! The primary's start, and the meeting of a VM that runs with a new backup, driven. Mirrored by `backup`.
+//! The primary's side of pairing, at VM start or for a joining backup. See `backup` for the other side.
 
-use super::copying::Copying;
-use super::{Line, Question, Side, Step, prove};
-use crate::check::Broken;
-use crate::check::rules::{NAMELESS, STRANGERS, UNEQUAL, WAITS, WINS};
-use crate::deploy::Still;
-use crate::fault::{HostId, NAMES, Way, peer_of};
+use super::copying::LiveCopy;
+use super::{ArbiterRequest, AuthRole, Channel, PairingStep, auth_tag};
+use crate::check::Failure;
+use crate::check::rules::{
+    FAILED_START_RETIRES, IDENTICAL_MACHINES, NO_LEAK_BEFORE_AUTH, WAIT_HAS_DEADLINE, WIN_BEFORE_HANDSHAKE,
+};
+use crate::deploy::InitialMachine;
+use crate::fault::{Direction, HostId, NAMES, peer_of};
 use crate::machines::DISK;
 use crate::storage::{Process, VM};
 use crate::world::World;
-use pollux_codec::message::{DiskHello, Hello, Wire};
-use pollux_machine::{Pieces, Replayable};
-use pollux_protocol::Verdict;
-use pollux_protocol::pairing::{Greeting, PrimaryAction, PrimaryInput, PrimaryStart, Refusal, Terms, Word};
+use pollux_codec::message::{DiskHello, Hello, WireMessage};
+use pollux_machine::{Replayable, SnapshotChunks};
+use pollux_protocol::ClaimResult;
+use pollux_protocol::pairing::{
+    HandshakeMessage, PairingFailure, PeerIdentity, PrimaryAction, PrimaryInput, PrimaryPairing, VmOffer,
+};
 use pollux_replica::divergence::compare;
-use pollux_replica::words::{terms, to_wire, to_word};
+use pollux_replica::handshake::{from_wire, to_offer, to_wire};
 use pollux_replica::{Event, wire};
 use pollux_types::{Digest, Generation};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// What work on a host takes that is done before it goes on.
-const WORK_NS: u64 = 100_000;
+/// Duration of one setup step.
+const SETUP_NS: u64 = 100_000;
 
-/// What the backup gets.
-pub(super) enum Origin {
-    /// A machine that stands still.
-    Still(Box<Still>),
+/// The machine that is sent to the backup.
+pub(super) enum MachineSource {
+    /// A machine that has not run yet.
+    Initial(Box<InitialMachine>),
     /// The VM that runs on this host.
-    Running(Copying),
+    Running(LiveCopy),
 }
 
-/// A start under way.
-pub(crate) struct Meeting {
-    start: PrimaryStart,
-    /// The backup.
-    pub(crate) with: HostId,
-    pub(crate) begun_ns: u64,
-    pub(super) line: Line,
-    pub(super) origin: Origin,
+/// A handshake in progress.
+pub(crate) struct PrimarySession {
+    start: PrimaryPairing,
+    /// Host of the backup.
+    pub(crate) backup: HostId,
+    pub(crate) started_ns: u64,
+    pub(super) channel: Channel,
+    pub(super) source: MachineSource,
     hello: Hello,
     process: Process,
-    /// What its claim stands on.
+    /// The previous holder, to which the claim refers.
     after: Option<String>,
-    /// It has been told that it has won.
+    /// The arbiter has confirmed the claim.
     has_won: bool,
-    /// The backup has proven itself.
-    is_known: bool,
-    /// The backup's machine is another one.
-    is_unequal: bool,
-    /// It has spent its generation, and not heard that it is spent.
-    is_unheard: bool,
+    /// The backup has authenticated.
+    is_authenticated: bool,
+    /// The backup's machine differs.
+    digest_mismatch: bool,
+    /// The primary tried to retire its generation but got no confirmation.
+    retire_unconfirmed: bool,
 }
 
-impl Meeting {
-    pub(super) fn talk(&self) -> u64 {
-        self.line.talk
+impl PrimarySession {
+    pub(super) fn session_id(&self) -> u64 {
+        self.channel.session_id
     }
 
-    /// Whether it is a VM that runs which meets a backup.
-    pub(crate) fn runs(&self) -> bool {
-        matches!(self.origin, Origin::Running(_))
+    /// Returns whether the VM is already running.
+    pub(crate) fn is_join(&self) -> bool {
+        matches!(self.source, MachineSource::Running(_))
     }
 
-    pub(super) fn handle_spent(&mut self, heard: bool) {
-        self.is_unheard = !heard;
+    pub(super) fn handle_retired(&mut self, confirmed: bool) {
+        self.retire_unconfirmed = !confirmed;
     }
 }
 
 impl World {
-    /// What a machine on this host is, to a backup.
-    pub(crate) fn hello(
-        &self,
-        host: HostId,
-        generation: Generation,
-        snapshot_bytes: u64,
-        runs: bool,
-    ) -> Hello {
-        let (settings, image) = (self.recipe.protocol(), self.image(host));
+    /// Builds the message that describes the machine on `host` to a backup.
+    pub(crate) fn hello(&self, host: HostId, generation: Generation, snapshot_bytes: u64, runs: bool) -> Hello {
+        let (settings, image) = (self.process_config.protocol(), self.image(host));
         let shared = self.plan.shared_disk;
         let content_hash = (!shared && !runs).then(|| xxh3_64(image));
         Hello {
@@ -86,278 +84,300 @@ impl World {
             harts: 1,
             ram_bytes: self.plan.machine.ram_bytes(),
             disks: vec![DiskHello { slot: DISK, shared, bytes: image.len() as u64, content_hash }],
-            heartbeat_ns: settings.heartbeat_every_ns,
-            failure_ns: settings.failure_after_ns,
+            heartbeat_ns: settings.heartbeat_interval_ns,
+            failure_ns: settings.failure_timeout_ns,
             snapshot_bytes,
             machine: format!("{:?}", self.plan.machine),
             spec: Vec::new(),
         }
     }
 
-    /// A process on `me` starts the VM with a backup on `with`, in a generation that it has found free.
+    /// Starts the VM on `host_id` with the given backup, in a generation that appeared free.
     pub(crate) fn begin_start(
         &mut self,
-        (me, with): (HostId, HostId),
+        (host_id, backup): (HostId, HostId),
         (generation, after): (Generation, Option<String>),
-        mut still: Still,
+        mut initial: InitialMachine,
     ) {
-        let bytes = Pieces::of(&mut still.machine).bytes();
-        let hello = self.hello(me, generation, bytes, false);
-        self.meet((me, with), hello, after, Origin::Still(Box::new(still)));
+        let bytes = SnapshotChunks::new(&mut initial.machine).bytes();
+        let hello = self.hello(host_id, generation, bytes, false);
+        self.open_primary_session((host_id, backup), hello, after, MachineSource::Initial(Box::new(initial)));
     }
 
-    /// The VM that runs on `me` in this generation meets the backup that waits on `with`, if one does.
-    pub(crate) fn begin_join(&mut self, me: HostId, with: HostId) {
-        let generation = Generation(self.hosts[me].generation);
-        // The most that the copy may have.
-        let hello = self.hello(me, generation, 2 * self.plan.machine.ram_bytes(), true);
-        self.meet((me, with), hello, None, Origin::Running(Copying::default()));
+    /// Starts adding `backup` to the VM that runs on `host_id`.
+    pub(crate) fn begin_join(&mut self, host_id: HostId, backup: HostId) {
+        let generation = Generation(self.hosts[host_id].generation);
+        // Upper bound on the snapshot size.
+        let hello = self.hello(host_id, generation, 2 * self.plan.machine.ram_bytes(), true);
+        self.open_primary_session((host_id, backup), hello, None, MachineSource::Running(LiveCopy::default()));
     }
 
-    fn meet(&mut self, (me, with): (HostId, HostId), hello: Hello, after: Option<String>, origin: Origin) {
-        let process = self.hosts[me].process(me);
+    fn open_primary_session(
+        &mut self,
+        (host_id, backup): (HostId, HostId),
+        hello: Hello,
+        after: Option<String>,
+        source: MachineSource,
+    ) {
+        let process = self.hosts[host_id].process(host_id);
         let (vm, generation) = (VM.into(), hello.generation);
         let arbiter = self.storage.id();
-        let greeting = Greeting { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
-        let runs = matches!(origin, Origin::Running(_));
-        let offer = Some(Terms { runs, ..terms(&hello) });
-        let start = PrimaryStart::new(greeting, offer, self.hosts[me].clock.show(self.now));
-        let line = self.new_line();
-        let talk = line.talk;
-        self.hosts[me].meeting = Some(Meeting {
+        let handshake = PeerIdentity { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
+        let runs = matches!(source, MachineSource::Running(_));
+        let offer = Some(VmOffer { running: runs, ..to_offer(&hello) });
+        let start = PrimaryPairing::new(handshake, offer, self.hosts[host_id].clock.read(self.now));
+        let channel = self.new_channel();
+        let session_id = channel.session_id;
+        self.hosts[host_id].outgoing = Some(PrimarySession {
             start,
-            with,
-            begun_ns: self.now,
-            line,
-            origin,
+            backup,
+            started_ns: self.now,
+            channel,
+            source,
             hello,
             process,
             after,
             has_won: runs,
-            is_known: false,
-            is_unequal: false,
-            is_unheard: false,
+            is_authenticated: false,
+            digest_mismatch: false,
+            retire_unconfirmed: false,
         });
-        self.step_after(WORK_NS, me, talk, Step::Primary(None));
+        self.schedule_step(SETUP_NS, host_id, session_id, PairingStep::Primary(None));
     }
 
-    pub(super) fn meeting_goes_on(
+    pub(super) fn resume_primary(
         &mut self,
-        me: HostId,
-        talk: u64,
+        host_id: HostId,
+        session_id: u64,
         input: Option<PrimaryInput>,
-    ) -> Result<(), Broken> {
-        let now = self.hosts[me].clock.show(self.now);
-        let Some(meeting) = self.hosts[me].meeting.as_mut().filter(|meeting| meeting.line.talk == talk)
+    ) -> Result<(), Failure> {
+        let now = self.hosts[host_id].clock.read(self.now);
+        let Some(session) =
+            self.hosts[host_id].outgoing.as_mut().filter(|session| session.channel.session_id == session_id)
         else {
             return Ok(());
         };
         match input {
-            // Nobody looks at the clock while he works.
-            Some(PrimaryInput::Tick) | None if meeting.line.busy => return Ok(()),
+            // Timeouts are not checked while an action is in progress.
+            Some(PrimaryInput::Tick) | None if session.channel.busy => return Ok(()),
             Some(input) => {
-                meeting.line.busy = false;
-                meeting.has_won |= input == PrimaryInput::Claimed(Verdict::Won);
-                meeting.start.handle(now, input);
+                session.channel.busy = false;
+                session.has_won |= input == PrimaryInput::Claimed(ClaimResult::Won);
+                session.start.handle(now, input);
             }
             None => {}
         }
-        while let Some(meeting) = self.hosts[me].meeting.as_mut().filter(|meeting| !meeting.line.busy) {
-            let line = &mut meeting.line;
-            let next = if std::mem::take(&mut line.stopped) {
+        while let Some(session) = self.hosts[host_id].outgoing.as_mut().filter(|session| !session.channel.busy) {
+            let channel = &mut session.channel;
+            let next = if std::mem::take(&mut channel.stopped) {
                 Some(PrimaryInput::Stop)
-            } else if let Some(action) = meeting.start.poll_action() {
-                self.meeting_does(me, action)?
-            } else if let Some(wire) = line.heard.pop_front() {
-                Some(PrimaryInput::Received(to_word(&wire)))
-            } else if std::mem::take(&mut line.ended) {
+            } else if let Some(action) = session.start.poll_action() {
+                self.perform_primary_action(host_id, action)?
+            } else if let Some(wire) = channel.inbox.pop_front() {
+                Some(PrimaryInput::Received(from_wire(&wire)))
+            } else if std::mem::take(&mut channel.peer_closed) {
                 Some(PrimaryInput::Failed)
             } else {
-                return self.meeting_waits(me);
+                return self.schedule_primary_timeout(host_id);
             };
-            if let (Some(input), Some(meeting)) = (next, &mut self.hosts[me].meeting) {
-                meeting.start.handle(now, input);
+            if let (Some(input), Some(session)) = (next, &mut self.hosts[host_id].outgoing) {
+                session.start.handle(now, input);
             }
         }
         Ok(())
     }
 
-    /// There is nothing to do but to wait for the backup.
-    fn meeting_waits(&mut self, me: HostId) -> Result<(), Broken> {
-        let Some(meeting) = &self.hosts[me].meeting else { return Ok(()) };
-        let Some(deadline) = meeting.start.deadline() else {
-            return Err(Broken(WAITS, format!("{} waits for {}", NAMES[me], NAMES[meeting.with])));
+    /// Schedules the deadline for the backup's response.
+    fn schedule_primary_timeout(&mut self, host_id: HostId) -> Result<(), Failure> {
+        let Some(session) = &self.hosts[host_id].outgoing else { return Ok(()) };
+        let Some(deadline) = session.start.deadline() else {
+            return Err(Failure(WAIT_HAS_DEADLINE, format!("{} waits for {}", NAMES[host_id], NAMES[session.backup])));
         };
-        let (at, talk) = (self.hosts[me].clock.when(deadline).max(self.now + 1), meeting.line.talk);
-        self.step_after(at - self.now, me, talk, Step::Primary(Some(PrimaryInput::Tick)));
+        let (at, session_id) =
+            (self.hosts[host_id].clock.world_time_of(deadline).max(self.now + 1), session.channel.session_id);
+        self.schedule_step(at - self.now, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Tick)));
         Ok(())
     }
 
-    /// Does what the start asks for; returns what came of it, if that is known at once.
-    fn meeting_does(&mut self, me: HostId, action: PrimaryAction) -> Result<Option<PrimaryInput>, Broken> {
+    /// Performs a handshake action. Returns its result if it completes immediately.
+    fn perform_primary_action(
+        &mut self,
+        host_id: HostId,
+        action: PrimaryAction,
+    ) -> Result<Option<PrimaryInput>, Failure> {
         use PrimaryAction as Do;
-        let is_work = matches!(action, Do::Mark | Do::Draw | Do::PlugIn);
-        if is_work && std::mem::take(&mut self.hosts[me].fails_next) {
+        let is_setup = matches!(action, Do::LabelDisks | Do::GenerateNonce | Do::Attach);
+        if is_setup && std::mem::take(&mut self.hosts[host_id].fail_next_setup) {
             return Ok(Some(PrimaryInput::Failed));
         }
-        let Some(meeting) = &mut self.hosts[me].meeting else { return Ok(None) };
-        let (with, talk) = (meeting.with, meeting.line.talk);
+        let Some(session) = &mut self.hosts[host_id].outgoing else { return Ok(None) };
+        let (backup, session_id) = (session.backup, session.channel.session_id);
         Ok(match action {
             Do::Connect => {
-                meeting.line.busy = true;
-                let reached = self.reach(me, with);
+                session.channel.busy = true;
+                let reached = self.connect_to_backup(host_id, backup);
                 let input = if reached { PrimaryInput::Connected } else { PrimaryInput::NotConnected };
-                self.step_after(2 * self.plan.link_ns.1, me, talk, Step::Primary(Some(input)));
+                self.schedule_step(2 * self.plan.link_ns.1, host_id, session_id, PairingStep::Primary(Some(input)));
                 None
             }
             Do::Claim(generation) => {
-                meeting.line.busy = true;
-                let after = meeting.after.clone();
-                self.ask(me, Question::Claim { generation, after, starts: true });
+                session.channel.busy = true;
+                let after = session.after.clone();
+                self.send_to_arbiter(host_id, ArbiterRequest::Claim { generation, after, is_start: true });
                 None
             }
-            Do::Mark => {
-                meeting.line.busy = true;
-                self.step_after(WORK_NS, me, talk, Step::Primary(Some(PrimaryInput::Marked)));
+            Do::LabelDisks => {
+                session.channel.busy = true;
+                self.schedule_step(
+                    SETUP_NS,
+                    host_id,
+                    session_id,
+                    PairingStep::Primary(Some(PrimaryInput::DisksLabeled)),
+                );
                 None
             }
-            Do::Draw => {
-                let mut nonce = [talk as u8; 32];
-                nonce[..8].copy_from_slice(&self.hosts[me].random.next().to_le_bytes());
+            Do::GenerateNonce => {
+                let mut nonce = [session_id as u8; 32];
+                nonce[..8].copy_from_slice(&self.hosts[host_id].random.next().to_le_bytes());
                 Some(PrimaryInput::Nonce(nonce))
             }
-            Do::Send(word) => self.tell_backup(me, word)?,
-            Do::Check { greeting, nonce, proof } => {
-                let secret = meeting.process.secret();
-                meeting.is_known = proof == prove(&secret, Side::Backup, &greeting, &nonce);
-                let ours = meeting.is_known.then(|| prove(&secret, Side::Primary, &greeting, &nonce));
-                Some(PrimaryInput::Checked(ours))
+            Do::Send(message) => self.send_to_backup(host_id, message)?,
+            Do::VerifyProof { identity: handshake, nonce, proof } => {
+                let secret = session.process.secret();
+                session.is_authenticated = proof == auth_tag(&secret, AuthRole::Backup, &handshake, &nonce);
+                let local = session.is_authenticated.then(|| auth_tag(&secret, AuthRole::Primary, &handshake, &nonce));
+                Some(PrimaryInput::ProofVerified(local))
             }
-            Do::SendState => self.send_state(me),
-            Do::Compare(theirs) => {
-                let compared = self.hosts[me].meeting.as_mut().and_then(|meeting| meeting.compare(&theirs));
+            Do::SendState => self.send_state(host_id),
+            Do::Compare(remote) => {
+                let compared = self.hosts[host_id].outgoing.as_mut().and_then(|session| session.compare(&remote));
                 Some(PrimaryInput::Compared(compared))
             }
-            Do::PlugIn => {
-                let now = self.hosts[me].clock.show(self.now);
-                if let Some(node) = &mut self.hosts[me].node {
-                    node.joiner_built(now, peer_of(with));
-                    self.wake(me, self.now);
+            Do::Attach => {
+                let now = self.hosts[host_id].clock.read(self.now);
+                if let Some(node) = &mut self.hosts[host_id].replicator {
+                    node.handle_joining_backup_ready(now, peer_of(backup));
+                    self.wake(host_id, self.now);
                 }
-                Some(PrimaryInput::PluggedIn)
+                Some(PrimaryInput::Attached)
             }
-            Do::Spend(own) => {
-                // Until it hears otherwise.
-                (meeting.line.busy, meeting.is_unheard) = (true, true);
-                self.ask(me, Question::Spend { own, talk });
+            Do::Retire(own) => {
+                // The retirement stays unconfirmed until the arbiter responds.
+                (session.channel.busy, session.retire_unconfirmed) = (true, true);
+                self.send_to_arbiter(host_id, ArbiterRequest::Retire { own, session_id });
                 None
             }
             Do::Run => {
-                self.meeting_succeeds(me)?;
+                self.complete_pairing(host_id)?;
                 None
             }
-            Do::GiveUp(why) => {
-                self.meeting_fails(me, &why)?;
+            Do::Abort(reason) => {
+                self.fail_pairing(host_id, &reason)?;
                 None
             }
         })
     }
 
-    fn tell_backup(&mut self, me: HostId, word: Word) -> Result<Option<PrimaryInput>, Broken> {
-        let Some(meeting) = &self.hosts[me].meeting else { return Ok(None) };
-        let is_greeting = matches!(word, Word::Greet(_));
-        let (name, with) = (word.name(), meeting.with);
-        if is_greeting && !meeting.has_won {
-            let what = format!("{} greets {} in a generation that it has not won", NAMES[me], NAMES[with]);
-            return Err(Broken(WINS, what));
+    fn send_to_backup(&mut self, host_id: HostId, message: HandshakeMessage) -> Result<Option<PrimaryInput>, Failure> {
+        let Some(session) = &self.hosts[host_id].outgoing else { return Ok(None) };
+        let is_first_message = matches!(message, HandshakeMessage::Greet(_));
+        let (name, backup) = (message.name(), session.backup);
+        if is_first_message && !session.has_won {
+            let description = format!(
+                "{} started a handshake with {} in a generation that it has not won",
+                NAMES[host_id], NAMES[backup]
+            );
+            return Err(Failure(WIN_BEFORE_HANDSHAKE, description));
         }
-        if !is_greeting && !meeting.is_known {
-            let what = format!("{} says {name} to {}, which has proven nothing", NAMES[me], NAMES[with]);
-            return Err(Broken(STRANGERS, what));
+        if !is_first_message && !session.is_authenticated {
+            let description =
+                format!("{} sent {name} to {}, which is not authenticated", NAMES[host_id], NAMES[backup]);
+            return Err(Failure(NO_LEAK_BEFORE_AUTH, description));
         }
-        let wire = to_wire(word, Some(&meeting.hello));
-        if !self.lives(me) {
+        let wire = to_wire(message, Some(&session.hello));
+        if !self.begin_effect(host_id) {
             return Ok(None);
         }
-        self.timeline.say(self.now, NAMES[me], format_args!("says {name} to {}", NAMES[with]));
-        let sent = wire.is_some_and(|wire| self.say(self.now, Way { from: me, to: with }, &wire));
+        self.timeline.log(self.now, NAMES[host_id], format_args!("sends {name} to {}", NAMES[backup]));
+        let sent = wire.is_some_and(|wire| self.send_wire(self.now, Direction { from: host_id, to: backup }, &wire));
         Ok((!sent).then_some(PrimaryInput::Failed))
     }
 
-    fn send_state(&mut self, me: HostId) -> Option<PrimaryInput> {
-        let now = self.hosts[me].clock.show(self.now);
-        let meeting = self.hosts[me].meeting.as_mut()?;
-        let (way, talk) = (Way { from: me, to: meeting.with }, meeting.line.talk);
-        meeting.line.busy = true;
-        let pieces: Vec<_> = match &mut meeting.origin {
-            Origin::Still(still) => Pieces::of(&mut still.machine).collect(),
-            Origin::Running(copying) => {
-                copying.want(now);
-                self.wake(me, self.now);
+    fn send_state(&mut self, host_id: HostId) -> Option<PrimaryInput> {
+        let now = self.hosts[host_id].clock.read(self.now);
+        let session = self.hosts[host_id].outgoing.as_mut()?;
+        let (direction, session_id) = (Direction { from: host_id, to: session.backup }, session.channel.session_id);
+        session.channel.busy = true;
+        let chunks: Vec<_> = match &mut session.source {
+            MachineSource::Initial(initial) => SnapshotChunks::new(&mut initial.machine).collect(),
+            MachineSource::Running(copying) => {
+                copying.request(now);
+                self.wake(host_id, self.now);
                 return None;
             }
         };
         let mut offset = 0;
-        for bytes in pieces {
+        for bytes in chunks {
             let len = bytes.len() as u64;
-            self.say(self.now, way, &Wire::State { offset, bytes });
+            self.send_wire(self.now, direction, &WireMessage::State { offset, bytes });
             offset += len;
         }
-        self.say(self.now, way, &Wire::StateEnd { total: offset });
-        self.step_after(WORK_NS, me, talk, Step::Primary(Some(PrimaryInput::Sent)));
+        self.send_wire(self.now, direction, &WireMessage::StateEnd { total: offset });
+        self.schedule_step(SETUP_NS, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Sent)));
         None
     }
 
-    /// The VM runs with its backup; or has one that it feeds, and that will count once it has caught up.
-    fn meeting_succeeds(&mut self, me: HostId) -> Result<(), Broken> {
-        let Some(meeting) = self.hosts[me].meeting.take() else { return Ok(()) };
-        if meeting.is_unequal {
-            let what = format!("{} runs beside {}, whose machine is another", NAMES[me], NAMES[meeting.with]);
-            return Err(Broken(UNEQUAL, what));
+    /// Completes the handshake. A new VM starts running; a joining backup starts catching up.
+    fn complete_pairing(&mut self, host_id: HostId) -> Result<(), Failure> {
+        let Some(session) = self.hosts[host_id].outgoing.take() else { return Ok(()) };
+        if session.digest_mismatch {
+            let description =
+                format!("{} paired with {}, whose machine differs", NAMES[host_id], NAMES[session.backup]);
+            return Err(Failure(IDENTICAL_MACHINES, description));
         }
-        if let Origin::Still(still) = meeting.origin {
-            self.vm_runs((me, meeting.with), meeting.hello.generation, *still);
+        if let MachineSource::Initial(initial) = session.source {
+            self.start_primary((host_id, session.backup), session.hello.generation, *initial);
         }
-        let mut ended = meeting.line.ended;
-        for wire in meeting.line.heard {
+        let mut ended = session.channel.peer_closed;
+        for wire in session.channel.inbox {
             match wire::from_wire(wire) {
-                Some(message) => self.tell(me, Event::Message(peer_of(meeting.with), message)),
+                Some(message) => self.deliver_event(host_id, Event::Message(peer_of(session.backup), message)),
                 None => ended = true,
             }
         }
         if ended {
-            self.tell(me, Event::LinkLost(peer_of(meeting.with)));
+            self.deliver_event(host_id, Event::LinkLost(peer_of(session.backup)));
         }
         Ok(())
     }
 
-    fn meeting_fails(&mut self, me: HostId, why: &Refusal) -> Result<(), Broken> {
-        let Some(meeting) = self.hosts[me].meeting.take() else { return Ok(()) };
-        let line = format_args!("makes no pair with {}: {why}", NAMES[meeting.with]);
-        self.timeline.say(self.now, NAMES[me], line);
-        self.link_closes(Way { from: me, to: meeting.with });
-        if meeting.runs() {
-            self.cancel_join(me);
+    fn fail_pairing(&mut self, host_id: HostId, reason: &PairingFailure) -> Result<(), Failure> {
+        let Some(session) = self.hosts[host_id].outgoing.take() else { return Ok(()) };
+        let entry = format_args!("cannot pair with {}: {reason}", NAMES[session.backup]);
+        self.timeline.log(self.now, NAMES[host_id], entry);
+        self.close_link(Direction { from: host_id, to: session.backup });
+        if session.is_join() {
+            self.cancel_join(host_id);
             return Ok(());
         }
-        // Rule: who fails gives back.
-        if self.storage.newest_holder() == Some(meeting.process) && !meeting.is_unheard {
-            let what = format!("{} has not started the VM, and holds it", NAMES[me]);
-            return Err(Broken(NAMELESS, what));
+        // A failed start must retire its generation.
+        if self.storage.newest_holder() == Some(session.process) && !session.retire_unconfirmed {
+            let description = format!("{} failed to start the VM but still holds it", NAMES[host_id]);
+            return Err(Failure(FAILED_START_RETIRES, description));
         }
         Ok(())
     }
 }
 
-impl Meeting {
-    /// In what the backup's machine differs.
-    fn compare(&mut self, theirs: &Digest) -> Option<String> {
-        let ours = match &mut self.origin {
-            Origin::Still(still) => still.machine.digest(),
-            Origin::Running(copying) => copying.digest()?.clone(),
+impl PrimarySession {
+    /// Returns how the backup's digest differs from the local one, if it does.
+    fn compare(&mut self, remote: &Digest) -> Option<String> {
+        let local = match &mut self.source {
+            MachineSource::Initial(initial) => initial.machine.digest(),
+            MachineSource::Running(copying) => copying.digest()?.clone(),
         };
-        let differs = compare(&ours, theirs).map(|difference| difference.to_string());
-        self.is_unequal = differs.is_some();
+        let differs = compare(&local, remote).map(|difference| difference.to_string());
+        self.digest_mismatch = differs.is_some();
         differs
     }
 }

@@ -1,16 +1,16 @@
-//! A connection in memory, between two threads of one process: what a link runs over where no socket is wanted.
+//! An in-memory connection between two threads, for running a link without a socket.
 
-use super::stream::{Incoming, Outgoing, Stream};
+use super::stream::{ReadHalf, Stream, WriteHalf};
 use std::collections::VecDeque;
 use std::io;
 use std::net::Shutdown;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Bytes that one direction holds, as a socket's buffers would.
-const ROOM_BYTES: usize = 64 * 1024;
+/// Capacity of each direction, like a socket buffer.
+const BUFFER_BYTES: usize = 64 * 1024;
 
-/// One direction.
+/// One direction of the connection.
 #[derive(Debug, Default)]
 struct Pipe {
     state: Mutex<State>,
@@ -20,10 +20,8 @@ struct Pipe {
 #[derive(Debug, Default)]
 struct State {
     bytes: VecDeque<u8>,
-    /// No more will be written.
-    ended: bool,
-    /// Nobody reads any more.
-    deaf: bool,
+    write_closed: bool,
+    read_closed: bool,
 }
 
 impl Pipe {
@@ -31,16 +29,16 @@ impl Pipe {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until `is_ready`, so long.
-    fn wait(&self, patience: Option<Duration>, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
-        let until = patience.and_then(|patience| Instant::now().checked_add(patience));
+    /// Waits until `is_ready` holds or `timeout` expires, and returns the locked state.
+    fn wait(&self, timeout: Option<Duration>, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut state = self.state();
         while !is_ready(&state) {
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            state = match left {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            state = match remaining {
                 Some(Duration::ZERO) => return state,
-                Some(left) => {
-                    self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
+                Some(remaining) => {
+                    self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0
                 }
                 None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
             };
@@ -48,75 +46,76 @@ impl Pipe {
         state
     }
 
-    fn end(&self, and_deaf: bool) {
+    fn close(&self, close_read: bool) {
         let mut state = self.state();
-        state.ended = true;
-        state.deaf |= and_deaf;
+        state.write_closed = true;
+        state.read_closed |= close_read;
         drop(state);
         self.changed.notify_all();
     }
 }
 
-/// One end of a connection in memory.
+/// One end of an in-memory connection.
 #[derive(Debug)]
 pub struct MemoryStream {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
 }
 
-/// A half of one.
+/// The reading or writing half of a [`MemoryStream`].
 #[derive(Debug)]
 struct Half {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
-    reads: bool,
+    is_reader: bool,
 }
 
-/// Both ends of a new connection.
+/// Creates a connection and returns both ends.
 #[must_use]
-pub fn connected() -> [MemoryStream; 2] {
+pub fn pair() -> [MemoryStream; 2] {
     let [a, b] = [(); 2].map(|()| Arc::new(Pipe::default()));
-    let far = MemoryStream { incoming: a.clone(), outgoing: b.clone() };
-    [MemoryStream { incoming: b, outgoing: a }, far]
+    let second = MemoryStream { incoming: a.clone(), outgoing: b.clone() };
+    [MemoryStream { incoming: b, outgoing: a }, second]
 }
 
 impl Stream for MemoryStream {
-    fn halves(self) -> io::Result<(Box<dyn Outgoing>, Box<dyn Incoming>)> {
-        let half = |reads| {
+    fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
+        let half = |is_reader| {
             let (incoming, outgoing) = (self.incoming.clone(), self.outgoing.clone());
-            Box::new(Half { incoming, outgoing, reads })
+            Box::new(Half { incoming, outgoing, is_reader })
         };
         Ok((half(false), half(true)))
     }
 }
 
 impl Half {
-    fn end_both(&self) {
-        self.outgoing.end(false);
-        self.incoming.end(true);
+    fn close_both(&self) {
+        self.outgoing.close(false);
+        self.incoming.close(true);
     }
 }
 
 impl Drop for Half {
-    /// As with a socket: who reads no more receives nothing, who writes no more has sent all.
+    /// As with a socket, dropping the reader makes the peer's writes fail, and dropping the writer signals
+    /// end of file.
     fn drop(&mut self) {
-        if self.reads {
-            self.incoming.end(true);
+        if self.is_reader {
+            self.incoming.close(true);
         } else {
-            self.outgoing.end(false);
+            self.outgoing.close(false);
         }
     }
 }
 
-impl Incoming for Half {
-    fn read(&mut self, buffer: &mut [u8], patience: Option<Duration>) -> io::Result<usize> {
-        let mut state = self.incoming.wait(patience, |state| !state.bytes.is_empty() || state.ended);
+impl ReadHalf for Half {
+    fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
+        let mut state = self.incoming.wait(timeout, |state| !state.bytes.is_empty() || state.write_closed);
         if state.bytes.is_empty() {
-            return if state.ended { Ok(0) } else { Err(io::ErrorKind::WouldBlock.into()) };
+            return if state.write_closed { Ok(0) } else { Err(io::ErrorKind::WouldBlock.into()) };
         }
         let count = buffer.len().min(state.bytes.len());
-        for (place, byte) in buffer.iter_mut().zip(state.bytes.drain(..count)) {
-            *place = byte;
+        for (slot, byte) in buffer.iter_mut().zip(state.bytes.drain(..count)) {
+            *slot = byte;
         }
         drop(state);
         self.incoming.changed.notify_all();
@@ -124,18 +123,18 @@ impl Incoming for Half {
     }
 
     fn shut_down(&mut self) {
-        self.end_both();
+        self.close_both();
     }
 }
 
-impl Outgoing for Half {
-    fn write(&mut self, bytes: &[u8], patience: Duration) -> io::Result<usize> {
-        let is_ready = |state: &State| state.bytes.len() < ROOM_BYTES || state.ended || state.deaf;
-        let mut state = self.outgoing.wait(Some(patience), is_ready);
-        if state.ended || state.deaf {
+impl WriteHalf for Half {
+    fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
+        let is_ready = |state: &State| state.bytes.len() < BUFFER_BYTES || state.write_closed || state.read_closed;
+        let mut state = self.outgoing.wait(Some(timeout), is_ready);
+        if state.write_closed || state.read_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let count = bytes.len().min(ROOM_BYTES.saturating_sub(state.bytes.len()));
+        let count = bytes.len().min(BUFFER_BYTES.saturating_sub(state.bytes.len()));
         if count == 0 && !bytes.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -145,7 +144,7 @@ impl Outgoing for Half {
         Ok(count)
     }
 
-    fn offer(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.write(bytes, Duration::ZERO) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
             written => written,
@@ -153,6 +152,6 @@ impl Outgoing for Half {
     }
 
     fn shut_down(&mut self, how: Shutdown) {
-        if how == Shutdown::Write { self.outgoing.end(false) } else { self.end_both() }
+        if how == Shutdown::Write { self.outgoing.close(false) } else { self.close_both() }
     }
 }

@@ -1,56 +1,55 @@
-//! A link over a connection that may be authenticated: what [`pollux_trust`] gives, as a [`Stream`].
-//!
-//! Not here: who may be at the other end; who gets one of these has been told.
+//! Implements [`Stream`] for the connections of [`pollux_trust`], which has already authenticated and
+//! authorized the peer.
 
-use super::stream::{Incoming, Outgoing, Stream, keep_alive, watch_closely};
+use super::stream::{ReadHalf, Stream, WriteHalf, enable_keepalive, set_fast_keepalive};
 use pollux_trust::Channel;
 use std::io::{self, Read};
 use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A half of an authenticated connection. Both have the same session.
+/// One half of an authenticated connection. Both halves share the TLS session.
 #[derive(Debug)]
 struct Half {
     stream: Arc<pollux_trust::Stream>,
-    /// How long a read waits, as the stream was last told.
-    patience: Option<Option<Duration>>,
+    /// The read timeout that was last set, cached to save a syscall.
+    timeout: Option<Option<Duration>>,
 }
 
 impl Stream for pollux_trust::Stream {
-    fn halves(self) -> io::Result<(Box<dyn Outgoing>, Box<dyn Incoming>)> {
-        keep_alive(&self)?;
+    fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
+        enable_keepalive(&self)?;
         let stream = Arc::new(self);
-        let incoming = Half { stream: stream.clone(), patience: None };
-        Ok((Box::new(Half { stream, patience: None }), Box::new(incoming)))
+        let incoming = Half { stream: stream.clone(), timeout: None };
+        Ok((Box::new(Half { stream, timeout: None }), Box::new(incoming)))
     }
 
-    fn binding(&self) -> [u8; 32] {
+    fn channel_binding(&self) -> [u8; 32] {
         self.binding()
     }
 }
 
 impl Stream for Channel {
-    fn halves(self) -> io::Result<(Box<dyn Outgoing>, Box<dyn Incoming>)> {
+    fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         match self {
-            Self::Plain(stream) => stream.halves(),
-            Self::Trusted(stream) => stream.halves(),
+            Self::Plain(stream) => stream.into_halves(),
+            Self::Trusted(stream) => stream.into_halves(),
         }
     }
 
-    fn binding(&self) -> [u8; 32] {
+    fn channel_binding(&self) -> [u8; 32] {
         match self {
-            Self::Plain(stream) => Stream::binding(stream),
-            Self::Trusted(stream) => Stream::binding(stream),
+            Self::Plain(stream) => Stream::channel_binding(stream),
+            Self::Trusted(stream) => Stream::channel_binding(stream),
         }
     }
 }
 
-impl Incoming for Half {
-    fn read(&mut self, buffer: &mut [u8], patience: Option<Duration>) -> io::Result<usize> {
-        if self.patience != Some(patience) {
-            self.stream.set_read_timeout(patience)?;
-            self.patience = Some(patience);
+impl ReadHalf for Half {
+    fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
+        if self.timeout != Some(timeout) {
+            self.stream.set_read_timeout(timeout)?;
+            self.timeout = Some(timeout);
         }
         (&*self.stream).read(buffer)
     }
@@ -59,22 +58,22 @@ impl Incoming for Half {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    fn watch_closely(&mut self, closely: bool) -> io::Result<()> {
-        watch_closely(&*self.stream, closely)
+    fn set_fast_keepalive(&mut self, closely: bool) -> io::Result<()> {
+        set_fast_keepalive(&*self.stream, closely)
     }
 }
 
-impl Outgoing for Half {
-    fn write(&mut self, bytes: &[u8], patience: Duration) -> io::Result<usize> {
-        self.stream.write_within(bytes, patience)
+impl WriteHalf for Half {
+    fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
+        self.stream.write_with_timeout(bytes, timeout)
     }
 
-    fn offer(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.offer(bytes)
+    fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.try_write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<bool> {
-        self.stream.flush_now()
+        self.stream.try_flush()
     }
 
     fn shut_down(&mut self, how: Shutdown) {

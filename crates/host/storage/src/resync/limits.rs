@@ -1,53 +1,52 @@
-//! When a copy is given up: an answer is owed for too long, or the guest writes as fast as the copy gets on.
-//!
-//! Invariant: a copy ends. Not here: what is said to whom about it (`source`).
+//! The limits that make every resync terminate: it is aborted if the peer does not respond, or if the guest
+//! dirties blocks as fast as they are sent.
 
-use pollux_protocol::pairing::HANDSHAKE_PATIENCE_NS;
+use pollux_protocol::pairing::HANDSHAKE_TIMEOUT_NS;
 use std::time::{Duration, Instant};
 
-/// How long the other side may owe an answer.
-const ANSWER_PATIENCE: Duration = Duration::from_nanos(HANDSHAKE_PATIENCE_NS);
-/// After so many rounds over the disks that left no less to be sent the guest will not write less.
-pub(super) const ROUNDS_MAX: u32 = 8;
+const RESPONSE_TIMEOUT: Duration = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
+/// Number of rounds without progress after which the guest's write rate is assumed not to drop.
+pub(super) const MAX_STALLED_ROUNDS: u32 = 8;
 
-/// An answer that the other side may owe.
+/// Measures how long a response has been pending.
 #[derive(Debug, Default)]
-pub(super) struct Owed {
+pub(super) struct ResponseTimer {
     since: Option<Instant>,
 }
 
-impl Owed {
-    /// Call now and then. True: one is owed, and has been for too long.
-    pub(super) fn is_overdue(&mut self, now: Instant, is_owed: bool) -> bool {
-        self.since = is_owed.then(|| self.since.unwrap_or(now));
-        self.since.is_some_and(|since| now.saturating_duration_since(since) >= ANSWER_PATIENCE)
+impl ResponseTimer {
+    /// Returns true if a response has been pending for [`RESPONSE_TIMEOUT`]. Call this periodically.
+    pub(super) fn is_overdue(&mut self, now: Instant, is_pending: bool) -> bool {
+        self.since = is_pending.then(|| self.since.unwrap_or(now));
+        self.since.is_some_and(|since| now.saturating_duration_since(since) >= RESPONSE_TIMEOUT)
     }
 
-    /// Something was said: another one has all the time again.
-    pub(super) fn handle_answer(&mut self) {
+    /// Restarts the timer after a response.
+    pub(super) fn reset(&mut self) {
         self.since = None;
     }
 }
 
-/// Rounds over disks that the guest goes on writing to.
+/// Detects whether successive rounds reduce the amount of dirty data.
 #[derive(Debug)]
-pub(super) struct Rounds {
-    /// The round in which less was left than ever before, by a quarter at least, and how much that was.
+pub(super) struct ConvergenceMonitor {
+    /// The last round that reduced the remaining bytes by at least a quarter, and the bytes that remained.
     best: (u32, u64),
 }
 
-impl Rounds {
-    /// Nothing was too much until this round.
-    pub(super) fn from(round: u32) -> Self {
+impl ConvergenceMonitor {
+    /// Starts monitoring at `round`.
+    pub(super) fn starting_at(round: u32) -> Self {
         Self { best: (round, u64::MAX) }
     }
 
-    /// Rule: a copy goes on as long as rounds leave less and less. `left_bytes`: too much for the instant to come.
-    pub(super) fn help(&mut self, rounds: u32, left_bytes: u64) -> bool {
-        if left_bytes <= self.best.1 / 4 * 3 {
-            self.best = (rounds, left_bytes);
+    /// Returns false after [`MAX_STALLED_ROUNDS`] rounds without progress. Call this while `remaining_bytes`
+    /// is too large for a freeze.
+    pub(super) fn is_converging(&mut self, rounds: u32, remaining_bytes: u64) -> bool {
+        if remaining_bytes <= self.best.1 / 4 * 3 {
+            self.best = (rounds, remaining_bytes);
         }
-        rounds < self.best.0.saturating_add(ROUNDS_MAX)
+        rounds < self.best.0.saturating_add(MAX_STALLED_ROUNDS)
     }
 }
 
@@ -56,26 +55,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_waited_for_so_long_and_each_for_itself() {
-        let (begun, mut owed) = (Instant::now(), Owed::default());
-        let nearly = ANSWER_PATIENCE - Duration::from_millis(1);
-        assert!(!owed.is_overdue(begun, true) && !owed.is_overdue(begun + nearly, true));
-        owed.handle_answer();
-        assert!(!owed.is_overdue(begun + nearly, true) && !owed.is_overdue(begun + 2 * nearly, true));
-        assert!(owed.is_overdue(begun + 3 * nearly, true));
-        assert!(!owed.is_overdue(begun + 4 * nearly, false), "nothing is asked");
-        assert!(!owed.is_overdue(begun + 5 * nearly, true));
+    fn timer_restarts_for_each_response() {
+        let (started, mut timer) = (Instant::now(), ResponseTimer::default());
+        let almost_timeout = RESPONSE_TIMEOUT - Duration::from_millis(1);
+        assert!(!timer.is_overdue(started, true) && !timer.is_overdue(started + almost_timeout, true));
+        timer.reset();
+        assert!(
+            !timer.is_overdue(started + almost_timeout, true) && !timer.is_overdue(started + 2 * almost_timeout, true)
+        );
+        assert!(timer.is_overdue(started + 3 * almost_timeout, true));
+        assert!(!timer.is_overdue(started + 4 * almost_timeout, false), "no response is pending");
+        assert!(!timer.is_overdue(started + 5 * almost_timeout, true));
     }
 
     #[test]
-    fn a_copy_that_gets_no_nearer_to_its_end_is_not_made_for_ever() {
-        let ends_at = |left: fn(u32) -> u64| {
-            let mut rounds = Rounds::from(0);
-            (0..1000).find(|round| !rounds.help(*round, left(*round)))
+    fn resync_without_progress_is_aborted() {
+        let aborts_at = |remaining: fn(u32) -> u64| {
+            let mut rounds = ConvergenceMonitor::starting_at(0);
+            (0..1000).find(|round| !rounds.is_converging(*round, remaining(*round)))
         };
-        assert_eq!(ends_at(|_| 1 << 30), Some(ROUNDS_MAX), "the guest writes as fast as it is sent");
-        assert_eq!(ends_at(|round| (1 << 30) + u64::from(round % 3)), Some(ROUNDS_MAX));
-        let falls = |round: u32| (1 << 40) >> (round / 4).min(20);
-        assert_eq!(ends_at(falls), Some(80 + ROUNDS_MAX), "as long as it helps");
+        assert_eq!(aborts_at(|_| 1 << 30), Some(MAX_STALLED_ROUNDS), "a constant backlog must abort the resync");
+        assert_eq!(aborts_at(|round| (1 << 30) + u64::from(round % 3)), Some(MAX_STALLED_ROUNDS));
+        let shrinking = |round: u32| (1 << 40) >> (round / 4).min(20);
+        assert_eq!(
+            aborts_at(shrinking),
+            Some(80 + MAX_STALLED_ROUNDS),
+            "the resync must continue while the backlog shrinks"
+        );
     }
 }

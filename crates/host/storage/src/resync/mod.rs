@@ -1,163 +1,146 @@
-//! Copies of replicated disks, made while their VM runs.
+//! Resync: copies the replicated disks of a running VM to a joining backup.
 //!
-//! Whoever adds a backup to a running VM has a [`Source`] beside the VM; the new backup has a [`Target`]. They talk in
-//! frames (`pollux_codec::mirror`), which somebody else carries: in order, whole, none lost, in both directions.
+//! The primary runs a [`ResyncSource`] and the backup a [`ResyncTarget`]. They exchange frames
+//! (`pollux_codec::mirror`), which the caller must deliver reliably and in order.
 //!
 //! ```text
-//!   HostPorts::watch_disks ─► Source::new                           Target::new(images)
-//!                             poll ─► Next::Send(frame) ──────────► handle_frame
-//!                             handle_frame ◄──────────────────────  poll_frame
-//!    rounds, while the guest writes, until is_settled
-//!   HostPorts::freeze_disks   in the turn of the loop in which the machine is frozen: the instant that is copied
-//!                             poll ... until Next::Done             ... until is_whole; then into_images, to be served
+//!   SystemIo::disk_trackers ──► ResyncSource::new                   ResyncTarget::new(images)
+//!                               poll ─► SourceAction::Send(frame) ► handle_frame
+//!                               handle_frame ◄────────────────────  poll_frame
+//!    rounds, while the guest writes, until has_converged
+//!   SystemIo::freeze_disks      in the loop iteration that freezes the machine
+//!                               poll until SourceAction::Done       until is_complete; then into_images
 //! ```
 //!
-//! 1. The target says what it has. If it is not blank, extents that may differ are compared by sums, and only blocks
-//!    that differ are sent.
-//! 2. Rounds: what the guest has written since it was sent is sent again, until little is left.
-//! 3. The instant: a marker goes through each disk's queue. What was asked before it is in the copy; from then on a write
-//!    to a block that is still to be sent has its old content put aside first ([`watch`]).
-//! 4. The target has all of it on stable storage when it says so, and the images are those of that instant, byte for
-//!    byte. The machine of the same instant then makes the same requests on both.
+//! 1. The target reports the state of its images. Unless an image is blank, extents that may differ are
+//!    compared by checksum, and only differing blocks are sent.
+//! 2. Blocks that the guest has rewritten are sent again, in rounds, until few remain.
+//! 3. A freeze marker passes through each disk's queue. The copy includes exactly the requests before it.
+//!    After it, the old content of an unsent block is saved before the block is overwritten ([`tracker`]).
+//! 4. The target reports completion once its images are on stable storage and identical to the source's at
+//!    the freeze. From then on both machines issue the same requests.
 //!
-//! Invariant: the VM never waits for a copy, and never learns of one that fails: whatever goes wrong is an error of
-//! [`Source`] or [`Target`], and dropping them leaves nothing behind.
+//! Invariant: a resync never blocks the VM, and its failure does not affect the VM. Errors are returned by
+//! [`ResyncSource`] or [`ResyncTarget`], and dropping them releases all state.
 //!
-//! Holes are not sent, and what is zero becomes a hole. Not here: who carries the frames, compresses them, and when a
-//! backup is added; shared disks, which need no copy.
+//! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
 
 mod blocks;
+pub mod checksum;
 mod limits;
+mod priority_mutex;
 mod source;
-pub mod summing;
 mod target;
 #[cfg(test)]
 mod tests;
-mod turns;
-pub mod watch;
+pub mod tracker;
 
-pub use source::{Next, Progress, Source};
-pub use target::Target;
-pub use watch::Watch;
+pub use source::{ResyncProgress, ResyncSource, SourceAction};
+pub use target::ResyncTarget;
+pub use tracker::WriteTracker;
 
-use crate::image::Image;
+use crate::image::DiskImage;
 use crate::label::LabelError;
-use pollux_codec::mirror::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, MirrorFrameError};
+use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES, ResyncDecodeError};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Why a copy cannot be made, or not be ended.
+/// A failure of a resync.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ResyncError {
-    /// This host cannot read what is to be copied.
+    /// An image cannot be read.
     #[error("cannot read disk image {path} at byte {offset}: {source}")]
-    Read {
-        /// The image.
-        path: PathBuf,
-        /// Where.
-        offset: u64,
-        /// The host's answer.
-        source: Arc<io::Error>,
-    },
-    /// The new backup cannot write.
+    Read { path: PathBuf, offset: u64, source: Arc<io::Error> },
+    /// The target cannot write to an image.
     #[error("cannot write disk image {path} at byte {offset}: {source}")]
-    Write {
-        /// The image.
-        path: PathBuf,
-        /// Where.
-        offset: u64,
-        /// The host's answer.
-        source: Arc<io::Error>,
-    },
-    /// The new backup's file system is too small.
+    Write { path: PathBuf, offset: u64, source: Arc<io::Error> },
+    /// The target's file system has too little free space.
     #[error(
-        "disk image {path} needs {needed_bytes} bytes more, and its file system has {free_bytes}: make room, or put it elsewhere"
+        "cannot resync disk image {path}: it needs {needed_bytes} more bytes, but only {free_bytes} \
+         are free\n\
+         hint: free up space, or move the image to another file system"
     )]
-    NoRoom {
-        /// The image.
+    NoSpace {
         path: PathBuf,
-        /// What the content takes beyond what the image has.
+        /// Space needed in addition to what the image already occupies.
         needed_bytes: u64,
-        /// What there is.
+        /// Free space of the file system.
         free_bytes: u64,
     },
-    /// The disks are not the same.
+    /// The target's disks do not match the source's.
     #[error("{0}")]
-    Disks(String),
-    /// The VM has ended, or does not have the disk any more.
-    #[error("the disk is not served any more: has the VM ended?")]
-    Ended,
-    /// The instant came before it was wanted.
-    #[error("the disks were frozen before their copy was settled")]
-    NotSettled,
-    /// The guest overwrites more than can be put aside.
+    DiskMismatch(String),
+    /// The disk thread has exited.
+    #[error("the disk was closed; the VM may have exited")]
+    DiskClosed,
+    /// The disks were frozen too early.
+    #[error("the disks were frozen before the resync converged")]
+    NotConverged,
+    /// The guest writes faster than the resync can send.
     #[error(
-        "the guest writes to {path} faster than the copy gets on: allow it more bandwidth, or try when the guest writes less"
+        "the guest writes to {path} faster than the resync can copy\n\
+         hint: increase clone-bandwidth, or retry when the guest writes less"
     )]
-    TooSlow {
-        /// The image.
-        path: PathBuf,
-    },
-    /// The other side says nothing.
-    #[error("the other side has not answered for too long; is its disk, or the network, stuck?")]
-    Silent,
-    /// An image that is half of a copy would not say so.
-    #[error("{0}; without a mark a VM could be started from half a copy")]
+    TooSlow { path: PathBuf },
+    /// The peer did not respond in time.
+    #[error("timed out waiting for the peer; its disk or the network may be stalled")]
+    PeerTimeout,
+    /// A label cannot be updated, so an incomplete image could later be booted.
+    #[error("cannot record the resync state in the disk label: {0}")]
     DiskLabel(Arc<LabelError>),
-    /// The other side makes no sense.
+    /// A frame cannot be decoded.
     #[error(transparent)]
-    Frame(#[from] MirrorFrameError),
-    /// The other side says something that does not belong there.
-    #[error("the other side breaks the order of a copy: {0}")]
-    Unexpected(&'static str),
-    /// The other side has given up.
+    Frame(#[from] ResyncDecodeError),
+    /// The peer violated the protocol.
+    #[error("resync protocol error: {0}")]
+    Protocol(&'static str),
+    /// The peer aborted with this error.
     #[error("{0}")]
-    OtherSide(String),
+    Peer(String),
 }
 
-/// How many extents a disk of this size has.
-const fn extents_of(bytes: u64) -> u64 {
+/// Returns the number of extents in a disk of `bytes` bytes.
+const fn extent_count(bytes: u64) -> u64 {
     bytes.div_ceil(EXTENT_BYTES)
 }
 
-/// How two images are compared.
+/// Computes the seeded checksums by which two images are compared.
 #[derive(Clone, Debug)]
-struct Sums {
+struct Checksummer {
     seed: u64,
-    /// The sum of a whole extent of zeros, which need not be read where there is a hole.
-    zero: u64,
+    /// The checksum of an all-zero extent, cached so that holes need not be read.
+    zero_checksum: u64,
 }
 
-impl Sums {
+impl Checksummer {
     fn new(seed: u64) -> Self {
-        Self { seed, zero: xxh3_64_with_seed(&[0; EXTENT_BYTES as usize], seed) }
+        Self { seed, zero_checksum: xxh3_64_with_seed(&[0; EXTENT_BYTES as usize], seed) }
     }
 
-    fn read(image: &Image, extent: u64) -> Result<Vec<u8>, ResyncError> {
+    fn read_extent(image: &DiskImage, extent: u64) -> Result<Vec<u8>, ResyncError> {
         let offset = extent * EXTENT_BYTES;
         let len = EXTENT_BYTES.min(image.bytes().saturating_sub(offset)) as usize;
-        let fault =
-            |source| ResyncError::Read { path: image.path().into(), offset, source: Arc::new(source) };
-        image.read(offset, len).map_err(fault)
+        let read_error = |source| ResyncError::Read { path: image.path().into(), offset, source: Arc::new(source) };
+        image.read(offset, len).map_err(read_error)
     }
 
-    fn extent(&self, image: &Image, extent: u64) -> Result<u64, ResyncError> {
+    fn extent_checksum(&self, image: &DiskImage, extent: u64) -> Result<u64, ResyncError> {
         let (start, end) = (extent * EXTENT_BYTES, (extent + 1) * EXTENT_BYTES);
         if end <= image.bytes() && image.next_data_start(start).is_none_or(|data| data >= end) {
-            return Ok(self.zero);
+            return Ok(self.zero_checksum);
         }
-        Ok(xxh3_64_with_seed(&Self::read(image, extent)?, self.seed))
+        Ok(xxh3_64_with_seed(&Self::read_extent(image, extent)?, self.seed))
     }
 
-    /// Of each block; 0 behind the end of the disk.
-    fn blocks(&self, image: &Image, extent: u64) -> Result<[u64; EXTENT_BLOCKS], ResyncError> {
-        let mut sums = [0; EXTENT_BLOCKS];
-        let content = Self::read(image, extent)?;
-        for (sum, block) in sums.iter_mut().zip(content.chunks(BLOCK_BYTES as usize)) {
-            *sum = xxh3_64_with_seed(block, self.seed);
+    /// Returns the checksum of each block in `extent`. Blocks past the end of the disk have checksum 0.
+    fn block_checksums(&self, image: &DiskImage, extent: u64) -> Result<[u64; EXTENT_BLOCKS], ResyncError> {
+        let mut checksums = [0; EXTENT_BLOCKS];
+        let content = Self::read_extent(image, extent)?;
+        for (checksum, block) in checksums.iter_mut().zip(content.chunks(BLOCK_BYTES as usize)) {
+            *checksum = xxh3_64_with_seed(block, self.seed);
         }
-        Ok(sums)
+        Ok(checksums)
     }
 }

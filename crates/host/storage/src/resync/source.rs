@@ -1,259 +1,267 @@
-//! The side of a copy that has the running VM.
-//!
-//! Not here: what happens in the disks' own threads (`watch`), and who carries the frames.
+//! The primary's side of a resync. The part that runs in the disk threads is in [`super::tracker`].
 
-use super::blocks::Blocks;
-use super::limits::{Owed, ROUNDS_MAX, Rounds};
-use super::{ResyncError, Sums, Watch, extents_of};
-use pollux_codec::mirror::{BLOCK_BYTES, Differing, EXTENT_BYTES, Have, Mirror, Plan, Point};
+use super::blocks::BlockSet;
+use super::limits::{ConvergenceMonitor, MAX_STALLED_ROUNDS, ResponseTimer};
+use super::{Checksummer, ResyncError, WriteTracker, extent_count};
+use pollux_codec::resync::{
+    BLOCK_BYTES, EXTENT_BYTES, MismatchedExtent, ResyncMessage, SourceDisk, SyncPoint, TargetState,
+};
 use pollux_store::random::random_bytes;
 use pollux_types::SlotId;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Extents compared with one frame.
-const SUMS_PER_FRAME: usize = 64;
-/// Frames of sums that wait for their answer.
-const SUMS_UNANSWERED_MAX: usize = 16;
-/// With no more bytes than this left, the instant may come.
-const SETTLED_BYTES: u64 = 4 << 20;
-/// After many rounds the guest will not write less: the instant may come with more left, too, but never with more than this.
-const SETTLED_BYTES_MAX: u64 = 64 << 20;
-/// How soon to ask again where nothing is to be sent.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// Number of extent checksums in one frame.
+const CHECKSUMS_PER_FRAME: usize = 64;
+/// Maximum number of checksum frames that await a response.
+const MAX_PENDING_FRAMES: usize = 16;
+/// The disks may be frozen once at most this many bytes remain.
+const CONVERGED_BYTES: u64 = 4 << 20;
+/// A higher threshold that applies after many rounds, when the guest's write rate is unlikely to drop.
+const MAX_CONVERGED_BYTES: u64 = 64 << 20;
+/// Delay before the next poll when there is nothing to send.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What is to be done next.
+/// What the caller of [`ResyncSource::poll`] must do next.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Next {
-    /// Carry this frame to the target.
+pub enum SourceAction {
+    /// Send this frame to the target.
     Send(Vec<u8>),
-    /// Ask again after this time, or when a frame has come.
+    /// Poll again after this time, or when a frame arrives.
     Wait(Duration),
-    /// The target has all of the instant, on stable storage.
+    /// The target has the frozen content on stable storage.
     Done,
 }
 
-/// How far a copy is.
+/// The progress of a resync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
-    /// Size of the disks.
+pub struct ResyncProgress {
+    /// Total size of the disks.
     pub disk_bytes: u64,
-    /// Bytes of frames that were sent.
+    /// Total size of the frames sent.
     pub sent_bytes: u64,
-    /// Bytes of the disks that are still to be sent, as far as is known.
-    pub left_bytes: u64,
-    /// It is known: what the target has has been compared.
+    /// Disk bytes that are known to need sending.
+    pub remaining_bytes: u64,
+    /// The comparison phase is over, so `remaining_bytes` is complete.
     pub is_compared: bool,
-    /// Rounds over the disks.
+    /// Number of passes over the disks.
     pub rounds: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Debug)]
 enum Phase {
-    /// The target is asked what it has.
-    Asking,
-    /// What may differ is compared.
+    /// Waiting for the target to describe its images.
+    AwaitingInventory,
+    /// Comparing the extents that may differ.
     Comparing,
-    /// What differs is sent.
+    /// Sending the blocks that differ.
     Copying,
-    /// All of the instant is sent.
-    Ended,
-    /// The target has it.
+    /// All data is sent, and the target has not confirmed it yet.
+    AwaitingAck,
+    /// The target has confirmed completion.
     Done,
 }
 
 #[derive(Debug)]
 struct Disk {
-    watch: Watch,
-    /// Extents to be compared.
-    doubtful: Blocks,
-    /// All before this one have been.
-    at: u64,
+    tracker: WriteTracker,
+    /// Extents that still need to be compared.
+    to_compare: BlockSet,
+    /// All extents before this one have been compared.
+    cursor: u64,
 }
 
 /// Copies the disks of a running VM.
 #[derive(Debug)]
-pub struct Source {
+pub struct ResyncSource {
     disks: Vec<Disk>,
     phase: Phase,
-    sums: Sums,
-    /// Frames of sums without an answer.
-    unanswered: usize,
-    owed: Owed,
-    rounds: Rounds,
+    checksummer: Checksummer,
+    /// Number of checksum frames that await a response.
+    pending_frames: usize,
+    response_timer: ResponseTimer,
+    convergence: ConvergenceMonitor,
     outbox: VecDeque<Vec<u8>>,
     sent_bytes: u64,
-    point: Point,
+    point: SyncPoint,
 }
 
-impl Source {
-    /// Begins to copy these disks.
-    pub fn new(disks: Vec<Watch>) -> Result<Self, ResyncError> {
-        let random = |_| ResyncError::Unexpected("this host has no random bytes");
-        let seed = u64::from_le_bytes(random_bytes().map_err(random)?);
-        let point: Point = random_bytes().map_err(random)?;
+impl ResyncSource {
+    /// Starts a resync of `disks`.
+    pub fn new(disks: Vec<WriteTracker>) -> Result<Self, ResyncError> {
+        let rng_error = |_| ResyncError::Protocol("cannot read random bytes");
+        let seed = u64::from_le_bytes(random_bytes().map_err(rng_error)?);
+        let point: SyncPoint = random_bytes().map_err(rng_error)?;
         let mut plans = Vec::new();
-        for watch in &disks {
-            watch.begin(point);
-            let image = watch.image()?;
-            let points = image.with_changes(|changes| Ok(changes.points().to_vec())).unwrap_or_default();
-            let data_bytes = image.data_bytes();
-            plans.push(Plan { slot: watch.slot(), bytes: watch.bytes(), data_bytes, points });
+        for tracker in &disks {
+            tracker.start_resync(point);
+            let image = tracker.image()?;
+            let points = image.with_dirty_map(|changes| Ok(changes.sync_points().to_vec())).unwrap_or_default();
+            let data_bytes = image.allocated_bytes();
+            plans.push(SourceDisk { slot: tracker.slot(), bytes: tracker.bytes(), data_bytes, sync_points: points });
         }
-        let begin = Mirror::Begin { seed, disks: plans }.encode();
-        let disk = |watch: Watch| Disk { doubtful: Blocks::new(extents_of(watch.bytes())), at: 0, watch };
+        let begin = ResyncMessage::Begin { seed, disks: plans }.encode();
+        let disk = |tracker: WriteTracker| Disk {
+            to_compare: BlockSet::new(extent_count(tracker.bytes())),
+            cursor: 0,
+            tracker,
+        };
         Ok(Self {
             disks: disks.into_iter().map(disk).collect(),
-            phase: Phase::Asking,
-            sums: Sums::new(seed),
-            unanswered: 0,
-            owed: Owed::default(),
-            rounds: Rounds::from(0),
+            phase: Phase::AwaitingInventory,
+            checksummer: Checksummer::new(seed),
+            pending_frames: 0,
+            response_timer: ResponseTimer::default(),
+            convergence: ConvergenceMonitor::starting_at(0),
             outbox: VecDeque::from([begin]),
             sent_bytes: 0,
             point,
         })
     }
 
-    /// Little is left: the instant may come.
+    /// Returns whether so little data remains that the disks may be frozen.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
-        let Progress { left_bytes, rounds, is_compared, .. } = self.progress();
-        let few = if rounds < ROUNDS_MAX { SETTLED_BYTES } else { SETTLED_BYTES_MAX };
-        is_compared && left_bytes <= few
+    pub fn has_converged(&self) -> bool {
+        let ResyncProgress { remaining_bytes, rounds, is_compared, .. } = self.progress();
+        let threshold = if rounds < MAX_STALLED_ROUNDS { CONVERGED_BYTES } else { MAX_CONVERGED_BYTES };
+        is_compared && remaining_bytes <= threshold
     }
 
-    /// How far the copy is.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ResyncProgress {
         let is_compared = self.phase > Phase::Comparing;
-        let mut progress = Progress { sent_bytes: self.sent_bytes, is_compared, ..Progress::default() };
+        let mut progress = ResyncProgress { sent_bytes: self.sent_bytes, is_compared, ..ResyncProgress::default() };
         for disk in &self.disks {
-            let (left_bytes, rounds, _) = disk.watch.left();
-            progress.disk_bytes += disk.watch.bytes();
-            progress.left_bytes += left_bytes;
+            let (remaining_bytes, rounds, _) = disk.tracker.progress();
+            progress.disk_bytes += disk.tracker.bytes();
+            progress.remaining_bytes += remaining_bytes;
             progress.rounds = progress.rounds.max(rounds);
         }
         progress
     }
 
-    /// What is to be done next. Reads the disks, and so may take as long as they do.
-    pub fn poll(&mut self) -> Result<Next, ResyncError> {
-        let is_owed = matches!(self.phase, Phase::Asking | Phase::Ended) || self.unanswered > 0;
-        if self.owed.is_overdue(Instant::now(), is_owed) {
-            return Err(ResyncError::Silent);
+    /// Returns the next action. Reads the disks, and may block on them.
+    pub fn poll(&mut self) -> Result<SourceAction, ResyncError> {
+        let is_pending = matches!(self.phase, Phase::AwaitingInventory | Phase::AwaitingAck) || self.pending_frames > 0;
+        if self.response_timer.is_overdue(Instant::now(), is_pending) {
+            return Err(ResyncError::PeerTimeout);
         }
         while self.outbox.is_empty() {
-            let more = match self.phase {
-                Phase::Done => return Ok(Next::Done),
-                Phase::Asking | Phase::Ended => false,
+            let has_progressed = match self.phase {
+                Phase::Done => return Ok(SourceAction::Done),
+                Phase::AwaitingInventory | Phase::AwaitingAck => false,
                 Phase::Comparing => self.compare()?,
                 Phase::Copying => self.copy()?,
             };
-            if !more {
-                return Ok(Next::Wait(LOOK_EVERY));
+            if !has_progressed {
+                return Ok(SourceAction::Wait(POLL_INTERVAL));
             }
         }
         let frame = self.outbox.pop_front().unwrap_or_default();
         self.sent_bytes += frame.len() as u64;
-        Ok(Next::Send(frame))
+        Ok(SourceAction::Send(frame))
     }
 
-    /// Goes on comparing; false if an answer has to come first.
+    /// Queues the next checksum frame. Returns false if a response must arrive first.
     fn compare(&mut self) -> Result<bool, ResyncError> {
-        if self.disks.iter().any(|disk| disk.watch.left().2) {
-            return Err(ResyncError::NotSettled);
+        if self.disks.iter().any(|disk| disk.tracker.progress().2) {
+            return Err(ResyncError::NotConverged);
         }
-        let Some(disk) = self.disks.iter_mut().find(|disk| disk.doubtful.count() > 0) else {
-            if self.unanswered == 0 {
+        let Some(disk) = self.disks.iter_mut().find(|disk| disk.to_compare.count() > 0) else {
+            if self.pending_frames == 0 {
                 self.phase = Phase::Copying;
             }
-            return Ok(self.unanswered == 0);
+            return Ok(self.pending_frames == 0);
         };
-        if self.unanswered >= SUMS_UNANSWERED_MAX {
+        if self.pending_frames >= MAX_PENDING_FRAMES {
             return Ok(false);
         }
-        let image = disk.watch.image()?;
-        let mut sums = Vec::new();
-        while let Some(run) = disk.doubtful.next_run(disk.at, 1).filter(|_| sums.len() < SUMS_PER_FRAME) {
-            disk.at = run.end;
-            sums.push((run.start, self.sums.extent(&image, run.start)?));
-            disk.doubtful.remove(run);
+        let image = disk.tracker.image()?;
+        let mut checksums = Vec::new();
+        while let Some(run) = disk.to_compare.next_run(disk.cursor, 1).filter(|_| checksums.len() < CHECKSUMS_PER_FRAME)
+        {
+            disk.cursor = run.end;
+            checksums.push((run.start, self.checksummer.extent_checksum(&image, run.start)?));
+            disk.to_compare.remove(run);
         }
-        self.outbox.push_back(Mirror::Sums { slot: disk.watch.slot(), sums }.encode());
-        self.unanswered += 1;
+        self.outbox.push_back(ResyncMessage::Checksums { slot: disk.tracker.slot(), checksums }.encode());
+        self.pending_frames += 1;
         Ok(true)
     }
 
-    /// Goes on sending; false if there is nothing to send at the moment.
+    /// Queues the next data frames. Returns false if there is currently nothing to send.
     fn copy(&mut self) -> Result<bool, ResyncError> {
-        let mut disks: Vec<_> = self.disks.iter().map(|disk| (disk.watch.left(), &disk.watch)).collect();
-        // The one with the fewest rounds first: a disk that is written to all the time holds up no other.
+        let mut disks: Vec<_> = self.disks.iter().map(|disk| (disk.tracker.progress(), &disk.tracker)).collect();
+        // Serve the disk with the fewest rounds first, so that a busy disk does not starve the others.
         disks.sort_by_key(|((_, rounds, _), _)| *rounds);
         if disks.iter().all(|((.., frozen), _)| !frozen) {
-            let left_bytes = disks.iter().map(|((left_bytes, ..), _)| left_bytes).sum();
+            let remaining_bytes = disks.iter().map(|((remaining_bytes, ..), _)| remaining_bytes).sum();
             let rounds = disks.last().map_or(0, |((_, rounds, _), _)| *rounds);
-            let busiest = disks.iter().max_by_key(|((left_bytes, ..), _)| *left_bytes);
-            if left_bytes <= SETTLED_BYTES_MAX {
-                self.rounds = Rounds::from(rounds);
-            } else if let Some((_, watch)) = busiest.filter(|_| !self.rounds.help(rounds, left_bytes)) {
-                return Err(ResyncError::TooSlow { path: watch.path().into() });
+            let busiest = disks.iter().max_by_key(|((remaining_bytes, ..), _)| *remaining_bytes);
+            if remaining_bytes <= MAX_CONVERGED_BYTES {
+                self.convergence = ConvergenceMonitor::starting_at(rounds);
+            } else if let Some((_, tracker)) =
+                busiest.filter(|_| !self.convergence.is_converging(rounds, remaining_bytes))
+            {
+                return Err(ResyncError::TooSlow { path: tracker.path().into() });
             }
         }
         let mut all_frozen = true;
-        for ((left_bytes, _, frozen), watch) in disks {
+        for ((remaining_bytes, _, frozen), tracker) in disks {
             all_frozen &= frozen;
-            watch.take(&mut self.outbox)?;
-            if left_bytes > 0 || !self.outbox.is_empty() {
+            tracker.next_frames(&mut self.outbox)?;
+            if remaining_bytes > 0 || !self.outbox.is_empty() {
                 return Ok(true);
             }
         }
         if all_frozen {
-            self.outbox.push_back(Mirror::End { point: self.point }.encode());
-            self.phase = Phase::Ended;
+            self.outbox.push_back(ResyncMessage::End { point: self.point }.encode());
+            self.phase = Phase::AwaitingAck;
         }
         Ok(all_frozen)
     }
 
-    /// Takes in what the target says.
+    /// Handles a frame from the target.
     pub fn handle_frame(&mut self, frame: &[u8]) -> Result<(), ResyncError> {
-        self.owed.handle_answer();
-        match (Mirror::decode(frame)?, self.phase) {
-            (Mirror::Failed { reason }, _) => Err(ResyncError::OtherSide(reason)),
-            (Mirror::Have(have), Phase::Asking) if have.len() == self.disks.len() => {
-                for (disk, have) in self.disks.iter_mut().zip(have) {
-                    disk.handle_have(have)?;
+        self.response_timer.reset();
+        match (ResyncMessage::decode(frame)?, self.phase) {
+            (ResyncMessage::Failed { reason }, _) => Err(ResyncError::Peer(reason)),
+            (ResyncMessage::TargetStates(inventory), Phase::AwaitingInventory)
+                if inventory.len() == self.disks.len() =>
+            {
+                for (disk, inventory) in self.disks.iter_mut().zip(inventory) {
+                    disk.handle_inventory(inventory)?;
                 }
                 self.phase = Phase::Comparing;
                 Ok(())
             }
-            (Mirror::Differ { slot, extents }, Phase::Comparing) if self.unanswered > 0 => {
-                self.unanswered -= 1;
+            (ResyncMessage::Mismatches { slot, extents }, Phase::Comparing) if self.pending_frames > 0 => {
+                self.pending_frames -= 1;
                 self.handle_differing(slot, &extents)
             }
-            (Mirror::Whole, Phase::Ended) => {
-                let Progress { disk_bytes, sent_bytes, .. } = self.progress();
-                tracing::info!(disk_bytes, sent_bytes, "the disks are copied");
+            (ResyncMessage::Complete, Phase::AwaitingAck) => {
+                let ResyncProgress { disk_bytes, sent_bytes, .. } = self.progress();
+                tracing::info!(disk_bytes, sent_bytes, "disk resync complete");
                 self.phase = Phase::Done;
                 Ok(())
             }
-            _ => Err(ResyncError::Unexpected("it answers what was not asked")),
+            _ => Err(ResyncError::Protocol("unexpected response")),
         }
     }
 
-    fn handle_differing(&self, slot: SlotId, extents: &[Differing]) -> Result<(), ResyncError> {
-        let disk = self.disks.iter().find(|disk| disk.watch.slot() == slot);
-        let watch = &disk.ok_or(ResyncError::Unexpected("it names a disk that is not copied"))?.watch;
-        let image = watch.image()?;
-        for (extent, theirs) in extents {
-            if *extent >= extents_of(watch.bytes()) {
-                return Err(ResyncError::Unexpected("it names a place beyond the end of a disk"));
+    fn handle_differing(&self, slot: SlotId, extents: &[MismatchedExtent]) -> Result<(), ResyncError> {
+        let disk = self.disks.iter().find(|disk| disk.tracker.slot() == slot);
+        let tracker = &disk.ok_or(ResyncError::Protocol("unknown disk slot"))?.tracker;
+        let image = tracker.image()?;
+        for (extent, remote) in extents {
+            if *extent >= extent_count(tracker.bytes()) {
+                return Err(ResyncError::Protocol("extent is past the end of the disk"));
             }
-            let ours = self.sums.blocks(&image, *extent)?;
-            for (block, (ours, theirs)) in ours.iter().zip(theirs).enumerate() {
-                if ours != theirs {
+            let local = self.checksummer.block_checksums(&image, *extent)?;
+            for (block, (local, remote)) in local.iter().zip(remote).enumerate() {
+                if local != remote {
                     let start = extent * EXTENT_BYTES + block as u64 * BLOCK_BYTES;
-                    watch.want(&(start..(start + BLOCK_BYTES).min(watch.bytes())));
+                    tracker.mark_pending(&(start..(start + BLOCK_BYTES).min(tracker.bytes())));
                 }
             }
         }
@@ -262,22 +270,22 @@ impl Source {
 }
 
 impl Disk {
-    fn handle_have(&mut self, have: Have) -> Result<(), ResyncError> {
-        match have {
-            Have::Blank => {
-                let (image, mut at) = (self.watch.image()?, 0);
-                while let Some(data) = image.next_data(at) {
-                    at = data.end;
-                    self.watch.want(&data);
+    fn handle_inventory(&mut self, inventory: TargetState) -> Result<(), ResyncError> {
+        match inventory {
+            TargetState::Blank => {
+                let (image, mut offset) = (self.tracker.image()?, 0);
+                while let Some(data) = image.next_data(offset) {
+                    offset = data.end;
+                    self.tracker.mark_pending(&data);
                 }
             }
-            Have::Unknown => self.doubtful.insert(0..extents_of(self.watch.bytes())),
-            // What either side has written since they were equal.
-            Have::Since(point, theirs) => {
-                let ours = self.watch.image()?.with_changes(|changes| Ok(changes.since(&point))).flatten();
-                let ours = ours.ok_or(ResyncError::Unexpected("it names an instant that was not named"))?;
-                for (first, number) in ours.into_iter().chain(theirs) {
-                    self.doubtful.insert(first..first.saturating_add(number));
+            TargetState::Unknown => self.to_compare.insert(0..extent_count(self.tracker.bytes())),
+            // Compare the extents that either host has written since the sync point.
+            TargetState::Since(point, remote) => {
+                let local = self.tracker.image()?.with_dirty_map(|changes| Ok(changes.dirty_since(&point))).flatten();
+                let local = local.ok_or(ResyncError::Protocol("unknown sync point"))?;
+                for (first, count) in local.into_iter().chain(remote) {
+                    self.to_compare.insert(first..first.saturating_add(count));
                 }
             }
         }
@@ -285,8 +293,8 @@ impl Disk {
     }
 }
 
-impl Drop for Source {
+impl Drop for ResyncSource {
     fn drop(&mut self) {
-        self.disks.iter().for_each(|disk| disk.watch.end());
+        self.disks.iter().for_each(|disk| disk.tracker.end_resync());
     }
 }

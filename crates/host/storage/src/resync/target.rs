@@ -1,66 +1,68 @@
-//! The side of a copy that becomes the new backup.
+//! The joining backup's side of a resync.
 //!
-//! Invariants: what it says it has is on stable storage, and is the content of one instant of the source's disks. An
-//! image that is half copied is marked as such before its first byte changes, so that no VM starts from it. One that is
-//! there to be read only is compared and never changed, unless it is blank or a copy into it was broken off.
-//!
-//! Not here: serving the images, which begins when they are whole.
+//! Invariants:
+//! - When the target reports completion, its images are on stable storage and equal the source's disks at one
+//!   instant.
+//! - An image is labeled as unfinished before its first byte changes, so that no VM boots from an incomplete
+//!   copy.
+//! - A read-only image is only compared, unless it is blank or left over from an interrupted resync.
 
-use super::{ResyncError, Sums, extents_of};
+use super::{Checksummer, ResyncError, extent_count};
 #[cfg(any(test, feature = "fault-injection"))]
 use crate::fault::DiskFaults;
-use crate::image::Image;
+use crate::image::DiskImage;
 use crate::label::{self, DiskLabel};
-use pollux_codec::mirror::{EXTENT_BYTES, Have, Mirror, Plan, Point};
+use pollux_codec::resync::{EXTENT_BYTES, ResyncMessage, SourceDisk, SyncPoint, TargetState};
 use pollux_types::{DiskOp, SlotId};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-/// So many bytes are written before they are put on stable storage: no wait for that is longer than the source's patience.
-const SYNC_EVERY_BYTES: u64 = 256 << 20;
+/// The images are synced after this many bytes, so that no single sync exceeds the source's response timeout.
+const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Waiting,
     Copying,
-    Whole,
+    Complete,
 }
 
-/// Takes a copy in.
+/// Receives a resync.
 #[derive(Debug)]
-pub struct Target {
-    disks: Vec<(SlotId, Image)>,
+pub struct ResyncTarget {
+    disks: Vec<(SlotId, DiskImage)>,
     phase: Phase,
-    sums: Sums,
+    checksummer: Checksummer,
     outbox: VecDeque<Vec<u8>>,
-    mark: DiskLabel,
-    /// The images are no longer what they were.
+    label: DiskLabel,
+    /// The images have been modified, and are labeled as unfinished.
     has_written: bool,
-    /// Bytes written since all was on stable storage.
+    /// Bytes written since the last sync.
     unsynced_bytes: u64,
-    /// Images that are there to be read only, and that the copy fills.
-    filled: Vec<SlotId>,
+    /// Read-only images that were reopened for writing, so that the resync can fill them.
+    temporarily_writable: Vec<SlotId>,
     #[cfg(any(test, feature = "fault-injection"))]
     faults: Option<DiskFaults>,
 }
 
-impl Target {
-    /// Into these images, which have the sizes of the source's and are nobody else's. `mark`: whose they are from then on.
+impl ResyncTarget {
+    /// Creates a target for `disks`, which must be opened exclusively and have the sizes of the source's
+    /// disks. `label` is written on completion.
     #[must_use]
-    pub fn new(disks: Vec<(SlotId, Image)>, mark: DiskLabel) -> Self {
-        disks.iter().for_each(|(_, image)| image.keep_changes());
+    pub fn new(disks: Vec<(SlotId, DiskImage)>, label: DiskLabel) -> Self {
+        disks.iter().for_each(|(_, image)| image.enable_dirty_map());
         Self {
             disks,
             phase: Phase::Waiting,
-            sums: Sums::new(0),
+            checksummer: Checksummer::new(0),
             outbox: VecDeque::new(),
-            mark,
+            label,
             has_written: false,
             unsynced_bytes: 0,
-            filled: Vec::new(),
+            temporarily_writable: Vec::new(),
             #[cfg(any(test, feature = "fault-injection"))]
-            faults: DiskFaults::of_process(),
+            faults: DiskFaults::from_env(),
         }
     }
 
@@ -69,200 +71,201 @@ impl Target {
         self.faults = Some(faults);
     }
 
-    /// What is to be carried to the source; also after an error, whose reason it is then.
+    /// Returns the next frame for the source. After an error, this is the frame that reports the error.
     pub fn poll_frame(&mut self) -> Option<Vec<u8>> {
         self.outbox.pop_front()
     }
 
-    /// The images are those of the instant.
+    /// Returns whether the images equal the source's frozen disks.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.phase == Phase::Whole
+    pub fn is_complete(&self) -> bool {
+        self.phase == Phase::Complete
     }
 
-    /// The images, to be served: only if they are whole.
-    pub fn into_images(mut self) -> Result<Vec<(SlotId, Image)>, ResyncError> {
-        if !self.is_whole() {
-            return Err(ResyncError::Unexpected("it wants a disk served that is half a copy"));
+    /// Returns the images. Fails if the resync is incomplete.
+    pub fn into_images(mut self) -> Result<Vec<(SlotId, DiskImage)>, ResyncError> {
+        if !self.is_complete() {
+            return Err(ResyncError::Protocol("the resync is incomplete"));
         }
-        for slot in std::mem::take(&mut self.filled) {
-            // Nobody marks it again.
-            label::remove(self.image(slot)?.path())
-                .map_err(|error| ResyncError::DiskLabel(Arc::new(error)))?;
-            self.open_again(slot, true)?;
+        for slot in std::mem::take(&mut self.temporarily_writable) {
+            // A read-only image has no label, because it would never be updated.
+            label::remove(self.image(slot)?.path()).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))?;
+            self.reopen(slot, true)?;
         }
         Ok(self.disks)
     }
 
-    fn open_again(&mut self, slot: SlotId, read_only: bool) -> Result<(), ResyncError> {
-        let Some(at) = self.disks.iter().position(|(other, _)| *other == slot) else { return Ok(()) };
-        // Both at once are refused, like any two users of an image.
-        let path = self.disks.remove(at).1.path().to_owned();
+    fn reopen(&mut self, slot: SlotId, read_only: bool) -> Result<(), ResyncError> {
+        let Some(index) = self.disks.iter().position(|(other, _)| *other == slot) else { return Ok(()) };
+        // Close the image first: its lock would make the second open fail.
+        let path = self.disks.remove(index).1.path().to_owned();
         let image =
-            Image::open(&path, read_only, true).map_err(|error| ResyncError::Disks(error.to_string()))?;
-        self.disks.insert(at, (slot, image));
+            DiskImage::open(&path, read_only, true).map_err(|error| ResyncError::DiskMismatch(error.to_string()))?;
+        self.disks.insert(index, (slot, image));
         Ok(())
     }
 
-    /// Of the images that are there to be read only, those are filled in which there is nothing to lose.
-    fn open_to_fill(&mut self) -> Result<(), ResyncError> {
-        let is_half = |image: &Image| matches!(label::read(image.path()), Ok(Some(mark)) if mark.unfinished);
+    /// Reopens read-only images for writing if they are blank or unfinished.
+    fn reopen_fillable_images(&mut self) -> Result<(), ResyncError> {
+        let is_unfinished =
+            |image: &DiskImage| matches!(label::read(image.path()), Ok(Some(label)) if label.unfinished);
         let may_fill =
-            |image: &Image| image.is_read_only() && (image.next_data(0).is_none() || is_half(image));
+            |image: &DiskImage| image.is_read_only() && (image.next_data(0).is_none() || is_unfinished(image));
         let blank = self.disks.iter().filter(|(_, image)| may_fill(image)).map(|(slot, _)| *slot);
-        self.filled = blank.collect();
-        self.filled.clone().into_iter().try_for_each(|slot| self.open_again(slot, false))
+        self.temporarily_writable = blank.collect();
+        self.temporarily_writable.clone().into_iter().try_for_each(|slot| self.reopen(slot, false))
     }
 
-    /// Whatever stands there, of whatever generation: it is not true any more.
-    fn put_marks(&self, mark: &DiskLabel) -> Result<(), ResyncError> {
-        let ours = self.disks.iter().filter(|(_, image)| !image.is_read_only());
-        ours.map(|(_, image)| label::write(image.path(), mark)).try_for_each(|written| match written {
+    /// Overwrites the labels of all writable images, even those of a later generation, because the old
+    /// content is being replaced.
+    fn write_labels(&self, label: &DiskLabel) -> Result<(), ResyncError> {
+        let writable = self.disks.iter().filter(|(_, image)| !image.is_read_only());
+        writable.map(|(_, image)| label::write(image.path(), label)).try_for_each(|written| match written {
             Ok(_) => Ok(()),
             Err(error) => Err(ResyncError::DiskLabel(Arc::new(error))),
         })
     }
 
-    /// Takes in what the source says. Writes to the disks, and so may take as long as they do.
+    /// Handles a frame from the source. Writes to the disks, and may block on them.
     pub fn handle_frame(&mut self, frame: &[u8]) -> Result<(), ResyncError> {
-        let handled = Mirror::decode(frame).map_err(ResyncError::from).and_then(|frame| self.handle(frame));
-        if let Err(error) = &handled
-            && !matches!(error, ResyncError::OtherSide(_))
+        let result = ResyncMessage::decode(frame).map_err(ResyncError::from).and_then(|frame| self.handle(frame));
+        if let Err(error) = &result
+            && !matches!(error, ResyncError::Peer(_))
         {
-            self.outbox.push_back(Mirror::Failed { reason: error.to_string() }.encode());
+            self.outbox.push_back(ResyncMessage::Failed { reason: error.to_string() }.encode());
         }
-        handled
+        result
     }
 
-    fn handle(&mut self, frame: Mirror) -> Result<(), ResyncError> {
+    fn handle(&mut self, frame: ResyncMessage) -> Result<(), ResyncError> {
         match (frame, self.phase) {
-            (Mirror::Failed { reason }, _) => return Err(ResyncError::OtherSide(reason)),
-            (Mirror::Begin { seed, disks }, Phase::Waiting) => {
-                self.sums = Sums::new(seed);
-                self.open_to_fill()?;
-                let have = self.look(&disks)?;
-                self.outbox.push_back(Mirror::Have(have).encode());
+            (ResyncMessage::Failed { reason }, _) => return Err(ResyncError::Peer(reason)),
+            (ResyncMessage::Begin { seed, disks }, Phase::Waiting) => {
+                self.checksummer = Checksummer::new(seed);
+                self.reopen_fillable_images()?;
+                let states = self.inventory(&disks)?;
+                self.outbox.push_back(ResyncMessage::TargetStates(states).encode());
                 self.phase = Phase::Copying;
             }
-            (Mirror::Sums { slot, sums }, Phase::Copying) => {
+            (ResyncMessage::Checksums { slot, checksums }, Phase::Copying) => {
                 let image = self.image(slot)?;
                 let mut extents = Vec::new();
-                for (extent, theirs) in sums {
-                    if extent >= extents_of(image.bytes()) {
-                        return Err(ResyncError::Unexpected("it names a place beyond the end of a disk"));
+                for (extent, remote) in checksums {
+                    if extent >= extent_count(image.bytes()) {
+                        return Err(ResyncError::Protocol("extent is past the end of the disk"));
                     }
-                    if self.sums.extent(image, extent)? != theirs {
-                        extents.push((extent, self.sums.blocks(image, extent)?));
+                    if self.checksummer.extent_checksum(image, extent)? != remote {
+                        extents.push((extent, self.checksummer.block_checksums(image, extent)?));
                     }
                 }
-                self.outbox.push_back(Mirror::Differ { slot, extents }.encode());
+                self.outbox.push_back(ResyncMessage::Mismatches { slot, extents }.encode());
             }
-            (Mirror::Data { slot, offset, bytes: data }, Phase::Copying) => {
+            (ResyncMessage::Data { slot, offset, bytes: data }, Phase::Copying) => {
                 self.write(slot, offset, data.len() as u64, &DiskOp::Write { offset, data })?;
             }
-            (Mirror::Zero { slot, offset, len }, Phase::Copying) => {
+            (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
                 self.write(slot, offset, len, &DiskOp::Zero { offset, len, unmap: true })?;
             }
-            (Mirror::End { point }, Phase::Copying) => {
+            (ResyncMessage::End { point }, Phase::Copying) => {
                 self.sync()?;
                 self.disks.iter().for_each(|(_, image)| {
-                    image.with_changes(|changes| changes.begin(point));
+                    image.with_dirty_map(|changes| changes.add_sync_point(point));
                 });
-                self.put_marks(&self.mark)?;
-                self.outbox.push_back(Mirror::Whole.encode());
-                self.phase = Phase::Whole;
+                self.write_labels(&self.label)?;
+                self.outbox.push_back(ResyncMessage::Complete.encode());
+                self.phase = Phase::Complete;
             }
-            _ => return Err(ResyncError::Unexpected("a frame that does not belong there")),
+            _ => return Err(ResyncError::Protocol("unexpected frame")),
         }
         Ok(())
     }
 
-    fn image(&self, slot: SlotId) -> Result<&Image, ResyncError> {
+    fn image(&self, slot: SlotId) -> Result<&DiskImage, ResyncError> {
         let disk = self.disks.iter().find(|(other, _)| *other == slot);
-        disk.map(|(_, image)| image).ok_or(ResyncError::Unexpected("it names a disk that is not copied"))
+        disk.map(|(_, image)| image).ok_or(ResyncError::Protocol("unknown disk slot"))
     }
 
     fn sync(&mut self) -> Result<(), ResyncError> {
         self.unsynced_bytes = 0;
-        let mut ours = self.disks.iter().filter(|(_, image)| !image.is_read_only());
-        ours.try_for_each(|(_, image)| image.sync().map_err(fault(image, 0)))
+        let mut writable = self.disks.iter().filter(|(_, image)| !image.is_read_only());
+        writable.try_for_each(|(_, image)| image.sync().map_err(read_error(image, 0)))
     }
 
     fn write(&mut self, slot: SlotId, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
         let image = self.image(slot)?;
         if offset.checked_add(len).is_none_or(|end| end > image.bytes()) {
-            return Err(ResyncError::Unexpected("it writes beyond the end of a disk"));
+            return Err(ResyncError::Protocol("write is past the end of the disk"));
         }
         if image.is_read_only() {
             return compare(image, offset, len, op);
         }
         if !self.has_written {
-            self.put_marks(&self.mark.unfinished())?;
+            self.write_labels(&self.label.unfinished())?;
             self.has_written = true;
         }
         let image = self.image(slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
-        self.faults.iter().try_for_each(|faults| faults.strike(op)).map_err(fault(image, offset))?;
-        image.perform(op).map_err(fault(image, offset))?;
+        self.faults.iter().try_for_each(|faults| faults.inject(op)).map_err(read_error(image, offset))?;
+        image.perform(op).map_err(read_error(image, offset))?;
         self.unsynced_bytes += len;
-        if self.unsynced_bytes >= SYNC_EVERY_BYTES { self.sync() } else { Ok(()) }
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }
     }
 
-    /// Compares the disks with the source's, and says what is there already.
-    fn look(&self, plans: &[Plan]) -> Result<Vec<Have>, ResyncError> {
-        let disks = |what: String| Err(ResyncError::Disks(what));
+    /// Checks the local disks against the source's `plans`, and returns the state of each image.
+    fn inventory(&self, plans: &[SourceDisk]) -> Result<Vec<TargetState>, ResyncError> {
+        let mismatch = |message: String| Err(ResyncError::DiskMismatch(message));
         if plans.len() != self.disks.len() {
-            let (theirs, ours) = (plans.len(), self.disks.len());
-            return disks(format!("the VM has {theirs} replicated disks, and this host was given {ours}"));
+            let (remote, local) = (plans.len(), self.disks.len());
+            return mismatch(format!("the VM has {remote} replicated disks, but this host has {local}"));
         }
-        let mut have = Vec::new();
-        for Plan { slot, bytes, data_bytes, points } in plans {
+        let mut states = Vec::new();
+        for SourceDisk { slot, bytes, data_bytes, sync_points } in plans {
             let Some((_, image)) = self.disks.iter().find(|(other, _)| other == slot) else {
-                return disks(format!("the VM has a replicated disk {slot}, and this host was given none"));
+                return mismatch(format!("this host has no image for the VM's replicated disk {slot}"));
             };
-            let (path, ours) = (image.path().display(), image.bytes());
-            if ours != *bytes {
-                return disks(format!("disk image {path} has {ours} bytes, and the VM's disk {bytes}"));
+            let (path, local) = (image.path().display(), image.bytes());
+            if local != *bytes {
+                return mismatch(format!("disk image {path} has {local} bytes, but the VM's disk has {bytes}"));
             }
-            let (needed_bytes, free_bytes) =
-                (data_bytes.saturating_sub(image.data_bytes()), image.free_bytes());
+            let (needed_bytes, free_bytes) = (data_bytes.saturating_sub(image.allocated_bytes()), image.free_bytes());
             if needed_bytes > free_bytes && !image.is_read_only() {
-                return Err(ResyncError::NoRoom { path: image.path().into(), needed_bytes, free_bytes });
+                return Err(ResyncError::NoSpace { path: image.path().into(), needed_bytes, free_bytes });
             }
-            let since = |point: &Point| {
-                let runs = image.with_changes(|changes| Ok(changes.since(point))).flatten()?;
-                Some(Have::Since(*point, runs))
+            let since = |point: &SyncPoint| {
+                let runs = image.with_dirty_map(|changes| Ok(changes.dirty_since(point))).flatten()?;
+                Some(TargetState::Since(*point, runs))
             };
-            have.push(match points.iter().find_map(since) {
-                _ if image.next_data(0).is_none() => Have::Blank,
-                Some(have) => have,
-                None => Have::Unknown,
+            states.push(match sync_points.iter().find_map(since) {
+                _ if image.next_data(0).is_none() => TargetState::Blank,
+                Some(states) => states,
+                None => TargetState::Unknown,
             });
         }
-        Ok(have)
+        Ok(states)
     }
 }
 
-/// What would be written to an image that is there to be read only must be in it already.
-fn compare(image: &Image, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
+/// Checks that a read-only image already contains the data that `op` would write.
+fn compare(image: &DiskImage, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
     if len > EXTENT_BYTES {
-        return Err(ResyncError::Unexpected("it compares too much at once"));
+        return Err(ResyncError::Protocol("range to compare is larger than an extent"));
     }
-    let fault = |source| ResyncError::Read { path: image.path().into(), offset, source: Arc::new(source) };
-    let ours = image.read(offset, len as usize).map_err(fault)?;
+    let read_error = |source| ResyncError::Read { path: image.path().into(), offset, source: Arc::new(source) };
+    let local = image.read(offset, len as usize).map_err(read_error)?;
     let is_equal = match op {
-        DiskOp::Write { data, .. } => ours == *data,
-        _ => ours.iter().all(|byte| *byte == 0),
+        DiskOp::Write { data, .. } => local == *data,
+        _ => local.iter().all(|byte| *byte == 0),
     };
     let path = image.path().display();
     let differs = || {
-        ResyncError::Disks(format!(
-            "disk image {path} is to be read only here, and holds something else than the VM's disk: give this host a copy of that one, or a blank image, which is filled"
+        ResyncError::DiskMismatch(format!(
+            "disk image {path} is read-only and differs from the VM's disk\n\
+             hint: give this host a copy of the VM's image, or a blank image for the resync to fill"
         ))
     };
     is_equal.then_some(()).ok_or_else(differs)
 }
 
-fn fault(image: &Image, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {
+fn read_error(image: &DiskImage, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {
     move |source| ResyncError::Write { path: image.path().into(), offset, source: Arc::new(source) }
 }

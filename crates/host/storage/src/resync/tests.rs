@@ -1,9 +1,9 @@
-//! Copies of disks that a guest writes to, against a model in memory.
+//! Tests resync under concurrent guest writes against an in-memory model.
 
 use super::*;
 use crate::disk::DiskServer;
 use crate::label::DiskLabel;
-use pollux_codec::mirror::{Mirror, Plan};
+use pollux_codec::resync::{ResyncMessage, SourceDisk};
 use pollux_io::events::{Inbox, inbox};
 use pollux_replica::Event;
 use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, Generation};
@@ -11,14 +11,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A size that ends in the middle of an extent, and of a block.
+/// A disk size that is a multiple of neither the extent size nor the block size.
 const BYTES: usize = 40 * EXTENT_BYTES as usize + 3 * BLOCK_BYTES as usize + 512;
-/// Nothing here takes this long, on however busy a machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Generous enough for a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-struct Random(u64);
+struct Rng(u64);
 
-impl Random {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -27,102 +27,106 @@ impl Random {
     }
 }
 
-/// A guest's disk, and what is in it by its own account.
+/// A served disk and a model of its expected content.
 struct Guest {
     server: DiskServer,
     inbox: Inbox,
     model: Vec<u8>,
-    random: Random,
-    asked: u64,
-    answered: u64,
+    rng: Rng,
+    submitted: u64,
+    completed: u64,
 }
 
 impl Guest {
     fn new(path: &Path, seed: u64) -> Self {
         let (events, inbox) = inbox();
-        let model = std::fs::read(path).expect("there");
-        let server = Image::open(path, false, true).expect("fine").serve(0, events).expect("a thread");
-        Self { server, inbox, model, random: Random(seed), asked: 0, answered: 0 }
+        let model = std::fs::read(path).expect("read the file");
+        let server = DiskImage::open(path, false, true)
+            .expect("open the image")
+            .serve(0, events)
+            .expect("start the disk thread");
+        Self { server, inbox, model, rng: Rng(seed), submitted: 0, completed: 0 }
     }
 
-    /// Overlapping writes, discards, flushes and reads, some of them on a few hot blocks.
-    fn write(&mut self) {
-        let random = &mut self.random;
-        let sectors = if random.below(2) == 0 { 64 } else { BYTES / 512 };
-        let start = random.below(sectors) * 512;
-        let most = if random.below(8) == 0 { 300 } else { 20 };
-        let len = (1 + random.below(most)) * 512;
+    /// Submits a random write, discard, flush or read. Half of the requests start in a few hot blocks, so
+    /// that they overlap.
+    fn random_request(&mut self) {
+        let rng = &mut self.rng;
+        let sectors = if rng.below(2) == 0 { 64 } else { BYTES / 512 };
+        let start = rng.below(sectors) * 512;
+        let max_sectors = if rng.below(8) == 0 { 300 } else { 20 };
+        let len = (1 + rng.below(max_sectors)) * 512;
         let range = start..(start + len).min(BYTES);
         let (offset, len) = (start as u64, range.len());
-        let op = match random.below(10) {
+        let op = match rng.below(10) {
             0 => DiskOp::Flush,
             1 => DiskOp::Read { offset, len: len as u32 },
             2 | 3 => {
                 self.model[range].fill(0);
-                DiskOp::Zero { offset, len: len as u64, unmap: random.below(2) == 0 }
+                DiskOp::Zero { offset, len: len as u64, unmap: rng.below(2) == 0 }
             }
             _ => {
-                let fill = random.below(256) as u8;
+                let fill = rng.below(256) as u8;
                 let data: Vec<_> = (0..len).map(|i| fill.wrapping_add((i / 512) as u8)).collect();
                 self.model[range].copy_from_slice(&data);
                 DiskOp::Write { offset, data }
             }
         };
         self.submit(op);
-        while self.asked - self.answered > 16 {
+        while self.submitted - self.completed > 16 {
             self.wait_one();
         }
     }
 
     fn submit(&mut self, op: DiskOp) {
-        self.asked += 1;
-        self.server.submit(DiskRequest { slot: 0, request: self.asked, op });
+        self.submitted += 1;
+        self.server.submit(DiskRequest { slot: 0, request: self.submitted, op });
     }
 
-    /// Asks, and waits until all is done.
-    fn ask(&mut self, op: DiskOp) {
+    /// Submits `op` and waits for all pending requests.
+    fn submit_and_wait(&mut self, op: DiskOp) {
         self.submit(op);
-        while self.answered < self.asked {
+        while self.completed < self.submitted {
             self.wait_one();
         }
     }
 
     fn wait_one(&mut self) {
-        match self.inbox.wait(PATIENCE) {
+        match self.inbox.wait(TIMEOUT) {
             Some(Event::DiskDone(done)) => assert_eq!(done.status, DiskStatus::Ok),
             other => panic!("{other:?}"),
         }
-        self.answered += 1;
+        self.completed += 1;
     }
 }
 
-fn image(folder: &Path, name: &str, content: &[(usize, &[u8])]) -> PathBuf {
+fn image(directory: &Path, name: &str, content: &[(usize, &[u8])]) -> PathBuf {
     use std::os::unix::fs::FileExt;
-    let path = folder.join(name);
-    let file = std::fs::File::create_new(&path).expect("room");
-    file.set_len(BYTES as u64).expect("room");
-    content.iter().for_each(|(at, bytes)| file.write_all_at(bytes, *at as u64).expect("room"));
+    let path = directory.join(name);
+    let file = std::fs::File::create_new(&path).expect("create the file");
+    file.set_len(BYTES as u64).expect("set the file size");
+    content.iter().for_each(|(offset, bytes)| file.write_all_at(bytes, *offset as u64).expect("write the data"));
     path
 }
 
-/// Carries frames until the copy is done, while the guest writes; returns what the disk was at the instant.
-fn copy(guest: &mut Guest, source: &mut Source, target: &mut Target) -> Result<Vec<u8>, ResyncError> {
-    let (begun, mut instant) = (Instant::now(), None);
-    let mut after = 0;
+/// Runs a resync while the guest writes. Returns the disk's content at the freeze.
+fn resync(guest: &mut Guest, source: &mut ResyncSource, target: &mut ResyncTarget) -> Result<Vec<u8>, ResyncError> {
+    let (started, mut frozen_content) = (Instant::now(), None);
+    let mut requests_after_freeze = 0;
     loop {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", source.progress());
-        guest.write();
-        if instant.is_none() && source.is_settled() {
+        assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
+        guest.random_request();
+        if frozen_content.is_none() && source.has_converged() {
             guest.server.freeze();
-            instant = Some(guest.model.clone());
+            frozen_content = Some(guest.model.clone());
         }
-        after += usize::from(instant.is_some());
+        requests_after_freeze += usize::from(frozen_content.is_some());
         match source.poll()? {
-            Next::Send(frame) => target.handle_frame(&frame)?,
-            Next::Wait(_) => {}
-            Next::Done => {
-                assert!(after > 1, "the guest writes after the instant, too");
-                return Ok(instant.expect("the instant comes first"));
+            SourceAction::Send(frame) => target.handle_frame(&frame)?,
+            SourceAction::Wait(_) => {}
+            SourceAction::Done => {
+                assert!(requests_after_freeze > 1, "the guest must also write after the freeze");
+                return Ok(frozen_content.expect("the disk was frozen"));
             }
         }
         while let Some(frame) = target.poll_frame() {
@@ -131,56 +135,57 @@ fn copy(guest: &mut Guest, source: &mut Source, target: &mut Target) -> Result<V
     }
 }
 
-fn mark(generation: u64) -> DiskLabel {
-    DiskLabel::new("vm", Generation(generation), "a1", &pollux_store::ArbiterPlace::Folder("/".into()))
+fn label(generation: u64) -> DiskLabel {
+    DiskLabel::new("vm", Generation(generation), "a1", &pollux_store::StoreUrl::Directory("/".into()))
 }
 
-fn target(path: &Path) -> Target {
-    Target::new(vec![(0, Image::open(path, false, true).expect("fine"))], mark(1))
+fn target(path: &Path) -> ResyncTarget {
+    ResyncTarget::new(vec![(0, DiskImage::open(path, false, true).expect("open the image"))], label(1))
 }
 
-fn room_of(path: &Path) -> u64 {
+fn allocated_bytes(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    std::fs::metadata(path).expect("there").blocks() * 512
+    std::fs::metadata(path).expect("stat the file").blocks() * 512
 }
 
 #[test]
-fn a_copy_is_the_disk_of_one_instant_whatever_the_guest_writes_meanwhile() {
+fn target_matches_frozen_disk_despite_writes() {
     for seed in 1..=12 {
-        let folder = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let content = vec![seed as u8; 5 << 17];
-        let from = image(folder.path(), "from", &[(1 << 20, &content)]);
-        // Nothing, something else, and nearly the same.
-        let near = [&content[..1 << 17], &[77; 5000], &content[(1 << 17) + 5000..]].concat();
-        let there: &[(usize, &[u8])] = match seed % 3 {
+        let from = image(directory.path(), "from", &[(1 << 20, &content)]);
+        // The target starts out blank, unrelated, or nearly identical.
+        let similar = [&content[..1 << 17], &[77; 5000], &content[(1 << 17) + 5000..]].concat();
+        let initial: &[(usize, &[u8])] = match seed % 3 {
             0 => &[],
             1 => &[(0, &[99; 100_000]), (BYTES - 512, &[1; 512])],
-            _ => &[(1 << 20, &near)],
+            _ => &[(1 << 20, &similar)],
         };
-        let to = image(folder.path(), "to", there);
+        let to = image(directory.path(), "to", initial);
         let mut guest = Guest::new(&from, seed * 0x9e37_79b9);
-        let mut source = Source::new(vec![guest.server.watch().expect("replicated").clone()]).expect("fine");
+        let mut source = ResyncSource::new(vec![guest.server.tracker().expect("the disk is replicated").clone()])
+            .expect("start the resync");
         let mut target = target(&to);
-        let instant = copy(&mut guest, &mut source, &mut target).expect("nothing is wrong");
-        assert!(target.is_whole());
-        assert!(std::fs::read(&to).expect("there") == instant, "seed {seed}");
+        let frozen_content = resync(&mut guest, &mut source, &mut target).expect("run the resync");
+        assert!(target.is_complete());
+        assert!(std::fs::read(&to).expect("read the file") == frozen_content, "seed {seed}");
     }
 }
 
-/// The same while the guest does nothing.
-fn copy_at_rest(server: &DiskServer, target: &mut Target) -> Result<Progress, ResyncError> {
-    let mut source = Source::new(vec![server.watch().expect("replicated").clone()])?;
-    let (begun, mut is_frozen, mut received) = (Instant::now(), false, 0);
+/// Runs a resync while the guest is idle. The returned `sent_bytes` counts both directions.
+fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncProgress, ResyncError> {
+    let mut source = ResyncSource::new(vec![server.tracker().expect("the disk is replicated").clone()])?;
+    let (started, mut is_frozen, mut received) = (Instant::now(), false, 0);
     loop {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", source.progress());
-        if source.is_settled() && !is_frozen {
+        assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
+        if source.has_converged() && !is_frozen {
             server.freeze();
             is_frozen = true;
         }
         match source.poll()? {
-            Next::Send(frame) => target.handle_frame(&frame)?,
-            Next::Wait(time) => std::thread::sleep(time),
-            Next::Done => break,
+            SourceAction::Send(frame) => target.handle_frame(&frame)?,
+            SourceAction::Wait(time) => std::thread::sleep(time),
+            SourceAction::Done => break,
         }
         while let Some(frame) = target.poll_frame() {
             received += frame.len() as u64;
@@ -188,181 +193,197 @@ fn copy_at_rest(server: &DiskServer, target: &mut Target) -> Result<Progress, Re
         }
     }
     let progress = source.progress();
-    Ok(Progress { sent_bytes: progress.sent_bytes + received, ..progress })
+    Ok(ResyncProgress { sent_bytes: progress.sent_bytes + received, ..progress })
 }
 
 #[test]
-fn holes_stay_holes_and_what_the_guest_has_discarded_takes_no_room() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(1 << 20, &[5; 1 << 18])]);
-    let to = image(folder.path(), "to", &[(0, &[9; 1 << 21])]);
+fn holes_and_discards_stay_sparse() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(1 << 20, &[5; 1 << 18])]);
+    let to = image(directory.path(), "to", &[(0, &[9; 1 << 21])]);
     let mut guest = Guest::new(&from, 3);
-    guest.ask(DiskOp::Zero { offset: 1 << 20, len: 1 << 17, unmap: true });
-    let progress = copy_at_rest(&guest.server, &mut target(&to)).expect("nothing is wrong");
-    assert!(std::fs::read(&from).expect("there") == std::fs::read(&to).expect("there"));
-    assert!(room_of(&to) <= (1 << 17) + 65536, "{}", room_of(&to));
+    guest.submit_and_wait(DiskOp::Zero { offset: 1 << 20, len: 1 << 17, unmap: true });
+    let progress = resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+    assert!(std::fs::read(&from).expect("read the file") == std::fs::read(&to).expect("read the file"));
+    assert!(allocated_bytes(&to) <= (1 << 17) + 65536, "{}", allocated_bytes(&to));
     assert!(progress.sent_bytes < (1 << 17) + 20_000, "{progress:?}");
 }
 
 #[test]
-fn a_host_that_was_away_gets_less_than_twice_what_has_changed_and_one_that_lost_its_power_too() {
-    let folder = tempfile::tempdir().expect("a directory");
+fn incremental_resync_sends_less_than_twice_the_changes() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let noise: Vec<u8> = (0..1u32 << 19).flat_map(|i| i.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
-    let from = image(folder.path(), "from", &[(0, &noise)]);
-    let to = image(folder.path(), "to", &[]);
+    let from = image(directory.path(), "from", &[(0, &noise)]);
+    let to = image(directory.path(), "to", &[]);
     let mut guest = Guest::new(&from, 5);
-    guest.server.watch().expect("replicated").image().expect("served").keep_changes();
-    copy_at_rest(&guest.server, &mut target(&to)).expect("nothing is wrong");
+    guest.server.tracker().expect("the disk is replicated").image().expect("the image is open").enable_dirty_map();
+    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
     for (round, loses_power) in [false, false, true].into_iter().enumerate() {
-        // What the host that is away had done last, and what the VM has done since.
-        let theirs = Image::open(&to, false, true).expect("fine");
-        theirs.keep_changes();
-        theirs.perform(&DiskOp::Write { offset: 1 << 20, data: vec![round as u8; 9000] }).expect("room");
-        drop(theirs);
+        // Both images diverge: the backup's last write, then the VM's writes while the backup was away.
+        let remote = DiskImage::open(&to, false, true).expect("open the image");
+        remote.enable_dirty_map();
+        remote
+            .perform(&DiskOp::Write { offset: 1 << 20, data: vec![round as u8; 9000] })
+            .expect("perform the disk request");
+        drop(remote);
         for block in 0..40 {
             let offset = (block * 13 + round as u64) * BLOCK_BYTES;
-            guest.ask(DiskOp::Write { offset, data: vec![round as u8 + 1; BLOCK_BYTES as usize] });
+            guest.submit_and_wait(DiskOp::Write { offset, data: vec![round as u8 + 1; BLOCK_BYTES as usize] });
         }
         if loses_power {
-            crate::dirty_map::tests::lose_power(&to);
+            crate::dirty_map::tests::simulate_power_loss(&to);
         }
-        let (ours, before) = (std::fs::read(&from).expect("there"), std::fs::read(&to).expect("there"));
-        let blocks =
-            |bytes: &[u8]| bytes.chunks(BLOCK_BYTES as usize).map(<[u8]>::to_vec).collect::<Vec<_>>();
-        let differing = blocks(&ours).iter().zip(&blocks(&before)).filter(|(a, b)| a != b).count();
+        let (local, before) =
+            (std::fs::read(&from).expect("read the file"), std::fs::read(&to).expect("read the file"));
+        let blocks = |bytes: &[u8]| bytes.chunks(BLOCK_BYTES as usize).map(<[u8]>::to_vec).collect::<Vec<_>>();
+        let differing = blocks(&local).iter().zip(&blocks(&before)).filter(|(a, b)| a != b).count();
         assert!(differing > 40);
-        let progress = copy_at_rest(&guest.server, &mut target(&to)).expect("nothing is wrong");
-        assert!(std::fs::read(&to).expect("there") == ours, "round {round}");
+        let progress = resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+        assert!(std::fs::read(&to).expect("read the file") == local, "round {round}");
         let changed = differing as u64 * BLOCK_BYTES;
         assert!(progress.sent_bytes < 2 * changed, "round {round}: {progress:?} for {changed}");
     }
 }
 
 #[test]
-fn an_image_that_has_lost_with_its_hosts_power_what_was_not_flushed_is_compared_and_made_whole() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(folder.path(), "to", &[]);
+fn resync_repairs_data_lost_in_power_failure() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let to = image(directory.path(), "to", &[]);
     let guest = Guest::new(&from, 13);
-    guest.server.watch().expect("replicated").image().expect("served").keep_changes();
-    copy_at_rest(&guest.server, &mut target(&to)).expect("nothing is wrong");
-    // Older than the instant at which both were equal, so no map of changes names it.
-    let disk = std::fs::OpenOptions::new().write(true).open(&to).expect("ours");
-    let written = disk.metadata().and_then(|found| found.modified()).expect("it has a time");
-    disk.write_all_at(&[0; 4096], 1 << 18).and_then(|()| disk.set_modified(written)).expect("room");
-    crate::dirty_map::tests::lose_power(&to);
-    copy_at_rest(&guest.server, &mut target(&to)).expect("nothing is wrong");
-    assert!(std::fs::read(&from).expect("there") == std::fs::read(&to).expect("there"));
+    guest.server.tracker().expect("the disk is replicated").image().expect("the image is open").enable_dirty_map();
+    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+    // The lost write predates the sync point, so neither dirty map lists it.
+    let disk = std::fs::OpenOptions::new().write(true).open(&to).expect("open the file");
+    let written = disk.metadata().and_then(|metadata| metadata.modified()).expect("read the modification time");
+    disk.write_all_at(&[0; 4096], 1 << 18).and_then(|()| disk.set_modified(written)).expect("write the test file");
+    crate::dirty_map::tests::simulate_power_loss(&to);
+    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+    assert!(std::fs::read(&from).expect("read the file") == std::fs::read(&to).expect("read the file"));
 }
 
 #[test]
-fn a_target_that_cannot_write_or_has_no_room_says_why_and_the_guest_never_notices() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(folder.path(), "to", &[]);
-    for (fault, words) in [("full", "No space left"), ("fail", "Input/output error")] {
+fn target_errors_are_reported_and_do_not_affect_guest() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let to = image(directory.path(), "to", &[]);
+    for (fault, expected) in [("full", "No space left"), ("fail", "Input/output error")] {
         let mut guest = Guest::new(&from, 11);
-        let file = folder.path().join("fault");
-        std::fs::write(&file, fault).expect("room");
-        let mut source = Source::new(vec![guest.server.watch().expect("replicated").clone()]).expect("fine");
+        let file = directory.path().join("fault");
+        std::fs::write(&file, fault).expect("write the test file");
+        let mut source = ResyncSource::new(vec![guest.server.tracker().expect("the disk is replicated").clone()])
+            .expect("start the resync");
         let mut target = target(&to);
-        target.set_faults(crate::fault::DiskFaults::of(file));
-        let error = copy(&mut guest, &mut source, &mut target).expect_err("it cannot write").to_string();
-        assert!(error.contains(words) && error.contains("/to "), "{error}");
-        let told = source.handle_frame(&target.poll_frame().expect("it says why")).expect_err("told");
-        assert_eq!(told.to_string(), error);
+        target.set_faults(crate::fault::DiskFaults::new(file));
+        let error = resync(&mut guest, &mut source, &mut target)
+            .expect_err("the injected fault must fail the resync")
+            .to_string();
+        assert!(error.contains(expected) && error.contains("/to "), "{error}");
+        let peer_error = source
+            .handle_frame(&target.poll_frame().expect("the target reports its error"))
+            .expect_err("the source must receive the error");
+        assert_eq!(peer_error.to_string(), error);
         drop(source);
-        // Every request goes well, as before.
-        (0..50).for_each(|_| guest.write());
-        let half = crate::label::read(&to).expect("whole").expect("it is marked");
-        assert!(half.unfinished, "nobody starts from half a disk");
+        // The guest's requests still succeed.
+        (0..50).for_each(|_| guest.random_request());
+        let partial = crate::label::read(&to).expect("read the label").expect("the image has a label");
+        assert!(partial.unfinished, "the incomplete image must be labeled as unfinished");
     }
-    let small = image(folder.path(), "small", &[]);
+    let small = image(directory.path(), "small", &[]);
     std::fs::OpenOptions::new()
         .write(true)
         .open(&small)
         .and_then(|file| file.set_len(1 << 20))
-        .expect("ours");
+        .expect("write the test file");
     let guest = Guest::new(&from, 1);
-    let refused = copy_at_rest(&guest.server, &mut target(&small)).expect_err("too small").to_string();
-    assert!(refused.contains("has 1048576 bytes"), "{refused}");
+    let error =
+        resync_idle(&guest.server, &mut target(&small)).expect_err("a smaller image must be rejected").to_string();
+    assert!(error.contains("has 1048576 bytes"), "{error}");
 }
 
 #[test]
-fn no_byte_of_an_image_changes_before_it_says_that_it_is_half_a_copy() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(folder.path(), "to", &[(0, &[1; 4096])]);
-    let before = std::fs::read(&to).expect("there");
+fn image_is_labeled_unfinished_before_first_write() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let to = image(directory.path(), "to", &[(0, &[1; 4096])]);
+    let before = std::fs::read(&to).expect("read the file");
     let guest = Guest::new(&from, 1);
-    let in_the_way = folder.path().join("to.pollux");
-    std::fs::create_dir(&in_the_way).expect("room");
-    let refused = copy_at_rest(&guest.server, &mut target(&to)).expect_err("no mark").to_string();
-    assert!(refused.contains("to.pollux") && refused.contains("half a copy"), "{refused}");
-    assert!(std::fs::read(&to).expect("there") == before);
-    std::fs::remove_dir(&in_the_way).expect("empty");
-    // An arbiter that was told to forget the VM has begun again.
-    crate::label::write(&to, &mark(9)).expect("room");
+    let label_path = directory.path().join("to.pollux");
+    std::fs::create_dir(&label_path).expect("create the directory");
+    let error =
+        resync_idle(&guest.server, &mut target(&to)).expect_err("an unwritable label must fail the resync").to_string();
+    assert!(error.contains("to.pollux") && error.contains("cannot record the resync state"), "{error}");
+    assert!(std::fs::read(&to).expect("read the file") == before);
+    std::fs::remove_dir(&label_path).expect("remove the directory");
+    // A label of a later generation, as left when the arbiter was told to forget the VM.
+    crate::label::write(&to, &label(9)).expect("write the label");
     let mut target = target(&to);
-    let disks = vec![Plan { slot: 0, bytes: BYTES as u64, data_bytes: 0, points: Vec::new() }];
-    target.handle_frame(&Mirror::Begin { seed: 1, disks }.encode()).expect("it fits");
-    target.handle_frame(&Mirror::Data { slot: 0, offset: 0, bytes: vec![7; 4096] }.encode()).expect("room");
-    assert!(crate::label::read(&to).expect("whole").expect("there").unfinished);
-    assert!(target.into_images().is_err(), "nobody is served half a copy");
+    let disks = vec![SourceDisk { slot: 0, bytes: BYTES as u64, data_bytes: 0, sync_points: Vec::new() }];
+    target.handle_frame(&ResyncMessage::Begin { seed: 1, disks }.encode()).expect("handle the frame");
+    target
+        .handle_frame(&ResyncMessage::Data { slot: 0, offset: 0, bytes: vec![7; 4096] }.encode())
+        .expect("handle the frame");
+    assert!(crate::label::read(&to).expect("read the label").expect("the image has a label").unfinished);
+    assert!(target.into_images().is_err(), "an incomplete image must not be returned");
 }
 
 #[test]
-fn an_image_that_is_there_to_be_read_only_is_filled_if_it_is_blank_and_else_compared_and_left_alone() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(1 << 20, &[7; 1 << 18])]);
+fn read_only_image_is_filled_if_blank_and_compared_otherwise() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(1 << 20, &[7; 1 << 18])]);
     let guest = Guest::new(&from, 1);
-    let other = image(folder.path(), "other", &[(0, &[1; 4096])]);
-    let blank = image(folder.path(), "blank", &[]);
-    let half = image(folder.path(), "half", &[(1 << 20, &[7; 5000])]);
-    crate::label::write(&half, &mark(1).unfinished()).expect("room");
+    let other = image(directory.path(), "other", &[(0, &[1; 4096])]);
+    let blank = image(directory.path(), "blank", &[]);
+    let partial = image(directory.path(), "half", &[(1 << 20, &[7; 5000])]);
+    crate::label::write(&partial, &label(1).unfinished()).expect("write the label");
     let read_only = |path: &Path| {
-        Target::new(vec![(0, Image::open(path, true, true).expect("fine"))], mark(1).unfinished())
+        ResyncTarget::new(vec![(0, DiskImage::open(path, true, true).expect("open the image"))], label(1).unfinished())
     };
-    // The second time it is equal, and compared.
-    for path in [&blank, &blank, &half] {
+    // The second resync of `blank` finds it filled, and only compares.
+    for path in [&blank, &blank, &partial] {
         let mut target = read_only(path);
-        copy_at_rest(&guest.server, &mut target).expect("nothing to lose");
-        assert!(target.into_images().expect("whole")[0].1.is_read_only());
-        assert!(std::fs::read(path).expect("there") == std::fs::read(&from).expect("there"));
-        assert_eq!(crate::label::read(path).expect("whole"), None);
+        resync_idle(&guest.server, &mut target).expect("run the resync");
+        assert!(target.into_images().expect("the resync is complete")[0].1.is_read_only());
+        assert!(std::fs::read(path).expect("read the file") == std::fs::read(&from).expect("read the file"));
+        assert_eq!(crate::label::read(path).expect("read the label"), None);
     }
-    let before = std::fs::read(&other).expect("there");
-    let refused = copy_at_rest(&guest.server, &mut read_only(&other)).expect_err("not a copy").to_string();
-    assert!(refused.contains("/other is to be read only"), "{refused}");
-    assert!(std::fs::read(&other).expect("there") == before);
-    assert_eq!(crate::label::read(&other).expect("whole"), None);
+    let before = std::fs::read(&other).expect("read the file");
+    let error = resync_idle(&guest.server, &mut read_only(&other))
+        .expect_err("a differing read-only image must be rejected")
+        .to_string();
+    assert!(error.contains("/other is read-only"), "{error}");
+    assert!(std::fs::read(&other).expect("read the file") == before);
+    assert_eq!(crate::label::read(&other).expect("read the label"), None);
 }
 
 #[test]
-fn a_part_of_a_disk_has_the_sums_of_its_instant_while_the_guest_writes_everywhere() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let from = image(folder.path(), "from", &[(0, &[7; 1 << 20])]);
-    let still = folder.path().join("still");
+fn checksums_ignore_later_writes() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let reference = directory.path().join("still");
     let mut guest = Guest::new(&from, 17);
     for round in 0..20 {
-        (0..20).for_each(|_| guest.write());
+        (0..20).for_each(|_| guest.random_request());
         let (offset, len) = match round % 3 {
             0 => (0, BYTES as u64),
             1 => (5 * BLOCK_BYTES, 9 * BLOCK_BYTES),
             _ => (39 * EXTENT_BYTES, BYTES as u64 - 39 * EXTENT_BYTES),
         };
-        let part = DiskRange { id: round + 1, slot: 0, offset, len };
-        std::fs::write(&still, &guest.model).expect("room");
-        let (sender, sums) = std::sync::mpsc::channel();
-        guest.server.sum(part, Box::new(move |sums| sender.send(sums).expect("awaited")));
-        (0..60).for_each(|_| guest.write());
-        let image = Image::open(&still, false, true).expect("fine");
-        let (wanted, expected) = std::sync::mpsc::channel();
-        let mut summing =
-            summing::Summing::new(part, &image, Box::new(move |sums| wanted.send(sums).expect("awaited")));
-        while summing.go_on(&image) {}
-        let sums = sums.recv_timeout(PATIENCE).expect("an answer");
-        assert!(!sums.is_empty() && sums.len() as u64 <= summing::SUMS_MAX);
-        assert_eq!(sums, expected.recv().expect("an answer"), "round {round}");
+        let range = DiskRange { id: round + 1, slot: 0, offset, len };
+        std::fs::write(&reference, &guest.model).expect("write the test file");
+        let (sender, checksums) = std::sync::mpsc::channel();
+        guest.server.checksum(range, Box::new(move |checksums| sender.send(checksums).expect("send the message")));
+        (0..60).for_each(|_| guest.random_request());
+        let image = DiskImage::open(&reference, false, true).expect("open the image");
+        let (expected_sender, expected) = std::sync::mpsc::channel();
+        let mut job = checksum::ChecksumJob::new(
+            range,
+            &image,
+            Box::new(move |checksums| expected_sender.send(checksums).expect("send the message")),
+        );
+        while job.step(&image) {}
+        let checksums = checksums.recv_timeout(TIMEOUT).expect("receive before the timeout");
+        assert!(!checksums.is_empty() && checksums.len() as u64 <= checksum::MAX_CHECKSUMS);
+        assert_eq!(checksums, expected.recv().expect("receive from the channel"), "round {round}");
     }
 }

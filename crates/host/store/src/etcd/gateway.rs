@@ -1,17 +1,17 @@
-//! One question to an etcd, over the HTTP and JSON that every member speaks beside gRPC.
+//! An etcd client that uses the HTTP/JSON gateway, which every member serves next to gRPC.
 //!
-//! Invariant: no question waits longer than it is told to, whatever a member does. A member that does not answer is left
-//! for the next one, and the one that answered last is asked first. Nothing is kept open in between that could die
-//! unseen: no stream, no lease that must be kept alive.
+//! Invariant: every request has a timeout. If a member does not respond, the next one is tried; the member
+//! that responded last is tried first. The client keeps no stream or keep-alive lease open between requests,
+//! so neither can fail unnoticed.
 //!
-//! An error is "nothing is known": a member that was asked and did not answer may have done what it was asked for.
-//! Therefore [`Told::in_doubt`].
+//! After an error the outcome is unknown, because a member may have applied a request without responding. See
+//! [`Reply::maybe_applied`].
 //!
-//! Source: etcd's API v3 (etcdserverpb), as its gateway maps it: bytes are base64, 64-bit numbers are strings, and what is
-//! zero or empty is left out.
+//! Source: etcd API v3 (etcdserverpb), as mapped by the gateway: bytes are base64, 64-bit numbers are
+//! strings, and zero or empty fields are omitted.
 
-use super::place::EtcdPlace;
-use super::versions::{Verdict, judge};
+use super::url::EtcdUrl;
+use super::versions::{VersionSupport, classify_version};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
@@ -23,41 +23,35 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 
-/// How long a member may take to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a member may take to answer before the next one is asked. An election takes about one second.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
-/// Longest wait for news of one member, which may die unseen meanwhile.
-const NEWS_PATIENCE: Duration = Duration::from_secs(10);
-/// Most bytes of an answer.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
-/// How much is shown of an answer in words of its own, bytes.
-const TEXT_BYTES_MAX: usize = 200;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a member may take to respond before the next one is tried. A leader election takes about one
+/// second.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum duration of one watch, because its member may fail unnoticed.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+/// Maximum length of a non-JSON response body that is quoted in an error.
+const MAX_ERROR_TEXT_BYTES: usize = 200;
 
-/// Why nothing is known.
+/// A failed etcd request. Its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
-    /// No member has answered.
-    #[error("no member of the etcd answers: {0}")]
-    Silent(String),
-    /// A file that the place names cannot be used.
-    #[error("cannot use {path}: {what}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
+    /// No member returned a valid response.
+    #[error("no etcd member responded: {0}")]
+    NoResponse(String),
+    /// A certificate or key file cannot be loaded.
+    #[error("cannot load {path}: {reason}")]
+    File { path: PathBuf, reason: String },
 }
 
-/// An answer, and what is not known of questions before it.
-pub(super) struct Told<T> {
-    pub(super) answer: T,
-    /// Another member was asked the same before, and may have done it.
-    pub(super) in_doubt: bool,
+/// A response, and whether the request was retried.
+pub(super) struct Reply<T> {
+    pub(super) response: T,
+    /// The request was first sent to another member, which may have applied it.
+    pub(super) maybe_applied: bool,
 }
 
-/// What every answer says of the store.
+/// The header of every etcd response.
 #[derive(Clone, Copy, Deserialize, Debug, Default)]
 pub(super) struct Header {
     #[serde(default, deserialize_with = "number")]
@@ -66,7 +60,7 @@ pub(super) struct Header {
     pub(super) revision: u64,
 }
 
-/// A key as it stands.
+/// A stored key with its value and revision.
 #[derive(Clone, Deserialize, Debug)]
 pub(super) struct KeyValue {
     #[serde(deserialize_with = "bytes")]
@@ -77,9 +71,9 @@ pub(super) struct KeyValue {
     pub(super) mod_revision: u64,
 }
 
-/// The answer to one part of a transaction. Of a write there is nothing to know.
+/// The response to one operation of a transaction. Only range responses are parsed.
 #[derive(Deserialize, Debug, Default)]
-struct Part {
+struct ResponseOp {
     #[serde(default)]
     response_range: Range,
 }
@@ -90,22 +84,22 @@ struct Range {
     kvs: Vec<KeyValue>,
 }
 
-/// The answer to a transaction.
+/// A transaction response in the gateway's format.
 #[derive(Deserialize, Debug)]
-struct TxnAnswer {
+struct TxnResponse {
     header: Header,
     #[serde(default)]
     succeeded: bool,
     #[serde(default)]
-    responses: Vec<Part>,
+    responses: Vec<ResponseOp>,
 }
 
-/// What became of a transaction.
+/// The result of a transaction.
 pub(super) struct Txn {
     pub(super) header: Header,
     pub(super) succeeded: bool,
-    /// What each of its parts has found.
-    pub(super) found: Vec<Vec<KeyValue>>,
+    /// The key-value pairs that each operation returned.
+    pub(super) results: Vec<Vec<KeyValue>>,
 }
 
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
@@ -116,205 +110,189 @@ fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
     STANDARD.decode(String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
-/// Bytes as the gateway takes them.
+/// Encodes bytes as base64, as the gateway requires.
 pub(super) fn text(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
-/// A member of an etcd.
 #[derive(Clone, Debug)]
 struct Member {
     endpoint: String,
-    /// It runs a version that may be used.
-    is_known: bool,
+    /// The member's etcd version has been checked and is acceptable.
+    version_checked: bool,
 }
 
-/// A way to all members.
+/// A client for all members of one etcd cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Gateway {
     scheme: &'static str,
-    /// The one that answered last comes first.
+    /// The member that responded last comes first.
     members: Vec<Member>,
     agent: ureq::Agent,
     user: Option<(String, PathBuf)>,
-    /// What proves the user, from a member that was asked for it.
+    /// The cached authentication token.
     token: Option<String>,
 }
 
 impl Gateway {
-    pub(super) fn new(place: &EtcdPlace) -> Result<Self, GatewayError> {
+    pub(super) fn new(url: &EtcdUrl) -> Result<Self, GatewayError> {
         let agent = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
-            // Only who is named is asked, whatever the environment says.
+            // Connect directly, ignoring proxy settings in the environment.
             .proxy(None)
-            .timeout_connect(Some(CONNECT_PATIENCE))
-            .tls_config(tls(place)?)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .tls_config(tls_config(url)?)
             .build();
-        let members = place.endpoints.iter();
-        let members =
-            members.map(|endpoint| Member { endpoint: endpoint.clone(), is_known: false }).collect();
-        let scheme = if place.ca.is_some() { "https" } else { "http" };
-        let user = place.user.clone();
+        let members = url.endpoints.iter();
+        let members = members.map(|endpoint| Member { endpoint: endpoint.clone(), version_checked: false }).collect();
+        let scheme = if url.ca.is_some() { "https" } else { "http" };
+        let user = url.user.clone();
         Ok(Self { scheme, members, agent: agent.into(), user, token: None })
     }
 
-    /// All of `compare` or else: does `then`, or `otherwise`.
+    /// Runs a transaction: `then` if all conditions in `compare` hold, and `otherwise` if not.
     pub(super) fn txn(
         &mut self,
         compare: &[Value],
         then: &[Value],
         otherwise: &[Value],
-    ) -> Result<Told<Txn>, GatewayError> {
-        let question = json!({ "compare": compare, "success": then, "failure": otherwise });
-        let Told { answer, in_doubt } = self.ask::<TxnAnswer>("kv/txn", &question)?;
-        let TxnAnswer { header, succeeded, responses } = answer;
-        let found = responses.into_iter().map(|part| part.response_range.kvs).collect();
-        Ok(Told { answer: Txn { header, succeeded, found }, in_doubt })
+    ) -> Result<Reply<Txn>, GatewayError> {
+        let body_json = json!({ "compare": compare, "success": then, "failure": otherwise });
+        let Reply { response, maybe_applied } = self.call::<TxnResponse>("kv/txn", &body_json)?;
+        let TxnResponse { header, succeeded, responses } = response;
+        let results = responses.into_iter().map(|op| op.response_range.kvs).collect();
+        Ok(Reply { response: Txn { header, succeeded, results }, maybe_applied })
     }
 
-    /// Asks one member after the other until one answers.
-    pub(super) fn ask<T: DeserializeOwned>(
+    /// Sends a request to each member in turn until one responds.
+    pub(super) fn call<T: DeserializeOwned>(
         &mut self,
         path: &str,
-        question: &Value,
-    ) -> Result<Told<T>, GatewayError> {
-        let mut silent = Vec::new();
-        for at in 0..self.members.len() {
-            match self.ask_member(at, path, question) {
-                Ok(answer) => {
-                    self.members[..=at].rotate_right(1);
-                    return Ok(Told { answer, in_doubt: !silent.is_empty() });
+        body_json: &Value,
+    ) -> Result<Reply<T>, GatewayError> {
+        let mut failures = Vec::new();
+        for index in 0..self.members.len() {
+            match self.call_member(index, path, body_json) {
+                Ok(response) => {
+                    self.members[..=index].rotate_right(1);
+                    return Ok(Reply { response, maybe_applied: !failures.is_empty() });
                 }
-                Err(why) => silent.push(format!("{}: {why}", self.members[at].endpoint)),
+                Err(reason) => failures.push(format!("{}: {reason}", self.members[index].endpoint)),
             }
         }
-        Err(GatewayError::Silent(silent.join("; ")))
+        Err(GatewayError::NoResponse(failures.join("; ")))
     }
 
-    fn ask_member<T: DeserializeOwned>(
-        &mut self,
-        at: usize,
-        path: &str,
-        question: &Value,
-    ) -> Result<T, String> {
-        self.meet(at)?;
+    fn call_member<T: DeserializeOwned>(&mut self, index: usize, path: &str, body_json: &Value) -> Result<T, String> {
+        self.check_version(index)?;
         for _ in 0..2 {
             if self.user.is_some() && self.token.is_none() {
-                self.token = Some(self.authenticate(at)?);
+                self.token = Some(self.authenticate(index)?);
             }
-            let (status, body) = self.post(at, path, question)?;
+            let (status, body) = self.post(index, path, body_json)?;
             if status == 200 {
-                return serde_json::from_slice(&body)
-                    .map_err(|error| format!("it answers nonsense: {error}"));
+                return serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"));
             }
-            let why = reason(status, &body);
-            // A token lasts for minutes, and not over a member's restart.
-            if self.token.take().is_none() || !why.contains("auth token") {
-                return Err(why);
+            let reason = error_message(status, &body);
+            // A token expires after some minutes, or when the member restarts.
+            if self.token.take().is_none() || !reason.contains("auth token") {
+                return Err(reason);
             }
         }
-        Err("it refuses the token that it has just given".into())
+        Err("the member rejected a token that it just issued".into())
     }
 
-    /// Looks at what a member is before it is asked for anything.
-    fn meet(&mut self, at: usize) -> Result<(), String> {
+    /// Checks a member's etcd version before its first request.
+    fn check_version(&mut self, index: usize) -> Result<(), String> {
         #[derive(Deserialize)]
         struct Version {
             etcdserver: String,
         }
-        if self.members[at].is_known {
+        if self.members[index].version_checked {
             return Ok(());
         }
-        let request = self.agent.get(self.url(at, "version")).config();
-        let mut answer = request
-            .timeout_global(Some(ANSWER_PATIENCE))
-            .build()
-            .call()
-            .map_err(|error| error.to_string())?;
-        let body = answer.body_mut().read_to_vec().map_err(|error| error.to_string())?;
-        let version: Version = serde_json::from_slice(&body).map_err(|_| "it is no etcd".to_owned())?;
-        match judge(&version.etcdserver) {
-            Verdict::Good => {}
-            Verdict::Doubtful(why) => {
-                tracing::warn!(member = self.members[at].endpoint, "etcd {}: {why}", version.etcdserver);
+        let request = self.agent.get(self.url(index, "version")).config();
+        let mut response =
+            request.timeout_global(Some(RESPONSE_TIMEOUT)).build().call().map_err(|error| error.to_string())?;
+        let body = response.body_mut().read_to_vec().map_err(|error| error.to_string())?;
+        let version: Version = serde_json::from_slice(&body).map_err(|_| "not an etcd server".to_owned())?;
+        match classify_version(&version.etcdserver) {
+            VersionSupport::Supported => {}
+            VersionSupport::Warning(reason) => {
+                tracing::warn!(member = self.members[index].endpoint, "etcd {}: {reason}", version.etcdserver);
             }
-            Verdict::Refused(why) => return Err(format!("etcd {}: {why}", version.etcdserver)),
+            VersionSupport::Unsupported(reason) => return Err(format!("etcd {}: {reason}", version.etcdserver)),
         }
-        self.members[at].is_known = true;
+        self.members[index].version_checked = true;
         Ok(())
     }
 
-    fn url(&self, at: usize, path: &str) -> String {
-        format!("{}://{}/{path}", self.scheme, self.members[at].endpoint)
+    fn url(&self, index: usize, path: &str) -> String {
+        format!("{}://{}/{path}", self.scheme, self.members[index].endpoint)
     }
 
-    fn post(&self, at: usize, path: &str, question: &Value) -> Result<(u16, Vec<u8>), String> {
-        let mut request = self.agent.post(self.url(at, &format!("v3/{path}")));
+    fn post(&self, index: usize, path: &str, body_json: &Value) -> Result<(u16, Vec<u8>), String> {
+        let mut request = self.agent.post(self.url(index, &format!("v3/{path}")));
         if let Some(token) = &self.token {
             request = request.header("Authorization", token);
         }
-        let request = request.config().timeout_global(Some(ANSWER_PATIENCE)).build();
-        let mut answer = request.send(question.to_string()).map_err(|error| error.to_string())?;
-        let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
-        Ok((answer.status().as_u16(), body.map_err(|error| error.to_string())?))
+        let request = request.config().timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let mut response = request.send(body_json.to_string()).map_err(|error| error.to_string())?;
+        let body = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
+        Ok((response.status().as_u16(), body.map_err(|error| error.to_string())?))
     }
 
-    fn authenticate(&self, at: usize) -> Result<String, String> {
+    fn authenticate(&self, index: usize) -> Result<String, String> {
         #[derive(Deserialize)]
-        struct Answer {
+        struct AuthResponse {
             token: String,
         }
-        let Some((name, file)) = &self.user else { return Err("no user".into()) };
-        let password =
-            std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-        let question = json!({ "name": name, "password": password.trim_end_matches('\n') });
-        let (status, body) = self.post(at, "auth/authenticate", &question)?;
-        let answer = serde_json::from_slice::<Answer>(&body);
-        answer.map(|answer| answer.token).map_err(|_| reason(status, &body))
+        let Some((name, file)) = &self.user else { return Err("no user is configured".into()) };
+        let password = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+        let body_json = json!({ "name": name, "password": password.trim_end_matches('\n') });
+        let (status, body) = self.post(index, "auth/authenticate", &body_json)?;
+        let response = serde_json::from_slice::<AuthResponse>(&body);
+        response.map(|response| response.token).map_err(|_| error_message(status, &body))
     }
 
-    /// Waits for news of keys since revision `seen`, from the member that answered last.
-    pub(super) fn wait(
-        &self,
-        (key, end): (&[u8], &[u8]),
-        seen: u64,
-        patience: Duration,
-    ) -> Result<(), GatewayError> {
+    /// Waits until a key in `key..end` changes after revision `seen`, or until `timeout`. Watches the member
+    /// that responded last.
+    pub(super) fn wait(&self, (key, end): (&[u8], &[u8]), seen: u64, timeout: Duration) -> Result<(), GatewayError> {
         #[derive(Deserialize)]
-        struct News {
-            result: Option<Told>,
+        struct WatchMessage {
+            result: Option<Reply>,
         }
         #[derive(Deserialize)]
-        struct Told {
+        struct Reply {
             header: Header,
             #[serde(default)]
             events: Vec<Value>,
             #[serde(default)]
             canceled: bool,
         }
-        let until = Instant::now() + patience.min(NEWS_PATIENCE);
-        let create =
-            json!({ "key": text(key), "range_end": text(end), "start_revision": (seen + 1).to_string() });
+        let deadline = Instant::now() + timeout.min(WATCH_TIMEOUT);
+        let create = json!({ "key": text(key), "range_end": text(end), "start_revision": (seen + 1).to_string() });
         let mut request = self.agent.post(self.url(0, "v3/watch"));
         if let Some(token) = &self.token {
             request = request.header("Authorization", token);
         }
-        let patience = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        let request = request.config().timeout_global(Some(patience)).build();
-        let answer = match request.send(json!({ "create_request": create }).to_string()) {
-            Ok(answer) => answer,
-            Err(ureq::Error::Timeout(_)) if Instant::now() >= until => return Ok(()),
+        let timeout = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+        let request = request.config().timeout_global(Some(timeout)).build();
+        let response = match request.send(json!({ "create_request": create }).to_string()) {
+            Ok(response) => response,
+            Err(ureq::Error::Timeout(_)) if Instant::now() >= deadline => return Ok(()),
             Err(error) => {
-                return Err(GatewayError::Silent(format!("{}: {error}", self.members[0].endpoint)));
+                return Err(GatewayError::NoResponse(format!("{}: {error}", self.members[0].endpoint)));
             }
         };
-        let lines = BufReader::new(answer.into_body().into_reader()).lines();
-        // Whatever else comes than "nothing yet" ends the wait: whoever waits reads again.
+        let lines = BufReader::new(response.into_body().into_reader()).lines();
+        // Any message other than an empty progress message ends the wait. The caller then reads again.
         for line in lines.map_while(Result::ok).filter(|line| !line.is_empty()) {
-            let news = serde_json::from_str::<News>(&line).ok().and_then(|news| news.result);
-            // A store that counts less than it did was restored from an old copy, and says nothing until it is there again.
-            if news.is_none_or(|n| !n.events.is_empty() || n.canceled || n.header.revision < seen) {
+            let message = serde_json::from_str::<WatchMessage>(&line).ok().and_then(|message| message.result);
+            // A revision below `seen` means that the cluster was restored. The watch would report nothing
+            // until that revision is reached again.
+            if message.is_none_or(|n| !n.events.is_empty() || n.canceled || n.header.revision < seen) {
                 break;
             }
         }
@@ -322,44 +300,42 @@ impl Gateway {
     }
 }
 
-/// What an answer says that is none.
-fn reason(status: u16, body: &[u8]) -> String {
+/// Extracts the error message from a failed response.
+fn error_message(status: u16, body: &[u8]) -> String {
     #[derive(Deserialize)]
-    struct Refusal {
+    struct ErrorResponse {
         message: String,
     }
-    let said = serde_json::from_slice::<Refusal>(body).map(|refusal| refusal.message);
-    said.unwrap_or_else(|_| {
-        let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
-        format!("it answers with status {status}: {}", text.trim())
+    let message = serde_json::from_slice::<ErrorResponse>(body).map(|error| error.message);
+    message.unwrap_or_else(|_| {
+        let text = String::from_utf8_lossy(&body[..body.len().min(MAX_ERROR_TEXT_BYTES)]);
+        format!("HTTP status {status}: {}", text.trim())
     })
 }
 
-fn tls(place: &EtcdPlace) -> Result<TlsConfig, GatewayError> {
-    // An etcd offers no key exchange that would need another provider.
+fn tls_config(url: &EtcdUrl) -> Result<TlsConfig, GatewayError> {
+    // etcd offers no key exchange that needs another provider.
     #[allow(deprecated, reason = "deprecated for its lack of post-quantum key exchange alone")]
     let provider = rustls::crypto::ring::default_provider();
     let builder = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(provider));
-    let Some(ca) = &place.ca else {
-        // Nothing is asked over TLS then, and nobody vouches for anybody.
+    let Some(ca) = &url.ca else {
+        // Without a CA the client does not use TLS, so it trusts no root certificate.
         return Ok(builder.root_certs(RootCerts::Specific(Arc::new(Vec::new()))).build());
     };
-    let own = place
-        .cert
-        .as_ref()
-        .map(|(cert, key)| Ok(ClientCert::new_with_certs(&certificates(cert)?, private_key(key)?)));
+    let client_cert =
+        url.cert.as_ref().map(|(cert, key)| Ok(ClientCert::new_with_certs(&certificates(cert)?, private_key(key)?)));
     let roots = RootCerts::Specific(Arc::new(certificates(ca)?));
-    Ok(builder.root_certs(roots).client_cert(own.transpose()?).build())
+    Ok(builder.root_certs(roots).client_cert(client_cert.transpose()?).build())
 }
 
-fn pem(path: &Path) -> Result<Vec<PemItem<'static>>, GatewayError> {
-    let fault = |what: String| GatewayError::File { path: path.into(), what };
-    let text = std::fs::read(path).map_err(|error| fault(error.to_string()))?;
-    parse_pem(&text).collect::<Result<_, _>>().map_err(|error| fault(error.to_string()))
+fn read_pem(path: &Path) -> Result<Vec<PemItem<'static>>, GatewayError> {
+    let file_error = |reason: String| GatewayError::File { path: path.into(), reason };
+    let text = std::fs::read(path).map_err(|error| file_error(error.to_string()))?;
+    parse_pem(&text).collect::<Result<_, _>>().map_err(|error| file_error(error.to_string()))
 }
 
 fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, GatewayError> {
-    let found: Vec<_> = pem(path)?
+    let found: Vec<_> = read_pem(path)?
         .into_iter()
         .filter_map(|item| match item {
             PemItem::Certificate(certificate) => Some(certificate),
@@ -367,16 +343,15 @@ fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, GatewayError> 
         })
         .collect();
     if found.is_empty() {
-        return Err(GatewayError::File { path: path.into(), what: "there is no certificate in it".into() });
+        return Err(GatewayError::File { path: path.into(), reason: "no certificate found".into() });
     }
     Ok(found)
 }
 
 fn private_key(path: &Path) -> Result<PrivateKey<'static>, GatewayError> {
-    let found = pem(path)?.into_iter().find_map(|item| match item {
+    let found = read_pem(path)?.into_iter().find_map(|item| match item {
         PemItem::PrivateKey(key) => Some(key),
         _ => None,
     });
-    found
-        .ok_or_else(|| GatewayError::File { path: path.into(), what: "there is no private key in it".into() })
+    found.ok_or_else(|| GatewayError::File { path: path.into(), reason: "no private key found".into() })
 }

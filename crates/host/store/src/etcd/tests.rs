@@ -1,131 +1,129 @@
-//! Pollux on a real etcd: its members are killed, stopped, cut off from each other, and restored from old copies.
-//!
-//! The rows of `docs/reliability.md`, "Witness and etcd as arbiters", name these tests.
+//! Tests against a real etcd whose members are killed, stopped, partitioned, and restored from old backups.
 
 mod net;
 mod relay;
 mod secured;
 
 use super::*;
-use crate::trial::{EtcdTrial, Site};
-use net::Net;
-use pollux_arbiter::{Secret, conformance, registry};
-use relay::{Cut, Relay};
+use crate::test_cluster::{EtcdCluster, MemberHost};
+use net::TestNetwork;
+use pollux_arbiter::{Secret, conformance, kv};
+use relay::{Loss, Relay};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// An etcd of so many members on the loopback.
-fn etcd(folder: &std::path::Path, members: usize) -> EtcdTrial {
+/// Starts an etcd cluster of `members` members on the loopback interface.
+fn etcd(directory: &std::path::Path, members: usize) -> EtcdCluster {
     pollux_testing::require!("etcd");
-    EtcdTrial::start(folder, vec![Site::local(); members]).expect("an etcd")
+    EtcdCluster::start(directory, vec![MemberHost::local(); members]).expect("start etcd")
 }
 
 fn claim(generation: u64, holder: &str, after: Option<&str>) -> Claim {
     let (after, secret) = (after.map(Into::into), Secret([7; 32]));
-    Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), after, secret }
+    Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor: after, secret }
 }
 
-fn made(place: &EtcdPlace) -> EtcdArbiter {
-    EtcdArbiter::init(place).expect("reachable");
-    EtcdArbiter::open(place).expect("usable")
+fn init_and_open(url: &EtcdUrl) -> EtcdStore {
+    EtcdStore::init(url).expect("initialize the store");
+    EtcdStore::open(url).expect("open the store")
 }
 
-/// An etcd behind a relay that loses questions or answers.
-struct Lab {
-    place: EtcdPlace,
+/// An etcd behind a relay that can drop requests or responses.
+struct Fixture {
+    url: EtcdUrl,
     relay: Relay,
-    cut: Cut,
+    loss: Loss,
 }
 
-impl conformance::Place for Lab {
-    type Host = EtcdArbiter;
+impl conformance::TestStore for Fixture {
+    type Client = EtcdStore;
 
-    fn host(&mut self) -> EtcdArbiter {
-        EtcdArbiter::open(&self.place).expect("usable")
+    fn connect(&mut self) -> EtcdStore {
+        EtcdStore::open(&self.url).expect("open the store")
     }
 
     fn set_reachable(&mut self, reachable: bool) {
-        self.relay.set(if reachable { Cut::No } else { self.cut });
+        self.relay.set(if reachable { Loss::Nothing } else { self.loss });
     }
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn an_etcd_is_an_arbiter_and_a_registry_like_every_other() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let etcd = etcd(folder.path(), 1);
+fn etcd_passes_conformance_suites() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = etcd(directory.path(), 1);
     let count = AtomicU32::new(0);
-    for cut in [Cut::Before, Cut::Behind] {
+    for loss in [Loss::Requests, Loss::Responses] {
         let fresh = || {
             let relay = Relay::start(etcd.endpoint(0));
-            let mut place = etcd.place(&format!("lab{}", count.fetch_add(1, Ordering::Relaxed)));
-            place.endpoints = vec![relay.address()];
-            EtcdArbiter::init(&place).expect("reachable");
-            Lab { place, relay, cut }
+            let mut url = etcd.url(&format!("lab{}", count.fetch_add(1, Ordering::Relaxed)));
+            url.endpoints = vec![relay.address()];
+            EtcdStore::init(&url).expect("initialize the store");
+            Fixture { url, relay, loss }
         };
         conformance::check(fresh);
-        registry::conformance::check(fresh);
+        kv::conformance::check(fresh);
     }
 }
 
-/// Claims one generation after the other, by three at once, while `trouble` does something before each of `rounds`. Two
-/// never win, and what was won stays won.
-fn claim_through(place: &EtcdPlace, rounds: u64, mut trouble: impl FnMut(u64)) {
-    let mut before: Option<String> = None;
+/// Lets three hosts race for each of `rounds` generations, calling `inject_fault` before each round. Checks
+/// that each generation has exactly one winner, and that the last claim persists.
+fn race_claims(url: &EtcdUrl, rounds: u64, mut inject_fault: impl FnMut(u64)) {
+    let mut previous_holder: Option<String> = None;
     for generation in 1..=rounds {
-        trouble(generation);
-        let ask = |who: usize| {
+        inject_fault(generation);
+        let contend = |host: usize| {
             let mut arbiter = loop {
-                match EtcdArbiter::open(place) {
+                match EtcdStore::open(url) {
                     Ok(arbiter) => break arbiter,
-                    Err(EtcdError::Reach { .. }) => {}
+                    Err(EtcdError::Unreachable { .. }) => {}
                     Err(error) => panic!("{error}"),
                 }
             };
-            let wanted = claim(generation, &format!("host{who}"), before.as_deref());
+            let requested = claim(generation, &format!("host{host}"), previous_holder.as_deref());
             loop {
-                match arbiter.claim(&wanted) {
+                match arbiter.claim(&requested) {
                     Ok(decision) => return decision,
-                    // Nothing is known: whoever claims asks again, until somebody tells it.
-                    Err(EtcdError::Reach { .. } | EtcdError::Overtaken { .. }) => {}
+                    // The outcome is unknown, so retry until there is a decision.
+                    Err(EtcdError::Unreachable { .. } | EtcdError::ConcurrentUpdate { .. }) => {}
                     Err(error) => panic!("{error}"),
                 }
             }
         };
-        let told: Vec<_> = std::thread::scope(|scope| {
-            let ask = &ask;
-            let threads: Vec<_> = (0..3).map(|who| scope.spawn(move || ask(who))).collect();
-            threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
+        let decisions: Vec<_> = std::thread::scope(|scope| {
+            let contend = &contend;
+            let threads: Vec<_> = (0..3).map(|host| scope.spawn(move || contend(host))).collect();
+            threads.into_iter().map(|thread| thread.join().expect("join the thread")).collect()
         });
-        let winners: Vec<_> = (0..3).filter(|who| told[*who] == Decision::Won).collect();
-        let [winner] = winners[..] else { panic!("generation {generation}: {told:?}") };
+        let winners: Vec<_> = (0..3).filter(|host| decisions[*host] == Decision::Won).collect();
+        let [winner] = winners[..] else { panic!("generation {generation}: {decisions:?}") };
         let holder = format!("host{winner}");
         let lost = Decision::Lost { holder: holder.clone() };
-        assert!(told.iter().all(|told| [&Decision::Won, &lost].contains(&told)), "{told:?}");
-        before = Some(holder);
+        assert!(decisions.iter().all(|decisions| [&Decision::Won, &lost].contains(&decisions)), "{decisions:?}");
+        previous_holder = Some(holder);
     }
-    let mut arbiter = EtcdArbiter::open(place).expect("reachable");
-    let newest = arbiter.newest("castor").expect("reachable").expect("claimed");
-    assert_eq!((newest.generation, Some(newest.holder)), (Generation(rounds), before));
+    let mut arbiter = EtcdStore::open(url).expect("open the store");
+    let newest = arbiter.newest("castor").expect("read the newest claim").expect("a claim exists");
+    assert_eq!((newest.generation, Some(newest.holder)), (Generation(rounds), previous_holder));
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn exactly_one_wins_each_generation_while_members_are_killed_and_stopped() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut etcd = etcd(folder.path(), 3);
-    let place = etcd.place("pollux");
-    EtcdArbiter::init(&place).expect("reachable");
+fn one_winner_per_generation_despite_member_failures() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut etcd = etcd(directory.path(), 3);
+    let url = etcd.url("pollux");
+    EtcdStore::init(&url).expect("initialize the store");
     let mut victim = None;
-    claim_through(&place, 8, |round| {
-        // One of three is away at any time, mostly the leader.
+    race_claims(&url, 8, |round| {
+        // At most one of the three members is down at a time, usually the leader.
         if let Some((victim, was_killed)) = victim.take() {
             if was_killed {
-                etcd.begin(victim).expect("room");
+                etcd.spawn_member(victim).expect("start the member");
             } else {
                 etcd.set_stopped(victim, false);
             }
-            etcd.await_answer(victim).expect("it is back");
+            etcd.wait_until_healthy(victim).expect("wait for the member");
         }
         let leader = etcd.leader().unwrap_or(0);
         match round % 4 {
@@ -140,22 +138,22 @@ fn exactly_one_wins_each_generation_while_members_are_killed_and_stopped() {
 
 #[test]
 #[ignore = "needs etcd, root and iproute2"]
-fn a_leader_that_is_cut_off_decides_nothing_and_the_others_do() {
+fn isolated_leader_cannot_grant_claims() {
     pollux_testing::require!(root, "etcd", "ip");
-    let folder = tempfile::tempdir().expect("a folder");
-    let net = Net::lay(3).expect("namespaces");
-    let etcd = EtcdTrial::start(folder.path(), net.sites()).expect("an etcd");
-    let place = etcd.place("pollux");
-    let mut arbiter = made(&place);
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
-    let leader = etcd.leader().expect("elected");
-    let alone = EtcdPlace { endpoints: vec![etcd.endpoint(leader)], ..place.clone() };
-    let mut of_leader = EtcdArbiter::open(&alone).expect("reachable");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let net = TestNetwork::create(3).expect("create the network namespaces");
+    let etcd = EtcdCluster::start(directory.path(), net.sites()).expect("start etcd");
+    let url = etcd.url("pollux");
+    let mut arbiter = init_and_open(&url);
+    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let leader = etcd.leader().expect("a leader is elected");
+    let leader_only = EtcdUrl { endpoints: vec![etcd.endpoint(leader)], ..url.clone() };
+    let mut leader_client = EtcdStore::open(&leader_only).expect("open the store");
     net.set_isolated(leader, true);
-    // It answers its clients still, and knows that it cannot know.
-    assert!(of_leader.claim(&claim(2, "a", Some("a"))).is_err());
-    assert!(of_leader.newest("castor").is_err(), "an old answer is no answer");
-    // Where most members are, somebody is elected, and a claim is decided: whoever asks all of them hears it.
+    // The isolated leader still accepts clients, but fails their requests because it has no quorum.
+    assert!(leader_client.claim(&claim(2, "a", Some("a"))).is_err());
+    assert!(leader_client.newest("castor").is_err(), "an isolated leader must not serve stale reads");
+    // The majority elects a new leader, so a client that tries all members gets a decision.
     let won = loop {
         if let Ok(decision) = arbiter.claim(&claim(2, "b", Some("a"))) {
             break decision;
@@ -163,76 +161,77 @@ fn a_leader_that_is_cut_off_decides_nothing_and_the_others_do() {
     };
     net.set_isolated(leader, false);
     let decided = loop {
-        if let Ok(decision) = of_leader.claim(&claim(2, "a", Some("a"))) {
+        if let Ok(decision) = leader_client.claim(&claim(2, "a", Some("a"))) {
             break decision;
         }
     };
-    // What the lone leader was asked for was never decided, and is not when it is back.
+    // The claim that was sent to the isolated leader is not applied after it rejoins.
     assert_eq!((won, decided), (Decision::Won, Decision::Lost { holder: "b".into() }));
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn an_etcd_from_an_old_copy_decides_nothing_that_it_does_not_know_of() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut etcd = etcd(folder.path(), 1);
-    let place = etcd.place("pollux");
-    let mut arbiter = made(&place);
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
-    let old = arbiter.create("vms/castor", b"1").expect("reachable");
-    assert!(matches!(old, Change::Made(_)));
+fn rolled_back_etcd_rejects_claims_without_predecessor() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut etcd = etcd(directory.path(), 1);
+    let url = etcd.url("pollux");
+    let mut arbiter = init_and_open(&url);
+    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let old = arbiter.create("vms/castor", b"1").expect("create the entry");
+    assert!(matches!(old, WriteOutcome::Committed(_)));
     etcd.kill(0);
-    let copy = folder.path().join("copy");
-    let copied = Command::new("cp").arg("-a").arg(etcd.data(0)).arg(&copy).status();
+    let copy = directory.path().join("copy");
+    let copied = Command::new("cp").arg("-a").arg(etcd.data_directory(0)).arg(&copy).status();
     assert!(copied.expect("cp").success());
-    let restart = |etcd: &mut EtcdTrial| {
-        etcd.begin(0).expect("room");
-        etcd.await_answer(0).expect("it is back");
+    let restart = |etcd: &mut EtcdCluster| {
+        etcd.spawn_member(0).expect("start the member");
+        etcd.wait_until_healthy(0).expect("wait for the member");
     };
     restart(&mut etcd);
-    assert_eq!(arbiter.claim(&claim(2, "b", Some("a"))).expect("reachable"), Decision::Won);
-    let entry = registry::Registry::get(&mut arbiter, "vms/castor").expect("reachable").expect("there");
-    assert!(matches!(arbiter.replace(&entry, b"2"), Ok(Change::Made(_))));
-    let newer = registry::Registry::get(&mut arbiter, "vms/castor").expect("reachable").expect("there");
-    let (_, seen) = arbiter.list("").expect("reachable");
+    assert_eq!(arbiter.claim(&claim(2, "b", Some("a"))).expect("claim the generation"), Decision::Won);
+    let entry = kv::KvStore::get(&mut arbiter, "vms/castor").expect("read the entry").expect("the entry exists");
+    assert!(matches!(arbiter.replace(&entry, b"2"), Ok(WriteOutcome::Committed(_))));
+    let newer = kv::KvStore::get(&mut arbiter, "vms/castor").expect("read the entry").expect("the entry exists");
+    let (_, seen) = arbiter.list("").expect("list the entries");
     etcd.kill(0);
-    std::fs::remove_dir_all(etcd.data(0)).expect("there");
-    std::fs::rename(copy, etcd.data(0)).expect("there");
+    std::fs::remove_dir_all(etcd.data_directory(0)).expect("remove the directory");
+    std::fs::rename(copy, etcd.data_directory(0)).expect("rename the path");
     restart(&mut etcd);
-    // The third generation stands on one that is not here: neither side goes on alone.
+    // The claim on generation 2 was lost, so neither host can win generation 3.
     for holder in ["a", "b"] {
-        let wanted = claim(3, holder, Some("b"));
-        assert_eq!(arbiter.claim(&wanted).expect("reachable"), Decision::Elsewhere);
+        let requested = claim(3, holder, Some("b"));
+        assert_eq!(arbiter.claim(&requested).expect("claim the generation"), Decision::WrongStore);
     }
-    // Revisions begin again below what was seen: that ends a wait, and an entry as it was read then is none.
-    arbiter.wait("", seen, Duration::from_secs(3600)).expect("reachable");
-    assert_eq!(arbiter.replace(&newer, b"3").expect("reachable"), Change::Refused);
+    // Revisions restart below `seen`. That must end a wait, and invalidate entries that were read before the
+    // rollback.
+    arbiter.wait("", seen, Duration::from_secs(3600)).expect("wait for a change");
+    assert_eq!(arbiter.replace(&newer, b"3").expect("replace the entry"), WriteOutcome::Conflict);
 }
 
 #[test]
 #[ignore = "needs etcd and etcdctl"]
-fn an_etcd_that_was_restored_into_a_new_cluster_is_no_arbiter_until_a_person_says_so() {
+fn restored_cluster_requires_reinitialization() {
     pollux_testing::require!("etcdctl");
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut etcd = etcd(folder.path(), 1);
-    let place = etcd.place("pollux");
-    let mut open = made(&place);
-    let id = open.id();
-    assert_eq!(open.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
-    let etcdctl = |words: &[&str]| {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut etcd = etcd(directory.path(), 1);
+    let url = etcd.url("pollux");
+    let mut store = init_and_open(&url);
+    let id = store.id();
+    assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let etcdctl = |args: &[&str]| {
         let mut command = Command::new("etcdctl");
-        let output = command.env("ETCDCTL_API", "3").args(words).output().expect("etcdctl");
+        let output = command.env("ETCDCTL_API", "3").args(args).output().expect("run etcdctl");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
-    let [snapshot, data] = [folder.path().join("snapshot"), etcd.data(0)];
-    let [snapshot, data] = [&snapshot, &data].map(|path| path.to_str().expect("a name"));
+    let [snapshot, data] = [directory.path().join("snapshot"), etcd.data_directory(0)];
+    let [snapshot, data] = [&snapshot, &data].map(|path| path.to_str().expect("the path is UTF-8"));
     etcdctl(&["--endpoints", &etcd.endpoint(0), "snapshot", "save", snapshot]);
-    assert_eq!(open.claim(&claim(2, "a", Some("a"))).expect("reachable"), Decision::Won);
+    assert_eq!(store.claim(&claim(2, "a", Some("a"))).expect("claim the generation"), Decision::Won);
     etcd.kill(0);
-    std::fs::remove_dir_all(data).expect("there");
+    std::fs::remove_dir_all(data).expect("remove the directory");
     etcd.set_token("restored");
     let cluster = etcd.initial_cluster();
-    let peer = cluster.split_once('=').expect("a member").1;
+    let peer = cluster.split_once('=').expect("parse the member list").1;
     etcdctl(&[
         "snapshot",
         "restore",
@@ -248,49 +247,52 @@ fn an_etcd_that_was_restored_into_a_new_cluster_is_no_arbiter_until_a_person_say
         "--initial-advertise-peer-urls",
         peer,
     ]);
-    etcd.begin(0).expect("room");
-    etcd.await_answer(0).expect("it is back");
-    // Whoever has it open would win what another one has.
-    let again = open.claim(&claim(2, "b", Some("a")));
-    assert!(matches!(again, Err(EtcdError::Restored(_))), "{again:?}");
-    let error = EtcdArbiter::open(&place).expect_err("restored").to_string();
+    etcd.spawn_member(0).expect("start the member");
+    etcd.wait_until_healthy(0).expect("wait for the member");
+    // Without the cluster ID check, an open client would win generation 2 a second time.
+    let result = store.claim(&claim(2, "b", Some("a")));
+    assert!(matches!(result, Err(EtcdError::Restored(_))), "{result:?}");
+    let error = EtcdStore::open(&url).expect_err("opening a restored store must fail").to_string();
     assert!(error.contains("was restored") && error.contains("pollux cluster store init"), "{error}");
-    assert_eq!(EtcdArbiter::init(&place).expect("a person says so"), id);
-    assert_eq!(EtcdArbiter::open(&place).expect("usable").id(), id);
-    open.newest("castor").expect("whoever has it open goes on, too");
+    assert_eq!(EtcdStore::init(&url).expect("initialize the store"), id);
+    assert_eq!(EtcdStore::open(&url).expect("open the store").id(), id);
+    store.newest("castor").expect("an open client continues after reinitialization");
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn leases_that_all_end_at_once_end_no_claim_and_nobodys_life() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let etcd = etcd(folder.path(), 1);
-    let mut arbiter = made(&etcd.place("pollux"));
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("reachable"), Decision::Won);
-    arbiter.beat("a", b"1").expect("reachable");
-    // What a leader does that was stuck for longer than an election takes (etcd-io/etcd 15247).
-    let (lease, _) = arbiter.lease.expect("granted");
-    let question = json!({ "ID": lease.to_string() });
-    arbiter.gateway.ask::<Value>("lease/revoke", &question).expect("reachable");
-    assert_eq!(arbiter.beats().expect("reachable"), []);
-    assert_eq!(arbiter.newest("castor").expect("reachable"), Some(claim(1, "a", None)));
-    assert!(arbiter.beat("a", b"2").is_err(), "its lease is gone");
-    arbiter.beat("a", b"3").expect("with another one");
-    assert_eq!(arbiter.beats().expect("reachable"), [("a".to_owned(), b"3".to_vec())]);
+fn lease_expiry_does_not_affect_claims() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = etcd(directory.path(), 1);
+    let mut arbiter = init_and_open(&etcd.url("pollux"));
+    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    arbiter.heartbeat("a", b"1").expect("write the heartbeat");
+    // Revoke the lease, as a leader does that has stalled for longer than an election (etcd-io/etcd 15247).
+    let (lease, _) = arbiter.lease.expect("a lease was granted");
+    let request = json!({ "ID": lease.to_string() });
+    arbiter.gateway.call::<Value>("lease/revoke", &request).expect("send the request");
+    assert_eq!(arbiter.heartbeats().expect("read the heartbeats"), []);
+    assert_eq!(arbiter.newest("castor").expect("read the newest claim"), Some(claim(1, "a", None)));
+    assert!(arbiter.heartbeat("a", b"2").is_err(), "a heartbeat with a revoked lease must fail");
+    arbiter.heartbeat("a", b"3").expect("write the heartbeat with a new lease");
+    assert_eq!(arbiter.heartbeats().expect("read the heartbeats"), [("a".to_owned(), b"3".to_vec())]);
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn what_is_no_arbiter_says_what_to_do() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let etcd = etcd(folder.path(), 1);
-    let place = etcd.place("empty");
-    let error = EtcdArbiter::open(&place).expect_err("empty").to_string();
+fn missing_or_replaced_marker_is_reported() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = etcd(directory.path(), 1);
+    let url = etcd.url("empty");
+    let error = EtcdStore::open(&url).expect_err("opening an uninitialized store must fail").to_string();
     assert!(error.contains("pollux cluster store init etcd:"), "{error}");
-    let mut arbiter = made(&place);
-    let gone = json!({ "key": text("empty/arbiter") });
-    arbiter.gateway.ask::<Value>("kv/deleterange", &gone).expect("reachable");
-    assert!(matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::NoMarker(_))), "emptied");
-    EtcdArbiter::init(&place).expect("reachable");
-    assert!(matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::AnotherArbiter { .. })));
+    let mut arbiter = init_and_open(&url);
+    let request = json!({ "key": text("empty/arbiter") });
+    arbiter.gateway.call::<Value>("kv/deleterange", &request).expect("send the request");
+    assert!(
+        matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::NotInitialized(_))),
+        "a deleted marker must be detected"
+    );
+    EtcdStore::init(&url).expect("initialize the store");
+    assert!(matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::IdMismatch { .. })));
 }

@@ -1,14 +1,14 @@
-//! A witness as its hosts use it.
+//! The witness client.
 //!
-//! Invariant: no question waits longer than it is told to, and one without an answer is *unknown*. Every question may be
-//! asked twice: a claim that stands is won again, and a change is known by who made it. A connection that was idle may be
-//! gone, so a question that finds it so is asked once more over a new one.
+//! Invariant: every request has a timeout, and a request without a response has an *unknown* outcome. All
+//! requests are idempotent: a holder wins its existing claim again, and an update carries a writer ID. An
+//! idle connection may have been closed, so a request that fails on it is retried once on a new connection.
 
-use super::message::{ANSWER_BYTES_MAX, Answer, GREETING, Question, receive, send};
-use super::server::{Duplex, WAIT_MAX};
+use super::message::{MAX_RESPONSE_BYTES, PREAMBLE, Request, Response, receive, send};
+use super::server::{Duplex, MAX_WAIT};
 use crate::random::random_bytes;
-use pollux_arbiter::registry::{
-    Change, Entry, EntryError, Mark, Registry, Revision, validate_entry, validate_key,
+use pollux_arbiter::kv::{
+    Entry, EntryError, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry, validate_key,
 };
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, ClaimError, Decision, decode, encode, validate_name};
 use pollux_types::Generation;
@@ -18,299 +18,294 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long each address may take to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
-/// How long an answer may take: a disk that syncs slowly is waited for.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for connecting to each resolved address.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough for a slow sync on the witness's disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a connection to a witness fit to talk over: as it is, or after both sides have proven who they are.
-pub trait Dial: Send + Sync + fmt::Debug {
-    /// What is then spoken over.
-    fn dial(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
+/// Sets up the client side of a witness connection, in plain text or with mutual authentication.
+pub trait Connector: Send + Sync + fmt::Debug {
+    /// Performs the transport handshake and returns the stream for requests.
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
 }
 
-/// Talks in the open.
+/// A connector without encryption or authentication.
 #[derive(Clone, Copy, Debug)]
-pub struct Plain;
+pub struct PlainConnector;
 
-impl Dial for Plain {
-    fn dial(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+impl Connector for PlainConnector {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
         Ok(Box::new(stream))
     }
 }
 
-/// An open connection.
-struct Line {
+struct Connection {
     stream: Box<dyn Duplex>,
-    /// The same connection, for its deadlines.
+    /// The underlying socket, for setting timeouts.
     socket: TcpStream,
 }
 
-/// A witness that holds an arbiter.
-pub struct WitnessArbiter {
+/// An arbiter and key-value store on a remote witness.
+pub struct WitnessClient {
     address: String,
-    dial: Arc<dyn Dial>,
+    connector: Arc<dyn Connector>,
     id: ArbiterId,
-    /// Only its owner speaks over it; the lock lets a shared reference be held by several threads.
-    line: Mutex<Option<Line>>,
+    /// The cached connection. The mutex only makes the client `Sync`.
+    connection: Mutex<Option<Connection>>,
 }
 
-impl Clone for WitnessArbiter {
-    /// Another way to the same witness, with a connection of its own.
+impl Clone for WitnessClient {
+    /// Returns a client for the same witness that opens its own connection.
     fn clone(&self) -> Self {
         Self {
             address: self.address.clone(),
-            dial: Arc::clone(&self.dial),
+            connector: Arc::clone(&self.connector),
             id: self.id,
-            line: Mutex::default(),
+            connection: Mutex::default(),
         }
     }
 }
 
-impl fmt::Debug for WitnessArbiter {
+impl fmt::Debug for WitnessClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WitnessArbiter").field("address", &self.address).field("id", &self.id).finish()
+        f.debug_struct("WitnessClient").field("address", &self.address).field("id", &self.id).finish()
     }
 }
 
-/// Why nothing is known of a witness's claims or entries.
+/// An error of the witness back end.
 #[derive(Debug, thiserror::Error)]
 pub enum WitnessError {
-    /// No connection, or no answer in time.
-    #[error("cannot reach the witness {address}: {source}; is \"pollux serve witness\" running there?")]
-    Reach {
-        /// The witness.
-        address: String,
-        /// What happened.
-        source: io::Error,
-    },
-    /// It has another marker than at first.
+    /// The connection failed, or the response timed out.
     #[error(
-        "the witness {address} is no longer the arbiter that it was: its marker says {found}, not {wanted}"
+        "cannot reach the witness {address}: {source}\n\
+         hint: check that `pollux serve witness` is running there"
     )]
-    AnotherArbiter {
-        /// The witness.
+    Unreachable { address: String, source: io::Error },
+    /// The store's ID has changed since it was opened.
+    #[error("the store of witness {address} was replaced: its ID is {found}, expected {expected}")]
+    IdMismatch {
         address: String,
-        /// What its marker says.
+        /// The ID that the witness reports.
         found: ArbiterId,
-        /// What it said.
-        wanted: ArbiterId,
+        /// The ID when the store was opened.
+        expected: ArbiterId,
     },
-    /// It answers, and does not know.
-    #[error("the witness {address} says: {what}")]
-    Unknown {
-        /// The witness.
+    /// The witness reported an error. The outcome is unknown.
+    #[error("witness {address} reported an error: {reason}")]
+    Server {
         address: String,
-        /// In its words.
-        what: String,
+        /// The witness's error message.
+        reason: String,
     },
-    /// A claim in its answer makes no sense.
-    #[error("the witness {address} answers with a claim that is none: {source}")]
-    Claim {
-        /// The witness.
-        address: String,
-        /// What is wrong.
-        source: ClaimError,
-    },
-    /// What is to be written will not do.
+    /// The response contains an invalid claim.
+    #[error("witness {address} returned an invalid claim: {source}")]
+    InvalidClaim { address: String, source: ClaimError },
+    /// The key or value to write is invalid.
     #[error(transparent)]
     Entry(#[from] EntryError),
 }
 
-impl WitnessArbiter {
-    /// Uses the witness at `address` (`HOST:PORT`).
-    pub fn open(address: &str, dial: Arc<dyn Dial>) -> Result<Self, WitnessError> {
+impl WitnessClient {
+    /// Connects to the witness at `address` (`HOST:PORT`).
+    pub fn open(address: &str, connector: Arc<dyn Connector>) -> Result<Self, WitnessError> {
         let mut witness =
-            Self { address: address.into(), dial, id: ArbiterId::default(), line: Mutex::default() };
-        let (line, id) = witness.connect().map_err(|source| witness.unreached(source))?;
-        (witness.line, witness.id) = (Mutex::new(Some(line)), id);
+            Self { address: address.into(), connector, id: ArbiterId::default(), connection: Mutex::default() };
+        let (connection, id) = witness.connect().map_err(|source| witness.unreachable_error(source))?;
+        (witness.connection, witness.id) = (Mutex::new(Some(connection)), id);
         Ok(witness)
     }
 
-    /// The same arbiter, found elsewhere.
+    /// Returns a client that expects the same store ID at another address.
     #[cfg(test)]
-    pub(super) fn reached_at(self, address: &str) -> Self {
-        Self { address: address.into(), line: Mutex::default(), ..self }
+    pub(super) fn with_address(self, address: &str) -> Self {
+        Self { address: address.into(), connection: Mutex::default(), ..self }
     }
 
-    fn unreached(&self, source: io::Error) -> WitnessError {
-        WitnessError::Reach { address: self.address.clone(), source }
+    fn unreachable_error(&self, source: io::Error) -> WitnessError {
+        WitnessError::Unreachable { address: self.address.clone(), source }
     }
 
-    fn connect(&self) -> io::Result<(Line, ArbiterId)> {
-        crate::fault::strike()?;
-        let mut last = io::Error::new(ErrorKind::NotFound, "its name has no address");
+    fn connect(&self) -> io::Result<(Connection, ArbiterId)> {
+        crate::fault::inject()?;
+        let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name has no address");
         for address in self.address.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, CONNECT_PATIENCE) {
-                Ok(socket) => return self.greet(socket),
-                Err(error) => last = error,
+            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+                Ok(socket) => return self.exchange_preamble(socket),
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    fn greet(&self, socket: TcpStream) -> io::Result<(Line, ArbiterId)> {
+    fn exchange_preamble(&self, socket: TcpStream) -> io::Result<(Connection, ArbiterId)> {
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(ANSWER_PATIENCE))?;
-        socket.set_write_timeout(Some(ANSWER_PATIENCE))?;
-        let mut stream = self.dial.dial(socket.try_clone()?)?;
-        stream.write_all(&GREETING)?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        socket.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        let mut stream = self.connector.handshake(socket.try_clone()?)?;
+        stream.write_all(&PREAMBLE)?;
         stream.flush()?;
-        let (mut greeting, mut id) = ([0; GREETING.len()], ArbiterId::default());
-        stream.read_exact(&mut greeting)?;
-        if greeting != GREETING {
-            let is_witness = greeting[..GREETING.len() - 1] == GREETING[..GREETING.len() - 1];
-            let what = if is_witness {
-                "it is a witness of another version of Pollux"
+        let (mut preamble, mut id) = ([0; PREAMBLE.len()], ArbiterId::default());
+        stream.read_exact(&mut preamble)?;
+        if preamble != PREAMBLE {
+            let is_witness = preamble[..PREAMBLE.len() - 1] == PREAMBLE[..PREAMBLE.len() - 1];
+            let reason = if is_witness {
+                "the witness runs an incompatible version of Pollux"
             } else {
-                "whoever answers there is no witness"
+                "the server is not a witness"
             };
-            return Err(io::Error::new(ErrorKind::InvalidData, what));
+            return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         stream.read_exact(&mut id.0)?;
-        Ok((Line { stream, socket }, id))
+        Ok((Connection { stream, socket }, id))
     }
 
-    fn ask(&mut self, question: &Question) -> Result<Answer, WitnessError> {
-        self.ask_for(question, ANSWER_PATIENCE)
+    fn call(&mut self, request: &Request) -> Result<Response, WitnessError> {
+        self.call_with_timeout(request, RESPONSE_TIMEOUT)
     }
 
-    fn ask_for(&mut self, question: &Question, patience: Duration) -> Result<Answer, WitnessError> {
-        crate::fault::strike().map_err(|error| self.unreached(error))?;
-        if let Some(mut line) = self.line.get_mut().unwrap_or_else(PoisonError::into_inner).take()
-            && let Ok(answer) = converse(&mut line, question, patience)
+    fn call_with_timeout(&mut self, request: &Request, timeout: Duration) -> Result<Response, WitnessError> {
+        crate::fault::inject().map_err(|error| self.unreachable_error(error))?;
+        if let Some(mut connection) = self.connection.get_mut().unwrap_or_else(PoisonError::into_inner).take()
+            && let Ok(response) = round_trip(&mut connection, request, timeout)
         {
-            return self.heard(line, answer);
+            return self.finish_call(connection, response);
         }
-        let (mut line, found) = self.connect().map_err(|source| self.unreached(source))?;
+        let (mut connection, found) = self.connect().map_err(|source| self.unreachable_error(source))?;
         if found != self.id {
-            let (address, wanted) = (self.address.clone(), self.id);
-            return Err(WitnessError::AnotherArbiter { address, found, wanted });
+            let (address, expected) = (self.address.clone(), self.id);
+            return Err(WitnessError::IdMismatch { address, found, expected });
         }
-        let answer = converse(&mut line, question, patience).map_err(|source| self.unreached(source))?;
-        self.heard(line, answer)
+        let response =
+            round_trip(&mut connection, request, timeout).map_err(|source| self.unreachable_error(source))?;
+        self.finish_call(connection, response)
     }
 
-    fn heard(&mut self, line: Line, answer: Answer) -> Result<Answer, WitnessError> {
-        self.line = Mutex::new(Some(line));
-        match answer {
-            Answer::Unknown(what) => Err(WitnessError::Unknown { address: self.address.clone(), what }),
-            answer => Ok(answer),
+    fn finish_call(&mut self, connection: Connection, response: Response) -> Result<Response, WitnessError> {
+        self.connection = Mutex::new(Some(connection));
+        match response {
+            Response::Error(reason) => Err(WitnessError::Server { address: self.address.clone(), reason }),
+            response => Ok(response),
         }
     }
 
-    fn nonsense(&self) -> WitnessError {
-        self.unreached(io::Error::new(ErrorKind::InvalidData, "it answers another question"))
+    fn unexpected_response(&self) -> WitnessError {
+        self.unreachable_error(io::Error::new(ErrorKind::InvalidData, "unexpected response type"))
     }
 
-    fn claim_in(&self, answer: Answer) -> Result<Option<Claim>, WitnessError> {
-        let Answer::Claim(bytes) = answer else { return Err(self.nonsense()) };
+    fn parse_claim(&self, response: Response) -> Result<Option<Claim>, WitnessError> {
+        let Response::Claim(bytes) = response else { return Err(self.unexpected_response()) };
         let claim = bytes.map(|bytes| decode(&bytes)).transpose();
-        claim.map_err(|source| WitnessError::Claim { address: self.address.clone(), source })
+        claim.map_err(|source| WitnessError::InvalidClaim { address: self.address.clone(), source })
     }
 
-    /// Forgets every generation of `vm`. Only for a VM that runs nowhere: the caller asks a person first.
+    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
+    /// must get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, WitnessError> {
-        match self.ask(&Question::Forget { vm: vm.into() })? {
-            Answer::Forgotten(claims) => Ok(claims as usize),
-            _ => Err(self.nonsense()),
+        match self.call(&Request::Forget { vm: vm.into() })? {
+            Response::Forgotten(claims) => Ok(claims as usize),
+            _ => Err(self.unexpected_response()),
         }
     }
 }
 
-fn converse(line: &mut Line, question: &Question, patience: Duration) -> io::Result<Answer> {
-    line.socket.set_read_timeout(Some(patience))?;
-    send(&mut line.stream, question)?;
-    receive(&mut line.stream, ANSWER_BYTES_MAX)
+fn round_trip(connection: &mut Connection, request: &Request, timeout: Duration) -> io::Result<Response> {
+    connection.socket.set_read_timeout(Some(timeout))?;
+    send(&mut connection.stream, request)?;
+    receive(&mut connection.stream, MAX_RESPONSE_BYTES)
 }
 
-impl Arbiter for WitnessArbiter {
+impl Arbiter for WitnessClient {
     type Error = WitnessError;
 
     fn id(&self) -> ArbiterId {
         self.id
     }
 
-    fn claim(&mut self, wanted: &Claim) -> Result<Decision, WitnessError> {
-        match self.ask(&Question::Claim(encode(wanted)))? {
-            Answer::Won => Ok(Decision::Won),
-            Answer::Lost { holder } => Ok(Decision::Lost { holder }),
-            Answer::Elsewhere => Ok(Decision::Elsewhere),
-            _ => Err(self.nonsense()),
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, WitnessError> {
+        match self.call(&Request::Claim(encode(requested)))? {
+            Response::Won => Ok(Decision::Won),
+            Response::Lost { holder } => Ok(Decision::Lost { holder }),
+            Response::Elsewhere => Ok(Decision::WrongStore),
+            _ => Err(self.unexpected_response()),
         }
     }
 
     fn newest(&mut self, vm: &str) -> Result<Option<Claim>, WitnessError> {
-        let answer = self.ask(&Question::Newest { vm: vm.into() })?;
-        self.claim_in(answer)
+        let response = self.call(&Request::Newest { vm: vm.into() })?;
+        self.parse_claim(response)
     }
 
-    fn standing(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, WitnessError> {
-        let answer = self.ask(&Question::Standing { vm: vm.into(), generation: generation.0 })?;
-        self.claim_in(answer)
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, WitnessError> {
+        let response = self.call(&Request::GetClaim { vm: vm.into(), generation: generation.0 })?;
+        self.parse_claim(response)
     }
 }
 
-impl Registry for WitnessArbiter {
+impl KvStore for WitnessClient {
     type Error = WitnessError;
 
     fn get(&mut self, key: &str) -> Result<Option<Entry>, WitnessError> {
         validate_key(key)?;
-        match self.ask(&Question::Get { key: key.into() })? {
-            Answer::Entry(entry) => Ok(entry.map(Into::into)),
-            _ => Err(self.nonsense()),
+        match self.call(&Request::Get { key: key.into() })? {
+            Response::Entry(entry) => Ok(entry.map(Into::into)),
+            _ => Err(self.unexpected_response()),
         }
     }
 
-    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, Mark), WitnessError> {
-        match self.ask(&Question::List { prefix: prefix.into() })? {
-            Answer::Entries { entries, mark } => {
-                Ok((entries.into_iter().map(Into::into).collect(), Mark(mark)))
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), WitnessError> {
+        match self.call(&Request::List { prefix: prefix.into() })? {
+            Response::Entries { entries, revision } => {
+                Ok((entries.into_iter().map(Into::into).collect(), StoreRevision(revision)))
             }
-            _ => Err(self.nonsense()),
+            _ => Err(self.unexpected_response()),
         }
     }
 
-    fn change(
+    fn compare_and_swap(
         &mut self,
         key: &str,
         before: Option<&Entry>,
         after: Option<&[u8]>,
-    ) -> Result<Change, WitnessError> {
+    ) -> Result<WriteOutcome, WitnessError> {
         validate_entry(key, after.unwrap_or_default())?;
-        let writer = random_bytes().map_err(|source| self.unreached(source))?;
+        let writer = random_bytes().map_err(|source| self.unreachable_error(source))?;
         let before = before.cloned().map(Into::into);
-        let question = Question::Change { writer, key: key.into(), before, after: after.map(Into::into) };
-        match self.ask(&question)? {
-            Answer::Made { revision } => Ok(Change::Made(Revision(revision))),
-            Answer::Refused => Ok(Change::Refused),
-            _ => Err(self.nonsense()),
+        let request = Request::Change { writer, key: key.into(), before, after: after.map(Into::into) };
+        match self.call(&request)? {
+            Response::Changed { revision } => Ok(WriteOutcome::Committed(Revision(revision))),
+            Response::Refused => Ok(WriteOutcome::Conflict),
+            _ => Err(self.unexpected_response()),
         }
     }
 
-    fn wait(&mut self, prefix: &str, Mark(seen): Mark, patience: Duration) -> Result<(), WitnessError> {
-        let patience = patience.min(WAIT_MAX);
-        let patience_ms = patience.as_millis() as u32;
-        let question = Question::Wait { prefix: prefix.into(), seen, patience_ms };
-        match self.ask_for(&question, patience + ANSWER_PATIENCE)? {
-            Answer::Done => Ok(()),
-            _ => Err(self.nonsense()),
+    fn wait(
+        &mut self,
+        prefix: &str,
+        StoreRevision(seen): StoreRevision,
+        timeout: Duration,
+    ) -> Result<(), WitnessError> {
+        let timeout = timeout.min(MAX_WAIT);
+        let timeout_ms = timeout.as_millis() as u32;
+        let request = Request::Wait { prefix: prefix.into(), seen, timeout_ms };
+        match self.call_with_timeout(&request, timeout + RESPONSE_TIMEOUT)? {
+            Response::Done => Ok(()),
+            _ => Err(self.unexpected_response()),
         }
     }
 
-    fn beat(&mut self, who: &str, says: &[u8]) -> Result<(), WitnessError> {
-        validate_name(who).map_err(EntryError::from)?;
-        validate_entry(who, says)?;
-        match self.ask(&Question::Beat { who: who.into(), says: says.into() })? {
-            Answer::Done => Ok(()),
-            _ => Err(self.nonsense()),
+    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), WitnessError> {
+        validate_name(host).map_err(EntryError::from)?;
+        validate_entry(host, payload)?;
+        match self.call(&Request::Heartbeat { host: host.into(), payload: payload.into() })? {
+            Response::Done => Ok(()),
+            _ => Err(self.unexpected_response()),
         }
     }
 
-    fn beats(&mut self) -> Result<Vec<(String, Vec<u8>)>, WitnessError> {
-        match self.ask(&Question::Beats)? {
-            Answer::Beats(beats) => Ok(beats),
-            _ => Err(self.nonsense()),
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, WitnessError> {
+        match self.call(&Request::Heartbeats)? {
+            Response::Heartbeats(beats) => Ok(beats),
+            _ => Err(self.unexpected_response()),
         }
     }
 }

@@ -1,24 +1,25 @@
-//! What is said to a witness and by it.
+//! The witness wire protocol.
 //!
-//! A connection begins with [`GREETING`] from who asks; the witness answers with the same and the arbiter's id. Then each
-//! question gets one answer, in order, both as a frame: its length (u32, little-endian) and a postcard message.
+//! The client sends [`PREAMBLE`], and the witness responds with the same bytes and the store's ID. Each
+//! request then gets one response, in order. Both are frames: a little-endian `u32` length followed by a
+//! postcard message.
 //!
-//! Invariant: nothing that comes in is believed: lengths are bounded before anything is allocated, claims are read by
-//! `pollux_arbiter::decode`, and names are checked before they reach a file system.
+//! Invariant: all input is untrusted. Lengths are checked before allocation, claims are parsed by
+//! `pollux_arbiter::decode`, and names are validated before they reach the file system.
 
-use pollux_arbiter::registry::{Entry, Revision, VALUE_BYTES_MAX};
+use pollux_arbiter::kv::{Entry, MAX_VALUE_BYTES, Revision};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 
-/// What both sides say first; its last byte is the version of what follows.
-pub(super) const GREETING: [u8; 8] = *b"PLXWITN\x01";
-/// Longest question: an entry as it was and as it is to be, and their names.
-pub const QUESTION_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX + 4096;
-/// Longest answer: a thousand entries as long as they may be.
-pub const ANSWER_BYTES_MAX: usize = 1000 * VALUE_BYTES_MAX;
+/// The first bytes in each direction. The last byte is the protocol version.
+pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x01";
+/// Large enough for the old and new value of an entry, and their keys.
+pub const MAX_REQUEST_BYTES: usize = 2 * MAX_VALUE_BYTES + 4096;
+/// Large enough for a thousand entries of maximum size.
+pub const MAX_RESPONSE_BYTES: usize = 1000 * MAX_VALUE_BYTES;
 
-/// An [`Entry`] on its way.
+/// The wire form of an [`Entry`].
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub(super) struct WireEntry {
     key: String,
@@ -38,15 +39,15 @@ impl From<WireEntry> for Entry {
     }
 }
 
-/// What a host asks. Each may be asked again when no answer came.
+/// A request to the witness. Every request may be retried.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
-pub(super) enum Question {
-    /// A claim as at rest.
+pub(super) enum Request {
+    /// A claim in its storage encoding.
     Claim(Vec<u8>),
     Newest {
         vm: String,
     },
-    Standing {
+    GetClaim {
         vm: String,
         generation: u64,
     },
@@ -60,7 +61,7 @@ pub(super) enum Question {
         prefix: String,
     },
     Change {
-        /// Random: the same again when it is asked again.
+        /// A random ID that stays the same across retries.
         writer: [u8; 8],
         key: String,
         before: Option<WireEntry>,
@@ -69,62 +70,62 @@ pub(super) enum Question {
     Wait {
         prefix: String,
         seen: u64,
-        patience_ms: u32,
+        timeout_ms: u32,
     },
-    Beat {
-        who: String,
-        says: Vec<u8>,
+    Heartbeat {
+        host: String,
+        payload: Vec<u8>,
     },
-    Beats,
+    Heartbeats,
 }
 
-/// What the witness says.
+/// A response from the witness.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
-pub(super) enum Answer {
-    /// Nothing is known, and why.
-    Unknown(String),
+pub(super) enum Response {
+    /// The request failed with this message. Its outcome is unknown.
+    Error(String),
     Done,
     Won,
     Lost {
         holder: String,
     },
     Elsewhere,
-    /// A claim as at rest.
+    /// A claim in its storage encoding.
     Claim(Option<Vec<u8>>),
     Forgotten(u64),
     Entry(Option<WireEntry>),
     Entries {
         entries: Vec<WireEntry>,
-        mark: u64,
+        revision: u64,
     },
-    Made {
+    Changed {
         revision: u64,
     },
     Refused,
-    Beats(Vec<(String, Vec<u8>)>),
+    Heartbeats(Vec<(String, Vec<u8>)>),
 }
 
 /// Writes a frame.
-pub(super) fn send(to: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+pub(super) fn send(writer: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
     let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
     frame[..4].copy_from_slice(&length.to_le_bytes());
-    to.write_all(&frame)?;
-    to.flush()
+    writer.write_all(&frame)?;
+    writer.flush()
 }
 
-/// Reads a frame of at most `bytes_max` bytes.
-pub(super) fn receive<T: DeserializeOwned>(from: &mut impl Read, bytes_max: usize) -> io::Result<T> {
+/// Reads a frame of at most `max_bytes` bytes.
+pub(super) fn receive<T: DeserializeOwned>(reader: &mut impl Read, max_bytes: usize) -> io::Result<T> {
     let mut length = [0; 4];
-    from.read_exact(&mut length)?;
+    reader.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
-    if length > bytes_max {
-        let what = format!("a message of {length} bytes, more than the {bytes_max} allowed");
-        return Err(io::Error::new(ErrorKind::InvalidData, what));
+    if length > max_bytes {
+        let reason = format!("message of {length} bytes exceeds the limit of {max_bytes}");
+        return Err(io::Error::new(ErrorKind::InvalidData, reason));
     }
-    // Grows with what comes, and not with what is announced.
+    // Grow the buffer as data arrives, instead of trusting the announced length.
     let mut bytes = Vec::new();
-    if from.take(length as u64).read_to_end(&mut bytes)? < length {
+    if reader.take(length as u64).read_to_end(&mut bytes)? < length {
         return Err(ErrorKind::UnexpectedEof.into());
     }
     postcard::from_bytes(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
@@ -135,15 +136,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_read_as_it_was_sent_and_no_longer_one_than_allowed() {
-        let question = Question::Beat { who: "a".into(), says: vec![7; 300] };
+    fn message_round_trips_and_length_is_limited() {
+        let request = Request::Heartbeat { host: "a".into(), payload: vec![7; 300] };
         let mut bytes = Vec::new();
-        send(&mut bytes, &question).expect("room");
-        assert_eq!(receive::<Question>(&mut &bytes[..], 400).expect("whole"), question);
-        let long = receive::<Question>(&mut &bytes[..], 100).expect_err("too long");
-        assert_eq!(long.kind(), ErrorKind::InvalidData);
+        send(&mut bytes, &request).expect("send the message");
+        assert_eq!(receive::<Request>(&mut &bytes[..], 400).expect("receive the message"), request);
+        let error = receive::<Request>(&mut &bytes[..], 100).expect_err("an oversized message must be rejected");
+        assert_eq!(error.kind(), ErrorKind::InvalidData);
         for length in 0..bytes.len() {
-            assert!(receive::<Question>(&mut &bytes[..length], 400).is_err(), "{length} bytes");
+            assert!(receive::<Request>(&mut &bytes[..length], 400).is_err(), "{length} bytes");
         }
     }
 }

@@ -1,190 +1,190 @@
-//! The witness itself: a folder of its own disk, reached over the network.
+//! The witness server, which exposes a local [`DirectoryStore`] over the network.
 //!
-//! Invariant: what it says stands on its disk. Claims and entries are the folder's ([`FileArbiter`]), with all its rules:
-//! every file is whole and synced before it has its name, a folder without its marker decides nothing, and a claim is
-//! decided only where the one before it stands. So it may be killed at any instant, run out of disk, and be started again.
+//! Invariant: every response reflects what is on disk. The rules of the directory back end apply: files are
+//! complete and synced before they get their name, and a claim requires the marker and its predecessor. The
+//! witness can therefore be killed at any time, run out of disk space, and restart.
 //!
-//! Each connection has a thread and a deadline; there are at most [`CONNECTIONS_MAX`].
-//!
-//! Not here: who may connect ([`Guard`] decides), what is said ([`super::message`]).
+//! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`]
+//! authenticates clients, and [`super::message`] defines the protocol.
 
-use super::message::{Answer, GREETING, QUESTION_BYTES_MAX, Question, receive, send};
-use crate::folder::{ArbiterError, FileArbiter};
-use pollux_arbiter::registry::{Change, Mark, Registry, validate_key};
+use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, receive, send};
+use crate::directory::{DirectoryError, DirectoryStore};
+use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
 use pollux_arbiter::{Arbiter, Decision, decode, encode, validate_name};
-use pollux_trust::Places;
+use pollux_trust::ConnectionLimit;
 use pollux_types::Generation;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Connections at once: far more than hosts of a cluster have, and few enough for one process.
-pub const CONNECTIONS_MAX: usize = 1024;
-/// A connection on which nobody asks anything for so long is closed; who has another question connects again.
-const IDLE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long somebody may take to read an answer.
-const WRITE_PATIENCE: Duration = Duration::from_secs(10);
-/// For how long whoever was let in is answered, before it has to connect again.
-const ADMITTED_FOR: Duration = Duration::from_secs(60);
-/// Longest wait for a change that one question may ask for.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
+/// Far more than the hosts of a cluster need, and few enough for one process.
+pub const MAX_CONNECTIONS: usize = 1024;
+/// An idle connection is closed after this time. The client reconnects for its next request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a client may take to read a response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an authenticated connection is served before the client must reconnect.
+const SESSION_LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum timeout of a `Wait` request.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// How often the folder is cleared of what has been gone for long.
-const SWEEP_EVERY: Duration = Duration::from_secs(600);
+/// How often expired files are removed from the store.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Two ways over one connection.
+/// A bidirectional byte stream.
 pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
-/// Lets a connection in, or not: plain, or after both sides have proven who they are.
-pub trait Guard: Send + Sync {
-    /// What is then spoken over.
-    fn admit(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
+/// Sets up the server side of a witness connection, in plain text or with mutual authentication.
+pub trait Acceptor: Send + Sync {
+    /// Authenticates the client and returns the stream for requests.
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
 
-    /// For how long that counts. Who asks something later connects again, and may have been removed since.
-    fn lasts(&self) -> Duration {
-        ADMITTED_FOR
+    /// Returns how long an authentication is valid. The client must then reconnect, which fails if its key
+    /// has been revoked.
+    fn session_lifetime(&self) -> Duration {
+        SESSION_LIFETIME
     }
 }
 
-/// Lets everybody in, unencrypted.
+/// Accepts every client, without encryption.
 #[derive(Clone, Copy, Debug)]
-pub struct Open;
+pub struct PlainAcceptor;
 
-impl Guard for Open {
-    fn admit(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+impl Acceptor for PlainAcceptor {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
         Ok(Box::new(stream))
     }
 }
 
-/// Serves a folder to whoever `guard` lets in, until the process ends.
-pub fn serve(listener: &TcpListener, folder: &FileArbiter, guard: Arc<dyn Guard>) -> io::Result<()> {
-    let swept = folder.clone();
+/// Serves `store` to the clients that `acceptor` admits, until the process exits.
+pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
+    let sweeper_store = store.clone();
     std::thread::Builder::new().name("sweeper".into()).spawn(move || {
         loop {
-            if let Err(error) = swept.sweep() {
-                tracing::warn!(%error, "cannot look for what has been gone for long");
+            if let Err(error) = sweeper_store.sweep() {
+                tracing::warn!(%error, "cannot sweep the store");
             }
-            std::thread::sleep(SWEEP_EVERY);
+            std::thread::sleep(SWEEP_INTERVAL);
         }
     })?;
-    let places = Places::new(CONNECTIONS_MAX);
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, peer) = match listener.accept() {
             Ok(accepted) => accepted,
             Err(error) => {
-                // A connection that ended before it was accepted, or no descriptor left: both pass.
+                // Aborted connections and descriptor exhaustion are both transient.
                 tracing::warn!(%error, "cannot accept a connection");
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
         };
-        let Some(place) = places.take() else {
-            tracing::warn!(%peer, "{CONNECTIONS_MAX} connections are open: this one is refused");
+        let Some(permit) = limit.try_acquire() else {
+            tracing::warn!(%peer, "connection refused: limit of {MAX_CONNECTIONS} connections reached");
             continue;
         };
-        let (guard, mut folder) = (Arc::clone(&guard), folder.clone());
+        let (acceptor, mut store) = (Arc::clone(&acceptor), store.clone());
         let spawned = std::thread::Builder::new().name("witness".into()).spawn(move || {
-            let _place = place;
-            if let Err(error) = attend(stream, &*guard, &mut folder) {
-                tracing::debug!(%peer, %error, "a connection has ended");
+            let _permit = permit;
+            if let Err(error) = serve_connection(stream, &*acceptor, &mut store) {
+                tracing::debug!(%peer, %error, "connection closed");
             }
         });
-        // Who finds no thread is hung up on, and asks again; all others are served on.
+        // Only this connection is dropped, and its client retries.
         if let Err(error) = spawned {
-            tracing::warn!(%peer, %error, "there is no thread for a connection: it is refused");
+            tracing::warn!(%peer, %error, "connection refused: cannot spawn a thread");
         }
     }
 }
 
-fn attend(stream: TcpStream, guard: &dyn Guard, folder: &mut FileArbiter) -> io::Result<()> {
+fn serve_connection(stream: TcpStream, acceptor: &dyn Acceptor, store: &mut DirectoryStore) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(IDLE_PATIENCE))?;
-    stream.set_write_timeout(Some(WRITE_PATIENCE))?;
-    let mut stream = guard.admit(stream)?;
-    let admitted = Instant::now();
-    let mut greeting = [0; GREETING.len()];
-    stream.read_exact(&mut greeting)?;
-    stream.write_all(&[&GREETING[..], &folder.id().0].concat())?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
+    let mut stream = acceptor.handshake(stream)?;
+    let accepted_at = Instant::now();
+    let mut preamble = [0; PREAMBLE.len()];
+    stream.read_exact(&mut preamble)?;
+    stream.write_all(&[&PREAMBLE[..], &store.id().0].concat())?;
     stream.flush()?;
-    if greeting != GREETING {
-        // It has been told what is spoken here.
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it speaks something else"));
+    if preamble != PREAMBLE {
+        // The preamble was sent first, so that the client can report the mismatch.
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid protocol preamble"));
     }
     loop {
-        let question = receive(&mut stream, QUESTION_BYTES_MAX)?;
-        // It has no answer, and is asked again over a new connection.
-        if admitted.elapsed() >= guard.lasts() {
+        let request = receive(&mut stream, MAX_REQUEST_BYTES)?;
+        // Close without a response. The client retries on a new connection.
+        if accepted_at.elapsed() >= acceptor.session_lifetime() {
             return Ok(());
         }
-        let answer = answer(folder, question).unwrap_or_else(|error| {
-            tracing::warn!(%error, "a question has no answer");
-            Answer::Unknown(error.to_string())
+        let response = response(store, request).unwrap_or_else(|error| {
+            tracing::warn!(%error, "request failed");
+            Response::Error(error.to_string())
         });
-        send(&mut stream, &answer)?;
+        send(&mut stream, &response)?;
     }
 }
 
-/// Answers the bytes of one question, whatever they are. For fuzzing.
+/// Handles one encoded request, which may be arbitrary bytes. For fuzzing.
 #[doc(hidden)]
-pub fn answer_bytes(folder: &mut FileArbiter, bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let question: Question = receive(&mut &bytes[..], QUESTION_BYTES_MAX)?;
-    // A fuzzer has no time.
-    if let Question::Wait { .. } = question {
+pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let request: Request = receive(&mut &bytes[..], MAX_REQUEST_BYTES)?;
+    // A wait would only slow the fuzzer down.
+    if let Request::Wait { .. } = request {
         return Ok(Vec::new());
     }
-    let answer = answer(folder, question).unwrap_or_else(|error| Answer::Unknown(error.to_string()));
+    let response = response(store, request).unwrap_or_else(|error| Response::Error(error.to_string()));
     let mut bytes = Vec::new();
-    send(&mut bytes, &answer)?;
+    send(&mut bytes, &response)?;
     Ok(bytes)
 }
 
-fn answer(folder: &mut FileArbiter, question: Question) -> Result<Answer, ArbiterError> {
-    let claim = |found: Option<_>| Answer::Claim(found.map(|claim| encode(&claim)));
-    Ok(match question {
-        Question::Claim(bytes) => {
-            let wanted = decode(&bytes).map_err(ArbiterError::Asked)?;
-            match folder.claim(&wanted)? {
-                Decision::Won => Answer::Won,
-                Decision::Lost { holder } => Answer::Lost { holder },
-                Decision::Elsewhere => Answer::Elsewhere,
+fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, DirectoryError> {
+    let claim = |found: Option<_>| Response::Claim(found.map(|claim| encode(&claim)));
+    Ok(match request {
+        Request::Claim(bytes) => {
+            let requested = decode(&bytes).map_err(DirectoryError::InvalidClaim)?;
+            match store.claim(&requested)? {
+                Decision::Won => Response::Won,
+                Decision::Lost { holder } => Response::Lost { holder },
+                Decision::WrongStore => Response::Elsewhere,
             }
         }
-        Question::Newest { vm } => claim(folder.newest(name(&vm)?)?),
-        Question::Standing { vm, generation } => claim(folder.standing(name(&vm)?, Generation(generation))?),
-        Question::Forget { vm } => Answer::Forgotten(folder.forget(name(&vm)?)? as u64),
-        Question::Get { key } => {
+        Request::Newest { vm } => claim(store.newest(validated_name(&vm)?)?),
+        Request::GetClaim { vm, generation } => claim(store.get_claim(validated_name(&vm)?, Generation(generation))?),
+        Request::Forget { vm } => Response::Forgotten(store.forget(validated_name(&vm)?)? as u64),
+        Request::Get { key } => {
             validate_key(&key)?;
-            Answer::Entry(folder.get(&key)?.map(Into::into))
+            Response::Entry(store.get(&key)?.map(Into::into))
         }
-        Question::List { prefix } => {
-            let (entries, Mark(mark)) = folder.list(&prefix)?;
-            Answer::Entries { entries: entries.into_iter().map(Into::into).collect(), mark }
+        Request::List { prefix } => {
+            let (entries, StoreRevision(revision)) = store.list(&prefix)?;
+            Response::Entries { entries: entries.into_iter().map(Into::into).collect(), revision }
         }
-        Question::Change { writer, key, before, after } => {
+        Request::Change { writer, key, before, after } => {
             let before = before.map(Into::into);
-            match folder.change_by(writer, &key, before.as_ref(), after.as_deref())? {
-                Change::Made(revision) => Answer::Made { revision: revision.0 },
-                Change::Refused => Answer::Refused,
+            match store.compare_and_swap_as(writer, &key, before.as_ref(), after.as_deref())? {
+                WriteOutcome::Committed(revision) => Response::Changed { revision: revision.0 },
+                WriteOutcome::Conflict => Response::Refused,
             }
         }
-        Question::Wait { prefix, seen, patience_ms } => {
-            let patience = Duration::from_millis(patience_ms.into()).min(WAIT_MAX);
-            folder.wait(&prefix, Mark(seen), patience)?;
-            Answer::Done
+        Request::Wait { prefix, seen, timeout_ms } => {
+            let timeout = Duration::from_millis(timeout_ms.into()).min(MAX_WAIT);
+            store.wait(&prefix, StoreRevision(seen), timeout)?;
+            Response::Done
         }
-        Question::Beat { who, says } => {
-            folder.beat(&who, &says)?;
-            Answer::Done
+        Request::Heartbeat { host, payload } => {
+            store.heartbeat(&host, &payload)?;
+            Response::Done
         }
-        Question::Beats => Answer::Beats(folder.beats()?),
+        Request::Heartbeats => Response::Heartbeats(store.heartbeats()?),
     })
 }
 
-/// A VM's name, before it becomes a part of a file's.
-fn name(vm: &str) -> Result<&str, ArbiterError> {
-    validate_name(vm).map_err(pollux_arbiter::registry::EntryError::from)?;
+/// Validates a VM name before it becomes part of a file name.
+fn validated_name(vm: &str) -> Result<&str, DirectoryError> {
+    validate_name(vm).map_err(pollux_arbiter::kv::EntryError::from)?;
     Ok(vm)
 }

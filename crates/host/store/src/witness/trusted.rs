@@ -1,8 +1,9 @@
-//! Hosts and a witness prove to each other who they are, unless they are one host (`pollux_trust`).
+//! Mutual authentication between hosts and a witness through `pollux_trust`. Connections within one host may
+//! use plain text.
 
-use super::client::Dial;
-use super::server::{Duplex, Guard};
-use pollux_trust::{Channel, Policy, STRANGER_PATIENCE, Service};
+use super::client::Connector;
+use super::server::{Acceptor, Duplex};
+use pollux_trust::{Channel, HANDSHAKE_TIMEOUT, Policy, Service};
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
 
@@ -13,20 +14,23 @@ fn duplex(channel: Channel) -> Box<dyn Duplex> {
     }
 }
 
-impl Dial for Policy {
-    fn dial(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
-        let greeted = self.greet(stream, Service::Claims, STRANGER_PATIENCE);
-        greeted.map(duplex).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error))
+impl Connector for Policy {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+        let channel = self.connect_on(stream, Service::Witness, HANDSHAKE_TIMEOUT);
+        channel.map(duplex).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error))
     }
 }
 
-impl Guard for Policy {
-    fn admit(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
-        match self.accept(stream, Service::Claims, STRANGER_PATIENCE) {
+impl Acceptor for Policy {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+        match self.accept(stream, Service::Witness, HANDSHAKE_TIMEOUT) {
             Ok(Some(channel)) => Ok(duplex(channel)),
-            Ok(None) => Err(io::Error::new(ErrorKind::ConnectionAborted, "it has joined, and calls again")),
+            Ok(None) => Err(io::Error::new(
+                ErrorKind::ConnectionAborted,
+                "the client has joined with a token and will reconnect",
+            )),
             Err(error) => {
-                tracing::warn!("a caller is not let in: {error}");
+                tracing::warn!("client rejected: {error}");
                 Err(io::Error::new(ErrorKind::PermissionDenied, error))
             }
         }

@@ -1,17 +1,17 @@
-//! The DHCP server: which guest gets which address, and for how long. Pure: a request and the time in, a reply out.
+//! The DHCP server. Performs no I/O; the caller supplies the time.
 //!
 //! ```text
-//!  free ── offered ── leased ──► expired: free for others, but its MAC's as long as nobody else needs it
-//!            └─ not taken ─────────►┘
+//!  free ── offered ── leased ──► expired: kept for its MAC until another client needs it
+//!            └─ not accepted ──────►┘
 //! ```
 //!
-//! A guest that restarts, or fails over, finds itself where it was; the first guest gets the first address. A pool that
-//! is used up gives out what has expired, the oldest first, but nothing that another guest is using. After a restart
-//! of the switch a guest that asks for its old address gets it, if nobody else has.
+//! A guest keeps its address across restarts and failovers, and the first guest gets the first address. An
+//! exhausted pool reuses the oldest expired lease whose address is not in use. After the switch restarts, a
+//! guest can request its old address if it is still free.
 //!
-//! Invariant: one address per MAC, one MAC per address, at most [`LEASES_MAX`] leases and [`PER_PORT_MAX`] of one port's
-//! at a time; a client asks for its own MAC alone.
-//! Source: RFC 2131, 4.3 (server behaviour), RFC 2132 (options).
+//! Invariants: addresses and MACs map one to one. There are at most [`MAX_LEASES`] leases, and
+//! [`MAX_LEASES_PER_PORT`] per port. A client can make requests only for its own MAC. Source: RFC 2131, 4.3
+//! (server behaviour), RFC 2132 (options).
 
 use crate::config::{Config, MacAddr, Subnet};
 use crate::fabric::PortId;
@@ -23,26 +23,26 @@ use std::time::{Duration, Instant};
 /// The server's and the client's UDP ports.
 pub(crate) const SERVER_PORT: u16 = 67;
 pub(crate) const CLIENT_PORT: u16 = 68;
-/// How long a lease lasts. A client renews it after half of that.
-const LEASE: Duration = Duration::from_secs(3600);
-/// How long an offer is kept for who asked.
-const OFFER: Duration = Duration::from_secs(60);
-/// How long an address is not given out after a client found somebody else at it.
-const DECLINED: Duration = LEASE;
-/// Leases remembered at a time, expired ones among them.
-const LEASES_MAX: usize = 1024;
-/// Leases of one port's that have not expired.
-const PER_PORT_MAX: usize = 16;
-/// BOOTP's length; some clients take nothing shorter (RFC 1542, 2.1).
-const MESSAGE_BYTES_MIN: usize = 300;
+/// Clients renew after half of this time.
+const LEASE_TIME: Duration = Duration::from_secs(3600);
+/// How long an offered address stays reserved.
+const OFFER_TIME: Duration = Duration::from_secs(60);
+/// How long an address is withheld after a client reports a conflict.
+const DECLINE_HOLD_TIME: Duration = LEASE_TIME;
+/// Includes expired leases.
+const MAX_LEASES: usize = 1024;
+/// Counts only unexpired leases.
+const MAX_LEASES_PER_PORT: usize = 16;
+/// The BOOTP message length. Some clients reject shorter messages (RFC 1542, 2.1).
+const MIN_MESSAGE_BYTES: usize = 300;
 
-/// A reply: the datagram's payload and where it goes.
+/// A reply's UDP payload and destination.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) mac: MacAddr,
     pub(crate) address: Ipv4Addr,
     pub(crate) payload: Vec<u8>,
-    /// Who has which address from now on, if the reply says so.
+    /// The binding that this reply confirms, if any.
     pub(crate) bound: Option<(Ipv4Addr, MacAddr)>,
 }
 
@@ -59,23 +59,22 @@ pub(crate) struct DhcpServer {
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// `None`: a client said that somebody else uses the address (DHCPDECLINE).
+    /// `None` after a DHCPDECLINE.
     mac: Option<MacAddr>,
     port: PortId,
     until: Instant,
 }
 
-/// Who asks, and what holds meanwhile.
-struct Asking<'a> {
+struct RequestContext<'a> {
     mac: MacAddr,
     port: PortId,
-    /// Whether somebody else uses an address.
+    /// Returns whether a different MAC uses the address.
     taken: &'a dyn Fn(Ipv4Addr, MacAddr) -> bool,
     now: Instant,
 }
 
 impl DhcpServer {
-    /// The server that `config` asks for; `None` if DHCP is off.
+    /// Creates the server, or returns `None` if DHCP is disabled.
     pub(crate) fn new(config: &Config, dns: Option<Ipv4Addr>) -> Option<Self> {
         Some(Self {
             subnet: config.subnet,
@@ -87,8 +86,7 @@ impl DhcpServer {
         })
     }
 
-    /// Handles the payload of a datagram to the server's port, which `sender` sent. `taken`: whether somebody else than
-    /// a MAC uses an address.
+    /// Handles a DHCP message from `sender`. `taken` returns whether a different MAC uses an address.
     pub(crate) fn handle(
         &mut self,
         payload: &[u8],
@@ -102,20 +100,20 @@ impl DhcpServer {
         if request.client_hardware_address.0 != mac || !EthernetAddress(mac).is_unicast() {
             return None;
         }
-        let asking = Asking { mac, port, taken: &taken, now };
+        let context = RequestContext { mac, port, taken: &taken, now };
         match request.message_type {
             Message::Discover => {
-                let address = self.address_for(&asking, request.requested_ip, OFFER)?;
+                let address = self.address_for(&context, request.requested_ip, OFFER_TIME)?;
                 Some(self.reply(&request, Message::Offer, Some(address)))
             }
-            Message::Request => self.request(&request, &asking),
+            Message::Request => self.request(&request, &context),
             Message::Inform => Some(self.reply(&request, Message::Ack, None)),
             Message::Decline => {
-                self.decline(&asking, request.requested_ip);
+                self.decline(&context, request.requested_ip);
                 None
             }
             Message::Release => {
-                // It will want it back; until then anybody may have it.
+                // Expire the lease but keep it, because the client may return.
                 if let Some(lease) = self.lease_of(mac).and_then(|address| self.leases.get_mut(&address)) {
                     lease.until = now;
                 }
@@ -125,13 +123,13 @@ impl DhcpServer {
         }
     }
 
-    /// RFC 2131, 4.3.2: the client takes an offer, or asks to keep or to get back an address.
-    fn request(&mut self, request: &DhcpRepr<'_>, asking: &Asking<'_>) -> Option<Reply> {
+    /// Handles DHCPREQUEST: accepting an offer, renewing or rebooting (RFC 2131, 4.3.2).
+    fn request(&mut self, request: &DhcpRepr<'_>, context: &RequestContext<'_>) -> Option<Reply> {
         if request.server_identifier.is_some_and(|server| server != self.gateway) {
             return None;
         }
         let wanted = request.requested_ip.unwrap_or(request.client_ip);
-        match self.address_for(asking, Some(wanted), LEASE) {
+        match self.address_for(context, Some(wanted), LEASE_TIME) {
             Some(address) if address == wanted => Some(self.reply(request, Message::Ack, Some(address))),
             _ => Some(self.reply(request, Message::Nak, None)),
         }
@@ -141,35 +139,35 @@ impl DhcpServer {
         self.leases.iter().find(|(_, lease)| lease.mac == Some(mac)).map(|(&address, _)| address)
     }
 
-    /// The address of the one who asks, for `time` at least: the one it has, its reservation, the one it wishes for if
-    /// that is free, the first that nobody ever had, or the one that expired first.
+    /// Leases an address for at least `time`. In order of preference: the client's current lease, its
+    /// reservation, the requested address, the first unused address, the oldest expired lease.
     fn address_for(
         &mut self,
-        asking: &Asking<'_>,
-        wish: Option<Ipv4Addr>,
+        context: &RequestContext<'_>,
+        requested: Option<Ipv4Addr>,
         time: Duration,
     ) -> Option<Ipv4Addr> {
-        let Asking { mac, port, now, .. } = *asking;
+        let RequestContext { mac, port, now, .. } = *context;
         let until = now + time;
         let old = self.lease_of(mac);
         if let Some(address) = old
-            && !(asking.taken)(address, mac)
+            && !(context.taken)(address, mac)
             && let Some(lease) = self.leases.get_mut(&address)
         {
             (lease.port, lease.until) = (port, lease.until.max(until));
             return Some(address);
         }
         let others = |lease: &&Lease| lease.port == port && lease.until > now && lease.mac != Some(mac);
-        if self.leases.values().filter(others).count() >= PER_PORT_MAX {
+        if self.leases.values().filter(others).count() >= MAX_LEASES_PER_PORT {
             return None;
         }
-        let free = |address: &Ipv4Addr| self.is_free(asking, *address);
+        let free = |address: &Ipv4Addr| self.is_free(context, *address);
         let reserved = self.reserved.get(&mac).copied().filter(|address| {
-            !(asking.taken)(*address, mac) && self.leases.get(address).is_none_or(|l| l.until <= now)
+            !(context.taken)(*address, mac) && self.leases.get(address).is_none_or(|l| l.until <= now)
         });
-        let wish = wish.filter(|address| *address >= self.first).filter(free);
-        let address = reserved.or(wish).or_else(|| self.first_free(asking))?;
-        if self.leases.len() >= LEASES_MAX && !self.leases.contains_key(&address) {
+        let requested = requested.filter(|address| *address >= self.first).filter(free);
+        let address = reserved.or(requested).or_else(|| self.first_free(context))?;
+        if self.leases.len() >= MAX_LEASES && !self.leases.contains_key(&address) {
             let oldest = self.leases.iter().filter(|(_, lease)| lease.until <= now);
             let oldest = oldest.min_by_key(|(_, lease)| lease.until).map(|(&address, _)| address)?;
             self.leases.remove(&oldest);
@@ -181,33 +179,33 @@ impl DhcpServer {
         Some(address)
     }
 
-    fn first_free(&self, asking: &Asking<'_>) -> Option<Ipv4Addr> {
+    fn first_free(&self, context: &RequestContext<'_>) -> Option<Ipv4Addr> {
         let pool = self.first.to_bits()..self.subnet.broadcast().to_bits();
-        // Of a large subnet no more needs to be looked at than could be taken.
-        let mut pool = pool.map(Ipv4Addr::from).take(2 * LEASES_MAX);
-        let fresh = pool.find(|address| !self.leases.contains_key(address) && self.is_free(asking, *address));
+        // Bound the scan in large subnets.
+        let mut pool = pool.map(Ipv4Addr::from).take(2 * MAX_LEASES);
+        let fresh = pool.find(|address| !self.leases.contains_key(address) && self.is_free(context, *address));
         fresh.or_else(|| {
-            let expired = self.leases.iter().filter(|(address, _)| self.is_free(asking, **address));
+            let expired = self.leases.iter().filter(|(address, _)| self.is_free(context, **address));
             expired.min_by_key(|(_, lease)| lease.until).map(|(&address, _)| address)
         })
     }
 
-    fn is_free(&self, asking: &Asking<'_>, address: Ipv4Addr) -> bool {
+    fn is_free(&self, context: &RequestContext<'_>, address: Ipv4Addr) -> bool {
         let own = address == self.gateway || Some(address) == self.dns;
         let reserved = self.reserved.values().any(|&reserved| reserved == address);
-        let leased = self.leases.get(&address).is_some_and(|lease| lease.until > asking.now);
-        self.subnet.has_host(address) && !own && !reserved && !leased && !(asking.taken)(address, asking.mac)
+        let leased = self.leases.get(&address).is_some_and(|lease| lease.until > context.now);
+        self.subnet.has_host(address) && !own && !reserved && !leased && !(context.taken)(address, context.mac)
     }
 
-    fn decline(&mut self, asking: &Asking<'_>, address: Option<Ipv4Addr>) {
+    fn decline(&mut self, context: &RequestContext<'_>, address: Option<Ipv4Addr>) {
         if let Some(lease) = address.and_then(|address| self.leases.get_mut(&address))
-            && lease.mac == Some(asking.mac)
+            && lease.mac == Some(context.mac)
         {
-            (lease.mac, lease.until) = (None, asking.now + DECLINED);
+            (lease.mac, lease.until) = (None, context.now + DECLINE_HOLD_TIME);
         }
     }
 
-    /// RFC 2131, table 3 and 4.1: what is in a reply, and where it is sent.
+    /// Builds a reply and chooses its destination (RFC 2131, table 3 and 4.1).
     fn reply(&self, request: &DhcpRepr<'_>, message: Message, address: Option<Ipv4Addr>) -> Reply {
         let refused = message == Message::Nak;
         let repr = DhcpRepr {
@@ -228,13 +226,13 @@ impl DhcpServer {
             parameter_request_list: None,
             dns_servers: self.dns.filter(|_| !refused).map(|dns| std::iter::once(dns).collect()),
             max_size: None,
-            lease_duration: address.map(|_| LEASE.as_secs() as u32),
+            lease_duration: address.map(|_| LEASE_TIME.as_secs() as u32),
             renew_duration: None,
             rebind_duration: None,
             additional_options: &[],
         };
-        let mut payload = vec![0; repr.buffer_len().max(MESSAGE_BYTES_MIN)];
-        // The buffer was made for it; were it too small, the client would see an unfinished message.
+        let mut payload = vec![0; repr.buffer_len().max(MIN_MESSAGE_BYTES)];
+        // Cannot fail: the buffer was sized for this message.
         let _ = repr.emit(&mut DhcpPacket::new_unchecked(&mut payload[..]));
         let mac = request.client_hardware_address.0;
         let bound = address.filter(|_| message == Message::Ack).map(|address| (address, mac));
@@ -251,37 +249,36 @@ mod tests {
     use super::*;
     use crate::config::SwitchAddr;
 
-    /// A server and its time.
-    struct Timed {
+    struct Fixture {
         server: DhcpServer,
         now: Instant,
-        /// An address that somebody uses without having asked.
+        /// An address in use without a lease.
         taken: Option<Ipv4Addr>,
     }
 
-    fn server(change: impl FnOnce(&mut Config)) -> Timed {
+    fn server(change: impl FnOnce(&mut Config)) -> Fixture {
         let mut config = Config::new(SwitchAddr::Unix("unused".into()));
         change(&mut config);
         let server = DhcpServer::new(&config, config.dns).unwrap();
-        Timed { server, now: Instant::now(), taken: None }
+        Fixture { server, now: Instant::now(), taken: None }
     }
 
-    /// Each guest at a port of its own.
-    fn ask(
-        timed: &mut Timed,
+    /// Sends a message from a guest that has its own port.
+    fn exchange(
+        fixture: &mut Fixture,
         message: Message,
         last: u8,
-        wish: Option<Ipv4Addr>,
+        requested: Option<Ipv4Addr>,
     ) -> Option<(Message, Ipv4Addr)> {
-        ask_at(timed, PortId(last.into()), message, last, wish)
+        exchange_on_port(fixture, PortId(last.into()), message, last, requested)
     }
 
-    fn ask_at(
-        Timed { server, now, taken }: &mut Timed,
+    fn exchange_on_port(
+        Fixture { server, now, taken }: &mut Fixture,
         port: PortId,
         message: Message,
         last: u8,
-        wish: Option<Ipv4Addr>,
+        requested: Option<Ipv4Addr>,
     ) -> Option<(Message, Ipv4Addr)> {
         let repr = DhcpRepr {
             message_type: message,
@@ -295,7 +292,7 @@ mod tests {
             subnet_mask: None,
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: false,
-            requested_ip: wish,
+            requested_ip: requested,
             client_identifier: None,
             server_identifier: None,
             parameter_request_list: None,
@@ -308,10 +305,13 @@ mod tests {
         };
         let mut bytes = vec![0; repr.buffer_len()];
         repr.emit(&mut DhcpPacket::new_unchecked(&mut bytes[..])).unwrap();
-        assert!(server.handle(&bytes, (port, [2; 6]), |_, _| false, *now).is_none(), "for another MAC");
+        assert!(
+            server.handle(&bytes, (port, [2; 6]), |_, _| false, *now).is_none(),
+            "a request for another MAC is ignored"
+        );
         let is_taken = |address, _| Some(address) == *taken;
         let reply = server.handle(&bytes, (port, [2, 0, 0, 0, 0, last]), is_taken, *now)?;
-        assert!(reply.payload.len() >= MESSAGE_BYTES_MIN);
+        assert!(reply.payload.len() >= MIN_MESSAGE_BYTES);
         let packet = DhcpPacket::new_checked(&reply.payload[..]).unwrap();
         let repr = DhcpRepr::parse(&packet).unwrap();
         assert_eq!(repr.transaction_id, 7);
@@ -323,96 +323,96 @@ mod tests {
     }
 
     #[test]
-    fn the_first_guest_gets_the_first_address_and_keeps_it() {
+    fn first_guest_keeps_first_address() {
         let mut server = server(|_| {});
-        assert_eq!(ask(&mut server, Message::Discover, 1, None), Some((Message::Offer, ip(15))));
-        assert_eq!(ask(&mut server, Message::Discover, 2, None), Some((Message::Offer, ip(16))));
-        assert_eq!(ask(&mut server, Message::Request, 1, Some(ip(15))), Some((Message::Ack, ip(15))));
-        assert_eq!(ask(&mut server, Message::Discover, 1, Some(ip(77))), Some((Message::Offer, ip(15))));
+        assert_eq!(exchange(&mut server, Message::Discover, 1, None), Some((Message::Offer, ip(15))));
+        assert_eq!(exchange(&mut server, Message::Discover, 2, None), Some((Message::Offer, ip(16))));
+        assert_eq!(exchange(&mut server, Message::Request, 1, Some(ip(15))), Some((Message::Ack, ip(15))));
+        assert_eq!(exchange(&mut server, Message::Discover, 1, Some(ip(77))), Some((Message::Offer, ip(15))));
     }
 
     #[test]
-    fn somebody_elses_address_is_refused_and_a_free_one_given_back() {
+    fn request_is_granted_only_for_free_address() {
         let mut server = server(|_| {});
-        ask(&mut server, Message::Discover, 1, None);
+        exchange(&mut server, Message::Discover, 1, None);
         let refused = Some((Message::Nak, Ipv4Addr::UNSPECIFIED));
-        assert_eq!(ask(&mut server, Message::Request, 2, Some(ip(15))), refused);
-        assert_eq!(ask(&mut server, Message::Request, 3, Some(ip(40))), Some((Message::Ack, ip(40))));
+        assert_eq!(exchange(&mut server, Message::Request, 2, Some(ip(15))), refused);
+        assert_eq!(exchange(&mut server, Message::Request, 3, Some(ip(40))), Some((Message::Ack, ip(40))));
         for own in [0, 2, 3, 255] {
-            assert_eq!(ask(&mut server, Message::Request, 4, Some(ip(own))), refused);
+            assert_eq!(exchange(&mut server, Message::Request, 4, Some(ip(own))), refused);
         }
     }
 
     #[test]
-    fn a_reservation_is_for_its_guest_alone() {
+    fn reservation_is_exclusive() {
         let mut server = server(|config| config.reservations = vec![([2, 0, 0, 0, 0, 9], ip(15))]);
-        assert_eq!(ask(&mut server, Message::Discover, 1, Some(ip(15))), Some((Message::Offer, ip(16))));
-        assert_eq!(ask(&mut server, Message::Discover, 9, None), Some((Message::Offer, ip(15))));
+        assert_eq!(exchange(&mut server, Message::Discover, 1, Some(ip(15))), Some((Message::Offer, ip(16))));
+        assert_eq!(exchange(&mut server, Message::Discover, 9, None), Some((Message::Offer, ip(15))));
     }
 
     #[test]
-    fn a_declined_address_is_not_offered_again() {
+    fn declined_address_is_not_offered_again() {
         let mut server = server(|_| {});
-        ask(&mut server, Message::Discover, 1, None);
-        assert_eq!(ask(&mut server, Message::Decline, 1, Some(ip(15))), None);
-        assert_eq!(ask(&mut server, Message::Discover, 1, None), Some((Message::Offer, ip(16))));
+        exchange(&mut server, Message::Discover, 1, None);
+        assert_eq!(exchange(&mut server, Message::Decline, 1, Some(ip(15))), None);
+        assert_eq!(exchange(&mut server, Message::Discover, 1, None), Some((Message::Offer, ip(16))));
     }
 
-    fn take(server: &mut Timed, guest: u8) -> Option<Ipv4Addr> {
-        let (_, address) = ask(server, Message::Discover, guest, None)?;
-        assert_eq!(ask(server, Message::Request, guest, Some(address)), Some((Message::Ack, address)));
+    fn acquire_lease(server: &mut Fixture, guest: u8) -> Option<Ipv4Addr> {
+        let (_, address) = exchange(server, Message::Discover, guest, None)?;
+        assert_eq!(exchange(server, Message::Request, guest, Some(address)), Some((Message::Ack, address)));
         Some(address)
     }
 
     #[test]
-    fn a_full_subnet_serves_nobody_new_until_a_lease_has_expired() {
+    fn full_pool_reuses_only_expired_leases() {
         let mut server = server(|config| config.subnet.prefix = 27);
         for guest in 1..=16 {
-            assert_eq!(take(&mut server, guest), Some(ip(14 + guest)));
+            assert_eq!(acquire_lease(&mut server, guest), Some(ip(14 + guest)));
         }
-        assert_eq!(take(&mut server, 17), None);
-        server.now += LEASE / 2;
+        assert_eq!(acquire_lease(&mut server, 17), None);
+        server.now += LEASE_TIME / 2;
         for guest in 2..=16 {
-            let renewed = ask(&mut server, Message::Request, guest, Some(ip(14 + guest)));
+            let renewed = exchange(&mut server, Message::Request, guest, Some(ip(14 + guest)));
             assert_eq!(renewed, Some((Message::Ack, ip(14 + guest))));
         }
-        server.now += LEASE / 2;
-        assert_eq!(take(&mut server, 17), Some(ip(15)), "the only one that was not renewed");
-        assert_eq!(take(&mut server, 1), None);
+        server.now += LEASE_TIME / 2;
+        assert_eq!(acquire_lease(&mut server, 17), Some(ip(15)), "the only lease that was not renewed");
+        assert_eq!(acquire_lease(&mut server, 1), None);
     }
 
     #[test]
-    fn an_expired_lease_is_its_guests_as_long_as_nobody_needs_the_address() {
+    fn expired_lease_is_kept_until_needed() {
         let mut server = server(|_| {});
-        assert_eq!(take(&mut server, 1), Some(ip(15)));
-        server.now += 2 * LEASE;
-        assert_eq!(take(&mut server, 2), Some(ip(16)));
-        assert_eq!(take(&mut server, 1), Some(ip(15)));
-        assert_eq!(ask(&mut server, Message::Release, 1, None), None);
-        assert_eq!(ask(&mut server, Message::Request, 3, Some(ip(15))), Some((Message::Ack, ip(15))));
+        assert_eq!(acquire_lease(&mut server, 1), Some(ip(15)));
+        server.now += 2 * LEASE_TIME;
+        assert_eq!(acquire_lease(&mut server, 2), Some(ip(16)));
+        assert_eq!(acquire_lease(&mut server, 1), Some(ip(15)));
+        assert_eq!(exchange(&mut server, Message::Release, 1, None), None);
+        assert_eq!(exchange(&mut server, Message::Request, 3, Some(ip(15))), Some((Message::Ack, ip(15))));
     }
 
     #[test]
-    fn an_address_that_a_guest_uses_is_given_to_no_other_whatever_the_lease_says() {
+    fn address_in_use_is_not_reassigned() {
         let mut server = server(|config| config.subnet.prefix = 27);
         for guest in 1..=16 {
-            take(&mut server, guest);
+            acquire_lease(&mut server, guest);
         }
-        server.now += 2 * LEASE;
+        server.now += 2 * LEASE_TIME;
         server.taken = Some(ip(15));
-        assert_eq!(take(&mut server, 17), Some(ip(16)));
-        assert_eq!(ask(&mut server, Message::Request, 18, Some(ip(15))).unwrap().0, Message::Nak);
+        assert_eq!(acquire_lease(&mut server, 17), Some(ip(16)));
+        assert_eq!(exchange(&mut server, Message::Request, 18, Some(ip(15))).unwrap().0, Message::Nak);
     }
 
     #[test]
-    fn an_offer_that_is_not_taken_is_soon_free_and_one_port_cannot_take_the_pool() {
+    fn offers_expire_and_are_limited_per_port() {
         let mut server = server(|_| {});
-        for guest in 1..=PER_PORT_MAX as u8 {
-            assert!(ask_at(&mut server, PortId(1), Message::Discover, guest, None).is_some());
+        for guest in 1..=MAX_LEASES_PER_PORT as u8 {
+            assert!(exchange_on_port(&mut server, PortId(1), Message::Discover, guest, None).is_some());
         }
-        assert_eq!(ask_at(&mut server, PortId(1), Message::Discover, 99, None), None);
-        assert!(ask_at(&mut server, PortId(2), Message::Discover, 98, None).is_some());
-        server.now += OFFER;
-        assert!(ask_at(&mut server, PortId(1), Message::Discover, 99, None).is_some());
+        assert_eq!(exchange_on_port(&mut server, PortId(1), Message::Discover, 99, None), None);
+        assert!(exchange_on_port(&mut server, PortId(2), Message::Discover, 98, None).is_some());
+        server.now += OFFER_TIME;
+        assert!(exchange_on_port(&mut server, PortId(1), Message::Discover, 99, None).is_some());
     }
 }

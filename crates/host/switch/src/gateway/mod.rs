@@ -1,34 +1,32 @@
-//! The gateway: the host that guests see at 10.0.2.2, made of host sockets and a TCP/IP stack.
+//! The gateway that guests see at 10.0.2.2, built from host sockets and a user-space TCP/IP stack.
 //!
-//! Every frame for it goes through [`Gateway::handle_frame`], which decides who deals with it: smoltcp
-//! (`stack`: ARP, ping, TCP), the DHCP server (`dhcp`), the UDP mappings (`udp`, once `fragments` has put together what
-//! came in pieces), or nobody. TCP flows (`tcp`) join smoltcp's sockets to host sockets.
+//! [`Gateway::handle_frame`] dispatches each frame to smoltcp (`stack`: ARP, ping, TCP), the DHCP server
+//! (`dhcp`) or the UDP mappings (`udp`, after reassembly in `fragments`). `tcp` connects smoltcp sockets to
+//! host sockets.
 //!
-//! Invariants: what a guest sends is believed only if its source is an address of the subnet that is not the
-//! gateway's own; a guest reaches the host's loopback only through the gateway's address, and only if the
-//! configuration says so; nothing here waits.
-//!
-//! Not here: who gets the frames that leave (`fabric`), sleeping (`switch`).
+//! Invariants: apart from DHCP, a packet is accepted only if its source is a guest address in the subnet. A
+//! guest reaches the host's loopback only through the gateway's address, and only if configured. Nothing here
+//! blocks.
 
 mod dhcp;
 mod fragments;
 #[cfg(test)]
-mod hostile;
+mod fuzz_tests;
 mod packet;
-mod reach;
+mod probe;
 mod stack;
 mod tcp;
 mod udp;
 
 use crate::config::{Config, MacAddr};
 use crate::fabric::{Fabric, PortId, addresses, is_group};
-use crate::owners::Owners;
+use crate::owners::AddressOwners;
 use crate::poller::{Event, Poller};
 use crate::stats::{Stats, count};
 use dhcp::DhcpServer;
-use fragments::{Idents, Key, Reassembly};
-use packet::{Arp, Fragment, Kind, Packet};
-use reach::Reach;
+use fragments::{DatagramKey, IdentGenerator, Reassembly};
+use packet::{Arp, Fragment, Packet, ParsedFrame};
+use probe::ForwardProber;
 use smoltcp::wire::IpProtocol;
 use stack::Stack;
 use std::collections::BTreeMap;
@@ -38,18 +36,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket}
 use std::time::{Duration, Instant};
 use tcp::TcpFlows;
 use tracing::{debug, info};
-use udp::{Names, ToGuest, UdpFlows};
+use udp::{GuestDatagram, UdpFlows, VirtualAddresses};
 
-/// Guests whose MAC is remembered; as many as smoltcp remembers (its feature in `Cargo.toml`).
-const NEIGHBORS_MAX: usize = 64;
-/// The least time between two nudges of the stack.
-const NUDGE_QUIET: Duration = Duration::from_millis(50);
-/// How often a guest that does not answer is asked for anew.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How often idle UDP mappings are looked for.
-const EXPIRE_EVERY: Duration = Duration::from_secs(10);
-/// Turns of moving bytes and polling smoltcp before other descriptors get theirs.
-const TURNS: usize = 4;
+/// Matches the size of smoltcp's neighbor cache (a feature in `Cargo.toml`).
+const MAX_NEIGHBORS: usize = 64;
+/// Minimum time between forced retransmissions.
+const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between ARP requests for an unresponsive guest.
+const ARP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scans for idle UDP mappings.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Rounds of copying data and polling smoltcp before returning to the event loop.
+const MAX_PUMP_ROUNDS: usize = 4;
 const DNS_PORT: u16 = 53;
 
 /// The gateway and all connections through it.
@@ -57,69 +55,68 @@ const DNS_PORT: u16 = 53;
 pub(crate) struct Gateway {
     config: Config,
     mac: MacAddr,
-    /// The guests' resolver, if they have one: our address for it, and where it is.
+    /// The resolver's address as guests see it, and the upstream server.
     dns: Option<(Ipv4Addr, SocketAddr)>,
     stack: Stack,
     neighbors: BTreeMap<Ipv4Addr, MacAddr>,
     dhcp: Option<DhcpServer>,
-    /// Who may speak for which address.
-    pub(crate) owners: Owners,
+    /// IP address ownership, for anti-spoofing.
+    pub(crate) owners: AddressOwners,
     tcp: TcpFlows,
-    /// Which of the TCP forwards have a guest that answers.
-    pub(crate) reach: Reach,
+    /// Tracks which TCP forwards have a responsive guest.
+    pub(crate) prober: ForwardProber,
     udp: UdpFlows,
-    /// Guests' datagrams of which pieces are missing.
-    partial: Reassembly,
-    idents: Idents,
+    /// Incomplete fragmented datagrams from guests.
+    reassembly: Reassembly,
+    idents: IdentGenerator,
     stats: Stats,
     expire_at: Instant,
-    ask_at: Instant,
-    /// Whether the last turns left something to move.
+    next_arp_at: Instant,
+    /// Whether the last poll left data to copy.
     busy: bool,
 }
 
-/// The gateway's MAC: locally administered, and its IPv4 address, as in QEMU's user network.
+/// Derives a locally administered MAC from the gateway's IPv4 address, as QEMU's user network does.
 pub(crate) fn mac_of(gateway: Ipv4Addr) -> MacAddr {
     let [a, b, c, d] = gateway.octets();
     [0x52, 0x55, a, b, c, d]
 }
 
 impl Gateway {
-    /// The gateway of a checked configuration.
+    /// Creates a gateway. `config` must have passed validation.
     pub(crate) fn new(config: Config, stats: Stats, now: Instant) -> Self {
-        // The standard library's own random keys: initial sequence numbers must not be guessable.
+        // Seed from std's random hash keys, because initial sequence numbers must be unpredictable.
         Self::seeded(config, stats, RandomState::new().hash_one(0u64), now)
     }
 
     fn seeded(config: Config, stats: Stats, seed: u64, now: Instant) -> Self {
         let mac = mac_of(config.gateway);
-        let upstream =
-            config.dns_upstream.or_else(|| resolver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
+        let upstream = config.dns_upstream.or_else(|| resolver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
         let dns = config.dns.zip(upstream).filter(|_| config.nat);
-        let names = Names { gateway: config.gateway, dns: dns.map(|(address, _)| address) };
+        let virtual_addresses = VirtualAddresses { gateway: config.gateway, dns: dns.map(|(address, _)| address) };
         Self {
             mac,
             dns,
             stack: Stack::new(mac, config.gateway, config.subnet.prefix, seed, now),
             neighbors: BTreeMap::new(),
-            dhcp: DhcpServer::new(&config, names.dns),
-            owners: Owners::new(&config),
+            dhcp: DhcpServer::new(&config, virtual_addresses.dns),
+            owners: AddressOwners::new(&config),
             tcp: TcpFlows::new(&config),
-            reach: Reach::new(config.connect_timeout, seed, now),
-            udp: UdpFlows::new(names, config.udp_flows_max),
-            partial: Reassembly::default(),
-            idents: Idents::new(),
+            prober: ForwardProber::new(config.connect_timeout, seed, now),
+            udp: UdpFlows::new(virtual_addresses, config.max_udp_flows),
+            reassembly: Reassembly::default(),
+            idents: IdentGenerator::new(),
             stats,
-            expire_at: now + EXPIRE_EVERY,
-            ask_at: now,
+            expire_at: now + EXPIRY_INTERVAL,
+            next_arp_at: now,
             busy: false,
             config,
         }
     }
 
-    /// The next frame that leaves the gateway; give it back to [`Gateway::recycle`].
+    /// Returns the next outgoing frame. Pass the buffer to [`Gateway::recycle`] afterwards.
     pub(crate) fn next_frame(&mut self) -> Option<Vec<u8>> {
-        let frame = self.stack.queues.next_outward()?;
+        let frame = self.stack.queues.next_outbound()?;
         count(&self.stats.gateway().frames_out, 1);
         Some(frame)
     }
@@ -128,63 +125,63 @@ impl Gateway {
         self.stack.queues.recycle(frame);
     }
 
-    /// How long the gateway can be left alone.
-    pub(crate) fn idle_for(&mut self, now: Instant) -> Option<Duration> {
+    /// Returns the time until the gateway next needs polling.
+    pub(crate) fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
         if self.busy {
             return Some(Duration::ZERO);
         }
         let until = |at: Instant| at.saturating_duration_since(now);
         let udp = (!self.udp.is_empty()).then(|| until(self.expire_at));
-        let ask = self.tcp.is_calling().then(|| until(self.ask_at));
-        let reach = self.reach.due().map(until);
-        let partial = self.partial.due().map(until);
-        let dues = [self.stack.idle_for(now), self.tcp.due().map(until), udp, ask, reach, partial];
-        dues.into_iter().flatten().min()
+        let arp = self.tcp.is_connecting().then(|| until(self.next_arp_at));
+        let prober = self.prober.next_deadline().map(until);
+        let reassembly = self.reassembly.next_deadline().map(until);
+        let timeouts = [self.stack.next_timeout(now), self.tcp.deadline().map(until), udp, arp, prober, reassembly];
+        timeouts.into_iter().flatten().min()
     }
 
-    /// Asks for the guests of forwards, among those who are at the ports of `fabric`; `ports`: there are some.
-    pub(crate) fn ask_for_guests(&mut self, fabric: &Fabric, ports: bool, now: Instant) {
-        for guest in self.tcp.take_failed_calls() {
-            self.reach.failed(guest, now);
+    /// Probes the target guests of forwards. `has_ports` is whether any port is connected.
+    pub(crate) fn probe_guests(&mut self, fabric: &Fabric, has_ports: bool, now: Instant) {
+        for guest in self.tcp.take_failed_connects() {
+            self.prober.connect_failed(guest, now);
         }
-        let (own, at_port) = ((self.mac, self.config.gateway), |mac| fabric.port_of(mac).is_some());
-        self.reach.work(&mut self.stack, own, &self.neighbors, at_port, ports, now);
+        let (own, is_connected) = ((self.mac, self.config.gateway), |mac| fabric.port_of(mac).is_some());
+        self.prober.poll(&mut self.stack, own, &self.neighbors, is_connected, has_ports, now);
     }
 
-    /// Moves bytes between host sockets and the stack, and lets the stack work.
-    pub(crate) fn work(&mut self, now: Instant) {
-        for turn in 0..TURNS {
+    /// Copies data between host sockets and the stack, and runs timers.
+    pub(crate) fn poll(&mut self, now: Instant) {
+        for round in 0..MAX_PUMP_ROUNDS {
             self.busy = self.tcp.pump(&mut self.stack, self.stats.gateway(), now);
-            if turn > 0 && !self.busy {
+            if round > 0 && !self.busy {
                 break;
             }
             self.stack.poll(now);
         }
-        self.ask_again(now);
-        count(&self.stats.gateway().refused, self.partial.expire(now));
+        self.retry_arp(now);
+        count(&self.stats.gateway().refused, self.reassembly.expire(now));
         if now >= self.expire_at {
-            self.expire_at = now + EXPIRE_EVERY;
+            self.expire_at = now + EXPIRY_INTERVAL;
             self.udp.expire(now);
         }
     }
 
-    /// Handles a frame for the gateway, or one for everybody.
+    /// Handles a frame addressed to the gateway or to a group address.
     pub(crate) fn handle_frame(&mut self, poller: &Poller, from: PortId, frame: &[u8], now: Instant) {
         count(&self.stats.gateway().frames_in, 1);
         let handled = match (packet::parse(frame), addresses(frame)) {
-            (Some(Kind::Arp(arp)), _) => self.handle_arp(arp, frame, now),
-            (Some(Kind::Ipv4(packet)), Some((_, source))) => {
+            (Some(ParsedFrame::Arp(arp)), _) => self.handle_arp(arp, frame, now),
+            (Some(ParsedFrame::Ipv4(packet)), Some((_, source))) => {
                 self.handle_ipv4(poller, packet, (from, source), frame, now)
             }
-            (Some(Kind::Fragment(fragment)), Some((_, source))) => {
+            (Some(ParsedFrame::Fragment(fragment)), Some((_, source))) => {
                 self.handle_fragment(poller, fragment, (from, source), frame, now)
             }
-            (Some(Kind::Rarp), _) => {
-                self.reach.hurry(now);
-                self.nudge(now);
+            (Some(ParsedFrame::Rarp), _) => {
+                self.prober.probe_now(now);
+                self.force_retransmit(now);
                 true
             }
-            (Some(Kind::Other), _) => true, // IPv6 and whatever else floods past: not for us.
+            (Some(ParsedFrame::Other), _) => true, // Ignore IPv6 and other flooded traffic.
             _ => false,
         };
         if !handled {
@@ -192,7 +189,7 @@ impl Gateway {
         }
     }
 
-    /// Whether `address` can be a guest's.
+    /// Returns whether `address` is a valid guest address.
     fn is_guest(&self, address: Ipv4Addr) -> bool {
         self.config.subnet.has_host(address) && !self.is_own(address)
     }
@@ -203,14 +200,14 @@ impl Gateway {
 
     fn handle_arp(&mut self, arp: Arp, frame: &[u8], now: Instant) -> bool {
         if !self.is_guest(arp.sender) {
-            // An address probe (RFC 5227, 2.1.1) has no sender; it only concerns us if it is for our address,
-            // which DHCP never gives out.
+            // An address probe (RFC 5227, 2.1.1) has no sender. It needs no reply, because DHCP never assigns
+            // the gateway's address.
             return arp.sender.is_unspecified();
         }
         self.learn(arp.sender, arp.sender_mac, now);
         if arp.sender == arp.target {
-            // A gratuitous ARP (RFC 5227, 3): somebody announces itself, after a failover for example.
-            self.nudge(now);
+            // A gratuitous ARP (RFC 5227, 3), for example after a failover.
+            self.force_retransmit(now);
         } else if self.is_own(arp.target) {
             self.stack.push(frame);
         }
@@ -245,12 +242,12 @@ impl Gateway {
                 self.stack.push(frame);
                 true
             }
-            // Broadcasts and multicasts (mDNS, IGMP) are the guests' own affair.
+            // Ignore broadcasts and multicasts (mDNS, IGMP) between guests.
             _ => !is_unicast(packet.destination) || self.config.subnet.broadcast() == packet.destination,
         }
     }
 
-    /// Keeps a piece of a datagram; the one that makes it whole has it handled as if it had come at once.
+    /// Stores a fragment, and handles the datagram once it is complete.
     fn handle_fragment(
         &mut self,
         poller: &Poller,
@@ -259,26 +256,26 @@ impl Gateway {
         frame: &[u8],
         now: Instant,
     ) -> bool {
-        let Fragment { packet, ident, piece } = fragment;
+        let Fragment { packet, ident, data } = fragment;
         let Packet { source, destination, protocol, .. } = packet;
         let subnet = self.config.subnet;
         if !is_unicast(destination) || destination == subnet.broadcast() {
-            return true; // The guests' own affair, as whole ones are.
+            return true; // Ignored, like unfragmented broadcasts.
         }
-        // Nothing is kept that would be refused as a whole.
-        let may_go = self.is_own(destination) || (self.config.nat && !subnet.contains(destination));
-        if protocol != IpProtocol::Udp || !self.is_guest(source) || !may_go {
+        // Do not buffer fragments of a datagram that would be rejected anyway.
+        let is_allowed = self.is_own(destination) || (self.config.nat && !subnet.contains(destination));
+        if protocol != IpProtocol::Udp || !self.is_guest(source) || !is_allowed {
             return false;
         }
-        let key = Key { mac: sender.1, source, destination, ident };
-        match self.partial.take(sender.0, key, piece, now) {
+        let key = DatagramKey { mac: sender.1, source, destination, ident };
+        match self.reassembly.insert(sender.0, key, data, now) {
             Ok(None) => true,
             Ok(Some(payload)) => {
                 let packet = Packet { payload: &payload, ..packet };
                 self.handle_ipv4(poller, packet, sender, frame, now)
             }
             Err(reason) => {
-                debug!(guest = %source, to = %destination, ident, "a piece of a datagram is dropped: {reason}");
+                debug!(guest = %source, to = %destination, ident, "dropped fragment: {reason}");
                 false
             }
         }
@@ -287,16 +284,15 @@ impl Gateway {
     fn handle_tcp(&mut self, poller: &Poller, packet: Packet<'_>, frame: &[u8], now: Instant) {
         match packet::parse_syn(&packet) {
             Some((from, to)) => {
-                let tuple =
-                    (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
-                let server = self.outside(tuple.1);
+                let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
+                let server = self.host_destination(tuple.1);
                 self.tcp.handle_syn(&mut self.stack, poller, tuple, frame, server, now);
             }
             None => {
-                if let Some((from, reach::PROBE_PORT, answer)) = packet::parse_answer(&packet)
+                if let Some((from, probe::PROBE_PORT, answer)) = packet::parse_syn_response(&packet)
                     && packet.destination == self.config.gateway
                 {
-                    self.reach.answered(SocketAddrV4::new(packet.source, from), answer, now);
+                    self.prober.handle_response(SocketAddrV4::new(packet.source, from), answer, now);
                 }
                 self.stack.push(frame);
             }
@@ -306,14 +302,14 @@ impl Gateway {
     fn handle_udp(&mut self, poller: &Poller, packet: Packet<'_>, now: Instant) -> bool {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
         let (guest, to) = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
-        let server = self.outside(to);
-        match self.udp.carry_out(poller, (guest, to), server, payload, now) {
+        let server = self.host_destination(to);
+        match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
             Ok(()) => {
                 count(&self.stats.gateway().udp_datagrams, 1);
                 true
             }
             Err(error) => {
-                debug!(%guest, %to, %error, "a datagram is dropped");
+                debug!(%guest, %to, %error, "dropped datagram");
                 false
             }
         }
@@ -321,7 +317,7 @@ impl Gateway {
 
     fn handle_dhcp(&mut self, sender: (PortId, MacAddr), payload: &[u8], now: Instant) -> bool {
         let Self { dhcp: Some(dhcp), owners, .. } = self else { return true };
-        let taken = |address, mac| owners.is_anothers(address, mac);
+        let taken = |address, mac| owners.is_owned_by_other(address, mac);
         let Some(reply) = dhcp.handle(payload, sender, taken, now) else { return false };
         let from = SocketAddrV4::new(self.config.gateway, dhcp::SERVER_PORT);
         let to = SocketAddrV4::new(reply.address, dhcp::CLIENT_PORT);
@@ -333,8 +329,8 @@ impl Gateway {
         true
     }
 
-    /// Where the host finds what a guest calls `to`; `None`: a guest may not go there.
-    fn outside(&self, to: SocketAddrV4) -> Option<SocketAddr> {
+    /// Translates a guest's destination to a host address. Returns `None` if the destination is forbidden.
+    fn host_destination(&self, to: SocketAddrV4) -> Option<SocketAddr> {
         let address = *to.ip();
         if !self.config.nat || to.port() == 0 {
             return None;
@@ -348,72 +344,71 @@ impl Gateway {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, to.port()));
             return self.config.host_loopback.then_some(loopback);
         }
-        let reachable =
-            is_unicast(address) && !address.is_loopback() && !self.config.subnet.contains(address);
+        let reachable = is_unicast(address) && !address.is_loopback() && !self.config.subnet.contains(address);
         reachable.then_some(SocketAddr::V4(to))
     }
 
-    /// Remembers where a guest is, and tells smoltcp, which would otherwise have to ask, and learns of a
-    /// guest's new place only from an answer to a question.
+    /// Records a guest's MAC and passes it to smoltcp, which otherwise learns changes only from replies to
+    /// its own ARP requests.
     fn learn(&mut self, guest: Ipv4Addr, mac: MacAddr, now: Instant) {
         if is_group(mac) || mac == self.mac || self.neighbors.get(&guest) == Some(&mac) {
             return;
         }
-        if self.neighbors.len() >= NEIGHBORS_MAX && !self.neighbors.contains_key(&guest) {
+        if self.neighbors.len() >= MAX_NEIGHBORS && !self.neighbors.contains_key(&guest) {
             self.neighbors.pop_first();
         }
         let known = self.neighbors.insert(guest, mac).is_some();
-        self.reach.guest_seen(guest, now);
-        self.tell(guest, mac);
+        self.prober.guest_seen(guest, now);
+        self.inject_arp_reply(guest, mac);
         if known {
-            // Another machine has the address now: what waits for the old one goes to it at once.
-            self.stack.nudge(now, Duration::ZERO);
+            // The address moved to another MAC, so retransmit pending data immediately.
+            self.stack.force_retransmit(now, Duration::ZERO);
         }
     }
 
-    /// Asks anew where the guests are that have not answered a call. What is known of them may be of a machine that
-    /// is gone, and smoltcp would believe it for a minute.
-    fn ask_again(&mut self, now: Instant) {
-        if now < self.ask_at {
+    /// Repeats ARP for guests that have not answered a SYN. smoltcp would otherwise keep a stale MAC for a
+    /// minute.
+    fn retry_arp(&mut self, now: Instant) {
+        if now < self.next_arp_at {
             return;
         }
-        self.ask_at = now + ASK_EVERY;
+        self.next_arp_at = now + ARP_RETRY_INTERVAL;
         for guest in self.tcp.unanswered(now) {
             packet::emit_arp_request(&mut self.stack.queues, self.mac, self.config.gateway, guest);
         }
     }
 
-    fn tell(&mut self, guest: Ipv4Addr, mac: MacAddr) {
+    fn inject_arp_reply(&mut self, guest: Ipv4Addr, mac: MacAddr) {
         self.stack.push(&packet::arp_reply((mac, guest), (self.mac, self.config.gateway)));
     }
 
-    /// A guest runs elsewhere: what it has missed leaves again at once.
+    /// Retransmits unacknowledged data after a guest moves to another port.
     pub(crate) fn guest_moved(&mut self, mac: MacAddr, now: Instant) {
         count(&self.stats.gateway().moves, 1);
         let guest = self.neighbors.iter().find(|&(_, &known)| known == mac).map(|(guest, _)| guest);
-        info!(mac = ?MacHex(mac), guest = ?guest, "a guest moved to another port");
-        self.reach.hurry(now);
-        self.nudge(now);
+        info!(mac = ?MacHex(mac), guest = ?guest, "guest moved to another port");
+        self.prober.probe_now(now);
+        self.force_retransmit(now);
     }
 
-    fn nudge(&mut self, now: Instant) {
-        if self.stack.nudge(now, NUDGE_QUIET) {
+    fn force_retransmit(&mut self, now: Instant) {
+        if self.stack.force_retransmit(now, MIN_RETRANSMIT_INTERVAL) {
             for (guest, mac) in self.neighbors.clone() {
-                self.tell(guest, mac);
+                self.inject_arp_reply(guest, mac);
             }
         }
     }
 
-    /// Whether one more client can be taken.
-    pub(crate) fn has_room(&self) -> bool {
-        self.tcp.has_room()
+    /// Returns whether another TCP connection is allowed.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.tcp.has_capacity()
     }
 
-    /// A client was accepted on a TCP forward to `guest`.
-    pub(crate) fn accepted(&mut self, poller: &Poller, client: TcpStream, guest: SocketAddrV4, now: Instant) {
+    /// Opens a flow to `guest` for a client accepted on a TCP forward.
+    pub(crate) fn accept_client(&mut self, poller: &Poller, client: TcpStream, guest: SocketAddrV4, now: Instant) {
         let ends = (self.config.gateway, guest);
         if let Err(error) = self.tcp.open_forward(&mut self.stack, poller, client, ends, now) {
-            debug!(%guest, %error, "a forwarded connection is refused");
+            debug!(%guest, %error, "rejected forwarded connection");
             count(&self.stats.gateway().tcp_failed, 1);
         }
     }
@@ -434,7 +429,7 @@ impl Gateway {
 
     pub(crate) fn handle_udp_event(&mut self, id: u64, now: Instant) {
         let Self { udp, stack, neighbors, idents, stats, mac, config, .. } = self;
-        let too_long = udp.receive_outward(id, now, |datagram| {
+        let too_long = udp.receive_outbound(id, now, |datagram| {
             deliver((stack, idents), neighbors, stats, (*mac, config.gateway), datagram);
         });
         count(&stats.gateway().refused, too_long);
@@ -449,23 +444,23 @@ impl Gateway {
     }
 }
 
-/// Sends a datagram to a guest, or asks where the guest is: the next datagram will find it.
+/// Sends a datagram to a guest. If its MAC is unknown, drops the datagram and sends an ARP request.
 fn deliver(
-    (stack, idents): (&mut Stack, &mut Idents),
+    (stack, idents): (&mut Stack, &mut IdentGenerator),
     neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
     stats: &Stats,
     own: (MacAddr, Ipv4Addr),
-    datagram: ToGuest<'_>,
+    datagram: GuestDatagram<'_>,
 ) {
     match neighbors.get(datagram.to.ip()) {
         Some(&guest) => {
             let (queues, macs) = (&mut stack.queues, (guest, own.0));
-            let ToGuest { from, to, payload } = datagram;
-            if payload.len() <= packet::UDP_PAYLOAD_WHOLE_MAX {
+            let GuestDatagram { from, to, payload } = datagram;
+            if payload.len() <= packet::MAX_UNFRAGMENTED_UDP_PAYLOAD {
                 packet::emit_udp(queues, macs, from, to, payload);
             } else {
                 let ident = idents.next(*from.ip(), *to.ip());
-                packet::emit_udp_in_pieces(queues, macs, from, to, payload, ident);
+                packet::emit_udp_fragmented(queues, macs, from, to, payload, ident);
             }
             count(&stats.gateway().udp_datagrams, 1);
         }
@@ -478,14 +473,14 @@ fn is_unicast(address: Ipv4Addr) -> bool {
     !address.is_multicast() && address.octets()[0] != 0 && address.octets()[0] < 240
 }
 
-/// The first usable `nameserver` of a resolv.conf(5).
+/// Returns the first usable `nameserver` in a resolv.conf(5).
 fn resolver(resolv_conf: &str) -> Option<SocketAddr> {
     let servers = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     let address = servers.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).next()?;
     Some(SocketAddr::new(address, DNS_PORT))
 }
 
-/// A MAC address as people write it.
+/// Formats a MAC address as colon-separated hex.
 pub(crate) struct MacHex(pub(crate) MacAddr);
 
 impl std::fmt::Debug for MacHex {
@@ -500,37 +495,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_usable_nameserver_is_taken() {
+    fn picks_first_usable_nameserver() {
         let text = "# comment\nsearch x\nnameserver fe80::1%eth0\nnameserver 192.0.2.1\nnameserver ::1\n";
         assert_eq!(resolver(text), Some("192.0.2.1:53".parse().unwrap()));
         assert_eq!(resolver("options ndots:1"), None);
     }
 
     #[test]
-    fn a_guest_reaches_the_loopback_only_by_the_gateways_address() {
+    fn loopback_is_reachable_only_via_gateway() {
         let mut config = Config::new(crate::SwitchAddr::Unix("unused".into()));
         config.dns_upstream = Some("127.0.0.53:53".parse().unwrap());
         let gateway = |config: &Config| Gateway::new(config.clone(), Stats::default(), Instant::now());
-        let outside = |config: &Config, to: &str| gateway(config).outside(to.parse().unwrap());
-        assert_eq!(outside(&config, "10.0.2.2:80"), None, "off unless asked for");
+        let host_destination = |config: &Config, to: &str| gateway(config).host_destination(to.parse().unwrap());
+        assert_eq!(host_destination(&config, "10.0.2.2:80"), None, "disabled by default");
         config.host_loopback = true;
-        assert_eq!(outside(&config, "10.0.2.2:80"), Some("127.0.0.1:80".parse().unwrap()));
-        assert_eq!(outside(&config, "10.0.2.3:53"), Some("127.0.0.53:53".parse().unwrap()));
-        assert_eq!(outside(&config, "192.0.2.7:80"), Some("192.0.2.7:80".parse().unwrap()));
-        for closed in [
-            "127.0.0.1:80",
-            "10.0.2.3:80",
-            "10.0.2.15:80",
-            "0.0.0.0:80",
-            "224.0.0.1:80",
-            "255.255.255.255:80",
-        ] {
-            assert_eq!(outside(&config, closed), None, "{closed}");
+        assert_eq!(host_destination(&config, "10.0.2.2:80"), Some("127.0.0.1:80".parse().unwrap()));
+        assert_eq!(host_destination(&config, "10.0.2.3:53"), Some("127.0.0.53:53".parse().unwrap()));
+        assert_eq!(host_destination(&config, "192.0.2.7:80"), Some("192.0.2.7:80".parse().unwrap()));
+        for closed in
+            ["127.0.0.1:80", "10.0.2.3:80", "10.0.2.15:80", "0.0.0.0:80", "224.0.0.1:80", "255.255.255.255:80"]
+        {
+            assert_eq!(host_destination(&config, closed), None, "{closed}");
         }
         config.host_loopback = false;
-        assert_eq!(outside(&config, "10.0.2.2:80"), None);
+        assert_eq!(host_destination(&config, "10.0.2.2:80"), None);
         config.nat = false;
-        assert_eq!(outside(&config, "192.0.2.7:80"), None);
-        assert_eq!(outside(&config, "10.0.2.3:53"), None);
+        assert_eq!(host_destination(&config, "192.0.2.7:80"), None);
+        assert_eq!(host_destination(&config, "10.0.2.3:53"), None);
     }
 }

@@ -1,15 +1,14 @@
-//! Packets taken apart and put together, by smoltcp's wire module: what the gateway does without its stack.
+//! Packet parsing and construction with smoltcp's `wire` module, for traffic that bypasses the stack.
 //!
-//! Invariant: everything here takes untrusted bytes and answers `None` to what is malformed.
+//! The parsers take untrusted input and return `None` if it is malformed.
 
 use crate::config::MacAddr;
-use crate::gateway::fragments::{Piece, cut};
+use crate::gateway::fragments::{FragmentData, split_payload};
 use crate::gateway::stack::{FRAME_BYTES, Queues};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr,
-    IpAddress, IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber, UdpPacket,
-    UdpRepr,
+    ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, IpAddress,
+    IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl, TcpPacket, TcpRepr, TcpSeqNumber, UdpPacket, UdpRepr,
 };
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -18,15 +17,15 @@ const IP_HEADERS: usize = 14 + 20;
 /// Bytes before a UDP datagram's payload: Ethernet, IPv4 and UDP headers.
 const UDP_HEADERS: usize = IP_HEADERS + 8;
 /// The longest UDP payload that fits a guest's frame. Longer ones are fragmented.
-pub(crate) const UDP_PAYLOAD_WHOLE_MAX: usize = FRAME_BYTES - UDP_HEADERS;
+pub(crate) const MAX_UNFRAGMENTED_UDP_PAYLOAD: usize = FRAME_BYTES - UDP_HEADERS;
 /// The longest UDP payload that fits an IPv4 packet.
-pub(crate) const UDP_PAYLOAD_MAX: usize = 65_535 - 20 - 8;
+pub(crate) const MAX_UDP_PAYLOAD: usize = 65_535 - 20 - 8;
 /// EtherType of reverse ARP, with which hypervisors announce a MAC (RFC 903; QEMU sends the same).
 const ETHERTYPE_RARP: u16 = 0x8035;
-/// Hop limit of what the gateway sends.
+/// TTL of packets from the gateway.
 const HOP_LIMIT: u8 = 64;
 
-/// An ARP packet, as far as the gateway cares.
+/// The ARP fields that the gateway uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arp {
     pub(crate) request: bool,
@@ -35,7 +34,7 @@ pub(crate) struct Arp {
     pub(crate) target: Ipv4Addr,
 }
 
-/// An IPv4 packet that is whole, not a fragment.
+/// An IPv4 packet's addresses, protocol and payload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Packet<'a> {
     pub(crate) source: Ipv4Addr,
@@ -44,28 +43,28 @@ pub(crate) struct Packet<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-/// A piece of an IPv4 packet.
+/// An IPv4 fragment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fragment<'a> {
-    /// The packet, as far as it is here.
+    /// The header fields and this fragment's payload.
     pub(crate) packet: Packet<'a>,
     pub(crate) ident: u16,
-    pub(crate) piece: Piece<'a>,
+    pub(crate) data: FragmentData<'a>,
 }
 
-/// What kind of frame came to the gateway.
+/// A frame received by the gateway.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Kind<'a> {
+pub(crate) enum ParsedFrame<'a> {
     Arp(Arp),
     Ipv4(Packet<'a>),
     Fragment(Fragment<'a>),
-    /// Somebody says where a MAC is, and no more.
+    /// A MAC address announcement.
     Rarp,
     Other,
 }
 
-/// Classifies a frame; `None` if what it claims to be is malformed.
-pub(crate) fn parse(frame: &[u8]) -> Option<Kind<'_>> {
+/// Classifies a frame. Returns `None` if it is malformed.
+pub(crate) fn parse(frame: &[u8]) -> Option<ParsedFrame<'_>> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
     match frame.ethertype() {
         EthernetProtocol::Arp => {
@@ -80,7 +79,7 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Kind<'_>> {
             else {
                 return None;
             };
-            Some(Kind::Arp(Arp {
+            Some(ParsedFrame::Arp(Arp {
                 request: operation == ArpOperation::Request,
                 sender_mac: source_hardware_addr.0,
                 sender: source_protocol_addr,
@@ -89,30 +88,30 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Kind<'_>> {
         }
         EthernetProtocol::Ipv4 => {
             let packet = Ipv4Packet::new_checked(frame.payload()).ok()?;
-            // By hand: smoltcp's own summary knows whole packets only.
+            // Validate manually, because smoltcp's `Ipv4Repr` rejects fragments.
             if packet.version() != 4 || packet.header_len() < 20 || !packet.verify_checksum() {
                 return None;
             }
             let (offset, more, bytes) = (packet.frag_offset(), packet.more_frags(), packet.payload());
-            let whole = Packet {
+            let ipv4 = Packet {
                 source: packet.src_addr(),
                 destination: packet.dst_addr(),
                 protocol: packet.next_header(),
                 payload: bytes,
             };
             if !more && offset == 0 {
-                return Some(Kind::Ipv4(whole));
+                return Some(ParsedFrame::Ipv4(ipv4));
             }
             let header = usize::from(packet.header_len());
-            let piece = Piece { header, offset: usize::from(offset), more, bytes };
-            Some(Kind::Fragment(Fragment { packet: whole, ident: packet.ident(), piece }))
+            let data = FragmentData { header, offset: usize::from(offset), more, bytes };
+            Some(ParsedFrame::Fragment(Fragment { packet: ipv4, ident: packet.ident(), data }))
         }
-        EthernetProtocol::Unknown(ETHERTYPE_RARP) => Some(Kind::Rarp),
-        _ => Some(Kind::Other),
+        EthernetProtocol::Unknown(ETHERTYPE_RARP) => Some(ParsedFrame::Rarp),
+        _ => Some(ParsedFrame::Other),
     }
 }
 
-/// The ports and the payload of a UDP datagram whose checksum is right.
+/// Verifies a UDP checksum and returns the ports and the payload.
 pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])> {
     let datagram = UdpPacket::new_checked(packet.payload).ok()?;
     let (source, destination) = (IpAddress::Ipv4(packet.source), IpAddress::Ipv4(packet.destination));
@@ -120,35 +119,33 @@ pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])>
     Some((repr.src_port, repr.dst_port, datagram.payload()))
 }
 
-/// The ports of a TCP segment that opens a connection (SYN and nothing else that matters); the checksum is
-/// smoltcp's business, which sees the segment later.
+/// Returns the ports of an initial SYN. smoltcp verifies the checksum later.
 pub(crate) fn parse_syn(packet: &Packet<'_>) -> Option<(u16, u16)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
     let opens = segment.syn() && !segment.ack() && !segment.rst() && !segment.fin();
-    (opens && segment.src_port() != 0 && segment.dst_port() != 0)
-        .then(|| (segment.src_port(), segment.dst_port()))
+    (opens && segment.src_port() != 0 && segment.dst_port() != 0).then(|| (segment.src_port(), segment.dst_port()))
 }
 
-/// What a guest says to a SYN.
+/// A guest's response to a SYN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
-    /// SYN-ACK: somebody listens there.
-    Taken,
+pub(crate) enum SynResponse {
+    /// SYN-ACK.
+    Accepted,
     /// RST.
     Refused,
 }
 
-/// The ports of a TCP segment that answers a SYN, and what it says.
-pub(crate) fn parse_answer(packet: &Packet<'_>) -> Option<(u16, u16, Answer)> {
+/// Returns the ports and the type of a response to a SYN.
+pub(crate) fn parse_syn_response(packet: &Packet<'_>) -> Option<(u16, u16, SynResponse)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
     let (source, destination) = (IpAddress::Ipv4(packet.source), IpAddress::Ipv4(packet.destination));
-    let answer = match (segment.rst(), segment.syn() && segment.ack()) {
-        (true, _) => Answer::Refused,
-        (false, true) => Answer::Taken,
+    let response = match (segment.rst(), segment.syn() && segment.ack()) {
+        (true, _) => SynResponse::Refused,
+        (false, true) => SynResponse::Accepted,
         (false, false) => return None,
     };
-    let whole = segment.verify_checksum(&source, &destination);
-    whole.then(|| (segment.src_port(), segment.dst_port(), answer))
+    let checksum_ok = segment.verify_checksum(&source, &destination);
+    checksum_ok.then(|| (segment.src_port(), segment.dst_port(), response))
 }
 
 /// Queues an IPv4 packet whose payload of `payload_bytes` is written by `fill`; `macs` are destination and source.
@@ -160,13 +157,7 @@ fn emit_ipv4(
     payload_bytes: usize,
     fill: impl FnOnce(&mut Ipv4Packet<&mut [u8]>),
 ) {
-    let ip = Ipv4Repr {
-        src_addr,
-        dst_addr,
-        next_header: protocol,
-        payload_len: payload_bytes,
-        hop_limit: HOP_LIMIT,
-    };
+    let ip = Ipv4Repr { src_addr, dst_addr, next_header: protocol, payload_len: payload_bytes, hop_limit: HOP_LIMIT };
     queues.emit(IP_HEADERS + payload_bytes, |bytes| {
         let mut frame = EthernetFrame::new_unchecked(bytes);
         ethernet(macs, EthernetProtocol::Ipv4).emit(&mut frame);
@@ -176,7 +167,7 @@ fn emit_ipv4(
     });
 }
 
-/// Queues the SYN of a connection that is not to come about.
+/// Queues a probe SYN.
 pub(crate) fn emit_syn(
     queues: &mut Queues,
     macs: (MacAddr, MacAddr),
@@ -219,8 +210,8 @@ pub(crate) fn emit_udp(
     });
 }
 
-/// Queues a UDP datagram in pieces; the caller has checked that the payload fits an IPv4 packet.
-pub(crate) fn emit_udp_in_pieces(
+/// Queues a UDP datagram as fragments. The payload must fit an IPv4 packet.
+pub(crate) fn emit_udp_fragmented(
     queues: &mut Queues,
     macs: (MacAddr, MacAddr),
     from: SocketAddrV4,
@@ -230,12 +221,12 @@ pub(crate) fn emit_udp_in_pieces(
 ) {
     let mut datagram = vec![0; UDP_HEADERS - IP_HEADERS + payload.len()];
     write_udp(&mut datagram, from, to, payload);
-    for (offset, more, bytes) in cut(&datagram, FRAME_BYTES - IP_HEADERS) {
+    for (offset, more, bytes) in split_payload(&datagram, FRAME_BYTES - IP_HEADERS) {
         emit_ipv4(queues, macs, IpProtocol::Udp, (*from.ip(), *to.ip()), bytes.len(), |packet| {
             packet.set_ident(ident);
             packet.set_dont_frag(false);
             packet.set_more_frags(more);
-            // Below 65,536, as the datagram is.
+            // The offset is below 65,536, like the datagram's length.
             packet.set_frag_offset(offset as u16);
             packet.fill_checksum();
             packet.payload_mut().copy_from_slice(bytes);
@@ -243,28 +234,28 @@ pub(crate) fn emit_udp_in_pieces(
     }
 }
 
-fn write_udp(room: &mut [u8], from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) {
+fn write_udp(buffer: &mut [u8], from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) {
     UdpRepr { src_port: from.port(), dst_port: to.port() }.emit(
-        &mut UdpPacket::new_unchecked(room),
+        &mut UdpPacket::new_unchecked(buffer),
         &IpAddress::Ipv4(*from.ip()),
         &IpAddress::Ipv4(*to.ip()),
         payload.len(),
-        |room| room.copy_from_slice(payload),
+        |buffer| buffer.copy_from_slice(payload),
         &ChecksumCapabilities::default(),
     );
 }
 
-/// Queues an ARP request of the gateway's for `target`.
+/// Queues an ARP request from the gateway for `target`.
 pub(crate) fn emit_arp_request(queues: &mut Queues, mac: MacAddr, sender: Ipv4Addr, target: Ipv4Addr) {
     let repr = arp(ArpOperation::Request, (mac, sender), ([0; 6], target));
     queues.emit(14 + repr.buffer_len(), |bytes| write_arp(bytes, ([0xff; 6], mac), &repr));
 }
 
-/// The ARP reply that would tell `to` that `who` is where it is.
-pub(crate) fn arp_reply(who: (MacAddr, Ipv4Addr), to: (MacAddr, Ipv4Addr)) -> Vec<u8> {
-    let repr = arp(ArpOperation::Reply, who, to);
+/// Builds an ARP reply from `source` to `to`.
+pub(crate) fn arp_reply(source: (MacAddr, Ipv4Addr), to: (MacAddr, Ipv4Addr)) -> Vec<u8> {
+    let repr = arp(ArpOperation::Reply, source, to);
     let mut bytes = vec![0; 14 + repr.buffer_len()];
-    write_arp(&mut bytes, (to.0, who.0), &repr);
+    write_arp(&mut bytes, (to.0, source.0), &repr);
     bytes
 }
 

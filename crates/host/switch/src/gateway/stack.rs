@@ -1,17 +1,16 @@
-//! The gateway's TCP/IP stack: smoltcp over a queue of frames, and the clock that smoltcp is given.
+//! The gateway's TCP/IP stack: smoltcp on frame queues, with an adjusted clock.
 //!
-//! smoltcp answers ARP and ping, and carries TCP. Two of its habits would make a failover felt, and both are
-//! cured here with nothing but the time it is told, which it takes as an argument:
+//! smoltcp handles ARP, ping and TCP. Two clock adjustments keep its timers from prolonging a failover:
 //!
-//! - It follows RFC 6298 (2.4) to the letter: the retransmission timeout is never below one second, and each
-//!   expiry doubles it, up to a minute. Its clock therefore runs [`PACE`] times faster than the real one: the
-//!   floor becomes 200 ms (as in Linux), an unanswered ARP request is repeated after 200 ms, TIME-WAIT takes
-//!   2 s and the longest timeout 12 s. Round trips are measured on the same clock, so estimates stay true.
-//! - After an outage it would still sit out the doubled timeout. [`Stack::nudge`] makes the clock skip ahead
-//!   so that every retransmission timer is over: what is unacknowledged leaves at once.
+//! - smoltcp follows RFC 6298 (2.4): the retransmission timeout starts at one second and doubles up to a
+//!   minute. Its clock runs [`CLOCK_SPEEDUP`] times faster than real time. The minimum timeout (as in Linux)
+//!   and the ARP retry become 200 ms, TIME-WAIT 2 s and the maximum timeout 12 s. Round-trip estimates use
+//!   the same clock and stay consistent.
+//! - After an outage, smoltcp would wait for the backed-off timeout. [`Stack::force_retransmit`] advances the
+//!   clock past every retransmission timer.
 //!
-//! Invariant: smoltcp sees only frames that `gateway::handle_frame` let through: sane source and destination
-//! addresses, no fragments, no UDP. It is never given a connection timeout: a skip would trigger it.
+//! smoltcp receives only frames that `gateway::handle_frame` accepted: valid addresses, no fragments, no UDP.
+//! Fully open connections have no smoltcp timeout, because a clock skip would trigger it.
 
 use smoltcp::iface::{Config as IfaceConfig, Interface, SocketSet};
 use smoltcp::phy::{self, Device, DeviceCapabilities, Medium};
@@ -23,53 +22,50 @@ use std::time::{Duration, Instant};
 
 use crate::config::MacAddr;
 
-/// How much faster than real time smoltcp's clock runs.
-pub(crate) const PACE: u32 = 5;
-/// How far [`Stack::nudge`] skips: the longest retransmission timeout of smoltcp (60 s).
-const SKIP: Duration = Duration::from_secs(60);
+pub(crate) const CLOCK_SPEEDUP: u32 = 5;
+/// How far [`Stack::force_retransmit`] advances the clock: smoltcp's maximum retransmission timeout.
+const CLOCK_SKIP: Duration = Duration::from_secs(60);
 /// The guest side's MTU with the Ethernet header, in bytes.
 pub(crate) const FRAME_BYTES: usize = 1514;
-/// Frames that smoltcp may emit before the switch delivers them, a bound on work and memory.
-const EMITTED_MAX: usize = 1024;
+/// Limits the frames that smoltcp emits before the switch delivers them.
+const MAX_OUTBOUND_FRAMES: usize = 1024;
 /// Buffers kept for reuse.
-const SPARE_BUFFERS_MAX: usize = 256;
-/// How long to wait when smoltcp asks to be called at once although it has just had nothing to do.
+const MAX_SPARE_BUFFERS: usize = 256;
+/// Delay that prevents spinning when smoltcp requests an immediate poll after making no progress.
 const STALL_PAUSE: Duration = Duration::from_millis(1);
 
-/// The frames on their way into smoltcp and out of the gateway.
+/// Frame queues into smoltcp and out of the gateway.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    inward: VecDeque<Vec<u8>>,
-    outward: VecDeque<Vec<u8>>,
+    inbound: VecDeque<Vec<u8>>,
+    outbound: VecDeque<Vec<u8>>,
     spare: Vec<Vec<u8>>,
 }
 
 impl Queues {
-    /// An empty buffer.
     fn buffer(&mut self) -> Vec<u8> {
         self.spare.pop().unwrap_or_default()
     }
 
-    /// Takes a buffer back.
+    /// Returns a buffer to the pool.
     pub(crate) fn recycle(&mut self, mut buffer: Vec<u8>) {
-        if self.spare.len() < SPARE_BUFFERS_MAX && buffer.capacity() <= 4 * FRAME_BYTES {
+        if self.spare.len() < MAX_SPARE_BUFFERS && buffer.capacity() <= 4 * FRAME_BYTES {
             buffer.clear();
             self.spare.push(buffer);
         }
     }
 
-    /// Queues a frame of the gateway's own making; `write` fills a zeroed buffer of `length` bytes.
+    /// Queues an outbound frame. `write` fills a zeroed buffer of `length` bytes.
     pub(crate) fn emit<R>(&mut self, length: usize, write: impl FnOnce(&mut [u8]) -> R) -> R {
         let mut buffer = self.buffer();
         buffer.resize(length, 0);
         let result = write(&mut buffer);
-        self.outward.push_back(buffer);
+        self.outbound.push_back(buffer);
         result
     }
 
-    /// The next frame that leaves the gateway.
-    pub(crate) fn next_outward(&mut self) -> Option<Vec<u8>> {
-        self.outward.pop_front()
+    pub(crate) fn next_outbound(&mut self) -> Option<Vec<u8>> {
+        self.outbound.pop_front()
     }
 }
 
@@ -80,8 +76,8 @@ pub(crate) struct Stack {
     pub(crate) queues: Queues,
     started: Instant,
     skipped: Duration,
-    nudged: Option<Instant>,
-    /// Whether the last poll moved nothing though smoltcp had asked for it.
+    last_skip: Option<Instant>,
+    /// Whether the last poll received and sent nothing.
     stalled: bool,
 }
 
@@ -92,29 +88,29 @@ impl std::fmt::Debug for Stack {
 }
 
 impl Stack {
-    /// A stack with `address` on `mac` that also takes TCP for every other address: that is how guests'
-    /// connections to the outside end here. `seed` makes initial sequence numbers hard to guess.
+    /// Creates a stack that accepts TCP for any destination, so that guests' outbound connections terminate
+    /// here. `seed` randomises initial sequence numbers.
     pub(crate) fn new(mac: MacAddr, address: Ipv4Addr, prefix: u8, seed: u64, now: Instant) -> Self {
         let mut config = IfaceConfig::new(HardwareAddress::Ethernet(EthernetAddress(mac)));
         config.random_seed = seed;
         let mut queues = Queues::default();
-        let mut iface = Interface::new(config, &mut Wire(&mut queues), StackInstant::ZERO);
+        let mut iface = Interface::new(config, &mut QueueDevice(&mut queues), StackInstant::ZERO);
         iface.update_ip_addrs(|addresses| {
-            // One address into an empty list of at least one.
+            // Cannot fail: the list is empty and has capacity.
             let _ = addresses.push(IpCidr::Ipv4(Ipv4Cidr::new(address, prefix)));
         });
         iface.set_any_ip(true);
         let sockets = SocketSet::new(Vec::new());
-        Self { iface, sockets, queues, started: now, skipped: Duration::ZERO, nudged: None, stalled: false }
+        Self { iface, sockets, queues, started: now, skipped: Duration::ZERO, last_skip: None, stalled: false }
     }
 
-    /// smoltcp's time at the real time `now`.
+    /// Converts real time to smoltcp's time.
     fn time(&self, now: Instant) -> StackInstant {
-        let time = now.saturating_duration_since(self.started) * PACE + self.skipped;
+        let time = now.saturating_duration_since(self.started) * CLOCK_SPEEDUP + self.skipped;
         StackInstant::from_micros(i64::try_from(time.as_micros()).unwrap_or(i64::MAX / 2))
     }
 
-    /// smoltcp's context, for opening connections.
+    /// Returns the sockets and the context needed to open a connection.
     pub(crate) fn parts(&mut self) -> (&mut SocketSet<'static>, &mut smoltcp::iface::Context) {
         (&mut self.sockets, self.iface.context())
     }
@@ -123,63 +119,63 @@ impl Stack {
     pub(crate) fn push(&mut self, frame: &[u8]) {
         let mut buffer = self.queues.buffer();
         buffer.extend_from_slice(frame);
-        self.queues.inward.push_back(buffer);
+        self.queues.inbound.push_back(buffer);
     }
 
-    /// Lets smoltcp handle the frames queued and do what is due. Whether anything may have changed.
+    /// Processes queued frames and timers. Returns whether any state may have changed.
     pub(crate) fn poll(&mut self, now: Instant) -> bool {
         let time = self.time(now);
-        let (fed, before) = (!self.queues.inward.is_empty(), self.queues.outward.len());
-        let result = self.iface.poll(time, &mut Wire(&mut self.queues), &mut self.sockets);
-        let moved = fed || self.queues.outward.len() != before;
-        self.stalled = !moved;
-        moved || result == smoltcp::iface::PollResult::SocketStateChanged
+        let (had_input, before) = (!self.queues.inbound.is_empty(), self.queues.outbound.len());
+        let result = self.iface.poll(time, &mut QueueDevice(&mut self.queues), &mut self.sockets);
+        let progressed = had_input || self.queues.outbound.len() != before;
+        self.stalled = !progressed;
+        progressed || result == smoltcp::iface::PollResult::SocketStateChanged
     }
 
-    /// How long smoltcp can be left alone; `None`: until a frame arrives.
-    pub(crate) fn idle_for(&mut self, now: Instant) -> Option<Duration> {
+    /// Returns the time until the next poll, or `None` if no timer is pending.
+    pub(crate) fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
         let time = self.time(now);
         let delay = self.iface.poll_delay(time, &self.sockets)?;
-        let delay = Duration::from_micros(delay.total_micros()) / PACE;
+        let delay = Duration::from_micros(delay.total_micros()) / CLOCK_SPEEDUP;
         Some(if self.stalled { delay.max(STALL_PAUSE) } else { delay })
     }
 
-    /// Makes all that is unacknowledged leave with the next poll. At most once per `quiet`, so that a guest
-    /// cannot make the gateway repeat itself without end. Whether it was done: the neighbours that smoltcp
-    /// knew are then too old and must be told again.
-    pub(crate) fn nudge(&mut self, now: Instant, quiet: Duration) -> bool {
-        if self.nudged.is_some_and(|last| now.duration_since(last) < quiet) {
+    /// Makes the next poll retransmit all unacknowledged data, at most once per `min_interval` so that a
+    /// guest cannot abuse it. If it returns `true`, smoltcp's neighbor cache has expired and the caller must
+    /// refill it.
+    pub(crate) fn force_retransmit(&mut self, now: Instant, min_interval: Duration) -> bool {
+        if self.last_skip.is_some_and(|last| now.duration_since(last) < min_interval) {
             return false;
         }
-        self.nudged = Some(now);
-        self.skipped += SKIP;
+        self.last_skip = Some(now);
+        self.skipped += CLOCK_SKIP;
         true
     }
 }
 
-/// The queues as smoltcp's network card.
-struct Wire<'a>(&'a mut Queues);
+/// Adapts the queues to smoltcp's `Device` trait.
+struct QueueDevice<'a>(&'a mut Queues);
 
-impl Device for Wire<'_> {
+impl Device for QueueDevice<'_> {
     type RxToken<'t>
-        = Received
+        = RxFrame
     where
         Self: 't;
     type TxToken<'t>
-        = Sending<'t>
+        = TxSlot<'t>
     where
         Self: 't;
 
-    fn receive(&mut self, _: StackInstant) -> Option<(Received, Sending<'_>)> {
-        if self.0.outward.len() >= EMITTED_MAX {
+    fn receive(&mut self, _: StackInstant) -> Option<(RxFrame, TxSlot<'_>)> {
+        if self.0.outbound.len() >= MAX_OUTBOUND_FRAMES {
             return None;
         }
-        let frame = self.0.inward.pop_front()?;
-        Some((Received(frame), Sending(self.0)))
+        let frame = self.0.inbound.pop_front()?;
+        Some((RxFrame(frame), TxSlot(self.0)))
     }
 
-    fn transmit(&mut self, _: StackInstant) -> Option<Sending<'_>> {
-        if self.0.outward.len() >= EMITTED_MAX { None } else { Some(Sending(self.0)) }
+    fn transmit(&mut self, _: StackInstant) -> Option<TxSlot<'_>> {
+        if self.0.outbound.len() >= MAX_OUTBOUND_FRAMES { None } else { Some(TxSlot(self.0)) }
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -190,19 +186,17 @@ impl Device for Wire<'_> {
     }
 }
 
-/// A frame for smoltcp.
-struct Received(Vec<u8>);
+struct RxFrame(Vec<u8>);
 
-impl phy::RxToken for Received {
+impl phy::RxToken for RxFrame {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, read: F) -> R {
         read(&self.0)
     }
 }
 
-/// Room for a frame from smoltcp.
-struct Sending<'a>(&'a mut Queues);
+struct TxSlot<'a>(&'a mut Queues);
 
-impl phy::TxToken for Sending<'_> {
+impl phy::TxToken for TxSlot<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         self.0.emit(length, write)
     }

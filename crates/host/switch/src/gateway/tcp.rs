@@ -1,23 +1,22 @@
-//! TCP through the gateway: each connection is two, one of the host's and one of smoltcp's with the guest,
-//! and bytes are moved between the two socket buffers with nothing in between.
+//! The TCP proxy. Each flow copies bytes directly between a host socket and a smoltcp socket.
 //!
 //! ```text
-//!  forward:  client ── host socket ═ flow ═ smoltcp ── guest      the client is accepted first, then the
-//!                                                                 guest is called; refused: the client is reset
-//!  outward:  server ── host socket ═ flow ═ smoltcp ── guest      the guest's SYN waits until the server has
-//!                                                                 accepted; refused: the SYN is let through to
-//!                                                                 smoltcp, which knows no such socket: RST
+//!  forward:  client ── host socket ═ flow ═ smoltcp ── guest
+//!  outbound: server ── host socket ═ flow ═ smoltcp ── guest
 //! ```
 //!
-//! Invariants: bytes wait only in the two sockets' bounded buffers, so each side feels the other's
-//! back-pressure; an end of one direction is passed on as such (half-close), a reset as a reset; a flow lasts as long
-//! as both ends want, however long the guest is silent. That is what carries a connection over a failover. Ends that
-//! are gone without a word are found by probes: the host's TCP probes its end, and smoltcp the guest once a direction
-//! is closed ([`PROBE_EVERY`], [`PROBE_PATIENCE`]).
+//! A forward accepts the client first, then connects to the guest, and resets the client on failure. An
+//! outbound flow holds the guest's SYN until the server accepts. On failure, the SYN goes to smoltcp, which
+//! has no matching socket and sends RST.
+//!
+//! Invariants: data waits only in the two bounded socket buffers, so back-pressure propagates. Half-close and
+//! reset propagate too. An open flow survives any period of guest inactivity, and therefore a failover.
+//! Keepalives detect dead peers: always on the host side, and on the guest side after a half-close
+//! ([`HALF_CLOSED_PROBE_INTERVAL`], [`HALF_CLOSED_TIMEOUT`]).
 
 use crate::config::Config;
-use crate::gateway::stack::{PACE, Stack};
-use crate::poller::{Event, Poller, Token, Watch};
+use crate::gateway::stack::{CLOCK_SPEEDUP, Stack};
+use crate::poller::{Event, Interest, Poller, Token};
 use crate::stats::{GatewayCounters, count};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use smoltcp::iface::SocketHandle;
@@ -29,47 +28,47 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 use tracing::debug;
 
-/// How long the host may take to reach a server for a guest.
+/// Timeout for connecting to a server on behalf of a guest.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a guest is asked whether it still knows a connection of which one direction is closed, and how long it
-/// may owe the answer: longer than any outage that is not the guest's end.
-const PROBE_EVERY: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(30);
-const PROBE_PATIENCE: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(900);
-/// How long an acknowledgement waits for the client's next request to ride on: a millisecond. By itself it would be one more
-/// event in the guest's log for each answer.
-const ACK_DELAY: smoltcp::time::Duration = smoltcp::time::Duration::from_millis(PACE as u64);
-/// When the host's TCP asks a silent client or server, how often, and how many questions may stay open.
+/// Keepalive interval and timeout for half-closed connections to a guest. The timeout exceeds any recoverable
+/// outage.
+const HALF_CLOSED_PROBE_INTERVAL: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(30);
+const HALF_CLOSED_TIMEOUT: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(900);
+/// Delays ACKs by one real millisecond so that they can piggyback on the client's next request. A separate
+/// ACK would add a log event per response.
+const ACK_DELAY: smoltcp::time::Duration = smoltcp::time::Duration::from_millis(CLOCK_SPEEDUP as u64);
+/// TCP keepalive settings for host sockets.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_PROBES: u32 = 10;
-/// How long a guest that is called may be silent before it is looked for anew.
-const UNANSWERED_AFTER: Duration = Duration::from_secs(1);
-/// The gateway's own ports for forwarded connections. Many, so that one comes round again only after the
+/// How long a SYN may go unanswered before the gateway repeats ARP for the guest.
+const ARP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// First source port for forwarded connections. The range is large, so that a port is reused only after the
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
 
-/// The first address in the order of addresses.
-const LOWEST: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
+/// The smallest socket address, for range queries.
+const MIN_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
 
-/// A guest's end of a connection, and the end that it believes to talk to.
+/// A connection's source and destination as the guest sees them.
 type Tuple = (SocketAddrV4, SocketAddrV4);
 
 #[derive(Debug)]
 enum Phase {
-    /// The host is calling the server that the guest wants; the guest's SYN waits here.
-    Dialing { syn: Vec<u8>, due: Instant },
-    /// smoltcp and the guest are shaking hands.
-    Opening { handle: SocketHandle, due: Instant },
-    /// Bytes flow.
+    /// The host is connecting to the server while the guest's SYN is held.
+    Dialing { syn: Vec<u8>, deadline: Instant },
+    /// The TCP handshake with the guest is in progress.
+    Opening { handle: SocketHandle, deadline: Instant },
+    /// The connection is established.
     Open { handle: SocketHandle },
 }
 
-/// How a flow came to be, and what must be forgotten with it.
+/// Which side opened a flow, with the resources to release when it ends.
 #[derive(Clone, Copy, Debug)]
 enum Origin {
     /// Opened by a guest.
     Guest(Tuple),
-    /// Opened by a client of a forward, from this port of the gateway's, to this guest.
+    /// Opened by a client of a forward: the gateway's source port and the guest's address.
     Forward(u16, SocketAddrV4),
 }
 
@@ -78,27 +77,27 @@ struct Flow {
     host: TcpStream,
     phase: Phase,
     origin: Origin,
-    /// What the poller said last and no call has contradicted since.
+    /// Edge-triggered readiness, cleared when the socket would block.
     readable: bool,
     writable: bool,
-    /// The peer's end was announced: a short read does not mean that reading is over.
-    ended: bool,
+    /// The peer has closed its direction, so reading must continue after a short read.
+    read_closed: bool,
     error: bool,
-    /// The host's direction has been passed on to its end, and the guest's.
-    host_over: bool,
-    guest_over: bool,
-    begun: Instant,
-    /// Whether bytes or an end moved since the last pump.
-    stirred: bool,
+    /// Whether EOF from the host (or the guest) has been propagated.
+    host_eof: bool,
+    guest_eof: bool,
+    started: Instant,
+    /// Whether data or EOF was copied since the last pump.
+    progressed: bool,
 }
 
-/// What became of a flow when it was pumped.
+/// The state of a flow after a pump.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
-    Lives,
-    /// Both directions came to their end.
+enum FlowStatus {
+    Active,
+    /// Both directions are closed.
     Done,
-    /// It failed: the end that does not know yet is told with a reset.
+    /// The flow failed and must be reset.
     Failed(&'static str),
 }
 
@@ -108,19 +107,19 @@ pub(crate) struct TcpFlows {
     flows: BTreeMap<u64, Flow>,
     by_tuple: BTreeMap<Tuple, u64>,
     ports: BTreeSet<u16>,
-    /// smoltcp's sockets that have one more segment (a reset) to send before they go.
-    dying: Vec<SocketHandle>,
-    /// Guests that have refused a client of a forward, or not answered, since somebody asked.
-    failed_calls: Vec<SocketAddrV4>,
+    /// Sockets that must send a reset before they are removed.
+    aborting: Vec<SocketHandle>,
+    /// Guests that refused or ignored a forwarded connection.
+    failed_connects: Vec<SocketAddrV4>,
     next_id: u64,
     next_port: u16,
-    flows_max: usize,
-    per_guest_max: usize,
+    max_flows: usize,
+    max_flows_per_guest: usize,
     buffer_bytes: usize,
     connect_timeout: Duration,
-    due: Option<Instant>,
-    /// Whether the last pump found a guest that has not answered a call yet.
-    calling: bool,
+    deadline: Option<Instant>,
+    /// Whether a handshake with a guest was pending at the last pump.
+    connecting: bool,
 }
 
 impl TcpFlows {
@@ -129,50 +128,48 @@ impl TcpFlows {
             flows: BTreeMap::new(),
             by_tuple: BTreeMap::new(),
             ports: BTreeSet::new(),
-            dying: Vec::new(),
-            failed_calls: Vec::new(),
+            aborting: Vec::new(),
+            failed_connects: Vec::new(),
             next_id: 0,
             next_port: FIRST_PORT,
-            flows_max: config.tcp_flows_max,
-            per_guest_max: config.tcp_flows_per_guest_max,
+            max_flows: config.max_tcp_flows,
+            max_flows_per_guest: config.max_tcp_flows_per_guest,
             buffer_bytes: config.tcp_buffer_bytes,
             connect_timeout: config.connect_timeout,
-            due: None,
-            calling: false,
+            deadline: None,
+            connecting: false,
         }
     }
 
-    /// Whether one more flow is possible.
-    pub(crate) fn has_room(&self) -> bool {
-        self.flows.len() < self.flows_max
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.flows.len() < self.max_flows
     }
 
-    /// Whether a guest is being called.
-    pub(crate) fn is_calling(&self) -> bool {
-        self.calling
+    pub(crate) fn is_connecting(&self) -> bool {
+        self.connecting
     }
 
-    /// The guests that have been called for [`UNANSWERED_AFTER`] and have not answered.
+    /// Returns the guests that have left a SYN unanswered for [`ARP_RETRY_DELAY`].
     pub(crate) fn unanswered(&self, now: Instant) -> BTreeSet<Ipv4Addr> {
-        let late = |flow: &Flow| now.saturating_duration_since(flow.begun) >= UNANSWERED_AFTER;
-        let called = |flow: &Flow| match (&flow.phase, flow.origin) {
+        let late = |flow: &Flow| now.saturating_duration_since(flow.started) >= ARP_RETRY_DELAY;
+        let pending_guest = |flow: &Flow| match (&flow.phase, flow.origin) {
             (Phase::Opening { .. }, Origin::Forward(_, guest)) if late(flow) => Some(*guest.ip()),
             _ => None,
         };
-        self.flows.values().filter_map(called).collect()
+        self.flows.values().filter_map(pending_guest).collect()
     }
 
-    /// The guests that have refused a client of a forward, or not answered, since the last call.
-    pub(crate) fn take_failed_calls(&mut self) -> Vec<SocketAddrV4> {
-        std::mem::take(&mut self.failed_calls)
+    /// Returns the guests that refused or ignored a forwarded connection since the last call.
+    pub(crate) fn take_failed_connects(&mut self) -> Vec<SocketAddrV4> {
+        std::mem::take(&mut self.failed_connects)
     }
 
-    /// When a flow has to be looked at though nothing happened.
-    pub(crate) fn due(&self) -> Option<Instant> {
-        self.due
+    /// Returns the earliest connection deadline.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
-    /// A client was accepted on a forward to `guest`: calls the guest from `gateway`'s address.
+    /// Connects to the guest for an accepted client. `ends` are the gateway's and the guest's addresses.
     pub(crate) fn open_forward(
         &mut self,
         stack: &mut Stack,
@@ -182,33 +179,33 @@ impl TcpFlows {
         now: Instant,
     ) -> io::Result<()> {
         let (gateway, guest) = ends;
-        if self.flows.len() >= self.flows_max {
+        if self.flows.len() >= self.max_flows {
             reset(&host);
-            return Err(io::Error::other("too many TCP connections: the client is reset"));
+            return Err(io::Error::other("too many TCP connections"));
         }
         host.set_nonblocking(true)?;
         host.set_nodelay(true)?;
         keep_alive(&host)?;
         let id = self.next_id;
-        poller.add(&host, Token::TcpFlow(id), Watch::Edges)?;
+        poller.add(&host, Token::TcpFlow(id), Interest::EdgeTriggered)?;
         let port = self.free_port();
         let handle = stack.sockets.add(new_socket(self.buffer_bytes));
         let (sockets, context) = stack.parts();
         let from = IpListenEndpoint { addr: Some(gateway.into()), port };
-        let called = sockets.get_mut::<Socket>(handle).connect(context, endpoint(guest), from);
-        if called.is_err() {
+        let connected = sockets.get_mut::<Socket>(handle).connect(context, endpoint(guest), from);
+        if connected.is_err() {
             sockets.remove(handle);
             reset(&host);
-            return Err(io::Error::other("the guest cannot be called"));
+            return Err(io::Error::other("cannot connect to the guest"));
         }
         self.ports.insert(port);
-        let phase = Phase::Opening { handle, due: now + self.connect_timeout };
+        let phase = Phase::Opening { handle, deadline: now + self.connect_timeout };
         self.insert(Flow::new(host, phase, Origin::Forward(port, guest), now));
         Ok(())
     }
 
-    /// A guest wants to open a connection: `frame` holds its SYN. `server` is where the host shall call;
-    /// `None`: nowhere, the guest is refused.
+    /// Handles a guest's SYN in `frame` by connecting to `server`. If `server` is `None`, the guest gets a
+    /// reset.
     pub(crate) fn handle_syn(
         &mut self,
         stack: &mut Stack,
@@ -219,7 +216,7 @@ impl TcpFlows {
         now: Instant,
     ) {
         if let Some(flow) = self.by_tuple.get(&tuple).and_then(|id| self.flows.get(id)) {
-            // A repeated SYN: while the server is being called there is nothing to say to it.
+            // Ignore a retransmitted SYN while the host is still connecting.
             if !matches!(flow.phase, Phase::Dialing { .. }) {
                 stack.push(frame);
             }
@@ -227,25 +224,25 @@ impl TcpFlows {
         }
         let Some(server) = server else { return stack.push(frame) };
         let guest = *tuple.0.ip();
-        let its =
-            self.by_tuple.range((SocketAddrV4::new(guest, 0), LOWEST)..).map(|(tuple, _)| *tuple.0.ip());
-        if !self.has_room() || its.take_while(|ip| *ip == guest).count() >= self.per_guest_max {
-            // No answer: the guest asks again, and finds room when a connection has ended.
+        let guest_ips =
+            self.by_tuple.range((SocketAddrV4::new(guest, 0), MIN_ADDRESS)..).map(|(tuple, _)| *tuple.0.ip());
+        if !self.has_capacity() || guest_ips.take_while(|ip| *ip == guest).count() >= self.max_flows_per_guest {
+            // Drop the SYN. The guest retries, and succeeds once another connection has closed.
             return;
         }
         let id = self.next_id;
         let dialed = dial(server).and_then(|host| {
-            poller.add(&host, Token::TcpFlow(id), Watch::Edges)?;
+            poller.add(&host, Token::TcpFlow(id), Interest::EdgeTriggered)?;
             Ok(host)
         });
         match dialed {
             Ok(host) => {
-                let phase = Phase::Dialing { syn: frame.to_vec(), due: now + DIAL_TIMEOUT };
+                let phase = Phase::Dialing { syn: frame.to_vec(), deadline: now + DIAL_TIMEOUT };
                 self.by_tuple.insert(tuple, id);
                 self.insert(Flow::new(host, phase, Origin::Guest(tuple), now));
             }
             Err(error) => {
-                debug!(%server, %error, "a guest's connection is refused");
+                debug!(%server, %error, "outbound connection failed");
                 stack.push(frame);
             }
         }
@@ -260,26 +257,26 @@ impl TcpFlows {
         loop {
             let port = self.next_port;
             self.next_port = port.checked_add(1).unwrap_or(FIRST_PORT);
-            // Ends: there are more ports than flows (`Config::check`).
+            // Terminates because there are more ports than flows (`Config::check`).
             if !self.ports.contains(&port) {
                 return port;
             }
         }
     }
 
-    /// The poller has something to say about a flow's host socket.
+    /// Handles a poller event for a flow's host socket.
     pub(crate) fn handle_event(&mut self, stack: &mut Stack, id: u64, event: Event, now: Instant) {
         let Some(flow) = self.flows.get_mut(&id) else { return };
         flow.readable |= event.readable;
         flow.writable |= event.writable;
-        flow.ended |= event.ended;
+        flow.read_closed |= event.read_closed;
         flow.error |= event.error;
         if matches!(flow.phase, Phase::Dialing { .. }) && (event.writable || event.error) {
             self.dialed(stack, id, now);
         }
     }
 
-    /// The host's call went through or failed: lets the guest's SYN in, to a listener or to nobody.
+    /// Passes the held SYN to smoltcp: to a new listener if the host connected, otherwise to provoke a reset.
     fn dialed(&mut self, stack: &mut Stack, id: u64, now: Instant) {
         let Some(flow) = self.flows.get_mut(&id) else { return };
         let (Phase::Dialing { syn, .. }, Origin::Guest(tuple)) = (&mut flow.phase, flow.origin) else {
@@ -289,22 +286,22 @@ impl TcpFlows {
         let connected = matches!(sockopt::socket_error(&flow.host), Ok(Ok(())));
         let handle = connected.then(|| {
             let handle = stack.sockets.add(new_socket(self.buffer_bytes));
-            // A fresh socket and a port that is not 0: it listens.
+            // Cannot fail: the socket is new and the port is not 0.
             let _ = stack.sockets.get_mut::<Socket>(handle).listen(endpoint(tuple.1));
             handle
         });
         stack.push(&syn);
-        let Some(handle) = handle else { return self.forget(id) };
-        // At once, so that no other SYN for the same server can take this listener.
+        let Some(handle) = handle else { return self.remove(id) };
+        // Poll immediately, so that no other SYN for the same server takes this listener.
         stack.poll(now);
-        flow.phase = Phase::Opening { handle, due: now + self.connect_timeout };
-        let taken_by = stack.sockets.get_mut::<Socket>(handle).remote_endpoint();
-        if taken_by != Some(endpoint(tuple.0)) {
+        flow.phase = Phase::Opening { handle, deadline: now + self.connect_timeout };
+        let remote = stack.sockets.get_mut::<Socket>(handle).remote_endpoint();
+        if remote != Some(endpoint(tuple.0)) {
             self.fail(stack, id, "the guest's SYN is invalid");
         }
     }
 
-    fn forget(&mut self, id: u64) {
+    fn remove(&mut self, id: u64) {
         match self.flows.remove(&id).map(|flow| flow.origin) {
             Some(Origin::Guest(tuple)) => {
                 self.by_tuple.remove(&tuple);
@@ -316,47 +313,47 @@ impl TcpFlows {
         }
     }
 
-    /// Resets both ends of a flow and forgets it.
+    /// Resets both ends of a flow and removes it.
     fn fail(&mut self, stack: &mut Stack, id: u64, reason: &'static str) {
         let Some(flow) = self.flows.get_mut(&id) else { return };
-        debug!(origin = ?flow.origin, reason, "a TCP connection failed");
+        debug!(origin = ?flow.origin, reason, "TCP connection failed");
         if let (Phase::Opening { .. }, Origin::Forward(_, guest)) = (&flow.phase, flow.origin)
             && !flow.error
         {
-            self.failed_calls.push(guest);
+            self.failed_connects.push(guest);
         }
         reset(&flow.host);
         match &mut flow.phase {
-            // No socket of smoltcp's yet: the SYN itself fetches the reset.
+            // There is no socket yet, so smoltcp answers the SYN with a reset.
             Phase::Dialing { syn, .. } => stack.push(syn),
             Phase::Opening { handle, .. } | Phase::Open { handle } => {
                 stack.sockets.get_mut::<Socket>(*handle).abort();
-                self.dying.push(*handle);
+                self.aborting.push(*handle);
             }
         }
-        self.forget(id);
+        self.remove(id);
     }
 
-    /// Moves what can be moved. Whether anything was: then smoltcp wants to be polled again.
+    /// Copies data for all flows. Returns whether there was progress, in which case smoltcp needs polling.
     pub(crate) fn pump(&mut self, stack: &mut Stack, counters: &GatewayCounters, now: Instant) -> bool {
-        for handle in self.dying.drain(..) {
+        for handle in self.aborting.drain(..) {
             stack.sockets.remove(handle);
         }
         let mut moved = false;
-        let mut over = Vec::new();
-        (self.due, self.calling) = (None, false);
+        let mut finished = Vec::new();
+        (self.deadline, self.connecting) = (None, false);
         for (&id, flow) in &mut self.flows {
-            self.calling |= matches!(flow.phase, Phase::Opening { .. });
-            let fate = flow.pump(stack, counters, now);
-            moved |= std::mem::take(&mut flow.stirred) || fate != Fate::Lives;
-            match fate {
-                Fate::Lives => self.due = [self.due, flow.due()].into_iter().flatten().min(),
-                _ => over.push((id, fate)),
+            self.connecting |= matches!(flow.phase, Phase::Opening { .. });
+            let status = flow.pump(stack, counters, now);
+            moved |= std::mem::take(&mut flow.progressed) || status != FlowStatus::Active;
+            match status {
+                FlowStatus::Active => self.deadline = [self.deadline, flow.deadline()].into_iter().flatten().min(),
+                _ => finished.push((id, status)),
             }
         }
-        for (id, fate) in over {
-            match fate {
-                Fate::Failed(reason) => {
+        for (id, status) in finished {
+            match status {
+                FlowStatus::Failed(reason) => {
                     count(&counters.tcp_failed, 1);
                     self.fail(stack, id, reason);
                 }
@@ -364,7 +361,7 @@ impl TcpFlows {
                     if let Some(Phase::Open { handle }) = self.flows.get(&id).map(|flow| &flow.phase) {
                         stack.sockets.remove(*handle);
                     }
-                    self.forget(id);
+                    self.remove(id);
                 }
             }
         }
@@ -380,36 +377,36 @@ impl Flow {
             origin,
             readable: false,
             writable: false,
-            ended: false,
+            read_closed: false,
             error: false,
-            host_over: false,
-            guest_over: false,
-            begun: now,
-            stirred: false,
+            host_eof: false,
+            guest_eof: false,
+            started: now,
+            progressed: false,
         }
     }
 
-    fn stir(&mut self) {
-        self.stirred = true;
+    fn mark_progress(&mut self) {
+        self.progressed = true;
     }
 
-    fn due(&self) -> Option<Instant> {
+    fn deadline(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Dialing { due, .. } | Phase::Opening { due, .. } => Some(due),
+            Phase::Dialing { deadline, .. } | Phase::Opening { deadline, .. } => Some(deadline),
             Phase::Open { .. } => None,
         }
     }
 
-    fn pump(&mut self, stack: &mut Stack, counters: &GatewayCounters, now: Instant) -> Fate {
-        if self.due().is_some_and(|due| now >= due) {
-            return Fate::Failed("nothing happened for too long");
+    fn pump(&mut self, stack: &mut Stack, counters: &GatewayCounters, now: Instant) -> FlowStatus {
+        if self.deadline().is_some_and(|deadline| now >= deadline) {
+            return FlowStatus::Failed("connection timed out");
         }
         let handle = match self.phase {
-            Phase::Dialing { .. } => return Fate::Lives,
+            Phase::Dialing { .. } => return FlowStatus::Active,
             Phase::Opening { handle, .. } => match stack.sockets.get_mut::<Socket>(handle).state() {
-                State::SynSent | State::SynReceived if self.error => return Fate::Failed("the client left"),
-                State::SynSent | State::SynReceived => return Fate::Lives,
-                State::Closed | State::Listen => return Fate::Failed("the guest refused it"),
+                State::SynSent | State::SynReceived if self.error => return FlowStatus::Failed("client disconnected"),
+                State::SynSent | State::SynReceived => return FlowStatus::Active,
+                State::Closed | State::Listen => return FlowStatus::Failed("refused by the guest"),
                 _ => {
                     count(&counters.tcp_opened, 1);
                     self.phase = Phase::Open { handle };
@@ -420,23 +417,23 @@ impl Flow {
         };
         let socket = stack.sockets.get_mut::<Socket>(handle);
         if self.error {
-            return Fate::Failed("the host's end was reset");
+            return FlowStatus::Failed("reset on the host side");
         }
-        let pumped = self.feed_host(socket).and_then(|()| self.feed_guest(socket));
+        let pumped = self.copy_to_host(socket).and_then(|()| self.copy_to_guest(socket));
         if pumped.is_err() {
-            return Fate::Failed("the host's end was reset");
+            return FlowStatus::Failed("reset on the host side");
         }
-        match (socket.state(), self.host_over && self.guest_over) {
-            (State::Closed | State::TimeWait, true) => Fate::Done,
+        match (socket.state(), self.host_eof && self.guest_eof) {
+            (State::Closed | State::TimeWait, true) => FlowStatus::Done,
             (State::Closed | State::Listen | State::TimeWait, false) if !socket.can_recv() => {
-                Fate::Failed("the guest reset it")
+                FlowStatus::Failed("reset by the guest")
             }
-            _ => Fate::Lives,
+            _ => FlowStatus::Active,
         }
     }
 
-    /// From smoltcp's receive buffer into the host's socket.
-    fn feed_host(&mut self, socket: &mut Socket<'static>) -> io::Result<()> {
+    /// Copies from smoltcp's receive buffer to the host socket.
+    fn copy_to_host(&mut self, socket: &mut Socket<'static>) -> io::Result<()> {
         while self.writable && socket.can_recv() {
             let host = &mut &self.host;
             let written = socket.recv(|bytes| match host.write(bytes) {
@@ -444,44 +441,45 @@ impl Flow {
                 Err(error) => (0, Err(error)),
             });
             match written {
-                Ok(Ok(_)) => self.stir(),
+                Ok(Ok(_)) => self.mark_progress(),
                 Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => self.writable = false,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(Err(error)) => return Err(error),
                 Err(_) => break,
             }
         }
-        let said_all =
+        let fin_received =
             matches!(socket.state(), State::CloseWait | State::Closing | State::LastAck | State::TimeWait);
-        if said_all && !socket.can_recv() && !self.guest_over {
-            self.guest_over = true;
-            self.stir();
-            probe(socket);
-            // If the client is gone already there is nobody left to tell.
+        if fin_received && !socket.can_recv() && !self.guest_eof {
+            self.guest_eof = true;
+            self.mark_progress();
+            enable_half_closed_probes(socket);
+            // Fails only if the peer has already disconnected.
             let _ = self.host.shutdown(std::net::Shutdown::Write);
         }
         Ok(())
     }
 
-    /// From the host's socket into smoltcp's send buffer.
-    fn feed_guest(&mut self, socket: &mut Socket<'static>) -> io::Result<()> {
-        while self.readable && !self.host_over && socket.can_send() {
+    /// Copies from the host socket to smoltcp's send buffer.
+    fn copy_to_guest(&mut self, socket: &mut Socket<'static>) -> io::Result<()> {
+        while self.readable && !self.host_eof && socket.can_send() {
             let host = &mut &self.host;
-            let read = socket.send(|room| match host.read(room) {
-                Ok(n) => (n, Ok((n, room.len()))),
+            let read = socket.send(|space| match host.read(space) {
+                Ok(n) => (n, Ok((n, space.len()))),
                 Err(error) => (0, Err(error)),
             });
             match read {
                 Ok(Ok((0, _))) => {
-                    self.host_over = true;
-                    self.stir();
+                    self.host_eof = true;
+                    self.mark_progress();
                     socket.close();
-                    probe(socket);
+                    enable_half_closed_probes(socket);
                 }
-                Ok(Ok((n, room))) => {
-                    self.stir();
-                    // epoll(7), question 9: a short read says that the stream is dry, its end excepted.
-                    self.readable = n == room || self.ended;
+                Ok(Ok((n, space))) => {
+                    self.mark_progress();
+                    // A short read means that the socket is drained, except for a pending EOF (epoll(7),
+                    // question 9).
+                    self.readable = n == space || self.read_closed;
                 }
                 Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => self.readable = false,
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -493,8 +491,7 @@ impl Flow {
     }
 }
 
-/// A socket of smoltcp's that sends what it has at once and never gives up by itself:
-/// who gives up is decided here, in real time.
+/// Creates a socket without Nagle's algorithm or a timeout. This module enforces timeouts in real time.
 fn new_socket(buffer_bytes: usize) -> Socket<'static> {
     let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
     let mut socket = Socket::new(buffer(), buffer());
@@ -508,13 +505,13 @@ fn endpoint(address: SocketAddrV4) -> IpEndpoint {
     IpEndpoint::new((*address.ip()).into(), address.port())
 }
 
-/// Makes closing `host` a reset instead of an orderly end.
+/// Makes closing `host` send RST instead of FIN.
 fn reset(host: &TcpStream) {
-    // If it cannot be set the peer sees an end instead of a reset; the flow is over either way.
+    // On failure the peer sees FIN instead, which also ends the flow.
     let _ = sockopt::set_socket_linger(host, Some(Duration::ZERO));
 }
 
-/// Starts calling `server` without waiting.
+/// Starts a non-blocking connect to `server`.
 fn dial(server: SocketAddr) -> io::Result<TcpStream> {
     let family = if server.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -529,7 +526,7 @@ fn dial(server: SocketAddr) -> io::Result<TcpStream> {
     Ok(host)
 }
 
-/// Lets the host's TCP find out that its peer is gone without a word.
+/// Enables TCP keepalive on a host socket.
 fn keep_alive(host: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(host, true)?;
     sockopt::set_tcp_keepidle(host, KEEPALIVE_IDLE)?;
@@ -538,10 +535,10 @@ fn keep_alive(host: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets smoltcp find out that the guest has forgotten a connection of which one direction is closed.
-fn probe(socket: &mut Socket<'static>) {
-    // The socket goes with the guest's FIN, which must have been acknowledged by then.
+/// Enables keepalives to detect that the guest has dropped a half-closed connection.
+fn enable_half_closed_probes(socket: &mut Socket<'static>) {
+    // The socket is removed after the guest's FIN, so the ACK must not be delayed.
     socket.set_ack_delay(None);
-    socket.set_keep_alive(Some(PROBE_EVERY));
-    socket.set_timeout(Some(PROBE_PATIENCE));
+    socket.set_keep_alive(Some(HALF_CLOSED_PROBE_INTERVAL));
+    socket.set_timeout(Some(HALF_CLOSED_TIMEOUT));
 }

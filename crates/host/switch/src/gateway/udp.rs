@@ -1,42 +1,42 @@
-//! UDP through the gateway: guests' datagrams to the outside, the resolver, and forwards to guests.
+//! UDP NAT, DNS forwarding and UDP port forwards.
 //!
-//! Outward, each UDP port of a guest gets a host socket of its own, whoever it talks to (endpoint-independent
-//! mapping, RFC 4787, REQ-1), and one more for the resolver. Inward, each client of a forward gets a port of
-//! the gateway's, so that the guest's answers find back.
+//! Each guest port gets one host socket for all destinations (endpoint-independent mapping, RFC 4787, REQ-1)
+//! and another for the resolver. Each client of a forward gets a gateway port, which routes the guest's
+//! replies back.
 //!
-//! Invariants: mappings are bounded, the longest idle one makes room; idle ones end after [`IDLE_MAX`].
-//! Not here: datagrams that do not fit the guest's MTU come and go whole (`fragments` takes care of their pieces).
+//! The number of mappings is bounded, with LRU eviction, and idle mappings expire after [`IDLE_TIMEOUT`].
+//! This module sees only complete datagrams (see `fragments`).
 
-use crate::gateway::packet::UDP_PAYLOAD_MAX;
-use crate::poller::{Poller, Token, Watch};
+use crate::gateway::packet::MAX_UDP_PAYLOAD;
+use crate::poller::{Interest, Poller, Token};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::time::{Duration, Instant};
 
-/// How long a mapping lives without traffic (RFC 4787, REQ-5, asks for two minutes or more).
-const IDLE_MAX: Duration = Duration::from_secs(120);
-/// The gateway's own ports for clients of forwards: the dynamic ones (RFC 6335).
+/// RFC 4787, REQ-5, requires at least two minutes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Start of the dynamic port range (RFC 6335), used for clients of forwards.
 const FIRST_PORT: u16 = 49_152;
-/// Datagrams taken from a socket before others get their turn.
-const TURN_DATAGRAMS: usize = 64;
-/// Bytes of datagrams taken from a socket, all but the last one, before others get their turn.
-const TURN_BYTES: usize = 256 * 1024;
+/// Datagrams read from one socket per event loop iteration.
+const MAX_BATCH_DATAGRAMS: usize = 64;
+/// Reading from a socket stops for this iteration once it reaches this many bytes.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
 
-/// A guest's port as seen from outside.
+/// The NAT mapping of a guest's port.
 #[derive(Debug)]
-struct Outward {
+struct OutboundMapping {
     key: (SocketAddrV4, bool),
     socket: UdpSocket,
-    used: Instant,
+    last_used: Instant,
 }
 
 /// A client of a forward.
 #[derive(Clone, Copy, Debug)]
-struct Inward {
+struct InboundMapping {
     forward: usize,
     client: SocketAddr,
-    used: Instant,
+    last_used: Instant,
 }
 
 #[derive(Debug)]
@@ -47,15 +47,15 @@ struct UdpForward {
 
 /// A datagram for a guest.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ToGuest<'a> {
+pub(crate) struct GuestDatagram<'a> {
     pub(crate) from: SocketAddrV4,
     pub(crate) to: SocketAddrV4,
     pub(crate) payload: &'a [u8],
 }
 
-/// Where the addresses lie that mean something else outside.
+/// Guest-visible addresses that the gateway translates.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Names {
+pub(crate) struct VirtualAddresses {
     pub(crate) gateway: Ipv4Addr,
     pub(crate) dns: Option<Ipv4Addr>,
 }
@@ -63,34 +63,33 @@ pub(crate) struct Names {
 /// All UDP mappings.
 #[derive(Debug)]
 pub(crate) struct UdpFlows {
-    names: Names,
+    addresses: VirtualAddresses,
     forwards: Vec<(usize, UdpForward)>,
-    outward: BTreeMap<u64, Outward>,
+    outbound: BTreeMap<u64, OutboundMapping>,
     by_guest: BTreeMap<(SocketAddrV4, bool), u64>,
-    inward: BTreeMap<u16, Inward>,
+    inbound: BTreeMap<u16, InboundMapping>,
     by_client: BTreeMap<(usize, SocketAddr), u16>,
     next_id: u64,
     next_port: u16,
-    flows_max: usize,
-    /// Room for the longest datagram; one byte more than is delivered, so that one that is cut off (IPv6 has longer
-    /// ones) can be told from one that fits.
-    room: Vec<u8>,
+    max_flows: usize,
+    /// One byte larger than the maximum IPv4 payload, to detect truncated IPv6 datagrams.
+    buffer: Vec<u8>,
 }
 
 impl UdpFlows {
-    pub(crate) fn new(names: Names, flows_max: usize) -> Self {
+    pub(crate) fn new(addresses: VirtualAddresses, max_flows: usize) -> Self {
         Self {
-            names,
+            addresses,
             forwards: Vec::new(),
-            outward: BTreeMap::new(),
+            outbound: BTreeMap::new(),
             by_guest: BTreeMap::new(),
-            inward: BTreeMap::new(),
+            inbound: BTreeMap::new(),
             by_client: BTreeMap::new(),
             next_id: 0,
             next_port: FIRST_PORT,
-            // The forwards' clients need a port each.
-            flows_max: flows_max.clamp(1, usize::from(u16::MAX - FIRST_PORT)),
-            room: vec![0; UDP_PAYLOAD_MAX + 1],
+            // Each client of a forward needs its own port.
+            max_flows: max_flows.clamp(1, usize::from(u16::MAX - FIRST_PORT)),
+            buffer: vec![0; MAX_UDP_PAYLOAD + 1],
         }
     }
 
@@ -102,13 +101,13 @@ impl UdpFlows {
         socket: UdpSocket,
         guest: SocketAddrV4,
     ) -> io::Result<()> {
-        poller.add(&socket, Token::UdpForward(index), Watch::Input)?;
+        poller.add(&socket, Token::UdpForward(index), Interest::Read)?;
         self.forwards.push((index, UdpForward { socket, guest }));
         Ok(())
     }
 
-    /// A guest sent `payload` to `to`, which lies at `server`. Whether it was sent on.
-    pub(crate) fn carry_out(
+    /// Sends a guest's datagram to a client of a forward, or else to the translated address `server`.
+    pub(crate) fn send_from_guest(
         &mut self,
         poller: &Poller,
         ends: (SocketAddrV4, SocketAddrV4),
@@ -117,167 +116,156 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<()> {
         let (guest, to) = ends;
-        if *to.ip() == self.names.gateway
-            && let Some(inward) = self.inward.get_mut(&to.port())
-            && let Some((_, forward)) = self.forwards.iter().find(|(index, _)| *index == inward.forward)
+        if *to.ip() == self.addresses.gateway
+            && let Some(inbound) = self.inbound.get_mut(&to.port())
+            && let Some((_, forward)) = self.forwards.iter().find(|(index, _)| *index == inbound.forward)
             && forward.guest == guest
         {
-            inward.used = now;
-            return forward.socket.send_to(payload, inward.client).map(drop);
+            inbound.last_used = now;
+            return forward.socket.send_to(payload, inbound.client).map(drop);
         }
         let server = server.ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let to_resolver = self.names.dns == Some(*to.ip());
+        let to_resolver = self.addresses.dns == Some(*to.ip());
         let id = match self.by_guest.get(&(guest, to_resolver)) {
             Some(&id) => id,
             None => self.map(poller, (guest, to_resolver), server, now)?,
         };
-        let outward = self.outward.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
-        outward.used = now;
-        if to_resolver { outward.socket.send(payload) } else { outward.socket.send_to(payload, server) }
-            .map(drop)
+        let outbound = self.outbound.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
+        outbound.last_used = now;
+        if to_resolver { outbound.socket.send(payload) } else { outbound.socket.send_to(payload, server) }.map(drop)
     }
 
-    /// A host socket for a guest's port.
-    fn map(
-        &mut self,
-        poller: &Poller,
-        key: (SocketAddrV4, bool),
-        server: SocketAddr,
-        now: Instant,
-    ) -> io::Result<u64> {
-        if self.outward.len() >= self.flows_max
-            && let Some(oldest) = self.outward.iter().min_by_key(|(_, o)| o.used).map(|(&id, _)| id)
+    /// Creates a host socket for a guest's port.
+    fn map(&mut self, poller: &Poller, key: (SocketAddrV4, bool), server: SocketAddr, now: Instant) -> io::Result<u64> {
+        if self.outbound.len() >= self.max_flows
+            && let Some(oldest) = self.outbound.iter().min_by_key(|(_, o)| o.last_used).map(|(&id, _)| id)
         {
             self.unmap(oldest);
         }
-        let any: IpAddr =
-            if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0))?;
         socket.set_nonblocking(true)?;
         if key.1 {
             socket.connect(server)?;
         }
         let id = self.next_id;
-        poller.add(&socket, Token::UdpFlow(id), Watch::Input)?;
+        poller.add(&socket, Token::UdpFlow(id), Interest::Read)?;
         self.next_id += 1;
         self.by_guest.insert(key, id);
-        self.outward.insert(id, Outward { key, socket, used: now });
+        self.outbound.insert(id, OutboundMapping { key, socket, last_used: now });
         Ok(id)
     }
 
     fn unmap(&mut self, id: u64) {
-        if let Some(outward) = self.outward.remove(&id) {
-            self.by_guest.remove(&outward.key);
+        if let Some(outbound) = self.outbound.remove(&id) {
+            self.by_guest.remove(&outbound.key);
         }
     }
 
-    /// Takes what has arrived on the socket of mapping `id`. Datagrams that are too long are not delivered;
-    /// how many is returned.
-    pub(crate) fn receive_outward(
+    /// Delivers the datagrams received for mapping `id`. Returns the number dropped as too long.
+    pub(crate) fn receive_outbound(
         &mut self,
         id: u64,
         now: Instant,
-        mut deliver: impl FnMut(ToGuest<'_>),
+        mut deliver: impl FnMut(GuestDatagram<'_>),
     ) -> u64 {
-        let Some(outward) = self.outward.get_mut(&id) else { return 0 };
-        let (guest, from_resolver) = outward.key;
-        let names = self.names;
-        receive(&outward.socket, &mut self.room, |sender, payload| {
-            outward.used = now;
-            let from = match (from_resolver, names.dns, sender) {
+        let Some(outbound) = self.outbound.get_mut(&id) else { return 0 };
+        let (guest, from_resolver) = outbound.key;
+        let addresses = self.addresses;
+        receive(&outbound.socket, &mut self.buffer, |sender, payload| {
+            outbound.last_used = now;
+            let from = match (from_resolver, addresses.dns, sender) {
                 (true, Some(dns), _) => SocketAddrV4::new(dns, 53),
                 (false, _, SocketAddr::V4(sender)) if sender.ip().is_loopback() => {
-                    SocketAddrV4::new(names.gateway, sender.port())
+                    SocketAddrV4::new(addresses.gateway, sender.port())
                 }
                 (false, _, SocketAddr::V4(sender)) => sender,
                 _ => return,
             };
-            deliver(ToGuest { from, to: guest, payload });
+            deliver(GuestDatagram { from, to: guest, payload });
         })
     }
 
-    /// Takes what has arrived on the socket of forward `index`, as [`UdpFlows::receive_outward`] does.
+    /// Like [`UdpFlows::receive_outbound`], for forward `index`.
     pub(crate) fn receive_forward(
         &mut self,
         index: usize,
         now: Instant,
-        mut deliver: impl FnMut(ToGuest<'_>),
+        mut deliver: impl FnMut(GuestDatagram<'_>),
     ) -> u64 {
         let Some(position) = self.forwards.iter().position(|(i, _)| *i == index) else { return 0 };
         let (_, forward) = self.forwards.remove(position);
-        let mut room = std::mem::take(&mut self.room);
-        let too_long = receive(&forward.socket, &mut room, |client, payload| {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let too_long = receive(&forward.socket, &mut buffer, |client, payload| {
             let port = self.port_for(index, client, now);
-            let from = SocketAddrV4::new(self.names.gateway, port);
-            deliver(ToGuest { from, to: forward.guest, payload });
+            let from = SocketAddrV4::new(self.addresses.gateway, port);
+            deliver(GuestDatagram { from, to: forward.guest, payload });
         });
-        self.room = room;
+        self.buffer = buffer;
         self.forwards.insert(position, (index, forward));
         too_long
     }
 
     fn port_for(&mut self, forward: usize, client: SocketAddr, now: Instant) -> u16 {
         if let Some(&port) = self.by_client.get(&(forward, client)) {
-            if let Some(inward) = self.inward.get_mut(&port) {
-                inward.used = now;
+            if let Some(inbound) = self.inbound.get_mut(&port) {
+                inbound.last_used = now;
             }
             return port;
         }
-        if self.inward.len() >= self.flows_max
-            && let Some(oldest) = self.inward.iter().min_by_key(|(_, i)| i.used).map(|(&port, _)| port)
+        if self.inbound.len() >= self.max_flows
+            && let Some(oldest) = self.inbound.iter().min_by_key(|(_, i)| i.last_used).map(|(&port, _)| port)
         {
-            self.forget_client(oldest);
+            self.remove_client(oldest);
         }
         let port = loop {
             let port = self.next_port;
             self.next_port = port.checked_add(1).unwrap_or(FIRST_PORT);
-            // Ends: there are fewer mappings than ports.
-            if !self.inward.contains_key(&port) {
+            // Terminates because there are fewer mappings than ports.
+            if !self.inbound.contains_key(&port) {
                 break port;
             }
         };
-        self.inward.insert(port, Inward { forward, client, used: now });
+        self.inbound.insert(port, InboundMapping { forward, client, last_used: now });
         self.by_client.insert((forward, client), port);
         port
     }
 
-    fn forget_client(&mut self, port: u16) {
-        if let Some(inward) = self.inward.remove(&port) {
-            self.by_client.remove(&(inward.forward, inward.client));
+    fn remove_client(&mut self, port: u16) {
+        if let Some(inbound) = self.inbound.remove(&port) {
+            self.by_client.remove(&(inbound.forward, inbound.client));
         }
     }
 
-    /// Ends the mappings that have been idle for too long.
+    /// Removes idle mappings.
     pub(crate) fn expire(&mut self, now: Instant) {
-        let idle = |used: Instant| now.saturating_duration_since(used) >= IDLE_MAX;
-        let outward: Vec<u64> =
-            self.outward.iter().filter(|(_, o)| idle(o.used)).map(|(&id, _)| id).collect();
-        outward.into_iter().for_each(|id| self.unmap(id));
-        let inward: Vec<u16> =
-            self.inward.iter().filter(|(_, i)| idle(i.used)).map(|(&port, _)| port).collect();
-        inward.into_iter().for_each(|port| self.forget_client(port));
+        let idle = |last_used: Instant| now.saturating_duration_since(last_used) >= IDLE_TIMEOUT;
+        let outbound: Vec<u64> = self.outbound.iter().filter(|(_, o)| idle(o.last_used)).map(|(&id, _)| id).collect();
+        outbound.into_iter().for_each(|id| self.unmap(id));
+        let inbound: Vec<u16> = self.inbound.iter().filter(|(_, i)| idle(i.last_used)).map(|(&port, _)| port).collect();
+        inbound.into_iter().for_each(|port| self.remove_client(port));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.outward.is_empty() && self.inward.is_empty()
+        self.outbound.is_empty() && self.inbound.is_empty()
     }
 }
 
-/// Takes up to a turn's datagrams; how many were longer than an IPv4 packet takes.
-fn receive(socket: &UdpSocket, room: &mut [u8], mut each: impl FnMut(SocketAddr, &[u8])) -> u64 {
-    let (mut too_long, mut taken) = (0, 0);
-    for _ in 0..TURN_DATAGRAMS {
-        match socket.recv_from(room) {
-            Ok((n, _)) if n > UDP_PAYLOAD_MAX => too_long += 1,
+/// Reads one batch of datagrams. Returns the number that were too long for IPv4.
+fn receive(socket: &UdpSocket, buffer: &mut [u8], mut on_datagram: impl FnMut(SocketAddr, &[u8])) -> u64 {
+    let (mut too_long, mut received_bytes) = (0, 0);
+    for _ in 0..MAX_BATCH_DATAGRAMS {
+        match socket.recv_from(buffer) {
+            Ok((n, _)) if n > MAX_UDP_PAYLOAD => too_long += 1,
             Ok((n, sender)) => {
-                each(sender, &room[..n]);
-                taken += n;
-                if taken >= TURN_BYTES {
+                on_datagram(sender, &buffer[..n]);
+                received_bytes += n;
+                if received_bytes >= MAX_BATCH_BYTES {
                     break;
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            // An ICMP error for something sent earlier, for example: it is consumed by being read.
+            // Reading clears a pending error, such as an ICMP error for an earlier datagram.
             Err(_) => {}
         }
     }

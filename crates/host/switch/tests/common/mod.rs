@@ -1,13 +1,14 @@
-//! What the tests share: a switch in a thread, and a guest made of another smoltcp stack over a port.
+//! Test fixtures: a switch in a thread, and a guest built on a second smoltcp stack.
 //!
-//! The guest's stack stands apart from the port it speaks through, as a replicated VM's does: a failover is
-//! [`Guest::detach`] and, later, [`Guest::attach`] to another port with everything else as it was.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part of what is public here")]
+//! The guest's stack is independent of its port, like a replicated VM's. [`Guest::detach`] followed by
+//! [`Guest::attach`] simulates a failover.
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these items")]
 
-pub mod cable;
+pub mod link;
 
 use pollux_switch::{
-    Bound, Claim, Config, PortClient, PortCloser, PortSender, Stats, Stopper, Switch, SwitchAddr, SwitchError,
+    BoundAddresses, Claim, Config, PortClient, PortCloser, PortSender, Stats, StopHandle, Switch, SwitchAddr,
+    SwitchError,
 };
 use smoltcp::iface::{Config as IfaceConfig, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
@@ -25,48 +26,48 @@ pub const GATEWAY_MAC: [u8; 6] = [0x52, 0x55, 10, 0, 2, 2];
 pub const GUEST: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
 pub const ECHO_PORT: u16 = 7;
 
-/// A switch that works in a thread until it is dropped.
-pub struct Running {
-    pub bound: Bound,
+/// A switch that runs in a thread until it is dropped.
+pub struct RunningSwitch {
+    pub bound: BoundAddresses,
     pub stats: Stats,
-    stopper: Stopper,
+    stopper: StopHandle,
     thread: Option<JoinHandle<Result<(), SwitchError>>>,
     _directory: tempfile::TempDir,
 }
 
 /// Starts a switch on a Unix socket of its own.
-pub fn start(change: impl FnOnce(&mut Config)) -> Running {
+pub fn start(change: impl FnOnce(&mut Config)) -> RunningSwitch {
     let directory = tempfile::tempdir().unwrap();
     let mut config = Config::new(SwitchAddr::Unix(directory.path().join("switch")));
-    // The servers that guests call are on this host's loopback.
+    // The test servers listen on loopback.
     config.host_loopback = true;
     change(&mut config);
     let switch = Switch::bind(config).unwrap();
-    let (bound, stats, stopper) = (switch.bound().clone(), switch.stats(), Stopper::new().unwrap());
+    let (bound, stats, stopper) = (switch.bound().clone(), switch.stats(), StopHandle::new().unwrap());
     let thread = std::thread::spawn({
         let stopper = stopper.clone();
         move || switch.run(&stopper)
     });
-    Running { bound, stats, stopper, thread: Some(thread), _directory: directory }
+    RunningSwitch { bound, stats, stopper, thread: Some(thread), _directory: directory }
 }
 
-impl Running {
+impl RunningSwitch {
     pub fn connect(&self) -> PortClient {
         PortClient::connect(&self.bound.listen, Duration::from_secs(5)).unwrap()
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningSwitch {
     fn drop(&mut self) {
         self.stopper.stop();
-        let ended = self.thread.take().unwrap().join();
+        let result = self.thread.take().unwrap().join();
         if !std::thread::panicking() {
-            ended.expect("the switch does not panic").expect("the switch ends in order");
+            result.expect("the switch does not panic").expect("the switch exits cleanly");
         }
     }
 }
 
-/// The sending half of a port, and what a thread has received from it.
+/// A port's sending half, and the frames that a background thread has received.
 pub struct Port {
     pub sender: PortSender,
     pub frames: Receiver<Vec<u8>>,
@@ -76,10 +77,10 @@ pub struct Port {
 pub fn port(client: PortClient) -> Port {
     let closer = client.closer();
     let (sender, mut receiver) = client.split();
-    let (tell, frames) = channel();
+    let (tx, frames) = channel();
     std::thread::spawn(move || {
         let mut frame = Vec::new();
-        while receiver.recv(&mut frame).is_ok() && tell.send(frame.clone()).is_ok() {}
+        while receiver.recv(&mut frame).is_ok() && tx.send(frame.clone()).is_ok() {}
     });
     Port { sender, frames, closer }
 }
@@ -91,21 +92,21 @@ impl Drop for Port {
 }
 
 #[derive(Default)]
-struct Card {
-    inward: VecDeque<Vec<u8>>,
-    outward: Vec<Vec<u8>>,
+struct Nic {
+    inbound: VecDeque<Vec<u8>>,
+    outbound: Vec<Vec<u8>>,
 }
 
-pub struct Inward(Vec<u8>);
-pub struct Outward<'a>(&'a mut Vec<Vec<u8>>);
+pub struct RxFrame(Vec<u8>);
+pub struct TxSlot<'a>(&'a mut Vec<Vec<u8>>);
 
-impl RxToken for Inward {
+impl RxToken for RxFrame {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, read: F) -> R {
         read(&self.0)
     }
 }
 
-impl TxToken for Outward<'_> {
+impl TxToken for TxSlot<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         let mut frame = vec![0; length];
         let result = write(&mut frame);
@@ -114,15 +115,15 @@ impl TxToken for Outward<'_> {
     }
 }
 
-impl Device for Card {
-    type RxToken<'a> = Inward;
-    type TxToken<'a> = Outward<'a>;
+impl Device for Nic {
+    type RxToken<'a> = RxFrame;
+    type TxToken<'a> = TxSlot<'a>;
 
-    fn receive(&mut self, _: StackInstant) -> Option<(Inward, Outward<'_>)> {
-        Some((Inward(self.inward.pop_front()?), Outward(&mut self.outward)))
+    fn receive(&mut self, _: StackInstant) -> Option<(RxFrame, TxSlot<'_>)> {
+        Some((RxFrame(self.inbound.pop_front()?), TxSlot(&mut self.outbound)))
     }
-    fn transmit(&mut self, _: StackInstant) -> Option<Outward<'_>> {
-        Some(Outward(&mut self.outward))
+    fn transmit(&mut self, _: StackInstant) -> Option<TxSlot<'_>> {
+        Some(TxSlot(&mut self.outbound))
     }
     fn capabilities(&self) -> DeviceCapabilities {
         let mut capabilities = DeviceCapabilities::default();
@@ -137,14 +138,14 @@ pub struct Guest {
     pub mac: [u8; 6],
     pub iface: Interface,
     pub sockets: SocketSet<'static>,
-    card: Card,
+    nic: Nic,
     port: Option<Port>,
     started: Instant,
-    /// None: its address is static.
+    /// `None` if the address is static.
     dhcp: Option<SocketHandle>,
     echoes: Vec<SocketHandle>,
     /// Whether the echo server ever had a connection.
-    pub was_called: bool,
+    pub had_connection: bool,
     udp_echo: SocketHandle,
     pub address: Option<Ipv4Addr>,
     pub dns: Option<Ipv4Addr>,
@@ -153,10 +154,10 @@ pub struct Guest {
 impl Guest {
     pub fn new(last: u8, port: Port) -> Self {
         let mac = [0x52, 0x54, 0, 0, 0, last];
-        let mut card = Card::default();
+        let mut nic = Nic::default();
         let mut config = IfaceConfig::new(HardwareAddress::Ethernet(EthernetAddress(mac)));
         config.random_seed = last.into();
-        let iface = Interface::new(config, &mut card, StackInstant::ZERO);
+        let iface = Interface::new(config, &mut nic, StackInstant::ZERO);
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp = Some(sockets.add(dhcpv4::Socket::new()));
         let echoes = (0..12).map(|_| sockets.add(tcp_socket())).collect();
@@ -166,31 +167,18 @@ impl Guest {
         let started = Instant::now();
         let (address, dns) = (None, None);
         let port = Some(port);
-        Self {
-            mac,
-            iface,
-            sockets,
-            card,
-            port,
-            started,
-            dhcp,
-            echoes,
-            was_called: false,
-            udp_echo,
-            address,
-            dns,
-        }
+        Self { mac, iface, sockets, nic, port, started, dhcp, echoes, had_connection: false, udp_echo, address, dns }
     }
 
-    /// A guest that has its address.
+    /// Creates a guest and waits for its DHCP lease.
     pub fn up(last: u8, port: Port) -> Self {
         let mut guest = Self::new(last, port);
         assert!(guest.run_until(Duration::from_secs(5), |guest| guest.address.is_some()), "no DHCP lease");
         guest
     }
 
-    /// The guest has this address by itself, and asks nobody.
-    pub fn adopt(&mut self, address: Ipv4Addr, router: Ipv4Addr) {
+    /// Configures a static address and disables DHCP.
+    pub fn set_static_address(&mut self, address: Ipv4Addr, router: Ipv4Addr) {
         self.sockets.remove(self.dhcp.take().unwrap());
         self.address = Some(address);
         self.iface.update_ip_addrs(|addresses| {
@@ -203,17 +191,17 @@ impl Guest {
         StackInstant::from_micros(self.started.elapsed().as_micros() as i64)
     }
 
-    /// The process that held the guest stops: its frames go nowhere, though the port may stay open.
+    /// Simulates a stopped VM process. The returned port may stay open.
     pub fn detach(&mut self) -> Option<Port> {
         self.port.take()
     }
 
-    /// What the process says that has won `generation` of this guest's VM.
+    /// Returns the claim of the process that holds `generation`.
     pub fn claim(&self, generation: u64) -> Claim {
         Claim { generation, instance: generation.to_le_bytes(), mac: self.mac, vm: b"vm".to_vec() }
     }
 
-    /// The guest goes on at another port and announces itself, as a host does after a failover.
+    /// Resumes the guest on another port and announces it, as after a failover.
     pub fn attach(&mut self, mut port: Port) {
         port.sender.claim(&self.claim(2));
         let address = self.address.unwrap();
@@ -222,41 +210,41 @@ impl Guest {
         self.port = Some(port);
     }
 
-    /// The guest goes on where it was, and nobody says so.
+    /// Resumes the guest on `port` without an announcement.
     pub fn resume(&mut self, port: Port) {
         port.frames.try_iter().for_each(drop);
         self.port = Some(port);
     }
 
-    /// Lets the guest run until `done` or for `limit`; whether it was done.
+    /// Runs the guest until `done` holds or `limit` elapses. Returns whether `done` held.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) -> bool {
         let deadline = Instant::now() + limit;
         loop {
             let now = self.now();
-            self.iface.poll(now, &mut self.card, &mut self.sockets);
+            self.iface.poll(now, &mut self.nic, &mut self.sockets);
             self.serve();
-            self.iface.poll(now, &mut self.card, &mut self.sockets);
+            self.iface.poll(now, &mut self.nic, &mut self.sockets);
             self.send();
             if done(self) {
-                self.iface.poll(now, &mut self.card, &mut self.sockets);
+                self.iface.poll(now, &mut self.nic, &mut self.sockets);
                 self.send();
                 return true;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return false;
             }
             let delay = self.iface.poll_delay(now, &self.sockets);
-            let delay = delay.map_or(left, |delay| Duration::from_micros(delay.total_micros()));
-            self.wait(delay.min(left).min(Duration::from_millis(10)));
+            let delay = delay.map_or(remaining, |delay| Duration::from_micros(delay.total_micros()));
+            self.wait(delay.min(remaining).min(Duration::from_millis(10)));
         }
     }
 
-    /// Takes in what has come while no TCP server listens, and serves again after that.
-    pub fn refuse_what_has_come(&mut self) {
-        self.card.inward.extend(self.port.iter().flat_map(|port| port.frames.try_iter()));
+    /// Processes pending frames with no TCP listener, then listens again.
+    pub fn refuse_pending_connections(&mut self) {
+        self.nic.inbound.extend(self.port.iter().flat_map(|port| port.frames.try_iter()));
         self.echoes.iter().for_each(|echo| self.sockets.get_mut::<tcp::Socket>(*echo).abort());
-        self.iface.poll(self.now(), &mut self.card, &mut self.sockets);
+        self.iface.poll(self.now(), &mut self.nic, &mut self.sockets);
         self.serve();
         self.send();
     }
@@ -264,13 +252,13 @@ impl Guest {
     fn wait(&mut self, time: Duration) {
         let Some(port) = &self.port else { return std::thread::sleep(time) };
         if let Ok(frame) = port.frames.recv_timeout(time) {
-            self.card.inward.push_back(frame);
-            self.card.inward.extend(port.frames.try_iter());
+            self.nic.inbound.push_back(frame);
+            self.nic.inbound.extend(port.frames.try_iter());
         }
     }
 
     fn send(&mut self) {
-        let frames = std::mem::take(&mut self.card.outward);
+        let frames = std::mem::take(&mut self.nic.outbound);
         if let Some(port) = &mut self.port {
             for frame in &frames {
                 let _ = port.sender.send(frame);
@@ -292,7 +280,7 @@ impl Guest {
             self.iface.routes_mut().add_default_ipv4_route(router).unwrap();
         }
         for &handle in &self.echoes {
-            self.was_called |= self.sockets.get::<tcp::Socket>(handle).state() == tcp::State::Established;
+            self.had_connection |= self.sockets.get::<tcp::Socket>(handle).state() == tcp::State::Established;
             echo(self.sockets.get_mut::<tcp::Socket>(handle));
         }
         let socket = self.sockets.get_mut::<udp::Socket>(self.udp_echo);
@@ -343,7 +331,7 @@ fn packets() -> udp::PacketBuffer<'static> {
     udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 16], vec![0; 16_384])
 }
 
-/// One step of an echo server's connection: what is there goes back; an end is answered with an end.
+/// Echoes available data, and closes the connection after the peer does.
 fn echo(socket: &mut tcp::Socket<'static>) {
     if !socket.is_open() || socket.state() == tcp::State::TimeWait {
         socket.abort();
@@ -360,7 +348,7 @@ fn echo(socket: &mut tcp::Socket<'static>) {
     }
 }
 
-/// The ARP request for one's own address with which a MAC is announced.
+/// Builds a gratuitous ARP request.
 pub fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
     let ip = address.octets();
     let header = [0, 1, 8, 0, 6, 4, 0, 1];

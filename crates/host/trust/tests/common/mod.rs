@@ -1,73 +1,69 @@
-//! Two hosts on one machine: a trust folder each, and a listener between them.
+//! Test fixtures: hosts with separate trust directories on one machine.
 
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part of what is public here")]
+#![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these items")]
 
 use pollux_trust::{AcceptError, Accepted, ConnectError, Invitation, Role, Service, Stream, Trust};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 /// Long enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Somebody with a trust folder.
+/// A host with a temporary trust directory.
 pub struct Host {
     pub trust: Trust,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 pub fn host(name: &str) -> Host {
-    let folder = tempfile::tempdir().expect("a folder");
-    let trust = Trust::at(folder.path().join("trust"));
-    trust.set_name(name).expect("a name");
-    Host { trust, _folder: folder }
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let trust = Trust::at(directory.path().join("trust"));
+    trust.set_name(name).expect("set the name");
+    Host { trust, _directory: directory }
 }
 
 pub fn listener() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("bound");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("get the address");
     (listener, address)
 }
 
 pub fn invitation(address: SocketAddr) -> Invitation {
     let addresses = vec![address.to_string()];
-    Invitation { name: None, joiner: Role::Host, own: Role::Host, addresses, valid: Invitation::VALID }
+    Invitation { name: None, joiner: Role::Host, issuer: Role::Host, addresses, valid: Invitation::DEFAULT_VALIDITY }
 }
 
-/// Takes the next caller, in a thread of its own, while `call` is made.
-pub fn meet<T>(
-    called: &Trust,
+/// Accepts one connection in a thread while `run_client` runs.
+pub fn accept_during<T>(
+    server: &Trust,
     listener: &TcpListener,
     service: Service,
-    call: impl FnOnce() -> T,
+    run_client: impl FnOnce() -> T,
 ) -> (Result<Accepted, AcceptError>, T) {
     std::thread::scope(|scope| {
         let accepting = scope.spawn(|| {
-            let (socket, _) = listener.accept().expect("a caller");
-            called.accept(socket, service, PATIENCE)
+            let (socket, _) = listener.accept().expect("accept");
+            server.accept(socket, service, TIMEOUT)
         });
-        let done = call();
-        (accepting.join().expect("no panic"), done)
+        let result = run_client();
+        (accepting.join().expect("join the thread"), result)
     })
 }
 
-/// Lets `caller` know `called`, and the other way round, by a token.
-pub fn join(caller: &Trust, called: &Trust, listener: &TcpListener) {
-    let address = listener.local_addr().expect("bound");
-    let token = called.invite(&invitation(address)).expect("a token");
-    let (joined, peer) = meet(called, listener, Service::Link, || caller.join(&token, &[], PATIENCE));
+/// Joins `client` to `server` with a token.
+pub fn join(client: &Trust, server: &Trust, listener: &TcpListener) {
+    let address = listener.local_addr().expect("get the address");
+    let token = server.invite(&invitation(address)).expect("issue a token");
+    let (joined, peer) = accept_during(server, listener, Service::Replication, || client.join(&token, &[], TIMEOUT));
     assert!(matches!(joined, Ok(Accepted::Joined(_))), "{joined:?}");
-    assert_eq!(peer.expect("let in").key, called.key().expect("there"));
+    assert_eq!(peer.expect("join").key, server.key().expect("read the key"));
 }
 
-/// Both ends of a stream.
-pub fn connected(
-    caller: &Trust,
-    called: &Trust,
-    listener: &TcpListener,
-) -> Result<[Stream; 2], ConnectError> {
-    let address = listener.local_addr().expect("bound");
-    let connect = || caller.connect(address, Service::Link, PATIENCE);
-    let (accepted, near) = meet(called, listener, Service::Link, connect);
+/// Returns the client and server ends of a new stream.
+pub fn connected(client: &Trust, server: &Trust, listener: &TcpListener) -> Result<[Stream; 2], ConnectError> {
+    let address = listener.local_addr().expect("get the address");
+    let connect = || client.connect(address, Service::Replication, TIMEOUT);
+    let (accepted, near) = accept_during(server, listener, Service::Replication, connect);
     let near = near?;
     match accepted {
         Ok(Accepted::Stream(far)) => Ok([near, far]),
@@ -75,6 +71,6 @@ pub fn connected(
     }
 }
 
-pub fn invitation_as(own: Role, joiner: Role, address: SocketAddr) -> Invitation {
-    Invitation { own, joiner, ..invitation(address) }
+pub fn invitation_as(issuer: Role, joiner: Role, address: SocketAddr) -> Invitation {
+    Invitation { issuer, joiner, ..invitation(address) }
 }

@@ -1,57 +1,53 @@
-//! `pollux image check`: what a program needs of the native machine, as far as its files show.
+//! `pollux image check`: static analysis of a program's compatibility with the native machine.
 //!
-//! It looks at the program and at the libraries that it names: whether all are there and for this machine, and which
-//! functions they import that mean something else here than on Linux, or nothing. What a program loads later, and system
-//! calls without a function of the C library, only a run shows.
+//! It checks that the program and its libraries exist and are built for x86-64, and lists imported functions
+//! that are unsupported or behave differently than on Linux. Libraries loaded at run time and direct syscalls
+//! can only be found by running the program.
 
 use anyhow::{Context, Result, bail, ensure};
 use object::read::elf::{ElfFile64, FileHeader, ProgramHeader};
 use object::{Endianness, NameOrOrdinal, Object, elf};
 use pollux_api::Spec;
 use pollux_api::spec::Machine;
-use pollux_image::Tree;
-use pollux_libos::Setup;
+use pollux_image::LayerTree;
+use pollux_libos::LibosConfig;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
 
-/// A larger program or library is not looked at.
-const FILE_MAX: u64 = 1 << 30;
-/// Scripts that name scripts, at most, as on Linux.
-const SCRIPTS_MAX: usize = 4;
-/// Libraries of one program, at most.
-const LIBRARIES_MAX: usize = 4096;
-/// The section that the Go compiler leaves in what it makes.
-const GO: &str = ".go.buildinfo";
+/// Larger programs and libraries are not analyzed.
+const MAX_FILE_BYTES: u64 = 1 << 30;
+/// Maximum nesting of `#!` interpreters, as on Linux.
+const MAX_INTERPRETER_DEPTH: usize = 4;
+const MAX_LIBRARIES: usize = 4096;
+/// The ELF section that identifies a Go executable.
+const GO_SECTION: &str = ".go.buildinfo";
 
-/// What importing one of these functions says about a program.
-const HINTS: &[(&[&str], &str)] = &[
+/// Imported functions, and the compatibility note that each group triggers.
+const IMPORT_NOTES: &[(&[&str], &str)] = &[
     (
         &["pthread_create", "thrd_create"],
-        "threads: they take turns on one core; one that computes lets the others in some time",
+        "threads: all share one core, and a CPU-bound thread is preempted only after a delay",
     ),
     (
         &["ptrace", "process_vm_readv", "process_vm_writev"],
-        "looking into other processes: refused, so no debugger runs in the machine",
+        "access to other processes: not supported, so debuggers cannot run in the machine",
     ),
-    (&["fanotify_init", "fanotify_mark"], "news of changed files by fanotify: refused; inotify is there"),
+    (&["fanotify_init", "fanotify_mark"], "fanotify: not supported; inotify is available"),
     (
         &["msgget", "msgsnd", "mq_open"],
-        "message queues of System V or POSIX: refused; shared memory and semaphores are there",
+        "System V and POSIX message queues: not supported; shared memory and semaphores are available",
     ),
     (
         &["unshare", "setns", "mount", "umount", "umount2", "pivot_root"],
-        "other namespaces or mounts: refused; start it without its own sandbox",
+        "namespaces and mounts: not supported; disable the program's own sandbox",
     ),
-    (
-        &["setxattr", "lsetxattr", "fsetxattr"],
-        "extended attributes: refused, as by a file system without them",
-    ),
-    (&["pthread_mutexattr_setprotocol"], "priority inheritance: such locks are plain ones"),
-    (&["io_uring_queue_init", "io_uring_queue_init_params"], "io_uring: refused; epoll is there"),
+    (&["setxattr", "lsetxattr", "fsetxattr"], "extended attributes: not supported, as on a file system without them"),
+    (&["pthread_mutexattr_setprotocol"], "priority inheritance: such mutexes behave as plain mutexes"),
+    (&["io_uring_queue_init", "io_uring_queue_init_params"], "io_uring: not supported; epoll is available"),
     (
         &["pcap_create", "pcap_open_live", "libusb_init", "cuInit"],
-        "packets, devices or GPUs of the host: not there",
+        "packet capture, host devices and GPUs: not available",
     ),
 ];
 
@@ -61,130 +57,128 @@ pub struct Report {
     /// The program, then the interpreters that run it.
     pub files: Vec<String>,
     pub libraries: BTreeSet<String>,
-    /// What prevents the program from starting.
+    /// Problems that prevent the program from starting.
     pub missing: Vec<String>,
     /// Differences from Linux that may matter, each with the files that use the feature.
     pub notes: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
-struct Look<'a> {
-    tree: Tree<Cursor<&'a [u8]>>,
-    found: Report,
+struct Checker<'a> {
+    tree: LayerTree<Cursor<&'a [u8]>>,
+    report: Report,
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Where a shell would find the program.
-fn candidates(name: &[u8], setup: &Setup) -> Vec<Vec<u8>> {
+/// Returns the paths at which a shell would search for the program.
+fn candidates(name: &[u8], setup: &LibosConfig) -> Vec<Vec<u8>> {
     if name.contains(&b'/') {
         return vec![if name.starts_with(b"/") {
             name.to_vec()
         } else {
-            [&setup.folder, &b"/"[..], name].concat()
+            [&setup.working_dir, &b"/"[..], name].concat()
         }];
     }
     let path = setup.env.iter().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or_default();
-    path.split(|&byte| byte == b':').map(|folder| [folder, b"/", name].concat()).collect()
+    path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat()).collect()
 }
 
-/// Looks at the program that `setup` begins with.
-fn look(setup: &Setup) -> Result<Report> {
+/// Checks the initial program of `setup`.
+fn check_setup(setup: &LibosConfig) -> Result<Report> {
     let root: &[u8] = (*setup.root).as_ref();
-    let mut look = Look { tree: Tree::default(), found: Report::default() };
-    look.tree.add_layer(Cursor::new(root)).context("the root image cannot be read")?;
-    let mut name = setup.args.first().context("there is no program")?.clone();
-    for _ in 0..=SCRIPTS_MAX {
+    let mut checker = Checker { tree: LayerTree::default(), report: Report::default() };
+    checker.tree.add_layer(Cursor::new(root)).context("cannot read the root image")?;
+    let mut name = setup.args.first().context("no program is specified")?.clone();
+    for _ in 0..=MAX_INTERPRETER_DEPTH {
         let paths = candidates(&name, setup);
-        let found = paths.iter().find_map(|path| Some((path, look.tree.real_path(path)?)));
-        let Some((place, path)) = found else {
-            let script = look.found.files.last().map(|script| format!(", and {script} names it"));
-            let lack = format!("{} is not in the root image{}", text(&name), script.unwrap_or_default());
-            look.found.missing.push(lack);
-            return Ok(look.found);
+        let found = paths.iter().find_map(|path| Some((path, checker.tree.real_path(path)?)));
+        let Some((candidate, path)) = found else {
+            let script = checker.report.files.last().map(|script| format!(" (interpreter of {script})"));
+            let message = format!("{} is not in the root image{}", text(&name), script.unwrap_or_default());
+            checker.report.missing.push(message);
+            return Ok(checker.report);
         };
-        let bytes = look.tree.read(&path, FILE_MAX).context("the program cannot be read")?;
-        let shown = text(place);
-        look.found.files.push(shown.clone());
+        let bytes = checker.tree.read(&path, MAX_FILE_BYTES).context("cannot read the program")?;
+        let display_name = text(candidate);
+        checker.report.files.push(display_name.clone());
         let Some(line) = bytes.strip_prefix(b"#!") else {
-            look.program(&shown, &bytes)?;
-            return Ok(look.found);
+            checker.check_program(&display_name, &bytes)?;
+            return Ok(checker.report);
         };
         let line = line.split(|&byte| byte == b'\n').next().unwrap_or_default().trim_ascii();
-        let mut words = line.split(u8::is_ascii_whitespace);
-        let interpreter = words.next().unwrap_or_default();
-        let sought = words.find(|word| !word.is_empty() && !word.starts_with(b"-"));
-        name = sought.filter(|_| interpreter.ends_with(b"/env")).unwrap_or(interpreter).to_vec();
+        let mut args = line.split(u8::is_ascii_whitespace);
+        let interpreter = args.next().unwrap_or_default();
+        let env_program = args.find(|word| !word.is_empty() && !word.starts_with(b"-"));
+        name = env_program.filter(|_| interpreter.ends_with(b"/env")).unwrap_or(interpreter).to_vec();
     }
-    bail!("{} names too many scripts, one after the other", look.found.files[0])
+    bail!("cannot check {}: too many levels of interpreters", checker.report.files[0])
 }
 
-impl Look<'_> {
-    /// A program, and all that it is linked with.
-    fn program(&mut self, shown: &str, bytes: &[u8]) -> Result<()> {
-        let mut wanted = match self.file(shown, bytes) {
-            Ok(wanted) => wanted,
-            Err(why) => {
-                self.found.missing.push(format!("{shown} {why}"));
+impl Checker<'_> {
+    /// Checks an executable and, recursively, its libraries.
+    fn check_program(&mut self, display_name: &str, bytes: &[u8]) -> Result<()> {
+        let mut needed = match self.check_elf(display_name, bytes) {
+            Ok(needed) => needed,
+            Err(reason) => {
+                self.report.missing.push(format!("{display_name} {reason}"));
                 return Ok(());
             }
         };
-        let mut looked_at = BTreeSet::new();
-        while let Some(name) = wanted.pop() {
-            if !looked_at.insert(name.clone()) {
+        let mut visited = BTreeSet::new();
+        while let Some(name) = needed.pop() {
+            if !visited.insert(name.clone()) {
                 continue;
             }
-            ensure!(looked_at.len() <= LIBRARIES_MAX, "{shown} names more than {LIBRARIES_MAX} libraries");
+            ensure!(visited.len() <= MAX_LIBRARIES, "{display_name} needs more than {MAX_LIBRARIES} libraries");
             let found =
-                self.tree.find(&name).and_then(|path| Some((text(&path), self.tree.read(&path, FILE_MAX)?)));
+                self.tree.find(&name).and_then(|path| Some((text(&path), self.tree.read(&path, MAX_FILE_BYTES)?)));
             let Some((path, library)) = found else {
-                self.found.missing.push(format!("{} is not in the root image, and is needed", text(&name)));
+                self.report.missing.push(format!("required library {} is not in the root image", text(&name)));
                 continue;
             };
-            self.found.libraries.insert(text(&name));
-            match self.file(&text(&name), &library) {
-                Ok(more) => wanted.extend(more),
-                Err(why) => self.found.missing.push(format!("/{path} {why}")),
+            self.report.libraries.insert(text(&name));
+            match self.check_elf(&text(&name), &library) {
+                Ok(more) => needed.extend(more),
+                Err(reason) => self.report.missing.push(format!("/{path} {reason}")),
             }
         }
         Ok(())
     }
 
-    /// One ELF file: which others it wants, by the last part of their names.
-    fn file(&mut self, shown: &str, bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-        const NO_PROGRAM: &str = "is no program for x86-64 Linux";
-        let file = ElfFile64::<Endianness>::parse(bytes).map_err(|_| NO_PROGRAM.to_owned())?;
+    /// Checks one ELF file, and returns the base names of its interpreter and libraries.
+    fn check_elf(&mut self, display_name: &str, bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        const NOT_EXECUTABLE: &str = "is not an x86-64 Linux executable";
+        let file = ElfFile64::<Endianness>::parse(bytes).map_err(|_| NOT_EXECUTABLE.to_owned())?;
         let (header, endian) = (file.elf_header(), file.endian());
         if header.e_machine(endian) != elf::EM_X86_64 {
-            return Err(NO_PROGRAM.into());
+            return Err(NOT_EXECUTABLE.into());
         }
         let damaged = |error: object::read::Error| format!("is damaged: {error}");
-        let mut wanted = Vec::new();
+        let mut needed = Vec::new();
         for segment in file.elf_program_headers() {
             let interpreter = segment.interpreter(endian, bytes).map_err(damaged)?;
-            wanted.extend(
-                interpreter.and_then(|path| path.rsplit(|&byte| byte == b'/').next()).map(<[u8]>::to_vec),
-            );
+            needed.extend(interpreter.and_then(|path| path.rsplit(|&byte| byte == b'/').next()).map(<[u8]>::to_vec));
         }
         for library in file.import_libraries().map_err(damaged)? {
-            wanted.push(library.map_err(damaged)?.name().to_vec());
+            needed.push(library.map_err(damaged)?.name().to_vec());
         }
         for import in file.imports().map_err(damaged)? {
             let import = import.map_err(damaged)?;
             let NameOrOrdinal::Name(name) = import.name() else { continue };
-            for (names, note) in HINTS {
-                if !import.is_weak() && names.iter().any(|hint| hint.as_bytes() == name) {
-                    self.found.notes.entry(note).or_default().insert(shown.to_owned());
+            for (names, note) in IMPORT_NOTES {
+                if !import.is_weak() && names.iter().any(|symbol| symbol.as_bytes() == name) {
+                    self.report.notes.entry(note).or_default().insert(display_name.to_owned());
                 }
             }
         }
-        if file.section_by_name(GO).is_some() {
-            let note =
-                "goroutines: they take turns on one core; one that computes lets the others in some time";
-            self.found.notes.entry(note).or_default().insert(shown.to_owned());
+        if file.section_by_name(GO_SECTION).is_some() {
+            let note = "goroutines: all share one core, and a CPU-bound goroutine is preempted only after \
+                 a delay";
+            self.report.notes.entry(note).or_default().insert(display_name.to_owned());
         }
-        Ok(wanted)
+        Ok(needed)
     }
 }
 
@@ -193,5 +187,5 @@ pub fn check(spec: &Spec) -> Result<Report> {
     let Machine::Native(native) = &spec.machine else {
         bail!("cannot check {}: it is not a native workload", spec.name)
     };
-    look(&super::native::setup(native, spec, &[])?)
+    check_setup(&super::native::setup(native, spec, &[])?)
 }

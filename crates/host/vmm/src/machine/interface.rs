@@ -5,8 +5,8 @@ use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
-use pollux_machine::{Build, Freeze, MemorySource, Parts};
-use pollux_storage::image::Image;
+use pollux_machine::{Freeze, MachineLayout, MemorySource, RestoreBuilder};
+use pollux_storage::image::DiskImage;
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
@@ -15,42 +15,42 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// The largest boot file that is read, in bytes.
-const BOOT_FILE_BYTES_MAX: u64 = 4 << 30;
+const MAX_BOOT_FILE_BYTES: u64 = 4 << 30;
 
 /// A machine of any kind.
 pub type AnyMachine = Box<dyn Guest>;
 
 /// A running machine: what replication needs ([`Freeze`] and its supertraits), and what its host needs.
 pub trait Guest: Freeze + Any {
-    /// Its CPUs, memory and disks.
-    fn parts(&self) -> Parts;
-    /// The slot and the MAC address of each network interface.
+    /// Describes the machine's CPUs, memory and disks.
+    fn parts(&self) -> MachineLayout;
+    /// Returns the slot and MAC address of each NIC.
     fn nics(&self) -> Vec<(SlotId, [u8; 6])>;
-    /// The Orbit port and the function that runs a task in a forked copy, if the machine has that port.
+    /// Returns the Orbit port and the function that runs a task in a forked copy, if the machine has that
+    /// port.
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
-    /// Logs what the operator should know after the machine has exited; `with_output` adds its last output.
+    /// Logs diagnostics after the machine has exited. `with_output` adds its last output.
     fn log_exit(&mut self, with_output: bool);
 }
 
-/// A kind of machine. The settings of that kind in a specification implement it.
+/// A kind of machine, implemented by that kind's settings in a specification.
 pub trait Kind {
-    /// Creates the images that the specification may name before they exist.
+    /// Creates the missing disk images of the specification, where the kind of machine allows that.
     fn create_disks(&self) -> Result<()>;
     /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot.
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
-    /// A builder that restores the machine from the snapshot that a primary sends.
+    /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder;
     /// See [`super::bundle`].
     fn bundle(&self, directory: &Path) -> Result<MachineSpec>;
-    /// Whether the machine has the exec agent of the library OS.
+    /// Returns whether the machine has the exec agent of the library OS.
     fn has_exec_agent(&self) -> bool;
 }
 
-/// Restores a machine of any kind from the pieces of its snapshot.
+/// Restores a machine of any kind from the chunks of its snapshot.
 pub struct AnyBuilder(Box<dyn DynBuild>);
 
-/// Why a snapshot is rejected.
+/// The reason why a snapshot was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidSnapshot(String);
@@ -60,7 +60,7 @@ trait DynBuild {
     fn finish(self: Box<Self>) -> Result<AnyMachine>;
 }
 
-impl<B: Build, F: FnOnce(B::Machine) -> Result<AnyMachine>> DynBuild for (B, F) {
+impl<B: RestoreBuilder, F: FnOnce(B::Machine) -> Result<AnyMachine>> DynBuild for (B, F) {
     fn push(&mut self, bytes: &[u8]) -> Result<()> {
         Ok(self.0.push(bytes)?)
     }
@@ -72,7 +72,7 @@ impl<B: Build, F: FnOnce(B::Machine) -> Result<AnyMachine>> DynBuild for (B, F) 
 
 impl AnyBuilder {
     /// Wraps the builder of one kind. `configure` applies the settings of this host to the restored machine.
-    pub fn new<B: Build + 'static>(
+    pub fn new<B: RestoreBuilder + 'static>(
         builder: B,
         configure: impl FnOnce(B::Machine) -> Result<AnyMachine> + 'static,
     ) -> Self {
@@ -80,7 +80,7 @@ impl AnyBuilder {
     }
 }
 
-impl Build for AnyBuilder {
+impl RestoreBuilder for AnyBuilder {
     type Machine = AnyMachine;
     type Error = InvalidSnapshot;
 
@@ -94,10 +94,10 @@ impl Build for AnyBuilder {
 }
 
 /// Reads a boot file and locks it until the process exits, so that `pollux image rm` keeps it for the next start.
-pub(super) fn read_boot_file(path: &Path, what: &str) -> Result<Vec<u8>> {
+pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> {
     static LOCKED: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let (bytes, file) = read_and_keep_open(path, what, BOOT_FILE_BYTES_MAX)?;
-    // A file system without locks is no reason to fail.
+    let (bytes, file) = read_and_keep_open(path, description, MAX_BOOT_FILE_BYTES)?;
+    // Ignore errors: the file system may not support locks.
     let _ = flock(&file, FlockOperation::NonBlockingLockShared);
     LOCKED.lock().unwrap_or_else(PoisonError::into_inner).push(file);
     Ok(bytes)
@@ -115,9 +115,7 @@ pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Resul
     let copy = || -> Result<()> {
         anyhow::ensure!(from.metadata()?.is_file(), "not a regular file");
         let mut source = File::open(from)?;
-        Ok(pollux_fs::replace_with(&directory.join(name), 0o600, |to| {
-            std::io::copy(&mut source, to).map(drop)
-        })?)
+        Ok(pollux_fs::replace_with(&directory.join(name), 0o600, |to| std::io::copy(&mut source, to).map(drop))?)
     };
     copy().with_context(|| format!("cannot copy {}", from.display()))?;
     Ok(name.into())
@@ -125,7 +123,7 @@ pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Resul
 
 /// Copies a disk image into a bundle, and returns its relative path. Fails if a workload is writing to the image.
 pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
-    let _lock = Image::open(from, true, true)?;
+    let _lock = DiskImage::open(from, true, true)?;
     let to = directory.join(name);
     let copied = pollux_image::fresh_disk_copy(from, &to);
     copied
@@ -135,13 +133,13 @@ pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<Pat
     Ok(name.into())
 }
 
-/// The guest's wall-clock time at boot, in nanoseconds since 1970.
+/// Returns the guest's wall-clock time at boot, in nanoseconds since the Unix epoch.
 pub(super) fn boot_time_ns(spec: &Spec) -> u64 {
     let now = || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
     spec.boot_time.unwrap_or_else(now).saturating_mul(1_000_000_000)
 }
 
-/// The seed of the specification, or a random one.
+/// Returns the seed from the specification, or a random one.
 pub(super) fn rng_seed(spec: &Spec) -> Result<[u8; 32]> {
     match spec.rng_seed {
         Some(seed) => Ok(seed.0),

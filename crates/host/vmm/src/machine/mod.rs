@@ -1,6 +1,6 @@
 //! The interface between the life cycle and a kind of machine.
 //!
-//! A new kind adds a variant to `pollux_api::spec::Machine`, implements [`Kind`] for its settings and [`Guest`] for its
+//! A new kind adds a variant to `pollux_api::spec::MachineTransfer`, implements [`Kind`] for its settings and [`Guest`] for its
 //! machine, and gets an arm in [`kind`].
 
 pub mod check;
@@ -17,7 +17,7 @@ use pollux_api::Spec;
 use pollux_api::spec::Machine;
 use std::path::Path;
 
-/// The implementation for the kind of machine in `spec`.
+/// Returns the implementation for the kind of machine in `spec`.
 #[must_use]
 pub fn kind(spec: &Spec) -> &dyn Kind {
     match &spec.machine {

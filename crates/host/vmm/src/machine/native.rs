@@ -1,4 +1,4 @@
-//! The native machine as a kind of machine: an x86-64 program on the library OS.
+//! [`Kind`] and [`Guest`] for the native machine: an x86-64 program on the library OS.
 
 use super::interface::{
     AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
@@ -8,9 +8,9 @@ use crate::orbit::Runner;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Volume};
-use pollux_image::{Words as ImageConfig, rootfs};
-use pollux_libos::{Card, Setup};
-use pollux_machine::{MemorySource, Parts, Restore};
+use pollux_image::{ImageConfig, rootfs};
+use pollux_libos::{LibosConfig, NicConfig};
+use pollux_machine::{MachineLayout, MemorySource, Restore};
 use pollux_native::NativeMachine;
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, SlotId};
@@ -19,19 +19,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The environment before the image and the specification add to it.
+/// The base environment, which the image and the specification extend.
 const DEFAULT_ENV: [&str; 3] =
     ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
-/// The library of a Java virtual machine, and the variable that it takes options from.
+/// The library that identifies a Java virtual machine, and the variable from which it reads options.
 const JVM: &str = "libjvm.so";
 const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
-/// Computation without a syscall is reported from this length on.
+/// A computation of at least this length without a syscall is reported at exit.
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
 
-/// The native machine runs its guest in a second process of the same executable. `main` must call this first; in that
-/// process it does not return.
+/// Runs the guest if this process is the native machine's runner, a second process of the same executable.
+/// `main` must call this first; in the runner it does not return.
 pub fn serve_if_runner() {
-    pollux_native::serve_if_asked();
+    pollux_native::run_if_guest_process();
 }
 
 impl Kind for Native {
@@ -43,7 +43,7 @@ impl Kind for Native {
             } else {
                 warn_if_directory(volume);
             }
-            // Names damage before the guest meets it.
+            // Report a damaged volume before the guest starts.
             Ok(volume::read(&image).map(drop)?)
         })
     }
@@ -98,7 +98,7 @@ impl Kind for Native {
 fn warn_if_directory(volume: &Volume) {
     if volume.source.is_dir() {
         tracing::warn!(
-            "using the volume {:?}; {:?} was copied only at its creation",
+            "using the existing volume {:?}; {:?} was copied only when the volume was created",
             volume.image(),
             volume.source
         );
@@ -117,11 +117,11 @@ fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
         Some(path) if path.is_dir() => Ok(rootfs::pack_directory(path)?),
         Some(path) => read_boot_file(path, "root file system"),
         None => {
-            let program =
-                native.entrypoint.iter_mut().chain(&mut native.command).next().context(NO_PROGRAM)?;
+            let program = native.entrypoint.iter_mut().chain(&mut native.command).next().context(NO_PROGRAM)?;
             let path = find_program(program).with_context(|| {
                 format!(
-                    "cannot find the program {program}; --rootfs names the directory or archive that has it"
+                    "cannot find the program {program}\n\
+                     hint: use --rootfs to name the directory or archive that contains it"
                 )
             })?;
             *program = path.to_str().context("the program's path is not UTF-8")?.into();
@@ -130,7 +130,8 @@ fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
     }
 }
 
-/// Finds a program as a shell does. Symbolic links are resolved in its directory, which the archive will not have.
+/// Finds a program as a shell does. Resolves symbolic links in its directory path, because the archive will
+/// not contain them.
 fn find_program(name: &str) -> Option<PathBuf> {
     let search = std::env::var_os("PATH").filter(|_| !name.contains('/'));
     let directories = search.map_or_else(|| vec![".".into()], |path| std::env::split_paths(&path).collect());
@@ -138,14 +139,13 @@ fn find_program(name: &str) -> Option<PathBuf> {
     Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
 
-const NO_PROGRAM: &str =
-    "there is no program to run: name one after `--`, or as `command` in the specification";
+const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `command` in the specification";
 
-/// The configuration of the library OS. The specification overrides the image configuration.
-pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<Setup> {
+/// Builds the configuration of the library OS. The specification overrides the image configuration.
+pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
     let mut native = native.clone();
     let root = read_rootfs(&mut native)?;
-    let image = ImageConfig::of(&root);
+    let image = ImageConfig::from_archive(&root);
     let args = argv(&native, &image);
     ensure!(!args.is_empty(), NO_PROGRAM);
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
@@ -153,22 +153,21 @@ pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<
     if pollux_image::has_file(&root, JVM) {
         configure_jvm(&mut env);
     }
-    let volumes =
-        (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
-            pollux_libos::Volume { slot, bytes: *bytes, at: volume.mount_point().into_bytes() }
-        });
-    let nic = |mac| Card { slot: disk_bytes.len() as SlotId, mac, address: None };
+    let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
+        pollux_libos::VolumeConfig { slot, bytes: *bytes, mount_path: volume.mount_point().into_bytes() }
+    });
+    let nic = |mac| NicConfig { slot: disk_bytes.len() as SlotId, mac, address: None };
     let is_on_stdio = matches!(spec.console, None | Some(Console::Stdio));
-    Ok(Setup {
+    Ok(LibosConfig {
         root: Arc::new(root),
         args: args.into_iter().map(String::into_bytes).collect(),
         env: env.into_iter().map(String::into_bytes).collect(),
-        folder: native.workdir.unwrap_or(image.workdir).into_bytes(),
+        working_dir: native.workdir.unwrap_or(image.workdir).into_bytes(),
         user: native.user.unwrap_or(image.user).into_bytes(),
         epoch_ns: boot_time_ns(spec),
         seed: rng_seed(spec)?,
         hostname: spec.name.clone().into_bytes(),
-        memory_max: spec.memory_bytes(),
+        max_memory: spec.memory_bytes(),
         net: spec.nets.first().map(|net| nic(net.mac(&spec.name, 0))),
         is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         volumes: volumes.collect(),
@@ -189,7 +188,8 @@ fn set_variable(env: &mut Vec<String>, entry: String) {
     env.push(entry);
 }
 
-/// A JVM's background compiler would not be scheduled beside a thread that computes, so `-Xbatch` compiles in the caller.
+/// Adds `-Xbatch`, which makes the JVM compile in the calling thread. Its background compiler would not be
+/// scheduled next to a CPU-bound thread.
 fn configure_jvm(env: &mut Vec<String>) {
     let old = env.iter().find_map(|entry| entry.strip_prefix(JVM_OPTIONS)?.strip_prefix('='));
     if old.is_some_and(|options| options.contains("batch") || options.contains("BackgroundCompilation")) {
@@ -201,12 +201,12 @@ fn configure_jvm(env: &mut Vec<String>) {
 }
 
 impl Guest for NativeMachine {
-    fn parts(&self) -> Parts {
-        Restore::parts(self)
+    fn parts(&self) -> MachineLayout {
+        Restore::layout(self)
     }
 
     fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
-        self.card().into_iter().collect()
+        self.nic().into_iter().collect()
     }
 
     fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
@@ -214,13 +214,13 @@ impl Guest for NativeMachine {
     }
 
     fn log_exit(&mut self, with_output: bool) {
-        let computed = self.computed_at_most();
+        let computed = self.max_compute_time();
         if computed >= LONG_COMPUTATION {
             let ms = computed.as_millis() as u64;
-            tracing::warn!(ms, "a program computed without a syscall, and all other threads waited for it");
+            tracing::warn!(ms, "a thread ran without a syscall and blocked all other threads");
         }
-        self.missing().iter().for_each(|missing| tracing::warn!("{missing}"));
-        let output = self.last_words();
+        self.unsupported_features().iter().for_each(|missing| tracing::warn!("{missing}"));
+        let output = self.recent_output();
         if with_output && !output.trim().is_empty() {
             tracing::warn!("the program's last output:\n{}", output.trim_end());
         }
@@ -236,15 +236,11 @@ mod tests {
     }
 
     #[test]
-    fn the_specification_overrides_the_image() {
-        let image =
-            ImageConfig { entrypoint: list("entry"), command: list("server --all"), ..Default::default() };
-        for (entrypoint, command, expected) in [
-            ("", "", "entry server --all"),
-            ("", "cli", "entry cli"),
-            ("own", "", "own"),
-            ("own", "-x", "own -x"),
-        ] {
+    fn specification_overrides_image() {
+        let image = ImageConfig { entrypoint: list("entry"), command: list("server --all"), ..Default::default() };
+        for (entrypoint, command, expected) in
+            [("", "", "entry server --all"), ("", "cli", "entry cli"), ("own", "", "own"), ("own", "-x", "own -x")]
+        {
             let native = Native { entrypoint: list(entrypoint), command: list(command), ..Native::default() };
             assert_eq!(argv(&native, &image), list(expected));
         }

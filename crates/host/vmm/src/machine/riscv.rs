@@ -1,4 +1,4 @@
-//! The RISC-V virtual machine as a kind of machine.
+//! [`Kind`] and [`Guest`] for the RISC-V virtual machine.
 
 use super::interface::{
     AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
@@ -9,19 +9,16 @@ use crate::recording;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{DiskMode, Machine as MachineSpec, OnExit, Riscv};
-use pollux_machine::{MemorySource, Parts, Restore};
+use pollux_machine::{MachineLayout, MemorySource, Restore};
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig, OnPanic, OnReset};
 use pollux_types::{ConsoleId, SlotId};
 use std::path::{Path, PathBuf};
 
 impl Kind for Riscv {
     fn create_disks(&self) -> Result<()> {
-        // A VM's images must exist: an empty one would hide a wrong path.
+        // A VM's images must exist, because creating an empty one would hide a wrong path.
         self.disks.iter().try_for_each(|disk| {
-            disk.path
-                .metadata()
-                .map(drop)
-                .with_context(|| format!("cannot open disk image {}", disk.path.display()))
+            disk.path.metadata().map(drop).with_context(|| format!("cannot open disk image {}", disk.path.display()))
         })
     }
 
@@ -36,9 +33,9 @@ impl Kind for Riscv {
     }
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
-        let wanted = self.engine;
+        let engine_choice = self.engine;
         AnyBuilder::new(Computer::builder(memory), move |mut computer| {
-            computer.set_engine(engine::choose(wanted)?);
+            computer.set_engine(engine::choose(engine_choice)?);
             Ok(Box::new(computer))
         })
     }
@@ -53,9 +50,7 @@ impl Kind for Riscv {
             let path = &disk.path;
             disk.path = match disk.mode {
                 DiskMode::Replicated => copy_disk(path, directory, &format!("disk{slot}.img"))?,
-                DiskMode::Shared => {
-                    path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?
-                }
+                DiskMode::Shared => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
             };
         }
         Ok(MachineSpec::Riscv(copy))
@@ -71,11 +66,7 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
         let serial = disk.serial.clone().unwrap_or_else(|| format!("pollux{slot}"));
         DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
     });
-    let nets = spec
-        .nets
-        .iter()
-        .enumerate()
-        .map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
+    let nets = spec.nets.iter().enumerate().map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
     let others = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::Orbit)];
     Ok(Config {
         ram_bytes: spec.memory_bytes(),
@@ -89,8 +80,7 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
 }
 
 fn reset(riscv: &Riscv, config: &Config) -> Result<Computer> {
-    let read =
-        |path: &Option<PathBuf>, what| path.as_deref().map(|path| read_boot_file(path, what)).transpose();
+    let read = |path: &Option<PathBuf>, what| path.as_deref().map(|path| read_boot_file(path, what)).transpose();
     let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
     let initrd = read(&riscv.initrd, "initial RAM disk")?;
     let (initrd, command_line) = (initrd.as_deref(), riscv.append.as_deref().unwrap_or(""));
@@ -102,38 +92,38 @@ fn reset(riscv: &Riscv, config: &Config) -> Result<Computer> {
     Computer::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
 }
 
-/// The snapshot defines the machine, so a specification that describes another one is refused.
-fn restore(path: &Path, spec: &Spec, wanted: &Config) -> Result<Computer> {
-    let computer = recording::machine_of(path)?;
+/// Restores the machine from a snapshot. Fails if the specification describes a different machine.
+fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
+    let computer = recording::load_snapshot(path)?;
     let found = computer.config();
     let devices = |config: &Config| {
-        let shape = |device: &DeviceConfig| match device {
+        let describe = |device: &DeviceConfig| match device {
             DeviceConfig::Block { bytes, read_only, .. } => {
                 format!("disk of {bytes} bytes, readonly = {read_only}")
             }
             DeviceConfig::Net { .. } => "net".into(),
             other => format!("{other:?}").to_lowercase(),
         };
-        config.devices.iter().map(shape).collect::<Vec<_>>()
+        config.devices.iter().map(describe).collect::<Vec<_>>()
     };
-    let cannot = |what: &str, found: &dyn std::fmt::Debug| {
+    let mismatch = |what: &str, found: &dyn std::fmt::Debug| {
         format!(
-            "cannot start from {}: its {what} {found:?}; run the spec.toml beside the snapshot",
+            "cannot start from {}: its {what} {found:?}\nhint: use the spec.toml next to the snapshot",
             path.display()
         )
     };
     ensure!(
-        spec.memory.is_none() || found.ram_bytes == wanted.ram_bytes,
-        cannot("memory in bytes is", &found.ram_bytes)
+        spec.memory.is_none() || found.ram_bytes == expected.ram_bytes,
+        mismatch("memory in bytes is", &found.ram_bytes)
     );
-    ensure!(found.harts == wanted.harts, cannot("number of CPUs is", &found.harts));
-    ensure!(devices(found) == devices(wanted), cannot("devices are", &devices(found)));
+    ensure!(found.harts == expected.harts, mismatch("number of CPUs is", &found.harts));
+    ensure!(devices(found) == devices(expected), mismatch("devices are", &devices(found)));
     Ok(computer)
 }
 
 impl Guest for Computer {
-    fn parts(&self) -> Parts {
-        Restore::parts(self)
+    fn parts(&self) -> MachineLayout {
+        Restore::layout(self)
     }
 
     fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
@@ -153,6 +143,6 @@ impl Guest for Computer {
     }
 
     fn log_exit(&mut self, _: bool) {
-        tracing::debug!(reboots = pollux_machine::Machine::restarts(self), "the VM has stopped");
+        tracing::debug!(reboots = pollux_machine::Machine::reboot_count(self), "the VM has stopped");
     }
 }

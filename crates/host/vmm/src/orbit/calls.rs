@@ -1,14 +1,15 @@
-//! The calls that are open: each is a copy of this process that waits for its turn or runs, or a result that is being fetched.
+//! Open Orbit calls. Each is a forked child that is waiting or running, or a result that the guest is
+//! fetching.
 //!
-//! Invariants: calls of one orbit run one at a time, in order, each on the state of its own instant. Whatever a guest says,
-//! there are at most [`CALLS_MAX`] calls, and twice as many processes with those that are ending. A guest is sent little that it
-//! has not asked for, so that nothing is dropped on the way to one that reads late.
+//! Invariants: the calls of one orbit run one at a time, in order, each on the machine state at its call. A
+//! guest can have at most [`MAX_CALLS`] open calls, and twice as many processes including those that are
+//! exiting. Only a small part of a result is sent unrequested, so a guest that reads late loses nothing.
 
 use crate::memory;
 use crate::sys::fork::fork;
-use pollux_codec::orbit::{Ending, Limits, Outcome, RESULT_BYTES_MAX, Said, part};
+use pollux_codec::orbit::{GuestMessage, MAX_RESULT_BYTES, TaskLimits, TaskOutcome, TaskStatus, part_line};
 use pollux_io::events::EventSender;
-use pollux_io::rate::Rate;
+use pollux_io::rate::RateLimiter;
 use pollux_replica::Event;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -17,35 +18,36 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-/// Calls that may be open.
-const CALLS_MAX: usize = 16;
-/// The longest that one may take, whatever it asks for.
-const CALL_MS_MAX: u64 = 600_000;
-/// The most that one may write: 1 GiB.
-const CALL_PAGES_MAX: u64 = 262_144;
-/// How often the host is asked how much memory it has left: a copy grows with what the VM writes, too.
-const ASK_MEMORY_EVERY: Duration = Duration::from_millis(50);
-/// Bytes of a result that come unasked, and with each fetch.
-const FIRST_BYTES: usize = 512;
-const PART_BYTES: usize = 16 << 10;
+/// Maximum number of open calls.
+const MAX_CALLS: usize = 16;
+/// Upper bound on the time limit that a call may request.
+const MAX_CALL_MS: u64 = 600_000;
+/// Upper bound on the pages that a call may write: 1 GiB.
+const MAX_CALL_PAGES: u64 = 262_144;
+/// How often the host's available memory is checked. A child's memory use also grows with the parent VM's
+/// writes.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Bytes of a result that are sent unrequested, and bytes sent per fetch.
+const FIRST_CHUNK_BYTES: usize = 512;
+const CHUNK_BYTES: usize = 16 << 10;
 
-/// A process, and the thread that waits for it and ends it.
+/// A child process, and the thread that waits for it and kills it.
 struct Task {
     socket: Arc<UnixStream>,
-    outcome: Receiver<Outcome>,
-    runs: bool,
+    outcome: Receiver<TaskOutcome>,
+    is_running: bool,
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
-        // That wakes the thread.
+        // Wakes the waiting thread.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }
 
 enum Stage {
     Task(Task),
-    /// What it has sent, and how much of that the guest has.
+    /// The task's result, and the number of bytes already sent to the guest.
     Result(Vec<u8>, usize),
 }
 
@@ -56,81 +58,86 @@ struct Call {
 }
 
 impl Call {
-    fn send(&mut self, bytes_max: usize, lines: &mut Vec<u8>) {
+    fn send(&mut self, max_bytes: usize, lines: &mut Vec<u8>) {
         if let Stage::Result(data, sent) = &mut self.stage
-            && let Some(next) = data[*sent..].chunks(bytes_max).next()
+            && let Some(next) = data[*sent..].chunks(max_bytes).next()
         {
-            lines.extend(part(self.id, next));
+            lines.extend(part_line(self.id, next));
             *sent += next.len();
         }
     }
 }
 
-/// Oldest first.
+/// The open calls, oldest first.
 pub(super) struct Calls {
     open: Vec<Call>,
-    /// Each thread holds one until its process is gone.
+    /// Each waiting thread holds a clone until its child exits, so the reference count bounds the processes.
     events: Arc<EventSender>,
-    /// The machine's memory is this process's own, so that a copy has its own, too.
+    /// The machine's memory is a private mapping, so a forked child gets its own copy.
     is_private: bool,
-    refusals: Rate,
+    log_limiter: RateLimiter,
 }
 
 impl Calls {
     pub(super) fn new(events: EventSender, is_private: bool) -> Self {
-        Self { open: Vec::new(), events: Arc::new(events), is_private, refusals: Rate::default() }
+        Self { open: Vec::new(), events: Arc::new(events), is_private, log_limiter: RateLimiter::default() }
     }
 
     pub(super) fn clear(&mut self) {
         self.open.clear();
     }
 
-    /// Does what the guest has said in one step, and appends what it is to hear. `run` is called in a copy of this process.
-    pub(super) fn work(
+    /// Handles the guest's requests from one step, and appends the responses to `lines`. `run` is called in a
+    /// forked child.
+    pub(super) fn handle_requests(
         &mut self,
-        heard: Vec<Said>,
-        run: impl FnOnce(Limits) -> Outcome,
+        requests: Vec<GuestMessage>,
+        run: impl FnOnce(TaskLimits) -> TaskOutcome,
         lines: &mut Vec<u8>,
     ) {
-        // A program says one line in a step; who says more gets no more for it.
+        // A well-behaved program sends one request per step, so allow only one call and one fetch.
         let (mut run, mut may_fetch) = (Some(run), true);
-        for said in heard {
-            match said {
-                Said::Open => self.clear(),
-                Said::Call { id, orbit, limits } => match self.begin(limits, run.take()) {
+        for request in requests {
+            match request {
+                GuestMessage::Open => self.clear(),
+                GuestMessage::Call { id, orbit, limits } => match self.spawn_task(limits, run.take()) {
                     Ok(task) => self.open.push(Call { id, orbit, stage: Stage::Task(task) }),
                     Err(error) => {
-                        if let Some(left_out) = self.refusals.take() {
-                            tracing::warn!(left_out, "a task of the guest's is refused: {error}");
+                        if let Some(suppressed) = self.log_limiter.try_acquire() {
+                            tracing::warn!(suppressed, "Orbit task rejected: {error}");
                         }
-                        lines.extend(Outcome::from(Ending::Refused).line(id));
+                        lines.extend(TaskOutcome::from(TaskStatus::Refused).done_line(id));
                     }
                 },
-                Said::Cancel(id) => self.open.retain(|call| call.id != id),
-                Said::Fetch(id) if std::mem::take(&mut may_fetch) => {
+                GuestMessage::Cancel(id) => self.open.retain(|call| call.id != id),
+                GuestMessage::Fetch(id) if std::mem::take(&mut may_fetch) => {
                     if let Some(call) = self.open.iter_mut().find(|call| call.id == id) {
-                        call.send(PART_BYTES, lines);
+                        call.send(CHUNK_BYTES, lines);
                     }
                 }
-                Said::Fetch(_) | Said::Data(_) | Said::Returned(_) | Said::Crashed(_) => {}
+                GuestMessage::Fetch(_)
+                | GuestMessage::Data(_)
+                | GuestMessage::Returned(_)
+                | GuestMessage::Crashed(_) => {}
             }
         }
-        self.move_on(lines);
+        self.advance(lines);
     }
 
-    /// Tells of those that have ended, and lets the next of each orbit run.
-    fn move_on(&mut self, lines: &mut Vec<u8>) {
+    /// Reports finished tasks, and starts the next task of each orbit.
+    fn advance(&mut self, lines: &mut Vec<u8>) {
         let mut busy = Vec::new();
         for call in &mut self.open {
             let Stage::Task(task) = &mut call.stage else { continue };
             if let Ok(outcome) = task.outcome.try_recv() {
-                lines.extend(outcome.line(call.id));
+                lines.extend(outcome.done_line(call.id));
                 call.stage = Stage::Result(outcome.data, 0);
-                call.send(FIRST_BYTES, lines);
+                call.send(FIRST_CHUNK_BYTES, lines);
             } else if !busy.contains(&call.orbit) {
                 busy.push(call.orbit);
-                if !std::mem::replace(&mut task.runs, true) {
-                    // One byte into an empty socket never waits; a copy that is gone shows in its outcome.
+                if !std::mem::replace(&mut task.is_running, true) {
+                    // Writing one byte to an empty socket never blocks. A dead child is reported through its
+                    // outcome.
                     let _ = (&*task.socket).write(&[0]);
                 }
             }
@@ -138,46 +145,46 @@ impl Calls {
         self.open.retain(|call| !matches!(&call.stage, Stage::Result(data, sent) if *sent == data.len()));
     }
 
-    fn begin(&self, limits: Limits, run: Option<impl FnOnce(Limits) -> Outcome>) -> io::Result<Task> {
-        let refuse = |why: &str| Err(io::Error::other(why));
-        let Some(run) = run else { return refuse("one write may make one call") };
+    fn spawn_task(&self, limits: TaskLimits, run: Option<impl FnOnce(TaskLimits) -> TaskOutcome>) -> io::Result<Task> {
+        let refuse = |reason: &str| Err(io::Error::other(reason));
+        let Some(run) = run else { return refuse("only one call per write is allowed") };
         if !self.is_private {
-            return refuse("memory in a file cannot be copied; the strategy `journal` keeps it there");
-        } else if self.open.len() >= CALLS_MAX || Arc::strong_count(&self.events) > 2 * CALLS_MAX {
+            return refuse("cannot fork the file-backed memory that the `journal` strategy uses");
+        } else if self.open.len() >= MAX_CALLS || Arc::strong_count(&self.events) > 2 * MAX_CALLS {
             return refuse("too many calls are open");
-        } else if memory::is_short() {
+        } else if memory::is_low() {
             return refuse("this host is short of memory");
         }
         let (child, socket) = fork(|mut socket| {
             if socket.read_exact(&mut [0]).is_ok() {
-                let _ = socket
-                    .write_all(&run(Limits { pages: limits.pages.min(CALL_PAGES_MAX), ..limits }).encode());
+                let _ =
+                    socket.write_all(&run(TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits }).encode());
             }
         })?;
-        let time = Duration::from_millis(limits.ms.clamp(1, CALL_MS_MAX));
-        socket.set_read_timeout(Some(time.min(ASK_MEMORY_EVERY)))?;
-        let (socket, (tell, outcome)) = (Arc::new(socket), channel());
-        let (from, events) = (socket.clone(), self.events.clone());
+        let timeout = Duration::from_millis(limits.ms.clamp(1, MAX_CALL_MS));
+        socket.set_read_timeout(Some(timeout.min(MEMORY_CHECK_INTERVAL)))?;
+        let (socket, (sender, outcome)) = (Arc::new(socket), channel());
+        let (reader, events) = (socket.clone(), self.events.clone());
         std::thread::Builder::new().name("orbit".into()).spawn(move || {
-            let _ = tell.send(outcome_of(&from, time, memory::is_short));
-            let _ = events.send(Event::Turn);
+            let _ = sender.send(wait_for_outcome(&reader, timeout, memory::is_low));
+            let _ = events.send(Event::Wakeup);
             drop(child);
         })?;
-        Ok(Task { socket, outcome, runs: false })
+        Ok(Task { socket, outcome, is_running: false })
     }
 }
 
-fn outcome_of(socket: &UnixStream, time: Duration, is_short: fn() -> bool) -> Outcome {
-    let (begun, mut bytes) = (Instant::now(), Vec::new());
-    let mut said = socket.take((Outcome::HEAD_BYTES + RESULT_BYTES_MAX) as u64);
-    while said.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-        if begun.elapsed() >= time {
-            return Ending::Time.into();
-        } else if is_short() {
-            return Ending::Pages.into();
+fn wait_for_outcome(socket: &UnixStream, timeout: Duration, is_memory_low: fn() -> bool) -> TaskOutcome {
+    let (started, mut bytes) = (Instant::now(), Vec::new());
+    let mut reader = socket.take((TaskOutcome::HEADER_BYTES + MAX_RESULT_BYTES) as u64);
+    while reader.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+        if started.elapsed() >= timeout {
+            return TaskStatus::Time.into();
+        } else if is_memory_low() {
+            return TaskStatus::Pages.into();
         }
     }
-    Outcome::decode(&bytes).unwrap_or_else(|| Ending::Lost.into())
+    TaskOutcome::decode(&bytes).unwrap_or_else(|| TaskStatus::Lost.into())
 }
 
 #[cfg(test)]
@@ -185,27 +192,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_that_says_nothing_ends_with_its_time_or_the_hosts_memory() {
-        let (ours, theirs) = UnixStream::pair().expect("sockets");
-        ours.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
-        assert_eq!(outcome_of(&ours, Duration::from_millis(5), || false).ending, Ending::Time);
-        assert_eq!(outcome_of(&ours, Duration::MAX, || true).ending, Ending::Pages);
-        drop(theirs);
-        assert_eq!(outcome_of(&ours, Duration::MAX, || false).ending, Ending::Lost);
+    fn unresponsive_task_ends_on_timeout_or_low_memory() {
+        let (parent, child) = UnixStream::pair().expect("create a socket pair");
+        parent.set_read_timeout(Some(Duration::from_millis(1))).expect("set the read timeout");
+        assert_eq!(wait_for_outcome(&parent, Duration::from_millis(5), || false).status, TaskStatus::Time);
+        assert_eq!(wait_for_outcome(&parent, Duration::MAX, || true).status, TaskStatus::Pages);
+        drop(child);
+        assert_eq!(wait_for_outcome(&parent, Duration::MAX, || false).status, TaskStatus::Lost);
     }
 
     #[test]
-    fn a_guest_without_the_library_gets_no_more_calls_and_no_more_at_once() {
+    fn call_and_fetch_limits_are_enforced() {
         let mut calls = Calls::new(pollux_io::events::inbox().0, true);
         let result = |id| Call { id, orbit: 0, stage: Stage::Result(vec![0; 1 << 20], 0) };
-        calls.open.extend((0..CALLS_MAX as u64).map(result));
-        let call = Said::Call { id: 99, orbit: 0, limits: Limits { steps: 1, pages: 1, ms: 1 } };
+        calls.open.extend((0..MAX_CALLS as u64).map(result));
+        let call = GuestMessage::Call { id: 99, orbit: 0, limits: TaskLimits { steps: 1, pages: 1, ms: 1 } };
         let mut lines = Vec::new();
-        calls.work(
-            vec![call, Said::Fetch(1), Said::Fetch(2)],
-            |_| unreachable!("no copy is made"),
+        calls.handle_requests(
+            vec![call, GuestMessage::Fetch(1), GuestMessage::Fetch(2)],
+            |_| unreachable!("no task may be started"),
             &mut lines,
         );
-        assert!(lines == [Outcome::from(Ending::Refused).line(99), part(1, &[0; PART_BYTES])].concat());
+        assert!(
+            lines == [TaskOutcome::from(TaskStatus::Refused).done_line(99), part_line(1, &[0; CHUNK_BYTES])].concat()
+        );
     }
 }

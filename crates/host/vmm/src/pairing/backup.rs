@@ -1,270 +1,284 @@
-//! The backup's start with one visitor, driven.
+//! Drives the backup's pairing state machine for one connecting peer.
 
-use super::line::{self, Exchanged};
-use super::{LAST_WORD_PATIENCE, PairingError};
-use crate::auth::{Side, bound, is_proof, prove};
+use super::transport::{self, Transfer};
+use super::{PairingError, REFUSAL_TIMEOUT};
+use crate::auth::{Side, bind_secret, prove, verify_proof};
 use crate::memory::{self, check_snapshot};
 use pollux_arbiter::Secret;
-use pollux_codec::message::{Greet, Hello, Wire, machine_name};
+use pollux_codec::message::{Greet, Hello, WireMessage, machine_name};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{LinkError, LinkReader, LinkSender};
-use pollux_machine::{Build, DiskPart, Parts, Replayable};
-use pollux_protocol::pairing::backup::BUSY;
-use pollux_protocol::pairing::{BackupAction, BackupInput, BackupStart, Found, Own, OwnDisk, Word};
+use pollux_machine::{DiskLayout, MachineLayout, Replayable, RestoreBuilder};
+use pollux_protocol::pairing::backup::BUSY_REASON;
+use pollux_protocol::pairing::{
+    BackupAction, BackupInput, BackupPairing, BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk,
+};
 use pollux_store::random::random_bytes;
 use pollux_types::Lsn;
 
-/// What a backup's start needs of whoever waits. Errors are reasons, for people; the primary hears them.
+/// The host operations that the backup's side of pairing needs. Errors are human-readable, and are also sent
+/// to the primary.
 pub(crate) trait BackupHost {
-    /// Opens this side's disks, and reads them if they are to be compared.
-    fn open_disks(&mut self) -> Result<Vec<OwnDisk>, String>;
-    /// Whether anything on this host is against the machine that is offered.
-    fn fit(&mut self, greet: &Greet, hello: &Hello) -> Result<(), String>;
-    /// Of a VM that runs: the primary says this about its disks; what to answer.
-    fn disks_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String>;
+    /// Opens the local disks, and hashes them if they are to be compared.
+    fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String>;
+    /// Checks that this host can run the offered machine.
+    fn check_offer(&mut self, claim_info: &Greet, hello: &Hello) -> Result<(), String>;
+    /// Handles a disk resync frame from a running primary, and returns the response frames.
+    fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String>;
 }
 
-/// A visitor that has proven itself, and sent its offer.
+/// A connection from a primary that has authenticated and sent its offer.
 #[derive(Debug)]
-pub(crate) struct Visit {
-    /// What it wants.
+pub(crate) struct PairingSession {
+    /// The primary's offer.
     pub hello: Hello,
-    /// What it has proven.
-    pub greet: Greet,
-    talk: Talk,
+    /// The claim that the primary has proven to hold.
+    pub claim_info: Greet,
+    handshake: Handshake,
 }
 
-/// The state machine, and the link that it talks over.
+/// The pairing state machine and its link.
 #[derive(Debug)]
-struct Talk {
-    start: BackupStart,
+struct Handshake {
+    state: BackupPairing,
     link: LinkSender,
     reader: Option<LinkReader>,
-    greet: Option<Greet>,
+    claim_info: Option<Greet>,
     hello: Option<Hello>,
-    /// The piece of the snapshot, or the message about disks, that was received last.
-    piece: Vec<u8>,
-    broken: Option<LinkError>,
+    /// The most recently received snapshot chunk or resync frame.
+    payload: Vec<u8>,
+    link_error: Option<LinkError>,
 }
 
-/// Meets a peer: until it has proven itself and sent its Hello. `look_up` says what stands at this side's arbiter, and
-/// the secret of the claim; a peer that names one that is not there is told nothing of that.
-pub(crate) fn meet(
+/// Runs the handshake until the peer has authenticated and sent its `Hello`.
+///
+/// `lookup` returns the peer's claim and its secret from the local store. The peer is not told whether the
+/// claim exists.
+pub(crate) fn authenticate(
     link: LinkSender,
     mut reader: LinkReader,
-    own: Own,
-    look_up: impl FnOnce(&Greet) -> Result<(Found, Option<Secret>), String>,
-) -> Result<Visit, PairingError> {
-    let start = BackupStart::new(own, clock::now());
-    let binding = link.binding();
-    // Who has lost its power in mid-talk would keep this side's place until its step is overdue.
-    reader.watch_closely(true);
-    let (greet, hello, piece, broken) = (None, None, Vec::new(), None);
-    let mut talk = Talk { start, link, reader: Some(reader), greet, hello, piece, broken };
-    let mut look_up = Some(look_up);
-    let (mut claimed, mut nonce) = (None, [0; 32]);
+    own: BackupRequirements,
+    lookup: impl FnOnce(&Greet) -> Result<(ClaimLookup, Option<Secret>), String>,
+) -> Result<PairingSession, PairingError> {
+    let start = BackupPairing::new(own, clock::now());
+    let binding = link.channel_binding();
+    // Without fast keepalive, a peer that loses power would occupy this backup until the step times out.
+    reader.set_fast_keepalive(true);
+    let (claim_info, hello, payload, link_error) = (None, None, Vec::new(), None);
+    let mut handshake = Handshake { state: start, link, reader: Some(reader), claim_info, hello, payload, link_error };
+    let mut lookup = Some(lookup);
+    let (mut claim_secret, mut nonce) = (None, [0; 32]);
     loop {
-        let input = match (talk.next(None)?, talk.greet.clone(), talk.hello.clone()) {
-            (BackupAction::Knock, Some(greet), Some(hello)) => return Ok(Visit { hello, greet, talk }),
-            (BackupAction::LookUp(_), Some(greet), _) => {
-                let looked = look_up.take().map(|look_up| look_up(&greet));
-                let looked = looked.unwrap_or_else(|| Err("it was looked up before".into()));
-                BackupInput::Looked(looked.map(|(found, secret)| {
-                    claimed = secret.map(|secret| bound(&secret, &binding));
+        let input = match (handshake.next_action(None)?, handshake.claim_info.clone(), handshake.hello.clone()) {
+            (BackupAction::RequestAdmission, Some(claim_info), Some(hello)) => {
+                return Ok(PairingSession { hello, claim_info, handshake });
+            }
+            (BackupAction::LookUp(_), Some(claim_info), _) => {
+                let result = lookup.take().map(|lookup| lookup(&claim_info));
+                let result = result.unwrap_or_else(|| Err("the claim was already looked up".into()));
+                BackupInput::LookedUp(result.map(|(found, secret)| {
+                    claim_secret = secret.map(|secret| bind_secret(&secret, &binding));
                     found
                 }))
             }
-            (BackupAction::Prove { known, .. }, Some(greet), _) => {
-                // Without a secret nothing is proved, whatever the peer says.
-                let secret = match claimed.filter(|_| known) {
+            (BackupAction::Prove { known, .. }, Some(claim_info), _) => {
+                // If the claim is unknown, use a random secret so that authentication fails.
+                let secret = match claim_secret.filter(|_| known) {
                     Some(secret) => secret,
                     None => Secret(random_bytes()?),
                 };
-                (nonce, claimed) = (random_bytes()?, Some(secret));
-                BackupInput::Proved { nonce, proof: prove(&secret, Side::Backup, &greet, &nonce) }
+                (nonce, claim_secret) = (random_bytes()?, Some(secret));
+                BackupInput::Proved { nonce, proof: prove(&secret, Side::Backup, &claim_info, &nonce) }
             }
-            (BackupAction::Check(proof), Some(greet), _) => {
-                let is_one = |secret| is_proof(&secret, Side::Primary, &greet, &nonce, &proof);
-                BackupInput::Checked(claimed.is_some_and(is_one))
+            (BackupAction::VerifyProof(proof), Some(claim_info), _) => {
+                let is_valid = |secret| verify_proof(&secret, Side::Primary, &claim_info, &nonce, &proof);
+                BackupInput::ProofVerified(claim_secret.is_some_and(is_valid))
             }
             _ => BackupInput::Failed,
         };
-        talk.handle(input);
+        handshake.handle(input);
     }
 }
 
-/// Tells a peer that there is no place for it, and lets it read that.
-pub(crate) fn turn_away(mut link: LinkSender, mut reader: LinkReader) {
-    line::refuse(&mut link, BUSY);
-    link.end(&mut reader, LAST_WORD_PATIENCE);
+/// Tells a peer that this backup is busy, and gives it time to read the response.
+pub(crate) fn reject_busy(mut link: LinkSender, mut reader: LinkReader) {
+    transport::send_refusal(&mut link, BUSY_REASON);
+    link.close(&mut reader, REFUSAL_TIMEOUT);
 }
 
-impl Visit {
-    /// Takes the visitor in: compares, and builds its machine. Say [`Visit::ready`] when all else is at hand.
-    pub(crate) fn take<B: Build>(
+impl PairingSession {
+    /// Validates the offer, and receives the disks and the machine. Call [`PairingSession::ready`] after the
+    /// remaining setup.
+    pub(crate) fn receive_machine<B: RestoreBuilder>(
         &mut self,
         host: &mut impl BackupHost,
-        (builder, kind, parts_of): (B, &str, impl Fn(&B::Machine) -> Parts + Copy),
+        (builder, kind, parts_of): (B, &str, impl Fn(&B::Machine) -> MachineLayout + Copy),
         stop: &EventSender,
     ) -> Result<B::Machine, PairingError> {
         let (mut builder, mut machine) = (Some(builder), None);
-        let talk = &mut self.talk;
-        talk.handle(BackupInput::Taken);
+        let handshake = &mut self.handshake;
+        handshake.handle(BackupInput::Admitted);
         loop {
-            let input = match talk.next(Some(stop))? {
+            let input = match handshake.next_action(Some(stop))? {
                 BackupAction::OpenDisks => {
-                    host.open_disks().map_or_else(BackupInput::Unfit, BackupInput::Disks)
+                    host.open_disks().map_or_else(BackupInput::Rejected, BackupInput::DisksOpened)
                 }
-                BackupAction::Fit(terms) => {
-                    let fits =
-                        host.fit(&self.greet, &self.hello).and_then(|()| check_kind(&self.hello, kind));
-                    BackupInput::Fits(
-                        fits.and_then(|()| check_snapshot(&self.hello, terms.runs, memory::available())),
+                BackupAction::CheckCapacity(terms) => {
+                    let result =
+                        host.check_offer(&self.claim_info, &self.hello).and_then(|()| check_kind(&self.hello, kind));
+                    BackupInput::CapacityChecked(
+                        result.and_then(|()| check_snapshot(&self.hello, terms.running, memory::available())),
                     )
                 }
-                BackupAction::Keep => match builder.as_mut().map(|builder| builder.push(&talk.piece)) {
-                    Some(Ok(())) => BackupInput::Kept,
-                    Some(Err(error)) => BackupInput::Unfit(error.to_string()),
+                BackupAction::StoreChunk => match builder.as_mut().map(|builder| builder.push(&handshake.payload)) {
+                    Some(Ok(())) => BackupInput::Stored,
+                    Some(Err(error)) => BackupInput::Rejected(error.to_string()),
                     None => BackupInput::Failed,
                 },
-                BackupAction::KeepDisks => match host.disks_frame(&talk.piece) {
-                    Ok(answers) => {
-                        talk.handle(BackupInput::Kept);
-                        answers.into_iter().for_each(|frame| talk.send(&Wire::Disks { frame }, Some(stop)));
+                BackupAction::ApplyResync => match host.handle_resync_frame(&handshake.payload) {
+                    Ok(responses) => {
+                        handshake.handle(BackupInput::Stored);
+                        responses
+                            .into_iter()
+                            .for_each(|frame| handshake.send(&WireMessage::Disks { frame }, Some(stop)));
                         continue;
                     }
-                    Err(why) => BackupInput::Unfit(why),
+                    Err(reason) => BackupInput::Rejected(reason),
                 },
-                BackupAction::Build => match builder.take().map(Build::finish) {
+                BackupAction::Build => match builder.take().map(RestoreBuilder::finish) {
                     Some(Ok(built)) => {
                         let parts = parts_of(&built);
-                        let disk = |disk: &DiskPart| (disk.slot, disk.read_only);
+                        let disk = |disk: &DiskLayout| (disk.slot, disk.read_only);
                         let read_only = parts.disks.iter().map(disk).collect();
                         machine = Some(built);
                         BackupInput::Built { ram_bytes: parts.memory_bytes, read_only }
                     }
-                    Some(Err(error)) => BackupInput::Unfit(error.to_string()),
+                    Some(Err(error)) => BackupInput::Rejected(error.to_string()),
                     None => BackupInput::Failed,
                 },
-                BackupAction::PlugIn => match machine.take() {
+                BackupAction::AttachDevices => match machine.take() {
                     Some(machine) => return Ok(machine),
                     None => BackupInput::Failed,
                 },
                 _ => BackupInput::Failed,
             };
-            talk.handle(input);
+            handshake.handle(input);
         }
     }
 
-    /// Whether the VM that is offered runs already, and is to be joined.
+    /// Returns whether the offered VM is already running.
     #[must_use]
-    pub(crate) fn runs(&self) -> bool {
-        self.talk.start.runs()
+    pub(crate) fn is_running(&self) -> bool {
+        self.handshake.state.vm_running()
     }
 
-    /// Of a VM that runs: the newest record that its machine has seen.
+    /// Returns the LSN of the last record that a running VM's snapshot includes.
     #[must_use]
-    pub(crate) fn joins_at(&self) -> Option<Lsn> {
-        self.talk.start.instant()
+    pub(crate) fn join_lsn(&self) -> Option<Lsn> {
+        self.handshake.state.snapshot_lsn()
     }
 
-    /// What the peer says from here on is for whoever takes this: the protocol, once the pair is one.
+    /// Takes the receiving half of the link, for the replication protocol to use after pairing.
     pub(crate) fn take_reader(&mut self) -> Option<LinkReader> {
-        let mut reader = self.talk.reader.take()?;
-        reader.watch_closely(false);
+        let mut reader = self.handshake.reader.take()?;
+        reader.set_fast_keepalive(false);
         Some(reader)
     }
 
-    /// The last word: from here on this side backs `machine` up, and the primary runs. `plugged_in`: whether all that
-    /// may fail on this host has not; if it has, the primary hears why.
+    /// Completes pairing, after which this replica is the backup of `machine`. If `setup_result` is an error,
+    /// it is sent to the primary as a refusal.
     pub(crate) fn ready(
         mut self,
         machine: &mut impl Replayable,
-        plugged_in: Result<(), String>,
+        setup_result: Result<(), String>,
         stop: &EventSender,
     ) -> Result<LinkSender, PairingError> {
-        let talk = &mut self.talk;
-        talk.handle(plugged_in.map_or_else(BackupInput::Unfit, |()| BackupInput::PluggedIn));
+        let handshake = &mut self.handshake;
+        handshake.handle(setup_result.map_or_else(BackupInput::Rejected, |()| BackupInput::DevicesAttached));
         loop {
-            let input = match talk.next(Some(stop))? {
+            let input = match handshake.next_action(Some(stop))? {
                 BackupAction::Digest => BackupInput::Digested(machine.digest()),
-                BackupAction::Back => return Ok(self.talk.link),
+                BackupAction::StartBackup => return Ok(self.handshake.link),
                 _ => BackupInput::Failed,
             };
-            talk.handle(input);
+            handshake.handle(input);
         }
     }
 
-    /// Tells the visitor that there is no place for it, and lets it read that.
-    pub(crate) fn turn_away(self) {
-        let mut talk = self.talk;
-        talk.handle(BackupInput::Busy);
-        let _ = talk.next(None);
-        if let Some(mut reader) = talk.reader {
-            talk.link.end(&mut reader, LAST_WORD_PATIENCE);
+    /// Tells the peer that this backup is busy, and gives it time to read the response.
+    pub(crate) fn reject_busy(self) {
+        let mut handshake = self.handshake;
+        handshake.handle(BackupInput::Busy);
+        let _ = handshake.next_action(None);
+        if let Some(mut reader) = handshake.reader {
+            handshake.link.close(&mut reader, REFUSAL_TIMEOUT);
         }
     }
 }
 
-impl Talk {
-    /// The next thing to do that is not the link's: messages are sent and received here.
-    fn next(&mut self, stop: Option<&EventSender>) -> Result<BackupAction, PairingError> {
+impl Handshake {
+    /// Sends and receives messages until the state machine requests an action that the caller must perform.
+    fn next_action(&mut self, stop: Option<&EventSender>) -> Result<BackupAction, PairingError> {
         loop {
-            match self.start.poll_action() {
-                Some(BackupAction::Send(Word::Refuse(reason))) => line::refuse(&mut self.link, &reason),
-                Some(BackupAction::Send(word)) => self.send_word(word, stop),
-                Some(BackupAction::GiveUp(why)) => return Err(PairingError::of(why, self.broken.take())),
+            match self.state.poll_action() {
+                Some(BackupAction::Send(HandshakeMessage::Refuse(reason))) => {
+                    transport::send_refusal(&mut self.link, &reason)
+                }
+                Some(BackupAction::Send(message)) => self.send_message(message, stop),
+                Some(BackupAction::Abort(reason)) => {
+                    return Err(PairingError::from_refusal(reason, self.link_error.take()));
+                }
                 Some(action) => return Ok(action),
                 None => self.receive(stop),
             }
         }
     }
 
-    fn send(&mut self, wire: &Wire, stop: Option<&EventSender>) {
-        let patience = line::patience(self.start.deadline(), stop);
-        let sent = line::send(&mut self.link, wire, &patience);
-        self.not_done(sent);
+    fn send(&mut self, wire: &WireMessage, stop: Option<&EventSender>) {
+        let deadline = transport::deadline_at(self.state.deadline(), stop);
+        let sent = transport::send(&mut self.link, wire, &deadline);
+        self.handle_failure(sent);
     }
 
-    fn send_word(&mut self, word: Word, stop: Option<&EventSender>) {
-        let is_last = matches!(word, Word::Ready(_));
-        let patience = line::patience(self.start.deadline(), stop);
-        let sent = match line::to_wire(word, None) {
-            Some(wire) => line::send(&mut self.link, &wire, &patience),
-            None => Exchanged::Broken(LinkError::Closed),
+    fn send_message(&mut self, message: HandshakeMessage, stop: Option<&EventSender>) {
+        let is_last = matches!(message, HandshakeMessage::Ready(_));
+        let deadline = transport::deadline_at(self.state.deadline(), stop);
+        let sent = match transport::to_wire(message, None) {
+            Some(wire) => transport::send(&mut self.link, &wire, &deadline),
+            None => Transfer::Failed(LinkError::Closed),
         };
         match sent {
-            Exchanged::Done(()) if is_last => self.handle(BackupInput::Sent),
-            Exchanged::Done(()) => {}
-            other => self.not_done(other),
+            Transfer::Done(()) if is_last => self.handle(BackupInput::Sent),
+            Transfer::Done(()) => {}
+            other => self.handle_failure(other),
         }
     }
 
     fn receive(&mut self, stop: Option<&EventSender>) {
-        let patience = line::patience(self.start.deadline(), stop);
+        let deadline = transport::deadline_at(self.state.deadline(), stop);
         let received = match &mut self.reader {
-            Some(reader) => line::receive(reader, &patience),
-            None => Exchanged::Broken(LinkError::Closed),
+            Some(reader) => transport::receive(reader, &deadline),
+            None => Transfer::Failed(LinkError::Closed),
         };
-        let Exchanged::Done(wire) = received else { return self.not_done(received) };
-        let word = line::to_word(&wire);
+        let Transfer::Done(wire) = received else { return self.handle_failure(received) };
+        let message = transport::from_wire(&wire);
         match wire {
-            Wire::Greet(greet) => self.greet = Some(greet),
-            Wire::Hello(hello) => self.hello = Some(hello),
-            Wire::State { bytes, .. } | Wire::Disks { frame: bytes } => self.piece = bytes,
+            WireMessage::Greet(claim_info) => self.claim_info = Some(claim_info),
+            WireMessage::Hello(hello) => self.hello = Some(hello),
+            WireMessage::State { bytes, .. } | WireMessage::Disks { frame: bytes } => self.payload = bytes,
             _ => {}
         }
-        self.handle(BackupInput::Received(word));
+        self.handle(BackupInput::Received(message));
     }
 
-    fn not_done<T>(&mut self, received: Exchanged<T>) {
-        let input = match received {
-            Exchanged::Done(_) => return,
-            Exchanged::TooLate => BackupInput::Tick,
-            Exchanged::Stopped => BackupInput::Stop,
-            Exchanged::Broken(error) => {
-                self.broken = Some(error);
+    fn handle_failure<T>(&mut self, result: Transfer<T>) {
+        let input = match result {
+            Transfer::Done(_) => return,
+            Transfer::TimedOut => BackupInput::Tick,
+            Transfer::Stopped => BackupInput::Stop,
+            Transfer::Failed(error) => {
+                self.link_error = Some(error);
                 BackupInput::Failed
             }
         };
@@ -272,18 +286,19 @@ impl Talk {
     }
 
     fn handle(&mut self, input: BackupInput) {
-        self.start.handle(clock::now(), input);
+        self.state.handle(clock::now(), input);
     }
 }
 
-/// Whether a peer's machine is of the kind that this side runs.
-fn check_kind(hello: &Hello, ours: &str) -> Result<(), String> {
-    let (theirs, ours) = (&hello.machine, machine_name(ours));
-    if *theirs == ours {
+/// Checks that the peer's machine is of the kind that this backup runs.
+fn check_kind(hello: &Hello, local: &str) -> Result<(), String> {
+    let (remote, local) = (&hello.machine, machine_name(local));
+    if *remote == local {
         return Ok(());
     }
     let software = &hello.software;
     Err(format!(
-        "the VM is a machine of the kind {theirs:?}, run by {software}, and this backup runs the kind {ours:?}; start a backup of that kind, with the same version of Pollux"
+        "the VM's machine kind is {remote:?} ({software}), but this backup runs {local:?}\n\
+         hint: start a backup of the same kind, with the same version of Pollux"
     ))
 }

@@ -1,101 +1,95 @@
-//! The primary's start, driven.
+//! Drives the primary's startup and pairing state machine.
 
 use super::PairingError;
-use super::line::{self, Exchanged};
-use crate::auth::{Side, bound, is_proof, prove};
+use super::transport::{self, Transfer};
+use crate::auth::{Side, bind_secret, prove, verify_proof};
 use pollux_arbiter::Secret;
 use pollux_codec::message::{Greet, Hello};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
-use pollux_io::link::{LinkError, LinkReader, LinkSender, Patience};
-use pollux_protocol::Verdict;
-use pollux_protocol::pairing::{PrimaryAction, PrimaryInput, PrimaryStart, Terms, Word};
+use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
+use pollux_protocol::ClaimResult;
+use pollux_protocol::pairing::{HandshakeMessage, PrimaryAction, PrimaryInput, PrimaryPairing, VmOffer};
 use pollux_store::random::random_bytes;
 use pollux_types::{Digest, Generation};
 use std::time::Duration;
 
-/// How often a wait without a link looks whether it is to end.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often a wait without a link checks for a stop request.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a primary's start needs of whoever starts it.
+/// The host operations that the primary's side of pairing needs.
 pub(crate) trait PrimaryHost {
-    /// Why something cannot be done.
     type Error;
-    /// Tries to reach the backup, once. `None`: it is not there yet.
+    /// Makes one attempt to connect to the backup. Returns `None` if it is not listening yet.
     fn connect(&mut self) -> Result<Option<(LinkSender, LinkReader)>, Self::Error>;
-    /// Asks the arbiter for the generation.
-    fn claim(&mut self, generation: Generation) -> Result<Verdict, Self::Error>;
-    /// Writes down on the disks in which generation they are used.
-    fn mark(&mut self) -> Result<(), Self::Error>;
-    /// Lets the link feed the VM that is about to run, and the arbiter answer it.
-    fn plug_in(&mut self, link: LinkSender, reader: LinkReader) -> Result<(), Self::Error>;
-    /// Spends the generation behind this one, as far as the arbiter can be reached.
-    fn spend(&mut self, generation: Generation);
+    /// Claims `generation` at the arbiter.
+    fn claim(&mut self, generation: Generation) -> Result<ClaimResult, Self::Error>;
+    /// Records the generation in the disk labels.
+    fn write_labels(&mut self) -> Result<(), Self::Error>;
+    /// Connects the link and the arbiter to the replication loop.
+    fn attach_link(&mut self, link: LinkSender, reader: LinkReader) -> Result<(), Self::Error>;
+    /// Retires the generation after `generation`, if the arbiter is reachable.
+    fn retire(&mut self, generation: Generation);
 }
 
-/// What both sides start from.
-pub(crate) trait Origin {
-    /// Sends it, to its end.
-    fn send(
-        &mut self,
-        link: &mut LinkSender,
-        reader: &mut LinkReader,
-        patience: &Patience,
-    ) -> Result<(), LinkError>;
-    /// In what the backup's machine differs, by its digest.
-    fn compare(&mut self, theirs: &Digest) -> Option<String>;
+/// The source of the initial state of both replicas.
+pub(crate) trait StateSource {
+    /// Sends the complete state.
+    fn send(&mut self, link: &mut LinkSender, reader: &mut LinkReader, deadline: &Deadline) -> Result<(), LinkError>;
+    /// Compares the backup's digest with the local one, and describes any difference.
+    fn compare(&mut self, remote: &Digest) -> Option<String>;
 }
 
-/// What a backup is offered.
+/// The machine that is offered to a backup.
 pub(crate) struct Offer<'a> {
-    /// The machine, described; how long its snapshot is was measured before.
+    /// The machine's description, including the size of its snapshot.
     pub hello: Hello,
-    /// It runs already, and the backup is to join it.
-    pub runs: bool,
-    /// What the backup gets.
-    pub origin: &'a mut dyn Origin,
+    /// The machine is already running, and the backup joins it.
+    pub is_running: bool,
+    /// Supplies the state that the backup receives.
+    pub source: &'a mut dyn StateSource,
 }
 
-/// A start under way.
-struct Starting<'a, 'o, H: PrimaryHost> {
-    start: PrimaryStart,
+/// The state of a startup in progress.
+struct Startup<'a, 'o, H: PrimaryHost> {
+    state: PrimaryPairing,
     host: &'a mut H,
     offer: Option<Offer<'o>>,
     secret: Secret,
     stop: &'a EventSender,
     link: Option<LinkSender>,
     reader: Option<LinkReader>,
-    broken: Option<LinkError>,
-    failed: Option<H::Error>,
+    link_error: Option<LinkError>,
+    host_error: Option<H::Error>,
 }
 
-/// Starts a VM in the generation of `greet`, whose claim holds `secret`; with a backup, if it is to be offered one. The
-/// error is also what went wrong on the host, if that is why.
+/// Starts a VM in the generation of `claim_info`, whose claim contains `secret`, and pairs it with a backup
+/// if `offer` is given. The error includes the host's error if that was the cause.
 pub(crate) fn start<H: PrimaryHost>(
-    (greet, secret): (&Greet, Secret),
+    (claim_info, secret): (&Greet, Secret),
     offer: Option<Offer<'_>>,
     host: &mut H,
     stop: &EventSender,
 ) -> Result<(), (PairingError, Option<H::Error>)> {
-    let terms = offer.as_ref().map(|offer| Terms { runs: offer.runs, ..line::terms(&offer.hello) });
-    let start = PrimaryStart::new(line::to_greeting(greet), terms, clock::now());
-    let (link, reader, broken, failed) = (None, None, None, None);
-    Starting { start, host, offer, secret, stop, link, reader, broken, failed }.run()
+    let terms = offer.as_ref().map(|offer| VmOffer { running: offer.is_running, ..transport::to_offer(&offer.hello) });
+    let start = PrimaryPairing::new(transport::to_identity(claim_info), terms, clock::now());
+    let (link, reader, link_error, host_error) = (None, None, None, None);
+    Startup { state: start, host, offer, secret, stop, link, reader, link_error, host_error }.run()
 }
 
-impl<H: PrimaryHost> Starting<'_, '_, H> {
+impl<H: PrimaryHost> Startup<'_, '_, H> {
     fn run(mut self) -> Result<(), (PairingError, Option<H::Error>)> {
         loop {
-            let input = match self.start.poll_action() {
+            let input = match self.state.poll_action() {
                 Some(PrimaryAction::Run) => return Ok(()),
-                Some(PrimaryAction::GiveUp(why)) => {
-                    return Err((PairingError::of(why, self.broken), self.failed));
+                Some(PrimaryAction::Abort(reason)) => {
+                    return Err((PairingError::from_refusal(reason, self.link_error), self.host_error));
                 }
                 Some(action) => self.act(action),
                 None => Some(self.receive()),
             };
             if let Some(input) = input {
-                self.start.handle(clock::now(), input);
+                self.state.handle(clock::now(), input);
             }
         }
     }
@@ -112,101 +106,100 @@ impl<H: PrimaryHost> Starting<'_, '_, H> {
             },
             PrimaryAction::Claim(generation) => {
                 let verdict = self.host.claim(generation).unwrap_or_else(|error| {
-                    self.failed = Some(error);
-                    Verdict::Unreachable
+                    self.host_error = Some(error);
+                    ClaimResult::Unreachable
                 });
                 PrimaryInput::Claimed(verdict)
             }
-            PrimaryAction::Mark => match self.host.mark() {
-                Ok(()) => PrimaryInput::Marked,
+            PrimaryAction::LabelDisks => match self.host.write_labels() {
+                Ok(()) => PrimaryInput::DisksLabeled,
                 Err(error) => self.fail(error),
             },
-            PrimaryAction::Draw => match random_bytes() {
+            PrimaryAction::GenerateNonce => match random_bytes() {
                 Ok(nonce) => PrimaryInput::Nonce(nonce),
-                Err(error) => self.broke(error.into()),
+                Err(error) => self.link_failed(error.into()),
             },
-            PrimaryAction::Send(word) => return self.send(word),
-            PrimaryAction::Check { greeting, nonce, proof } => {
-                let binding = self.link.as_ref().map(LinkSender::binding).unwrap_or_default();
-                let (greet, secret) = (line::to_greet(greeting), &bound(&self.secret, &binding));
-                let knows = is_proof(secret, Side::Backup, &greet, &nonce, &proof);
-                PrimaryInput::Checked(knows.then(|| prove(secret, Side::Primary, &greet, &nonce)))
+            PrimaryAction::Send(message) => return self.send(message),
+            PrimaryAction::VerifyProof { identity: handshake, nonce, proof } => {
+                let binding = self.link.as_ref().map(LinkSender::channel_binding).unwrap_or_default();
+                let (claim_info, secret) = (transport::to_greet(handshake), &bind_secret(&self.secret, &binding));
+                let is_valid = verify_proof(secret, Side::Backup, &claim_info, &nonce, &proof);
+                PrimaryInput::ProofVerified(is_valid.then(|| prove(secret, Side::Primary, &claim_info, &nonce)))
             }
             PrimaryAction::SendState => self.send_state(),
-            PrimaryAction::Compare(theirs) => {
-                let compared = self.offer.as_mut().and_then(|offer| offer.origin.compare(&theirs));
-                PrimaryInput::Compared(compared)
+            PrimaryAction::Compare(remote) => {
+                let difference = self.offer.as_mut().and_then(|offer| offer.source.compare(&remote));
+                PrimaryInput::Compared(difference)
             }
-            PrimaryAction::PlugIn => match (self.link.take(), self.reader.take()) {
-                (Some(link), Some(reader)) => match self.host.plug_in(link, reader) {
-                    Ok(()) => PrimaryInput::PluggedIn,
+            PrimaryAction::Attach => match (self.link.take(), self.reader.take()) {
+                (Some(link), Some(reader)) => match self.host.attach_link(link, reader) {
+                    Ok(()) => PrimaryInput::Attached,
                     Err(error) => self.fail(error),
                 },
-                _ => self.broke(LinkError::Closed),
+                _ => self.link_failed(LinkError::Closed),
             },
-            PrimaryAction::Spend(generation) => {
-                self.host.spend(generation);
-                PrimaryInput::Spent
+            PrimaryAction::Retire(generation) => {
+                self.host.retire(generation);
+                PrimaryInput::Retired
             }
-            PrimaryAction::Run | PrimaryAction::GiveUp(_) => return None,
+            PrimaryAction::Run | PrimaryAction::Abort(_) => return None,
         })
     }
 
     fn fail(&mut self, error: H::Error) -> PrimaryInput {
-        self.failed = Some(error);
+        self.host_error = Some(error);
         PrimaryInput::Failed
     }
 
-    fn broke(&mut self, error: LinkError) -> PrimaryInput {
-        self.broken = Some(error);
+    fn link_failed(&mut self, error: LinkError) -> PrimaryInput {
+        self.link_error = Some(error);
         PrimaryInput::Failed
     }
 
-    fn send(&mut self, word: Word) -> Option<PrimaryInput> {
-        let wire = line::to_wire(word, self.offer.as_ref().map(|offer| &offer.hello));
-        let patience = line::patience(self.start.deadline(), Some(self.stop));
+    fn send(&mut self, message: HandshakeMessage) -> Option<PrimaryInput> {
+        let wire = transport::to_wire(message, self.offer.as_ref().map(|offer| &offer.hello));
+        let deadline = transport::deadline_at(self.state.deadline(), Some(self.stop));
         let sent = match (wire, &mut self.link) {
-            (Some(wire), Some(link)) => line::send(link, &wire, &patience),
-            _ => Exchanged::Broken(LinkError::Closed),
+            (Some(wire), Some(link)) => transport::send(link, &wire, &deadline),
+            _ => Transfer::Failed(LinkError::Closed),
         };
-        self.unless_done(sent).err()
+        self.check_transfer(sent).err()
     }
 
     fn send_state(&mut self) -> PrimaryInput {
-        let patience = line::patience(self.start.deadline(), Some(self.stop));
-        let (Some(offer), Some(link), Some(reader)) = (&mut self.offer, &mut self.link, &mut self.reader)
-        else {
-            return self.broke(LinkError::Closed);
+        let deadline = transport::deadline_at(self.state.deadline(), Some(self.stop));
+        let (Some(offer), Some(link), Some(reader)) = (&mut self.offer, &mut self.link, &mut self.reader) else {
+            return self.link_failed(LinkError::Closed);
         };
-        match offer.origin.send(link, reader, &patience) {
+        match offer.source.send(link, reader, &deadline) {
             Ok(()) => PrimaryInput::Sent,
             Err(LinkError::Stopped) => PrimaryInput::Stop,
-            // Also if it was too late: what is half sent is not sent again, whatever the deadline.
-            Err(error) => self.broke(error),
+            // A timeout is fatal too, because a partly sent state cannot be resumed.
+            Err(error) => self.link_failed(error),
         }
     }
 
     fn receive(&mut self) -> PrimaryInput {
-        let patience = line::patience(self.start.deadline(), Some(self.stop));
+        let deadline = transport::deadline_at(self.state.deadline(), Some(self.stop));
         let received = match &mut self.reader {
-            Some(reader) => line::receive(reader, &patience),
+            Some(reader) => transport::receive(reader, &deadline),
             None => {
-                std::thread::sleep(LOOK_EVERY);
-                if self.stop.is_stopping() { Exchanged::Stopped } else { Exchanged::TooLate }
+                std::thread::sleep(POLL_INTERVAL);
+                if self.stop.is_stopping() { Transfer::Stopped } else { Transfer::TimedOut }
             }
         };
-        match self.unless_done(received) {
-            Ok(wire) => PrimaryInput::Received(line::to_word(&wire)),
+        match self.check_transfer(received) {
+            Ok(wire) => PrimaryInput::Received(transport::from_wire(&wire)),
             Err(input) => input,
         }
     }
 
-    fn unless_done<T>(&mut self, received: Exchanged<T>) -> Result<T, PrimaryInput> {
-        match received {
-            Exchanged::Done(done) => Ok(done),
-            Exchanged::TooLate => Err(PrimaryInput::Tick),
-            Exchanged::Stopped => Err(PrimaryInput::Stop),
-            Exchanged::Broken(error) => Err(self.broke(error)),
+    fn check_transfer<T>(&mut self, transfer: Transfer<T>) -> Result<T, PrimaryInput> {
+        match transfer {
+            Transfer::Done(value) => Ok(value),
+            Transfer::TimedOut => Err(PrimaryInput::Tick),
+            Transfer::Stopped => Err(PrimaryInput::Stop),
+            Transfer::Failed(error) => Err(self.link_failed(error)),
         }
     }
 }

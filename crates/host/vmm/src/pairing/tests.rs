@@ -1,17 +1,18 @@
-//! Two hosts over real links, real proofs and real machines; the rules by themselves are `protocol/tests/pairing.rs`.
+//! Pairing tests with real links, authentication and machines. `protocol/tests/pairing.rs` tests the state
+//! machines alone.
 
-use super::line::{refuse, to_greeting};
+use super::transport::{send_refusal, to_identity};
 use super::*;
 use crate::auth::{Side, prove};
 use crate::memory::check_snapshot;
 use pollux_arbiter::Secret;
-use pollux_codec::message::{DiskHello, Greet, Hello, MACHINE_UNNAMED, Wire, machine_name};
+use pollux_codec::message::{DiskHello, Greet, Hello, LEGACY_MACHINE_NAME, WireMessage, machine_name};
 use pollux_io::events::{EventSender, inbox};
-use pollux_io::link::{self, LinkReader, LinkSender, Patience, memory};
-use pollux_machine::{Freeze, OwnMemory, Parts, Pieces, Restore};
-use pollux_protocol::Verdict;
+use pollux_io::link::{self, Deadline, LinkReader, LinkSender, memory};
+use pollux_machine::{Freeze, HeapMemory, MachineLayout, Restore, SnapshotChunks};
+use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::disks::check_disks;
-use pollux_protocol::pairing::{Disk, HANDSHAKE_PATIENCE_NS};
+use pollux_protocol::pairing::{HANDSHAKE_TIMEOUT_NS, OfferedDisk};
 use pollux_replica::Event;
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
 use pollux_types::{Generation, SlotId};
@@ -20,9 +21,9 @@ use std::slice::from_ref;
 use std::time::{Duration, Instant};
 
 const SECRET: Secret = Secret([9; 32]);
-const HANDSHAKE_PATIENCE: Duration = Duration::from_nanos(HANDSHAKE_PATIENCE_NS);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
 
-fn greet() -> Greet {
+fn claim_info() -> Greet {
     let (vm, holder) = ("vm".into(), "a".into());
     Greet { vm, generation: Generation(1), arbiter: [0; 16], holder, nonce: [0; 32] }
 }
@@ -43,17 +44,18 @@ fn hello(ram_bytes: u64, snapshot_bytes: u64) -> Hello {
     }
 }
 
-fn found() -> Found {
-    Found { arbiter: [0; 16], holder: Some("a".into()), is_spent: false }
+fn found() -> ClaimLookup {
+    ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_retired: false }
 }
 
-type End = (LinkSender, LinkReader);
+type Endpoint = (LinkSender, LinkReader);
 
-fn connected() -> [End; 2] {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let near = TcpStream::connect(listener.local_addr().expect("bound")).expect("it listens");
-    let (far, _) = listener.accept().expect("it connected");
-    [near, far].map(|stream| link::split(stream).expect("a link"))
+fn connected() -> [Endpoint; 2] {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    let primary_end =
+        TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
+    let (backup_end, _) = listener.accept().expect("accept the connection");
+    [primary_end, backup_end].map(|stream| link::split(stream).expect("split the link"))
 }
 
 fn config(read_only: bool) -> Config {
@@ -61,205 +63,212 @@ fn config(read_only: bool) -> Config {
     Config { ram_bytes: 16 << 20, harts: 1, devices: vec![disk], rtc_base_ns: 0, ..Config::default() }
 }
 
-/// A primary that has won, and reaches its backup at once.
-struct Near(Option<End>, Vec<&'static str>);
+/// A primary host that wins every claim and connects at once. It records its arbiter calls.
+struct FakePrimary(Option<Endpoint>, Vec<&'static str>);
 
-impl PrimaryHost for Near {
+impl PrimaryHost for FakePrimary {
     type Error = &'static str;
 
-    fn connect(&mut self) -> Result<Option<End>, Self::Error> {
+    fn connect(&mut self) -> Result<Option<Endpoint>, Self::Error> {
         Ok(self.0.take())
     }
 
-    fn claim(&mut self, _: Generation) -> Result<Verdict, Self::Error> {
+    fn claim(&mut self, _: Generation) -> Result<ClaimResult, Self::Error> {
         self.1.push("claim");
-        Ok(Verdict::Won)
+        Ok(ClaimResult::Won)
     }
 
-    fn mark(&mut self) -> Result<(), Self::Error> {
+    fn write_labels(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    fn plug_in(&mut self, _: LinkSender, _: LinkReader) -> Result<(), Self::Error> {
+    fn attach_link(&mut self, _: LinkSender, _: LinkReader) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    fn spend(&mut self, _: Generation) {
-        self.1.push("spend");
+    fn retire(&mut self, _: Generation) {
+        self.1.push("retire");
     }
 }
 
-/// A backup with these disks.
-struct Far(Vec<OwnDisk>);
+/// A backup host with the given disks.
+struct FakeBackup(Vec<LocalDisk>);
 
-fn computer() -> (<Computer as Restore>::Builder, &'static str, fn(&Computer) -> Parts) {
-    (Computer::builder(Box::new(OwnMemory)), Computer::KIND, Computer::parts)
+fn computer() -> (<Computer as Restore>::Builder, &'static str, fn(&Computer) -> MachineLayout) {
+    (Computer::builder(Box::new(HeapMemory)), Computer::KIND, Computer::layout)
 }
 
-/// A machine that stands still.
-impl<M: Freeze> Origin for Pieces<'_, M> {
-    fn send(
-        &mut self,
-        link: &mut LinkSender,
-        _: &mut LinkReader,
-        patience: &Patience,
-    ) -> Result<(), LinkError> {
+/// Sends the snapshot of a machine that is not running.
+impl<M: Freeze> StateSource for SnapshotChunks<'_, M> {
+    fn send(&mut self, link: &mut LinkSender, _: &mut LinkReader, deadline: &Deadline) -> Result<(), LinkError> {
         let mut offset = 0;
         self.by_ref().try_for_each(|bytes| {
             let len = bytes.len() as u64;
-            let sent = link.send_within(&Wire::State { offset, bytes }, patience);
+            let sent = link.send_within(&WireMessage::State { offset, bytes }, deadline);
             offset += len;
             sent
         })?;
-        link.send_within(&Wire::StateEnd { total: offset }, patience)
+        link.send_within(&WireMessage::StateEnd { total: offset }, deadline)
     }
 
-    fn compare(&mut self, theirs: &pollux_types::Digest) -> Option<String> {
-        let ours = self.machine().digest();
-        pollux_replica::divergence::compare(&ours, theirs).map(|difference| difference.to_string())
+    fn compare(&mut self, remote: &pollux_types::Digest) -> Option<String> {
+        let local = self.machine().digest();
+        pollux_replica::divergence::compare(&local, remote).map(|difference| difference.to_string())
     }
 }
 
-impl BackupHost for Far {
-    fn disks_frame(&mut self, _: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-        Err("this backup takes no disks".into())
+impl BackupHost for FakeBackup {
+    fn handle_resync_frame(&mut self, _: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+        Err("this backup does not support resync".into())
     }
 
-    fn open_disks(&mut self) -> Result<Vec<OwnDisk>, String> {
+    fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String> {
         Ok(self.0.clone())
     }
 
-    fn fit(&mut self, _: &Greet, _: &Hello) -> Result<(), String> {
+    fn check_offer(&mut self, _: &Greet, _: &Hello) -> Result<(), String> {
         Ok(())
     }
 }
 
-fn meet_with((link, reader): End, secret: Option<Secret>) -> Result<Visit, PairingError> {
-    meet(link, reader, Own::default(), |_| Ok((found(), secret)))
+fn authenticate_with((link, reader): Endpoint, secret: Option<Secret>) -> Result<PairingSession, PairingError> {
+    authenticate(link, reader, BackupRequirements::default(), |_| Ok((found(), secret)))
 }
 
-/// Starts a primary over `near`, and says how it went and what it asked the arbiter for.
-fn offer(near: End, disk: Disk, read_only: bool, stop: &EventSender) -> (Result<(), PairingError>, Near) {
+/// Runs a primary over `primary_end`. Returns the result, and the host with its recorded arbiter calls.
+fn run_primary(
+    primary_end: Endpoint,
+    disk: OfferedDisk,
+    read_only: bool,
+    stop: &EventSender,
+) -> (Result<(), PairingError>, FakePrimary) {
     let image = 0x0000_006fu32.to_le_bytes();
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-    let mut machine = Computer::new(&config(read_only), boot).expect("a machine");
-    let mut snapshot = Pieces::of(&mut machine);
-    let Disk { slot, shared, bytes, content_hash } = disk;
+    let mut machine = Computer::new(&config(read_only), boot).expect("create the machine");
+    let mut snapshot = SnapshotChunks::new(&mut machine);
+    let OfferedDisk { slot, shared, bytes, content_hash } = disk;
     let disks = vec![DiskHello { slot, shared, bytes, content_hash }];
     let hello = Hello { disks, ..hello(16 << 20, snapshot.bytes()) };
-    let offer = Offer { hello, runs: false, origin: &mut snapshot };
-    let mut host = Near(Some(near), Vec::new());
-    let started = start((&greet(), SECRET), Some(offer), &mut host, stop);
-    (started.map_err(|(why, _)| why), host)
+    let offer = Offer { hello, is_running: false, source: &mut snapshot };
+    let mut host = FakePrimary(Some(primary_end), Vec::new());
+    let started = start((&claim_info(), SECRET), Some(offer), &mut host, stop);
+    (started.map_err(|(reason, _)| reason), host)
 }
 
-/// A primary and a backup up to the point where the backup has the machine; `plugged_in`: how it goes on there.
-fn paired(
-    [near, far]: [End; 2],
+/// Pairs a primary with a backup and returns both results. `setup_result` is the outcome of the backup's
+/// device setup.
+fn run_pairing(
+    [primary_end, backup_end]: [Endpoint; 2],
     read_only: bool,
-    own: &OwnDisk,
-    plugged_in: Result<(), String>,
+    own: &LocalDisk,
+    setup_result: Result<(), String>,
 ) -> [Result<(), PairingError>; 2] {
     let (stop, _inbox) = inbox();
-    let (theirs, _) = disk(0, 4096, 7);
+    let (remote, _) = disk(0, 4096, 7);
     std::thread::scope(|scope| {
         let backup = scope.spawn(|| {
-            let mut visit = meet_with(far, Some(SECRET))?;
-            let mut machine: Computer = visit.take(&mut Far(vec![own.clone()]), computer(), &stop)?;
-            visit.ready(&mut machine, plugged_in, &stop).map(|_| ())
+            let mut session = authenticate_with(backup_end, Some(SECRET))?;
+            let mut machine: Computer =
+                session.receive_machine(&mut FakeBackup(vec![own.clone()]), computer(), &stop)?;
+            session.ready(&mut machine, setup_result, &stop).map(|_| ())
         });
-        let (started, asked) = offer(near, theirs, read_only, &stop);
-        let spent = asked.1.contains(&"spend");
-        assert_eq!(spent, started.is_err(), "a start that fails spends what it has won: {:?}", asked.1);
-        [started, backup.join().expect("no panic")]
+        let (started, host) = run_primary(primary_end, remote, read_only, &stop);
+        let retired = host.1.contains(&"retire");
+        assert_eq!(retired, started.is_err(), "exactly a failed start must retire its generation: {:?}", host.1);
+        [started, backup.join().expect("join the thread")]
     })
 }
 
 #[test]
-fn a_backup_that_fails_before_it_is_ready_stops_the_start_of_the_primary() {
+fn backup_setup_failure_aborts_primary_start() {
     let (_, own) = disk(0, 4096, 7);
-    let [primary, _] = paired(connected(), false, &own, Err("no network card".into()));
-    assert!(matches!(primary, Err(PairingError::Refused(why)) if why == "no network card"));
-    let in_memory = memory::connected().map(|end| link::split(end).expect("a link"));
+    let [primary, _] = run_pairing(connected(), false, &own, Err("no network card".into()));
+    assert!(matches!(primary, Err(PairingError::Refused(reason)) if reason == "no network card"));
+    let in_memory = memory::pair().map(|end| link::split(end).expect("split the link"));
     for ends in [connected(), in_memory] {
-        let [primary, backup] = paired(ends, false, &own, Ok(()));
+        let [primary, backup] = run_pairing(ends, false, &own, Ok(()));
         assert!(primary.is_ok() && backup.is_ok(), "{primary:?}, {backup:?}");
     }
 }
 
 #[test]
-fn a_disk_that_only_one_side_may_write_makes_no_pair() {
+fn read_only_mismatch_is_rejected() {
     let (_, own) = disk(0, 4096, 7);
-    for (there, here) in [(true, false), (false, true)] {
-        let own = OwnDisk { read_only: here, ..own.clone() };
-        let [primary, backup] = paired(connected(), there, &own, Ok(()));
-        let (primary, backup) = (primary.expect_err("refused"), backup.expect_err("refused"));
+    for (primary_read_only, backup_read_only) in [(true, false), (false, true)] {
+        let own = LocalDisk { read_only: backup_read_only, ..own.clone() };
+        let [primary, backup] = run_pairing(connected(), primary_read_only, &own, Ok(()));
+        let (primary, backup) = (primary.expect_err("pairing must fail"), backup.expect_err("pairing must fail"));
         assert!(primary.to_string().contains("read-only"), "{primary}");
         assert!(backup.to_string().contains("disk 0 is"), "{backup}");
     }
 }
 
-/// What a primary says that has proven itself, up to this hello.
-fn say_hello(link: &mut LinkSender, reader: &mut LinkReader, hello: Hello) {
-    let patience = Patience::new(STRANGER_PATIENCE, None);
-    link.send_within(&Wire::Greet(greet()), &patience).expect("sent");
-    let challenge = reader.receive_within(&patience).expect("the same whoever asks");
-    let Wire::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
-    let proof = prove(&SECRET, Side::Primary, &greet(), &nonce);
-    link.send_within(&Wire::Proof { proof }, &patience).expect("sent");
-    link.send_within(&Wire::Hello(hello), &patience).expect("sent");
+/// Sends the messages of a primary that knows the secret, up to `hello`.
+fn send_handshake(link: &mut LinkSender, reader: &mut LinkReader, hello: Hello) {
+    let deadline = Deadline::new(AUTH_TIMEOUT, None);
+    link.send_within(&WireMessage::Greet(claim_info()), &deadline).expect("send the message");
+    let challenge = reader.receive_within(&deadline).expect("receive the message");
+    let WireMessage::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
+    let proof = prove(&SECRET, Side::Primary, &claim_info(), &nonce);
+    link.send_within(&WireMessage::Proof { proof }, &deadline).expect("send the message");
+    link.send_within(&WireMessage::Hello(hello), &deadline).expect("send the message");
 }
 
-/// What a backup without disks answers to this hello, which it must refuse.
-fn refused(hello: Hello) -> Wire {
-    let [(mut near, mut near_reader), far] = connected();
+/// Sends `hello` to a backup without disks, which must refuse it, and returns the response.
+fn refusal_for(hello: Hello) -> WireMessage {
+    let [(mut primary_end, mut primary_reader), backup_end] = connected();
     let (stop, _inbox) = inbox();
     let stop = &stop;
     std::thread::scope(|scope| {
         let backup = scope.spawn(move || {
-            let taken = |mut visit: Visit| visit.take(&mut Far(Vec::new()), computer(), stop);
-            meet_with(far, Some(SECRET)).and_then(taken).map(|_| ())
+            let receive =
+                |mut session: PairingSession| session.receive_machine(&mut FakeBackup(Vec::new()), computer(), stop);
+            authenticate_with(backup_end, Some(SECRET)).and_then(receive).map(|_| ())
         });
-        say_hello(&mut near, &mut near_reader, hello);
-        assert!(matches!(backup.join().expect("no panic"), Err(PairingError::Unfit(_))));
+        send_handshake(&mut primary_end, &mut primary_reader, hello);
+        assert!(matches!(backup.join().expect("join the thread"), Err(PairingError::Incompatible(_))));
     });
-    near_reader.receive_within(&Patience::new(STRANGER_PATIENCE, None)).expect("an answer")
+    primary_reader.receive_within(&Deadline::new(AUTH_TIMEOUT, None)).expect("receive the message")
 }
 
 #[test]
-fn a_snapshot_that_its_machine_could_not_have_or_this_host_could_not_hold_is_refused_before_it_is_taken() {
-    assert_eq!(refused(hello(16 << 20, 6 << 30)).name(), "Refuse", "no Welcome before it");
+fn oversized_snapshot_is_rejected_before_transfer() {
+    assert_eq!(refusal_for(hello(16 << 20, 6 << 30)).name(), "Refuse", "the refusal must come before any Welcome");
     assert!(check_snapshot(&hello(16 << 20, 17 << 20), false, Some(1 << 30)).is_ok());
     assert!(check_snapshot(&hello(16 << 20, 17 << 20), false, None).is_ok());
-    assert!(check_snapshot(&hello(8 << 30, 4 << 30), false, Some(6 << 30)).is_ok(), "it is held once");
-    let small = check_snapshot(&hello(8 << 30, 4 << 30), false, Some(3 << 30)).expect_err("no room for it");
-    assert!(small.contains("to give"), "{small}");
+    assert!(
+        check_snapshot(&hello(8 << 30, 4 << 30), false, Some(6 << 30)).is_ok(),
+        "the snapshot must be counted only once"
+    );
+    let small = check_snapshot(&hello(8 << 30, 4 << 30), false, Some(3 << 30))
+        .expect_err("a snapshot larger than the available memory must be rejected");
+    assert!(small.contains("available"), "{small}");
     assert!(check_snapshot(&hello(u64::MAX, u64::MAX), false, Some(6 << 30)).is_err());
 }
 
 #[test]
-fn a_machine_of_another_kind_or_of_a_build_that_does_something_else_is_refused_by_name() {
-    let ours = machine_name(Computer::KIND);
-    for theirs in ["pico-x86-64.2", "riscv-virt.1", MACHINE_UNNAMED] {
-        let answer = refused(Hello { machine: theirs.into(), ..hello(16 << 20, 17 << 20) });
-        let Wire::Refuse { reason } = answer else { panic!("{}", answer.name()) };
-        assert!(reason.contains(&format!("{theirs:?}")) && reason.contains(&ours), "{reason}");
+fn different_machine_kind_or_version_is_rejected() {
+    let local = machine_name(Computer::KIND);
+    for remote in ["pico-x86-64.2", "riscv-virt.1", LEGACY_MACHINE_NAME] {
+        let response = refusal_for(Hello { machine: remote.into(), ..hello(16 << 20, 17 << 20) });
+        let WireMessage::Refuse { reason } = response else { panic!("{}", response.name()) };
+        assert!(reason.contains(&format!("{remote:?}")) && reason.contains(&local), "{reason}");
     }
 }
 
 #[test]
-fn a_peer_that_says_nothing_is_not_waited_for_for_ever() {
-    let [(_near, _), (_, mut reader)] = connected();
-    let error = reader.receive_within(&Patience::new(Duration::from_millis(1), None));
-    assert!(matches!(error, Err(LinkError::TooLate)), "{error:?}");
+fn idle_peer_times_out() {
+    let [(_primary_end, _), (_, mut reader)] = connected();
+    let error = reader.receive_within(&Deadline::new(Duration::from_millis(1), None));
+    assert!(matches!(error, Err(LinkError::TimedOut)), "{error:?}");
 }
 
-/// A VM that runs, whose copy gets stuck.
-struct Stuck;
+/// A running VM whose state transfer times out.
+struct StalledSource;
 
-impl Origin for Stuck {
-    fn send(&mut self, _: &mut LinkSender, _: &mut LinkReader, _: &Patience) -> Result<(), LinkError> {
-        Err(LinkError::TooLate)
+impl StateSource for StalledSource {
+    fn send(&mut self, _: &mut LinkSender, _: &mut LinkReader, _: &Deadline) -> Result<(), LinkError> {
+        Err(LinkError::TimedOut)
     }
 
     fn compare(&mut self, _: &pollux_types::Digest) -> Option<String> {
@@ -268,151 +277,159 @@ impl Origin for Stuck {
 }
 
 #[test]
-fn a_vm_that_runs_gives_up_a_backup_that_takes_no_more_of_its_copy() {
-    let [near, far] = connected();
+fn running_vm_drops_stalled_backup() {
+    let [primary_end, backup_end] = connected();
     let (stop, _inbox) = inbox();
     let stop = &stop;
     std::thread::scope(|scope| {
         let backup = scope.spawn(move || {
-            let mut visit = meet_with(far, Some(SECRET))?;
-            visit.take(&mut Far(Vec::new()), computer(), stop).map(|_| ())
+            let mut session = authenticate_with(backup_end, Some(SECRET))?;
+            session.receive_machine(&mut FakeBackup(Vec::new()), computer(), stop).map(|_| ())
         });
-        let offer = Offer { hello: hello(16 << 20, 17 << 20), runs: true, origin: &mut Stuck };
-        let mut host = Near(Some(near), Vec::new());
-        let (why, _) = start((&greet(), SECRET), Some(offer), &mut host, stop).expect_err("stuck");
-        assert!(matches!(why, PairingError::Link(LinkError::TooLate)), "{why}");
-        assert!(host.1.is_empty(), "its generation is its own: {:?}", host.1);
+        let offer = Offer { hello: hello(16 << 20, 17 << 20), is_running: true, source: &mut StalledSource };
+        let mut host = FakePrimary(Some(primary_end), Vec::new());
+        let (reason, _) =
+            start((&claim_info(), SECRET), Some(offer), &mut host, stop).expect_err("a stalled transfer must fail");
+        assert!(matches!(reason, PairingError::Link(LinkError::TimedOut)), "{reason}");
+        assert!(host.1.is_empty(), "a running VM must not claim or retire a generation: {:?}", host.1);
         drop(host);
-        assert!(backup.join().expect("no panic").is_err());
+        assert!(backup.join().expect("join the thread").is_err());
     });
 }
 
 #[test]
-fn a_peer_that_drips_does_not_lengthen_its_step() {
+fn trickling_peer_cannot_extend_deadline() {
     use std::io::Write;
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut near = TcpStream::connect(listener.local_addr().expect("bound")).expect("it listens");
-    let (_, mut reader) = link::split(listener.accept().expect("connected").0).expect("a link");
-    let begun = Instant::now();
-    let dripping = std::thread::spawn(move || {
-        for byte in Wire::Greet(greet()).encode() {
-            if near.write_all(&[byte]).is_err() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    let mut primary_end =
+        TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
+    let (_, mut reader) = link::split(listener.accept().expect("accept the connection").0).expect("split the link");
+    let started = Instant::now();
+    let trickler = std::thread::spawn(move || {
+        for byte in WireMessage::Greet(claim_info()).encode() {
+            if primary_end.write_all(&[byte]).is_err() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
     });
-    let heard = reader.receive_within(&Patience::new(Duration::from_millis(300), None));
-    assert!(matches!(heard, Err(LinkError::TooLate)), "{heard:?}");
-    assert!(begun.elapsed() < Duration::from_secs(2), "whatever it drips");
+    let result = reader.receive_within(&Deadline::new(Duration::from_millis(300), None));
+    assert!(matches!(result, Err(LinkError::TimedOut)), "{result:?}");
+    assert!(started.elapsed() < Duration::from_secs(2), "the deadline must cover the entire message");
     drop(reader);
-    dripping.join().expect("no panic");
+    trickler.join().expect("join the thread");
 }
 
 #[test]
-fn a_peer_that_reads_nothing_holds_nobody_who_is_told_to_stop() {
-    let [(mut near, _near_reader), _far] = connected();
+fn stop_request_interrupts_blocked_send() {
+    let [(mut primary_end, _primary_reader), _backup_end] = connected();
     let bytes: Vec<u8> =
         (0..(1 << 20) / 8).flat_map(|i: u64| i.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect();
-    let piece = Wire::State { offset: 0, bytes };
-    // How much the kernel takes for a peer that reads nothing is its own affair.
-    let mut send_soon = || near.send_within(&piece, &Patience::new(Duration::from_millis(500), None));
-    let sent = (0..4096).try_for_each(|_| send_soon());
-    assert!(matches!(sent, Err(LinkError::TooLate)), "{sent:?}");
+    let chunk = WireMessage::State { offset: 0, bytes };
+    // The size of the kernel's socket buffer is unknown, so send until it is full.
+    let mut send_with_short_deadline =
+        || primary_end.send_within(&chunk, &Deadline::new(Duration::from_millis(500), None));
+    let sent = (0..4096).try_for_each(|_| send_with_short_deadline());
+    assert!(matches!(sent, Err(LinkError::TimedOut)), "{sent:?}");
     let (stop, _inbox) = inbox();
-    let teller = stop.clone();
-    let telling = std::thread::spawn(move || {
+    let stop_sender = stop.clone();
+    let stopper = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(100));
-        teller.send(Event::Stop).expect("heard");
+        stop_sender.send(Event::Stop).expect("send the message");
     });
-    let sent = near.send_within(&piece, &Patience::new(HANDSHAKE_PATIENCE, Some(&stop)));
+    let sent = primary_end.send_within(&chunk, &Deadline::new(HANDSHAKE_TIMEOUT, Some(&stop)));
     assert!(matches!(sent, Err(LinkError::Stopped)), "{sent:?}");
-    telling.join().expect("no panic");
+    stopper.join().expect("join the thread");
 }
 
 #[test]
-fn a_stranger_takes_over_no_backup_and_learns_nothing() {
-    for (theirs, ours) in [(Secret([1; 32]), Some(SECRET)), (Secret::default(), None)] {
-        let [(mut near, mut near_reader), far] = connected();
-        let backup = std::thread::spawn(move || meet_with(far, ours));
-        near.send_within(&Wire::Greet(greet()), &Patience::new(STRANGER_PATIENCE, None)).expect("sent");
-        let patience = Patience::new(STRANGER_PATIENCE, None);
-        let answer = near_reader.receive_within(&patience).expect("the same whoever asks");
-        let Wire::Challenge { nonce, .. } = answer else { panic!("{}", answer.name()) };
-        let proof = prove(&theirs, Side::Primary, &greet(), &nonce);
-        near.send_within(&Wire::Proof { proof }, &patience).expect("sent");
-        let refused = backup.join().expect("no panic");
-        assert!(matches!(refused, Err(PairingError::Stranger(_))), "{refused:?}");
-        assert!(near_reader.receive_within(&patience).is_err(), "not a word about why");
+fn unauthenticated_primary_is_rejected_without_details() {
+    for (remote, local) in [(Secret([1; 32]), Some(SECRET)), (Secret::default(), None)] {
+        let [(mut primary_end, mut primary_reader), backup_end] = connected();
+        let backup = std::thread::spawn(move || authenticate_with(backup_end, local));
+        primary_end
+            .send_within(&WireMessage::Greet(claim_info()), &Deadline::new(AUTH_TIMEOUT, None))
+            .expect("send the message");
+        let deadline = Deadline::new(AUTH_TIMEOUT, None);
+        let response = primary_reader.receive_within(&deadline).expect("receive the message");
+        let WireMessage::Challenge { nonce, .. } = response else { panic!("{}", response.name()) };
+        let proof = prove(&remote, Side::Primary, &claim_info(), &nonce);
+        primary_end.send_within(&WireMessage::Proof { proof }, &deadline).expect("send the message");
+        let result = backup.join().expect("join the thread");
+        assert!(matches!(result, Err(PairingError::Unauthenticated(_))), "{result:?}");
+        assert!(primary_reader.receive_within(&deadline).is_err(), "the backup must not send a reason");
     }
 }
 
 #[test]
-fn a_primary_says_nothing_of_its_machine_to_a_backup_that_does_not_know_the_secret() {
-    let [near, far] = connected();
+fn unauthenticated_backup_receives_no_offer() {
+    let [primary_end, backup_end] = connected();
     let (stop, _inbox) = inbox();
     let backup = std::thread::spawn(move || {
-        let (mut link, mut reader) = far;
-        let patience = Patience::new(STRANGER_PATIENCE, None);
-        let greet = reader.receive_within(&patience).expect("a greeting");
-        let Wire::Greet(greet) = greet else { panic!("{}", greet.name()) };
-        assert_eq!(to_greeting(&greet).vm, "vm");
-        let proof = prove(&Secret([1; 32]), Side::Backup, &greet, &[0; 32]);
-        link.send_within(&Wire::Challenge { nonce: [0; 32], proof }, &patience).expect("sent");
-        reader.receive_within(&patience).map(|wire| wire.name())
+        let (mut link, mut reader) = backup_end;
+        let deadline = Deadline::new(AUTH_TIMEOUT, None);
+        let claim_info = reader.receive_within(&deadline).expect("receive the message");
+        let WireMessage::Greet(claim_info) = claim_info else { panic!("{}", claim_info.name()) };
+        assert_eq!(to_identity(&claim_info).vm, "vm");
+        let proof = prove(&Secret([1; 32]), Side::Backup, &claim_info, &[0; 32]);
+        link.send_within(&WireMessage::Challenge { nonce: [0; 32], proof }, &deadline).expect("send the message");
+        reader.receive_within(&deadline).map(|wire| wire.name())
     });
-    let (refused, _) = offer(near, disk(0, 4096, 7).0, false, &stop);
-    let error = refused.expect_err("a stranger");
+    let (result, _) = run_primary(primary_end, disk(0, 4096, 7).0, false, &stop);
+    let error = result.expect_err("an unauthenticated backup must be rejected");
     assert!(error.to_string().contains("the same store"), "{error}");
-    let more = backup.join().expect("no panic");
+    let more = backup.join().expect("join the thread");
     assert!(more.is_err(), "{more:?}");
 }
 
 #[test]
-fn a_visitor_without_a_place_is_told_that_this_side_is_busy() {
-    let [(mut near, mut near_reader), far] = connected();
-    let backup = std::thread::spawn(move || meet_with(far, Some(SECRET)).map(Visit::turn_away));
-    say_hello(&mut near, &mut near_reader, hello(1, 1));
-    let patience = Patience::new(STRANGER_PATIENCE, None);
-    let said = near_reader.receive_within(&patience).expect("a word");
-    assert!(matches!(&said, Wire::Refuse { reason } if reason.contains("busy")), "{said:?}");
-    drop((near, near_reader));
-    backup.join().expect("no panic").expect("met");
-    let [(mut near, _), (_, mut reader)] = connected();
-    refuse(&mut near, "not today");
-    assert_eq!(reader.receive_within(&patience).expect("a word").name(), "Refuse");
+fn busy_backup_sends_refusal() {
+    let [(mut primary_end, mut primary_reader), backup_end] = connected();
+    let backup =
+        std::thread::spawn(move || authenticate_with(backup_end, Some(SECRET)).map(PairingSession::reject_busy));
+    send_handshake(&mut primary_end, &mut primary_reader, hello(1, 1));
+    let deadline = Deadline::new(AUTH_TIMEOUT, None);
+    let response = primary_reader.receive_within(&deadline).expect("receive the message");
+    assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
+    drop((primary_end, primary_reader));
+    backup.join().expect("join the thread").expect("authenticate the peer");
+    let [(mut primary_end, _), (_, mut reader)] = connected();
+    send_refusal(&mut primary_end, "not today");
+    assert_eq!(reader.receive_within(&deadline).expect("receive the message").name(), "Refuse");
 }
 
 #[test]
-fn a_primary_cannot_leave_the_comparison_of_disks_out() {
-    let (theirs, ours) = disk(0, 4096, 7);
-    let silent = Disk { content_hash: None, ..theirs };
-    let why = check_disks(from_ref(&silent), from_ref(&ours)).expect_err("it must be compared");
-    assert!(why.contains("no checksums"), "{why}");
-    let trusting = OwnDisk { content_hash: None, ..ours };
-    assert_eq!(check_disks(&[silent], &[trusting]), Ok(()), "unless this side's operator says so");
+fn primary_cannot_skip_disk_comparison() {
+    let (remote, local) = disk(0, 4096, 7);
+    let unhashed = OfferedDisk { content_hash: None, ..remote };
+    let reason = check_disks(from_ref(&unhashed), from_ref(&local)).expect_err("a missing hash must be rejected");
+    assert!(reason.contains("no checksums"), "{reason}");
+    let unchecked = LocalDisk { content_hash: None, ..local };
+    assert_eq!(check_disks(&[unhashed], &[unchecked]), Ok(()), "the backup's operator may disable the comparison");
 }
 
-fn disk(slot: SlotId, bytes: u64, hash: u64) -> (Disk, OwnDisk) {
+fn disk(slot: SlotId, bytes: u64, hash: u64) -> (OfferedDisk, LocalDisk) {
     let content_hash = Some(hash);
     (
-        Disk { slot, shared: false, bytes, content_hash },
-        OwnDisk { slot, shared: false, read_only: false, bytes, content_hash },
+        OfferedDisk { slot, shared: false, bytes, content_hash },
+        LocalDisk { slot, shared: false, read_only: false, bytes, content_hash },
     )
 }
 
 #[test]
-fn equal_disks_make_a_pair_and_every_difference_is_named() {
-    let (theirs, ours) = disk(0, 4096, 7);
-    assert_eq!(check_disks(from_ref(&theirs), from_ref(&ours)), Ok(()));
-    let missing = check_disks(from_ref(&theirs), &[]).expect_err("no disk");
+fn disk_mismatches_are_reported() {
+    let (remote, local) = disk(0, 4096, 7);
+    assert_eq!(check_disks(from_ref(&remote), from_ref(&local)), Ok(()));
+    let missing = check_disks(from_ref(&remote), &[]).expect_err("a missing disk must be rejected");
     assert!(missing.contains("no --disk"), "{missing}");
-    let extra = check_disks(&[], from_ref(&ours)).expect_err("one too many");
+    let extra = check_disks(&[], from_ref(&local)).expect_err("an extra disk must be rejected");
     assert!(extra.contains("does not have"), "{extra}");
-    let size = check_disks(from_ref(&theirs), &[OwnDisk { bytes: 512, ..ours.clone() }]).expect_err("small");
+    let size = check_disks(from_ref(&remote), &[LocalDisk { bytes: 512, ..local.clone() }])
+        .expect_err("a different size must be rejected");
     assert!(size.contains("512 here"), "{size}");
-    let content = check_disks(from_ref(&theirs), &[OwnDisk { content_hash: Some(8), ..ours.clone() }]);
-    assert!(content.expect_err("other bytes").contains("content"));
-    let mode = check_disks(&[theirs], &[OwnDisk { shared: true, ..ours }]).expect_err("other mode");
+    let content = check_disks(from_ref(&remote), &[LocalDisk { content_hash: Some(8), ..local.clone() }]);
+    assert!(content.expect_err("different content must be rejected").contains("content"));
+    let mode =
+        check_disks(&[remote], &[LocalDisk { shared: true, ..local }]).expect_err("a different mode must be rejected");
     assert!(mode.contains("shared here"), "{mode}");
 }

@@ -1,7 +1,7 @@
-//! A copy of this process that shares nothing with it but one socket: the kernel copies memory when either writes to it.
+//! Forks a child that has a copy-on-write view of this process's memory and shares only one socket with it.
 //!
-//! Invariant: the copy holds no descriptor of this process. A link, a lock or a disk that stayed open in it would make a dead
-//! replica look alive. It ends with the thread that has made it.
+//! Invariant: the child holds none of the parent's descriptors. A link, lock or disk that stayed open in it
+//! would make a dead replica look alive. The child is killed when the thread that forked it exits.
 //!
 //! Source: fork(2), close_range(2) (Linux 5.9), PR_SET_PDEATHSIG(2const).
 
@@ -11,59 +11,61 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// How far the copy stands back behind the replica.
+/// The child's nice increment, which gives the replica priority.
 const NICE: i32 = 10;
 
-/// The copy. It is killed, and waited for, when this is dropped.
+/// A forked child. Dropping this value kills and reaps it.
 #[derive(Debug)]
 pub(crate) struct Child(Pid);
 
 impl Drop for Child {
     fn drop(&mut self) {
-        // Nobody else waits for it, so the number is still its own.
+        // No other code reaps the child, so its PID cannot have been reused.
         let _ = kill_process(self.0, Signal::KILL);
         while matches!(waitpid(Some(self.0), WaitOptions::empty()), Err(rustix::io::Errno::INTR)) {}
     }
 }
 
-/// Does `work` in a copy; each gets one end of the socket.
+/// Runs `work` in a forked child. Parent and child each get one end of a socket pair.
 ///
-/// The copy has the calling thread alone, so `work` hangs at a lock that another one held. It must use no descriptor from
-/// before, and write to no memory that is mapped as shared.
+/// The child has only the calling thread, so `work` deadlocks on any lock that another thread held. It must
+/// not use inherited descriptors or write to shared mappings.
 pub(crate) fn fork(work: impl FnOnce(UnixStream)) -> io::Result<(Child, UnixStream)> {
-    let (ours, theirs) = UnixStream::pair()?;
+    let (parent_end, child_end) = UnixStream::pair()?;
     let parent = getpid();
-    // SAFETY: the C library puts its allocator in order in the child. All else that other threads were changing is behind
-    // locks, which stay locked. The child never returns from here, so nothing that owns a resource is dropped twice.
+    // SAFETY: the C library keeps its allocator consistent in the child. All other state that other threads
+    // were modifying is behind locks, which stay locked. The child never returns from this function, so no
+    // resource is dropped twice.
     let pid = unsafe { libc::fork() };
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
     if let Some(pid) = Pid::from_raw(pid) {
-        return Ok((Child(pid), ours));
+        return Ok((Child(pid), parent_end));
     }
-    if part_from(parent, &theirs) {
-        // The log's thread is not here, and may have held its lock.
-        let _silent = tracing::dispatcher::set_default(&tracing::Dispatch::none());
-        let _ = catch_unwind(AssertUnwindSafe(|| work(theirs)));
+    if isolate_child(parent, &child_end) {
+        // The logging thread does not exist in the child, and may have held its lock.
+        let _no_logging = tracing::dispatcher::set_default(&tracing::Dispatch::none());
+        let _ = catch_unwind(AssertUnwindSafe(|| work(child_end)));
     }
-    // SAFETY: it ends the process, and runs nothing of the parent's on the way.
+    // SAFETY: `_exit` ends the process without running the parent's exit handlers.
     unsafe { libc::_exit(0) }
 }
 
-/// False: the copy cannot be kept apart, or is alone already.
-fn part_from(parent: Pid, socket: &UnixStream) -> bool {
-    let kept = socket.as_raw_fd().cast_unsigned();
-    // SAFETY: the set is filled before it is read. No handler runs any more that could write to a descriptor which is closed
-    // here, and their owners are never used or dropped in this process.
+/// Blocks signals, closes all descriptors except `socket`, and ties the child's life to the parent. Returns
+/// false if that fails or the parent has already exited.
+fn isolate_child(parent: Pid, socket: &UnixStream) -> bool {
+    let kept_fd = socket.as_raw_fd().cast_unsigned();
+    // SAFETY: the signal set is initialized before it is read. With all signals blocked, no handler can write
+    // to a closed descriptor, and the descriptors' owners are never used or dropped in the child.
     let is_closed = unsafe {
         let mut all = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
         libc::sigprocmask(libc::SIG_SETMASK, &raw const all, std::ptr::null_mut());
-        (kept == 0 || libc::syscall(libc::SYS_close_range, 0, kept - 1, 0) == 0)
-            && libc::syscall(libc::SYS_close_range, kept + 1, u32::MAX, 0) == 0
+        (kept_fd == 0 || libc::syscall(libc::SYS_close_range, 0, kept_fd - 1, 0) == 0)
+            && libc::syscall(libc::SYS_close_range, kept_fd + 1, u32::MAX, 0) == 0
     };
-    // A host that is short of memory or processors takes them from the copy first.
+    // Make the child the first victim when the host is short of memory or CPU time.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let _ = std::fs::write("/proc/self/comm", "pollux-orbit");
     let _ = rustix::process::nice(NICE);

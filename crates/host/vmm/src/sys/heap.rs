@@ -1,9 +1,9 @@
-//! What this process has freed and keeps for itself.
+//! Returns freed heap memory to the kernel.
 
-/// Gives it back to the host: a start needs more than what comes after it. With another C library than glibc nothing is done.
+/// Releases the allocator's free memory, of which startup leaves a lot. Does nothing without glibc.
 pub(super) fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: the function takes a number alone, may be called by any thread at any time, and frees only what is free.
+    // SAFETY: `malloc_trim` takes only an integer, is thread-safe, and releases only free memory.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -1,34 +1,33 @@
-//! Memory for the machines of backups: where the host merges equal pages (KSM), VMs of one image share what they have in
-//! common.
+//! Guest memory for backups that is eligible for kernel same-page merging (KSM), so that VMs from one image
+//! share identical pages.
 //!
-//! Whether the host does is its owner's choice (`/sys/kernel/mm/ksm/run`): merged pages cost time to find, and tell by
-//! how long a write takes that somebody else has the same.
+//! The host's administrator decides whether KSM runs (`/sys/kernel/mm/ksm/run`). It costs CPU time, and write
+//! latency reveals that another process has an identical page.
 //!
 //! Source: madvise(2), `MADV_MERGEABLE`; Linux, `Documentation/admin-guide/mm/ksm.rst`.
 
-use pollux_machine::{Memory, MemorySource, OwnMemory};
+use pollux_machine::{HeapMemory, Memory, MemorySource};
 use rustix::mm::{Advice, madvise};
 
-/// The least that is offered: what is smaller shares its pages with other things.
-const LEAST_BYTES: usize = 1 << 20;
+/// Smaller allocations are not marked, because they share pages with other heap data.
+const MIN_MERGEABLE_BYTES: usize = 1 << 20;
 
-/// This process's own memory, which may be merged.
+/// Allocates private memory and marks it as mergeable.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MergedMemory;
 
 impl MemorySource for MergedMemory {
-    fn give(&mut self, bytes: usize) -> Option<Memory> {
-        let mut memory = OwnMemory.give(bytes)?;
+    fn allocate(&mut self, bytes: usize) -> Option<Memory> {
+        let mut memory = HeapMemory.allocate(bytes)?;
         let page = rustix::param::page_size();
-        let before = memory.as_ptr().align_offset(page);
-        if bytes >= LEAST_BYTES {
-            let inside = &mut memory[before..];
-            let whole = inside.len() / page * page;
-            // SAFETY: these are whole pages of a slice that is borrowed here alone; the advice does not change what they
-            // hold, and is forgotten when the memory is given back.
-            if let Err(error) = unsafe { madvise(inside.as_mut_ptr().cast(), whole, Advice::LinuxMergeable) }
-            {
-                tracing::debug!(%error, "this host merges no pages");
+        let align_offset = memory.as_ptr().align_offset(page);
+        if bytes >= MIN_MERGEABLE_BYTES {
+            let aligned = &mut memory[align_offset..];
+            let len = aligned.len() / page * page;
+            // SAFETY: the range consists of complete pages of an exclusively borrowed slice. The advice does
+            // not change their content, and ends when the memory is unmapped.
+            if let Err(error) = unsafe { madvise(aligned.as_mut_ptr().cast(), len, Advice::LinuxMergeable) } {
+                tracing::debug!(%error, "cannot enable same-page merging");
             }
         }
         Some(memory)
@@ -40,13 +39,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_zero_when_it_is_given_and_holds_what_is_written() {
+    fn memory_starts_zeroed_and_is_writable() {
         for bytes in [100, 4 << 20] {
-            let mut given = MergedMemory.give(bytes).expect("room");
-            assert!(given.len() == bytes && given.iter().all(|byte| *byte == 0));
-            given.fill(7);
-            assert!(given.iter().all(|byte| *byte == 7));
+            let mut memory = MergedMemory.allocate(bytes).expect("allocate the memory");
+            assert!(memory.len() == bytes && memory.iter().all(|byte| *byte == 0));
+            memory.fill(7);
+            assert!(memory.iter().all(|byte| *byte == 7));
         }
-        assert!(MergedMemory.give(usize::MAX >> 1).is_none(), "more than there is");
+        assert!(MergedMemory.allocate(usize::MAX >> 1).is_none(), "an impossible size must fail");
     }
 }

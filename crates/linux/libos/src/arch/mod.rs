@@ -1,6 +1,4 @@
-//! The x86-64 Linux ABI: syscall numbers, registers, the address space, `struct stat` and signal frames.
-//!
-//! Not here: what a syscall does (`call`).
+//! The x86-64 Linux ABI: syscall numbers, registers, address space layout, `struct stat` and signal frames.
 
 mod numbers;
 mod x86_64;
@@ -15,25 +13,25 @@ use core::ops::Range;
 pub(crate) const MACHINE: &str = "x86_64";
 /// `AT_HWCAP`: CPUID.1:EDX of the baseline x86-64 (fpu, tsc, cx8, cmov, mmx, fxsr, sse, sse2).
 pub(crate) const HWCAP: u64 = 1 | 1 << 4 | 1 << 8 | 1 << 15 | 0b111 << 23 | 1 << 26;
-/// What programs may map. The native machine (`pollux-native`) uses the addresses below and above.
-pub(crate) const ADDRESSES: Range<u64> = 0x10_0000..0x5000_0000_0000;
-/// Where a position-independent executable is loaded: within a jump's reach of executables at fixed addresses.
+/// Addresses that the guest may map. `pollux-native` uses the addresses below and above.
+pub(crate) const USER_ADDRESSES: Range<u64> = 0x10_0000..0x5000_0000_0000;
+/// Load address of position-independent executables, within a 32-bit jump of fixed-address executables.
 pub(crate) const PIE_BASE: u64 = 0x4000_0000;
 
 /// The integer registers of a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C)]
 pub struct Regs {
-    /// In the order in which instructions encode them (`rax rcx rdx rbx rsp rbp rsi rdi r8` to `r15`), then `rflags`,
-    /// `fs_base`, `gs_base`. The rest is unused.
+    /// The general registers in encoding order (`rax rcx rdx rbx rsp rbp rsi rdi r8` to `r15`), then
+    /// `rflags`, `fs_base` and `gs_base`. The rest is unused.
     pub general: [u64; 32],
-    /// The next instruction; after a system call, the one behind it.
+    /// Address of the next instruction.
     pub pc: u64,
-    /// Where the instruction begins that made the present system call: going there makes it again.
-    pub again: u64,
+    /// Address of the current syscall instruction. Resuming there restarts the syscall.
+    pub restart_pc: u64,
 }
 
-/// What of a file `stat` says, before it is laid out as `struct stat`.
+/// File attributes, before encoding as `struct stat`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Stat {
     pub(crate) dev: u64,
@@ -45,68 +43,66 @@ pub(crate) struct Stat {
     pub(crate) rdev: u64,
     pub(crate) size: u64,
     pub(crate) blocks: u64,
-    /// Accessed, modified, changed, in nanoseconds since 1970.
+    /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub(crate) times: [u64; 3],
 }
 
-/// What goes into a signal frame besides registers.
+/// The contents of a signal frame other than registers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Frame {
-    /// The handler.
+pub(crate) struct SignalFrame {
     pub(crate) handler: u64,
-    /// Where it returns to, if the program says so (`SA_RESTORER`).
+    /// Return address of the handler (`SA_RESTORER`).
     pub(crate) restorer: Option<u64>,
     pub(crate) signal: u32,
     /// `siginfo_t`.
     pub(crate) info: [u8; 128],
-    /// The mask to return to.
+    /// Signal mask to restore.
     pub(crate) mask: u64,
-    /// `stack_t` as it was.
+    /// The `stack_t` to restore.
     pub(crate) stack: [u64; 3],
-    /// What a fault says: trap number, error code, address.
+    /// Trap number, error code and fault address.
     pub(crate) fault: [u64; 3],
 }
 
-/// What a signal frame gives back.
-pub(crate) struct Returned {
+/// The state that `rt_sigreturn` restores from a signal frame.
+pub(crate) struct RestoredContext {
     pub(crate) regs: Regs,
     pub(crate) vectors: Vec<u8>,
     pub(crate) mask: u64,
     pub(crate) stack: [u64; 3],
 }
 
-/// Memory as the code of signal frames needs it: `None` if the guest has not mapped it.
+/// Guest memory access for signal frames. Methods return `None` for unmapped memory.
 pub(crate) trait FrameMemory {
-    fn get(&mut self, addr: u64, len: usize) -> Option<Vec<u8>>;
-    fn put(&mut self, addr: u64, bytes: &[u8]) -> Option<()>;
+    fn read_frame(&mut self, addr: u64, len: usize) -> Option<Vec<u8>>;
+    fn write_frame(&mut self, addr: u64, bytes: &[u8]) -> Option<()>;
 }
 
-/// Little-endian numbers at places of a structure.
+/// Writes a little-endian value at offset `at`, if it is in bounds.
 pub(crate) fn put_u64(to: &mut [u8], at: usize, value: u64) {
-    if let Some(place) = to.get_mut(at..at + 8) {
-        place.copy_from_slice(&value.to_le_bytes());
+    if let Some(field) = to.get_mut(at..at + 8) {
+        field.copy_from_slice(&value.to_le_bytes());
     }
 }
 
-/// See [`put_u64`].
 pub(crate) fn put_u32(to: &mut [u8], at: usize, value: u32) {
-    if let Some(place) = to.get_mut(at..at + 4) {
-        place.copy_from_slice(&value.to_le_bytes());
+    if let Some(field) = to.get_mut(at..at + 4) {
+        field.copy_from_slice(&value.to_le_bytes());
     }
 }
 
-/// Zero where there is nothing.
+/// Reads a little-endian value at offset `at`, or 0 if out of bounds.
 pub(crate) fn get_u64(from: &[u8], at: usize) -> u64 {
     from.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Zero where there is nothing.
+/// Reads a little-endian value at offset `at`, or 0 if out of bounds.
 pub(crate) fn get_u32(from: &[u8], at: usize) -> u32 {
     from.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
 impl Regs {
-    /// The registers with which a program starts.
+    /// Returns the initial registers of a program.
     pub(crate) fn at_entry(pc: u64, stack: u64) -> Self {
         let mut regs = Self { pc, ..Self::default() };
         regs.set_stack(stack);

@@ -4,7 +4,7 @@
 //!
 //! Source: Linux 6.1, `arch/x86/entry/syscalls/syscall_64.tbl`.
 
-macro_rules! calls {
+macro_rules! syscalls {
     ($($call:ident $name:literal $number:literal,)*) => {
         /// A system call by name.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -14,7 +14,7 @@ macro_rules! calls {
         }
 
         impl Sys {
-            /// The syscall with this number, if Linux has one.
+            /// Returns the syscall with this number, if Linux defines one.
             #[must_use]
             #[inline]
             #[deny(unreachable_patterns)]
@@ -25,7 +25,7 @@ macro_rules! calls {
                 }
             }
 
-            /// The name that `strace` prints.
+            /// Returns the name that `strace` prints.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -36,7 +36,7 @@ macro_rules! calls {
     };
 }
 
-calls! {
+syscalls! {
     Read "read" 0,
     Write "write" 1,
     Open "open" 2,

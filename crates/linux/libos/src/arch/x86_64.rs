@@ -3,7 +3,7 @@
 //! Source: the System V ABI, A.2 (calls); Linux, `arch/x86/include/uapi/asm/{stat,sigcontext,ucontext}.h`,
 //! `arch/x86/kernel/signal_64.c`.
 
-use super::{Frame, FrameMemory, Regs, Returned, Stat, get_u32, get_u64, put_u32, put_u64};
+use super::{FrameMemory, Regs, RestoredContext, SignalFrame, Stat, get_u32, get_u64, put_u32, put_u64};
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -16,12 +16,13 @@ pub(super) const FLAGS: usize = 16;
 pub(super) const FS_BASE: usize = 17;
 pub(super) const ARGUMENTS: [usize; 6] = [RDI, RSI, RDX, 10, 8, 9];
 
-/// `struct rt_sigframe`: the return address, `ucontext_t`, `siginfo_t`; above it what `xsave` wrote.
+/// Offsets in `struct rt_sigframe`: return address, `ucontext_t`, `siginfo_t`. The `xsave` area lies above
+/// it.
 const UCONTEXT: usize = 8;
 const STACK: usize = UCONTEXT + 16;
 const CONTEXT: usize = UCONTEXT + 40;
-/// `struct sigcontext` has its registers in this order.
-const ORDER: [usize; 16] = [8, 9, 10, 11, 12, 13, 14, 15, RDI, RSI, 5, 3, RDX, RAX, 1, RSP];
+/// Register order in `struct sigcontext`.
+const SIGCONTEXT_ORDER: [usize; 16] = [8, 9, 10, 11, 12, 13, 14, 15, RDI, RSI, 5, 3, RDX, RAX, 1, RSP];
 const RIP: usize = CONTEXT + 128;
 const EFLAGS: usize = CONTEXT + 136;
 const SEGMENTS: usize = CONTEXT + 144;
@@ -34,29 +35,28 @@ const MASK: usize = CONTEXT + 256;
 const INFO: usize = MASK + 8;
 const FRAME_BYTES: usize = INFO + 128;
 
-/// `uc_flags`: there is an `xsave` area, `ss` is saved and restored exactly.
+/// `uc_flags`: an `xsave` area is present, and `ss` is saved and strictly restored.
 const UC_FLAGS: u64 = 1 | 2 | 4;
-/// `cs` 0x33 and `ss` 0x2b, those of programs.
+/// User-mode `cs` (0x33) and `ss` (0x2b).
 const USER_SEGMENTS: u64 = 0x33 | 0x2b << 48;
 /// Flags that a program may set: CF PF AF ZF SF TF DF OF AC.
 const USER_FLAGS: u64 = 0x4_0dd5;
-/// The bit that is always set, and IF.
+/// The reserved bit 1 and IF.
 pub(super) const FIXED_FLAGS: u64 = 0x202;
-/// DF, TF and RF are clear when a handler begins.
-const HANDLER_CLEARS: u64 = 1 << 10 | 1 << 8 | 1 << 16;
-/// The ABI's red zone.
+/// DF, TF and RF.
+const FLAGS_CLEARED_FOR_HANDLER: u64 = 1 << 10 | 1 << 8 | 1 << 16;
 const RED_ZONE: u64 = 128;
 
-/// Bytes of what `fxsave` writes; the software's part of it begins at 464.
+/// Size of the `fxsave` area. Its software-reserved bytes start at offset 464.
 const FXSAVE_BYTES: usize = 512;
-const SOFTWARE: usize = 464;
-/// There is more than `fxsave` wrote, and behind all of it.
+const SW_RESERVED: usize = 464;
+/// `FP_XSTATE_MAGIC1` marks an extended area, and `FP_XSTATE_MAGIC2` follows it.
 const MAGIC1: u32 = 0x4650_5853;
 const MAGIC2: u32 = 0x4650_5845;
-/// The largest area that is taken back: AVX-512 and all that Linux knows fit.
-const XSAVE_BYTES_MAX: usize = 16 << 10;
+/// Largest `xsave` area accepted on return. It covers AVX-512 and every component that Linux supports.
+const MAX_XSAVE_BYTES: usize = 16 << 10;
 
-/// `struct stat`.
+/// Encodes a `struct stat`.
 pub(crate) fn stat(s: &Stat) -> Vec<u8> {
     let mut to = vec![0; 144];
     put_u64(&mut to, 0, s.dev);
@@ -76,31 +76,32 @@ pub(crate) fn stat(s: &Stat) -> Vec<u8> {
     to
 }
 
-/// What `xsave` wrote as a frame has it: its size noted in it, and a word behind it.
-fn framed(vectors: &[u8]) -> Vec<u8> {
+/// Adds the size fields and magic numbers that a signal frame needs to an `xsave` area.
+fn encode_fpstate(vectors: &[u8]) -> Vec<u8> {
     let mut to = vectors.to_vec();
     if vectors.len() > FXSAVE_BYTES {
         let features = get_u64(vectors, FXSAVE_BYTES);
-        put_u32(&mut to, SOFTWARE, MAGIC1);
-        put_u32(&mut to, SOFTWARE + 4, vectors.len() as u32 + 4);
-        put_u64(&mut to, SOFTWARE + 8, features);
-        put_u32(&mut to, SOFTWARE + 16, vectors.len() as u32);
+        put_u32(&mut to, SW_RESERVED, MAGIC1);
+        put_u32(&mut to, SW_RESERVED + 4, vectors.len() as u32 + 4);
+        put_u64(&mut to, SW_RESERVED + 8, features);
+        put_u32(&mut to, SW_RESERVED + 16, vectors.len() as u32);
         to.extend_from_slice(&MAGIC2.to_le_bytes());
     }
     to
 }
 
-/// Puts a signal frame below `stack` and points the registers at the handler. `None`: the stack is not mapped.
+/// Pushes a signal frame below `stack` and redirects the registers to the handler. Returns `None` if the
+/// stack is unmapped.
 pub(crate) fn push_frame(
     memory: &mut dyn FrameMemory,
     regs: &mut Regs,
     stack: u64,
     vectors: &[u8],
-    frame: &Frame,
+    frame: &SignalFrame,
 ) -> Option<()> {
-    let vectors = framed(vectors);
+    let vectors = encode_fpstate(vectors);
     let vectors_at = stack.checked_sub(RED_ZONE + vectors.len() as u64)? & !63;
-    // As if the handler had been called: 16 bytes aligned before the return address was pushed.
+    // Align as after a `call`: to 16 bytes before the return address is pushed.
     let at = (vectors_at.checked_sub(FRAME_BYTES as u64)? & !15).checked_sub(8)?;
     let mut to = vec![0; FRAME_BYTES];
     put_u64(&mut to, 0, frame.restorer.unwrap_or(0));
@@ -108,7 +109,7 @@ pub(crate) fn push_frame(
     for (i, word) in frame.stack.iter().enumerate() {
         put_u64(&mut to, STACK + 8 * i, *word);
     }
-    for (i, register) in ORDER.iter().enumerate() {
+    for (i, register) in SIGCONTEXT_ORDER.iter().enumerate() {
         put_u64(&mut to, CONTEXT + 8 * i, regs.general[*register]);
     }
     let [trap, error, addr] = frame.fault;
@@ -125,38 +126,38 @@ pub(crate) fn push_frame(
     ];
     words.iter().for_each(|&(at, word)| put_u64(&mut to, at, word));
     to[INFO..INFO + 128].copy_from_slice(&frame.info);
-    memory.put(vectors_at, &vectors)?;
-    memory.put(at, &to)?;
+    memory.write_frame(vectors_at, &vectors)?;
+    memory.write_frame(at, &to)?;
     regs.general[RSP] = at;
     regs.general[RDI] = u64::from(frame.signal);
     regs.general[RSI] = at + INFO as u64;
     regs.general[RDX] = at + UCONTEXT as u64;
     regs.general[RAX] = 0;
-    regs.general[FLAGS] &= !HANDLER_CLEARS;
+    regs.general[FLAGS] &= !FLAGS_CLEARED_FOR_HANDLER;
     regs.pc = frame.handler;
     Some(())
 }
 
-/// Reads the signal frame at the stack pointer. `None`: it is not mapped.
-pub(crate) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Returned> {
-    // `ret` has taken the return address.
-    let from = memory.get(regs.general[RSP].checked_sub(8)?, FRAME_BYTES)?;
-    let mut back = Regs { general: regs.general, pc: get_u64(&from, RIP), again: 0 };
-    for (i, register) in ORDER.iter().enumerate() {
-        back.general[*register] = get_u64(&from, CONTEXT + 8 * i);
+/// Reads the signal frame at the stack pointer. Returns `None` if it is unmapped.
+pub(crate) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<RestoredContext> {
+    // `ret` has already popped the return address.
+    let from = memory.read_frame(regs.general[RSP].checked_sub(8)?, FRAME_BYTES)?;
+    let mut restored = Regs { general: regs.general, pc: get_u64(&from, RIP), restart_pc: 0 };
+    for (i, register) in SIGCONTEXT_ORDER.iter().enumerate() {
+        restored.general[*register] = get_u64(&from, CONTEXT + 8 * i);
     }
-    back.general[FLAGS] = get_u64(&from, EFLAGS) & USER_FLAGS | FIXED_FLAGS;
+    restored.general[FLAGS] = get_u64(&from, EFLAGS) & USER_FLAGS | FIXED_FLAGS;
     let stack = [0, 8, 16].map(|at| get_u64(&from, STACK + at));
     let vectors = match get_u64(&from, VECTORS) {
         0 => Vec::new(),
         at => {
-            let legacy = memory.get(at, FXSAVE_BYTES)?;
-            let bytes = get_u32(&legacy, SOFTWARE + 16) as usize;
-            match get_u32(&legacy, SOFTWARE) == MAGIC1 && (FXSAVE_BYTES..XSAVE_BYTES_MAX).contains(&bytes) {
-                true => memory.get(at, bytes)?,
+            let legacy = memory.read_frame(at, FXSAVE_BYTES)?;
+            let bytes = get_u32(&legacy, SW_RESERVED + 16) as usize;
+            match get_u32(&legacy, SW_RESERVED) == MAGIC1 && (FXSAVE_BYTES..MAX_XSAVE_BYTES).contains(&bytes) {
+                true => memory.read_frame(at, bytes)?,
                 false => legacy,
             }
         }
     };
-    Some(Returned { regs: back, vectors, mask: get_u64(&from, MASK), stack })
+    Some(RestoredContext { regs: restored, vectors, mask: get_u64(&from, MASK), stack })
 }

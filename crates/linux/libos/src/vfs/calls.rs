@@ -1,31 +1,30 @@
-//! Calls about open files and what `stat` says: `lseek`, `getdents64`, `fcntl`, `ioctl` and their kin.
+//! Syscalls on open files and directories: `lseek`, `getdents64`, `fcntl`, `ioctl` and others.
 
 use super::proc;
 use super::{Device, Ino, Node, S_IFCHR, S_IFDIR, S_IFIFO, S_IFMT, S_IFSOCK};
 use crate::arch::{Stat, put_u64};
+use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
-use crate::file::{Kind, O_APPEND, O_ASYNC, O_DIRECT, O_LARGEFILE, O_NOATIME, O_NONBLOCK, is_writable};
+use crate::file::{FileKind, O_APPEND, O_ASYNC, O_DIRECT, O_LARGEFILE, O_NOATIME, O_NONBLOCK, is_writable};
 use crate::kernel::Libos;
-use crate::turn::{Answer, Turn};
-use crate::vfs::contents::SIZE_MAX;
-use crate::vfs::saved::id_of;
+use crate::vfs::contents::MAX_FILE_SIZE;
+use crate::vfs::writeback::id_of;
 
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// What `fcntl(F_SETFL)` changes.
-const SETTABLE: u32 = O_APPEND | O_NONBLOCK | O_ASYNC | O_DIRECT | O_NOATIME;
+/// The flags that `F_SETFL` can change.
+const SETFL_MASK: u32 = O_APPEND | O_NONBLOCK | O_ASYNC | O_DIRECT | O_NOATIME;
 
-/// An entry of a folder: the place behind it, its number, kind and name.
-type Listed = (u64, u64, u8, Vec<u8>);
+/// A directory entry: next offset, inode number, type and name.
+type ListedEntry = (u64, u64, u8, Vec<u8>);
 
-fn kind_letter(mode: u32) -> u8 {
+fn dirent_type(mode: u32) -> u8 {
     (mode >> 12) as u8
 }
 
 impl Libos {
-    /// What `stat` says of anything.
     pub(crate) fn stat(&self, node: Node) -> Result<Stat, Errno> {
         match node {
             Node::File(ino) => self.vfs.stat(ino),
@@ -36,11 +35,11 @@ impl Libos {
                     return self.stat(node);
                 }
                 let mode = match description.kind {
-                    Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id) => {
+                    FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
                         S_IFIFO | self.pipes.get(id).map_or(0, |pipe| pipe.mode)
                     }
-                    Kind::Socket(id) => S_IFSOCK | self.socket(id)?.mode,
-                    Kind::Device(_) | Kind::Terminal(_) => S_IFCHR | 0o620,
+                    FileKind::Socket(id) => S_IFSOCK | self.socket(id)?.mode,
+                    FileKind::Device(_) | FileKind::Terminal(_) => S_IFCHR | 0o620,
                     _ => 0o600,
                 };
                 Ok(Stat { dev: 3, ino: u64::from(file) + 1, mode, nlink: 1, ..Stat::default() })
@@ -49,17 +48,17 @@ impl Libos {
     }
 }
 
-impl Turn<'_> {
-    /// The file behind a descriptor, for `mmap`: none for what reads as zeros.
+impl SyscallContext<'_> {
+    /// Returns the inode to map for `fd`, or `None` for `/dev/zero`.
     pub(crate) fn mapped_file(&mut self, fd: u64) -> Result<Option<Ino>, Errno> {
         match self.description(fd)?.kind {
-            Kind::File(ino) => Ok(Some(ino)),
-            Kind::Device(Device::Zero) => Ok(None),
+            FileKind::File(ino) => Ok(Some(ino)),
+            FileKind::Device(Device::Zero) => Ok(None),
             _ => Err(Errno::ENODEV),
         }
     }
 
-    pub(crate) fn lseek(&mut self, fd: u64, offset: u64, whence: u64) -> Answer {
+    pub(crate) fn lseek(&mut self, fd: u64, offset: u64, whence: u64) -> SyscallResult {
         let file = self.file(fd)?;
         let description = self.description(fd)?;
         let (kind, at) = (description.kind.clone(), description.offset);
@@ -67,22 +66,26 @@ impl Turn<'_> {
             return Err(Errno::EINVAL.into());
         }
         let size = match &kind {
-            // Their position is taken and means nothing.
-            Kind::Event(_) | Kind::Timer(_) | Kind::Epoll(_) | Kind::Signals(_) | Kind::Device(_) => {
+            // Seeking these files succeeds and has no effect.
+            FileKind::EventFd(_)
+            | FileKind::TimerFd(_)
+            | FileKind::Epoll(_)
+            | FileKind::SignalFd(_)
+            | FileKind::Device(_) => {
                 return Ok(0);
             }
-            Kind::File(ino) => self.os.vfs.stat(*ino)?.size,
-            Kind::Text(text) => text.len() as u64,
-            Kind::Folder(_) if whence == 2 => return Err(Errno::EINVAL.into()),
-            Kind::Folder(_) => 0,
-            Kind::Path => return Err(Errno::EBADF.into()),
+            FileKind::File(ino) => self.os.vfs.stat(*ino)?.size,
+            FileKind::Synthetic(text) => text.len() as u64,
+            FileKind::Directory(_) if whence == 2 => return Err(Errno::EINVAL.into()),
+            FileKind::Directory(_) => 0,
+            FileKind::Path => return Err(Errno::EBADF.into()),
             _ => return Err(Errno::ESPIPE.into()),
         };
         let base = match whence {
             0 => 0,
             1 => at,
             2 => size,
-            // `SEEK_DATA` and `SEEK_HOLE`: all of a file is data.
+            // `SEEK_DATA` and `SEEK_HOLE` treat the whole file as data.
             3 if offset < size => 0,
             4 if offset < size => size.wrapping_sub(offset),
             3 | 4 => return Err(Errno::ENXIO.into()),
@@ -95,13 +98,13 @@ impl Turn<'_> {
         Ok(new as u64)
     }
 
-    pub(crate) fn getdents(&mut self, fd: u64, to: u64, len: u64) -> Answer {
+    pub(crate) fn getdents(&mut self, fd: u64, to: u64, len: u64) -> SyscallResult {
         let file = self.file(fd)?;
         let description = self.description(fd)?;
-        let (Kind::Folder(node), offset) = (description.kind.clone(), description.offset) else {
+        let (FileKind::Directory(node), offset) = (description.kind.clone(), description.offset) else {
             return Err(Errno::ENOTDIR.into());
         };
-        // A folder that has been deleted has no entries, not even itself.
+        // A deleted directory has no entries, not even `.`.
         if let Node::File(ino) = node
             && self.os.vfs.get(ino)?.nlink < 2
         {
@@ -110,7 +113,7 @@ impl Turn<'_> {
         let len = self.accessible(to, len.min(1 << 20), true) as usize;
         let mut bytes = Vec::new();
         let mut last = offset;
-        for (place, ino, kind, name) in self.list(node, offset, len / 24 + 1)? {
+        for (position, ino, kind, name) in self.list_directory(node, offset, len / 24 + 1)? {
             let size = (19 + name.len() + 1).next_multiple_of(8);
             if bytes.len() + size > len {
                 if bytes.is_empty() {
@@ -121,11 +124,11 @@ impl Turn<'_> {
             let at = bytes.len();
             bytes.resize(at + size, 0);
             put_u64(&mut bytes, at, ino);
-            put_u64(&mut bytes, at + 8, place);
+            put_u64(&mut bytes, at + 8, position);
             bytes[at + 16..at + 18].copy_from_slice(&(size as u16).to_le_bytes());
             bytes[at + 18] = kind;
             bytes[at + 19..at + 19 + name.len()].copy_from_slice(&name);
-            last = place;
+            last = position;
         }
         self.write(to, &bytes)?;
         if let Some(description) = self.os.files.get_mut(file) {
@@ -134,43 +137,39 @@ impl Turn<'_> {
         Ok(bytes.len() as u64)
     }
 
-    /// Entries of a folder behind a place: the place behind each, its number, kind and name.
-    fn list(&mut self, node: Node, from: u64, max: usize) -> Result<Vec<Listed>, Errno> {
+    /// Returns the directory entries after offset `from`.
+    fn list_directory(&mut self, node: Node, from: u64, max: usize) -> Result<Vec<ListedEntry>, Errno> {
         let os = &*self.os;
         let mut all = Vec::new();
-        let own = os.stat(node)?.ino;
-        let dots = [(1, own, 4, b".".to_vec()), (2, own, 4, b"..".to_vec())];
+        let own_ino = os.stat(node)?.ino;
+        let dots = [(1, own_ino, 4, b".".to_vec()), (2, own_ino, 4, b"..".to_vec())];
         all.extend(dots.into_iter().filter(|dot| dot.0 > from));
         match node {
             Node::File(ino) => {
-                let folder = os.vfs.folder(ino)?;
-                // Processes come behind all else, from a place that no file reaches.
-                const PROCESSES: u64 = 1 << 62;
-                for (&place, name) in folder.order.range(from.saturating_sub(1).max(1)..).take(max) {
-                    let entry = folder.entries.get(name).map_or(0, |entry| entry.ino);
-                    if place + 2 > from {
-                        all.push((
-                            place + 2,
-                            id_of(entry),
-                            kind_letter(os.vfs.get(entry)?.mode),
-                            name.clone(),
-                        ));
+                let directory = os.vfs.directory(ino)?;
+                // Processes are listed last, at offsets that no file reaches.
+                const FIRST_PID_POSITION: u64 = 1 << 62;
+                for (&position, name) in directory.order.range(from.saturating_sub(1).max(1)..).take(max) {
+                    let entry = directory.entries.get(name).map_or(0, |entry| entry.ino);
+                    if position + 2 > from {
+                        all.push((position + 2, id_of(entry), dirent_type(os.vfs.get(entry)?.mode), name.clone()));
                     }
                 }
-                if folder.has_processes && all.len() < max {
-                    let first = from.saturating_sub(PROCESSES);
-                    let pids = os.processes.range(first as u32 + u32::from(from >= PROCESSES)..);
+                if directory.is_proc_root && all.len() < max {
+                    let first = from.saturating_sub(FIRST_PID_POSITION);
+                    let pids = os.processes.range(first as u32 + u32::from(from >= FIRST_PID_POSITION)..);
                     all.extend(pids.map(|(&pid, _)| {
-                        (PROCESSES + u64::from(pid), u64::from(pid), 4, format!("{pid}").into_bytes())
+                        (FIRST_PID_POSITION + u64::from(pid), u64::from(pid), 4, format!("{pid}").into_bytes())
                     }));
                 }
             }
             Node::Proc(at) => {
-                // What has a number keeps its place while others come and go: descriptors are closed on the way.
+                // Derive offsets from numeric names, so they stay stable while descriptors close during a
+                // listing.
                 let number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
                 let entries = proc::entries(os, at).into_iter().enumerate().map(|(index, (name, kind))| {
-                    let place = number(&name).unwrap_or(index as u64) + 3;
-                    (place, place, kind, name)
+                    let position = number(&name).unwrap_or(index as u64) + 3;
+                    (position, position, kind, name)
                 });
                 let first = all.len();
                 all.extend(entries.filter(|entry| entry.0 > from));
@@ -181,8 +180,8 @@ impl Turn<'_> {
         Ok(all)
     }
 
-    pub(crate) fn fcntl(&mut self, fd: u64, command: u64, arg: u64) -> Answer {
-        let file = if matches!(command, 0..=3 | 1030) { self.any_file(fd)? } else { self.file(fd)? };
+    pub(crate) fn fcntl(&mut self, fd: u64, command: u64, arg: u64) -> SyscallResult {
+        let file = if matches!(command, 0..=3 | 1030) { self.file_or_path(fd)? } else { self.file(fd)? };
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
         let (kind, flags) = (description.kind.clone(), description.flags);
         match command {
@@ -191,15 +190,15 @@ impl Turn<'_> {
             1 | 2 => {
                 let slot = self.process().fds[fd as u32 as usize].as_mut().ok_or(Errno::EBADF)?;
                 if command == 1 {
-                    return Ok(u64::from(slot.closes_on_exec));
+                    return Ok(u64::from(slot.close_on_exec));
                 }
-                slot.closes_on_exec = arg & 1 != 0;
+                slot.close_on_exec = arg & 1 != 0;
                 Ok(0)
             }
-            3 => Ok(u64::from(flags | if matches!(kind, Kind::File(_)) { O_LARGEFILE } else { 0 })),
+            3 => Ok(u64::from(flags | if matches!(kind, FileKind::File(_)) { O_LARGEFILE } else { 0 })),
             4 => {
                 if let Some(description) = self.os.files.get_mut(file) {
-                    description.flags = flags & !SETTABLE | arg as u32 & SETTABLE;
+                    description.flags = flags & !SETFL_MASK | arg as u32 & SETFL_MASK;
                 }
                 Ok(0)
             }
@@ -207,16 +206,16 @@ impl Turn<'_> {
             // Owners and signals of `O_ASYNC`.
             8 | 10 => Ok(0),
             9 | 11 => Ok(0),
-            // Leases, and notices of folders: taken, and no signal ever comes.
+            // Leases and directory notifications are accepted but never signal.
             1024 | 1026 => {
-                self.miss(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
+                self.report_unsupported(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
                 Ok(0)
             }
             1031 => self.pipe_capacity(&kind, Some(arg)),
             1032 => self.pipe_capacity(&kind, None),
             1033 if !is_writable(flags) => Err(Errno::EPERM.into()),
             1033 | 1034 => {
-                let Kind::File(ino) = kind else { return Err(Errno::EINVAL.into()) };
+                let FileKind::File(ino) = kind else { return Err(Errno::EINVAL.into()) };
                 Ok(u64::from(if command == 1033 {
                     self.os.seal(ino, arg as u32).map(|()| 0)?
                 } else {
@@ -224,13 +223,13 @@ impl Turn<'_> {
                 }))
             }
             _ => {
-                self.miss(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
+                self.report_unsupported(format!("fcntl({command})"), [fd, command, arg, 0, 0, 0]);
                 Err(Errno::EINVAL.into())
             }
         }
     }
 
-    pub(crate) fn ioctl(&mut self, fd: u64, request: u64, arg: u64) -> Answer {
+    pub(crate) fn ioctl(&mut self, fd: u64, request: u64, arg: u64) -> SyscallResult {
         const FIONREAD: u64 = 0x541b;
         const FIONBIO: u64 = 0x5421;
         const FIOASYNC: u64 = 0x5452;
@@ -239,29 +238,30 @@ impl Turn<'_> {
         let file = self.file(fd)?;
         let kind = self.description(fd)?.kind.clone();
         let request = request & 0xffff_ffff;
-        if let Kind::Terminal(end) = kind
+        if let FileKind::Terminal(end) = kind
             && ![FIONREAD, FIONBIO, FIOASYNC, FIONCLEX, FIOCLEX].contains(&request)
         {
             return self.terminal_ioctl(end, request, arg);
         }
         match request {
             FIONBIO | FIOASYNC => {
-                let (flag, is_on) =
-                    (if request == FIONBIO { O_NONBLOCK } else { O_ASYNC }, self.read_u32(arg)? != 0);
+                let (flag, enabled) = (if request == FIONBIO { O_NONBLOCK } else { O_ASYNC }, self.read_u32(arg)? != 0);
                 if let Some(description) = self.os.files.get_mut(file) {
-                    description.flags = description.flags & !flag | if is_on { flag } else { 0 };
+                    description.flags = description.flags & !flag | if enabled { flag } else { 0 };
                 }
                 Ok(0)
             }
             FIOCLEX | FIONCLEX => self.fcntl(fd, 2, u64::from(request == FIOCLEX)),
             FIONREAD => {
                 let len = match kind {
-                    Kind::PipeIn(id) | Kind::PipeOut(id) | Kind::PipeBoth(id) => self.os.pipe_len(id),
-                    Kind::Terminal(end) => self.os.terminal_len(end),
-                    Kind::Socket(id) => self.os.socket_len(id),
-                    Kind::Watch(id) => self.os.inotify.unread(id),
-                    Kind::File(ino) => {
-                        // What lies behind the end counts backwards.
+                    FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
+                        self.os.pipe_len(id)
+                    }
+                    FileKind::Terminal(end) => self.os.terminal_len(end),
+                    FileKind::Socket(id) => self.os.socket_len(id),
+                    FileKind::Inotify(id) => self.os.inotify.queued_bytes(id),
+                    FileKind::File(ino) => {
+                        // The result is negative if the offset is beyond the end of the file.
                         let offset = self.description(fd)?.offset;
                         self.os.vfs.stat(ino)?.size.wrapping_sub(offset) as usize
                     }
@@ -271,61 +271,59 @@ impl Turn<'_> {
                 Ok(0)
             }
 
-            request @ 0x8910..=0x8942 if matches!(kind, Kind::Socket(_)) => {
-                self.interface_ioctl(request, arg)
-            }
-            // `FICLONE`, which `cp` tries first: as on most file systems.
+            request @ 0x8910..=0x8942 if matches!(kind, FileKind::Socket(_)) => self.interface_ioctl(request, arg),
+            // `cp` tries `FICLONE` first. Reject it, as most file systems do.
             0x4004_9409 => Err(Errno::EOPNOTSUPP.into()),
-            // Questions whether it is a terminal need no report.
+            // Terminal probes such as `isatty` are not worth reporting.
             _ if request & 0xff00 == 0x5400 => Err(Errno::ENOTTY.into()),
             other => {
-                self.miss(format!("ioctl({other:#x})"), [fd, request, arg, 0, 0, 0]);
+                self.report_unsupported(format!("ioctl({other:#x})"), [fd, request, arg, 0, 0, 0]);
                 Err(Errno::ENOTTY.into())
             }
         }
     }
 
-    pub(crate) fn ftruncate(&mut self, fd: u64, size: u64) -> Answer {
+    pub(crate) fn ftruncate(&mut self, fd: u64, size: u64) -> SyscallResult {
         if size > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
         let description = self.description(fd)?;
         let (kind, flags) = (description.kind.clone(), description.flags);
         match kind {
-            Kind::File(ino) if is_writable(flags) => self.resize(ino, size),
+            FileKind::File(ino) if is_writable(flags) => self.resize(ino, size),
             _ => Err(Errno::EINVAL.into()),
         }
     }
 
-    fn resize(&mut self, ino: Ino, size: u64) -> Answer {
+    fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
         if size > self.os.vfs.stat(ino)?.size {
-            self.room_from(size - 1)?;
+            self.check_file_size_limit(size - 1)?;
         }
-        self.os.resize_file(ino, size, self.back)?;
+        self.os.resize_file(ino, size, self.backend)?;
         let now = self.os.wall_clock();
         self.os.vfs.touch(ino, now);
         Ok(0)
     }
 
-    pub(crate) fn truncate(&mut self, path: u64, size: u64) -> Answer {
+    pub(crate) fn truncate(&mut self, path: u64, size: u64) -> SyscallResult {
         const AT_FDCWD: u64 = -100i64 as u64;
         if size > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let node = self.find_at(AT_FDCWD, path, 0)?;
-        if self.os.is_folder(node) {
+        let node = self.resolve_at(AT_FDCWD, path, 0)?;
+        if self.os.is_directory(node) {
             return Err(Errno::EISDIR.into());
         }
-        match self.named(node) {
+        match self.underlying_node(node) {
             Some(Node::File(ino)) => {
-                self.os.may(self.pid, ino, 2)?;
+                self.os.check_permission(self.pid, ino, 2)?;
                 self.resize(ino, size)
             }
             _ => Err(Errno::EINVAL.into()),
         }
     }
 
-    pub(crate) fn fallocate(&mut self, fd: u64, mode: u64, offset: u64, len: u64) -> Answer {
+    pub(crate) fn fallocate(&mut self, fd: u64, mode: u64, offset: u64, len: u64) -> SyscallResult {
         const KEEP_SIZE: u64 = 1;
         const PUNCH_HOLE: u64 = 2;
         const ZERO_RANGE: u64 = 0x10;
@@ -334,29 +332,31 @@ impl Turn<'_> {
         if len == 0 || offset > i64::MAX as u64 || len > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        // No holes without their size being kept, and not both ways at once.
-        let is_odd = mode & (KEEP_SIZE | PUNCH_HOLE) == PUNCH_HOLE
+        // `PUNCH_HOLE` requires `KEEP_SIZE` and excludes `ZERO_RANGE`.
+        let is_invalid = mode & (KEEP_SIZE | PUNCH_HOLE) == PUNCH_HOLE
             || mode & (PUNCH_HOLE | ZERO_RANGE) == PUNCH_HOLE | ZERO_RANGE;
-        if mode & !(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE) != 0 || is_odd {
+        if mode & !(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE) != 0 || is_invalid {
             return Err(Errno::EOPNOTSUPP.into());
         }
         if !is_writable(flags) {
             return Err(Errno::EBADF.into());
         }
         let ino = match kind {
-            Kind::File(ino) => ino,
-            Kind::PipeIn(_) | Kind::PipeOut(_) | Kind::PipeBoth(_) => return Err(Errno::ESPIPE.into()),
+            FileKind::File(ino) => ino,
+            FileKind::PipeReader(_) | FileKind::PipeWriter(_) | FileKind::PipeReadWrite(_) => {
+                return Err(Errno::ESPIPE.into());
+            }
             _ => return Err(Errno::ENODEV.into()),
         };
-        let end = offset.checked_add(len).filter(|&end| end <= SIZE_MAX).ok_or(Errno::EFBIG)?;
+        let end = offset.checked_add(len).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
         let size = self.os.vfs.stat(ino)?.size;
         if mode & (PUNCH_HOLE | ZERO_RANGE) != 0 {
             let zeros = vec![0; 64 << 10];
             let mut at = offset;
             while at < end.min(size) {
-                let piece = (end.min(size) - at).min(zeros.len() as u64);
-                self.os.write_file(ino, at, &zeros[..piece as usize], self.back)?;
-                at += piece;
+                let chunk = (end.min(size) - at).min(zeros.len() as u64);
+                self.os.write_file(ino, at, &zeros[..chunk as usize], self.backend)?;
+                at += chunk;
             }
         }
         if mode & KEEP_SIZE == 0 && end > size {
@@ -365,28 +365,29 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    /// `fsync` and its kin: what is on a volume is durable then. Other files are as safe as the machine, which has a backup.
-    pub(crate) fn fsync(&mut self, fd: u64) -> Answer {
+    /// Waits until a file on a volume is durable. Other files exist only in replicated memory, so this is a
+    /// no-op for them.
+    pub(crate) fn fsync(&mut self, fd: u64) -> SyscallResult {
         match self.description(fd)?.kind {
-            Kind::File(ino) | Kind::Folder(Node::File(ino)) => self.save(ino, 0),
-            Kind::Folder(_) | Kind::Text(_) => Ok(0),
-            Kind::Path => Err(Errno::EBADF.into()),
+            FileKind::File(ino) | FileKind::Directory(Node::File(ino)) => self.sync_volume(ino, 0),
+            FileKind::Directory(_) | FileKind::Synthetic(_) => Ok(0),
+            FileKind::Path => Err(Errno::EBADF.into()),
             _ => Err(Errno::EINVAL.into()),
         }
     }
 
-    pub(crate) fn getcwd(&mut self, to: u64, len: u64) -> Answer {
-        let folder = self.process().folder;
-        let mut path = self.os.path_of(folder);
+    pub(crate) fn getcwd(&mut self, to: u64, len: u64) -> SyscallResult {
+        let directory = self.process().cwd;
+        let mut path = self.os.path_of(directory);
         if !path.starts_with(b"/") {
             return Err(Errno::ENOENT.into());
         }
         let root = self.process().root;
         if root != super::ROOT
-            && let Some(within) = path.strip_prefix(&self.os.path_of(Node::File(root))[..])
-            && within.first().is_none_or(|&byte| byte == b'/')
+            && let Some(relative) = path.strip_prefix(&self.os.path_of(Node::File(root))[..])
+            && relative.first().is_none_or(|&byte| byte == b'/')
         {
-            path = if within.is_empty() { b"/" } else { within }.to_vec();
+            path = if relative.is_empty() { b"/" } else { relative }.to_vec();
         }
         path.push(0);
         if path.len() as u64 > len {
@@ -396,30 +397,30 @@ impl Turn<'_> {
         Ok(path.len() as u64)
     }
 
-    /// `chdir`, and `fchdir` for an empty path.
-    pub(crate) fn change_folder(&mut self, node: Node) -> Answer {
+    /// Implements `chdir` and `fchdir`.
+    pub(crate) fn change_directory(&mut self, node: Node) -> SyscallResult {
         let node = match node {
             Node::Open(file) => match self.os.files.get(file).map(|file| file.kind.clone()) {
-                Some(Kind::Folder(node)) => node,
+                Some(FileKind::Directory(node)) => node,
                 _ => return Err(Errno::ENOTDIR.into()),
             },
             node => node,
         };
-        if !self.os.is_folder(node) {
+        if !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR.into());
         }
         if let Node::File(ino) = node {
-            self.os.may(self.pid, ino, 1)?;
+            self.os.check_permission(self.pid, ino, 1)?;
         }
-        self.os.vfs.hold(node);
-        let before = core::mem::replace(&mut self.process().folder, node);
-        self.os.vfs.let_go(before);
+        self.os.vfs.acquire(node);
+        let before = core::mem::replace(&mut self.process().cwd, node);
+        self.os.vfs.release(before);
         Ok(0)
     }
 
-    pub(crate) fn chroot(&mut self, node: Node) -> Answer {
+    pub(crate) fn chroot(&mut self, node: Node) -> SyscallResult {
         let Node::File(ino) = node else { return Err(Errno::ENOTDIR.into()) };
-        self.os.vfs.folder(ino)?;
+        self.os.vfs.directory(ino)?;
         if !self.process().is_privileged() {
             return Err(Errno::EPERM.into());
         }
@@ -427,16 +428,16 @@ impl Turn<'_> {
         Ok(0)
     }
 
-    pub(crate) fn readlinkat(&mut self, fd: u64, path: u64, to: u64, len: u64) -> Answer {
+    pub(crate) fn readlinkat(&mut self, fd: u64, path: u64, to: u64, len: u64) -> SyscallResult {
         if len as i32 <= 0 {
             return Err(Errno::EINVAL.into());
         }
         let node = match self.read_path(path)?.is_empty() {
-            true => match self.any_file(fd).ok().and_then(|file| self.os.files.get(file)?.node) {
+            true => match self.file_or_path(fd).ok().and_then(|file| self.os.files.get(file)?.node) {
                 Some(node) => node,
                 None => return Err(Errno::ENOENT.into()),
             },
-            false => self.find(fd, path, false)?.found()?,
+            false => self.resolve(fd, path, false)?.found()?,
         };
         let target = self.os.link_target(node).ok_or(Errno::EINVAL)?;
         let target = &target[..target.len().min(len as usize)];
@@ -444,13 +445,13 @@ impl Turn<'_> {
         Ok(target.len() as u64)
     }
 
-    pub(crate) fn faccessat(&mut self, fd: u64, path: u64, mode: u64, flags: u64) -> Answer {
+    pub(crate) fn faccessat(&mut self, fd: u64, path: u64, mode: u64, flags: u64) -> SyscallResult {
         if mode & !7 != 0 || flags as u32 & !0x1300 != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let node = self.find_at(fd, path, flags)?;
+        let node = self.resolve_at(fd, path, flags)?;
         if let Node::File(ino) = node {
-            self.os.may(self.pid, ino, mode as u32)?;
+            self.os.check_permission(self.pid, ino, mode as u32)?;
         } else if mode & 2 != 0 && self.os.stat(node)?.mode & S_IFMT == S_IFDIR {
             return Err(Errno::EACCES.into());
         }

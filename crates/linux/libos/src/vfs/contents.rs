@@ -1,107 +1,104 @@
-//! A file's bytes: pages of its own, over the image's, over zeros; or an object's pages once it has been mapped shared.
+//! File data: private pages layered over the root image and zeros, or a backend object once the file is
+//! mapped shared.
 //!
-//! Invariant: there is one truth. As long as no mapping shares a file, it is here; from then on the pages that the back end
-//! keeps *are* the file, and reads and writes go there. What lies beyond the end is zero, so that a file that grows again
-//! shows nothing of before.
+//! Each file has one copy of its data. After the first shared mapping, all reads and writes use the backend's
+//! pages. Bytes beyond the end of the file are always zero, so a file that grows again exposes no old data.
 
-use super::saved::volume_of;
-use super::{Body, Ino};
+use super::writeback::volume_of;
+use super::{Ino, InodeData};
+use crate::address_space::{PAGE, SharedObject, page_align_up};
 use crate::backend::{Backend, ObjectId};
+use crate::context::SyscallContext;
 use crate::errno::Errno;
 use crate::inotify;
 use crate::kernel::Libos;
-use crate::map::{Mapped, PAGE, page_up};
-use crate::process::LIMIT_FILE_SIZE;
-use crate::signal::{self, Info, SIGXFSZ};
-use crate::turn::Turn;
+use crate::process::RLIMIT_FSIZE;
+use crate::signal::{self, SIGXFSZ, SigInfo};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use core::ops::Range;
 
-/// The largest file.
-pub(crate) const SIZE_MAX: u64 = 1 << 43;
+pub(crate) const MAX_FILE_SIZE: u64 = 1 << 43;
 
 const SEAL_SEAL: u32 = 1;
 const SEAL_SHRINK: u32 = 2;
 const SEAL_GROW: u32 = 4;
 const SEAL_WRITE: u32 = 8;
-/// With `F_SEAL_FUTURE_WRITE`, which spares the mappings that there are.
+/// Includes `F_SEAL_FUTURE_WRITE`, which does not affect existing mappings.
 pub(crate) const SEAL_WRITES: u32 = SEAL_WRITE | 0x10;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Contents {
+pub(crate) struct FileContents {
     pub(crate) size: u64,
-    /// Where it begins in the image, and how much of that still counts.
+    /// The part of the root image that still backs this file.
     pub(super) image: Range<usize>,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     object: Option<ObjectId>,
-    /// What may not be done to it, if it can be sealed.
+    /// The active seals, if the file supports sealing.
     seals: Option<u32>,
 }
 
-impl Contents {
-    pub(crate) fn of_image(range: Range<usize>) -> Self {
+impl FileContents {
+    pub(crate) fn from_image(range: Range<usize>) -> Self {
         Self { size: range.len() as u64, image: range, ..Self::default() }
     }
 
-    pub(super) fn of_memfd(allows_seals: bool) -> Self {
+    pub(super) fn for_memfd(allows_seals: bool) -> Self {
         Self { seals: allows_seals.then_some(0), ..Self::default() }
     }
 
-    /// Whether its seals allow a size, and something else that a seal forbids.
-    fn allows(&self, size: u64, seal: u32) -> Result<(), Errno> {
-        let seal = seal
-            | if size < self.size { SEAL_SHRINK } else { 0 }
-            | if size > self.size { SEAL_GROW } else { 0 };
+    /// Fails with `EPERM` if the seals forbid resizing to `size` or include `seal`.
+    fn check_seals(&self, size: u64, seal: u32) -> Result<(), Errno> {
+        let seal = seal | if size < self.size { SEAL_SHRINK } else { 0 } | if size > self.size { SEAL_GROW } else { 0 };
         if self.seals.unwrap_or(0) & seal == 0 { Ok(()) } else { Err(Errno::EPERM) }
     }
 
-    pub(crate) fn of_bytes(bytes: &[u8]) -> Self {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut contents = Self { size: bytes.len() as u64, ..Self::default() };
-        for (page, piece) in bytes.chunks(PAGE as usize).enumerate() {
+        for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
             let mut full = Box::new([0; PAGE as usize]);
-            full[..piece.len()].copy_from_slice(piece);
+            full[..chunk.len()].copy_from_slice(chunk);
             contents.pages.insert(page as u64, full);
         }
         contents
     }
 
-    pub(super) fn of_pages(size: u64, pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>) -> Self {
+    pub(super) fn from_pages(size: u64, pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>) -> Self {
         Self { size, pages, ..Self::default() }
     }
 
-    /// Pages that it takes on a volume, at most.
-    pub(super) fn cost(&self) -> u64 {
+    /// Returns an upper bound on the pages that the file needs on a volume.
+    pub(super) fn page_count(&self) -> u64 {
         let own = self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE);
         if self.object.is_some() { self.size.div_ceil(PAGE) } else { own }
     }
 
-    /// The first byte from `from` on that may be no zero.
+    /// Returns the first offset at or after `from` that is not in a hole.
     pub(super) fn next_data(&self, from: u64) -> Option<u64> {
-        let is_there = self.object.is_some() || from < self.image.len() as u64;
+        let has_data = self.object.is_some() || from < self.image.len() as u64;
         let page = || self.pages.range(from / PAGE..).next().map(|(page, _)| from.max(page * PAGE));
-        if is_there { Some(from) } else { page() }.filter(|&at| at < self.size)
+        if has_data { Some(from) } else { page() }.filter(|&at| at < self.size)
     }
 
-    /// What of one page is at `offset`, of which `to` is to be filled. All within the page.
+    /// Reads at `offset`. The range must lie within one page.
     fn read_page(&self, image: &[u8], offset: u64, to: &mut [u8]) {
-        let within = (offset % PAGE) as usize;
+        let inner_offset = (offset % PAGE) as usize;
         if let Some(page) = self.pages.get(&(offset / PAGE)) {
-            to.copy_from_slice(&page[within..within + to.len()]);
+            to.copy_from_slice(&page[inner_offset..inner_offset + to.len()]);
             return;
         }
         to.fill(0);
-        let left = (self.image.len() as u64).saturating_sub(offset).min(to.len() as u64) as usize;
-        if left > 0 {
+        let remaining = (self.image.len() as u64).saturating_sub(offset).min(to.len() as u64) as usize;
+        if remaining > 0 {
             let from = self.image.start + offset as usize;
-            if let Some(bytes) = image.get(from..from + left) {
-                to[..left].copy_from_slice(bytes);
+            if let Some(bytes) = image.get(from..from + remaining) {
+                to[..remaining].copy_from_slice(bytes);
             }
         }
     }
 
-    /// Cuts off, or adds zeros. How many pages that gives back.
+    /// Truncates or zero-extends the file. Returns the number of pages freed.
     fn resize(&mut self, size: u64) -> u64 {
         let before = self.pages.len();
         if size < self.size {
@@ -111,32 +108,31 @@ impl Contents {
             {
                 page[(size % PAGE) as usize..].fill(0);
             }
-            self.image.end =
-                self.image.end.min(self.image.start + usize::try_from(size).unwrap_or(usize::MAX / 2));
+            self.image.end = self.image.end.min(self.image.start + usize::try_from(size).unwrap_or(usize::MAX / 2));
         }
         self.size = size;
         (before - self.pages.len()) as u64
     }
 }
 
-/// `offset` to `offset + len` in pieces that lie in one page each.
-fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+/// Splits a byte range at page boundaries.
+fn page_chunks(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut done = 0;
     core::iter::from_fn(move || {
         let at = offset + done as u64;
-        let piece = (len - done).min((PAGE - at % PAGE) as usize);
-        let range = done..done + piece;
-        done += piece;
-        (piece > 0).then_some((at, range))
+        let chunk = (len - done).min((PAGE - at % PAGE) as usize);
+        let range = done..done + chunk;
+        done += chunk;
+        (chunk > 0).then_some((at, range))
     })
 }
 
 impl Libos {
-    fn contents(&mut self, ino: Ino) -> Result<&mut Contents, Errno> {
-        // Not marked as changed: who changes it says what.
-        match &mut self.vfs.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.body {
-            Body::File(contents) => Ok(contents),
-            Body::Folder(_) => Err(Errno::EISDIR),
+    fn contents(&mut self, ino: Ino) -> Result<&mut FileContents, Errno> {
+        // This does not mark the inode dirty. Callers mark exactly what they change.
+        match &mut self.vfs.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.data {
+            InodeData::File(contents) => Ok(contents),
+            InodeData::Directory(_) => Err(Errno::EISDIR),
             _ => Err(Errno::EINVAL),
         }
     }
@@ -146,75 +142,75 @@ impl Libos {
     }
 
     /// `F_ADD_SEALS`.
-    pub(crate) fn seal(&mut self, ino: Ino, more: u32) -> Result<(), Errno> {
+    pub(crate) fn seal(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
         let (before, object) = (self.seals(ino), self.contents(ino)?.object);
-        if more > 0x1f {
+        if additional > 0x1f {
             return Err(Errno::EINVAL);
         }
         if before & SEAL_SEAL != 0 {
             return Err(Errno::EPERM);
         }
-        let may_write = |area: &crate::map::Area| {
-            !area.never_writes && matches!(area.kind, crate::map::Kind::Shared(of, _) if Some(of) == object)
+        let may_write = |vma: &crate::address_space::Vma| {
+            !vma.deny_write
+                && matches!(vma.kind, crate::address_space::Backing::Shared(mapped_object, _) if Some(mapped_object) == object)
         };
-        if more & SEAL_WRITE != 0
-            && self.spaces.values().any(|space| space.areas.iter().any(|(_, area)| may_write(area)))
+        if additional & SEAL_WRITE != 0
+            && self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| may_write(vma)))
         {
             return Err(Errno::EBUSY);
         }
-        self.contents(ino)?.seals = Some(before | more);
+        self.contents(ino)?.seals = Some(before | additional);
         Ok(())
     }
 
-    /// Reads from a file: how many bytes there were.
+    /// Reads from a file and returns the number of bytes read.
     pub(crate) fn read_file(
         &mut self,
         ino: Ino,
         offset: u64,
         to: &mut [u8],
-        back: &mut dyn Backend,
+        backend: &mut dyn Backend,
     ) -> Result<usize, Errno> {
         let image = self.vfs.image.clone();
         let contents = self.contents(ino)?;
         let len = contents.size.saturating_sub(offset).min(to.len() as u64) as usize;
         let to = &mut to[..len];
         match contents.object {
-            Some(object) => back.read_object(object, offset, to).map_err(|_| Errno::EIO)?,
+            Some(object) => backend.read_object(object, offset, to).map_err(|_| Errno::EIO)?,
             None => {
                 let image = (*image).as_ref();
-                pieces(offset, len).for_each(|(at, range)| contents.read_page(image, at, &mut to[range]));
+                page_chunks(offset, len).for_each(|(at, range)| contents.read_page(image, at, &mut to[range]));
             }
         }
         Ok(len)
     }
 
-    /// Writes to a file.
     pub(crate) fn write_file(
         &mut self,
         ino: Ino,
         offset: u64,
         from: &[u8],
-        back: &mut dyn Backend,
+        backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
-        self.tell_file(ino, inotify::MODIFY);
-        let end = offset.checked_add(from.len() as u64).filter(|&end| end <= SIZE_MAX).ok_or(Errno::EFBIG)?;
+        self.notify_file(ino, inotify::MODIFY);
+        let end = offset.checked_add(from.len() as u64).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
         let image = self.vfs.image.clone();
-        let room = self.vfs.room(ino);
+        let space_left = self.vfs.free_pages(ino);
         self.vfs.mark_data(ino, offset..end);
         let contents = self.contents(ino)?;
-        contents.allows(end.max(contents.size), SEAL_WRITES)?;
+        contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
             if end > contents.size {
-                self.resize_file(ino, end, back)?;
+                self.resize_file(ino, end, backend)?;
             }
-            return back.write_object(object, offset, from).map_err(|_| Errno::ENOSPC);
+            return backend.write_object(object, offset, from).map_err(|_| Errno::ENOSPC);
         }
         let mut new = 0;
-        for (at, range) in pieces(offset, from.len()) {
+        for (at, range) in page_chunks(offset, from.len()) {
             if !contents.pages.contains_key(&(at / PAGE)) {
-                if new >= room {
+                if new >= space_left {
                     self.vfs.pages += new;
-                    self.vfs.count(ino, 0, new);
+                    self.vfs.account_pages(ino, 0, new);
                     return Err(Errno::ENOSPC);
                 }
                 let mut page = Box::new([0; PAGE as usize]);
@@ -225,173 +221,171 @@ impl Libos {
                 new += 1;
             }
             if let Some(page) = contents.pages.get_mut(&(at / PAGE)) {
-                let within = (at % PAGE) as usize;
-                page[within..within + range.len()].copy_from_slice(&from[range.clone()]);
+                let inner_offset = (at % PAGE) as usize;
+                page[inner_offset..inner_offset + range.len()].copy_from_slice(&from[range.clone()]);
             }
             contents.size = contents.size.max(at + range.len() as u64);
         }
         self.vfs.pages += new;
-        self.vfs.count(ino, 0, new);
+        self.vfs.account_pages(ino, 0, new);
         Ok(())
     }
 
-    /// Gives a file another size.
-    pub(crate) fn resize_file(&mut self, ino: Ino, size: u64, back: &mut dyn Backend) -> Result<(), Errno> {
-        self.tell_file(ino, inotify::MODIFY);
-        if size > SIZE_MAX {
+    pub(crate) fn resize_file(&mut self, ino: Ino, size: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
+        self.notify_file(ino, inotify::MODIFY);
+        if size > MAX_FILE_SIZE {
             return Err(Errno::EFBIG);
         }
         let contents = self.contents(ino)?;
-        contents.allows(size, 0)?;
-        let (object, before, cost) = (contents.object, contents.size, contents.cost());
-        let more = size.div_ceil(PAGE).saturating_sub(cost);
-        if object.is_some() && volume_of(ino).is_some() && more > self.vfs.room(ino) {
+        contents.check_seals(size, 0)?;
+        let (object, before, page_count) = (contents.object, contents.size, contents.page_count());
+        let additional = size.div_ceil(PAGE).saturating_sub(page_count);
+        if object.is_some() && volume_of(ino).is_some() && additional > self.vfs.free_pages(ino) {
             return Err(Errno::ENOSPC);
         }
         self.vfs.mark_size(ino, size);
         if let Some(object) = object {
-            back.size_object(object, page_up(size)).map_err(|_| Errno::ENOSPC)?;
-            self.objects.insert(object, Mapped { is_file: true, len: page_up(size) });
+            backend.resize_object(object, page_align_up(size)).map_err(|_| Errno::ENOSPC)?;
+            self.objects.insert(object, SharedObject { is_file: true, len: page_align_up(size) });
             if size < before && !size.is_multiple_of(PAGE) {
                 let rest = vec![0; (PAGE - size % PAGE) as usize];
-                back.write_object(object, size, &rest).map_err(|_| Errno::ENOSPC)?;
+                backend.write_object(object, size, &rest).map_err(|_| Errno::ENOSPC)?;
             }
         }
         let contents = self.contents(ino)?;
         let freed = contents.resize(size);
-        let after = contents.cost();
+        let after = contents.page_count();
         self.vfs.pages = self.vfs.pages.saturating_sub(freed);
-        self.vfs.count(ino, cost, after);
+        self.vfs.account_pages(ino, page_count, after);
         Ok(())
     }
 
-    /// The object that a file's contents are from now on.
-    fn share_file(&mut self, ino: Ino, back: &mut dyn Backend) -> Result<ObjectId, Errno> {
+    /// Moves a file's data into a shared object, unless it is already there.
+    fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<ObjectId, Errno> {
         let image = self.vfs.image.clone();
         let number = ObjectId(self.next_object);
         let contents = self.contents(ino)?;
         if let Some(object) = contents.object {
             return Ok(object);
         }
-        back.size_object(number, page_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
+        backend.resize_object(number, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
         let mut page = [0; PAGE as usize];
         let in_image = contents.image.len() as u64;
-        let there =
+        let data_pages =
             (0..in_image.div_ceil(PAGE)).chain(contents.pages.range(in_image.div_ceil(PAGE)..).map(|p| *p.0));
-        for at in there {
+        for at in data_pages {
             contents.read_page((*image).as_ref(), at * PAGE, &mut page);
-            if page != [0; PAGE as usize] && back.write_object(number, at * PAGE, &page).is_err() {
-                back.drop_object(number);
+            if page != [0; PAGE as usize] && backend.write_object(number, at * PAGE, &page).is_err() {
+                backend.drop_object(number);
                 return Err(Errno::ENOMEM);
             }
         }
-        let (freed, cost) = (contents.pages.len() as u64, contents.cost());
+        let (freed, page_count) = (contents.pages.len() as u64, contents.page_count());
         contents.pages.clear();
         contents.image = 0..0;
         contents.object = Some(number);
-        let after = contents.cost();
-        self.vfs.count(ino, cost, after);
+        let after = contents.page_count();
+        self.vfs.account_pages(ino, page_count, after);
         self.vfs.pages = self.vfs.pages.saturating_sub(freed);
         self.next_object += 1;
         Ok(number)
     }
 
-    /// Deletes files that have no name, are not open, and not mapped.
-    pub(crate) fn sweep(&mut self, back: &mut dyn Backend) {
+    /// Deletes files that are unlinked, closed and unmapped.
+    pub(crate) fn reap_orphans(&mut self, backend: &mut dyn Backend) {
         if self.vfs.orphans.is_empty() {
             return;
         }
         let orphans = core::mem::take(&mut self.vfs.orphans);
         for ino in orphans {
             let Some(inode) = self.vfs.inodes.get(&ino) else { continue };
-            let is_file = matches!(inode.body, Body::File(_));
-            let is_used =
-                inode.holds > 0 || inode.nlink > u32::from(!is_file && inode.kind() == super::S_IFDIR);
+            let is_file = matches!(inode.data, InodeData::File(_));
+            let is_used = inode.refs > 0 || inode.nlink > u32::from(!is_file && inode.kind() == super::S_IFDIR);
             if is_used {
                 continue;
             }
-            let maps = |space: &crate::map::Space| {
-                space.areas.iter().any(|(_, area)| area.file.is_some_and(|(file, _)| file == ino))
+            let maps_file = |space: &crate::address_space::AddressSpace| {
+                space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino))
             };
-            if is_file && self.spaces.values().any(maps) {
+            if is_file && self.spaces.values().any(maps_file) {
                 self.vfs.orphans.insert(ino);
                 continue;
             }
-            self.tell_gone(ino);
-            self.vfs.mark(ino);
-            self.vfs.count(ino, 1, 0);
-            if let Some(Body::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.body) {
-                self.vfs.count(ino, contents.cost(), 0);
+            self.notify_deleted(ino);
+            self.vfs.mark_dirty(ino);
+            self.vfs.account_pages(ino, 1, 0);
+            if let Some(InodeData::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.data) {
+                self.vfs.account_pages(ino, contents.page_count(), 0);
                 self.vfs.pages = self.vfs.pages.saturating_sub(contents.pages.len() as u64);
                 if let Some(object) = contents.object {
                     self.objects.remove(&object);
-                    back.drop_object(object);
+                    backend.drop_object(object);
                 }
             }
         }
     }
 
-    /// An object has lost a mapping. A file's lives as long as the file.
-    pub(crate) fn release_object(&mut self, object: ObjectId, back: &mut dyn Backend) {
-        let is_of = |area: &crate::map::Area| matches!(area.kind, crate::map::Kind::Shared(other, _) if other == object);
+    /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
+    pub(crate) fn release_object(&mut self, object: ObjectId, backend: &mut dyn Backend) {
+        let maps_object = |vma: &crate::address_space::Vma| matches!(vma.kind, crate::address_space::Backing::Shared(other, _) if other == object);
         let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
-        if !has_file && !self.spaces.values().any(|space| space.areas.iter().any(|(_, area)| is_of(area))) {
+        if !has_file && !self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| maps_object(vma))) {
             self.objects.remove(&object);
-            back.drop_object(object);
+            backend.drop_object(object);
         }
     }
 }
 
-impl Turn<'_> {
-    /// The object that a file is, for a shared mapping.
+impl SyscallContext<'_> {
+    /// Returns the object that backs shared mappings of a file.
     pub(crate) fn file_object(&mut self, ino: Ino) -> Result<ObjectId, Errno> {
-        let object = self.os.share_file(ino, self.back)?;
-        let len = page_up(self.os.contents(ino)?.size);
-        self.os.objects.insert(object, Mapped { is_file: true, len });
+        let object = self.os.share_file(ino, self.backend)?;
+        let len = page_align_up(self.os.contents(ino)?.size);
+        self.os.objects.insert(object, SharedObject { is_file: true, len });
         Ok(object)
     }
 
-    /// How many bytes a file may have from an offset on, by `RLIMIT_FSIZE`. None is an error, and a signal.
-    pub(crate) fn room_from(&mut self, offset: u64) -> Result<u64, Errno> {
-        let room = self.process().limits[LIMIT_FILE_SIZE][0].saturating_sub(offset);
-        if room == 0 {
-            signal::send_task(self.os, self.id, Info::kernel(SIGXFSZ));
+    /// Returns how many bytes `RLIMIT_FSIZE` allows after `offset`. If none, raises `SIGXFSZ` and fails.
+    pub(crate) fn check_file_size_limit(&mut self, offset: u64) -> Result<u64, Errno> {
+        let space_left = self.process().limits[RLIMIT_FSIZE][0].saturating_sub(offset);
+        if space_left == 0 {
+            signal::send_to_task(self.os, self.id, SigInfo::kernel(SIGXFSZ));
             return Err(Errno::EFBIG);
         }
-        Ok(room)
+        Ok(space_left)
     }
 
-    /// An object of no file.
+    /// Creates an anonymous shared object.
     pub(crate) fn new_object(&mut self, len: u64) -> Result<ObjectId, Errno> {
         let object = ObjectId(self.os.next_object);
-        self.back.size_object(object, len).map_err(|_| Errno::ENOMEM)?;
+        self.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
         self.os.next_object += 1;
-        self.os.objects.insert(object, Mapped { is_file: false, len });
+        self.os.objects.insert(object, SharedObject { is_file: false, len });
         Ok(object)
     }
 
-    /// Copies what a file has from `offset` on to fresh memory: a private mapping.
+    /// Copies file data into a new private mapping.
     pub(crate) fn load_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
-        const PIECE: usize = 64 << 10;
+        const CHUNK_BYTES: usize = 64 << 10;
         let image = self.os.vfs.image.clone();
         let contents = self.os.contents(ino)?;
         if contents.pages.is_empty() && offset < contents.image.len() as u64 {
             let at = contents.image.start + offset as usize;
             let bytes = (*image).as_ref().get(at..contents.image.end.min(at.saturating_add(len as usize)));
             return self
-                .back
+                .backend
                 .load(self.space, start, at as u64, bytes.ok_or(Errno::EIO)?)
                 .map_err(|_| Errno::ENOMEM);
         }
-        let mut buffer = vec![0; PIECE.min(len as usize)];
+        let mut buffer = vec![0; CHUNK_BYTES.min(len as usize)];
         let mut done = 0;
         while done < len {
-            let piece = buffer.len().min((len - done) as usize);
-            let read = self.os.read_file(ino, offset + done, &mut buffer[..piece], self.back)?;
+            let chunk = buffer.len().min((len - done) as usize);
+            let read = self.os.read_file(ino, offset + done, &mut buffer[..chunk], self.backend)?;
             if read == 0 {
                 break;
             }
-            self.back.write(self.space, start + done, &buffer[..read]).map_err(|_| Errno::ENOMEM)?;
+            self.backend.write(self.space, start + done, &buffer[..read]).map_err(|_| Errno::ENOMEM)?;
             done += read as u64;
         }
         Ok(())

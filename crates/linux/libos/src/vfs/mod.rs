@@ -1,11 +1,12 @@
-//! The file system: one tree in memory, over the read-only image that the machine was made of.
+//! The virtual file system: an in-memory tree over the read-only root image.
 //!
-//! Invariant: what nobody has changed is read from the image and takes no memory; a page that is written is the tree's own
-//! from then on. Folders list their entries in the order in which they were made, so that who lists while others delete
-//! misses none. A file that is gone from the tree lives as long as it is open or mapped.
+//! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list
+//! entries in creation order, so a reader misses none during concurrent deletes. An unlinked file lives while
+//! it is open or mapped.
 //!
-//! Map: `path` finds things by name; `contents` a file's bytes; `image` reads the archive; `proc` what the kernel says of
-//! itself and of processes; `saved` what is on volumes; `calls` and `names` the calls; `start` what is there besides the image.
+//! `path` resolves paths, `contents` stores file data, `image` parses the archive, `proc` implements `/proc`,
+//! `writeback` tracks changes on volumes, and `populate` adds the built-in files. The other modules implement
+//! syscalls.
 
 pub(crate) mod calls;
 pub(crate) mod contents;
@@ -13,22 +14,22 @@ mod image;
 mod names;
 mod open;
 pub(crate) mod path;
+mod populate;
 pub(crate) mod proc;
-pub(crate) mod saved;
-mod start;
 mod stat;
+pub(crate) mod writeback;
 
 use crate::arch::Stat;
 use crate::errno::Errno;
-use crate::kernel::{Image, Setup};
+use crate::kernel::{LibosConfig, RootImage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use contents::Contents;
-pub use image::BadImage;
-use proc::Proc;
+use contents::FileContents;
+pub use image::RootImageError;
+use proc::ProcNode;
 
-/// A file's number; none is given twice.
+/// An inode number. Numbers are never reused.
 pub(crate) type Ino = u64;
 
 pub(crate) const S_IFMT: u32 = 0o170_000;
@@ -40,25 +41,21 @@ pub(crate) const S_IFDIR: u32 = 0o040_000;
 pub(crate) const S_IFCHR: u32 = 0o020_000;
 pub(crate) const S_IFIFO: u32 = 0o010_000;
 
-/// Longest name in a folder.
 pub(crate) const NAME_MAX: usize = 255;
-/// Most files of a machine.
-const FILES_MAX: usize = 1 << 22;
-/// The folder that everything is in.
+const MAX_FILES: usize = 1 << 22;
 pub(crate) const ROOT: Ino = 1;
 
-/// Something that a path leads to.
+/// The target of a path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Node {
-    /// In the tree.
+    /// An inode in the tree.
     File(Ino),
-    /// What the kernel says of a process.
-    Proc(Proc),
-    /// What a descriptor is of, by the number of its description.
+    /// An entry under `/proc/PID`.
+    Proc(ProcNode),
+    /// An open file, by its ID.
     Open(u32),
 }
 
-/// A device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Device {
     Null,
@@ -67,98 +64,98 @@ pub(crate) enum Device {
     Random,
     Console,
     /// `/dev/tty`.
-    OwnTerminal,
+    ControllingTerminal,
     /// `/dev/ptmx`.
-    Master,
-    /// A pseudo-terminal, by its number among terminals.
+    Ptmx,
+    /// A pseudo-terminal slave, by terminal ID.
     Pty(u32),
-    /// A number that nothing stands for.
-    None(u64),
+    /// A device number without a driver.
+    Unknown(u64),
 }
 
 impl Device {
-    /// Major and minor number, as `stat` has them.
+    /// Returns the device number as in `st_rdev`.
     pub(crate) fn number(self) -> u64 {
         match self {
             Self::Null => 0x103,
             Self::Zero => 0x105,
             Self::Full => 0x107,
             Self::Random => 0x109,
-            Self::OwnTerminal => 0x500,
+            Self::ControllingTerminal => 0x500,
             Self::Console => 0x501,
-            Self::Master => 0x502,
+            Self::Ptmx => 0x502,
             Self::Pty(id) => 0x8800 + u64::from(id) - 1,
-            Self::None(number) => number,
+            Self::Unknown(number) => number,
         }
     }
 
-    pub(crate) fn of(number: u64) -> Self {
+    pub(crate) fn from_number(number: u64) -> Self {
         match number {
             0x103 => Self::Null,
             0x105 => Self::Zero,
             0x107 => Self::Full,
             0x108 | 0x109 => Self::Random,
-            0x500 => Self::OwnTerminal,
+            0x500 => Self::ControllingTerminal,
             0x501 => Self::Console,
-            0x502 => Self::Master,
-            _ => Self::None(number),
+            0x502 => Self::Ptmx,
+            _ => Self::Unknown(number),
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct DirEntry {
     pub(crate) ino: Ino,
-    /// Its place in the list.
-    pub(crate) place: u64,
+    /// Position in the directory listing.
+    pub(crate) position: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Folder {
-    pub(crate) entries: BTreeMap<Vec<u8>, Entry>,
+pub(crate) struct Directory {
+    pub(crate) entries: BTreeMap<Vec<u8>, DirEntry>,
     pub(crate) order: BTreeMap<u64, Vec<u8>>,
-    next: u64,
+    last_position: u64,
     pub(crate) parent: Ino,
-    /// `/proc`: processes are in it, too.
-    pub(crate) has_processes: bool,
+    /// Whether this is `/proc`, which also lists processes.
+    pub(crate) is_proc_root: bool,
 }
 
-impl Folder {
+impl Directory {
     fn add(&mut self, name: Vec<u8>, ino: Ino) {
-        self.next += 1;
-        self.order.insert(self.next, name.clone());
-        self.entries.insert(name, Entry { ino, place: self.next });
+        self.last_position += 1;
+        self.order.insert(self.last_position, name.clone());
+        self.entries.insert(name, DirEntry { ino, position: self.last_position });
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Body {
-    File(Contents),
-    Folder(Folder),
-    Link(Vec<u8>),
+pub(crate) enum InodeData {
+    File(FileContents),
+    Directory(Directory),
+    Symlink(Vec<u8>),
     Device(Device),
-    /// A named pipe; its pipe while it is open.
+    /// A FIFO, with its pipe while it is open.
     Pipe(Option<u32>),
-    /// A UNIX socket that is bound here, or was.
+    /// A UNIX socket file.
     Socket,
-    /// What the kernel says, made when it is read.
-    Text(proc::Text),
+    /// A file whose content is generated on read.
+    Synthetic(proc::SystemFile),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Inode {
-    /// Kind and permissions.
+    /// File type and permissions.
     pub(crate) mode: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) nlink: u32,
-    /// Descriptions and current folders that hold it.
-    pub(crate) holds: u32,
-    /// Accessed, modified, changed: nanoseconds since 1970.
+    /// References from open files and working directories.
+    pub(crate) refs: u32,
+    /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub(crate) times: [u64; 3],
-    /// The folder of its newest name, and that name's place there.
-    named: (Ino, u64),
-    pub(crate) body: Body,
+    /// Directory and position of the most recently created link.
+    latest_entry: (Ino, u64),
+    pub(crate) data: InodeData,
 }
 
 impl Inode {
@@ -167,188 +164,186 @@ impl Inode {
     }
 }
 
-/// The tree.
 pub(crate) struct Vfs {
     pub(crate) inodes: BTreeMap<Ino, Inode>,
-    next: Ino,
-    pub(crate) image: Image,
-    /// Gone from the tree and not open, but perhaps mapped.
+    next_ino: Ino,
+    pub(crate) image: RootImage,
+    /// Inodes that are unlinked and closed, but possibly still mapped.
     pub(crate) orphans: BTreeSet<Ino>,
-    /// Pages that files have in memory, and how many they may.
+    /// Pages of file data held in memory.
     pub(crate) pages: u64,
-    pub(crate) pages_max: u64,
-    /// What is on volumes.
-    pub(crate) volumes: Vec<saved::Saved>,
+    pub(crate) max_pages: u64,
+    /// Write-back state of each volume.
+    pub(crate) volumes: Vec<writeback::VolumeState>,
 }
 
 impl Vfs {
-    pub(crate) fn new(setup: &Setup) -> Result<Self, BadImage> {
+    pub(crate) fn new(setup: &LibosConfig) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: BTreeMap::new(),
-            next: ROOT,
+            next_ino: ROOT,
             image: setup.root.clone(),
             orphans: BTreeSet::new(),
             pages: 0,
-            pages_max: setup.memory_max / 4096 / 2,
+            max_pages: setup.max_memory / 4096 / 2,
             volumes: Vec::new(),
         };
-        let root = Folder { parent: ROOT, ..Folder::default() };
-        vfs.add(S_IFDIR | 0o755, Body::Folder(root), setup.epoch_ns);
+        let root = Directory { parent: ROOT, ..Directory::default() };
+        vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), setup.epoch_ns);
         image::load(&mut vfs, setup.epoch_ns)?;
-        start::furnish(&mut vfs, setup);
+        populate::add_builtin_files(&mut vfs, setup);
         for volume in &setup.volumes {
-            vfs.prepare(volume, setup.epoch_ns).ok_or_else(|| BadImage {
-                at: 0,
-                what: "there is a file, or another volume, where a volume belongs",
-                name: String::from_utf8_lossy(&volume.at).into_owned(),
+            vfs.create_mount_point(volume, setup.epoch_ns).ok_or_else(|| RootImageError {
+                offset: 0,
+                reason: "volume mount point is a file or overlaps another volume",
+                name: String::from_utf8_lossy(&volume.mount_path).into_owned(),
             })?;
         }
         Ok(vfs)
     }
 
-    /// A file that is in no folder yet.
-    pub(crate) fn add(&mut self, mode: u32, body: Body, now_ns: u64) -> Ino {
-        let ino = self.next;
-        self.next += 1;
-        self.put(ino, mode, body, now_ns)
+    /// Creates an unlinked inode.
+    pub(crate) fn add(&mut self, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+        let ino = self.next_ino;
+        self.next_ino += 1;
+        self.insert_inode(ino, mode, data, now_ns)
     }
 
-    /// The same, on the volume that another file is on, if it is on one.
-    pub(crate) fn add_beside(&mut self, other: Ino, mode: u32, body: Body, now_ns: u64) -> Ino {
-        match self.number_beside(other) {
+    /// Creates an unlinked inode on the same volume as `other`, if any.
+    pub(crate) fn add_on_same_volume(&mut self, other: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+        match self.allocate_ino_on_volume(other) {
             Some(ino) => {
-                self.mark(ino);
-                self.put(ino, mode, body, now_ns)
+                self.mark_dirty(ino);
+                self.insert_inode(ino, mode, data, now_ns)
             }
-            None => self.add(mode, body, now_ns),
+            None => self.add(mode, data, now_ns),
         }
     }
 
-    fn put(&mut self, ino: Ino, mode: u32, body: Body, now_ns: u64) -> Ino {
+    fn insert_inode(&mut self, ino: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
         let nlink = if mode & S_IFMT == S_IFDIR { 1 } else { 0 };
         self.inodes.insert(
             ino,
-            Inode { mode, uid: 0, gid: 0, nlink, holds: 0, times: [now_ns; 3], named: (0, 0), body },
+            Inode { mode, uid: 0, gid: 0, nlink, refs: 0, times: [now_ns; 3], latest_entry: (0, 0), data },
         );
         ino
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.inodes.len() >= FILES_MAX
+        self.inodes.len() >= MAX_FILES
     }
 
     pub(crate) fn get(&self, ino: Ino) -> Result<&Inode, Errno> {
         self.inodes.get(&ino).ok_or(Errno::ENOENT)
     }
 
-    /// For who changes it.
+    /// Returns an inode for modification and marks it dirty.
     pub(crate) fn get_mut(&mut self, ino: Ino) -> Result<&mut Inode, Errno> {
-        self.mark(ino);
+        self.mark_dirty(ino);
         self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)
     }
 
-    pub(crate) fn folder(&self, ino: Ino) -> Result<&Folder, Errno> {
-        match &self.get(ino)?.body {
-            Body::Folder(folder) => Ok(folder),
+    pub(crate) fn directory(&self, ino: Ino) -> Result<&Directory, Errno> {
+        match &self.get(ino)?.data {
+            InodeData::Directory(directory) => Ok(directory),
             _ => Err(Errno::ENOTDIR),
         }
     }
 
-    pub(crate) fn folder_mut(&mut self, ino: Ino) -> Result<&mut Folder, Errno> {
-        match &mut self.get_mut(ino)?.body {
-            Body::Folder(folder) => Ok(folder),
+    pub(crate) fn directory_mut(&mut self, ino: Ino) -> Result<&mut Directory, Errno> {
+        match &mut self.get_mut(ino)?.data {
+            InodeData::Directory(directory) => Ok(directory),
             _ => Err(Errno::ENOTDIR),
         }
     }
 
-    /// Puts a file into a folder under a name that is free.
-    pub(crate) fn link(&mut self, folder: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
-        let into = self.folder_mut(folder)?;
+    /// Adds a directory entry. The name must be unused.
+    pub(crate) fn link(&mut self, directory: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
+        let into = self.directory_mut(directory)?;
         into.add(name.to_vec(), ino);
-        let place = into.next;
-        self.mark_name(folder, name);
+        let position = into.last_position;
+        self.mark_name(directory, name);
         let inode = self.get_mut(ino)?;
-        inode.named = (folder, place);
+        inode.latest_entry = (directory, position);
         inode.nlink += 1;
         inode.times[2] = now_ns;
-        if let Body::Folder(child) = &mut inode.body {
-            child.parent = folder;
-            self.get_mut(folder)?.nlink += 1;
+        if let InodeData::Directory(child) = &mut inode.data {
+            child.parent = directory;
+            self.get_mut(directory)?.nlink += 1;
         }
-        self.touch(folder, now_ns);
+        self.touch(directory, now_ns);
         Ok(())
     }
 
-    /// The name that a file was last given, with its folder, if it still has it.
+    /// Returns the directory and name of the most recent link, if it still exists.
     pub(crate) fn newest_name(&self, ino: Ino) -> Option<(Ino, Vec<u8>)> {
-        let (folder, place) = self.get(ino).ok()?.named;
-        Some((folder, self.folder(folder).ok()?.order.get(&place)?.clone()))
+        let (directory, position) = self.get(ino).ok()?.latest_entry;
+        Some((directory, self.directory(directory).ok()?.order.get(&position)?.clone()))
     }
 
-    /// Takes a name out of a folder. The file is still there: see [`Vfs::settle`].
-    pub(crate) fn unlink(&mut self, folder: Ino, name: &[u8], now_ns: u64) -> Result<Ino, Errno> {
-        let from = self.folder_mut(folder)?;
+    /// Removes a directory entry but keeps the inode. See [`Vfs::check_orphaned`].
+    pub(crate) fn unlink(&mut self, directory: Ino, name: &[u8], now_ns: u64) -> Result<Ino, Errno> {
+        let from = self.directory_mut(directory)?;
         let entry = from.entries.remove(name).ok_or(Errno::ENOENT)?;
-        from.order.remove(&entry.place);
-        self.mark_name(folder, name);
+        from.order.remove(&entry.position);
+        self.mark_name(directory, name);
         let inode = self.get_mut(entry.ino)?;
         inode.nlink = inode.nlink.saturating_sub(1);
         inode.times[2] = now_ns;
         if inode.kind() == S_IFDIR {
-            let folder = self.get_mut(folder)?;
-            folder.nlink = folder.nlink.saturating_sub(1);
+            let directory = self.get_mut(directory)?;
+            directory.nlink = directory.nlink.saturating_sub(1);
         }
-        self.touch(folder, now_ns);
+        self.touch(directory, now_ns);
         Ok(entry.ino)
     }
 
-    /// A folder or file was modified.
+    /// Updates mtime and ctime.
     pub(crate) fn touch(&mut self, ino: Ino, now_ns: u64) {
-        self.mark(ino);
+        self.mark_dirty(ino);
         if let Some(inode) = self.inodes.get_mut(&ino) {
             (inode.times[1], inode.times[2]) = (now_ns, now_ns);
         }
     }
 
-    pub(crate) fn hold(&mut self, node: Node) {
+    pub(crate) fn acquire(&mut self, node: Node) {
         if let Node::File(ino) = node
             && let Some(inode) = self.inodes.get_mut(&ino)
         {
-            inode.holds += 1;
+            inode.refs += 1;
         }
     }
 
-    pub(crate) fn let_go(&mut self, node: Node) {
+    pub(crate) fn release(&mut self, node: Node) {
         if let Node::File(ino) = node {
             if let Some(inode) = self.inodes.get_mut(&ino) {
-                inode.holds = inode.holds.saturating_sub(1);
+                inode.refs = inode.refs.saturating_sub(1);
             }
-            self.settle(ino);
+            self.check_orphaned(ino);
         }
     }
 
-    /// A file may have lost its last name or user.
-    pub(crate) fn settle(&mut self, ino: Ino) {
+    /// Queues an inode for deletion if it has no links or references.
+    pub(crate) fn check_orphaned(&mut self, ino: Ino) {
         let Some(inode) = self.inodes.get(&ino) else { return };
-        let left = if inode.kind() == S_IFDIR { 1 } else { 0 };
-        if inode.nlink <= left && inode.holds == 0 && ino != ROOT {
+        let min_links = if inode.kind() == S_IFDIR { 1 } else { 0 };
+        if inode.nlink <= min_links && inode.refs == 0 && ino != ROOT {
             self.orphans.insert(ino);
         }
     }
 
-    /// What `stat` says of a file in the tree.
     pub(crate) fn stat(&self, ino: Ino) -> Result<Stat, Errno> {
         let inode = self.get(ino)?;
-        let (size, blocks, rdev) = match &inode.body {
-            Body::File(contents) => (contents.size, contents.size.div_ceil(512), 0),
-            Body::Folder(folder) => (folder.entries.len() as u64 * 20 + 40, 0, 0),
-            Body::Link(target) => (target.len() as u64, 0, 0),
-            Body::Device(device) => (0, 0, device.number()),
-            Body::Pipe(_) | Body::Socket | Body::Text(_) => (0, 0, 0),
+        let (size, blocks, rdev) = match &inode.data {
+            InodeData::File(contents) => (contents.size, contents.size.div_ceil(512), 0),
+            InodeData::Directory(directory) => (directory.entries.len() as u64 * 20 + 40, 0, 0),
+            InodeData::Symlink(target) => (target.len() as u64, 0, 0),
+            InodeData::Device(device) => (0, 0, device.number()),
+            InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic(_) => (0, 0, 0),
         };
         Ok(Stat {
-            dev: saved::volume_of(ino).map_or(1, saved::device),
-            ino: saved::id_of(ino),
+            dev: writeback::volume_of(ino).map_or(1, writeback::device),
+            ino: writeback::id_of(ino),
             mode: inode.mode,
             nlink: inode.nlink,
             uid: inode.uid,

@@ -1,37 +1,37 @@
-//! From a path to what it leads to.
+//! Path resolution.
 //!
-//! Invariant: at most [`LINKS_MAX`] symbolic links are followed, so that every path comes to an end.
+//! At most [`MAX_SYMLINKS`] symbolic links are followed, so resolution always terminates.
 
-use super::proc::{self, Proc};
-use super::{Body, Ino, NAME_MAX, Node, ROOT, S_IFDIR};
+use super::proc::{self, ProcNode};
+use super::{Ino, InodeData, NAME_MAX, Node, ROOT, S_IFDIR};
+use crate::context::SyscallContext;
 use crate::errno::Errno;
-use crate::file::Kind;
+use crate::file::FileKind;
 use crate::kernel::Libos;
-use crate::turn::Turn;
 use alloc::vec::Vec;
 
-const LINKS_MAX: u32 = 40;
+const MAX_SYMLINKS: u32 = 40;
 const AT_FDCWD: i32 = -100;
 
-/// Where a path leads: the last folder, the name in it, and what has that name.
+/// The result of resolving a path: the parent directory, the last component, and its node if it exists.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
-    pub(crate) folder: Node,
-    /// Empty if the path ends with a folder itself, as `/` and `..` do.
+pub(crate) struct PathLookup {
+    pub(crate) parent: Node,
+    /// Empty if the path ends in `/` alone, `.` or `..`.
     pub(crate) name: Vec<u8>,
     pub(crate) node: Option<Node>,
-    /// It ended with a slash: only a folder will do.
-    pub(crate) wants_folder: bool,
+    /// The path ended with a slash.
+    pub(crate) must_be_directory: bool,
 }
 
-impl Place {
+impl PathLookup {
     pub(crate) fn found(&self) -> Result<Node, Errno> {
         self.node.ok_or(Errno::ENOENT)
     }
 
-    /// The folder in the tree and the name, for who makes, moves or deletes.
+    /// Returns the parent inode and name, for creating, renaming or removing the entry.
     pub(crate) fn entry(&self) -> Result<(Ino, &[u8]), Errno> {
-        match self.folder {
+        match self.parent {
             Node::File(ino) => Ok((ino, &self.name)),
             _ => Err(Errno::EPERM),
         }
@@ -39,8 +39,8 @@ impl Place {
 }
 
 impl Libos {
-    /// Who asks: may it do this (4 read, 2 write, 1 execute) to a file?
-    pub(crate) fn may(&self, pid: u32, ino: Ino, bits: u32) -> Result<(), Errno> {
+    /// Checks a process's access to a file. `bits` are 4 for read, 2 for write and 1 for execute.
+    pub(crate) fn check_permission(&self, pid: u32, ino: Ino, bits: u32) -> Result<(), Errno> {
         let (inode, process) = (self.vfs.get(ino)?, self.processes.get(&pid).ok_or(Errno::ESRCH)?);
         let uid = process.uid[1];
         if uid == 0 {
@@ -60,31 +60,30 @@ impl Libos {
         self.processes.get(&pid).map_or(ROOT, |process| process.root)
     }
 
-    /// What has this name in a folder.
-    fn look_up(&self, pid: u32, folder: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
-        match folder {
+    fn lookup_entry(&self, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
+        match directory {
             Node::File(ino) => {
-                let found = self.vfs.folder(ino)?;
-                self.may(pid, ino, 1)?;
+                let found = self.vfs.directory(ino)?;
+                self.check_permission(pid, ino, 1)?;
                 if name == b".." {
                     return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { found.parent })));
                 }
                 let entry = found.entries.get(name).map(|entry| Node::File(entry.ino));
-                if entry.is_none() && found.has_processes {
+                if entry.is_none() && found.is_proc_root {
                     return Ok(proc::process_named(self, pid, name).map(Node::Proc));
                 }
                 Ok(entry)
             }
-            Node::Proc(at) => proc::look_up(self, at, name),
+            Node::Proc(at) => proc::lookup(self, at, name),
             Node::Open(_) => Err(Errno::ENOTDIR),
         }
     }
 
-    /// The target of a symbolic link, if it is one.
+    /// Returns the target if `node` is a symbolic link.
     pub(crate) fn link_target(&self, node: Node) -> Option<Vec<u8>> {
         match node {
-            Node::File(ino) => match &self.vfs.get(ino).ok()?.body {
-                Body::Link(target) => Some(target.clone()),
+            Node::File(ino) => match &self.vfs.get(ino).ok()?.data {
+                InodeData::Symlink(target) => Some(target.clone()),
                 _ => None,
             },
             Node::Proc(at) => proc::link_target(self, at),
@@ -92,66 +91,68 @@ impl Libos {
         }
     }
 
-    /// What stands behind a link of `/proc` that is no path: an open file.
-    fn behind(&self, node: Node) -> Option<Node> {
-        let Node::Proc(Proc::Fd(pid, fd)) = node else { return None };
+    /// Resolves a `/proc/PID/fd/N` link to its open file.
+    fn resolve_magic_link(&self, node: Node) -> Option<Node> {
+        let Node::Proc(ProcNode::Fd(pid, fd)) = node else { return None };
         let fd = self.processes.get(&pid)?.fds.get(fd as usize)?.as_ref()?;
         match self.files.get(fd.file)?.kind {
-            Kind::Folder(folder) => Some(folder),
+            FileKind::Directory(directory) => Some(directory),
             _ => Some(Node::Open(fd.file)),
         }
     }
 
-    pub(crate) fn walk(&self, pid: u32, start: Node, path: &[u8], follows: bool) -> Result<Place, Errno> {
+    pub(crate) fn walk(&self, pid: u32, start: Node, path: &[u8], follow: bool) -> Result<PathLookup, Errno> {
         if path.is_empty() {
             return Err(Errno::ENOENT);
         }
         let mut rest: Vec<u8> = path.to_vec();
         let mut links = 0;
         let mut at = if path[0] == b'/' { Node::File(self.root_of(pid)) } else { start };
-        let mut folder = at;
+        let mut directory = at;
         let mut name = Vec::new();
-        let mut wants_folder = false;
+        let mut must_be_directory = false;
         loop {
-            let begin = rest.iter().position(|&byte| byte != b'/');
-            let Some(begin) = begin else {
-                return Ok(Place { folder, name, node: Some(at), wants_folder });
+            let component_start = rest.iter().position(|&byte| byte != b'/');
+            let Some(component_start) = component_start else {
+                return Ok(PathLookup { parent: directory, name, node: Some(at), must_be_directory });
             };
-            let end =
-                rest[begin..].iter().position(|&byte| byte == b'/').map_or(rest.len(), |len| begin + len);
-            let part = rest[begin..end].to_vec();
+            let end = rest[component_start..]
+                .iter()
+                .position(|&byte| byte == b'/')
+                .map_or(rest.len(), |len| component_start + len);
+            let part = rest[component_start..end].to_vec();
             let tail = rest[end..].to_vec();
             let is_last = tail.iter().all(|&byte| byte == b'/');
             if part.len() > NAME_MAX {
                 return Err(Errno::ENAMETOOLONG);
             }
-            wants_folder = is_last && !tail.is_empty();
+            must_be_directory = is_last && !tail.is_empty();
             let found = if part == b"." {
-                // Of a file there is no `.`.
-                self.look_up(pid, at, b"..")?;
+                // `.` is valid only in a directory.
+                self.lookup_entry(pid, at, b"..")?;
                 Some(at)
             } else {
-                self.look_up(pid, at, &part)?
+                self.lookup_entry(pid, at, &part)?
             };
-            folder = at;
+            directory = at;
             name = if part == b"." || part == b".." { Vec::new() } else { part };
             let Some(found) = found else {
-                let place = Place { folder, name, node: None, wants_folder };
-                return if is_last { Ok(place) } else { Err(Errno::ENOENT) };
+                let lookup = PathLookup { parent: directory, name, node: None, must_be_directory };
+                return if is_last { Ok(lookup) } else { Err(Errno::ENOENT) };
             };
             at = found;
-            if !is_last || follows || wants_folder {
-                if let Some(open) = self.behind(found) {
+            if !is_last || follow || must_be_directory {
+                if let Some(open) = self.resolve_magic_link(found) {
                     at = open;
                 } else if let Some(target) = self.link_target(found) {
                     links += 1;
-                    if links > LINKS_MAX {
+                    if links > MAX_SYMLINKS {
                         return Err(Errno::ELOOP);
                     }
                     if target.is_empty() {
                         return Err(Errno::ENOENT);
                     }
-                    at = if target[0] == b'/' { Node::File(self.root_of(pid)) } else { folder };
+                    at = if target[0] == b'/' { Node::File(self.root_of(pid)) } else { directory };
                     rest = [&target[..], &tail[..]].concat();
                     continue;
                 }
@@ -160,7 +161,7 @@ impl Libos {
         }
     }
 
-    /// The path of something, for `getcwd`, `/proc` and error texts.
+    /// Returns a node's path, for `getcwd`, `/proc` and error messages.
     pub(crate) fn path_of(&self, node: Node) -> Vec<u8> {
         match node {
             Node::File(ino) => self.file_path(ino).unwrap_or_else(|| b"(deleted)".to_vec()),
@@ -173,66 +174,65 @@ impl Libos {
         let mut parts = Vec::new();
         let mut at = ino;
         while at != ROOT {
-            let (folder, name) = self.vfs.newest_name(at).or_else(|| {
-                let parent = self.vfs.folder(at).ok()?.parent;
-                let (name, _) =
-                    self.vfs.folder(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == at)?;
+            let (directory, name) = self.vfs.newest_name(at).or_else(|| {
+                let parent = self.vfs.directory(at).ok()?.parent;
+                let (name, _) = self.vfs.directory(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == at)?;
                 Some((parent, name.clone()))
             })?;
             parts.push(name);
-            at = folder;
+            at = directory;
         }
         let path: Vec<u8> = parts.iter().rev().flat_map(|part| [b"/", &part[..]].concat()).collect();
         Some(if path.is_empty() { b"/".to_vec() } else { path })
     }
 
-    /// The path of what a place names.
-    pub(crate) fn place_path(&self, place: &Place) -> Vec<u8> {
-        if place.name.is_empty() {
-            return place.node.map_or(Vec::new(), |node| self.path_of(node));
+    /// Returns the absolute path of a lookup result.
+    pub(crate) fn lookup_path(&self, lookup: &PathLookup) -> Vec<u8> {
+        if lookup.name.is_empty() {
+            return lookup.node.map_or(Vec::new(), |node| self.path_of(node));
         }
-        let mut path = self.path_of(place.folder);
+        let mut path = self.path_of(lookup.parent);
         if path != b"/" {
             path.push(b'/');
         }
-        path.extend_from_slice(&place.name);
+        path.extend_from_slice(&lookup.name);
         path
     }
 }
 
-impl Turn<'_> {
-    /// Where relative paths begin.
-    pub(crate) fn base(&mut self, fd: u64) -> Result<Node, Errno> {
+impl SyscallContext<'_> {
+    /// Returns the directory that relative paths start from.
+    pub(crate) fn base_directory(&mut self, fd: u64) -> Result<Node, Errno> {
         if fd as i32 == AT_FDCWD {
-            return Ok(self.process().folder);
+            return Ok(self.process().cwd);
         }
-        let file = self.any_file(fd)?;
+        let file = self.file_or_path(fd)?;
         self.os.files.get(file).and_then(|file| file.node).ok_or(Errno::ENOTDIR)
     }
 
-    /// Where the path at `path` leads, from a descriptor's folder on.
-    pub(crate) fn find(&mut self, fd: u64, path: u64, follows: bool) -> Result<Place, Errno> {
+    /// Resolves the path at guest address `path`, relative to `fd`.
+    pub(crate) fn resolve(&mut self, fd: u64, path: u64, follow: bool) -> Result<PathLookup, Errno> {
         let path = self.read_path(path)?;
         let start = match path.first() {
             Some(b'/') => Node::File(ROOT),
-            _ => self.base(fd)?,
+            _ => self.base_directory(fd)?,
         };
-        self.os.walk(self.pid, start, &path, follows)
+        self.os.walk(self.pid, start, &path, follow)
     }
 
-    /// The same, or the descriptor itself for an empty path, if `AT_EMPTY_PATH` says so.
-    pub(crate) fn find_at(&mut self, fd: u64, path: u64, flags: u64) -> Result<Node, Errno> {
+    /// Resolves a path to an existing node, honoring `AT_EMPTY_PATH` and `AT_SYMLINK_NOFOLLOW`.
+    pub(crate) fn resolve_at(&mut self, fd: u64, path: u64, flags: u64) -> Result<Node, Errno> {
         const AT_SYMLINK_NOFOLLOW: u64 = 0x100;
         const AT_EMPTY_PATH: u64 = 0x1000;
         if flags & AT_EMPTY_PATH != 0 && (path == 0 || self.read_path(path)?.is_empty()) {
             if fd as i32 == AT_FDCWD {
-                return Ok(self.process().folder);
+                return Ok(self.process().cwd);
             }
-            return Ok(Node::Open(self.any_file(fd)?));
+            return Ok(Node::Open(self.file_or_path(fd)?));
         }
-        let place = self.find(fd, path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
-        let node = place.found()?;
-        if place.wants_folder && !self.os.is_folder(node) {
+        let lookup = self.resolve(fd, path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
+        let node = lookup.found()?;
+        if lookup.must_be_directory && !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR);
         }
         Ok(node)
@@ -240,16 +240,14 @@ impl Turn<'_> {
 }
 
 impl Libos {
-    pub(crate) fn is_folder(&self, node: Node) -> bool {
+    pub(crate) fn is_directory(&self, node: Node) -> bool {
         match node {
-            Node::File(ino) => self.vfs.folder(ino).is_ok(),
-            Node::Proc(at) => proc::is_folder(at),
-            Node::Open(file) => {
-                self.files.get(file).and_then(|file| file.node).is_some_and(|node| match node {
-                    Node::Open(_) => false,
-                    node => self.is_folder(node),
-                })
-            }
+            Node::File(ino) => self.vfs.directory(ino).is_ok(),
+            Node::Proc(at) => proc::is_directory(at),
+            Node::Open(file) => self.files.get(file).and_then(|file| file.node).is_some_and(|node| match node {
+                Node::Open(_) => false,
+                node => self.is_directory(node),
+            }),
         }
     }
 }

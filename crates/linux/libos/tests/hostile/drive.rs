@@ -1,13 +1,16 @@
-//! A hostile guest, from bytes: any call, with any arguments and any memory, between inputs, faults and alarms.
+//! Fuzz harness that turns bytes into a guest: arbitrary syscalls and memory contents, interleaved with
+//! inputs, faults and alarms.
 //!
-//! Held true: no panic, and no call that does not come back. Bytes that begin with an odd one are damage instead: to a root
-//! image, to a program and its interpreter, or to requests of netlink. The fuzz target `libos` and the test beside this share it.
+//! It checks that nothing panics or hangs. If the first byte is odd, the rest instead corrupts a root image,
+//! a program and its interpreter, or netlink requests. The `libos` fuzz target and the `hostile` test share
+//! it.
 
 #[path = "../../../../../tests/tar.rs"]
 mod tar;
 
 use pollux_libos::{
-    Backend, Card, Fault, FaultKind, Libos, MapChange, Next, NoMemory, ObjectId, Regs, Setup, SpaceId, TaskId,
+    Backend, Fault, FaultKind, Libos, LibosConfig, MapChange, NextAction, NicConfig, ObjectId, OutOfMemory, Regs,
+    SpaceId, TaskId,
 };
 use pollux_types::{ConsoleId, Input, VirtTime};
 use std::collections::BTreeMap;
@@ -15,10 +18,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const PAGE: u64 = 4096;
-/// The end of the addresses that a guest may map.
+/// End of the guest address range.
 pub(crate) const ADDRESSES_END: u64 = 0x5000_0000_0000;
-/// Pages that the guest may have.
-const PAGES_MAX: usize = 4096;
+const MAX_PAGES: usize = 4096;
 
 /// Indices into [`Regs::general`].
 pub(crate) const RAX: usize = 0;
@@ -32,62 +34,62 @@ pub(crate) fn set_syscall(regs: &mut Regs, number: u64, args: &[u64]) {
     }
 }
 
-/// Memory without protection, page by page.
+/// A backend with paged memory and no protection.
 #[derive(Default)]
-pub(crate) struct Plain {
+pub(crate) struct FakeBackend {
     pub(crate) now: u64,
     spaces: BTreeMap<SpaceId, BTreeMap<u64, Vec<u8>>>,
     objects: BTreeMap<ObjectId, Vec<u8>>,
 }
 
-impl Plain {
-    fn each(
+impl FakeBackend {
+    fn for_each_page(
         &mut self,
         space: SpaceId,
         addr: u64,
         len: usize,
-        mut with: impl FnMut(&mut [u8], Range<usize>),
-    ) -> Result<(), NoMemory> {
+        mut visit: impl FnMut(&mut [u8], Range<usize>),
+    ) -> Result<(), OutOfMemory> {
         let pages: usize = self.spaces.values().map(BTreeMap::len).sum();
-        let space = self.spaces.get_mut(&space).ok_or(NoMemory)?;
-        if pages + len / PAGE as usize > PAGES_MAX {
-            return Err(NoMemory);
+        let space = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
+        if pages + len / PAGE as usize > MAX_PAGES {
+            return Err(OutOfMemory);
         }
         let mut done = 0;
         while done < len {
             let at = addr + done as u64;
-            let within = (at % PAGE) as usize;
-            let piece = (PAGE as usize - within).min(len - done);
+            let inner_offset = (at % PAGE) as usize;
+            let chunk = (PAGE as usize - inner_offset).min(len - done);
             let page = space.entry(at / PAGE).or_insert_with(|| vec![0; PAGE as usize]);
-            with(&mut page[within..within + piece], done..done + piece);
-            done += piece;
+            visit(&mut page[inner_offset..inner_offset + chunk], done..done + chunk);
+            done += chunk;
         }
         Ok(())
     }
 }
 
-impl Backend for Plain {
+impl Backend for FakeBackend {
     fn now(&self) -> VirtTime {
         VirtTime(self.now)
     }
 
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), NoMemory> {
-        self.each(space, addr, to.len(), |page, range| to[range].copy_from_slice(page))
+    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+        self.for_each_page(space, addr, to.len(), |page, range| to[range].copy_from_slice(page))
     }
 
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), NoMemory> {
-        self.each(space, addr, from.len(), |page, range| page.copy_from_slice(&from[range]))
+    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        self.for_each_page(space, addr, from.len(), |page, range| page.copy_from_slice(&from[range]))
     }
 
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), NoMemory> {
-        let space = self.spaces.get_mut(&space).ok_or(NoMemory)?;
+    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory> {
+        let space = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
         match change {
             MapChange::Anonymous { start, len, .. }
             | MapChange::Shared { start, len, .. }
             | MapChange::Unmap { start, len }
             | MapChange::Zero { start, len } => {
                 assert!(start.is_multiple_of(PAGE) && len.is_multiple_of(PAGE) && len > 0);
-                assert!(start >= PAGE && start + len <= ADDRESSES_END, "{start:#x} is not the guest's");
+                assert!(start >= PAGE && start + len <= ADDRESSES_END, "{start:#x} is outside the guest address range");
                 space.retain(|&page, _| !(start / PAGE..(start + len) / PAGE).contains(&page));
             }
             MapChange::Protect { start, len, .. } => {
@@ -97,7 +99,7 @@ impl Backend for Plain {
                 let range = from / PAGE..(from + len) / PAGE;
                 let moved: Vec<u64> = space.range(range).map(|page| *page.0).collect();
                 for page in moved {
-                    let bytes = space.remove(&page).ok_or(NoMemory)?;
+                    let bytes = space.remove(&page).ok_or(OutOfMemory)?;
                     space.insert(page - from / PAGE + to / PAGE, bytes);
                 }
             }
@@ -105,11 +107,11 @@ impl Backend for Plain {
         Ok(())
     }
 
-    fn make_space(&mut self, space: SpaceId, of: Option<SpaceId>) -> Result<(), NoMemory> {
+    fn create_space(&mut self, space: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory> {
         if self.spaces.len() > 16 {
-            return Err(NoMemory);
+            return Err(OutOfMemory);
         }
-        let new = of.and_then(|of| self.spaces.get(&of).cloned()).unwrap_or_default();
+        let new = parent.and_then(|parent| self.spaces.get(&parent).cloned()).unwrap_or_default();
         assert!(self.spaces.insert(space, new).is_none());
         Ok(())
     }
@@ -118,22 +120,22 @@ impl Backend for Plain {
         assert!(self.spaces.remove(&space).is_some());
     }
 
-    fn size_object(&mut self, object: ObjectId, len: u64) -> Result<(), NoMemory> {
-        if len > PAGES_MAX as u64 * PAGE {
-            return Err(NoMemory);
+    fn resize_object(&mut self, object: ObjectId, len: u64) -> Result<(), OutOfMemory> {
+        if len > MAX_PAGES as u64 * PAGE {
+            return Err(OutOfMemory);
         }
         self.objects.entry(object).or_default().resize(len as usize, 0);
         Ok(())
     }
 
-    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), NoMemory> {
+    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         let bytes = &self.objects[&object];
         to.copy_from_slice(&bytes[offset as usize..offset as usize + to.len()]);
         Ok(())
     }
 
-    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), NoMemory> {
-        let bytes = self.objects.get_mut(&object).ok_or(NoMemory)?;
+    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        let bytes = self.objects.get_mut(&object).ok_or(OutOfMemory)?;
         bytes[offset as usize..offset as usize + from.len()].copy_from_slice(from);
         Ok(())
     }
@@ -159,7 +161,7 @@ impl Backend for Plain {
     }
 }
 
-/// A program of no instructions.
+/// Returns a minimal ELF executable without code.
 fn program() -> Vec<u8> {
     let mut elf = vec![0; 4096];
     elf[..16].copy_from_slice(b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0");
@@ -180,29 +182,29 @@ fn program() -> Vec<u8> {
     elf
 }
 
-/// A root image with that alone.
+/// Returns a root image that contains only that program.
 pub(crate) fn image() -> Vec<u8> {
     tar::entry("program", b'0', "", &program())
 }
 
-pub(crate) fn setup(root: Vec<u8>) -> Setup {
-    Setup {
+pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
+    LibosConfig {
         root: Arc::new(root),
         args: vec![b"/program".to_vec()],
         env: Vec::new(),
-        folder: b"/".to_vec(),
+        working_dir: b"/".to_vec(),
         user: Vec::new(),
         epoch_ns: 0,
         seed: [0; 32],
         hostname: b"fuzz".to_vec(),
-        memory_max: 16 << 20,
+        max_memory: 16 << 20,
         net: None,
         is_terminal: true,
         volumes: Vec::new(),
     }
 }
 
-/// A small number, an address in the program, on its stack, or all of a word.
+/// Derives a syscall argument: a small number, a program or stack address, or a large value.
 fn argument(bytes: &[u8], stack: u64) -> u64 {
     let value = u64::from(bytes[1]) | u64::from(bytes[2]) << 8;
     match bytes[0] % 6 {
@@ -210,131 +212,127 @@ fn argument(bytes: &[u8], stack: u64) -> u64 {
         2 => 0x10_0000 + value % 8192,
         3 if bytes[0] < 192 => stack - value % 256 * 8,
         3 => stack.wrapping_sub(value),
-        // What is asked of terminals.
+        // Terminal `ioctl` requests.
         4 if bytes[0] > 220 => 0x5400 + value % 0x60,
         4 => value << (bytes[0] / 6),
         _ => (value as i16 as i64) as u64,
     }
 }
 
-/// A machine whose program has been loaded.
+/// A machine with its program loaded.
 struct Guest {
     os: Libos,
     regs: Regs,
-    back: Plain,
+    backend: FakeBackend,
 }
 
 impl Guest {
     fn start(root: Vec<u8>) -> Option<Self> {
-        let net = Some(Card { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
-        let os = Libos::new(Setup { net, ..setup(root) }).ok()?;
-        let mut guest = Self { os, regs: Regs::default(), back: Plain::default() };
-        guest.os.start(&mut guest.regs, &mut guest.back).ok().map(|_| guest)
+        let net = Some(NicConfig { slot: 0, mac: [2; 6], address: Some(([10, 0, 2, 15], 24, [10, 0, 2, 2])) });
+        let os = Libos::new(LibosConfig { net, ..config(root) }).ok()?;
+        let mut guest = Self { os, regs: Regs::default(), backend: FakeBackend::default() };
+        guest.os.start(&mut guest.regs, &mut guest.backend).ok().map(|_| guest)
     }
 
     fn stack(&self) -> u64 {
         self.regs.general[RSP]
     }
 
-    fn call(&mut self, number: u64, args: &[u64]) -> Next {
+    fn syscall(&mut self, number: u64, args: &[u64]) -> NextAction {
         set_syscall(&mut self.regs, number, args);
-        self.os.syscall(&mut self.regs, &mut self.back)
+        self.os.syscall(&mut self.regs, &mut self.backend)
     }
 
-    /// Both ends of a pseudo-terminal, whose path chance would never spell.
+    /// Opens both ends of a pseudo-terminal, whose path random input would never produce.
     fn open_pty(&mut self) {
         let (openat, ioctl) = (257, 16);
-        let room = self.stack() - PAGE;
-        self.store(room, b"/dev/ptmx\0\0\0\0");
-        // Neither waits. `TIOCSPTLCK`, `TIOCGPTPEER`.
-        self.call(openat, &[0, room, 0o4002]);
-        self.call(ioctl, &[3, 0x4004_5431, room + 9]);
-        self.call(ioctl, &[3, 0x5441, 0o4002]);
+        let scratch = self.stack() - PAGE;
+        self.store(scratch, b"/dev/ptmx\0\0\0\0");
+        // Both are non-blocking. The requests are `TIOCSPTLCK` and `TIOCGPTPEER`.
+        self.syscall(openat, &[0, scratch, 0o4002]);
+        self.syscall(ioctl, &[3, 0x4004_5431, scratch + 9]);
+        self.syscall(ioctl, &[3, 0x5441, 0o4002]);
     }
 
-    /// Into the memory of every process.
+    /// Writes to every address space.
     fn store(&mut self, addr: u64, bytes: &[u8]) {
-        for space in self.back.spaces.keys().copied().collect::<Vec<_>>() {
-            let _ = self.back.write(space, addr, bytes);
+        for space in self.backend.spaces.keys().copied().collect::<Vec<_>>() {
+            let _ = self.backend.write(space, addr, bytes);
         }
     }
 }
 
-/// Whether a program starts that may lie anywhere and has an interpreter, with damage to the headers of both.
-fn load_program(damage: &[u8]) -> bool {
+/// Corrupts the headers of a PIE and its interpreter. Returns whether the program still starts.
+fn load_program(mutations: &[u8]) -> bool {
     const HEADERS: usize = 256;
     let mut interpreter = program();
     interpreter[16] = 3;
     let mut main = interpreter.clone();
-    // A second segment, `PT_INTERP`: where its path is, and how long.
+    // Add a `PT_INTERP` segment with the offset and length of its path.
     (main[56], main[120], main[128], main[152]) = (2, 3, 240, 4);
     main[240..243].copy_from_slice(b"/ld");
-    let both = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), damage);
+    let both = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
     main[..HEADERS].copy_from_slice(&both[..HEADERS]);
     interpreter[..HEADERS].copy_from_slice(&both[HEADERS..]);
     let root = [tar::entry("program", b'0', "", &main), tar::entry("ld", b'0', "", &interpreter)];
     Guest::start(root.concat()).is_some()
 }
 
-/// Whether netlink answers damaged requests: for all links, addresses and routes, and for one link by its name.
-fn ask_netlink(damage: &[u8]) -> bool {
-    let request =
-        |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
-    let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), damage);
-    let mut guest = Guest::start(image()).expect("a good program");
-    let room = guest.stack() - PAGE;
-    guest.store(room, &requests);
-    // `socket` that never waits, `write`, `read`.
-    guest.call(41, &[16, 0o4003, 0]);
-    guest.call(1, &[3, room, (requests.len() - damage.len() % 4) as u64]);
-    guest.call(0, &[3, room, PAGE]);
+/// Corrupts link, address and route dumps and a link query by name. Returns whether netlink responds.
+fn query_netlink(mutations: &[u8]) -> bool {
+    let request = |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
+    let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), mutations);
+    let mut guest = Guest::start(image()).expect("start the guest");
+    let scratch = guest.stack() - PAGE;
+    guest.store(scratch, &requests);
+    // Non-blocking `socket`, then `write` and `read`.
+    guest.syscall(41, &[16, 0o4003, 0]);
+    guest.syscall(1, &[3, scratch, (requests.len() - mutations.len() % 4) as u64]);
+    guest.syscall(0, &[3, scratch, PAGE]);
     (1..=PAGE).contains(&guest.regs.general[RAX])
 }
 
-/// One guest. Whether what was damaged was taken all the same.
+/// Runs one fuzz case. Returns whether the corrupted input was accepted.
 pub(crate) fn check(bytes: &[u8]) -> bool {
     let Some((first, rest)) = bytes.split_first() else { return false };
     match first % 8 {
         1 => Guest::start([image(), tar::sealed(rest.to_vec())].concat()).is_some(),
         3 => Guest::start([image(), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat()).is_some(),
         5 => load_program(rest),
-        7 => ask_netlink(rest),
+        7 => query_netlink(rest),
         _ => {
-            make_calls(Guest::start(image()).expect("a good program"), rest);
+            run_steps(Guest::start(image()).expect("start the guest"), rest);
             true
         }
     }
 }
 
-/// What a guest asks, and when.
-fn make_calls(mut guest: Guest, steps: &[u8]) {
-    let (stack, mut next) = (guest.stack(), Next::Switch);
+/// Interprets every 20 bytes as one syscall, input, fault or memory write.
+fn run_steps(mut guest: Guest, steps: &[u8]) {
+    let (stack, mut next) = (guest.stack(), NextAction::Switch);
     guest.open_pty();
     for step in steps.chunks_exact(20) {
-        let Guest { os, regs, back } = &mut guest;
-        // A program may have set an alarm for the end of all time.
-        back.now = back.now.saturating_add(u64::from(step[19]) * 1000);
+        let Guest { os, regs, backend } = &mut guest;
+        // An alarm may have advanced the time to nearly `u64::MAX`.
+        backend.now = backend.now.saturating_add(u64::from(step[19]) * 1000);
         while os.take_output().is_some() {}
-        if let Next::Exit { .. } = next {
+        if let NextAction::Exit { .. } = next {
             return;
         }
-        if step[0] == 255 || next == Next::Blocked {
-            os.apply(
-                &Input::Console { console: ConsoleId::Uart, bytes: step[1..].to_vec() },
-                VirtTime(back.now),
-            );
-            back.now = back.now.max(os.wake_time().map_or(0, |time| time.0));
-            next = os.tick(regs, back);
+        if step[0] == 255 || next == NextAction::Blocked {
+            os.apply(&Input::Console { console: ConsoleId::Uart, bytes: step[1..].to_vec() }, VirtTime(backend.now));
+            backend.now = backend.now.max(os.wake_time().map_or(0, |time| time.0));
+            next = os.tick(regs, backend);
         } else if step[0] == 254 {
             let fault = Fault { kind: FaultKind::Illegal, addr: regs.pc, code: [0; 2] };
-            next = os.fault(fault, regs, back);
+            next = os.fault(fault, regs, backend);
         } else if step[0] >= 240 {
-            // Lengths and pointers for the calls to find.
+            // Plant lengths and pointers for later syscalls.
             let words = step[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
             guest.store(stack - u64::from(step[1]) * 8, &words.collect::<Vec<_>>());
         } else {
             let args: Vec<u64> = step[1..].chunks_exact(3).map(|bytes| argument(bytes, stack)).collect();
-            next = guest.call(u64::from(step[0]) + if step[19] % 4 == 0 { 230 } else { 0 }, &args);
+            next = guest.syscall(u64::from(step[0]) + if step[19] % 4 == 0 { 230 } else { 0 }, &args);
         }
     }
 }

@@ -1,95 +1,93 @@
-//! Reads x86-64 machine code as far as it must be patched: how long an instruction is, and where those are that
-//! would show the host (`cpuid`, `xgetbv`, `rdrand`, `rdseed`, `rdpid`).
+//! A minimal x86-64 decoder. It computes instruction lengths and finds the instructions that expose the host
+//! (`cpuid`, `xgetbv`, `rdrand`, `rdseed`, `rdpid`).
 //!
-//! Invariant: bytes that only look like the instruction are left alone. An instruction is believed to begin at a place if
-//! reading from nearly every place before it comes by there, and what is around it reads like a program.
+//! Bytes that only resemble such an instruction must not be patched. A match counts only if decoding from
+//! most earlier offsets reaches it, and the surrounding bytes look like code.
 //!
 //! Source: Intel SDM, volume 2, chapter 2 and the opcode maps of appendix A.
 
 use std::ops::Range;
 
-/// What stands behind `0f` in their place: no instruction on any CPU. The last is for the three that begin with `0f c7`.
+/// Replacement bytes after `0f`, which are invalid opcodes on every CPU. `RANDOM` covers the three
+/// instructions that start with `0f c7`.
 pub(crate) const CPUID: u8 = 0x04;
 pub(crate) const XGETBV: u8 = 0x0a;
 pub(crate) const RANDOM: u8 = 0x0c;
 
-/// How far before a candidate reading begins, in bytes: near enough to be quick, and far enough that whoever begins amid an
-/// instruction has found the next one.
-const STARTS: Range<usize> = 48..176;
+/// How many bytes before a candidate decoding starts: far enough to resynchronize with the instruction
+/// stream, and near enough to be fast.
+const RESYNC_DISTANCES: Range<usize> = 48..176;
 
-/// What follows an opcode.
+/// The bytes that follow an opcode.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rest {
-    /// Nothing.
+enum Operands {
     None,
-    /// ModRM.
-    Rm,
-    /// ModRM and so many bytes.
-    RmAnd(usize),
-    /// So many bytes.
-    Bytes(usize),
-    /// Four bytes, or two behind an operand-size prefix.
-    Word,
-    /// ModRM and such a word.
-    RmWord,
+    ModRm,
+    /// ModRM and an immediate of this size.
+    ModRmImm(usize),
+    /// An immediate of this size.
+    Imm(usize),
+    /// A four-byte immediate, or two bytes with an operand-size prefix.
+    ImmWord,
+    /// ModRM and such an immediate.
+    ModRmImmWord,
 }
 
-/// The one-byte opcodes. `wide`: there is a REX.W; `short`: addresses have 32 bits. `None`: no instruction.
-fn one_byte(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Rest> {
+/// Decodes a one-byte opcode, or returns `None` if it is invalid. `wide` means REX.W, and `short` means
+/// 32-bit addressing.
+fn one_byte(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Operands> {
     Some(match opcode {
         0x00..=0x3f => match opcode & 7 {
-            0..=3 => Rest::Rm,
-            4 => Rest::Bytes(1),
-            5 => Rest::Word,
+            0..=3 => Operands::ModRm,
+            4 => Operands::Imm(1),
+            5 => Operands::ImmWord,
             _ => return None,
         },
-        0x50..=0x5f | 0x6c..=0x6f | 0x90..=0x99 | 0x9b..=0x9f | 0xa4..=0xa7 | 0xaa..=0xaf => Rest::None,
-        0x63 | 0x84..=0x8f | 0xd0..=0xd3 | 0xd8..=0xdf | 0xfe | 0xff => Rest::Rm,
-        0x68 | 0xa9 => Rest::Word,
-        0x69 | 0x81 | 0xc7 => Rest::RmWord,
-        0x6a | 0x70..=0x7f | 0xa8 | 0xb0..=0xb7 | 0xcd | 0xe0..=0xe7 | 0xeb => Rest::Bytes(1),
-        0x6b | 0x80 | 0x83 | 0xc0 | 0xc1 | 0xc6 => Rest::RmAnd(1),
-        0xa0..=0xa3 => Rest::Bytes(if short { 4 } else { 8 }),
-        0xb8..=0xbf if wide => Rest::Bytes(8),
-        0xb8..=0xbf => Rest::Word,
-        0xc2 | 0xca => Rest::Bytes(2),
-        0xc3 | 0xc9 | 0xcb | 0xcc | 0xcf | 0xd7 | 0xec..=0xef | 0xf1 | 0xf4 | 0xf5 | 0xf8..=0xfd => {
-            Rest::None
-        }
-        0xc8 => Rest::Bytes(3),
-        0xe8 | 0xe9 => Rest::Bytes(4),
-        0xf6 if modrm >> 3 & 7 < 2 => Rest::RmAnd(1),
-        0xf7 if modrm >> 3 & 7 < 2 => Rest::RmWord,
-        0xf6 | 0xf7 => Rest::Rm,
+        0x50..=0x5f | 0x6c..=0x6f | 0x90..=0x99 | 0x9b..=0x9f | 0xa4..=0xa7 | 0xaa..=0xaf => Operands::None,
+        0x63 | 0x84..=0x8f | 0xd0..=0xd3 | 0xd8..=0xdf | 0xfe | 0xff => Operands::ModRm,
+        0x68 | 0xa9 => Operands::ImmWord,
+        0x69 | 0x81 | 0xc7 => Operands::ModRmImmWord,
+        0x6a | 0x70..=0x7f | 0xa8 | 0xb0..=0xb7 | 0xcd | 0xe0..=0xe7 | 0xeb => Operands::Imm(1),
+        0x6b | 0x80 | 0x83 | 0xc0 | 0xc1 | 0xc6 => Operands::ModRmImm(1),
+        0xa0..=0xa3 => Operands::Imm(if short { 4 } else { 8 }),
+        0xb8..=0xbf if wide => Operands::Imm(8),
+        0xb8..=0xbf => Operands::ImmWord,
+        0xc2 | 0xca => Operands::Imm(2),
+        0xc3 | 0xc9 | 0xcb | 0xcc | 0xcf | 0xd7 | 0xec..=0xef | 0xf1 | 0xf4 | 0xf5 | 0xf8..=0xfd => Operands::None,
+        0xc8 => Operands::Imm(3),
+        0xe8 | 0xe9 => Operands::Imm(4),
+        0xf6 if modrm >> 3 & 7 < 2 => Operands::ModRmImm(1),
+        0xf7 if modrm >> 3 & 7 < 2 => Operands::ModRmImmWord,
+        0xf6 | 0xf7 => Operands::ModRm,
         _ => return None,
     })
 }
 
-/// Opcodes behind `0f`.
-fn two_bytes(opcode: u8) -> Option<Rest> {
+/// Decodes an opcode after `0f`.
+fn two_bytes(opcode: u8) -> Option<Operands> {
     Some(match opcode {
         0x05..=0x09 | 0x0b | 0x0e | 0x30..=0x35 | 0x37 | 0x77 | 0xa0..=0xa2 | 0xa8..=0xaa | 0xc8..=0xcf => {
-            Rest::None
+            Operands::None
         }
         0x04 | 0x0a | 0x0c | 0x0f | 0x24..=0x27 | 0x36 | 0x39 | 0x3b..=0x3f | 0xa6 | 0xa7 => return None,
-        0x70..=0x73 | 0xa4 | 0xac | 0xba | 0xc2 | 0xc4..=0xc6 => Rest::RmAnd(1),
-        0x80..=0x8f => Rest::Bytes(4),
-        _ => Rest::Rm,
+        0x70..=0x73 | 0xa4 | 0xac | 0xba | 0xc2 | 0xc4..=0xc6 => Operands::ModRmImm(1),
+        0x80..=0x8f => Operands::Imm(4),
+        _ => Operands::ModRm,
     })
 }
 
-/// Opcodes of VEX and EVEX instructions, by their map.
-fn vector(map: u8, opcode: u8) -> Option<Rest> {
+/// Decodes a VEX or EVEX opcode.
+fn vector(map: u8, opcode: u8) -> Option<Operands> {
     match map {
-        1 if opcode == 0x77 => Some(Rest::None),
-        1 => two_bytes(opcode).filter(|rest| matches!(rest, Rest::Rm | Rest::RmAnd(_))),
-        2 | 5 | 6 => Some(Rest::Rm),
-        3 => Some(Rest::RmAnd(1)),
+        1 if opcode == 0x77 => Some(Operands::None),
+        1 => two_bytes(opcode).filter(|rest| matches!(rest, Operands::ModRm | Operands::ModRmImm(_))),
+        2 | 5 | 6 => Some(Operands::ModRm),
+        3 => Some(Operands::ModRmImm(1)),
         _ => None,
     }
 }
 
-/// Bytes of ModRM and all that it names.
+/// Returns the length of ModRM, SIB and displacement.
 fn modrm_len(code: &[u8]) -> Option<usize> {
     let modrm = *code.first()?;
     let (mode, rm) = (modrm >> 6, modrm & 7);
@@ -104,8 +102,8 @@ fn modrm_len(code: &[u8]) -> Option<usize> {
     Some(1 + sib + displacement)
 }
 
-/// How long the instruction is that `code` begins with. `None`: it is none, or cut off.
-pub(crate) fn length(code: &[u8]) -> Option<usize> {
+/// Returns the length of the first instruction, or `None` if it is invalid or truncated.
+pub(crate) fn instruction_len(code: &[u8]) -> Option<usize> {
     let mut at = 0;
     let (mut short_operands, mut short_addresses) = (false, false);
     loop {
@@ -131,11 +129,11 @@ pub(crate) fn length(code: &[u8]) -> Option<usize> {
             match next {
                 0x38 => {
                     at += 1;
-                    Rest::Rm
+                    Operands::ModRm
                 }
                 0x3a => {
                     at += 1;
-                    Rest::RmAnd(1)
+                    Operands::ModRmImm(1)
                 }
                 _ => two_bytes(next)?,
             }
@@ -157,64 +155,61 @@ pub(crate) fn length(code: &[u8]) -> Option<usize> {
     let word = if short_operands && !wide { 2 } else { 4 };
     let len = at
         + match rest {
-            Rest::None => 0,
-            Rest::Rm => modrm_len(code.get(at..)?)?,
-            Rest::RmAnd(bytes) => modrm_len(code.get(at..)?)? + bytes,
-            Rest::Bytes(bytes) => bytes,
-            Rest::Word => word,
-            Rest::RmWord => modrm_len(code.get(at..)?)? + word,
+            Operands::None => 0,
+            Operands::ModRm => modrm_len(code.get(at..)?)?,
+            Operands::ModRmImm(bytes) => modrm_len(code.get(at..)?)? + bytes,
+            Operands::Imm(bytes) => bytes,
+            Operands::ImmWord => word,
+            Operands::ModRmImmWord => modrm_len(code.get(at..)?)? + word,
         };
     (len <= 15 && len <= code.len()).then_some(len)
 }
 
-/// Whether an instruction begins at `place`.
-fn begins_at(code: &[u8], place: usize) -> bool {
-    let comes_by = |start: &usize| {
+fn is_instruction_start(code: &[u8], offset: usize) -> bool {
+    let reaches = |start: &usize| {
         let mut at = *start;
-        while at < place {
-            // What is no instruction is passed over, as by `objdump`.
-            at += length(&code[at..]).unwrap_or(1);
+        while at < offset {
+            // Skip invalid bytes, as `objdump` does.
+            at += instruction_len(&code[at..]).unwrap_or(1);
         }
-        at == place
+        at == offset
     };
-    let starts = place.saturating_sub(STARTS.end)..place.saturating_sub(STARTS.start).max(1);
-    let hits = starts.clone().filter(comes_by).count();
+    let starts = offset.saturating_sub(RESYNC_DISTANCES.end)..offset.saturating_sub(RESYNC_DISTANCES.start).max(1);
+    let hits = starts.clone().filter(reaches).count();
     hits * 4 >= starts.len() * 3
 }
 
-/// Whether these bytes are a table among the code, as libraries of cryptography have them. Of random bytes every fifth
-/// instruction is none, or one that no program has: for ports, segments, interrupts.
-fn is_data(code: &[u8], part: Range<usize>) -> bool {
-    let (mut at, mut odd) = (part.start, 0);
-    while at < part.end.min(code.len()) {
-        let len = length(&code[at..]);
+/// Returns whether a range looks like a data table, as found in cryptographic libraries. In random bytes, one
+/// instruction in five is invalid or unused by programs (port I/O, segments, interrupts).
+fn is_data(code: &[u8], range: Range<usize>) -> bool {
+    let (mut at, mut suspicious) = (range.start, 0);
+    while at < range.end.min(code.len()) {
+        let len = instruction_len(&code[at..]);
         let is_rare = matches!(code[at], 0x6c..=0x6f | 0x8c | 0x8e | 0xa0..=0xa3 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf)
             || matches!(code[at], 0xd7 | 0xe0 | 0xe1 | 0xe4..=0xe7 | 0xec..=0xef | 0xf1 | 0xf5 | 0xfa | 0xfb);
-        odd += usize::from(is_rare || len.is_none());
+        suspicious += usize::from(is_rare || len.is_none());
         at += len.unwrap_or(1);
     }
-    odd >= 3
+    suspicious >= 3
 }
 
-/// Whether the opcode of an instruction is at `place`.
-fn is_opcode(code: &[u8], place: usize) -> bool {
-    let prefixes =
-        code[..place].iter().rev().take(2).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3));
-    let is_in_table =
-        is_data(code, place.saturating_sub(STARTS.end)..place) && is_data(code, place..place + STARTS.end);
-    !is_in_table && (place - prefixes.count()..=place).any(|start| begins_at(code, start))
+/// Returns whether `offset` holds the opcode of a real instruction.
+fn is_opcode(code: &[u8], offset: usize) -> bool {
+    let prefixes = code[..offset].iter().rev().take(2).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3));
+    let is_in_table = is_data(code, offset.saturating_sub(RESYNC_DISTANCES.end)..offset)
+        && is_data(code, offset..offset + RESYNC_DISTANCES.end);
+    !is_in_table && (offset - prefixes.count()..=offset).any(|start| is_instruction_start(code, start))
 }
 
-/// Where `code` has instructions that would show the host, and what is to stand behind their `0f`.
-pub(crate) fn leaks(code: &[u8]) -> Vec<(usize, u8)> {
+/// Returns the offset of each non-deterministic instruction, and the byte to write after its `0f`.
+pub(crate) fn find_nondeterministic(code: &[u8]) -> Vec<(usize, u8)> {
     const BLOCK: usize = 256;
     let mut found = Vec::new();
     for start in (0..code.len()).step_by(BLOCK) {
         let end = code.len().min(start + BLOCK);
-        // Without a branch, so that it becomes vector instructions: nearly no block has any.
-        let is_near =
-            |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
-        if !code[start..end].iter().zip(&code[start + 1..]).fold(false, is_near) {
+        // Branch-free so that it vectorizes. Almost no block has a candidate.
+        let has_candidate = |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
+        if !code[start..end].iter().zip(&code[start + 1..]).fold(false, has_candidate) {
             continue;
         }
         for at in start..end {
@@ -235,18 +230,17 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// `objdump` is the judge, on the libraries of this host that ask for the CPU and on one that does not.
+    /// Compares with `objdump` on host libraries with and without `cpuid`.
     #[test]
     #[ignore = "needs objdump and Debian's x86-64 libraries"]
-    fn instructions_are_as_long_as_objdump_says_and_cpuid_is_found_where_it_is() {
-        let folder = "/usr/lib/x86_64-linux-gnu";
+    fn decoder_matches_objdump() {
+        let directory = "/usr/lib/x86_64-linux-gnu";
         for name in ["ld-linux-x86-64.so.2", "libcrypto.so.3", "libstdc++.so.6", "libc.so.6"] {
-            let path = format!("{folder}/{name}");
+            let path = format!("{directory}/{name}");
             let listed = Command::new("objdump").args(["-d", "-w", "-j", ".text", &path]).output();
             let listed = listed.expect("cannot run objdump");
             assert!(listed.status.success(), "cannot disassemble {path}: {listed:?}");
-            let (mut code, mut lengths, mut start, mut cpuids_there) =
-                (Vec::new(), Vec::new(), None, Vec::new());
+            let (mut code, mut lengths, mut start, mut expected_cpuids) = (Vec::new(), Vec::new(), None, Vec::new());
             let mut bad = Vec::new();
             for line in String::from_utf8_lossy(&listed.stdout).lines() {
                 let mut parts = line.split('\t');
@@ -254,13 +248,12 @@ mod tests {
                     continue;
                 };
                 let Ok(addr) = usize::from_str_radix(addr.trim().trim_end_matches(':'), 16) else { continue };
-                let bytes: Vec<u8> =
-                    bytes.split_whitespace().filter_map(|b| u8::from_str_radix(b, 16).ok()).collect();
+                let bytes: Vec<u8> = bytes.split_whitespace().filter_map(|b| u8::from_str_radix(b, 16).ok()).collect();
                 let at = addr - *start.get_or_insert(addr);
                 code.resize(at, 0);
                 bad.extend(text.is_some_and(|text| text.contains("(bad)")).then_some(at));
                 if text.is_some_and(|text| text.trim() == "cpuid") {
-                    cpuids_there.push(at);
+                    expected_cpuids.push(at);
                 }
                 if text.is_some_and(|text| !text.contains("(bad)") && !text.starts_with('.')) {
                     lengths.push((at, bytes.len()));
@@ -268,8 +261,8 @@ mod tests {
                 code.extend(bytes);
             }
             let wrong: Vec<_> =
-                lengths.iter().filter(|(at, len)| length(&code[*at..]) != Some(*len)).collect();
-            // Data among code is read in other ways, and `fwait` is an instruction of its own here.
+                lengths.iter().filter(|(at, len)| instruction_len(&code[*at..]) != Some(*len)).collect();
+            // Embedded data decodes differently, and this decoder treats `fwait` as a separate instruction.
             assert!(
                 wrong.len() * 500 < lengths.len(),
                 "{name}: {} of {}: {:x?}",
@@ -277,19 +270,18 @@ mod tests {
                 lengths.len(),
                 &wrong[..wrong.len().min(20)]
             );
-            // `objdump` reads tables as code, too: there it finds what is no instruction.
-            cpuids_there.retain(|at| !bad.iter().any(|bad| (*at..at + STARTS.end).contains(bad)));
-            let found = leaks(&code).into_iter().filter(|(_, trap)| *trap == CPUID).map(|(at, _)| at);
-            assert_eq!(found.collect::<Vec<_>>(), cpuids_there, "{name}");
+            // `objdump` also decodes tables as code. Ignore matches near invalid instructions.
+            expected_cpuids.retain(|at| !bad.iter().any(|bad| (*at..at + RESYNC_DISTANCES.end).contains(bad)));
+            let found = find_nondeterministic(&code).into_iter().filter(|(_, trap)| *trap == CPUID).map(|(at, _)| at);
+            assert_eq!(found.collect::<Vec<_>>(), expected_cpuids, "{name}");
         }
     }
 
     #[test]
-    fn a_table_among_the_code_is_left_alone() {
-        let table: Vec<u8> = (0..1u64 << 19)
-            .flat_map(|i| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes()).to_le_bytes())
-            .collect();
+    fn embedded_data_is_not_patched() {
+        let table: Vec<u8> =
+            (0..1u64 << 19).flat_map(|i| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes()).to_le_bytes()).collect();
         assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 40);
-        assert_eq!(leaks(&table), []);
+        assert_eq!(find_nondeterministic(&table), []);
     }
 }

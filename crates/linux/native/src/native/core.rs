@@ -1,163 +1,162 @@
-//! The machine itself, in the guest's process: the loop that drives guest code and library OS.
+//! The run loop in the guest process, which alternates between guest code and the library OS.
 //!
-//! A *step* is whatever the library OS, or this file in its place, answers: a system call, a fault, `cpuid`, `rdtsc`, the end
-//! of a wait. Between two steps guest code runs on the host's CPU, and nobody counts. Invariants (DESIGN 2.3): a run stops
-//! exactly where it was told to, or earlier; what is decided at a step depends on steps and inputs alone.
+//! A *step* is one handled event: a syscall, a fault, `cpuid`, `rdtsc` or the end of a wait. Between steps,
+//! guest code runs on the host CPU and its instructions are not counted. A run never passes the requested
+//! step, and every decision at a step depends only on steps and inputs.
 //!
-//! Not here: how the node reaches it (`talk`, `serve`).
+//! Communication with the host process is in `ipc` and `serve`.
 
 mod traps;
 
-use crate::native::board::Board;
 use crate::native::cpu::Cpu;
-use crate::native::patch::{BEFORE, BEHIND, Stubs};
-use crate::native::sys::enter::{self, ASKED, INTERRUPTED, Parts, Trap};
-use crate::slice::{BEGINS, Changed, ENDS, PIECE_BYTES, SLICE, STARVED, Slice};
-use crate::watchdog::Computing;
-use pollux_libos::{Backend, Libos, Next, Regs, Setup};
-use pollux_machine::Stop;
+use crate::native::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
+use crate::native::platform::Platform;
+use crate::native::sys::enter::{self, ContextParts, ENTRY_CANCELLED, INTERRUPTED, Trap};
+use crate::preemption::{
+    CHUNK_BYTES, DirtyRange, FIRST_CHUNK, LAST_CHUNK, OUT_OF_MEMORY, PREEMPTION_CONSOLE, PreemptionChunk,
+};
+use crate::watchdog::BusyThread;
+use pollux_libos::{Backend, Libos, LibosConfig, NextAction, Regs};
+use pollux_machine::StopReason;
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Steps of a task's turn, when others want one, too; and its time, for steps may be far apart.
-const TURN_STEPS: u64 = 1000;
-const TURN_NS: u64 = 5_000_000;
-/// Who computes for long, and alone, stands still for the node only at one of so many interrupts.
+/// Length of a quantum when other tasks are runnable. It is also limited in time, because steps may be far
+/// apart.
+const QUANTUM_STEPS: u64 = 1000;
+const QUANTUM_NS: u64 = 5_000_000;
+/// A lone CPU-bound thread returns to the host process only once per this many timer interrupts.
 const INTERRUPTS_PER_RUN: u64 = 4;
-/// With this many outputs a run ends, or so many steps after the first of them: whoever waits for them waits no longer.
-const OUTPUTS_MAX: usize = 64;
-const OUTPUT_STEPS: u64 = 256;
+/// A run ends at this many outputs, or `MAX_OUTPUT_DELAY_STEPS` after the first, to bound output latency.
+const MAX_OUTPUTS: usize = 64;
+const MAX_OUTPUT_DELAY_STEPS: u64 = 256;
 
-/// Places of registers in [`Regs`].
+/// Indices into [`Regs`].
 const RAX: usize = 0;
 const RSP: usize = 4;
 
-/// What a task does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    Runs,
-    Waits,
-    Ended,
+enum RunState {
+    Running,
+    Blocked,
+    Exited,
 }
 
 pub(crate) struct Core {
     os: Libos,
-    board: Board,
+    platform: Platform,
     regs: &'static mut Regs,
-    door: &'static mut enter::Door,
+    entry_state: &'static mut enter::EntryState,
     cpu: Cpu,
     stubs: Stubs,
-    state: State,
-    /// When the turn ends: at this step, or at the first from this time on.
-    turn_end: u64,
-    turn_end_time: VirtTime,
-    /// Guest code has run since the last step: its memory and registers are of no instant that another machine knows.
-    pub(crate) is_amid: bool,
-    /// How often the timer has interrupted it since.
+    state: RunState,
+    /// The quantum ends at this step or at `quantum_end_time`, whichever comes first.
+    quantum_end: u64,
+    quantum_end_time: VirtTime,
+    /// Guest code has run since the last step, so no other replica can reproduce the current state.
+    pub(crate) is_mid_step: bool,
+    /// Timer interrupts since the last step.
     interrupts: u64,
-    /// From the next step on it is to be noted what changes: see `slice`.
-    pub(crate) notes: bool,
-    /// What has come of a slice so far.
-    slice: Vec<Slice>,
-    /// What has been said and nobody has taken.
+    /// Start dirty tracking at the next step. See `preemption`.
+    pub(crate) wants_dirty_tracking: bool,
+    /// The preemption chunks received so far.
+    dirty_state: Vec<PreemptionChunk>,
+    /// Outputs not yet sent to the host process.
     pub(crate) outputs: Vec<Output>,
-    /// When the first of them was said.
-    said_at: u64,
-    /// What the library OS was asked and answered, folded into a number.
-    answers: u64,
+    first_output_step: u64,
+    /// Running hash of all syscall results.
+    result_hash: u64,
 }
 
-/// Adds an answer to a number for all before it.
-fn fold(answers: u64, regs: &Regs) -> u64 {
-    let said = regs.pc ^ regs.general[RAX].rotate_left(21) ^ regs.general[RSP].rotate_left(42);
-    (answers.rotate_left(7) ^ said).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+/// Mixes one result into the running hash.
+fn fold_result(result_hash: u64, regs: &Regs) -> u64 {
+    let mixed = regs.pc ^ regs.general[RAX].rotate_left(21) ^ regs.general[RSP].rotate_left(42);
+    (result_hash.rotate_left(7) ^ mixed).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl Core {
-    /// A machine with `setup`'s program loaded and no step taken.
+    /// Creates a machine with its program loaded and no step executed.
     pub(crate) fn new(
-        setup: Setup,
+        libos_config: LibosConfig,
         cpu: Cpu,
-        ram: crate::native::sys::memory::Ram,
-        parts: Parts,
+        ram: crate::native::sys::memory::GuestMemory,
+        parts: ContextParts,
     ) -> Result<Self, String> {
-        let Parts { regs, low, door } = parts;
-        let mut board = Board::new(ram, low).map_err(|error| error.to_string())?;
-        let mut os = Libos::new(setup).map_err(|error| error.to_string())?;
-        let next = os.start(regs, &mut board).map_err(|error| error.to_string())?;
+        let ContextParts { regs, sse, entry_state } = parts;
+        let mut platform = Platform::new(ram, sse).map_err(|error| error.to_string())?;
+        let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
+        let next = os.start(regs, &mut platform).map_err(|error| error.to_string())?;
         let mut core = Self {
             os,
-            board,
+            platform,
             regs,
-            door,
+            entry_state,
             cpu,
             stubs: Stubs::default(),
-            state: State::Waits,
-            turn_end: TURN_STEPS,
-            turn_end_time: VirtTime(TURN_NS),
-            is_amid: false,
+            state: RunState::Blocked,
+            quantum_end: QUANTUM_STEPS,
+            quantum_end_time: VirtTime(QUANTUM_NS),
+            is_mid_step: false,
             interrupts: 0,
-            notes: false,
-            slice: Vec::new(),
+            wants_dirty_tracking: false,
+            dirty_state: Vec::new(),
             outputs: Vec::new(),
-            said_at: 0,
-            answers: 0,
+            first_output_step: 0,
+            result_hash: 0,
         };
-        core.follow(next);
+        core.apply_next_action(next);
         Ok(core)
     }
 
     pub(crate) fn steps(&self) -> Icount {
-        self.board.steps
+        self.platform.steps
     }
 
     pub(crate) fn clock(&self) -> Clock {
-        self.board.clock
+        self.platform.clock
     }
 
     pub(crate) fn cpu(&self) -> &Cpu {
         &self.cpu
     }
 
-    /// Whoever computes since the last step, if others wait for the next one.
-    pub(crate) fn computing(&self) -> Option<Computing> {
+    /// Returns the thread that has run since the last step, if other work is waiting.
+    pub(crate) fn busy_thread(&self) -> Option<BusyThread> {
         let others_wait =
-            self.os.has_others() || self.os.wake_time().is_some_and(|time| time <= self.board.now());
-        let task = self.os.running().filter(|_| self.is_amid && others_wait)?;
-        let name = String::from_utf8_lossy(self.os.name(task)).into_owned();
-        Some(Computing { thread: task.0, name, pc: self.regs.pc })
+            self.os.has_pending_work() || self.os.wake_time().is_some_and(|time| time <= self.platform.now());
+        let task = self.os.current_task().filter(|_| self.is_mid_step && others_wait)?;
+        let name = String::from_utf8_lossy(self.os.task_name(task)).into_owned();
+        Some(BusyThread { thread: task.0, name, pc: self.regs.pc })
     }
 
-    /// Puts what the CPU has of the machine into its memory.
-    pub(crate) fn put_away(&mut self) {
-        self.board.put_away();
+    /// Saves the state held in CPU registers to the memory file.
+    pub(crate) fn save_vectors(&mut self) {
+        self.platform.save_vectors();
     }
 
-    /// Keeps what memory is now until [`Core::thaw`].
+    /// Starts a copy-on-write snapshot that lasts until [`Core::thaw`].
     pub(crate) fn freeze(&mut self) {
-        self.board.freeze();
+        self.platform.freeze();
     }
 
-    /// How many pages have changed since that began to be noted, if it is.
-    pub(crate) fn noted(&self) -> Option<u64> {
-        self.board.noted()
+    /// Returns the number of dirty pages, if tracking is on.
+    pub(crate) fn dirty_pages(&self) -> Option<u64> {
+        self.platform.dirty_pages()
     }
 
-    /// Notes no changes any more.
-    pub(crate) fn forget_notes(&mut self) {
-        self.notes = false;
-        self.board.forget_notes();
+    pub(crate) fn stop_dirty_tracking(&mut self) {
+        self.wants_dirty_tracking = false;
+        self.platform.stop_dirty_tracking();
     }
 
-    /// See [`Core::freeze`].
     pub(crate) fn thaw(&mut self) {
-        self.board.thaw();
+        self.platform.thaw();
     }
 
-    /// Goes on where another process has put the machine away.
-    pub(crate) fn take_up(&mut self, ram: crate::native::sys::memory::Ram) -> std::io::Result<()> {
-        self.board.take_up(ram)
+    /// Resumes a machine that another process saved.
+    pub(crate) fn resume(&mut self, ram: crate::native::sys::memory::GuestMemory) -> std::io::Result<()> {
+        self.platform.resume(ram)
     }
 
     pub(crate) fn os(&self) -> &Libos {
@@ -168,292 +167,312 @@ impl Core {
         &mut self.os
     }
 
-    /// Does what the library OS has said.
-    fn follow(&mut self, next: Next) {
+    /// Updates the run state from the library OS's result.
+    fn apply_next_action(&mut self, next: NextAction) {
         self.state = match next {
-            Next::Return | Next::Switch => State::Runs,
-            Next::Blocked => State::Waits,
-            Next::Exit { .. } => State::Ended,
+            NextAction::Return | NextAction::Switch => RunState::Running,
+            NextAction::Blocked => RunState::Blocked,
+            NextAction::Exit { .. } => RunState::Exited,
         };
-        self.answers = fold(self.answers, self.regs);
+        self.result_hash = fold_result(self.result_hash, self.regs);
     }
 
-    /// Takes out what the library OS says.
-    fn listen(&mut self) {
+    /// Drains trace lines and outputs from the library OS.
+    fn collect_outputs(&mut self) {
         while let Some(line) = self.os.take_trace() {
             eprintln!("{line}");
         }
         while let Some(output) = self.os.take_output() {
             if self.outputs.is_empty() {
-                self.said_at = self.board.steps.0;
+                self.first_output_step = self.platform.steps.0;
             }
             self.outputs.push(output);
         }
     }
 
-    /// Something happened outside, here and now.
+    /// Applies an input at the current step.
     pub(crate) fn apply(&mut self, input: &Input) {
         match input {
             Input::Clock { time, rate } => {
-                self.board.clock = self.board.clock.adjusted(self.board.steps, *time, *rate);
+                self.platform.clock = self.platform.clock.adjusted(self.platform.steps, *time, *rate);
             }
-            Input::Console { console: SLICE, bytes } if *bytes == [STARVED] => {
-                // Volumes are not written: amid two steps no replica knows what is in their mapped files.
-                self.listen();
+            Input::Console { console: PREEMPTION_CONSOLE, bytes } if *bytes == [OUT_OF_MEMORY] => {
+                // Volumes are not flushed: between steps, replicas do not agree on the content of mapped
+                // files.
+                self.collect_outputs();
                 self.outputs.push(Output::PowerOff { status: 128 + libc::SIGKILL });
-                self.state = State::Ended;
+                self.state = RunState::Exited;
             }
-            Input::Console { console: SLICE, bytes } => self.take_piece(bytes),
-            _ => self.os.apply(input, self.board.now()),
+            Input::Console { console: PREEMPTION_CONSOLE, bytes } => self.receive_preemption_chunk(bytes),
+            _ => self.os.apply(input, self.platform.now()),
         }
     }
 
-    /// The memory that the running task may have changed since the last step, if others wait for the next one, or anyway: see `slice`.
-    pub(crate) fn slice(&self, rests: bool, bytes_max: u64) -> Option<Vec<Range<u64>>> {
-        (self.is_amid && (rests || self.computing().is_some())).then(|| self.board.changed(bytes_max))?
+    /// Returns the memory that the running task may have modified since the last step, if other work is
+    /// waiting or `force` is set. See `preemption`.
+    pub(crate) fn dirty_state(&self, force: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
+        (self.is_mid_step && (force || self.busy_thread().is_some())).then(|| self.platform.dirty_ranges(max_bytes))?
     }
 
-    /// Takes a piece out of that.
-    pub(crate) fn piece(&mut self, mark: u8, left: &mut Vec<Range<u64>>) -> Option<Vec<u8>> {
-        let (mut changed, mut room) = (Vec::new(), PIECE_BYTES);
-        while room > 0
-            && let Some(range) = left.pop()
+    /// Encodes the next chunk of preemption state and removes its ranges from `remaining`.
+    pub(crate) fn encode_preemption_chunk(&mut self, flags: u8, remaining: &mut Vec<Range<u64>>) -> Option<Vec<u8>> {
+        let (mut changed, mut budget) = (Vec::new(), CHUNK_BYTES);
+        while budget > 0
+            && let Some(range) = remaining.pop()
         {
-            let len = room.min(range.end - range.start);
+            let len = budget.min(range.end - range.start);
             let mut bytes = vec![0; len as usize];
-            self.board.read(self.board.space, range.start, &mut bytes).ok()?;
-            changed.push(Changed { addr: range.start, bytes });
-            left.extend(Some(range.start + len..range.end).filter(|rest| !rest.is_empty()));
-            room -= len;
+            self.platform.read(self.platform.space, range.start, &mut bytes).ok()?;
+            changed.push(DirtyRange { addr: range.start, bytes });
+            remaining.extend(Some(range.start + len..range.end).filter(|rest| !rest.is_empty()));
+            budget -= len;
         }
         let registers = self.regs.general.iter().chain([&self.regs.pc]).copied().collect();
-        let slice = Slice { registers, vectors: self.board.vectors(), opened: self.board.opened(), changed };
-        postcard::to_extend(&slice, vec![mark | if left.is_empty() { ENDS } else { 0 }]).ok()
+        let state = PreemptionChunk {
+            registers,
+            vectors: self.platform.vectors(),
+            scanned_regions: self.platform.scanned_regions(),
+            dirty_ranges: changed,
+        };
+        postcard::to_extend(&state, vec![flags | if remaining.is_empty() { LAST_CHUNK } else { 0 }]).ok()
     }
 
-    /// A piece of a slice. Nothing changes before the last one, for the primary may die in between.
-    fn take_piece(&mut self, piece: &[u8]) {
-        let Some((mark, piece)) = piece.split_first() else { return };
-        // No slice has more than the programs' memory and their mapped files.
-        if mark & BEGINS != 0 || self.slice.len() as u64 > self.os.setup().memory_max / PIECE_BYTES * 8 + 256
+    /// Buffers a preemption chunk. Nothing is applied before the last one, because the primary may fail in
+    /// between.
+    fn receive_preemption_chunk(&mut self, chunk: &[u8]) {
+        let Some((flags, chunk)) = chunk.split_first() else { return };
+        // Valid state never exceeds the guest's memory plus its mapped files.
+        if flags & FIRST_CHUNK != 0
+            || self.dirty_state.len() as u64 > self.os.config().max_memory / CHUNK_BYTES * 8 + 256
         {
-            self.slice.clear();
+            self.dirty_state.clear();
         }
-        self.slice.extend(postcard::from_bytes::<Slice>(piece));
-        if mark & ENDS != 0 {
-            let slice = std::mem::take(&mut self.slice);
-            self.end_slice(&slice);
+        self.dirty_state.extend(postcard::from_bytes::<PreemptionChunk>(chunk));
+        if flags & LAST_CHUNK != 0 {
+            let chunks = std::mem::take(&mut self.dirty_state);
+            self.apply_preemption(&chunks);
         }
     }
 
-    /// The running task's turn ends amid its work. Here, if it was here that it worked; else this machine is given what that has
-    /// come to.
-    fn end_slice(&mut self, slice: &[Slice]) {
-        if self.state != State::Runs {
+    /// Ends the running task's quantum between two steps. A replica that did not execute the code first loads
+    /// the resulting state.
+    fn apply_preemption(&mut self, chunks: &[PreemptionChunk]) {
+        if self.state != RunState::Running {
             return;
         }
-        if std::mem::take(&mut self.is_amid) {
-            self.board.computing.insert(self.board.space);
-            // As they are where they are loaded from the slice.
-            let vectors = self.board.vectors();
-            self.board.set_vectors(&vectors);
+        if std::mem::take(&mut self.is_mid_step) {
+            self.platform.preempted_spaces.insert(self.platform.space);
+            // Normalize the vector registers in the same way as a replica that loads them.
+            let vectors = self.platform.vectors();
+            self.platform.set_vectors(&vectors);
         } else {
-            let Some(Slice { registers, vectors, opened, .. }) = slice.last() else {
+            let Some(PreemptionChunk { registers, vectors, scanned_regions, .. }) = chunks.last() else {
                 return;
             };
             let Some((pc, general)) = registers.split_last() else { return };
-            let space = self.board.space;
-            for pages in slice.iter().flat_map(|piece| &piece.changed) {
-                // What is not mapped here is the other machine's lie.
-                let _ = self.board.write(space, pages.addr, &pages.bytes);
+            let space = self.platform.space;
+            for pages in chunks.iter().flat_map(|chunk| &chunk.dirty_ranges) {
+                // An unmapped address means that the primary sent invalid state. Ignore it.
+                let _ = self.platform.write(space, pages.addr, &pages.bytes);
             }
-            opened.iter().for_each(|&addr| self.board.open_again(addr));
+            scanned_regions.iter().for_each(|&addr| self.platform.mark_scanned(addr));
             self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
             self.regs.pc = *pc;
-            self.board.set_vectors(vectors);
+            self.platform.set_vectors(vectors);
         }
         self.tick();
     }
 
-    /// See [`pollux_machine::Machine::run`]. It also ends, with [`Stop::Until`], when guest code has computed for long.
-    pub(crate) fn run(&mut self, until: Icount) -> Stop {
-        enter::forget_request(self.door);
+    /// Implements [`pollux_machine::Machine::run`]. Also returns [`Stop::Until`] when guest code has run long
+    /// without a step.
+    pub(crate) fn run(&mut self, until: Icount) -> StopReason {
+        enter::clear_exit_request(self.entry_state);
         loop {
-            if self.notes && !self.is_amid {
-                self.notes = false;
-                self.board.note();
+            if self.wants_dirty_tracking && !self.is_mid_step {
+                self.wants_dirty_tracking = false;
+                self.platform.start_dirty_tracking();
             }
             if self.os.has_output() || self.os.is_traced() {
-                self.listen();
+                self.collect_outputs();
             }
-            let now = self.board.steps;
-            let is_idle = self.state == State::Waits
-                && !self.os.has_others()
-                && self.os.wake_time().is_none_or(|time| time > self.board.now());
+            let now = self.platform.steps;
+            let is_idle = self.state == RunState::Blocked
+                && !self.os.has_pending_work()
+                && self.os.wake_time().is_none_or(|time| time > self.platform.now());
             if !self.outputs.is_empty() {
-                let is_enough =
-                    self.outputs.len() >= OUTPUTS_MAX || now.0 - self.said_at >= OUTPUT_STEPS || now >= until;
-                if is_enough || is_idle || self.state == State::Ended {
-                    return Stop::Output;
+                let should_flush = self.outputs.len() >= MAX_OUTPUTS
+                    || now.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
+                    || now >= until;
+                if should_flush || is_idle || self.state == RunState::Exited {
+                    return StopReason::Output;
                 }
             }
-            if self.state == State::Ended {
-                return Stop::Halted;
+            if self.state == RunState::Exited {
+                return StopReason::Halted;
             }
             if is_idle {
-                return Stop::Idle { wake: self.os.wake_time() };
+                return StopReason::Idle { wake: self.os.wake_time() };
             }
             if now >= until {
-                return Stop::Until;
+                return StopReason::Limit;
             }
-            if self.state == State::Waits {
+            if self.state == RunState::Blocked {
                 self.step();
                 self.tick();
                 continue;
             }
             if !self.run_guest(until) {
-                return if self.outputs.is_empty() { Stop::Until } else { Stop::Output };
+                return if self.outputs.is_empty() { StopReason::Limit } else { StopReason::Output };
             }
         }
     }
 
-    /// Runs guest code to the next step, and answers that. `false`: it has computed for long.
+    /// Runs guest code to the next step and handles it. Returns `false` if control should return to the host
+    /// process first.
     fn run_guest(&mut self, until: Icount) -> bool {
-        let trap = self.run_quickly(until);
+        let trap = self.run_with_fast_path(until);
         match trap.signal {
-            ASKED => return false,
+            ENTRY_CANCELLED => return false,
             INTERRUPTED => {
-                self.interrupts = if self.is_amid { self.interrupts + 1 } else { 0 };
-                self.is_amid = true;
-                let is_long = self.interrupts > INTERRUPTS_PER_RUN
-                    && self.outputs.is_empty()
-                    && self.computing().is_none();
+                self.interrupts = if self.is_mid_step { self.interrupts + 1 } else { 0 };
+                self.is_mid_step = true;
+                let is_long =
+                    self.interrupts > INTERRUPTS_PER_RUN && self.outputs.is_empty() && self.busy_thread().is_none();
                 return is_long && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
             }
-            0 => self.answer_call(false),
-            signal if signal == libc::SIGSYS as u64 => self.answer_trapped_call(),
-            _ => self.answer_trap(trap),
+            0 => self.handle_syscall(false),
+            signal if signal == libc::SIGSYS as u64 => self.handle_trapped_syscall(),
+            _ => self.handle_trap(trap),
         }
         true
     }
 
-    /// Runs guest code, and answers its quick calls, up to a step behind which [`Core::run`] may have something to do.
-    fn run_quickly(&mut self, until: Icount) -> Trap {
+    /// Runs guest code and its fast-path syscalls, up to the first step at which [`Core::run`] may have work.
+    fn run_with_fast_path(&mut self, until: Icount) -> Trap {
         let ends = [
-            self.notes.then_some(0),
-            self.os.has_others().then(|| self.last_step()),
-            (!self.outputs.is_empty()).then_some(self.said_at + OUTPUT_STEPS),
+            self.wants_dirty_tracking.then_some(0),
+            self.os.has_pending_work().then(|| self.quantum_last_step()),
+            (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
         ];
         let end = ends.into_iter().flatten().fold(until.0, u64::min);
-        let (mut known, mut writable) = (None, 0..0);
+        let (mut fast_path_state, mut writable) = (None, 0..0);
         enter::run(
             self.regs,
-            self.door,
+            self.entry_state,
             #[inline(always)]
-            |regs, door| {
-                let step = Icount(self.board.steps.0 + 1);
-                let store = |addr, bytes| self.board.store(&mut writable, addr, bytes);
-                if step.0 >= end || !self.os.quick(&mut known, regs, self.board.clock.at(step), store) {
+            |regs, entry_state| {
+                let step = Icount(self.platform.steps.0 + 1);
+                let store = |addr, bytes| self.platform.store(&mut writable, addr, bytes);
+                if step.0 >= end
+                    || !self.os.try_fast_syscall(&mut fast_path_state, regs, self.platform.clock.at(step), store)
+                {
                     return false;
                 }
-                (self.board.steps, self.is_amid, regs.again) = (step, false, regs.pc.wrapping_sub(2));
-                self.answers = fold(self.answers, regs);
-                if door.place != 0 {
-                    regs.pc = Stubs::back_of(std::mem::take(&mut door.place));
+                (self.platform.steps, self.is_mid_step, regs.restart_pc) = (step, false, regs.pc.wrapping_sub(2));
+                self.result_hash = fold_result(self.result_hash, regs);
+                if entry_state.stub_index != 0 {
+                    regs.pc = Stubs::return_address(std::mem::take(&mut entry_state.stub_index));
                 }
                 true
             },
         )
     }
 
-    /// The running task's turn is over, or somebody's wait may be.
+    /// Starts a new quantum and lets the library OS reschedule.
     fn tick(&mut self) {
-        self.turn_end = self.board.steps.0 + TURN_STEPS;
-        self.turn_end_time = VirtTime(self.board.now().0.saturating_add(TURN_NS));
-        let next = self.os.tick(self.regs, &mut self.board);
-        self.follow(next);
-        self.find_way_back();
+        self.quantum_end = self.platform.steps.0 + QUANTUM_STEPS;
+        self.quantum_end_time = VirtTime(self.platform.now().0.saturating_add(QUANTUM_NS));
+        let next = self.os.tick(self.regs, &mut self.platform);
+        self.apply_next_action(next);
+        self.redirect_into_stub();
     }
 
-    /// The step with which the turn ends.
-    fn last_step(&self) -> u64 {
-        self.turn_end.min(self.board.clock.icount_reaching(self.turn_end_time).0)
+    /// Returns the step at which the quantum ends.
+    fn quantum_last_step(&self) -> u64 {
+        self.quantum_end.min(self.platform.clock.icount_reaching(self.quantum_end_time).0)
     }
 
-    /// Part of a step, and not of its own: what enters between two steps must not change whose turn it is.
-    fn end_turn(&mut self) {
-        if self.state == State::Runs && self.os.has_others() && self.board.steps.0 >= self.last_step() {
+    /// Reschedules if the quantum has expired. This is part of a step, so that inputs between steps cannot
+    /// affect scheduling.
+    fn check_quantum(&mut self) {
+        if self.state == RunState::Running
+            && self.os.has_pending_work()
+            && self.platform.steps.0 >= self.quantum_last_step()
+        {
             self.tick();
         }
     }
 
-    /// A step begins.
     fn step(&mut self) {
-        self.board.steps.0 += 1;
-        self.is_amid = false;
+        self.platform.steps.0 += 1;
+        self.is_mid_step = false;
     }
 
-    fn answer_call(&mut self, by_signal: bool) {
+    fn handle_syscall(&mut self, by_signal: bool) {
         self.step();
         let pc = self.regs.pc;
-        self.regs.again = pc.wrapping_sub(2);
-        let place = std::mem::take(&mut self.door.place);
+        self.regs.restart_pc = pc.wrapping_sub(2);
+        let stub_index = std::mem::take(&mut self.entry_state.stub_index);
         if by_signal {
             self.patch(pc.wrapping_sub(2));
         }
-        let next = self.os.syscall(self.regs, &mut self.board);
-        self.follow(next);
+        let next = self.os.syscall(self.regs, &mut self.platform);
+        self.apply_next_action(next);
         match next {
-            Next::Return if place != 0 => self.regs.pc = Stubs::back_of(place),
-            Next::Return if !by_signal => {}
-            Next::Return | Next::Switch => {
-                self.find_way_back();
+            NextAction::Return if stub_index != 0 => self.regs.pc = Stubs::return_address(stub_index),
+            NextAction::Return if !by_signal => {}
+            NextAction::Return | NextAction::Switch => {
+                self.redirect_into_stub();
             }
-            Next::Blocked | Next::Exit { .. } => {}
+            NextAction::Blocked | NextAction::Exit { .. } => {}
         }
-        self.end_turn();
+        self.check_quantum();
     }
 
-    /// Makes a system call jump the next time.
+    /// Patches a syscall site to jump to a stub next time.
     fn patch(&mut self, site: u64) {
-        let mut code = [0; BEFORE + BEHIND];
-        let space = self.board.space;
-        if self.board.read(space, site.wrapping_sub(BEFORE as u64), &mut code).is_err() {
+        let mut code = [0; BYTES_BEFORE + BYTES_FROM_SITE];
+        let space = self.platform.space;
+        if self.platform.read(space, site.wrapping_sub(BYTES_BEFORE as u64), &mut code).is_err() {
             return;
         }
         let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else { return };
         let (stub, bytes) = patch.stub;
-        if self.board.write_stub(stub, &bytes) {
-            self.board.patch(patch.place.0, &patch.place.1);
+        if self.platform.write_stub(stub, &bytes) {
+            self.platform.patch(patch.site.0, &patch.site.1);
         }
     }
 
-    /// The guest would go on in the middle of a place that has been changed: goes on behind that. Whether it would have.
-    fn find_way_back(&mut self) -> bool {
-        if self.state != State::Runs {
+    /// If the guest would resume inside a patched sequence, redirects it to the stub's copy. Returns whether
+    /// it did.
+    fn redirect_into_stub(&mut self) -> bool {
+        if self.state != RunState::Running {
             return false;
         }
-        let space = self.board.space;
-        let board = &mut self.board;
-        let jumps = |at: u64| {
+        let space = self.platform.space;
+        let platform = &mut self.platform;
+        let read_jump = |at: u64| {
             let mut bytes = [0; 5];
-            board.read(space, at, &mut bytes).ok().map(|()| bytes)
+            platform.read(space, at, &mut bytes).ok().map(|()| bytes)
         };
-        let found = self.stubs.way_back(self.regs.pc, jumps);
+        let found = self.stubs.redirect(self.regs.pc, read_jump);
         found.inspect(|&pc| self.regs.pc = pc).is_some()
     }
 
-    /// A digest of the state at this step. Not amid two.
+    /// Returns a digest of the state. It is valid only at a step boundary.
     pub(crate) fn digest(&mut self) -> Digest {
-        let words: Vec<u8> =
+        let register_bytes: Vec<u8> =
             self.regs.general.iter().chain([&self.regs.pc]).flat_map(|word| word.to_le_bytes()).collect();
-        let registers =
-            if self.state == State::Runs { xxh3_64_with_seed(&words, self.board.hash_vectors()) } else { 0 };
+        let registers = if self.state == RunState::Running {
+            xxh3_64_with_seed(&register_bytes, self.platform.hash_vectors())
+        } else {
+            0
+        };
         Digest {
             harts: vec![registers],
-            devices: vec![self.answers, self.os.state_hash()],
-            // Hashed, or digests at even intervals would look at the same pages each time.
-            ram: self.board.hash(xxh3_64_with_seed(&[], self.board.steps.0)),
+            devices: vec![self.result_hash, self.os.state_hash()],
+            // Hash the step count, or digests at regular intervals would always sample the same pages.
+            ram: self.platform.hash(xxh3_64_with_seed(&[], self.platform.steps.0)),
             changed: Vec::new(),
         }
     }

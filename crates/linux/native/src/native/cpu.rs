@@ -1,8 +1,8 @@
-//! The CPU that the guest's programs see: what `cpuid` answers, as a table that is part of the machine.
+//! The guest's `cpuid` table, which is part of the machine state.
 //!
-//! It is the host's where the machine began, without what differs from core to core and from run to run (numbers of cores,
-//! random numbers, transactions), and it stays the same where the machine moves. Invariant: it has no feature that the CPU
-//! under it lacks ([`Cpu::is_within`]), for programs use what it names.
+//! The table comes from the host on which the machine started, minus everything that varies between cores or
+//! runs (topology, hardware randomness, transactions). It stays the same after migration. The host CPU must
+//! support every listed feature ([`Cpu::is_supported_by`]), because programs use them.
 //!
 //! Source: Intel SDM, volume 2, `CPUID`; AMD APM, volume 3, appendix E.
 
@@ -10,43 +10,42 @@ use crate::model::CpuModel;
 use crate::native::sys::enter::{components, cpuid};
 use serde::{Deserialize, Serialize};
 
-/// The highest leaf that is asked for, in either range.
-const LEAVES_MAX: u32 = 0x20;
+/// Highest leaf queried, in both the basic and the extended range.
+const MAX_LEAF: u32 = 0x20;
 const EXTENDED: u32 = 0x8000_0000;
-/// Parts of a leaf that has several, at most.
-const PARTS_MAX: u32 = 16;
+const MAX_SUBLEAVES: u32 = 16;
 
-/// An answer: leaf, part, and the four registers.
-type Answer = (u32, u32, [u32; 4]);
+/// Leaf, subleaf and the four result registers.
+type CpuidEntry = (u32, u32, [u32; 4]);
 
-/// A CPU as programs see it.
+/// The CPU as the guest sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Cpu {
-    answers: Vec<Answer>,
-    /// The state components that signal frames have.
+    entries: Vec<CpuidEntry>,
+    /// The XSAVE state components in signal frames.
     components: u64,
 }
 
-/// A CPU as a machine's config has it. Another form needs another version of the config (`initial`).
+/// The encoding in a machine config. Changing it requires a new config version (`initial`).
 #[derive(Serialize, Deserialize)]
 struct CpuV1 {
-    answers: Vec<Answer>,
+    entries: Vec<CpuidEntry>,
     components: u64,
 }
 
-fn has_parts(leaf: u32) -> bool {
+fn has_subleaves(leaf: u32) -> bool {
     matches!(leaf, 4 | 7 | 0xd | 0x12 | 0x18 | 0x8000_001d | 0x8000_0020)
 }
 
-/// What programs see of an answer.
-fn shown(leaf: u32, part: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
+/// Removes host-specific and non-deterministic information from a `cpuid` result.
+fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
     // One core with one thread.
     const CACHE_SHARERS: u32 = 0x03ff_c000;
-    match (leaf, part) {
+    match (leaf, subleaf) {
         // No APIC id; no RDRAND, no performance capabilities, no TSC deadline, no hypervisor.
         (1, _) => [a, b & 0xffff | 1 << 16, c & !(1 << 30 | 1 << 15 | 1 << 24 | 1 << 31), d & !(1 << 28)],
         (4, _) => [a & !(CACHE_SHARERS | 0xfc00_0000), b, c, d],
-        // No FSGSBASE (GS is not the program's), HLE, RTM, RDSEED, PT; no PKU, WAITPKG, RDPID; no shadow stacks.
+        // No FSGSBASE (GS is reserved), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID or shadow stacks.
         (7, 0) => [
             a,
             b & !(1 | 1 << 4 | 1 << 11 | 1 << 12 | 1 << 18 | 1 << 25),
@@ -59,10 +58,10 @@ fn shown(leaf: u32, part: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
         }
         // `xsaveopt`, `xsavec`, `xgetbv` with 1.
         (0xd, 1) => [a & 7, if components() >> 5 == 0 { 832 } else { 2688 }, 0, 0],
-        (0xd, part) if part < 8 && components() >> part & 1 != 0 => [a, b, c, d],
-        // Monitoring, topology, SGX, tracing, frequencies, and what has no parts that are shown.
+        (0xd, subleaf) if subleaf < 8 && components() >> subleaf & 1 != 0 => [a, b, c, d],
+        // Hide monitoring, topology, SGX, tracing, frequencies and the remaining subleaves.
         (5 | 6 | 0xa | 0xb | 0xd | 0xf | 0x10 | 0x12..=0x1f, _) => [0; 4],
-        // No RDTSCP's neighbours that name cores, no SVM, no monitors.
+        // No topology extensions, SVM or monitoring.
         (0x8000_0001, _) => [a, b, c & !(1 << 2 | 1 << 3 | 1 << 10 | 1 << 22 | 1 << 29), d],
         (0x8000_0008, _) => [a, b, 0, 0],
         (0x8000_000a | 0x8000_001b | 0x8000_001c | 0x8000_001e..=0x8000_0020, _) => [0; 4],
@@ -72,28 +71,27 @@ fn shown(leaf: u32, part: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
 }
 
 impl Cpu {
-    /// This host's.
     pub(crate) fn of_host() -> Self {
-        let mut answers = Vec::new();
+        let mut entries = Vec::new();
         for base in [0, EXTENDED] {
             let [last, ..] = cpuid(base, 0);
-            for leaf in base..=last.min(base + LEAVES_MAX) {
-                for part in 0..if has_parts(leaf) { PARTS_MAX } else { 1 } {
-                    let said = match (leaf, part) {
+            for leaf in base..=last.min(base + MAX_LEAF) {
+                for subleaf in 0..if has_subleaves(leaf) { MAX_SUBLEAVES } else { 1 } {
+                    let registers = match (leaf, subleaf) {
                         (0 | EXTENDED, _) => {
                             let [_, b, c, d] = cpuid(leaf, 0);
-                            [last.min(base + LEAVES_MAX), b, c, d]
+                            [last.min(base + MAX_LEAF), b, c, d]
                         }
-                        _ => shown(leaf, part, cpuid(leaf, part)),
+                        _ => sanitize(leaf, subleaf, cpuid(leaf, subleaf)),
                     };
-                    answers.push((leaf, part, said));
+                    entries.push((leaf, subleaf, registers));
                 }
             }
         }
-        Self { answers, components: components() }
+        Self { entries, components: components() }
     }
 
-    /// This CPU with the features of a model, whether it has them or not.
+    /// Returns this CPU with the features of `model`, whether or not the host has them.
     pub(crate) fn as_model(&self, model: CpuModel) -> Self {
         let bits = |bits: &[u32]| bits.iter().fold(0, |all, bit| all | 1 << bit);
         let v3 = |more: &[u32]| if model == CpuModel::V3 { bits(more) } else { 0 };
@@ -102,9 +100,9 @@ impl Cpu {
             return cpu;
         }
         cpu.components = u64::from(bits(&[0, 1]) | v3(&[2]));
-        for (leaf, part, said) in &mut cpu.answers {
-            let [a, b, ..] = *said;
-            *said = match (*leaf, *part) {
+        for (leaf, subleaf, registers) in &mut cpu.entries {
+            let [a, b, ..] = *registers;
+            *registers = match (*leaf, *subleaf) {
                 // SSE3, PCLMULQDQ, SSSE3, CX16, SSE4.1, SSE4.2, POPCNT, AES; FMA, MOVBE, XSAVE, OSXSAVE, AVX, F16C.
                 // FPU, TSC, CX8, CMOV, CLFLUSH, MMX, FXSR, SSE, SSE2.
                 (1, _) => [
@@ -118,52 +116,52 @@ impl Cpu {
                 // LAHF; LZCNT. SYSCALL, NX, LM.
                 (0x8000_0001, _) => [a, b, bits(&[0]) | v3(&[5]), bits(&[11, 20, 29])],
                 (0x8000_0008, _) => [a, 0, 0, 0],
-                // Without leaf 0xd the C library uses `fxsave`. `xsave` would write what the host has, whatever is said here.
+                // Without leaf 0xd, the C library uses `fxsave`. `xsave` would write the host's components
+                // regardless of this table.
                 (7 | 0xd, _) => [0; 4],
-                _ => *said,
+                _ => *registers,
             };
         }
         cpu
     }
 
-    /// What `xgetbv` answers.
+    /// Returns the result of `xgetbv`.
     pub(crate) fn components(&self) -> u64 {
         self.components
     }
 
-    /// As the build sheet has it.
-    pub(crate) fn written(&self) -> Vec<u8> {
-        let Self { answers, components } = self.clone();
-        postcard::to_allocvec(&CpuV1 { answers, components }).expect("numbers can be written to memory")
+    /// Encodes the CPU for the machine config.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let Self { entries, components } = self.clone();
+        postcard::to_allocvec(&CpuV1 { entries, components }).expect("serialize the CPU to memory")
     }
 
-    /// What [`Cpu::written`] has written.
-    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let CpuV1 { answers, components } = postcard::from_bytes(bytes).ok()?;
-        Some(Self { answers, components })
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let CpuV1 { entries, components } = postcard::from_bytes(bytes).ok()?;
+        Some(Self { entries, components })
     }
 
-    /// What `cpuid` answers.
-    pub(crate) fn answer(&self, leaf: u32, part: u32) -> [u32; 4] {
-        let part = if has_parts(leaf) { part } else { 0 };
-        let found = self.answers.iter().find(|answer| (answer.0, answer.1) == (leaf, part));
-        found.map_or([0; 4], |answer| answer.2)
+    /// Returns the result of `cpuid`.
+    pub(crate) fn lookup(&self, leaf: u32, subleaf: u32) -> [u32; 4] {
+        let subleaf = if has_subleaves(leaf) { subleaf } else { 0 };
+        let found = self.entries.iter().find(|entry| (entry.0, entry.1) == (leaf, subleaf));
+        found.map_or([0; 4], |entry| entry.2)
     }
 
-    /// Whether `host` has every feature that this names, and the same state in its registers where programs save that.
-    pub(crate) fn is_within(&self, host: &Self) -> bool {
+    /// Returns whether `host` has all features of this CPU and a compatible XSAVE layout.
+    pub(crate) fn is_supported_by(&self, host: &Self) -> bool {
         let features = |cpu: &Self| {
-            let [_, _, c1, d1] = cpu.answer(1, 0);
-            let [_, b7, c7, d7] = cpu.answer(7, 0);
-            let [_, _, c8, d8] = cpu.answer(0x8000_0001, 0);
+            let [_, _, c1, d1] = cpu.lookup(1, 0);
+            let [_, b7, c7, d7] = cpu.lookup(7, 0);
+            let [_, _, c8, d8] = cpu.lookup(0x8000_0001, 0);
             [c1, d1, b7, c7, d7, c8, d8]
         };
-        let vendor = |cpu: &Self| cpu.answer(0, 0)[1..].to_vec();
-        // Some instructions round as their maker likes (`rcpps`).
+        let vendor = |cpu: &Self| cpu.lookup(0, 0)[1..].to_vec();
+        // The results of some instructions (`rcpps`) depend on the vendor.
         vendor(self) == vendor(host)
             && self.components & !host.components == 0
-            && (self.components == host.components || self.answer(0xd, 0) == [0; 4])
-            && features(self).iter().zip(features(host)).all(|(&wanted, there)| wanted & !there == 0)
+            && (self.components == host.components || self.lookup(0xd, 0) == [0; 4])
+            && features(self).iter().zip(features(host)).all(|(&required, available)| required & !available == 0)
     }
 }
 
@@ -172,32 +170,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cpu_does_not_say_where_it_is_and_has_no_chance_of_its_own() {
+    fn cpuid_hides_apic_id_and_hardware_rng() {
         let cpu = Cpu::of_host();
-        let [_, b, c, _] = cpu.answer(1, 0);
+        let [_, b, c, _] = cpu.lookup(1, 0);
         assert_eq!((b >> 24, c >> 30 & 1), (0, 0));
-        assert_eq!(cpu.answer(7, 0)[1] >> 18 & 1, 0);
-        assert_eq!(cpu.answer(0x7777_7777, 0), [0; 4]);
-        assert!(cpu.is_within(&cpu.clone()));
-        let mut less = cpu.clone();
-        less.answers.iter_mut().filter(|answer| answer.0 == 1).for_each(|answer| answer.2[3] &= !(1 << 26));
-        assert!(less.is_within(&cpu) && !cpu.is_within(&less));
+        assert_eq!(cpu.lookup(7, 0)[1] >> 18 & 1, 0);
+        assert_eq!(cpu.lookup(0x7777_7777, 0), [0; 4]);
+        assert!(cpu.is_supported_by(&cpu.clone()));
+        let mut reduced = cpu.clone();
+        reduced.entries.iter_mut().filter(|entry| entry.0 == 1).for_each(|entry| entry.2[3] &= !(1 << 26));
+        assert!(reduced.is_supported_by(&cpu) && !cpu.is_supported_by(&reduced));
     }
 
     #[test]
-    fn a_model_fits_a_host_with_more_registers_and_a_hosts_own_cpu_does_not() {
+    fn only_models_run_on_hosts_with_more_state() {
         let host = Cpu::of_host();
         let wider = Cpu { components: host.components | 1 << 17, ..host.clone() };
         let [v2, v3] = [CpuModel::V2, CpuModel::V3].map(|model| host.as_model(model));
-        assert!(v2.is_within(&wider) && !host.is_within(&wider));
-        assert!(v2.is_within(&v3) && !v3.is_within(&v2));
+        assert!(v2.is_supported_by(&wider) && !host.is_supported_by(&wider));
+        assert!(v2.is_supported_by(&v3) && !v3.is_supported_by(&v2));
     }
 
     #[test]
-    fn a_cpu_is_written_as_its_version_says() {
+    fn encoding_matches_golden_bytes() {
         const GOLDEN: &[u8] = &[2, 1, 0, 3, 0, 128, 2, 255, 255, 255, 255, 15, 7, 2, 4, 5, 6, 7, 231, 1];
-        let cpu = Cpu { answers: vec![(1, 0, [3, 0, 256, u32::MAX]), (7, 2, [4, 5, 6, 7])], components: 231 };
-        assert_eq!(cpu.written(), GOLDEN);
-        assert_eq!(Cpu::read(GOLDEN), Some(cpu));
+        let cpu = Cpu { entries: vec![(1, 0, [3, 0, 256, u32::MAX]), (7, 2, [4, 5, 6, 7])], components: 231 };
+        assert_eq!(cpu.encode(), GOLDEN);
+        assert_eq!(Cpu::decode(GOLDEN), Some(cpu));
     }
 }

@@ -1,69 +1,69 @@
-//! System calls that come back without a signal: the place of the call is made to jump.
+//! Rewrites syscall sites into jumps, to avoid a signal per syscall.
 //!
-//! A call costs a signal the first time. Then the code around it is changed, where it has one of two forms that compilers
-//! and libraries use, into a jump to a *stub*, which leaves the guest with the registers as they were (never a call: whoever
-//! made the system call may keep things below its stack pointer). Places of other forms go on as they were.
+//! A site traps the first time. If it has one of two common forms, it is then patched to jump to a *stub*,
+//! which exits guest code with all registers intact. The patch never uses `call`, because the guest may keep
+//! data below its stack pointer. Other sites keep trapping.
 //!
 //! ```text
-//! before:  mov $nr, %eax ; syscall            behind:  syscall ; cmp $-4095, %rax
-//!          jmp stub      ; syscall                     jmp stub ; (rest of the cmp)
+//! prefix form:  mov $nr, %eax ; syscall     suffix form:  syscall ; cmp $-4095, %rax
+//!               jmp stub      ; syscall                   jmp stub ; (rest of the cmp)
 //! ```
 //!
-//! In the first form instructions on registers may stand between the two, and the stub executes them as well; or a move to or from
-//! the stack stands for the `mov`, as in all waiting calls of glibc 2.41 and of musl. In the second, any instruction on registers
-//! of three bytes or more may stand for the `cmp`.
+//! In the prefix form, register-only instructions may lie between the two, and the stub executes them too. A
+//! move to or from the stack may replace the `mov`, as in the blocking syscalls of glibc 2.41 and musl. In
+//! the suffix form, any register-only instruction of at least three bytes may replace the `cmp`.
 //!
-//! Invariant: whoever jumps into the middle of a changed place finds what was there, or a byte that is no instruction, whose
-//! trap [`Stubs::way_back`] answers. In the first form the `syscall` stays; in the second the byte where the `cmp` began is
-//! one of [`NO_INSTRUCTION`], for which the stub is chosen.
+//! A jump into a patched sequence finds either the original instruction or an invalid opcode, whose trap
+//! [`Stubs::redirect`] resolves. The prefix form keeps the `syscall`. The suffix form picks a stub whose jump
+//! offset puts one of [`INVALID_OPCODES`] where the `cmp` started.
 
-use crate::native::code::length;
-use crate::native::sys::enter::{LEAVE_PLACE, PC_PLACE, SITE_PLACE};
-use crate::native::sys::memory::{HIGH, LOW};
+use crate::native::code::instruction_len;
+use crate::native::sys::enter::{LEAVE_OFFSET, PC_OFFSET, STUB_INDEX_OFFSET};
+use crate::native::sys::memory::{HIGH_STUBS, LOW_STUBS};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes of a stub, and where in it the way back begins.
+/// Size of a stub. Its return path starts at `RETURN_OFFSET`.
 const STUB_BYTES: u64 = 64;
-const BACK: u64 = 48;
-/// Bytes that are looked at: before the `syscall`, and from it on.
-pub(crate) const BEFORE: usize = 24;
-pub(crate) const BEHIND: usize = 8;
+const RETURN_OFFSET: u64 = 48;
+/// Bytes inspected before the `syscall` instruction, and from its start.
+pub(crate) const BYTES_BEFORE: usize = 24;
+pub(crate) const BYTES_FROM_SITE: usize = 8;
 const SYSCALL: [u8; 2] = [0x0f, 0x05];
 
-/// Bytes that begin no instruction in 64-bit code, and are no prefix of one.
-const NO_INSTRUCTION: [u8; 17] =
+/// Bytes that are neither an opcode nor a prefix in 64-bit mode.
+const INVALID_OPCODES: [u8; 17] =
     [0x06, 0x07, 0x0e, 0x16, 0x17, 0x1e, 0x1f, 0x27, 0x2f, 0x37, 0x3f, 0x60, 0x61, 0x9a, 0xce, 0xd4, 0xea];
 
-/// What is to be written.
+/// The writes that patch one site.
 pub(crate) struct Patch {
-    /// Where in the guest's code, and what.
-    pub(crate) place: (u64, Vec<u8>),
+    /// Address and new bytes of the guest code.
+    pub(crate) site: (u64, Vec<u8>),
     /// The stub's address and bytes.
     pub(crate) stub: (u64, Vec<u8>),
 }
 
-/// The stubs of a machine. They are never given up: who jumps there may be any program that has the same library.
+/// A machine's stubs. They are never freed, because any process with the same library may use them.
 #[derive(Default)]
 pub(crate) struct Stubs {
     used: Vec<bool>,
-    /// By place, and the bytes that were there.
-    made: BTreeMap<(u64, [u8; BEFORE + BEHIND]), u64>,
-    /// Ways back: where the guest goes on, and the stub. Two programs may have other calls at one address.
-    backs: BTreeSet<(u64, usize)>,
+    /// Stub indices, keyed by site address and original bytes.
+    by_site: BTreeMap<(u64, [u8; BYTES_BEFORE + BYTES_FROM_SITE]), u64>,
+    /// Resume address and stub index of each suffix patch. Different programs may have different sites at one
+    /// address.
+    return_paths: BTreeSet<(u64, usize)>,
 }
 
-/// All stubs' numbers, and their addresses.
-fn address(number: usize) -> u64 {
-    let low = (LOW.end - LOW.start) / STUB_BYTES;
+fn stub_address(number: usize) -> u64 {
+    let low = (LOW_STUBS.end - LOW_STUBS.start) / STUB_BYTES;
     let number = number as u64;
-    if number < low { LOW.start + number * STUB_BYTES } else { HIGH.start + (number - low) * STUB_BYTES }
+    if number < low { LOW_STUBS.start + number * STUB_BYTES } else { HIGH_STUBS.start + (number - low) * STUB_BYTES }
 }
 
-fn count() -> usize {
-    ((LOW.end - LOW.start + HIGH.end - HIGH.start) / STUB_BYTES) as usize
+fn stub_count() -> usize {
+    ((LOW_STUBS.end - LOW_STUBS.start + HIGH_STUBS.end - HIGH_STUBS.start) / STUB_BYTES) as usize
 }
 
-/// The distance that a jump of five bytes at `from` has to go.
+/// Returns the displacement of a five-byte jump, if it is in range.
 fn distance(from: u64, to: u64) -> Option<i32> {
     i32::try_from(to.wrapping_sub(from.wrapping_add(5)) as i64).ok()
 }
@@ -72,112 +72,119 @@ fn jump(distance: i32) -> Vec<u8> {
     [&[0xe9], &distance.to_le_bytes()[..]].concat()
 }
 
-/// `movl $value, %gs:place`.
-fn store(place: u32, value: u32) -> Vec<u8> {
-    [&[0x65, 0xc7, 0x04, 0x25][..], &place.to_le_bytes(), &value.to_le_bytes()].concat()
+/// Encodes `movl $value, %gs:offset`.
+fn store(offset: u32, value: u32) -> Vec<u8> {
+    [&[0x65, 0xc7, 0x04, 0x25][..], &offset.to_le_bytes(), &value.to_le_bytes()].concat()
 }
 
-/// The length of the instruction that `code` begins with, if it works on registers alone and so does the same anywhere.
-fn movable(code: &[u8]) -> Option<usize> {
+/// Returns the length of the first instruction if it uses only registers and can therefore be moved.
+fn relocatable_len(code: &[u8]) -> Option<usize> {
     let rex = usize::from(code.first()? & 0xf0 == 0x40);
     match code[rex..] {
         // `add`, `sub`, `xor`, `cmp`, `movslq`, the same with a constant, `test`, `mov`.
         [0x01 | 0x29 | 0x31 | 0x39 | 0x63 | 0x81 | 0x83 | 0x85 | 0x89 | 0x8b, 0xc0..=0xff, ..]
-        | [0x3d | 0xb8..=0xbf, ..] => length(code),
+        | [0x3d | 0xb8..=0xbf, ..] => instruction_len(code),
         _ => None,
     }
 }
 
-/// The instructions right before a call that its stub can execute, of which the first has room for the jump.
-fn lead_in(before: &[u8], number: u64) -> Option<&[u8]> {
-    let last = &before[BEFORE - 5..];
+/// Returns the instructions before a syscall that the stub can execute. The first is long enough to hold the
+/// jump.
+fn relocatable_prefix(before: &[u8], number: u64) -> Option<&[u8]> {
+    let last = &before[BYTES_BEFORE - 5..];
     // `mov` between a register and `disp8(%rsp)`.
     if matches!(last, [0x48 | 0x4c, 0x89 | 0x8b, modrm, 0x24, _] if modrm & 0xc7 == 0x44) {
         return Some(last);
     }
     let number = u32::try_from(number).ok()?.to_le_bytes();
-    (1..BEFORE).rev().find_map(|at| {
-        let behind_opcode = match &before[at - 1..] {
+    (1..BYTES_BEFORE).rev().find_map(|at| {
+        let after_opcode = match &before[at - 1..] {
             // `mov $nr, %rax`, or `mov $nr, %eax` without a prefix that would make it another register.
             [_, 0x48, 0xc7, 0xc0, rest @ ..] | [0..0x40 | 0x50..=0xff, 0xb8, rest @ ..] => rest,
             _ => return None,
         };
-        let mut rest = behind_opcode.strip_prefix(&number)?;
+        let mut rest = after_opcode.strip_prefix(&number)?;
         while !rest.is_empty() {
-            rest = &rest[movable(rest)?..];
+            rest = &rest[relocatable_len(rest)?..];
         }
         Some(&before[at..])
     })
 }
 
 impl Stubs {
-    /// A free stub to which a jump from `from` can go. `is_marked`: the jump's third byte must be no instruction.
-    fn choose(&mut self, from: u64, is_marked: bool) -> Option<(usize, i32)> {
-        self.used.resize(count(), false);
-        let fits = |distance: i32| !is_marked || NO_INSTRUCTION.contains(&distance.to_le_bytes()[1]);
-        // The first has the number that means none.
-        (1..count()).filter(|&number| !self.used[number]).find_map(|number| {
-            let distance = distance(from, address(number))?;
+    /// Finds a free stub within jump range of `from`. With `needs_invalid_byte`, the jump's third byte must
+    /// be an invalid opcode.
+    fn allocate(&mut self, from: u64, needs_invalid_byte: bool) -> Option<(usize, i32)> {
+        self.used.resize(stub_count(), false);
+        let fits = |distance: i32| !needs_invalid_byte || INVALID_OPCODES.contains(&distance.to_le_bytes()[1]);
+        // Index 0 is reserved to mean no stub.
+        (1..stub_count()).filter(|&number| !self.used[number]).find_map(|number| {
+            let distance = distance(from, stub_address(number))?;
             fits(distance).then_some((number, distance))
         })
     }
 
-    /// What is to be changed so that the system call at `site` jumps; `code` is what is there from [`BEFORE`] bytes before it
-    /// on, `number` the call that it has just made. `None`: it stays as it is.
-    pub(crate) fn patch(&mut self, site: u64, code: &[u8; BEFORE + BEHIND], number: u64) -> Option<Patch> {
-        let (before, behind) = code.split_at(BEFORE);
-        if !behind.starts_with(&SYSCALL) {
+    /// Returns the patch for the syscall at `site`, or `None` if it cannot be patched. `code` starts
+    /// [`BYTES_BEFORE`] bytes before the site, and `number` is the syscall just made.
+    pub(crate) fn patch(
+        &mut self,
+        site: u64,
+        code: &[u8; BYTES_BEFORE + BYTES_FROM_SITE],
+        number: u64,
+    ) -> Option<Patch> {
+        let (before, after) = code.split_at(BYTES_BEFORE);
+        if !after.starts_with(&SYSCALL) {
             return None;
         }
-        let (place, moved) = match lead_in(before, number) {
+        let (addr, moved) = match relocatable_prefix(before, number) {
             Some(moved) => (site - moved.len() as u64, moved),
-            None => (site, &behind[2..2 + movable(&behind[2..]).filter(|&len| len >= 3)?]),
+            None => (site, &after[2..2 + relocatable_len(&after[2..]).filter(|&len| len >= 3)?]),
         };
-        let is_behind = place == site;
-        let (number_of_stub, distance) = match self.made.get(&(site, *code)) {
-            Some(&number) => (number as usize, distance(place, address(number as usize))?),
-            None => self.choose(place, is_behind)?,
+        let is_suffix_form = addr == site;
+        let (stub_index, distance) = match self.by_site.get(&(site, *code)) {
+            Some(&number) => (number as usize, distance(addr, stub_address(number as usize))?),
+            None => self.allocate(addr, is_suffix_form)?,
         };
-        let stub = address(number_of_stub);
+        let stub = stub_address(stub_index);
         let pc = site + 2;
-        // `movabs $pc, %rcx; mov %rcx, %gs:PC_PLACE`: a system call leaves its address there, too.
+        // `movabs $pc, %rcx; mov %rcx, %gs:PC_OFFSET`. A real `syscall` also leaves the return address in
+        // `rcx`.
         let mut bytes =
-            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x65, 0x48, 0x89, 0x0c, 0x25], &PC_PLACE.to_le_bytes()]
-                .concat();
-        if is_behind {
-            bytes.extend(store(SITE_PLACE, number_of_stub as u32));
+            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x65, 0x48, 0x89, 0x0c, 0x25], &PC_OFFSET.to_le_bytes()].concat();
+        if is_suffix_form {
+            bytes.extend(store(STUB_INDEX_OFFSET, stub_index as u32));
         } else {
-            // First, so that a fault of it finds the context untouched.
+            // Run the moved instructions first, so that a fault in them finds the context unchanged.
             bytes.splice(0..0, moved.iter().copied());
         }
-        bytes.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_PLACE.to_le_bytes()[..]].concat());
-        if is_behind {
-            bytes.resize(BACK as usize, 0xcc);
+        bytes.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_OFFSET.to_le_bytes()[..]].concat());
+        if is_suffix_form {
+            bytes.resize(RETURN_OFFSET as usize, 0xcc);
             bytes.extend(moved);
-            let back = self::distance(stub + BACK, pc)?;
-            bytes.extend(jump(back));
-            self.backs.insert((pc, number_of_stub));
+            let return_distance = self::distance(stub + RETURN_OFFSET, pc)?;
+            bytes.extend(jump(return_distance));
+            self.return_paths.insert((pc, stub_index));
         }
-        self.used[number_of_stub] = true;
-        self.made.insert((site, *code), number_of_stub as u64);
-        Some(Patch { place: (place, jump(distance)), stub: (stub, bytes) })
+        self.used[stub_index] = true;
+        self.by_site.insert((site, *code), stub_index as u64);
+        Some(Patch { site: (addr, jump(distance)), stub: (stub, bytes) })
     }
 
-    /// Where a guest goes on that a stub has named.
-    pub(crate) fn back_of(number: u32) -> u64 {
-        address(number as usize) + BACK
+    /// Returns the address of a stub's return path.
+    pub(crate) fn return_address(number: u32) -> u64 {
+        stub_address(number as usize) + RETURN_OFFSET
     }
 
-    /// Where a guest goes on that would go on at `pc`, if that is in the middle of a changed place; `jumps` says what the five
-    /// bytes are that begin at an address.
-    pub(crate) fn way_back(&self, pc: u64, jumps: impl FnOnce(u64) -> Option<[u8; 5]>) -> Option<u64> {
+    /// Returns where to resume instead of `pc`, if `pc` lies inside a patched sequence. `read_jump` reads
+    /// five bytes of guest code.
+    pub(crate) fn redirect(&self, pc: u64, read_jump: impl FnOnce(u64) -> Option<[u8; 5]>) -> Option<u64> {
         let mut stubs =
-            self.backs.range((pc, 0)..=(pc, usize::MAX)).map(|&(_, number)| address(number)).peekable();
+            self.return_paths.range((pc, 0)..=(pc, usize::MAX)).map(|&(_, number)| stub_address(number)).peekable();
         stubs.peek()?;
-        let there = jumps(pc - 2)?;
+        let bytes = read_jump(pc - 2)?;
         stubs
-            .find(|&stub| distance(pc - 2, stub).is_some_and(|far| there == jump(far)[..]))
-            .map(|stub| stub + BACK)
+            .find(|&stub| distance(pc - 2, stub).is_some_and(|offset| bytes == jump(offset)[..]))
+            .map(|stub| stub + RETURN_OFFSET)
     }
 }
 
@@ -187,51 +194,51 @@ mod tests {
 
     const SITE: u64 = 0x4fff_f000_1000;
 
-    fn code(before: &[u8], behind: &[u8]) -> [u8; BEFORE + BEHIND] {
-        let mut code = [0x90; BEFORE + BEHIND];
-        code[BEFORE - before.len()..BEFORE].copy_from_slice(before);
-        code[BEFORE..BEFORE + behind.len()].copy_from_slice(behind);
+    fn code(before: &[u8], after: &[u8]) -> [u8; BYTES_BEFORE + BYTES_FROM_SITE] {
+        let mut code = [0x90; BYTES_BEFORE + BYTES_FROM_SITE];
+        code[BYTES_BEFORE - before.len()..BYTES_BEFORE].copy_from_slice(before);
+        code[BYTES_BEFORE..BYTES_BEFORE + after.len()].copy_from_slice(after);
         code
     }
 
     #[test]
-    fn a_call_with_its_number_before_it_keeps_its_syscall() {
+    fn prefix_form_keeps_syscall_instruction() {
         let mut stubs = Stubs::default();
         let code = code(&[0xb8, 0xca, 0, 0, 0], &SYSCALL);
-        let patch = stubs.patch(SITE, &code, 0xca).expect("a form that is known");
-        assert_eq!((patch.place.0, patch.place.1.len()), (SITE - 5, 5));
-        assert!(stubs.patch(SITE, &code, 0xcb).is_none(), "the number came from elsewhere");
+        let patch = stubs.patch(SITE, &code, 0xca).expect("patch a supported form");
+        assert_eq!((patch.site.0, patch.site.1.len()), (SITE - 5, 5));
+        assert!(stubs.patch(SITE, &code, 0xcb).is_none(), "the mov does not match the syscall number");
         let other = self::code(&[0x41, 0xb8, 0xca, 0, 0, 0], &SYSCALL);
-        assert!(stubs.patch(SITE, &other, 0xca).is_none(), "another register");
+        assert!(stubs.patch(SITE, &other, 0xca).is_none(), "the mov targets another register");
     }
 
     #[test]
-    fn what_stands_between_the_jump_and_the_call_is_executed_by_the_stub() {
+    fn stub_executes_displaced_instructions() {
         let forms: [&[u8]; 3] = [
             &[0x48, 0x8b, 0x44, 0x24, 0x10],
             &[0x4c, 0x89, 0x5c, 0x24, 0x08],
             &[0xb8, 3, 0, 0, 0, 0x48, 0x63, 0xff, 0x31, 0xf6],
         ];
         for form in forms {
-            let patch = Stubs::default().patch(SITE, &code(form, &SYSCALL), 3).expect("a form that is known");
-            assert_eq!((patch.place.0, &patch.stub.1[..form.len()]), (SITE - form.len() as u64, form));
+            let patch = Stubs::default().patch(SITE, &code(form, &SYSCALL), 3).expect("patch a supported form");
+            assert_eq!((patch.site.0, &patch.stub.1[..form.len()]), (SITE - form.len() as u64, form));
         }
         let branches = code(&[0xb8, 3, 0, 0, 0, 0x74, 0x10], &SYSCALL);
         assert!(Stubs::default().patch(SITE, &branches, 3).is_none());
     }
 
     #[test]
-    fn who_jumps_to_the_compare_behind_a_call_traps_and_finds_his_way() {
+    fn jump_into_suffix_form_is_redirected() {
         let mut stubs = Stubs::default();
         let code = code(&[0x31, 0xc0], &[0x0f, 0x05, 0x48, 0x3d, 0, 0xf0, 0xff, 0xff]);
-        let patch = stubs.patch(SITE, &code, 0).expect("a form that is known");
-        assert_eq!(patch.place.0, SITE);
-        assert!(NO_INSTRUCTION.contains(&patch.place.1[2]), "{:x?}", patch.place.1);
-        assert_eq!(&patch.stub.1[BACK as usize..BACK as usize + 6], &code[BEFORE + 2..]);
+        let patch = stubs.patch(SITE, &code, 0).expect("patch a supported form");
+        assert_eq!(patch.site.0, SITE);
+        assert!(INVALID_OPCODES.contains(&patch.site.1[2]), "{:x?}", patch.site.1);
+        assert_eq!(&patch.stub.1[RETURN_OFFSET as usize..RETURN_OFFSET as usize + 6], &code[BYTES_BEFORE + 2..]);
         assert!(patch.stub.1.len() <= STUB_BYTES as usize);
-        let jump: [u8; 5] = patch.place.1.clone().try_into().expect("five bytes");
-        assert_eq!(stubs.way_back(SITE + 2, |_| Some(jump)), Some(patch.stub.0 + BACK));
-        assert_eq!(stubs.way_back(SITE + 2, |_| Some([0; 5])), None, "another program");
-        assert_eq!(stubs.way_back(SITE + 3, |_| Some(jump)), None);
+        let jump: [u8; 5] = patch.site.1.clone().try_into().expect("a jump has five bytes");
+        assert_eq!(stubs.redirect(SITE + 2, |_| Some(jump)), Some(patch.stub.0 + RETURN_OFFSET));
+        assert_eq!(stubs.redirect(SITE + 2, |_| Some([0; 5])), None, "different code at the same address");
+        assert_eq!(stubs.redirect(SITE + 3, |_| Some(jump)), None);
     }
 }

@@ -1,195 +1,208 @@
-//! The guest's process: made by the node, it makes the machine, or takes one up, and answers until the node is gone.
+//! The main loop of the guest process. It creates or resumes a machine, and serves requests until the host
+//! process exits.
 //!
-//! Invariant: all that the machine is lies in its file (`file`), but for the parts of the CPU that [`Core::put_away`] puts there.
-//! So a copy of the file is a copy of the machine.
+//! All machine state is in the memory file, once [`Core::save_vectors`] has stored the CPU registers there. A
+//! copy of the file is therefore a copy of the machine.
 
+use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop, dup_as_file};
 use crate::native::core::Core;
 use crate::native::cpu::Cpu;
 use crate::native::sys::enter;
-use crate::native::sys::heap::{self, within};
-use crate::native::sys::memory::{Ram, Root, is_free};
+use crate::native::sys::heap::{self, with_machine_heap};
+use crate::native::sys::memory::{GuestMemory, MappedRootImage, is_guest_range_free};
 use crate::native::sys::program::identity;
 use crate::native::sys::sandbox;
-use crate::slice::BEGINS;
-use crate::snapshot::OTHER_BUILD;
-use crate::talk::{Answer, Ask, Link, Stopped, owned};
-use pollux_machine::Stop;
+use crate::preemption::FIRST_CHUNK;
+use crate::snapshot::BUILD_MISMATCH;
+use pollux_machine::StopReason;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-/// A machine, and what the node is told of it.
-type Made = Result<(&'static mut Core, Answer), String>;
+/// A machine and the first response to the host process.
+type StartResult = Result<(&'static mut Core, GuestResponse), String>;
 
-pub(crate) fn serve(link: &mut Link<File>) -> io::Result<()> {
-    let made = match link.receive()? {
-        Ask::Begin { sheet, cpu, model, root_bytes } => begin(&sheet, cpu, model, root_bytes),
-        Ask::Resume { identity, root_bytes } => resume(identity, root_bytes),
-        _ => return Err(io::Error::other("the node asks for something before there is a machine")),
+pub(crate) fn serve(link: &mut IpcChannel<File>) -> io::Result<()> {
+    let result = match link.receive()? {
+        GuestRequest::Create { config, cpu, model, root_bytes } => create(&config, cpu, model, root_bytes),
+        GuestRequest::Resume { identity, root_bytes } => resume(identity, root_bytes),
+        _ => return Err(io::Error::other("received a request before the machine was created")),
     };
-    let core = match made {
-        Ok((core, answer)) => {
-            link.send(&answer)?;
+    let core = match result {
+        Ok((core, response)) => {
+            link.send(&response)?;
             core
         }
-        Err(why) => return link.send(&Answer::Refused { why }),
+        Err(reason) => return link.send(&GuestResponse::Rejected { reason }),
     };
-    answer_all(link, core)
+    serve_requests(link, core)
 }
 
-fn answer_all(link: &mut Link<File>, core: &mut Core) -> io::Result<()> {
-    // What has not been said of a slice.
-    let mut left = None;
+fn serve_requests(link: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()> {
+    // The dirty ranges of a preemption that have not been sent yet.
+    let mut remaining = None;
     loop {
-        let answer = match link.receive()? {
-            Ask::Begin { .. } | Ask::Resume { .. } => {
-                return Err(io::Error::other("the node asks for another machine"));
+        let response = match link.receive()? {
+            GuestRequest::Create { .. } | GuestRequest::Resume { .. } => {
+                return Err(io::Error::other("received a request to create a second machine"));
             }
-            Ask::Run { inputs, until, thaws, notes } => {
-                let stop = within(|| {
-                    if thaws {
+            GuestRequest::Run { inputs, until, release_snapshot, track_dirty } => {
+                let stop = with_machine_heap(|| {
+                    if release_snapshot {
                         core.thaw();
                     }
-                    match notes {
-                        Some(true) => core.notes = true,
-                        Some(false) => core.forget_notes(),
+                    match track_dirty {
+                        Some(true) => core.wants_dirty_tracking = true,
+                        Some(false) => core.stop_dirty_tracking(),
                         None => {}
                     }
                     inputs.iter().for_each(|input| core.apply(input));
                     core.run(until)
                 });
-                ran(core, stop)
+                run_response(core, stop)
             }
-            Ask::Freeze { inputs } => {
-                within(|| {
+            GuestRequest::Freeze { inputs } => {
+                with_machine_heap(|| {
                     inputs.iter().for_each(|input| core.apply(input));
                     core.thaw();
-                    core.put_away();
+                    core.save_vectors();
                     core.freeze();
                 });
-                Answer::Frozen { identity: identity() }
+                GuestResponse::Frozen { identity: identity() }
             }
-            // What is made here is not the machine's.
-            Ask::Slice { rests, bytes_max } => {
-                left = core.slice(rests, bytes_max);
-                Answer::Slice(left.as_mut().and_then(|left| core.piece(BEGINS, left)).map(Into::into))
+            // These allocations are not machine state, so they use the system allocator.
+            GuestRequest::Preempt { force, max_bytes } => {
+                remaining = core.dirty_state(force, max_bytes);
+                GuestResponse::PreemptionChunk(
+                    remaining
+                        .as_mut()
+                        .and_then(|remaining| core.encode_preemption_chunk(FIRST_CHUNK, remaining))
+                        .map(Into::into),
+                )
             }
-            Ask::Piece => Answer::Slice(left.as_mut().and_then(|left| core.piece(0, left)).map(Into::into)),
-            Ask::Take { inputs } => {
-                within(|| inputs.iter().for_each(|input| core.apply(input)));
-                Answer::Done
+            GuestRequest::NextChunk => GuestResponse::PreemptionChunk(
+                remaining.as_mut().and_then(|remaining| core.encode_preemption_chunk(0, remaining)).map(Into::into),
+            ),
+            GuestRequest::ApplyInputs { inputs } => {
+                with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
+                GuestResponse::Done
             }
-            Ask::Digest { inputs } => Answer::Digest(within(|| {
+            GuestRequest::Digest { inputs } => GuestResponse::Digest(with_machine_heap(|| {
                 inputs.iter().for_each(|input| core.apply(input));
                 core.digest()
             })),
-            Ask::Trace(is_on) => {
-                core.os_mut().trace(is_on);
-                Answer::Done
+            GuestRequest::Trace(enabled) => {
+                core.os_mut().trace(enabled);
+                GuestResponse::Done
             }
-            Ask::Missing => Answer::Missing(core.os().report().missing()),
+            GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
         };
-        link.send(&answer)?;
+        link.send(&response)?;
     }
 }
 
-fn ran(core: &mut Core, stop: Stop) -> Answer {
-    let why = match stop {
-        Stop::Until | Stop::Output => Stopped::Until,
-        Stop::Idle { wake } => Stopped::Idle(wake),
-        Stop::Halted => Stopped::Halted,
+fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
+    let reason = match stop {
+        StopReason::Limit | StopReason::Output => RunnerStop::Until,
+        StopReason::Idle { wake } => RunnerStop::Idle(wake),
+        StopReason::Halted => RunnerStop::Halted,
     };
-    Answer::Ran {
-        why,
+    GuestResponse::Ran {
+        reason,
         steps: core.steps(),
-        is_amid: core.is_amid,
-        noted: core.noted(),
-        system_bytes: heap::extent().saturating_add(core.os().mapped_file_bytes()),
-        computing: core.computing(),
+        is_mid_step: core.is_mid_step,
+        dirty_pages: core.dirty_pages(),
+        system_bytes: heap::high_water_mark().saturating_add(core.os().mapped_file_bytes()),
+        busy_thread: core.busy_thread(),
         outputs: std::mem::take(&mut core.outputs),
-        room: core.os_mut().console_room() as u64,
+        console_space: core.os_mut().console_input_space() as u64,
     }
 }
 
-fn told(what: &'static str) -> impl Fn(io::Error) -> String {
-    move |error| format!("{what}: {error}")
+fn with_context(context: &'static str) -> impl Fn(io::Error) -> String {
+    move |error| format!("{context}: {error}")
 }
 
-/// The machine's memory, with heap and root image where they belong.
-fn memory(root_bytes: u64) -> Result<(Ram, Root), String> {
-    if !is_free().map_err(told("cannot look at this process's memory"))? {
+/// Maps the heap and the root image at their fixed addresses.
+fn map_memory(root_bytes: u64) -> Result<(GuestMemory, MappedRootImage), String> {
+    if !is_guest_range_free().map_err(with_context("cannot read the process's memory map"))? {
         return Err(
-            "this process has memory where the guest's goes: start Pollux without `ulimit -s unlimited`"
-                .into(),
+            "the guest address range is already in use\nhint: start Pollux without `ulimit -s unlimited`".into()
         );
     }
-    let file = owned(io::stdout()).map_err(told("there is no memory for the guest"))?;
-    let root = Root::new(&file, root_bytes).map_err(told("cannot map the root image"))?;
-    heap::map(&file).map_err(told("cannot map the library OS's memory"))?;
-    Ok((Ram::new(file), root))
+    let file = dup_as_file(io::stdout()).map_err(with_context("cannot open the guest memory file"))?;
+    let root = MappedRootImage::new(&file, root_bytes).map_err(with_context("cannot map the root image"))?;
+    heap::map(&file).map_err(with_context("cannot map the library OS heap"))?;
+    Ok((GuestMemory::new(file), root))
 }
 
-/// Lets the guest in, by the context at `place`, and confines it.
-fn open(place: usize) -> Result<(), String> {
-    if !enter::open(place) {
-        return Err("this host's CPU or kernel does not let programs set FS and GS (FSGSBASE: Linux 5.9 and a CPU since 2013)".into());
+/// Installs the context at `addr` and sandboxes the process.
+fn enter_sandbox(addr: usize) -> Result<(), String> {
+    if !enter::install_context(addr) {
+        return Err(
+            "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
+        );
     }
-    sandbox::confine().map_err(told("cannot confine the guest's process"))
+    sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
 }
 
-/// Whether this host has what the machine's programs know of. If so, it has no more from now on.
-fn check(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
-    if cpu.is_within(host) {
+/// Checks that the host supports the guest's CPU, and restricts the XSAVE components to match.
+fn check_cpu(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
+    if cpu.is_supported_by(host) {
         enter::limit_components(cpu.components());
         return Ok(());
     }
-    Err("this host's CPU lacks features that the machine's programs know of: both hosts of a pair need CPUs of one maker, and a --cpu that both have (x86-64-v3, x86-64-v2)".into())
+    Err("the host CPU lacks features that the workload uses\n\
+         hint: use CPUs from the same vendor on both hosts, and a --cpu model that both support \
+         (x86-64-v3, x86-64-v2)"
+        .into())
 }
 
-fn begin(
-    sheet: &crate::config::MachineConfig,
-    wanted: Option<Vec<u8>>,
+fn create(
+    config: &crate::config::MachineConfig,
+    expected: Option<Vec<u8>>,
     model: crate::CpuModel,
     root_bytes: u64,
-) -> Made {
+) -> StartResult {
     let host = Cpu::of_host();
-    let cpu = match wanted {
+    let cpu = match expected {
         None => host.as_model(model),
-        Some(bytes) => Cpu::read(&bytes)
-            .ok_or("the machine's snapshot names no CPU that this version knows; write the snapshot again")?,
+        Some(bytes) => {
+            Cpu::decode(&bytes).ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?
+        }
     };
-    check(&cpu, &host)?;
-    let known = cpu.written();
-    let (ram, root) = memory(root_bytes)?;
-    let context = enter::prepare();
-    open(context)?;
-    let parts = enter::parts(context).ok_or("there is no memory for the library OS")?;
-    let made: Result<&'static mut Core, String> = within(|| {
-        // Copies, so that they are in the heap as all that the machine has.
-        let (setup, _) = sheet.clone().parts(Arc::new(root));
-        Ok(Box::leak(Box::new(Core::new(setup, cpu.clone(), ram, parts)?)))
+    check_cpu(&cpu, &host)?;
+    let encoded_cpu = cpu.encode();
+    let (ram, root) = map_memory(root_bytes)?;
+    let context = enter::create_context();
+    enter_sandbox(context)?;
+    let parts = enter::context_parts(context).ok_or("cannot allocate the guest context")?;
+    let result: Result<&'static mut Core, String> = with_machine_heap(|| {
+        // Clone these so that they live in the machine's heap.
+        let (libos_config, _) = config.clone().into_parts(Arc::new(root));
+        Ok(Box::leak(Box::new(Core::new(libos_config, cpu.clone(), ram, parts)?)))
     });
-    let core = made?;
-    heap::leave([context, std::ptr::from_mut(core).expose_provenance()]);
-    Ok((core, Answer::Began { cpu: known }))
+    let core = result?;
+    heap::set_roots([context, std::ptr::from_mut(core).expose_provenance()]);
+    Ok((core, GuestResponse::Created { cpu: encoded_cpu }))
 }
 
-fn resume(wanted: u64, root_bytes: u64) -> Made {
-    if identity() != wanted {
-        return Err(OTHER_BUILD.into());
+fn resume(expected: u64, root_bytes: u64) -> StartResult {
+    if identity() != expected {
+        return Err(BUILD_MISMATCH.into());
     }
-    let (ram, _) = memory(root_bytes)?;
-    let [context, core] = heap::left();
-    open(context)?;
-    let core = heap::found::<Core>(core).ok_or("the machine's snapshot is damaged; write it again")?;
-    check(core.cpu(), &Cpu::of_host())?;
-    within(|| core.take_up(ram)).map_err(told("cannot map the guest's memory"))?;
+    let (ram, _) = map_memory(root_bytes)?;
+    let [context, core] = heap::roots();
+    enter_sandbox(context)?;
+    let core = heap::object_at::<Core>(core).ok_or("the snapshot is corrupt\nhint: create the snapshot again")?;
+    check_cpu(core.cpu(), &Cpu::of_host())?;
+    with_machine_heap(|| core.resume(ram)).map_err(with_context("cannot map guest memory"))?;
     let clock = core.clock();
-    let answer = Answer::Resumed {
+    let response = GuestResponse::Resumed {
         steps: core.steps(),
         clock: (clock.base_icount, clock.base, clock.rate),
-        is_amid: core.is_amid,
-        room: core.os_mut().console_room() as u64,
+        is_mid_step: core.is_mid_step,
+        console_space: core.os_mut().console_input_space() as u64,
     };
-    Ok((core, answer))
+    Ok((core, response))
 }

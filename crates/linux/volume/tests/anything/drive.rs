@@ -1,100 +1,101 @@
-//! Any bytes as a volume: an image that they are, and a log of records that they make, with a checksum that is right.
+//! Fuzz harness that uses arbitrary bytes both as a raw image and as records in a correctly checksummed log.
 //!
-//! Held true: no panic; what is read hangs together and is no more than was allowed; what is then written is read again.
-//! Compiled by this crate's test and by the fuzz target `volume`.
+//! It checks that nothing panics, that the resulting tree is consistent and within its memory limit, and that
+//! later writes can be read back. This crate's tests and the `volume` fuzz target share it.
 
 use pollux_types::DiskOp;
 use pollux_volume::{
-    BLOCK_BYTES, Damage, IMAGE_BYTES_MIN, Meta, Payload, Place, ROOT, Reader, Record, Tree, Writer, new_heads,
+    BLOCK_BYTES, Corruption, FileMetadata, LogPosition, MIN_IMAGE_BYTES, ROOT, Record, Transaction, VolumeReader,
+    VolumeTree, VolumeWriter, initial_superblocks,
 };
 
-/// Pages that a volume may have.
-const PAGES_MAX: u64 = 64;
+const MAX_PAGES: u64 = 64;
 
-fn read(image: &[u8]) -> (Tree, Option<Place>, Option<Damage>) {
-    let mut reader = Reader::new(image.len() as u64, PAGES_MAX);
-    while let Some((offset, len)) = reader.wants() {
-        assert!(len > 0, "it would read for ever");
-        if let Err(damage) = reader.take(&image[offset as usize..][..len as usize]) {
-            let (tree, place) = reader.into_parts();
-            assert!(place.is_none(), "a log goes on behind damage: {damage}");
-            return (tree, place, Some(damage));
+fn read(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
+    let mut reader = VolumeReader::new(image.len() as u64, MAX_PAGES);
+    while let Some((offset, len)) = reader.next_read() {
+        assert!(len > 0, "empty read would loop forever");
+        if let Err(corruption) = reader.feed(&image[offset as usize..][..len as usize]) {
+            let (tree, position) = reader.into_parts();
+            assert!(position.is_none(), "log position returned despite corruption: {corruption}");
+            return (tree, position, Some(corruption));
         }
     }
-    let (tree, place) = reader.into_parts();
-    (tree, place, None)
+    let (tree, position) = reader.into_parts();
+    (tree, position, None)
 }
 
-/// Every name leads to a file, and every file has a name.
-fn check_tree(tree: &Tree) {
+/// Asserts that no entry dangles and no inode is orphaned.
+fn check_tree(tree: &VolumeTree) {
     let names: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries.values().copied()).collect();
-    assert!(names.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next));
+    assert!(names.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next_id));
     assert!(tree.nodes.keys().all(|id| *id == ROOT || names.contains(id)));
     let pages: usize = tree.nodes.values().map(|node| node.pages.len()).sum();
-    assert!(pages as u64 == tree.pages && tree.pages <= PAGES_MAX);
+    assert!(pages as u64 == tree.pages && tree.pages <= MAX_PAGES);
 }
 
-fn write(image: &mut [u8], place: Place, payload: Payload) {
-    let mut writer = Writer::new(place, 0, 7);
-    if !writer.commit(payload) {
+fn write(image: &mut [u8], position: LogPosition, transaction: Transaction) {
+    let mut writer = VolumeWriter::new(position, 0, 7);
+    if !writer.commit(transaction) {
         return;
     }
     while let Some((request, op)) = writer.poll_request() {
         if let DiskOp::Write { offset, data } = op {
             image[offset as usize..][..data.len()].copy_from_slice(&data);
         }
-        writer.handle_done(request, true);
+        writer.handle_completion(request, true);
     }
-    assert_eq!(writer.poll_ended(), Some(true));
+    assert_eq!(writer.poll_result(), Some(true));
 }
 
-/// The folder without which there is no volume.
-fn own_folder(mode: u32) -> Payload {
-    let mut payload = Payload::default();
-    payload.push(&Record::File { id: ROOT, kept: 0, meta: Meta { mode, ..Meta::default() } });
-    payload
+/// Returns a transaction that creates or updates the root directory.
+fn root_transaction(mode: u32) -> Transaction {
+    let mut transaction = Transaction::default();
+    transaction.push(&Record::File { id: ROOT, kept: 0, meta: FileMetadata { mode, ..FileMetadata::default() } });
+    transaction
 }
 
-/// Reads an image; if it is a volume, changes it, and reads it again.
-fn look(image: &mut [u8]) {
-    let (tree, place, _) = read(image);
+/// Reads an image and, if it is valid, commits a change and reads it again.
+fn check_round_trip(image: &mut [u8]) {
+    let (tree, position, _) = read(image);
     check_tree(&tree);
-    let Some(place) = place else { return };
-    write(image, place, own_folder(0o40_700));
-    let (later, place, damage) = read(image);
-    assert_eq!((place.is_some(), damage), (true, None), "a volume that was whole is none any more");
-    if let Some(folder) = tree.nodes.get(&ROOT) {
-        assert_eq!(later.nodes[&ROOT].entries, folder.entries);
+    let Some(position) = position else { return };
+    write(image, position, root_transaction(0o40_700));
+    let (reread, position, corruption) = read(image);
+    assert_eq!((position.is_some(), corruption), (true, None), "a commit corrupted a valid volume");
+    if let Some(directory) = tree.nodes.get(&ROOT) {
+        assert_eq!(reread.nodes[&ROOT].entries, directory.entries);
     }
 }
 
-/// `bytes`: the image's beginning as they are; or two transactions' records, and which bytes of the image are damaged then.
+/// Uses `bytes` first as the start of a raw image, then as the records of two transactions plus a list of
+/// bytes to corrupt.
 pub(crate) fn check(bytes: &[u8]) {
-    let mut image = new_heads(IMAGE_BYTES_MIN);
-    image.resize(IMAGE_BYTES_MIN as usize, 0);
+    let mut image = initial_superblocks(MIN_IMAGE_BYTES);
+    image.resize(MIN_IMAGE_BYTES as usize, 0);
     let mut raw = image.clone();
     let len = bytes.len().min(raw.len());
     raw[..len].copy_from_slice(&bytes[..len]);
-    look(&mut raw);
-    let Some((&[split, damage], rest)) = bytes.split_first_chunk() else { return };
-    let (flips, records) = rest.split_at((damage as usize / 64 * 3).min(rest.len()));
+    check_round_trip(&mut raw);
+    let Some((&[split, corruption], rest)) = bytes.split_first_chunk() else { return };
+    let (flips, records) = rest.split_at((corruption as usize / 64 * 3).min(rest.len()));
     let (first, second) = records.split_at(records.len() * split as usize / 256);
-    let mut begun = own_folder(0o40_755);
-    begun.push_bytes(first);
-    for payload in [begun, own_folder(0o40_711)].into_iter().chain((!second.is_empty()).then(|| {
-        let mut payload = Payload::default();
-        payload.push_bytes(second);
-        payload
+    let mut initial = root_transaction(0o40_755);
+    initial.push_bytes(first);
+    for transaction in [initial, root_transaction(0o40_711)].into_iter().chain((!second.is_empty()).then(|| {
+        let mut transaction = Transaction::default();
+        transaction.push_bytes(second);
+        transaction
     })) {
-        // After damage nobody writes.
-        let (tree, Some(place), _) = read(&image) else { break };
+        // A corrupt volume is never written.
+        let (tree, Some(position), _) = read(&image) else { break };
         check_tree(&tree);
-        write(&mut image, place, payload);
+        write(&mut image, position, transaction);
     }
     for flip in flips.chunks_exact(3) {
-        // The heads, and where the log begins.
+        // Target the superblocks and the start of the log.
         let at = (usize::from(flip[0]) << 8 | usize::from(flip[1])) % (6 * BLOCK_BYTES as usize);
         image[at] ^= flip[2];
     }
-    look(&mut image);
+    check_round_trip(&mut image);
 }

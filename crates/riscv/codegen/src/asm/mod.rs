@@ -1,9 +1,7 @@
-//! An assembler for the part of x86-64 that translations use (Intel SDM volume 2): bytes into a buffer.
+//! An assembler for the subset of x86-64 that translations use (Intel SDM volume 2).
 //!
-//! Invariant: all that is emitted is position-independent but for jumps between places in the same code memory, so
-//! an [`Asm`] knows at which offset of that memory its buffer will lie.
-//!
-//! Not here: what to emit (`emit`), memory that executes (`pollux-jit`).
+//! The output is position-independent except for jumps within code memory, so an [`Asm`] tracks its buffer's
+//! offset in that memory.
 
 pub(crate) mod float;
 mod padding;
@@ -41,7 +39,7 @@ pub(crate) struct Xmm(pub(crate) u8);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Mem {
     base: Reg,
-    /// The index register and log2 of what it is multiplied by.
+    /// The index register and log2 of its scale.
     index: Option<(Reg, u8)>,
     disp: i32,
 }
@@ -52,7 +50,7 @@ pub(crate) const fn at(base: Reg, disp: i32) -> Mem {
 }
 
 /// Memory at `base + index + disp`.
-pub(crate) const fn at2(base: Reg, index: Reg, disp: i32) -> Mem {
+pub(crate) const fn at_indexed(base: Reg, index: Reg, disp: i32) -> Mem {
     Mem { base, index: Some((index, 0)), disp }
 }
 
@@ -61,12 +59,12 @@ pub(crate) const fn scaled(base: Reg, index: Reg, scale: u8) -> Mem {
     Mem { base, index: Some((index, scale)), disp: 0 }
 }
 
-/// Memory `index * 2^scale` behind `mem`, which has no index of its own.
+/// Adds `index * 2^scale` to `mem`, which must have no index.
 pub(crate) const fn indexed(mem: Mem, index: Reg, scale: u8) -> Mem {
     Mem { index: Some((index, scale)), ..mem }
 }
 
-/// What an instruction's r/m operand names.
+/// An r/m operand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rm {
     R(Reg),
@@ -144,7 +142,7 @@ pub(crate) enum Cond {
 }
 
 impl Cond {
-    /// The opposite.
+    /// Returns the encoding of the negated condition.
     pub(crate) fn not(self) -> u8 {
         self as u8 ^ 1
     }
@@ -158,42 +156,42 @@ impl From<Cond> for u8 {
 
 /// Operand width.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum W {
+pub(crate) enum Width {
     /// 32 bits; the upper half of a destination register becomes zero.
     D,
     /// 64 bits.
     Q,
 }
 
-/// A jump whose target is not known yet: where its 32-bit displacement lies, as an offset in code memory.
+/// An unresolved jump: the offset of its 32-bit displacement in code memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub(crate) struct Fixup(pub(crate) u32);
 
-/// The buffer, and one that was finished before it.
+/// An assembler with a current section and at most one finished section.
 #[derive(Debug)]
 pub(crate) struct Asm {
     pub(crate) bytes: Vec<u8>,
     /// Offset in code memory of the first byte.
     base: u32,
-    /// The bytes of another place in code memory, and where that begins: jumps from there may still be bound.
-    elsewhere: (Vec<u8>, u32),
+    /// The finished section's bytes and base offset. Its jumps can still be bound.
+    previous_section: (Vec<u8>, u32),
 }
 
 impl Asm {
     pub(crate) fn new(base: u32) -> Self {
-        Self { bytes: Vec::with_capacity(4096), base, elsewhere: (Vec::new(), 0) }
+        Self { bytes: Vec::with_capacity(4096), base, previous_section: (Vec::new(), 0) }
     }
 
-    /// Goes on at another place in code memory.
-    pub(crate) fn go_on_at(&mut self, base: u32) {
+    /// Finishes the current section and starts another at `base`.
+    pub(crate) fn start_section(&mut self, base: u32) {
         let finished = core::mem::replace(&mut self.bytes, Vec::with_capacity(4096));
-        self.elsewhere = (finished, core::mem::replace(&mut self.base, base));
+        self.previous_section = (finished, core::mem::replace(&mut self.base, base));
     }
 
-    /// The bytes of the first place and of the second.
+    /// Returns the bytes of the first and second sections.
     pub(crate) fn finish(self) -> (Vec<u8>, Vec<u8>) {
-        (self.elsewhere.0, self.bytes)
+        (self.previous_section.0, self.bytes)
     }
 
     /// Offset in code memory of the next byte.
@@ -209,9 +207,9 @@ impl Asm {
         self.bytes.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// One instruction: legacy prefix (0 for none), REX, opcode bytes, ModRM. `byte_reg` asks for REX whenever a byte
-    /// register could be mistaken for a legacy one.
-    fn encode(&mut self, prefix: u8, wide: W, opcode: &[u8], reg: u8, rm: Rm, byte_reg: bool) {
+    /// Encodes a legacy prefix (0 for none), REX, opcode and ModRM. `byte_reg` forces REX, so that sil and
+    /// dil are not encoded as dh and bh.
+    fn encode(&mut self, prefix: u8, width: Width, opcode: &[u8], reg: u8, rm: Rm, byte_reg: bool) {
         if prefix != 0 {
             self.byte(prefix);
         }
@@ -219,8 +217,8 @@ impl Asm {
             Rm::R(reg) => (reg.0, 0),
             Rm::M(mem) => (mem.base.0, mem.index.map_or(0, |(index, _)| index.0)),
         };
-        let wide = u8::from(wide == W::Q) << 3;
-        let rex = 0x40 | wide | (reg >> 3 & 1) << 2 | (index >> 3 & 1) << 1 | base >> 3 & 1;
+        let width = u8::from(width == Width::Q) << 3;
+        let rex = 0x40 | width | (reg >> 3 & 1) << 2 | (index >> 3 & 1) << 1 | base >> 3 & 1;
         if rex != 0x40 || byte_reg {
             self.byte(rex);
         }
@@ -233,7 +231,7 @@ impl Asm {
             let Rm::R(direct) = rm else { return };
             return self.byte(0xc0 | reg << 3 | direct.0 & 7);
         };
-        // A base of rbp or r13 always has a displacement; one of rsp or r12 always has an index byte.
+        // A base of rbp or r13 requires a displacement. A base of rsp or r12 requires a SIB byte.
         let size = if disp == 0 && base.0 & 7 != 5 {
             0
         } else if i8::try_from(disp).is_ok() {
@@ -243,7 +241,7 @@ impl Asm {
         };
         match index {
             Some((index, scale)) => {
-                debug_assert!(index != RSP, "rsp is no index");
+                debug_assert!(index != RSP, "rsp cannot be an index");
                 self.byte(size | reg << 3 | 4);
                 self.byte(scale << 6 | (index.0 & 7) << 3 | base.0 & 7);
             }
@@ -260,21 +258,21 @@ impl Asm {
         }
     }
 
-    // ---- moving ----
+    // ---- data movement ----
 
     /// `to = from`, 64 bits.
     pub(crate) fn mov(&mut self, to: Reg, from: Reg) {
         if to != from {
-            self.encode(0, W::Q, &[0x89], from.0, to.into(), false);
+            self.encode(0, Width::Q, &[0x89], from.0, to.into(), false);
         }
     }
 
     /// `to = from`, 32 bits, zero-extended.
     pub(crate) fn mov32(&mut self, to: Reg, from: Reg) {
-        self.encode(0, W::D, &[0x89], from.0, to.into(), false);
+        self.encode(0, Width::D, &[0x89], from.0, to.into(), false);
     }
 
-    /// `to = value`. Leaves flags alone.
+    /// `to = value`. Preserves flags.
     pub(crate) fn mov_imm(&mut self, to: Reg, value: u64) {
         if let Ok(small) = u32::try_from(value) {
             if to.0 >= 8 {
@@ -283,7 +281,7 @@ impl Asm {
             self.byte(0xb8 | to.0 & 7);
             self.dword(small as i32);
         } else if let Ok(small) = i32::try_from(value as i64) {
-            self.encode(0, W::Q, &[0xc7], 0, to.into(), false);
+            self.encode(0, Width::Q, &[0xc7], 0, to.into(), false);
             self.dword(small);
         } else {
             self.byte(0x48 | to.0 >> 3);
@@ -292,135 +290,134 @@ impl Asm {
         }
     }
 
-    pub(crate) fn load(&mut self, wide: W, to: Reg, from: Mem) {
-        self.encode(0, wide, &[0x8b], to.0, from.into(), false);
+    pub(crate) fn load(&mut self, width: Width, to: Reg, from: Mem) {
+        self.encode(0, width, &[0x8b], to.0, from.into(), false);
     }
 
-    pub(crate) fn store(&mut self, wide: W, to: Mem, from: Reg) {
-        self.encode(0, wide, &[0x89], from.0, to.into(), false);
+    pub(crate) fn store(&mut self, width: Width, to: Mem, from: Reg) {
+        self.encode(0, width, &[0x89], from.0, to.into(), false);
     }
 
     /// Stores the low `bytes` bytes.
     pub(crate) fn store_sized(&mut self, bytes: u8, to: Mem, from: Reg) {
         match bytes {
-            1 => self.encode(0, W::D, &[0x88], from.0, to.into(), true),
-            2 => self.encode(0x66, W::D, &[0x89], from.0, to.into(), false),
-            4 => self.store(W::D, to, from),
-            _ => self.store(W::Q, to, from),
+            1 => self.encode(0, Width::D, &[0x88], from.0, to.into(), true),
+            2 => self.encode(0x66, Width::D, &[0x89], from.0, to.into(), false),
+            4 => self.store(Width::D, to, from),
+            _ => self.store(Width::Q, to, from),
         }
     }
 
     /// Stores a sign-extended immediate.
-    pub(crate) fn store_imm(&mut self, wide: W, to: Mem, value: i32) {
-        self.encode(0, wide, &[0xc7], 0, to.into(), false);
+    pub(crate) fn store_imm(&mut self, width: Width, to: Mem, value: i32) {
+        self.encode(0, width, &[0xc7], 0, to.into(), false);
         self.dword(value);
     }
 
-    /// Stores `bytes` bytes that are zero.
+    /// Stores `bytes` zero bytes.
     pub(crate) fn store_zero(&mut self, bytes: u8, to: Mem) {
         match bytes {
-            1 => self.encode(0, W::D, &[0xc6], 0, to.into(), false),
-            2 => self.encode(0x66, W::D, &[0xc7], 0, to.into(), false),
-            4 => return self.store_imm(W::D, to, 0),
-            _ => return self.store_imm(W::Q, to, 0),
+            1 => self.encode(0, Width::D, &[0xc6], 0, to.into(), false),
+            2 => self.encode(0x66, Width::D, &[0xc7], 0, to.into(), false),
+            4 => return self.store_imm(Width::D, to, 0),
+            _ => return self.store_imm(Width::Q, to, 0),
         }
         self.bytes.extend_from_slice(&[0, 0][..usize::from(bytes)]);
     }
 
-    /// Loads `bytes` bytes, extended to 64 bits by the sign or by zeros.
+    /// Loads `bytes` bytes, sign- or zero-extended to 64 bits.
     pub(crate) fn load_extended(&mut self, bytes: u8, signed: bool, to: Reg, from: Rm) {
         let byte_reg = bytes == 1;
         match (bytes, signed) {
-            (1, true) => self.encode(0, W::Q, &[0x0f, 0xbe], to.0, from, byte_reg),
-            (1, false) => self.encode(0, W::D, &[0x0f, 0xb6], to.0, from, byte_reg),
-            (2, true) => self.encode(0, W::Q, &[0x0f, 0xbf], to.0, from, false),
-            (2, false) => self.encode(0, W::D, &[0x0f, 0xb7], to.0, from, false),
-            (4, true) => self.encode(0, W::Q, &[0x63], to.0, from, false),
-            (4, false) => self.encode(0, W::D, &[0x8b], to.0, from, false),
-            _ => self.encode(0, W::Q, &[0x8b], to.0, from, false),
+            (1, true) => self.encode(0, Width::Q, &[0x0f, 0xbe], to.0, from, byte_reg),
+            (1, false) => self.encode(0, Width::D, &[0x0f, 0xb6], to.0, from, byte_reg),
+            (2, true) => self.encode(0, Width::Q, &[0x0f, 0xbf], to.0, from, false),
+            (2, false) => self.encode(0, Width::D, &[0x0f, 0xb7], to.0, from, false),
+            (4, true) => self.encode(0, Width::Q, &[0x63], to.0, from, false),
+            (4, false) => self.encode(0, Width::D, &[0x8b], to.0, from, false),
+            _ => self.encode(0, Width::Q, &[0x8b], to.0, from, false),
         }
     }
 
     /// `to = address of mem`.
     pub(crate) fn lea(&mut self, to: Reg, mem: Mem) {
-        self.encode(0, W::Q, &[0x8d], to.0, mem.into(), false);
+        self.encode(0, Width::Q, &[0x8d], to.0, mem.into(), false);
     }
 
     // ---- arithmetic ----
 
     /// `to = to op from`.
-    pub(crate) fn alu(&mut self, op: Alu, wide: W, to: Reg, from: impl Into<Rm>) {
-        self.encode(0, wide, &[(op as u8) << 3 | 3], to.0, from.into(), false);
+    pub(crate) fn alu(&mut self, op: Alu, width: Width, to: Reg, from: impl Into<Rm>) {
+        self.encode(0, width, &[(op as u8) << 3 | 3], to.0, from.into(), false);
     }
 
     /// `to = to op value`, sign-extended.
-    pub(crate) fn alu_imm(&mut self, op: Alu, wide: W, to: impl Into<Rm>, value: i32) {
+    pub(crate) fn alu_imm(&mut self, op: Alu, width: Width, to: impl Into<Rm>, value: i32) {
         if let Ok(small) = i8::try_from(value) {
-            self.encode(0, wide, &[0x83], op as u8, to.into(), false);
+            self.encode(0, width, &[0x83], op as u8, to.into(), false);
             self.byte(small as u8);
         } else {
-            self.encode(0, wide, &[0x81], op as u8, to.into(), false);
+            self.encode(0, width, &[0x81], op as u8, to.into(), false);
             self.dword(value);
         }
     }
 
     /// Compares a byte in memory with an immediate.
     pub(crate) fn cmp_byte(&mut self, mem: Mem, value: u8) {
-        self.encode(0, W::D, &[0x80], Alu::Cmp as u8, mem.into(), false);
+        self.encode(0, Width::D, &[0x80], Alu::Cmp as u8, mem.into(), false);
         self.byte(value);
     }
 
-    pub(crate) fn test(&mut self, wide: W, a: Reg, b: Reg) {
-        self.encode(0, wide, &[0x85], b.0, a.into(), false);
+    pub(crate) fn test(&mut self, width: Width, a: Reg, b: Reg) {
+        self.encode(0, width, &[0x85], b.0, a.into(), false);
     }
 
-    pub(crate) fn shift_imm(&mut self, op: Shift, wide: W, reg: Reg, count: u8) {
-        self.encode(0, wide, &[0xc1], op as u8, reg.into(), false);
+    pub(crate) fn shift_imm(&mut self, op: Shift, width: Width, reg: Reg, count: u8) {
+        self.encode(0, width, &[0xc1], op as u8, reg.into(), false);
         self.byte(count);
     }
 
     /// Shifts by `cl`.
-    pub(crate) fn shift_cl(&mut self, op: Shift, wide: W, reg: Reg) {
-        self.encode(0, wide, &[0xd3], op as u8, reg.into(), false);
+    pub(crate) fn shift_cl(&mut self, op: Shift, width: Width, reg: Reg) {
+        self.encode(0, width, &[0xd3], op as u8, reg.into(), false);
     }
 
-    pub(crate) fn unary(&mut self, op: Unary, wide: W, operand: impl Into<Rm>) {
-        self.encode(0, wide, &[0xf7], op as u8, operand.into(), false);
+    pub(crate) fn unary(&mut self, op: Unary, width: Width, operand: impl Into<Rm>) {
+        self.encode(0, width, &[0xf7], op as u8, operand.into(), false);
     }
 
     /// `to = low half of to * from`.
-    pub(crate) fn imul(&mut self, wide: W, to: Reg, from: impl Into<Rm>) {
-        self.encode(0, wide, &[0x0f, 0xaf], to.0, from.into(), false);
+    pub(crate) fn imul(&mut self, width: Width, to: Reg, from: impl Into<Rm>) {
+        self.encode(0, width, &[0x0f, 0xaf], to.0, from.into(), false);
     }
 
-    /// Sign of rax into rdx (cqo), or of eax into edx (cdq).
-    pub(crate) fn sign_into_rdx(&mut self, wide: W) {
-        if wide == W::Q {
+    /// Sign-extends rax into rdx (cqo), or eax into edx (cdq).
+    pub(crate) fn sign_into_rdx(&mut self, width: Width) {
+        if width == Width::Q {
             self.byte(0x48);
         }
         self.byte(0x99);
     }
 
-    /// `to = 1 if the condition holds, else 0`, 64 bits. `to` must not be read by what set the flags: it is written
-    /// after them.
+    /// Sets all 64 bits of `to` to 1 if the condition holds, else to 0.
     pub(crate) fn set(&mut self, cond: Cond, to: Reg) {
-        self.encode(0, W::D, &[0x0f, 0x90 | cond as u8], 0, to.into(), true);
+        self.encode(0, Width::D, &[0x0f, 0x90 | cond as u8], 0, to.into(), true);
         self.load_extended(1, false, to, to.into());
     }
 
     /// `to = from if the condition holds`.
-    pub(crate) fn cmov(&mut self, cond: impl Into<u8>, wide: W, to: Reg, from: impl Into<Rm>) {
-        self.encode(0, wide, &[0x0f, 0x40 | cond.into()], to.0, from.into(), false);
+    pub(crate) fn cmov(&mut self, cond: impl Into<u8>, width: Width, to: Reg, from: impl Into<Rm>) {
+        self.encode(0, width, &[0x0f, 0x40 | cond.into()], to.0, from.into(), false);
     }
 
-    /// Number of the highest bit set (`bsr`) or the lowest (`bsf`); the zero flag if there is none.
-    pub(crate) fn bit_scan(&mut self, highest: bool, wide: W, to: Reg, from: Reg) {
-        self.encode(0, wide, &[0x0f, 0xbc | u8::from(highest)], to.0, from.into(), false);
+    /// Finds the highest (`bsr`) or lowest (`bsf`) set bit. Sets ZF if there is none.
+    pub(crate) fn bit_scan(&mut self, highest: bool, width: Width, to: Reg, from: Reg) {
+        self.encode(0, width, &[0x0f, 0xbc | u8::from(highest)], to.0, from.into(), false);
     }
 
     /// `to = number of bits set` (popcnt).
-    pub(crate) fn count_ones(&mut self, wide: W, to: Reg, from: Rm) {
-        self.encode(0xf3, wide, &[0x0f, 0xb8], to.0, from, false);
+    pub(crate) fn count_ones(&mut self, width: Width, to: Reg, from: Rm) {
+        self.encode(0xf3, width, &[0x0f, 0xb8], to.0, from, false);
     }
 
     pub(crate) fn byte_swap(&mut self, reg: Reg) {
@@ -428,15 +425,15 @@ impl Asm {
         self.bytes.extend_from_slice(&[0x0f, 0xc8 | reg.0 & 7]);
     }
 
-    // ---- going elsewhere ----
+    // ---- control flow ----
 
-    /// `jmp` to a place that is not known yet.
+    /// `jmp` to a target that is bound later.
     pub(crate) fn jmp(&mut self) -> Fixup {
         self.byte(0xe9);
         self.fixup()
     }
 
-    /// `jcc` to a place that is not known yet.
+    /// `jcc` to a target that is bound later.
     pub(crate) fn jcc(&mut self, cond: u8) -> Fixup {
         self.bytes.extend_from_slice(&[0x0f, 0x80 | cond]);
         self.fixup()
@@ -467,34 +464,34 @@ impl Asm {
         fixup
     }
 
-    /// Makes a jump lead to `target`, an offset in code memory.
+    /// Binds a jump to `target`, an offset in code memory.
     pub(crate) fn bind(&mut self, fixup: Fixup, target: u32) {
-        let (finished, first) = &mut self.elsewhere;
-        let here = fixup.0.checked_sub(self.base).filter(|&place| (place as usize) < self.bytes.len());
-        let (bytes, place) = match here {
-            Some(place) => (&mut self.bytes, place as usize),
+        let (finished, first) = &mut self.previous_section;
+        let here = fixup.0.checked_sub(self.base).filter(|&position| (position as usize) < self.bytes.len());
+        let (bytes, position) = match here {
+            Some(position) => (&mut self.bytes, position as usize),
             None => (finished, (fixup.0 - *first) as usize),
         };
-        if let Some(bytes) = bytes.get_mut(place..place + 4) {
+        if let Some(bytes) = bytes.get_mut(position..position + 4) {
             bytes.copy_from_slice(&displacement(fixup.0, target));
         }
     }
 
-    /// Makes a jump lead here.
+    /// Binds a jump to the current position.
     pub(crate) fn bind_here(&mut self, fixup: Fixup) {
         self.bind(fixup, self.here());
     }
 
     pub(crate) fn jmp_mem(&mut self, mem: Mem) {
-        self.encode(0, W::D, &[0xff], 4, mem.into(), false);
+        self.encode(0, Width::D, &[0xff], 4, mem.into(), false);
     }
 
     pub(crate) fn jmp_reg(&mut self, reg: Reg) {
-        self.encode(0, W::D, &[0xff], 4, reg.into(), false);
+        self.encode(0, Width::D, &[0xff], 4, reg.into(), false);
     }
 
     pub(crate) fn call_mem(&mut self, mem: Mem) {
-        self.encode(0, W::D, &[0xff], 2, mem.into(), false);
+        self.encode(0, Width::D, &[0xff], 2, mem.into(), false);
     }
 
     pub(crate) fn push(&mut self, reg: Reg) {
@@ -516,7 +513,7 @@ impl Asm {
     }
 }
 
-/// The displacement that makes the jump whose displacement lies at `place` lead to `target`.
-pub(crate) fn displacement(place: u32, target: u32) -> [u8; 4] {
-    target.wrapping_sub(place.wrapping_add(4)).to_le_bytes()
+/// Returns the rel32 displacement, stored at `position`, of a jump to `target`.
+pub(crate) fn displacement(position: u32, target: u32) -> [u8; 4] {
+    target.wrapping_sub(position.wrapping_add(4)).to_le_bytes()
 }

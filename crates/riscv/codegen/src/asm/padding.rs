@@ -1,8 +1,8 @@
-//! Where code must begin at a round address, for speed.
+//! Code alignment.
 
 use super::Asm;
 
-/// Instructions that do nothing, of one byte and more (Intel SDM volume 2, `NOP`).
+/// NOPs of 1 to 9 bytes (Intel SDM volume 2, `NOP`).
 const NOPS: [&[u8]; 9] = [
     &[0x90],
     &[0x66, 0x90],
@@ -16,7 +16,7 @@ const NOPS: [&[u8]; 9] = [
 ];
 
 impl Asm {
-    /// Has the next instruction lie at a multiple of `bytes`, a power of two.
+    /// Pads with NOPs to a multiple of `bytes`, a power of two.
     pub(crate) fn align(&mut self, bytes: u32) {
         let mut missing = (self.here().wrapping_neg() & (bytes - 1)) as usize;
         while missing > 0 {

@@ -1,46 +1,45 @@
-//! Which memory accesses of a block share one check.
+//! Groups a block's memory accesses so that they share one address check.
 //!
-//! Accesses through a base register that nothing changes in between lie close together: a stack frame, a structure.
-//! The first of them (the *leader*) proves that all of them lie in one page and are aligned; the others follow it and
-//! prove nothing. That holds as long as nothing is interpreted in between, for the interpreter may change what is
-//! translated how: an interpreted step that a group spans does not come back to the block. No group spans what may take
-//! a right away.
+//! Accesses through an unchanged base register are usually close together, as in a stack frame or a struct.
+//! The first (the *leader*) checks that all are aligned and in one page, and the *followers* skip their
+//! checks. The interpreter may change address translation, so a step inside a group does not resume the
+//! block. A group never spans an instruction that may revoke a permission.
 
-use super::Place;
-use super::native::{is_atomic, may_change_rights};
-use super::registers::written;
+use super::DecodedInst;
+use super::native::{is_atomic, may_change_permissions};
+use super::registers::dest_register;
 use alloc::vec;
 use alloc::vec::Vec;
 use pollux_isa::{Inst, Opcode as Op};
 
-/// A group spans at most this many bytes, so that it hardly ever lies across two pages.
-const SPAN_MAX: i32 = 1024;
-/// So the bytes that an access or a group proves are fewer, wherever its lowest lies.
-pub(crate) const GROUP_BYTES_MAX: i32 = SPAN_MAX + 16;
+/// Small enough that a group rarely crosses a page boundary.
+const MAX_GROUP_SPAN: i32 = 1024;
+/// Upper bound on the bytes that one check covers, including alignment.
+pub(crate) const MAX_GROUP_BYTES: i32 = MAX_GROUP_SPAN + 16;
 
 /// How an instruction's address is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Check {
-    /// It has none, or it proves its own.
+pub(crate) enum AddressCheck {
+    /// The instruction checks its own address, if it has one.
     Own,
-    /// It proves all from `low`, which is aligned to `align` if the accesses are aligned, to `high`, the last byte; for
-    /// stores if there is one among them, for what can be written can be read.
-    Leads { low: i32, high: i32, align: u8, store: bool },
-    /// It was proved, for loads or for stores.
-    Follows { store: bool },
+    /// Checks the offsets `low..=high`, with `low` aligned to `align`. If the group has a store, checks write
+    /// permission, which implies read permission.
+    Leader { low: i32, high: i32, align: u8, store: bool },
+    /// Relies on the leader's check for loads or stores.
+    Follower { store: bool },
 }
 
-/// The check of an instruction, and whether the instruction stands between a check and an access that relies on it.
+/// An instruction's address check and its position relative to groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Checked {
-    pub(crate) check: Check,
-    /// Whether an instruction behind it follows one before it, or it itself.
-    pub(crate) is_spanned: bool,
+pub(crate) struct CheckPlan {
+    pub(crate) check: AddressCheck,
+    /// Whether a later access relies on a check made at or before this instruction.
+    pub(crate) in_check_group: bool,
 }
 
-impl Checked {
-    /// It shares nothing.
-    pub(crate) const OWN: Self = Self { check: Check::Own, is_spanned: false };
+impl CheckPlan {
+    /// An instruction outside any group.
+    pub(crate) const OWN: Self = Self { check: AddressCheck::Own, in_check_group: false };
 }
 
 /// A load or store.
@@ -67,7 +66,7 @@ fn access(inst: Inst) -> Option<Access> {
     Some(Access { base: inst.rs1, imm: inst.imm, bytes, store })
 }
 
-/// What the members of a group have in common.
+/// The combined range and alignment of a group's accesses.
 struct Group {
     base: u8,
     store: bool,
@@ -79,17 +78,17 @@ struct Group {
 }
 
 impl Group {
-    fn of(first: Access) -> Self {
+    fn new(first: Access) -> Self {
         let Access { base, imm, bytes, store } = first;
         Self { base, store, low: imm, high: imm + bytes - 1, align: bytes, anchor: imm }
     }
 
-    /// Takes an access in, if it can be proved along with the others.
-    fn take(&mut self, access: Access) -> bool {
+    /// Adds an access if the same check can cover it.
+    fn try_add(&mut self, access: Access) -> bool {
         let Access { base, imm, bytes, store } = access;
         let (low, high) = (self.low.min(imm), self.high.max(imm + bytes - 1));
-        let apart = (imm - self.anchor) % bytes.min(self.align) != 0;
-        if base != self.base || apart || high - low > SPAN_MAX {
+        let misaligned = (imm - self.anchor) % bytes.min(self.align) != 0;
+        if base != self.base || misaligned || high - low > MAX_GROUP_SPAN {
             return false;
         }
         (self.low, self.high) = (low, high);
@@ -100,47 +99,47 @@ impl Group {
         true
     }
 
-    fn check(&self) -> Check {
-        // The last place at or below the lowest that is aligned as the anchor is.
+    fn check(&self) -> AddressCheck {
+        // Round the lowest offset down to the anchor's alignment.
         let low = self.anchor - (self.anchor - self.low + self.align - 1) / self.align * self.align;
-        Check::Leads { low, high: self.high, align: self.align as u8, store: self.store }
+        AddressCheck::Leader { low, high: self.high, align: self.align as u8, store: self.store }
     }
 }
 
 /// Shares checks among the instructions of a block. `is_step` says which instructions are always interpreted.
-pub(crate) fn share(places: &[Place], is_step: &dyn Fn(Inst) -> bool) -> Vec<Checked> {
-    let mut checks = vec![Checked::OWN; places.len()];
-    for leader in 0..places.len() {
-        let Some(first) = access(places[leader].inst) else { continue };
-        if checks[leader].check != Check::Own {
+pub(crate) fn share_checks(insts: &[DecodedInst], is_step: &dyn Fn(Inst) -> bool) -> Vec<CheckPlan> {
+    let mut checks = vec![CheckPlan::OWN; insts.len()];
+    for leader in 0..insts.len() {
+        let Some(first) = access(insts[leader].inst) else { continue };
+        if checks[leader].check != AddressCheck::Own {
             continue;
         }
-        let mut group = Group::of(first);
+        let mut group = Group::new(first);
         let mut followers: Vec<usize> = Vec::new();
-        if written(places[leader].inst) != Some(first.base) {
-            for (next, &Place { inst, .. }) in places.iter().enumerate().skip(leader + 1) {
-                let ends = is_step(inst) || may_change_rights(inst);
+        if dest_register(insts[leader].inst) != Some(first.base) {
+            for (next, &DecodedInst { inst, .. }) in insts.iter().enumerate().skip(leader + 1) {
+                let ends = is_step(inst) || may_change_permissions(inst);
                 if ends || (is_atomic(inst.opcode) && inst.rs1 == first.base) {
                     break;
                 }
                 if let Some(access) = access(inst)
                     && access.base == first.base
                 {
-                    if !group.take(access) {
-                        // It may find another page, and that will be the one in the register's inline cache.
+                    if !group.try_add(access) {
+                        // This access may replace the page in the register's inline cache.
                         break;
                     }
                     followers.push(next);
                 }
-                if written(inst) == Some(first.base) {
+                if dest_register(inst) == Some(first.base) {
                     break;
                 }
             }
         }
         if let Some(&last) = followers.last() {
             checks[leader].check = group.check();
-            followers.into_iter().for_each(|next| checks[next].check = Check::Follows { store: group.store });
-            checks[leader..last].iter_mut().for_each(|one| one.is_spanned = true);
+            followers.into_iter().for_each(|next| checks[next].check = AddressCheck::Follower { store: group.store });
+            checks[leader..last].iter_mut().for_each(|one| one.in_check_group = true);
         }
     }
     checks
@@ -150,62 +149,68 @@ pub(crate) fn share(places: &[Place], is_step: &dyn Fn(Inst) -> bool) -> Vec<Che
 mod tests {
     use super::*;
 
-    fn inst(opcode: Op, rd: u8, rs1: u8, imm: i32) -> Place {
-        Place { inst: Inst { opcode, len: 4, rd, rs1, rs2: 0, rs3: 0, rm: 0, imm }, offset: 0 }
+    fn inst(opcode: Op, rd: u8, rs1: u8, imm: i32) -> DecodedInst {
+        DecodedInst { inst: Inst { opcode, len: 4, rd, rs1, rs2: 0, rs3: 0, rm: 0, imm }, offset: 0 }
     }
 
-    fn checks(places: &[Place]) -> Vec<Check> {
-        share(places, &|inst| inst.opcode == Op::Csrrw).iter().map(|one| one.check).collect()
+    fn checks(insts: &[DecodedInst]) -> Vec<AddressCheck> {
+        share_checks(insts, &|inst| inst.opcode == Op::Csrrw).iter().map(|one| one.check).collect()
     }
 
     #[test]
-    fn accesses_through_one_register_share_a_check_until_it_changes() {
-        let frame =
-            [inst(Op::Sd, 0, 2, 8), inst(Op::Sd, 0, 2, 24), inst(Op::Addi, 2, 2, 32), inst(Op::Sd, 0, 2, 0)];
-        let leads = Check::Leads { low: 8, high: 31, align: 8, store: true };
-        assert_eq!(checks(&frame), [leads, Check::Follows { store: true }, Check::Own, Check::Own]);
+    fn check_is_shared_until_base_changes() {
+        let frame = [inst(Op::Sd, 0, 2, 8), inst(Op::Sd, 0, 2, 24), inst(Op::Addi, 2, 2, 32), inst(Op::Sd, 0, 2, 0)];
+        let leader = AddressCheck::Leader { low: 8, high: 31, align: 8, store: true };
+        assert_eq!(
+            checks(&frame),
+            [leader, AddressCheck::Follower { store: true }, AddressCheck::Own, AddressCheck::Own]
+        );
         let chain = [inst(Op::Ld, 10, 10, 0), inst(Op::Ld, 10, 10, 8)];
-        assert_eq!(checks(&chain), [Check::Own, Check::Own]);
+        assert_eq!(checks(&chain), [AddressCheck::Own, AddressCheck::Own]);
     }
 
     #[test]
-    fn a_group_with_a_store_is_proved_for_stores() {
+    fn group_with_store_checks_write_access() {
         let [load, store] = [inst(Op::Ld, 5, 8, 0), inst(Op::Sd, 0, 8, 8)];
-        let leads = Check::Leads { low: 0, high: 15, align: 8, store: true };
-        assert_eq!(checks(&[load, store]), [leads, Check::Follows { store: true }]);
-        assert_eq!(checks(&[store, load]), [leads, Check::Follows { store: true }]);
-        assert_eq!(checks(&[load, load])[1], Check::Follows { store: false });
+        let leader = AddressCheck::Leader { low: 0, high: 15, align: 8, store: true };
+        assert_eq!(checks(&[load, store]), [leader, AddressCheck::Follower { store: true }]);
+        assert_eq!(checks(&[store, load]), [leader, AddressCheck::Follower { store: true }]);
+        assert_eq!(checks(&[load, load])[1], AddressCheck::Follower { store: false });
     }
 
     #[test]
-    fn an_access_far_away_ends_a_group_because_it_may_cache_another_page() {
+    fn distant_access_ends_group() {
         let [near, far] = [inst(Op::Ld, 5, 8, 0), inst(Op::Ld, 5, 8, 2040)];
-        assert_eq!(checks(&[near, far, near]), [Check::Own; 3]);
+        assert_eq!(checks(&[near, far, near]), [AddressCheck::Own; 3]);
     }
 
     #[test]
-    fn what_is_interpreted_ends_a_group() {
+    fn interpreted_instruction_ends_group() {
         let [load, csr] = [inst(Op::Ld, 5, 8, 0), inst(Op::Csrrw, 0, 0, 0)];
-        assert_eq!(checks(&[load, csr, load]), [Check::Own; 3]);
+        assert_eq!(checks(&[load, csr, load]), [AddressCheck::Own; 3]);
     }
 
     #[test]
-    fn what_may_take_a_right_away_ends_a_group() {
+    fn permission_change_ends_group() {
         let sstatus = i32::from(pollux_isa::csr::SSTATUS);
         let [load, clear, read] =
             [inst(Op::Ld, 5, 8, 0), inst(Op::Csrrc, 0, 6, sstatus), inst(Op::Csrrs, 6, 0, sstatus)];
-        assert_eq!(checks(&[load, clear, load]), [Check::Own; 3]);
-        assert_ne!(checks(&[load, read, load]), [Check::Own; 3]);
+        assert_eq!(checks(&[load, clear, load]), [AddressCheck::Own; 3]);
+        assert_ne!(checks(&[load, read, load]), [AddressCheck::Own; 3]);
         let add = inst(Op::Addi, 6, 6, sstatus);
-        assert_ne!(checks(&[load, add, load]), [Check::Own; 3], "a number like the CSR's takes nothing away");
+        assert_ne!(
+            checks(&[load, add, load]),
+            [AddressCheck::Own; 3],
+            "an immediate equal to the CSR number is harmless"
+        );
     }
 
     #[test]
-    fn the_lowest_byte_proved_is_aligned_as_the_widest_access_is() {
+    fn group_is_aligned_to_widest_access() {
         let [byte, word] = [inst(Op::Lb, 5, 8, 1), inst(Op::Lw, 5, 8, 8)];
-        assert_eq!(checks(&[byte, word])[0], Check::Leads { low: 0, high: 11, align: 4, store: false });
-        // A doubleword and a word that cannot both be aligned to what they are.
-        let askew = [inst(Op::Ld, 5, 8, 0), inst(Op::Lw, 5, 8, 2)];
-        assert_eq!(checks(&askew), [Check::Own, Check::Own]);
+        assert_eq!(checks(&[byte, word])[0], AddressCheck::Leader { low: 0, high: 11, align: 4, store: false });
+        // These accesses cannot both be naturally aligned.
+        let misaligned = [inst(Op::Ld, 5, 8, 0), inst(Op::Lw, 5, 8, 2)];
+        assert_eq!(checks(&misaligned), [AddressCheck::Own, AddressCheck::Own]);
     }
 }

@@ -1,9 +1,10 @@
-//! Pairs of instructions that are one for the host: constants in two halves, and shifts to and fro, which is how
-//! RISC-V's base instructions extend bytes, halfwords and words.
+//! Fuses instruction pairs: two-part constants and addresses, and the shift pairs that base RISC-V uses for
+//! sign and zero extension.
 //!
-//! Both instructions of a pair only compute, and the second overwrites what the first wrote: nothing can look in between.
+//! Neither instruction has side effects and the second overwrites the first's result, so the intermediate
+//! state is not observable.
 
-use super::Place;
+use super::DecodedInst;
 use pollux_isa::{Inst, Opcode as Op};
 
 /// One operation for two instructions, which computes `rd`.
@@ -13,23 +14,23 @@ pub(crate) enum Fused {
         rd: u8,
         value: i64,
     },
-    /// An offset from the page's beginning.
+    /// An address relative to the page start.
     Address {
         rd: u8,
         offset: i32,
     },
-    /// The low bytes of a register, extended and shifted to the left; to the right if `up` is negative.
+    /// The low bytes of a register, extended and shifted left (right if `shift` is negative).
     Extend {
         rd: u8,
         rs1: u8,
         bytes: u8,
         signed: bool,
-        up: i32,
+        shift: i32,
     },
 }
 
-/// What two instructions are together, if they are such a pair.
-pub(crate) fn fuse(first: Place, second: Place) -> Option<Fused> {
+/// Fuses two instructions, if possible.
+pub(crate) fn fuse(first: DecodedInst, second: DecodedInst) -> Option<Fused> {
     let (a, b) = (first.inst, second.inst);
     if b.rs1 != a.rd || b.rd != a.rd || a.rd == 0 {
         return None;
@@ -47,15 +48,15 @@ pub(crate) fn fuse(first: Place, second: Place) -> Option<Fused> {
     }
 }
 
-/// Left and right again: what is left over of the register's low bits, extended, and perhaps shifted.
+/// Fuses a left and a right shift into an extension with an optional shift.
 fn extension(left: Inst, right: Inst) -> Option<Fused> {
-    let (up, down) = (left.imm & 63, right.imm & 63);
-    let bytes = match up {
+    let (left_shift, right_shift) = (left.imm & 63, right.imm & 63);
+    let bytes = match left_shift {
         56 => 1,
         48 => 2,
         32 => 4,
         _ => return None,
     };
     let signed = right.opcode == Op::Srai;
-    Some(Fused::Extend { rd: left.rd, rs1: left.rs1, bytes, signed, up: up - down })
+    Some(Fused::Extend { rd: left.rd, rs1: left.rs1, bytes, signed, shift: left_shift - right_shift })
 }

@@ -1,9 +1,14 @@
-//! What a region is going to be: its blocks found, and everything about them decided that does not depend on bytes.
+//! Block planning: all translation decisions that are independent of instruction encoding.
 //!
-//! `find` decodes blocks; `native` says which instructions the host executes; `plan` follows a region's blocks and puts
-//! each one's [`Block`] together: `registers` allocates host registers, `checks` lets accesses share address checks,
-//! `locality` guesses whether few pages are accessed, `fuse` makes one operation of two instructions. Nothing changes a
-//! plan once it is made; `emit` reads it.
+//! `find` decodes blocks and `plan` builds a [`Block`] for each, using these analyses:
+//!
+//! - `native`: which instructions are translated rather than interpreted.
+//! - `registers`: host register allocation.
+//! - `checks`: address checks shared between accesses.
+//! - `locality`: whether a block is likely to access few pages.
+//! - `fuse`: instruction pairs that become one operation.
+//!
+//! Plans are immutable input to `emit`.
 
 pub(crate) mod checks;
 pub(crate) mod find;
@@ -15,124 +20,123 @@ pub(crate) mod registers;
 
 use crate::state::StepInfo;
 use alloc::vec::Vec;
-use checks::Check;
-use find::Behind;
+use checks::AddressCheck;
+use find::NextPage;
 use fuse::Fused;
 use locality::Locality;
 use pollux_isa::{Inst, Opcode};
 use registers::Allocation;
 
-/// Bytes in a page.
-pub(crate) const PAGE: u16 = 4096;
-/// Where an instruction may begin that ends in the next page.
-pub(crate) const LAST_HALF: u16 = PAGE - 2;
+pub(crate) const PAGE_BYTES: u16 = 4096;
+/// A 32-bit instruction at this offset crosses into the next page.
+pub(crate) const LAST_HALFWORD: u16 = PAGE_BYTES - 2;
 
-/// An instruction and where it is.
+/// A decoded instruction and its page offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct DecodedInst {
     pub(crate) inst: Inst,
     pub(crate) offset: u16,
 }
 
-impl Place {
-    /// Where the next instruction is.
+impl DecodedInst {
+    /// Returns the offset of the next instruction.
     pub(crate) fn next(self) -> u16 {
         self.offset + u16::from(self.inst.len)
     }
 
-    /// Where a direct jump leads, from the page's beginning.
+    /// Returns a direct jump's target, relative to the page start.
     pub(crate) fn target(self) -> i32 {
         i32::from(self.offset) + self.inst.imm
     }
 }
 
-/// A block: instructions up to the first that may go elsewhere.
+/// The plan of a basic block.
 #[derive(Debug)]
 pub(crate) struct Block {
-    /// Where it begins.
+    /// The page offset of the first instruction.
     pub(crate) offset: u16,
     /// One past its last byte, in this page.
     pub(crate) end: u16,
-    /// How many steps it takes off the budget.
+    /// The number of instructions charged to the budget.
     pub(crate) steps: u16,
-    /// If it is one instruction that ends in the next page: what has to be there.
-    pub(crate) behind: Option<Behind>,
-    pub(crate) work: Vec<Work>,
+    /// For a page-crossing instruction, the expected state of the next page.
+    pub(crate) next_page: Option<NextPage>,
+    pub(crate) ops: Vec<BlockOp>,
     pub(crate) terminator: Terminator,
-    pub(crate) next: Next,
+    pub(crate) next: Successor,
     pub(crate) allocation: Allocation,
-    /// Its last branch leads to its own beginning.
-    pub(crate) repeats: bool,
+    /// Whether the final branch targets this block.
+    pub(crate) is_self_loop: bool,
     pub(crate) locality: Locality,
 }
 
-/// What a block does before it goes elsewhere.
+/// An operation in a block's body.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Work {
+pub(crate) enum BlockOp {
     /// One instruction.
-    One(Planned),
-    /// Two instructions that are one operation.
+    Single(PlannedInst),
+    /// Two fused instructions.
     Fused(Fused),
-    /// A branch over so many instructions that compute one register; the first one says which.
-    Select { branch: Inst, first: Inst, skipped: Vec<Work>, instructions: u8 },
+    /// A branch over a few instructions that all write the `rd` of `first`, emitted as a conditional move.
+    Select { branch: Inst, first: Inst, skipped: Vec<BlockOp>, instructions: u8 },
 }
 
 /// One instruction of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Planned {
-    pub(crate) place: Place,
-    pub(crate) kind: Kind,
-    /// Instructions from it to the end of its block.
+pub(crate) struct PlannedInst {
+    pub(crate) place: DecodedInst,
+    pub(crate) kind: Execution,
+    /// The number of instructions from this one to the end of the block.
     pub(crate) unexecuted: u16,
-    pub(crate) check: Check,
-    /// Whether an access behind it relies on a check before it, or its own.
-    pub(crate) is_spanned: bool,
+    pub(crate) check: AddressCheck,
+    /// Whether a later access relies on an address check made at or before this instruction.
+    pub(crate) in_check_group: bool,
 }
 
-impl Planned {
-    /// For the slow path.
+impl PlannedInst {
+    /// Returns the information that the slow path passes to the interpreter.
     pub(crate) fn info(self) -> StepInfo {
         StepInfo {
             offset: self.place.offset,
             len: u16::from(self.place.inst.len),
             unexecuted: self.unexecuted,
             needs_float: false,
-            comes_back: true,
+            can_resume: true,
         }
     }
 }
 
-/// Who executes an instruction.
+/// How an instruction is executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
-    /// The host, with a slow path to the interpreter where it needs one.
+pub(crate) enum Execution {
+    /// As host code, with a slow path to the interpreter where necessary.
     Native,
-    /// The interpreter, always.
+    /// Always by the interpreter.
     Step,
-    /// Nobody: fences of one thread, and what only computes x0.
-    Nothing,
+    /// Not at all: fences (there is one thread) and computations into x0.
+    Nop,
 }
 
 /// How a block ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Terminator {
-    /// In the middle of nothing.
-    Fall,
+    /// Without a control transfer.
+    FallThrough,
     /// At a branch or a jump.
-    Jump(Place),
-    /// At something only the interpreter does; it hardly ever goes on behind it.
+    Jump(DecodedInst),
+    /// At an instruction that needs the interpreter and rarely continues sequentially.
     Step { offset: u16, len: u16, opcode: Option<Opcode> },
 }
 
-/// Where a block goes on, unless its branch is taken.
+/// Where execution continues if no branch is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Next {
-    /// With the next block of the plan, which begins there.
+pub(crate) enum Successor {
+    /// At the next block of the plan, which starts at this offset.
     Following(u16),
     /// At another block of this page.
     Block(u16),
-    /// In another page: the offset from this one's beginning.
+    /// At this offset from the page start, through the jump target table.
     Far(i32),
-    /// Its end says where.
-    Nowhere,
+    /// At an address that the terminator computes.
+    Indirect,
 }

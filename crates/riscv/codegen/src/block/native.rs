@@ -1,11 +1,11 @@
-//! Which instructions the host executes, and which are always the interpreter's. All others that the host executes may
-//! still come to the interpreter, on their slow paths.
+//! Decides which instructions are translated and which are always interpreted. Translated instructions may
+//! still reach the interpreter through a slow path.
 //!
-//! A row that is added to the instructions' table inside one of the ranges here is the host's: it has to be emitted, or
-//! taken out of the range (`step_tests` finds one that is neither).
+//! A new opcode inside one of the ranges below counts as translated, so it must be emitted or excluded.
+//! `step_tests` checks this.
 
-use super::Kind;
-use crate::region::Features;
+use super::Execution;
+use crate::region::HostFeatures;
 use pollux_isa::{Inst, Opcode as Op, csr};
 
 /// `rm` values.
@@ -19,25 +19,25 @@ pub(crate) const DYN: u8 = 7;
 /// The bits of `frm`.
 pub(crate) const FRM_BITS: i32 = 7;
 
-/// Who executes an instruction that is no jump.
-pub(crate) fn kind(inst: Inst, features: Features) -> Kind {
-    let is_void = is_integer(inst.opcode) && inst.rd == 0;
+/// Returns how a non-jump instruction is executed.
+pub(crate) fn execution_of(inst: Inst, features: HostFeatures) -> Execution {
+    let is_nop = is_integer(inst.opcode) && inst.rd == 0;
     match inst.opcode {
-        Op::Fence | Op::FenceI => Kind::Nothing,
-        _ if is_void => Kind::Nothing,
-        _ if is_step(inst, features) => Kind::Step,
-        _ => Kind::Native,
+        Op::Fence | Op::FenceI => Execution::Nop,
+        _ if is_nop => Execution::Nop,
+        _ if is_step(inst, features) => Execution::Step,
+        _ => Execution::Native,
     }
 }
 
-/// Whether an instruction that is no jump is always interpreted.
-pub(crate) fn is_step(inst: Inst, features: Features) -> bool {
+/// Returns whether a non-jump instruction is always interpreted.
+pub(crate) fn is_step(inst: Inst, features: HostFeatures) -> bool {
     match inst.opcode {
         Op::Cpop | Op::Cpopw => !features.popcnt,
         Op::Clmul | Op::Clmulh | Op::Clmulr => !features.pclmulqdq,
         Op::Fence | Op::FenceI | Op::CboZero | Op::SfenceVma => false,
         Op::Pause | Op::WrsNto | Op::WrsSto => false,
-        // What it skips is in the block.
+        // A branch inside a block becomes a conditional move.
         opcode if is_branch(opcode) => false,
         opcode if is_csr(opcode) => !is_native_csr(inst),
         opcode if (Op::LrW..=Op::AmomaxuD).contains(&opcode) => false,
@@ -54,24 +54,17 @@ pub(crate) fn is_branch(opcode: Op) -> bool {
     matches!(opcode, Op::Beq | Op::Bne | Op::Blt | Op::Bge | Op::Bltu | Op::Bgeu)
 }
 
-/// Whether an instruction does nothing but compute rd.
+/// Returns whether an instruction only computes `rd`.
 fn is_integer(opcode: Op) -> bool {
-    let ranges = [
-        Op::Slti..=Op::And,
-        Op::Addiw..=Op::Sraw,
-        Op::MopR..=Op::CzeroNez,
-        Op::Mul..=Op::Remuw,
-        Op::AddUw..=Op::Brev8,
-    ];
+    let ranges =
+        [Op::Slti..=Op::And, Op::Addiw..=Op::Sraw, Op::MopR..=Op::CzeroNez, Op::Mul..=Op::Remuw, Op::AddUw..=Op::Brev8];
     matches!(opcode, Op::Lui | Op::Auipc | Op::Addi) || ranges.iter().any(|range| range.contains(&opcode))
 }
 
-/// Whether an instruction that computes a register takes the host an instruction or two, and leaves rcx and rdx alone.
+/// Returns whether a computation needs only one or two host instructions and preserves rcx and rdx.
 pub(crate) fn is_cheap(inst: Inst) -> bool {
-    let shifts_by_register =
-        matches!(inst.opcode, Op::Sll | Op::Srl | Op::Sra | Op::Sllw | Op::Srlw | Op::Sraw);
-    let in_ranges =
-        (Op::Slti..=Op::And).contains(&inst.opcode) || (Op::Addiw..=Op::Sraw).contains(&inst.opcode);
+    let shifts_by_register = matches!(inst.opcode, Op::Sll | Op::Srl | Op::Sra | Op::Sllw | Op::Srlw | Op::Sraw);
+    let in_ranges = (Op::Slti..=Op::And).contains(&inst.opcode) || (Op::Addiw..=Op::Sraw).contains(&inst.opcode);
     (in_ranges || matches!(inst.opcode, Op::Lui | Op::Addi)) && !shifts_by_register && inst.rd != 0
 }
 
@@ -82,33 +75,34 @@ pub(crate) fn is_float_compute(opcode: Op) -> bool {
     (Op::FmaddS..=Op::FmvDX).contains(&opcode)
 }
 
-/// Whether the host can round so: to the nearest even, in which translated code runs, or as it is told to.
-fn is_hosts(rm: u8) -> bool {
+/// Returns whether the host supports the rounding mode. `DYN` is translated only while `frm` is nearest-even.
+fn is_host_rounding_mode(rm: u8) -> bool {
     matches!(rm, RNE | RTZ | RDN | RUP | DYN)
 }
 
-/// Whether an `rm` field names a rounding mode, while `frm` does.
-fn is_rounding(rm: u8) -> bool {
+/// Returns whether `rm` is not a reserved value.
+fn is_valid_rounding_mode(rm: u8) -> bool {
     rm <= RMM || rm == DYN
 }
 
-/// Whether an instruction is computed by the host, as far as can be said before it has operands.
-fn is_native_float(inst: Inst, features: Features) -> bool {
+/// Returns whether a floating-point instruction is translated. Its operands may still force the slow path.
+fn is_native_float(inst: Inst, features: HostFeatures) -> bool {
     match inst.opcode {
-        Op::FmaddS | Op::FmsubS | Op::FnmsubS | Op::FnmaddS => is_hosts(inst.rm) && features.fma,
-        Op::FmaddD | Op::FmsubD | Op::FnmsubD | Op::FnmaddD => is_hosts(inst.rm) && features.fma,
-        Op::FcvtWS | Op::FcvtWD | Op::FcvtLS | Op::FcvtLD => is_rounding(inst.rm),
+        Op::FmaddS | Op::FmsubS | Op::FnmsubS | Op::FnmaddS => is_host_rounding_mode(inst.rm) && features.fma,
+        Op::FmaddD | Op::FmsubD | Op::FnmsubD | Op::FnmaddD => is_host_rounding_mode(inst.rm) && features.fma,
+        Op::FcvtWS | Op::FcvtWD | Op::FcvtLS | Op::FcvtLD => is_valid_rounding_mode(inst.rm),
         Op::FclassS | Op::FclassD => true,
         Op::FsgnjS | Op::FsgnjnS | Op::FsgnjxS | Op::FsgnjD | Op::FsgnjnD | Op::FsgnjxD => true,
         Op::FminS | Op::FmaxS | Op::FminD | Op::FmaxD => true,
         Op::FeqS | Op::FltS | Op::FleS | Op::FeqD | Op::FltD | Op::FleD => true,
         Op::FmvXW | Op::FmvWX | Op::FmvXD | Op::FmvDX => true,
-        // Exact whatever the mode, or tested to be; but a reserved mode is an illegal instruction.
-        Op::FcvtDS | Op::FcvtDW | Op::FcvtDWu => is_rounding(inst.rm),
+        // These are exact, or checked for exactness, in every mode. A reserved mode is still an illegal
+        // instruction.
+        Op::FcvtDS | Op::FcvtDW | Op::FcvtDWu => is_valid_rounding_mode(inst.rm),
         Op::FcvtDL | Op::FcvtDLu | Op::FcvtSW | Op::FcvtSWu | Op::FcvtSL | Op::FcvtSLu => {
-            is_rounding(inst.rm)
+            is_valid_rounding_mode(inst.rm)
         }
-        _ => is_hosts(inst.rm),
+        _ => is_host_rounding_mode(inst.rm),
     }
 }
 
@@ -133,7 +127,7 @@ fn reads_only(inst: Inst) -> bool {
 fn is_native_csr(inst: Inst) -> bool {
     match csr_number(inst) {
         csr::FFLAGS | csr::FCSR => true,
-        // It must not choose another rounding mode for certain.
+        // Interpret writes that always select another rounding mode.
         csr::FRM => !(matches!(inst.opcode, Op::Csrrwi | Op::Csrrsi) && i32::from(inst.rs1) & FRM_BITS != 0),
         csr::TIME => reads_only(inst),
         csr::SSTATUS => true,
@@ -142,12 +136,13 @@ fn is_native_csr(inst: Inst) -> bool {
     }
 }
 
-/// Whether an instruction may change which pages may be accessed, if it is not a step.
-pub(crate) fn may_change_rights(inst: Inst) -> bool {
+/// Returns whether a translated instruction may change page access permissions.
+pub(crate) fn may_change_permissions(inst: Inst) -> bool {
     is_csr(inst.opcode) && csr_number(inst) == csr::SSTATUS && !reads_only(inst)
 }
 
-/// Whether an instruction is of A, or `cbo.zero`: it may change which page is cached for its base register.
+/// Returns whether an instruction is in the A extension or is `cbo.zero`. These may replace their base
+/// register's cached page.
 pub(crate) fn is_atomic(opcode: Op) -> bool {
     (Op::LrW..=Op::AmomaxuD).contains(&opcode) || opcode == Op::CboZero
 }

@@ -1,27 +1,26 @@
-//! Planning a region: the blocks that an entry reaches without leaving its page, in the order of their code.
+//! Plans a region: the blocks reachable from an entry within its page, in emission order.
 //!
-//! Every block's beginning is an entry: no host register carries anything over it but what `state` says. Jumps between
-//! blocks of a page are direct (block chaining), for a page is translated and forgotten as a whole; jumps to other pages
-//! ask the table of jump targets, because only the page tables know what lies there.
+//! Every block is an entry point, so only the registers defined in `state` carry values between blocks. Jumps
+//! within a page are direct (block chaining), because a page's translations are invalidated together. Jumps
+//! to other pages use the jump target table, because they depend on the page tables.
 
-use super::checks::{Checked, share};
-use super::find::Source;
+use super::checks::{CheckPlan, share_checks};
+use super::find::PageSource;
 use super::fuse::fuse;
 use super::locality::{Locality, Loops};
-use super::native::{is_branch, is_step, kind};
-use super::registers::{Allocation, insts};
-use super::{Block, LAST_HALF, Next, PAGE, Place, Planned, Terminator, Work};
-use crate::region::Manner;
+use super::native::{execution_of, is_branch, is_step};
+use super::registers::{Allocation, instructions};
+use super::{Block, BlockOp, DecodedInst, LAST_HALFWORD, PAGE_BYTES, PlannedInst, Successor, Terminator};
+use crate::region::TranslateOptions;
 use alloc::vec::Vec;
 use pollux_isa::Opcode as Op;
 
-/// Instructions in a region, about.
-const REGION_MAX: usize = 1000;
+/// A soft limit: the last block may exceed it.
+const MAX_REGION_INSTRUCTIONS: usize = 1000;
 
-/// A region as it is planned.
 struct Planner<'a> {
-    source: &'a Source<'a>,
-    manner: Manner,
+    source: &'a PageSource<'a>,
+    options: TranslateOptions,
     known: &'a dyn Fn(u16) -> Option<u32>,
     loops: Loops<'a>,
     blocks: Vec<Block>,
@@ -30,16 +29,16 @@ struct Planner<'a> {
     instructions: usize,
 }
 
-/// Plans the region that begins at `entry`. `known` says where blocks begin that were translated before.
+/// Plans the region that starts at `entry`. `known` looks up previously translated blocks.
 pub(crate) fn plan(
-    source: &Source<'_>,
+    source: &PageSource<'_>,
     entry: u16,
-    manner: Manner,
+    options: TranslateOptions,
     known: &dyn Fn(u16) -> Option<u32>,
 ) -> Vec<Block> {
     let mut planner = Planner {
         source,
-        manner,
+        options,
         known,
         loops: Loops::new(source),
         blocks: Vec::new(),
@@ -47,8 +46,8 @@ pub(crate) fn plan(
         instructions: 0,
     };
     while let Some(offset) = planner.pending.pop() {
-        let is_for_later = offset != entry && source.ends_in_next_page(offset);
-        if !planner.is_known(offset) && planner.has_room() && !is_for_later {
+        let is_deferred = offset != entry && source.ends_in_next_page(offset);
+        if !planner.is_known(offset) && planner.has_capacity() && !is_deferred {
             planner.trace(offset);
         }
     }
@@ -56,16 +55,16 @@ pub(crate) fn plan(
 }
 
 impl Planner<'_> {
-    fn has_room(&self) -> bool {
-        self.instructions < REGION_MAX
+    fn has_capacity(&self) -> bool {
+        self.instructions < MAX_REGION_INSTRUCTIONS
     }
 
-    /// Whether a block begins there.
+    /// Returns whether a planned or translated block starts at `offset`.
     fn is_known(&self, offset: u16) -> bool {
         self.blocks.iter().any(|block| block.offset == offset) || (self.known)(offset).is_some()
     }
 
-    /// Plans blocks from `offset` for as long as each leads to the next.
+    /// Plans a chain of consecutive blocks from `offset`.
     fn trace(&mut self, mut offset: u16) {
         loop {
             let (mut block, end) = self.block(offset);
@@ -73,210 +72,214 @@ impl Planner<'_> {
             block.locality = self.loops.locality(offset, block.steps);
             let terminator = block.terminator;
             self.blocks.push(block);
-            if let Terminator::Jump(place) = terminator
-                && is_branch(place.inst.opcode)
+            if let Terminator::Jump(decoded) = terminator
+                && is_branch(decoded.inst.opcode)
             {
-                self.branch(place);
+                self.queue_branch_target(decoded);
             }
-            let next = self.next(terminator, end);
+            let next = self.successor(terminator, end);
             if let Some(block) = self.blocks.last_mut() {
                 block.next = next;
             }
             match next {
-                Next::Following(target) => offset = target,
+                Successor::Following(target) => offset = target,
                 _ => return,
             }
         }
     }
 
-    /// How a block goes on that ends so, before the offset `end`.
-    fn next(&self, terminator: Terminator, end: u16) -> Next {
+    /// Returns the successor of a block with this terminator and end offset.
+    fn successor(&self, terminator: Terminator, end: u16) -> Successor {
         match terminator {
-            Terminator::Jump(place) if place.inst.opcode == Op::Jalr => Next::Nowhere,
-            Terminator::Jump(place) if place.inst.opcode == Op::Jal => self.target(place.target()),
-            Terminator::Fall | Terminator::Jump(_) => self.target(end.into()),
-            Terminator::Step { .. } => Next::Far(end.into()),
+            Terminator::Jump(decoded) if decoded.inst.opcode == Op::Jalr => Successor::Indirect,
+            Terminator::Jump(decoded) if decoded.inst.opcode == Op::Jal => self.successor_at(decoded.target()),
+            Terminator::FallThrough | Terminator::Jump(_) => self.successor_at(end.into()),
+            Terminator::Step { .. } => Successor::Far(end.into()),
         }
     }
 
-    /// The same, if it goes on at an offset from the page's beginning.
-    fn target(&self, target: i32) -> Next {
-        let Some(offset) = u16::try_from(target).ok().filter(|offset| *offset < PAGE) else {
-            return Next::Far(target);
+    /// Returns the successor for a target relative to the page start.
+    fn successor_at(&self, target: i32) -> Successor {
+        let Some(offset) = u16::try_from(target).ok().filter(|offset| *offset < PAGE_BYTES) else {
+            return Successor::Far(target);
         };
-        // Only when an instruction executes that ends in the next page, it is known what that is.
-        if self.is_known(offset) || self.source.ends_in_next_page(offset) || !self.has_room() {
-            return Next::Block(offset);
+        // A page-crossing instruction can be decoded only when it executes.
+        if self.is_known(offset) || self.source.ends_in_next_page(offset) || !self.has_capacity() {
+            return Successor::Block(offset);
         }
-        Next::Following(offset)
+        Successor::Following(offset)
     }
 
-    /// A taken branch leads to a block that may have to be planned.
-    fn branch(&mut self, place: Place) {
-        if let Ok(target) = u16::try_from(place.target())
-            && target < PAGE
+    /// Queues a branch target for planning.
+    fn queue_branch_target(&mut self, decoded: DecodedInst) {
+        if let Ok(target) = u16::try_from(decoded.target())
+            && target < PAGE_BYTES
             && !self.is_known(target)
         {
             self.pending.push(target);
         }
     }
 
-    /// Plans the block at `offset`, but for what lies outside of it; and says where it ends, if need be in the next page.
+    /// Plans the block at `offset`, except for its successor and locality. Also returns its end, which may be
+    /// in the next page.
     fn block(&self, offset: u16) -> (Block, u16) {
-        if offset == LAST_HALF
+        if offset == LAST_HALFWORD
             && let Some(straddling) = self.straddling()
         {
             return straddling;
         }
-        let (places, terminator, end) = self.source.block(offset, &|offset| self.is_known(offset));
-        let steps = places.len() as u16 + u16::from(terminator != Terminator::Fall);
-        let repeats = matches!(terminator, Terminator::Jump(place)
-            if is_branch(place.inst.opcode) && place.target() == i32::from(offset));
+        let (insts, terminator, end) = self.source.block(offset, &|offset| self.is_known(offset));
+        let steps = insts.len() as u16 + u16::from(terminator != Terminator::FallThrough);
+        let is_self_loop = matches!(terminator, Terminator::Jump(decoded)
+            if is_branch(decoded.inst.opcode) && decoded.target() == i32::from(offset));
         let block = Block {
             offset,
-            end: end.min(PAGE),
+            end: end.min(PAGE_BYTES),
             steps,
-            behind: None,
-            work: self.work(&places, steps),
+            next_page: None,
+            ops: self.plan_ops(&insts, steps),
             terminator,
-            next: Next::Nowhere,
-            allocation: self.allocate(&places, terminator, repeats),
-            repeats,
+            next: Successor::Indirect,
+            allocation: self.allocate(&insts, terminator, is_self_loop),
+            is_self_loop,
             locality: Locality::default(),
         };
         (block, end)
     }
 
-    /// The block of the instruction that ends in the next page, if it can be translated.
+    /// Plans the block of a page-crossing instruction, if it can be translated.
     fn straddling(&self) -> Option<(Block, u16)> {
-        let (place, behind) = self.source.straddling()?;
-        let jumps = matches!(place.inst.opcode, Op::Jal | Op::Jalr) || is_branch(place.inst.opcode);
-        let terminator = if jumps { Terminator::Jump(place) } else { Terminator::Fall };
-        let one = Work::One(self.planned(place, 1, Checked::OWN));
+        let (decoded, next_page) = self.source.straddling()?;
+        let jumps = matches!(decoded.inst.opcode, Op::Jal | Op::Jalr) || is_branch(decoded.inst.opcode);
+        let terminator = if jumps { Terminator::Jump(decoded) } else { Terminator::FallThrough };
+        let op = BlockOp::Single(self.planned(decoded, 1, CheckPlan::OWN));
         let block = Block {
-            offset: LAST_HALF,
-            end: PAGE,
+            offset: LAST_HALFWORD,
+            end: PAGE_BYTES,
             steps: 1,
-            behind: Some(behind),
-            work: if jumps { Vec::new() } else { alloc::vec![one] },
+            next_page: Some(next_page),
+            ops: if jumps { Vec::new() } else { alloc::vec![op] },
             terminator,
-            next: Next::Nowhere,
+            next: Successor::Indirect,
             allocation: Allocation::default(),
-            repeats: false,
+            is_self_loop: false,
             locality: Locality::default(),
         };
-        Some((block, place.next()))
+        Some((block, decoded.next()))
     }
 
-    fn planned(&self, place: Place, unexecuted: u16, Checked { check, is_spanned }: Checked) -> Planned {
-        let kind = kind(place.inst, self.manner.features);
-        Planned { place, kind, unexecuted, check, is_spanned }
+    fn planned(
+        &self,
+        decoded: DecodedInst,
+        unexecuted: u16,
+        CheckPlan { check, in_check_group }: CheckPlan,
+    ) -> PlannedInst {
+        let kind = execution_of(decoded.inst, self.options.features);
+        PlannedInst { place: decoded, kind, unexecuted, check, in_check_group }
     }
 
-    /// Which host registers the block has for which guest registers: those that all blocks have, if something is always
-    /// interpreted in it.
-    fn allocate(&self, places: &[Place], terminator: Terminator, repeats: bool) -> Allocation {
-        if places.iter().any(|place| is_step(place.inst, self.manner.features)) {
+    /// Allocates registers. A block with an interpreted instruction keeps the default allocation.
+    fn allocate(&self, insts: &[DecodedInst], terminator: Terminator, is_self_loop: bool) -> Allocation {
+        if insts.iter().any(|decoded| is_step(decoded.inst, self.options.features)) {
             return Allocation::default();
         }
-        let jump = if let Terminator::Jump(place) = terminator { Some(place) } else { None };
-        Allocation::choose(insts(places, jump), repeats)
+        let jump = if let Terminator::Jump(decoded) = terminator { Some(decoded) } else { None };
+        Allocation::choose(instructions(insts, jump), is_self_loop)
     }
 
-    /// What the instructions of a block are to the host.
-    fn work(&self, places: &[Place], steps: u16) -> Vec<Work> {
-        let checks = if self.manner.grouped {
-            share(places, &|inst| is_step(inst, self.manner.features))
+    /// Converts a block's instructions to operations.
+    fn plan_ops(&self, insts: &[DecodedInst], steps: u16) -> Vec<BlockOp> {
+        let checks = if self.options.share_checks {
+            share_checks(insts, &|inst| is_step(inst, self.options.features))
         } else {
             Vec::new()
         };
-        // The piece that begins at `at` and ends before `end`, and how many instructions it is.
-        let piece = |at: usize, end: usize| {
-            let second = if at + 1 < end { places.get(at + 1) } else { None };
-            match second.and_then(|&second| fuse(places[at], second)) {
-                Some(fused) => (Work::Fused(fused), 2),
+        // Plans one operation within `at..end` and returns it with its instruction count.
+        let plan_op = |at: usize, end: usize| {
+            let second = if at + 1 < end { insts.get(at + 1) } else { None };
+            match second.and_then(|&second| fuse(insts[at], second)) {
+                Some(fused) => (BlockOp::Fused(fused), 2),
                 None => {
-                    let checked = checks.get(at).copied().unwrap_or(Checked::OWN);
-                    (Work::One(self.planned(places[at], steps - at as u16, checked)), 1)
+                    let checked = checks.get(at).copied().unwrap_or(CheckPlan::OWN);
+                    (BlockOp::Single(self.planned(insts[at], steps - at as u16, checked)), 1)
                 }
             }
         };
-        let mut work = Vec::with_capacity(places.len());
+        let mut ops = Vec::with_capacity(insts.len());
         let mut at = 0;
-        while let Some(&place) = places.get(at) {
-            if !is_branch(place.inst.opcode) {
-                let (one, instructions) = piece(at, places.len());
-                work.push(one);
+        while let Some(&decoded) = insts.get(at) {
+            if !is_branch(decoded.inst.opcode) {
+                let (op, instructions) = plan_op(at, insts.len());
+                ops.push(op);
                 at += instructions;
                 continue;
             }
-            let target = place.target();
-            let skipped =
-                places[at + 1..].iter().take_while(|place| i32::from(place.offset) < target).count();
+            let target = decoded.target();
+            let skipped = insts[at + 1..].iter().take_while(|decoded| i32::from(decoded.offset) < target).count();
             let (first, end) = (at + 1, at + 1 + skipped);
-            let mut pieces = Vec::with_capacity(skipped);
+            let mut skipped_ops = Vec::with_capacity(skipped);
             at = first;
             while at < end {
-                let (one, instructions) = piece(at, end);
-                pieces.push(one);
+                let (op, instructions) = plan_op(at, end);
+                skipped_ops.push(op);
                 at += instructions;
             }
-            if let Some(first) = places[first..end].first() {
-                work.push(Work::Select {
-                    branch: place.inst,
+            if let Some(first) = insts[first..end].first() {
+                ops.push(BlockOp::Select {
+                    branch: decoded.inst,
                     first: first.inst,
-                    skipped: pieces,
+                    skipped: skipped_ops,
                     instructions: skipped as u8,
                 });
             }
         }
-        work
+        ops
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::block::Kind;
-    use crate::region::Features;
+    use crate::block::Execution;
+    use crate::region::HostFeatures;
 
-    /// The blocks of a page that begins with these words.
+    /// Plans a page that starts with `words`.
     fn blocks(words: &[u32]) -> Vec<Block> {
-        let mut page = [0; PAGE as usize];
+        let mut page = [0; PAGE_BYTES as usize];
         for (bytes, word) in page.chunks_exact_mut(4).zip(words) {
             bytes.copy_from_slice(&word.to_le_bytes());
         }
-        let manner = Manner { features: Features::default(), grouped: true, upper: false };
-        plan(&Source { page: &page, behind: None }, 0, manner, &|_| None)
+        let options = TranslateOptions { features: HostFeatures::default(), share_checks: true, upper_half: false };
+        plan(&PageSource { page: &page, next_page: None }, 0, options, &|_| None)
     }
 
     const RETURN: u32 = 0x0000_8067;
 
     #[test]
-    fn what_only_computes_x0_is_executed_by_nobody() {
+    fn computation_into_x0_is_nop() {
         // add zero, a0, a1; lw zero, 0(a0); csrw satp, a0
         let blocks = blocks(&[0x00b5_0033, 0x0005_2003, 0x1805_1073, RETURN]);
-        let kinds = blocks[0].work.iter().map(|work| match work {
-            Work::One(planned) => Some(planned.kind),
+        let kinds = blocks[0].ops.iter().map(|ops| match ops {
+            BlockOp::Single(planned) => Some(planned.kind),
             _ => None,
         });
-        assert!(kinds.eq([Some(Kind::Nothing), Some(Kind::Native), Some(Kind::Step)]));
+        assert!(kinds.eq([Some(Execution::Nop), Some(Execution::Native), Some(Execution::Step)]));
     }
 
     #[test]
-    fn blocks_follow_each_other_as_far_as_they_lead_to_each_other() {
+    fn blocks_are_laid_out_in_trace_order() {
         // beq a0, a1, .+12; addi a0, a0, 1; j .-8; ret
         let blocks = blocks(&[0x00b5_0663, 0x0015_0513, 0xff9f_f06f, RETURN]);
-        let plan: Vec<(u16, u16, Next)> =
+        let plan: Vec<(u16, u16, Successor)> =
             blocks.iter().map(|block| (block.offset, block.steps, block.next)).collect();
-        assert_eq!(plan, [(0, 1, Next::Following(4)), (4, 2, Next::Block(0)), (12, 1, Next::Nowhere)]);
+        assert_eq!(plan, [(0, 1, Successor::Following(4)), (4, 2, Successor::Block(0)), (12, 1, Successor::Indirect)]);
     }
 
     #[test]
-    fn a_block_whose_branch_leads_back_to_it_repeats_itself() {
+    fn detects_self_loop() {
         // addi a0, a0, -1; bnez a0, .-4
         let blocks = blocks(&[0xfff5_0513, 0xfe05_1ee3, RETURN]);
-        assert!(blocks[0].repeats && !blocks[1].repeats);
-        assert_eq!(blocks[0].next, Next::Following(8));
+        assert!(blocks[0].is_self_loop && !blocks[1].is_self_loop);
+        assert_eq!(blocks[0].next, Successor::Following(8));
     }
 }

@@ -1,33 +1,35 @@
-//! Register allocation: which host register holds which guest register within a block.
+//! Per-block register allocation.
 //!
-//! Between blocks, the ten guest registers that programs use most have host registers (`state::PINNED`), the others
-//! lie in the hart. A long block of, say, a hash function uses others more: it spills those of the ten that it uses
-//! little, and gives their host registers to the others until it ends; a block that repeats itself, until after the last
-//! time. The allocation holds for the whole block, so that wherever it is left, the same few moves restore what everybody
-//! outside expects. `emit/registers.rs` emits them.
+//! Between blocks, the ten most used guest registers are in host registers (`state::PINNED`) and the rest are
+//! in the hart. A block that uses other registers heavily, such as a hash function, spills little-used pinned
+//! registers and reassigns their host registers. A self-loop keeps its allocation across iterations.
+//!
+//! The allocation is fixed for the entire block, so every exit restores the default with the same moves (see
+//! `emit/registers.rs`).
 
-use super::Place;
+use super::DecodedInst;
 use crate::asm::Reg;
 use crate::state::{PINNED, pinned};
 use alloc::vec::Vec;
 use pollux_isa::{Format, Inst};
 
-/// The register that is zero: `emit/registers.rs` says how it stays so.
+/// The zero register. `emit/registers.rs` explains how it stays zero.
 pub(crate) const X0: u8 = 0;
 
-/// What an operand in memory costs, in something like half instructions: a read is part of what reads, mostly.
-const READ: i32 = 1;
-const WRITE: i32 = 2;
+/// The cost of a memory operand, in roughly half instructions. A read usually folds into the instruction that
+/// uses it.
+const READ_COST: i32 = 1;
+const WRITE_COST: i32 = 2;
 
-/// A host register that holds another guest register than between blocks.
+/// A host register reassigned for one block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Assignment {
     pub(crate) reg: Reg,
-    /// The guest register that it holds between blocks; in this one it lies in the hart.
+    /// The pinned guest register, which stays in the hart during this block.
     pub(crate) spilled: u8,
-    /// The one that it holds in this block.
+    /// The guest register that replaces it.
     pub(crate) guest: u8,
-    /// Whether the block writes that, so that it has to be written back.
+    /// Whether the block writes `guest`, which then needs a write-back.
     pub(crate) is_written: bool,
 }
 
@@ -38,31 +40,31 @@ pub(crate) struct Allocation {
 }
 
 impl Allocation {
-    /// Chooses for the instructions of a block; one that `repeats` itself spills once for many times.
-    pub(crate) fn choose(block: impl Iterator<Item = Inst>, repeats: bool) -> Self {
-        let mut worth = [0; 32];
+    /// Chooses an allocation. In a self-loop, the spill cost is amortised and ignored.
+    pub(crate) fn choose(block: impl Iterator<Item = Inst>, is_self_loop: bool) -> Self {
+        let mut weight = [0; 32];
         let mut is_written = [false; 32];
         for inst in block {
-            for register in read(inst).into_iter().flatten() {
-                worth[usize::from(register)] += READ;
+            for register in source_registers(inst).into_iter().flatten() {
+                weight[usize::from(register)] += READ_COST;
             }
-            if let Some(rd) = written(inst) {
-                worth[usize::from(rd)] += WRITE;
+            if let Some(rd) = dest_register(inst) {
+                weight[usize::from(rd)] += WRITE_COST;
                 is_written[usize::from(rd)] = true;
             }
         }
-        let by_worth = |guest: &u8| worth[usize::from(*guest)];
-        let mut holders: Vec<u8> = PINNED.iter().map(|&(guest, _)| guest).collect();
-        holders.sort_by_key(by_worth);
+        let weight_of = |guest: &u8| weight[usize::from(*guest)];
+        let mut pinned_guests: Vec<u8> = PINNED.iter().map(|&(guest, _)| guest).collect();
+        pinned_guests.sort_by_key(weight_of);
         let mut others: Vec<u8> = (1..32).filter(|&guest| pinned(guest).is_none()).collect();
-        others.sort_by_key(|guest| -by_worth(guest));
+        others.sort_by_key(|guest| -weight_of(guest));
         let mut assignments = Vec::new();
-        for (spilled, guest) in holders.into_iter().zip(others) {
+        for (spilled, guest) in pinned_guests.into_iter().zip(others) {
             let is_written = is_written[usize::from(guest)];
-            // What is spilled is stored and loaded, the other one loaded and perhaps stored.
-            let cost = WRITE + READ + READ + if is_written { WRITE } else { 0 };
-            let gain = by_worth(&guest) - by_worth(&spilled);
-            if gain <= if repeats { 0 } else { cost } {
+            // The spilled register is stored and reloaded. Its replacement is loaded, and stored if written.
+            let cost = WRITE_COST + READ_COST + READ_COST + if is_written { WRITE_COST } else { 0 };
+            let gain = weight_of(&guest) - weight_of(&spilled);
+            if gain <= if is_self_loop { 0 } else { cost } {
                 break;
             }
             let Some(reg) = pinned(spilled) else { break };
@@ -71,13 +73,13 @@ impl Allocation {
         Self { assignments }
     }
 
-    /// Whether all registers are where they are between blocks.
+    /// Returns whether no register is reassigned.
     pub(crate) fn is_default(&self) -> bool {
         self.assignments.is_empty()
     }
 
     /// The host register that holds a guest register, if one does; none ever holds x0.
-    pub(crate) fn of(&self, guest: u8) -> Option<Reg> {
+    pub(crate) fn host_register(&self, guest: u8) -> Option<Reg> {
         for assignment in &self.assignments {
             if assignment.guest == guest {
                 return Some(assignment.reg);
@@ -91,7 +93,7 @@ impl Allocation {
 }
 
 /// The integer registers that an instruction reads.
-pub(crate) fn read(inst: Inst) -> [Option<u8>; 2] {
+pub(crate) fn source_registers(inst: Inst) -> [Option<u8>; 2] {
     let (first, second) = (Some(inst.rs1), Some(inst.rs2));
     match inst.opcode.info().map(|info| info.format) {
         Some(Format::B | Format::Store | Format::R | Format::Amo | Format::SFence) => [first, second],
@@ -114,7 +116,7 @@ pub(crate) fn read(inst: Inst) -> [Option<u8>; 2] {
 }
 
 /// The integer register that an instruction writes.
-pub(crate) fn written(inst: Inst) -> Option<u8> {
+pub(crate) fn dest_register(inst: Inst) -> Option<u8> {
     let format = inst.opcode.info()?.format;
     let none = matches!(
         format,
@@ -137,9 +139,9 @@ pub(crate) fn written(inst: Inst) -> Option<u8> {
     (!none).then_some(inst.rd)
 }
 
-/// The instructions of places.
-pub(crate) fn insts(places: &[Place], last: Option<Place>) -> impl Iterator<Item = Inst> {
-    places.iter().copied().chain(last).map(|place| place.inst)
+/// Iterates over a block's instructions, including the optional terminator.
+pub(crate) fn instructions(insts: &[DecodedInst], last: Option<DecodedInst>) -> impl Iterator<Item = Inst> {
+    insts.iter().copied().chain(last).map(|decoded| decoded.inst)
 }
 
 #[cfg(test)]
@@ -152,30 +154,27 @@ mod tests {
     }
 
     #[test]
-    fn a_register_that_a_block_uses_much_gets_the_host_register_of_one_that_it_does_not_use() {
+    fn hot_register_displaces_unused_one() {
         let allocation = Allocation::choose([add(28, 28, 29); 10].into_iter(), false);
-        let reg = allocation.of(28).unwrap();
-        let holders: Vec<u8> = (1..32).filter(|&guest| pinned(guest) == Some(reg)).collect();
-        assert_eq!(holders.len(), 1);
-        assert_eq!(allocation.of(holders[0]), None);
-        assert_eq!(allocation.of(0), None);
+        let reg = allocation.host_register(28).unwrap();
+        let pinned_guests: Vec<u8> = (1..32).filter(|&guest| pinned(guest) == Some(reg)).collect();
+        assert_eq!(pinned_guests.len(), 1);
+        assert_eq!(allocation.host_register(pinned_guests[0]), None);
+        assert_eq!(allocation.host_register(0), None);
     }
 
     #[test]
-    fn what_is_used_little_stays_where_it_is() {
+    fn rarely_used_register_stays_in_memory() {
         let little = [add(28, 28, 29), add(15, 15, 28)];
         let allocation = Allocation::choose(little.into_iter(), false);
         assert!(allocation.is_default());
-        assert!(
-            !Allocation::choose(little.into_iter(), true).is_default(),
-            "unless it is used again and again"
-        );
-        assert_eq!(allocation.of(28), None);
-        assert_eq!(allocation.of(15), pinned(15));
+        assert!(!Allocation::choose(little.into_iter(), true).is_default(), "a self-loop amortises the spill");
+        assert_eq!(allocation.host_register(28), None);
+        assert_eq!(allocation.host_register(15), pinned(15));
     }
 
     #[test]
-    fn what_is_worth_as_much_to_the_block_is_not_spilled() {
+    fn equal_weight_does_not_spill() {
         let busy: Vec<Inst> = PINNED.iter().flat_map(|&(guest, _)| [add(guest, guest, guest); 4]).collect();
         assert!(Allocation::choose(busy.iter().copied().chain([add(28, 28, 28); 4]), true).is_default());
     }

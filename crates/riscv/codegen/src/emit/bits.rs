@@ -1,11 +1,11 @@
-//! Zicond, Zba, Zbb, Zbc, Zbs and Zbkb: address arithmetic and bits, in the order of the specification's chapters.
+//! Zicond, Zba, Zbb, Zbc, Zbs and Zbkb, in the order of the specification's chapters.
 
 use super::Emitter;
-use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Unary, W, Xmm, scaled};
+use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Unary, Width, Xmm, scaled};
 use pollux_isa::{Inst, Opcode as Op};
 
 impl Emitter<'_, '_> {
-    /// Zba, Zbb; and on to Zbc and Zbs.
+    /// Emits a bit-manipulation instruction. Returns `false` for other opcodes.
     pub(super) fn bits(&mut self, inst: Inst) -> bool {
         let Inst { rd, rs1, rs2, imm, .. } = inst;
         match inst.opcode {
@@ -19,41 +19,41 @@ impl Emitter<'_, '_> {
             Op::SlliUw => {
                 let from = self.operand(rs1);
                 self.asm.load_extended(4, false, RAX, from);
-                self.asm.shift_imm(Shift::Shl, W::Q, RAX, imm as u8 & 63);
+                self.asm.shift_imm(Shift::Shl, Width::Q, RAX, imm as u8 & 63);
                 self.put(rd, RAX);
             }
-            Op::Andn => self.with_not(Alu::And, inst),
-            Op::Orn => self.with_not(Alu::Or, inst),
+            Op::Andn => self.alu_with_inverted(Alu::And, inst),
+            Op::Orn => self.alu_with_inverted(Alu::Or, inst),
             Op::Xnor => {
                 self.copy(rs1, RAX);
                 let second = self.operand(rs2);
-                self.asm.alu(Alu::Xor, W::Q, RAX, second);
-                self.asm.unary(Unary::Not, W::Q, RAX);
+                self.asm.alu(Alu::Xor, Width::Q, RAX, second);
+                self.asm.unary(Unary::Not, Width::Q, RAX);
                 self.put(rd, RAX);
             }
-            Op::Clz => self.count_zeros(inst, true, W::Q),
-            Op::Clzw => self.count_zeros(inst, true, W::D),
-            Op::Ctz => self.count_zeros(inst, false, W::Q),
-            Op::Ctzw => self.count_zeros(inst, false, W::D),
+            Op::Clz => self.count_zeros(inst, true, Width::Q),
+            Op::Clzw => self.count_zeros(inst, true, Width::D),
+            Op::Ctz => self.count_zeros(inst, false, Width::Q),
+            Op::Ctzw => self.count_zeros(inst, false, Width::D),
             Op::Cpop | Op::Cpopw => {
-                let wide = if inst.opcode == Op::Cpop { W::Q } else { W::D };
+                let width = if inst.opcode == Op::Cpop { Width::Q } else { Width::D };
                 let from = self.operand(rs1);
-                self.asm.count_ones(wide, RAX, from);
+                self.asm.count_ones(width, RAX, from);
                 self.put(rd, RAX);
             }
-            Op::Max => self.extreme(inst, Cond::L),
-            Op::Maxu => self.extreme(inst, Cond::B),
-            Op::Min => self.extreme(inst, Cond::G),
-            Op::Minu => self.extreme(inst, Cond::A),
+            Op::Max => self.min_max(inst, Cond::L),
+            Op::Maxu => self.min_max(inst, Cond::B),
+            Op::Min => self.min_max(inst, Cond::G),
+            Op::Minu => self.min_max(inst, Cond::A),
             Op::SextB => self.extend(inst, 1, true),
             Op::SextH => self.extend(inst, 2, true),
             Op::ZextH => self.extend(inst, 2, false),
-            Op::Rol => self.shift_register(Shift::Rol, W::Q, inst),
-            Op::Rolw => self.shift_register(Shift::Rol, W::D, inst),
-            Op::Ror => self.shift_register(Shift::Ror, W::Q, inst),
-            Op::Rorw => self.shift_register(Shift::Ror, W::D, inst),
-            Op::Rori => self.shift_immediate(Shift::Ror, W::Q, inst),
-            Op::Roriw => self.shift_immediate(Shift::Ror, W::D, inst),
+            Op::Rol => self.shift_register(Shift::Rol, Width::Q, inst),
+            Op::Rolw => self.shift_register(Shift::Rol, Width::D, inst),
+            Op::Ror => self.shift_register(Shift::Ror, Width::Q, inst),
+            Op::Rorw => self.shift_register(Shift::Ror, Width::D, inst),
+            Op::Rori => self.shift_immediate(Shift::Ror, Width::Q, inst),
+            Op::Roriw => self.shift_immediate(Shift::Ror, Width::D, inst),
             Op::OrcB => self.or_combine(inst),
             Op::Rev8 => {
                 self.copy(rs1, RAX);
@@ -67,28 +67,28 @@ impl Emitter<'_, '_> {
             Op::CzeroEqz => self.zero_if(inst, Cond::E),
             Op::CzeroNez => self.zero_if(inst, Cond::Ne),
             Op::Pack | Op::Packh | Op::Packw | Op::Brev8 => self.pack(inst),
-            Op::Clmul | Op::Clmulh | Op::Clmulr => self.carryless_product(inst),
+            Op::Clmul | Op::Clmulh | Op::Clmulr => self.carryless_multiply(inst),
             _ => return self.single_bits(inst),
         }
         true
     }
 
     /// Zbc: bits 0 to 63 of the product, bits 64 to 127, or bits 63 to 126.
-    fn carryless_product(&mut self, inst: Inst) {
+    fn carryless_multiply(&mut self, inst: Inst) {
         const PRODUCT: Xmm = Xmm(0);
         const FACTOR: Xmm = Xmm(1);
         let (first, second) = (self.operand(inst.rs1), self.operand(inst.rs2));
         self.asm.bits_to_xmm(PRODUCT, first);
         self.asm.bits_to_xmm(FACTOR, second);
-        self.asm.carryless_product(PRODUCT, FACTOR);
+        self.asm.carryless_multiply(PRODUCT, FACTOR);
         if inst.opcode == Op::Clmulr {
             self.asm.bits_from_xmm(RCX, PRODUCT);
-            self.asm.shift_imm(Shift::Shr, W::Q, RCX, 63);
+            self.asm.shift_imm(Shift::Shr, Width::Q, RCX, 63);
         }
         if inst.opcode != Op::Clmul {
             self.asm.upper_half(PRODUCT);
         }
-        let to = self.place_for(inst.rd, false, RAX);
+        let to = self.dest_register(inst.rd, false, RAX);
         self.asm.bits_from_xmm(to, PRODUCT);
         if inst.opcode == Op::Clmulr {
             self.asm.lea(to, scaled(RCX, to, 1));
@@ -96,13 +96,13 @@ impl Emitter<'_, '_> {
         self.put(inst.rd, to);
     }
 
-    /// rd = rs1, or zero if rs2 is zero, or if it is not.
+    /// Sets `rd` to zero if comparing `rs2` with zero gives `cond`, else to `rs1`.
     fn zero_if(&mut self, inst: Inst, cond: Cond) {
         self.copy(inst.rs1, RAX);
         let condition = self.get(inst.rs2, RCX);
         self.asm.mov_imm(RDX, 0);
-        self.asm.test(W::Q, condition, condition);
-        self.asm.cmov(cond, W::Q, RAX, RDX);
+        self.asm.test(Width::Q, condition, condition);
+        self.asm.cmov(cond, Width::Q, RAX, RDX);
         self.put(inst.rd, RAX);
     }
 
@@ -118,27 +118,25 @@ impl Emitter<'_, '_> {
         self.copy(inst.rs2, RCX);
         self.asm.load_extended(low, false, RAX, RAX.into());
         self.asm.load_extended(low, false, RCX, RCX.into());
-        self.asm.shift_imm(Shift::Shl, W::Q, RCX, 8 * low);
-        self.asm.alu(Alu::Or, W::Q, RAX, RCX);
+        self.asm.shift_imm(Shift::Shl, Width::Q, RCX, 8 * low);
+        self.asm.alu(Alu::Or, Width::Q, RAX, RCX);
         if inst.opcode == Op::Packw {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }
         self.put(inst.rd, RAX);
     }
 
-    /// `brev8`: halves of bytes change places, halves of these, and halves of these.
+    /// `brev8`: swaps nibbles, then bit pairs, then bits.
     fn reverse_in_bytes(&mut self, inst: Inst) {
         self.copy(inst.rs1, RAX);
-        for (mask, shift) in
-            [(0x0f0f_0f0f_0f0f_0f0f, 4), (0x3333_3333_3333_3333, 2), (0x5555_5555_5555_5555, 1)]
-        {
+        for (mask, shift) in [(0x0f0f_0f0f_0f0f_0f0f, 4), (0x3333_3333_3333_3333, 2), (0x5555_5555_5555_5555, 1)] {
             self.asm.mov_imm(RDX, mask);
             self.asm.mov(RCX, RAX);
-            self.asm.alu(Alu::And, W::Q, RCX, RDX);
-            self.asm.shift_imm(Shift::Shl, W::Q, RCX, shift);
-            self.asm.shift_imm(Shift::Shr, W::Q, RAX, shift);
-            self.asm.alu(Alu::And, W::Q, RAX, RDX);
-            self.asm.alu(Alu::Or, W::Q, RAX, RCX);
+            self.asm.alu(Alu::And, Width::Q, RCX, RDX);
+            self.asm.shift_imm(Shift::Shl, Width::Q, RCX, shift);
+            self.asm.shift_imm(Shift::Shr, Width::Q, RAX, shift);
+            self.asm.alu(Alu::And, Width::Q, RAX, RDX);
+            self.asm.alu(Alu::Or, Width::Q, RAX, RCX);
         }
         self.put(inst.rd, RAX);
     }
@@ -152,13 +150,13 @@ impl Emitter<'_, '_> {
             Op::Bset | Op::Bseti => self.single_bit(inst, Alu::Or),
             Op::Bext => {
                 self.shift_register_into_rax(inst);
-                self.asm.alu_imm(Alu::And, W::D, RAX, 1);
+                self.asm.alu_imm(Alu::And, Width::D, RAX, 1);
                 self.put(rd, RAX);
             }
             Op::Bexti => {
                 self.copy(rs1, RAX);
-                self.asm.shift_imm(Shift::Shr, W::Q, RAX, imm as u8 & 63);
-                self.asm.alu_imm(Alu::And, W::D, RAX, 1);
+                self.asm.shift_imm(Shift::Shr, Width::Q, RAX, imm as u8 & 63);
+                self.asm.alu_imm(Alu::And, Width::D, RAX, 1);
                 self.put(rd, RAX);
             }
             _ => return false,
@@ -169,7 +167,7 @@ impl Emitter<'_, '_> {
     fn shift_register_into_rax(&mut self, inst: Inst) {
         self.copy(inst.rs2, RCX);
         self.copy(inst.rs1, RAX);
-        self.asm.shift_cl(Shift::Shr, W::Q, RAX);
+        self.asm.shift_cl(Shift::Shr, Width::Q, RAX);
     }
 
     /// rd = rs2 + (rs1, or its low word, << shift).
@@ -181,11 +179,11 @@ impl Emitter<'_, '_> {
         self.put(inst.rd, RAX);
     }
 
-    fn with_not(&mut self, op: Alu, inst: Inst) {
+    fn alu_with_inverted(&mut self, op: Alu, inst: Inst) {
         self.copy(inst.rs2, RAX);
-        self.asm.unary(Unary::Not, W::Q, RAX);
+        self.asm.unary(Unary::Not, Width::Q, RAX);
         let first = self.operand(inst.rs1);
-        self.asm.alu(op, W::Q, RAX, first);
+        self.asm.alu(op, Width::Q, RAX, first);
         self.put(inst.rd, RAX);
     }
 
@@ -195,26 +193,26 @@ impl Emitter<'_, '_> {
         self.put(inst.rd, RAX);
     }
 
-    /// Leading (`highest`) or trailing zeros. The bit scans leave their result open for zero.
-    fn count_zeros(&mut self, inst: Inst, highest: bool, wide: W) {
-        let bits: i32 = if wide == W::Q { 64 } else { 32 };
+    /// Counts leading (`highest`) or trailing zeros. The host's bit scans are undefined for zero.
+    fn count_zeros(&mut self, inst: Inst, highest: bool, width: Width) {
+        let bits: i32 = if width == Width::Q { 64 } else { 32 };
         self.copy(inst.rs1, RCX);
-        self.asm.bit_scan(highest, wide, RAX, RCX);
+        self.asm.bit_scan(highest, width, RAX, RCX);
         // Leading zeros are (bits - 1) xor the number of the highest bit.
         self.asm.mov_imm(RDX, (if highest { 2 * bits - 1 } else { bits }) as u64);
-        self.asm.cmov(Cond::E, W::Q, RAX, RDX);
+        self.asm.cmov(Cond::E, Width::Q, RAX, RDX);
         if highest {
-            self.asm.alu_imm(Alu::Xor, W::Q, RAX, bits - 1);
+            self.asm.alu_imm(Alu::Xor, Width::Q, RAX, bits - 1);
         }
         self.put(inst.rd, RAX);
     }
 
-    /// rd = rs1, or rs2 if rs1 compares so to it.
-    fn extreme(&mut self, inst: Inst, cond: Cond) {
+    /// Sets `rd` to `rs2` if `rs1 cond rs2`, else to `rs1`.
+    fn min_max(&mut self, inst: Inst, cond: Cond) {
         self.copy(inst.rs1, RAX);
         let second = self.operand(inst.rs2);
-        self.asm.alu(Alu::Cmp, W::Q, RAX, second);
-        self.asm.cmov(cond, W::Q, RAX, second);
+        self.asm.alu(Alu::Cmp, Width::Q, RAX, second);
+        self.asm.cmov(cond, Width::Q, RAX, second);
         self.put(inst.rd, RAX);
     }
 
@@ -225,14 +223,14 @@ impl Emitter<'_, '_> {
         self.copy(inst.rs1, RAX);
         self.asm.mov_imm(RDX, LOW);
         self.asm.mov(RCX, RAX);
-        self.asm.alu(Alu::And, W::Q, RCX, RDX);
-        self.asm.alu(Alu::Add, W::Q, RCX, RDX);
-        self.asm.alu(Alu::Or, W::Q, RAX, RCX);
-        self.asm.unary(Unary::Not, W::Q, RDX);
-        self.asm.alu(Alu::And, W::Q, RAX, RDX);
-        self.asm.shift_imm(Shift::Shr, W::Q, RAX, 7);
+        self.asm.alu(Alu::And, Width::Q, RCX, RDX);
+        self.asm.alu(Alu::Add, Width::Q, RCX, RDX);
+        self.asm.alu(Alu::Or, Width::Q, RAX, RCX);
+        self.asm.unary(Unary::Not, Width::Q, RDX);
+        self.asm.alu(Alu::And, Width::Q, RAX, RDX);
+        self.asm.shift_imm(Shift::Shr, Width::Q, RAX, 7);
         self.asm.mov_imm(RCX, 0xff);
-        self.asm.imul(W::Q, RAX, RCX);
+        self.asm.imul(Width::Q, RAX, RCX);
         self.put(inst.rd, RAX);
     }
 
@@ -243,13 +241,13 @@ impl Emitter<'_, '_> {
         } else {
             self.copy(inst.rs2, RCX);
             self.asm.mov_imm(RAX, 1);
-            self.asm.shift_cl(Shift::Shl, W::Q, RAX);
+            self.asm.shift_cl(Shift::Shl, Width::Q, RAX);
         }
         if op == Alu::And {
-            self.asm.unary(Unary::Not, W::Q, RAX);
+            self.asm.unary(Unary::Not, Width::Q, RAX);
         }
         let first = self.operand(inst.rs1);
-        self.asm.alu(op, W::Q, RAX, first);
+        self.asm.alu(op, Width::Q, RAX, first);
         self.put(inst.rd, RAX);
     }
 }

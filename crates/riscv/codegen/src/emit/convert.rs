@@ -1,13 +1,13 @@
-//! Conversions between numbers and integers, and `fclass`.
+//! Conversions between floating point and integers, and `fclass`.
 //!
-//! The host converts to signed integers, truncating or to the nearest. The other ways are made of that. What would be out
-//! of range after rounding must not have been noted as inexact, so that where rounding is not the host's, the operand's
-//! bits, which rise as numbers do, are compared with a bound first. Source: unprivileged specification, "F", tables
-//! "Domains of float-to-integer conversions" and "Format of result of FCLASS instruction".
+//! The host converts to signed integers by truncating or rounding to nearest; the other variants build on
+//! that. An out-of-range result must not raise the inexact flag, so those variants first compare the
+//! operand's bits, which are ordered like its magnitude, with a bound. Source: unprivileged specification,
+//! "F", tables "Domains of float-to-integer conversions" and "Format of result of FCLASS instruction".
 
 use super::Emitter;
 use crate::asm::float::sse;
-use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, W, Xmm};
+use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Width, Xmm};
 use crate::block::native::{DYN, RDN, RNE, RTZ, RUP};
 use crate::state;
 use pollux_isa::{Inst, Opcode as Op};
@@ -20,114 +20,114 @@ pub(super) fn is_from_integer(opcode: Op) -> bool {
         || matches!(opcode, Op::FcvtSL | Op::FcvtDL | Op::FcvtSLu | Op::FcvtDLu)
 }
 
-/// Powers of two as numbers.
 const TWO_31: f32 = 2_147_483_648.0;
 const TWO_32: f32 = 4_294_967_296.0;
 const TWO_63: f64 = 9_223_372_036_854_775_808.0;
-/// Integers up to these powers of two are numbers.
+/// Integers up to these powers of two are exactly representable.
 const EXACT_DOUBLE: u8 = 53;
 const EXACT_SINGLE: u8 = 24;
 
 impl Emitter<'_, '_> {
-    /// To a signed integer, as the host rounds, or otherwise.
-    pub(super) fn convert_to_integer(&mut self, inst: Inst, double: bool, wide: W) {
+    /// Converts to a signed integer.
+    pub(super) fn convert_to_integer(&mut self, inst: Inst, double: bool, width: Width) {
         let from = self.get_float(inst.rs1, double);
         if matches!(inst.rm, RNE | RTZ | DYN) {
-            self.saturate(inst, double, wide, from);
+            self.saturate(inst, double, width, from);
         } else {
-            self.convert_directed(inst, double, wide, from);
+            self.convert_directed(inst, double, width, from);
         }
         self.put(inst.rd, RAX);
     }
 
-    /// What is out of range becomes the smallest integer to the host; if it is not negative, it is to be the largest.
-    fn saturate(&mut self, inst: Inst, double: bool, wide: W, from: Xmm) {
-        self.asm.convert_to_int(double, inst.rm == RTZ, wide, RAX, from);
-        if wide == W::D {
-            self.asm.alu_imm(Alu::Cmp, W::D, RAX, i32::MIN);
+    /// Converts with saturation. The host returns the minimum for any out-of-range value, but RISC-V requires
+    /// the maximum for positive values and NaN.
+    fn saturate(&mut self, inst: Inst, double: bool, width: Width, from: Xmm) {
+        self.asm.convert_to_int(double, inst.rm == RTZ, width, RAX, from);
+        if width == Width::D {
+            self.asm.alu_imm(Alu::Cmp, Width::D, RAX, i32::MIN);
         } else {
             self.asm.mov_imm(RCX, 1 << 63);
-            self.asm.alu(Alu::Cmp, W::Q, RAX, RCX);
+            self.asm.alu(Alu::Cmp, Width::Q, RAX, RCX);
         }
         let in_range = self.asm.jcc(Cond::Ne as u8);
         self.asm.zero_xmm(XMM0);
-        // Carry: positive, or no number.
+        // Sets carry if the operand is positive or NaN.
         self.asm.compare(true, double, XMM0, from);
-        self.asm.alu_imm(Alu::Sbb, wide, RAX, 0);
+        self.asm.alu_imm(Alu::Sbb, width, RAX, 0);
         self.asm.bind_here(in_range);
-        if wide == W::D {
+        if width == Width::D {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }
     }
 
-    /// The bits of a floating-point register, into rax.
-    fn bits_of(&mut self, register: u8, double: bool) {
+    /// Loads a floating-point register's bits into rax.
+    fn load_float_bits(&mut self, register: u8, double: bool) {
         self.write_back(register);
-        self.asm.load(if double { W::Q } else { W::D }, RAX, state::f(register));
+        self.asm.load(if double { Width::Q } else { Width::D }, RAX, state::f(register));
     }
 
-    /// Down, up, or to the nearest with ties away from zero: truncated, and corrected by what was lost, which a number
-    /// can always tell.
-    fn convert_directed(&mut self, inst: Inst, double: bool, wide: W, from: Xmm) {
-        let bound = match (double, wide) {
-            (true, W::Q) => TWO_63.to_bits() << 1,
-            (true, W::D) => f64::from(i32::MAX).to_bits() << 1,
-            (false, W::Q) => u64::from((TWO_63 as f32).to_bits() << 1),
-            (false, W::D) => u64::from(TWO_31.to_bits() << 1),
+    /// Rounds down, up or to nearest with ties away from zero: truncates, then adjusts by the discarded
+    /// fraction, which is exactly representable.
+    fn convert_directed(&mut self, inst: Inst, double: bool, width: Width, from: Xmm) {
+        let bound = match (double, width) {
+            (true, Width::Q) => TWO_63.to_bits() << 1,
+            (true, Width::D) => f64::from(i32::MAX).to_bits() << 1,
+            (false, Width::Q) => u64::from((TWO_63 as f32).to_bits() << 1),
+            (false, Width::D) => u64::from(TWO_31.to_bits() << 1),
         };
-        let bits = if double { W::Q } else { W::D };
-        self.bits_of(inst.rs1, double);
+        let bits = if double { Width::Q } else { Width::D };
+        self.load_float_bits(inst.rs1, double);
         self.asm.alu(Alu::Add, bits, RAX, RAX);
         self.asm.mov_imm(RCX, bound);
         self.asm.alu(Alu::Cmp, bits, RAX, RCX);
         self.slow_if(Cond::Ae);
-        self.asm.convert_to_int(double, true, W::Q, RAX, from);
+        self.asm.convert_to_int(double, true, Width::Q, RAX, from);
         self.asm.zero_xmm(XMM0);
-        self.asm.convert_from_int(double, W::Q, XMM0, RAX);
+        self.asm.convert_from_int(double, Width::Q, XMM0, RAX);
         match inst.rm {
             RDN => {
                 self.asm.compare(true, double, from, XMM0);
-                self.asm.alu_imm(Alu::Sbb, W::Q, RAX, 0);
+                self.asm.alu_imm(Alu::Sbb, Width::Q, RAX, 0);
             }
             RUP => {
                 self.asm.compare(true, double, XMM0, from);
-                self.asm.alu_imm(Alu::Adc, W::Q, RAX, 0);
+                self.asm.alu_imm(Alu::Adc, Width::Q, RAX, 0);
             }
             _ => {
-                // Twice the fraction is 1 or more if it is to be rounded away.
+                // Twice the fraction truncates to ±1 exactly when rounding goes away from zero.
                 self.asm.mov_xmm(XMM1, from);
                 self.asm.sse(sse::SUB, double, XMM1, XMM0);
                 self.asm.sse(sse::ADD, double, XMM1, XMM1);
-                self.asm.convert_to_int(double, true, W::Q, RCX, XMM1);
-                self.asm.alu(Alu::Add, W::Q, RAX, RCX);
+                self.asm.convert_to_int(double, true, Width::Q, RCX, XMM1);
+                self.asm.alu(Alu::Add, Width::Q, RAX, RCX);
             }
         }
     }
 
-    /// To an unsigned integer, from what is not negative and not too large for a signed one of 64 bits.
-    pub(super) fn convert_to_unsigned(&mut self, inst: Inst, double: bool, wide: W) {
+    /// Converts to an unsigned integer. Negative values and values beyond `i64` take the slow path.
+    pub(super) fn convert_to_unsigned(&mut self, inst: Inst, double: bool, width: Width) {
         let from = self.get_float(inst.rs1, double);
-        let bound = match (double, wide) {
-            (true, W::Q) => TWO_63.to_bits(),
-            (true, W::D) => f64::from(u32::MAX).to_bits() + 1,
-            (false, W::Q) => u64::from((TWO_63 as f32).to_bits()),
-            (false, W::D) => u64::from(TWO_32.to_bits()),
+        let bound = match (double, width) {
+            (true, Width::Q) => TWO_63.to_bits(),
+            (true, Width::D) => f64::from(u32::MAX).to_bits() + 1,
+            (false, Width::Q) => u64::from((TWO_63 as f32).to_bits()),
+            (false, Width::D) => u64::from(TWO_32.to_bits()),
         };
-        self.bits_of(inst.rs1, double);
+        self.load_float_bits(inst.rs1, double);
         self.asm.mov_imm(RCX, bound);
-        self.asm.alu(Alu::Cmp, if double { W::Q } else { W::D }, RAX, RCX);
+        self.asm.alu(Alu::Cmp, if double { Width::Q } else { Width::D }, RAX, RCX);
         self.slow_if(Cond::Ae);
         match inst.rm {
-            RTZ => self.asm.convert_to_int(double, true, W::Q, RAX, from),
-            rm => self.rounding(rm, |asm| asm.convert_to_int(double, false, W::Q, RAX, from)),
+            RTZ => self.asm.convert_to_int(double, true, Width::Q, RAX, from),
+            rm => self.with_rounding_mode(rm, |asm| asm.convert_to_int(double, false, Width::Q, RAX, from)),
         }
-        if wide == W::D {
+        if width == Width::D {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }
         self.put(inst.rd, RAX);
     }
 
-    /// From an integer.
+    /// Converts from an integer.
     pub(super) fn convert_from_integer(&mut self, inst: Inst, double: bool) {
         match inst.opcode {
             Op::FcvtSL | Op::FcvtDL => self.convert_long(inst, double),
@@ -136,78 +136,76 @@ impl Emitter<'_, '_> {
         }
     }
 
-    /// From a word.
     fn convert_word(&mut self, inst: Inst, double: bool) {
         let signed = matches!(inst.opcode, Op::FcvtSW | Op::FcvtDW);
         let from = self.operand(inst.rs1);
         self.asm.load_extended(4, signed, RAX, from);
         if !double {
-            self.demand_exact(inst, EXACT_SINGLE);
+            self.require_exact(inst, EXACT_SINGLE);
         }
         self.convert_rax(inst.rd, double);
     }
 
-    /// From a doubleword.
     fn convert_long(&mut self, inst: Inst, double: bool) {
         self.copy(inst.rs1, RAX);
-        self.demand_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
+        self.require_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
         self.convert_rax(inst.rd, double);
     }
 
-    /// From an unsigned doubleword that is a signed one, too.
+    /// Converts from a `u64`. Values beyond `i64` take the slow path.
     fn convert_unsigned_long(&mut self, inst: Inst, double: bool) {
         self.copy(inst.rs1, RAX);
-        self.asm.alu_imm(Alu::Cmp, W::Q, RAX, 0);
+        self.asm.alu_imm(Alu::Cmp, Width::Q, RAX, 0);
         self.slow_if(Cond::L);
-        self.demand_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
+        self.require_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
         self.convert_rax(inst.rd, double);
     }
 
-    /// If the rounding mode is not the host's, rax must be small enough not to be rounded.
-    fn demand_exact(&mut self, inst: Inst, bits: u8) {
+    /// Takes the slow path if rax needs rounding in a mode other than the host's.
+    fn require_exact(&mut self, inst: Inst, bits: u8) {
         if matches!(inst.rm, RNE | DYN) {
             return;
         }
         self.asm.mov_imm(RCX, 1 << bits);
-        self.asm.alu(Alu::Add, W::Q, RCX, RAX);
-        self.asm.shift_imm(Shift::Shr, W::Q, RCX, bits + 1);
+        self.asm.alu(Alu::Add, Width::Q, RCX, RAX);
+        self.asm.shift_imm(Shift::Shr, Width::Q, RCX, bits + 1);
         self.slow_if(Cond::Ne);
     }
 
     fn convert_rax(&mut self, rd: u8, double: bool) {
-        let to = self.floats.fresh();
+        let to = self.floats.allocate();
         self.asm.zero_xmm(to);
-        self.asm.convert_from_int(double, W::Q, to, RAX);
+        self.asm.convert_from_int(double, Width::Q, to, RAX);
         self.floats.define(rd, double, to, false);
     }
 
-    /// `fclass`. Without their signs, the classes from zero to quiet NaN are 4 to 9, rising as bits do; a negative
-    /// number's is as far from the other end.
+    /// `fclass`. Ignoring the sign, the classes from zero to quiet NaN are 4 to 9, in the order of their bit
+    /// patterns. Negative values mirror them to 3 to 0.
     pub(super) fn classify(&mut self, inst: Inst, double: bool) {
         const ZERO: u64 = 4;
         const FIRST_NAN: i32 = 8;
-        let (wide, exponent, sign) = if double { (W::Q, 52, 63) } else { (W::D, 23, 31) };
+        let (width, exponent, sign) = if double { (Width::Q, 52, 63) } else { (Width::D, 23, 31) };
         let infinity: u64 = if double { f64::INFINITY.to_bits() } else { f32::INFINITY.to_bits().into() };
-        self.check_boxes(double, &[inst.rs1]);
-        self.asm.load(wide, RCX, state::f(inst.rs1));
-        self.asm.alu(Alu::Add, wide, RCX, RCX);
+        self.check_nan_boxing(double, &[inst.rs1]);
+        self.asm.load(width, RCX, state::f(inst.rs1));
+        self.asm.alu(Alu::Add, width, RCX, RCX);
         self.asm.mov_imm(RAX, ZERO);
         let quiet = infinity | 1 << (exponent - 1);
-        for least in [1, 1 << exponent, infinity, infinity + 1, quiet] {
-            self.asm.mov_imm(RDX, least << 1);
-            self.asm.alu(Alu::Cmp, wide, RCX, RDX);
-            // One more, unless it is below.
-            self.asm.alu_imm(Alu::Sbb, W::D, RAX, -1);
+        for lower_bound in [1, 1 << exponent, infinity, infinity + 1, quiet] {
+            self.asm.mov_imm(RDX, lower_bound << 1);
+            self.asm.alu(Alu::Cmp, width, RCX, RDX);
+            // Increment the class unless the operand is below the bound.
+            self.asm.alu_imm(Alu::Sbb, Width::D, RAX, -1);
         }
-        self.asm.load(wide, RDX, state::f(inst.rs1));
-        self.asm.shift_imm(Shift::Sar, wide, RDX, sign);
-        self.asm.alu_imm(Alu::And, W::D, RDX, 7);
-        self.asm.alu_imm(Alu::Cmp, W::D, RAX, FIRST_NAN);
-        self.asm.alu(Alu::Sbb, W::D, RCX, RCX);
-        self.asm.alu(Alu::And, W::D, RCX, RDX);
-        self.asm.alu(Alu::Xor, W::D, RCX, RAX);
+        self.asm.load(width, RDX, state::f(inst.rs1));
+        self.asm.shift_imm(Shift::Sar, width, RDX, sign);
+        self.asm.alu_imm(Alu::And, Width::D, RDX, 7);
+        self.asm.alu_imm(Alu::Cmp, Width::D, RAX, FIRST_NAN);
+        self.asm.alu(Alu::Sbb, Width::D, RCX, RCX);
+        self.asm.alu(Alu::And, Width::D, RCX, RDX);
+        self.asm.alu(Alu::Xor, Width::D, RCX, RAX);
         self.asm.mov_imm(RAX, 1);
-        self.asm.shift_cl(Shift::Shl, W::D, RAX);
+        self.asm.shift_cl(Shift::Shl, Width::D, RAX);
         self.put(inst.rd, RAX);
     }
 }

@@ -1,26 +1,27 @@
-//! F and D on the host's scalar SSE2 and FMA3 arithmetic, which is IEEE 754's (Intel SDM volume 1, chapter 11).
+//! The F and D extensions on scalar SSE2 and FMA3, which implement IEEE 754 (Intel SDM volume 1, chapter 11).
 //!
-//! Where the two differ, the interpreter decides: for operands that are not boxed, for what is rounded to the nearest with
-//! ties away from zero, and for what is not here. Results that are NaN are made canonical: see `float_cache`.
-//! Exceptions gather in MXCSR: those that a host instruction notes before the interpreter repeats the guest's are a
-//! subset of what the interpreter notes.
+//! The interpreter handles the differences: operands that are not NaN-boxed, rounding with ties away from
+//! zero, and untranslated instructions. `float_cache` canonicalizes NaN results. Exception flags accumulate
+//! in MXCSR. If the interpreter repeats an instruction, the flags that the host already raised are a subset
+//! of the interpreter's.
 
 use super::Emitter;
 use super::convert::is_from_integer;
 use super::slow::SlowPath;
 use crate::asm::float::sse;
-use crate::asm::{Alu, Asm, Cond, RAX, RCX, RDX, Unary, W, Xmm};
-use crate::block::Planned;
+use crate::asm::{Alu, Asm, Cond, RAX, RCX, RDX, Unary, Width, Xmm};
+use crate::block::PlannedInst;
 use crate::block::native::{RDN, RTZ, RUP};
 use crate::state::{self, word};
 use pollux_isa::{Inst, Opcode as Op};
 
 const XMM0: Xmm = Xmm(0);
-/// The upper half of a boxed single-precision value.
-pub(super) const BOX: i32 = -1;
+/// The upper half of a NaN-boxed single-precision value.
+pub(super) const NAN_BOX: i32 = -1;
 
 impl Emitter<'_, '_> {
-    /// Takes the slow path if floating point is not on, dirty and rounding to nearest, unless that is known.
+    /// Takes the slow path unless floating point is enabled, dirty and rounding to nearest. Skips the check
+    /// if already done.
     pub(super) fn check_float(&mut self) {
         if !self.float_checked {
             self.asm.cmp_byte(word(state::FLOAT), 0);
@@ -28,22 +29,23 @@ impl Emitter<'_, '_> {
         }
     }
 
-    /// Has the hart have the registers. Takes the slow path if single-precision ones are not boxed.
-    pub(super) fn check_boxes(&mut self, double: bool, registers: &[u8]) {
+    /// Writes `registers` back to the hart. For single precision, takes the slow path unless they are
+    /// NaN-boxed.
+    pub(super) fn check_nan_boxing(&mut self, double: bool, registers: &[u8]) {
         registers.iter().for_each(|&register| self.write_back(register));
         if double {
             return;
         }
         for &register in registers {
-            self.asm.alu_imm(Alu::Cmp, W::D, state::f_high(register), BOX);
+            self.asm.alu_imm(Alu::Cmp, Width::D, state::f_high(register), NAN_BOX);
             self.slow_if(Cond::Ne);
-            // The block goes on as if the register were boxed, so an interpreted step must not come back to it.
-            self.pending.is_spanned = true;
+            // The rest of the block assumes NaN-boxing, so an interpreted step must not resume it.
+            self.pending.in_check_group = true;
         }
     }
 
-    /// An instruction that computes with floating-point registers.
-    pub(super) fn float(&mut self, planned: &Planned) {
+    /// Emits a floating-point computation.
+    pub(super) fn float(&mut self, planned: &PlannedInst) {
         let inst = planned.place.inst;
         let double = inst.opcode >= Op::FmaddD;
         self.check_float();
@@ -54,37 +56,37 @@ impl Emitter<'_, '_> {
             Op::FdivS | Op::FdivD => self.arithmetic(inst, double, sse::DIV),
             Op::FsqrtS | Op::FsqrtD => {
                 let from = self.get_float(inst.rs1, double);
-                let to = self.floats.fresh();
-                self.rounding(inst.rm, |asm| asm.sse(sse::SQRT, double, to, from));
+                let to = self.floats.allocate();
+                self.with_rounding_mode(inst.rm, |asm| asm.sse(sse::SQRT, double, to, from));
                 self.floats.define(inst.rd, double, to, true);
             }
-            Op::FmaddS | Op::FmaddD => self.fused(inst, double, 0xa9),
-            Op::FmsubS | Op::FmsubD => self.fused(inst, double, 0xab),
-            Op::FnmsubS | Op::FnmsubD => self.fused(inst, double, 0xad),
-            Op::FnmaddS | Op::FnmaddD => self.fused(inst, double, 0xaf),
+            Op::FmaddS | Op::FmaddD => self.fused_multiply_add(inst, double, 0xa9),
+            Op::FmsubS | Op::FmsubD => self.fused_multiply_add(inst, double, 0xab),
+            Op::FnmsubS | Op::FnmsubD => self.fused_multiply_add(inst, double, 0xad),
+            Op::FnmaddS | Op::FnmaddD => self.fused_multiply_add(inst, double, 0xaf),
             Op::FsgnjS | Op::FsgnjnS | Op::FsgnjxS | Op::FsgnjD | Op::FsgnjnD | Op::FsgnjxD => {
-                self.sign(inst, double);
+                self.sign_injection(inst, double);
             }
-            Op::FminS | Op::FminD => self.extreme_float(inst, double, true),
-            Op::FmaxS | Op::FmaxD => self.extreme_float(inst, double, false),
+            Op::FminS | Op::FminD => self.float_min_max(inst, double, true),
+            Op::FmaxS | Op::FmaxD => self.float_min_max(inst, double, false),
             Op::FeqS | Op::FeqD => self.equal(inst, double),
             Op::FltS | Op::FltD => self.less(inst, double, Cond::A),
             Op::FleS | Op::FleD => self.less(inst, double, Cond::Ae),
-            Op::FcvtWS | Op::FcvtWD => self.convert_to_integer(inst, double, W::D),
-            Op::FcvtLS | Op::FcvtLD => self.convert_to_integer(inst, double, W::Q),
-            Op::FcvtWuS | Op::FcvtWuD => self.convert_to_unsigned(inst, double, W::D),
-            Op::FcvtLuS | Op::FcvtLuD => self.convert_to_unsigned(inst, double, W::Q),
+            Op::FcvtWS | Op::FcvtWD => self.convert_to_integer(inst, double, Width::D),
+            Op::FcvtLS | Op::FcvtLD => self.convert_to_integer(inst, double, Width::Q),
+            Op::FcvtWuS | Op::FcvtWuD => self.convert_to_unsigned(inst, double, Width::D),
+            Op::FcvtLuS | Op::FcvtLuD => self.convert_to_unsigned(inst, double, Width::Q),
             Op::FclassS | Op::FclassD => self.classify(inst, double),
             opcode if is_from_integer(opcode) => self.convert_from_integer(inst, double),
             Op::FcvtSD => {
                 let from = self.get_float(inst.rs1, true);
-                let to = self.floats.fresh();
-                self.rounding(inst.rm, |asm| asm.sse(sse::CONVERT_FLOAT, true, to, from));
+                let to = self.floats.allocate();
+                self.with_rounding_mode(inst.rm, |asm| asm.sse(sse::CONVERT_FLOAT, true, to, from));
                 self.floats.define(inst.rd, false, to, true);
             }
             Op::FcvtDS => {
                 let from = self.get_float(inst.rs1, false);
-                let to = self.floats.fresh();
+                let to = self.floats.allocate();
                 self.asm.sse(sse::CONVERT_FLOAT, false, to, from);
                 self.floats.define(inst.rd, true, to, true);
             }
@@ -95,52 +97,52 @@ impl Emitter<'_, '_> {
             }
             Op::FmvXD => {
                 self.write_back(inst.rs1);
-                self.asm.load(W::Q, RAX, state::f(inst.rs1));
+                self.asm.load(Width::Q, RAX, state::f(inst.rs1));
                 self.put(inst.rd, RAX);
             }
             Op::FmvWX | Op::FmvDX => {
                 let from = self.get(inst.rs1, RAX);
                 self.put_float_bits(inst.rd, from, double);
             }
-            _ => unreachable!("{inst:?} is neither translated nor a step"),
+            _ => unreachable!("{inst:?} is neither translated nor interpreted"),
         }
         self.end_fast_path(planned, true);
         self.float_checked = true;
     }
 
-    /// A host register that holds a guest register; a single one must be boxed.
+    /// Returns the xmm register for a guest register, loading it and checking NaN-boxing if necessary.
     pub(super) fn get_float(&mut self, register: u8, double: bool) -> Xmm {
         if let Some(xmm) = self.floats.find(register, double) {
             return xmm;
         }
-        self.check_boxes(double, &[register]);
-        let xmm = self.floats.fresh();
+        self.check_nan_boxing(double, &[register]);
+        let xmm = self.floats.allocate();
         self.asm.load_xmm(double, xmm, state::f(register));
-        self.floats.hold(register, double, xmm);
+        self.floats.insert_clean(register, double, xmm);
         xmm
     }
 
     fn arithmetic(&mut self, inst: Inst, double: bool, opcode: u8) {
         let first = self.get_float(inst.rs1, double);
         let second = self.get_float(inst.rs2, double);
-        let to = self.floats.fresh();
+        let to = self.floats.allocate();
         self.asm.mov_xmm(to, first);
-        self.rounding(inst.rm, |asm| asm.sse(opcode, double, to, second));
+        self.with_rounding_mode(inst.rm, |asm| asm.sse(opcode, double, to, second));
         self.floats.define(inst.rd, double, to, true);
     }
 
-    fn fused(&mut self, inst: Inst, double: bool, opcode: u8) {
+    fn fused_multiply_add(&mut self, inst: Inst, double: bool, opcode: u8) {
         let first = self.get_float(inst.rs1, double);
         let second = self.get_float(inst.rs2, double);
         let third = self.get_float(inst.rs3, double);
-        let to = self.floats.fresh();
+        let to = self.floats.allocate();
         self.asm.mov_xmm(to, first);
-        self.rounding(inst.rm, |asm| asm.fma213(opcode, double, to, second, third));
+        self.with_rounding_mode(inst.rm, |asm| asm.fma213(opcode, double, to, second, third));
         self.asm.compare(true, double, to, to);
         let from = self.asm.jcc(Cond::P as u8);
-        self.slow_paths.push(SlowPath::Fused {
+        self.slow_paths.push(SlowPath::FmaNan {
             from,
-            back: self.asm.here(),
+            resume_at: self.asm.here(),
             factors: [first, second],
             to,
             double,
@@ -148,9 +150,9 @@ impl Emitter<'_, '_> {
         self.floats.define(inst.rd, double, to, false);
     }
 
-    /// Has the host round as `rm` says. What is done so takes no jump.
-    pub(super) fn rounding(&mut self, rm: u8, compute: impl FnOnce(&mut Asm)) {
-        let stubs = self.target.stubs;
+    /// Emits `compute` under rounding mode `rm`. `compute` must not jump.
+    pub(super) fn with_rounding_mode(&mut self, rm: u8, compute: impl FnOnce(&mut Asm)) {
+        let stubs = self.context.stubs;
         let stub = match rm {
             RTZ => stubs.round_to_zero,
             RDN => stubs.round_down,
@@ -162,53 +164,54 @@ impl Emitter<'_, '_> {
         self.asm.call(stubs.round_to_nearest);
     }
 
-    /// Sign injection, on the bits.
-    fn sign(&mut self, inst: Inst, double: bool) {
-        let moves = inst.rs1 == inst.rs2 && matches!(inst.opcode, Op::FsgnjS | Op::FsgnjD);
-        if moves {
+    /// Emits sign injection with integer operations.
+    fn sign_injection(&mut self, inst: Inst, double: bool) {
+        let is_move = inst.rs1 == inst.rs2 && matches!(inst.opcode, Op::FsgnjS | Op::FsgnjD);
+        if is_move {
             let from = self.get_float(inst.rs1, double);
-            let to = self.floats.fresh();
+            let to = self.floats.allocate();
             self.asm.mov_xmm(to, from);
             let is_raw = self.floats.is_raw(from);
             return self.floats.define(inst.rd, double, to, is_raw);
         }
-        self.check_boxes(double, &[inst.rs1, inst.rs2]);
-        let (wide, sign) = if double { (W::Q, 1 << 63) } else { (W::D, 1 << 31) };
-        self.asm.load(wide, RAX, state::f(inst.rs1));
-        self.asm.load(wide, RCX, state::f(inst.rs2));
+        self.check_nan_boxing(double, &[inst.rs1, inst.rs2]);
+        let (width, sign) = if double { (Width::Q, 1 << 63) } else { (Width::D, 1 << 31) };
+        self.asm.load(width, RAX, state::f(inst.rs1));
+        self.asm.load(width, RCX, state::f(inst.rs2));
         self.asm.mov_imm(RDX, sign);
         match inst.opcode {
             Op::FsgnjxS | Op::FsgnjxD => {
-                self.asm.alu(Alu::And, wide, RCX, RDX);
-                self.asm.alu(Alu::Xor, wide, RAX, RCX);
+                self.asm.alu(Alu::And, width, RCX, RDX);
+                self.asm.alu(Alu::Xor, width, RAX, RCX);
             }
             _ => {
                 if matches!(inst.opcode, Op::FsgnjnS | Op::FsgnjnD) {
-                    self.asm.unary(Unary::Not, wide, RCX);
+                    self.asm.unary(Unary::Not, width, RCX);
                 }
-                self.asm.alu(Alu::And, wide, RCX, RDX);
-                self.asm.unary(Unary::Not, wide, RDX);
-                self.asm.alu(Alu::And, wide, RAX, RDX);
-                self.asm.alu(Alu::Or, wide, RAX, RCX);
+                self.asm.alu(Alu::And, width, RCX, RDX);
+                self.asm.unary(Unary::Not, width, RDX);
+                self.asm.alu(Alu::And, width, RAX, RDX);
+                self.asm.alu(Alu::Or, width, RAX, RCX);
             }
         }
         self.put_float_bits(inst.rd, RAX, double);
     }
 
-    /// `fmin`, `fmax`. Equal numbers have the same bits or are zeros, of which min takes the negative.
-    fn extreme_float(&mut self, inst: Inst, double: bool, min: bool) {
-        self.check_boxes(double, &[inst.rs1, inst.rs2]);
-        let wide = if double { W::Q } else { W::D };
-        self.asm.load(wide, RAX, state::f(inst.rs1));
-        self.asm.load(wide, RCX, state::f(inst.rs2));
+    /// `fmin` and `fmax`. Equal operands have the same bits or are zeros, of which `fmin` picks the negative
+    /// one.
+    fn float_min_max(&mut self, inst: Inst, double: bool, min: bool) {
+        self.check_nan_boxing(double, &[inst.rs1, inst.rs2]);
+        let width = if double { Width::Q } else { Width::D };
+        self.asm.load(width, RAX, state::f(inst.rs1));
+        self.asm.load(width, RCX, state::f(inst.rs2));
         self.asm.mov(RDX, RAX);
-        self.asm.alu(if min { Alu::Or } else { Alu::And }, wide, RDX, RCX);
+        self.asm.alu(if min { Alu::Or } else { Alu::And }, width, RDX, RCX);
         self.asm.load_xmm(double, XMM0, state::f(inst.rs1));
         self.asm.compare(true, double, XMM0, state::f(inst.rs2));
         let from = self.asm.jcc(Cond::P as u8);
-        self.asm.cmov(if min { Cond::A } else { Cond::B }, W::Q, RAX, RCX);
-        self.asm.cmov(Cond::E, W::Q, RAX, RDX);
-        self.slow_paths.push(SlowPath::Extreme { from, back: self.asm.here(), second: inst.rs2, double });
+        self.asm.cmov(if min { Cond::A } else { Cond::B }, Width::Q, RAX, RCX);
+        self.asm.cmov(Cond::E, Width::Q, RAX, RDX);
+        self.slow_paths.push(SlowPath::MinMaxNan { from, resume_at: self.asm.here(), second: inst.rs2, double });
         self.put_float_bits(inst.rd, RAX, double);
     }
 
@@ -219,11 +222,11 @@ impl Emitter<'_, '_> {
         self.asm.compare(true, double, first, second);
         self.asm.set(Cond::E, RAX);
         self.asm.set(Cond::Np, RCX);
-        self.asm.alu(Alu::And, W::D, RAX, RCX);
+        self.asm.alu(Alu::And, Width::D, RAX, RCX);
         self.put(inst.rd, RAX);
     }
 
-    /// `flt`, `fle`: the operands the other way round, so that unordered compares as false.
+    /// `flt` and `fle`. Swaps the operands, so that unordered compares as false.
     fn less(&mut self, inst: Inst, double: bool, cond: Cond) {
         let first = self.get_float(inst.rs1, double);
         let second = self.get_float(inst.rs2, double);

@@ -1,65 +1,64 @@
-//! `fflags`, `frm` and `fcsr`: what compilers emit around every quiet comparison, square root and emulated operation.
+//! `fflags`, `frm` and `fcsr`, which compilers access around quiet comparisons, square roots and emulated
+//! operations.
 //!
-//! Translated only while floating point is on, dirty and rounding to nearest, so that `frm` reads as zero, and no write
-//! changes it. The exceptions are those that the hart has, and those that MXCSR has noted since.
-//! Source: unprivileged specification, "Floating-Point Control and Status Register".
+//! The fast path requires floating point to be enabled, dirty and rounding to nearest, so `frm` is zero and
+//! stays zero. The exception flags are the union of the hart's and MXCSR's. Source: unprivileged
+//! specification, "Floating-Point Control and Status Register".
 
 use super::Emitter;
-use crate::asm::{Alu, Cond, RAX, RCX, W, indexed};
-use crate::block::Planned;
+use crate::asm::{Alu, Cond, RAX, RCX, Width, indexed};
+use crate::block::PlannedInst;
 use crate::block::native::{FRM_BITS, csr_number};
 use crate::block::registers::X0;
-use crate::state::{self, part, word};
+use crate::state::{self, hart_field, word};
 use pollux_isa::{Inst, Opcode as Op, csr};
 use pollux_riscv::engine::layout;
 
-/// The bits of `fflags`.
-const FLAGS: i32 = 31;
-/// Where `frm` begins in `fcsr`.
-const FRM_IN_FCSR: u8 = 5;
+const FFLAGS_MASK: i32 = 31;
+const FCSR_FRM_SHIFT: u8 = 5;
 
 impl Emitter<'_, '_> {
-    /// Emits a CSR instruction on one of the three.
-    pub(super) fn float_csr(&mut self, planned: &Planned) {
+    /// Emits an access to `fflags`, `frm` or `fcsr`.
+    pub(super) fn float_csr(&mut self, planned: &PlannedInst) {
         let inst = planned.place.inst;
         self.check_float();
-        self.keep_rounding(inst);
+        self.check_rounding_unchanged(inst);
         if csr_number(inst) == csr::FRM {
             self.asm.mov_imm(RAX, 0);
         } else {
-            self.exceptions(inst);
+            self.access_fflags(inst);
         }
         self.put(inst.rd, RAX);
         self.end_fast_path(planned, true);
         self.float_checked = true;
     }
 
-    /// Takes the slow path if the instruction would choose another rounding mode.
-    fn keep_rounding(&mut self, inst: Inst) {
+    /// Takes the slow path if the instruction would change the rounding mode.
+    fn check_rounding_unchanged(&mut self, inst: Inst) {
         let bits = match csr_number(inst) {
             csr::FRM => FRM_BITS,
-            csr::FCSR => FRM_BITS << FRM_IN_FCSR,
+            csr::FCSR => FRM_BITS << FCSR_FRM_SHIFT,
             _ => return,
         };
-        // Clearing bits of zero is no change, and neither is setting those of x0.
+        // Clearing bits, or setting them from x0, leaves `frm` at zero.
         if inst.opcode == Op::Csrrw || (inst.opcode == Op::Csrrs && inst.rs1 != X0) {
             self.copy(inst.rs1, RCX);
-            self.asm.alu_imm(Alu::And, W::D, RCX, bits);
+            self.asm.alu_imm(Alu::And, Width::D, RCX, bits);
             self.slow_if(Cond::Ne);
         }
     }
 
-    /// rax = the exceptions before the instruction, which may change them.
-    fn exceptions(&mut self, inst: Inst) {
+    /// Reads the old exception flags into rax and applies the instruction's write.
+    fn access_fflags(&mut self, inst: Inst) {
         let immediate = matches!(inst.opcode, Op::Csrrwi | Op::Csrrsi | Op::Csrrci);
         let swaps = matches!(inst.opcode, Op::Csrrw | Op::Csrrwi);
         let writes = swaps || inst.rs1 != X0;
         if !swaps || inst.rd != X0 {
             self.asm.mxcsr(true, word(state::MXCSR));
-            self.asm.load(W::D, RAX, word(state::MXCSR));
-            self.asm.alu_imm(Alu::And, W::D, RAX, state::MXCSR_EXCEPTIONS as i32);
+            self.asm.load(Width::D, RAX, word(state::MXCSR));
+            self.asm.alu_imm(Alu::And, Width::D, RAX, state::MXCSR_EXCEPTIONS as i32);
             self.asm.load_extended(1, false, RAX, indexed(word(state::FFLAGS_OF), RAX, 0).into());
-            self.asm.alu(Alu::Or, W::Q, RAX, part(layout::FFLAGS));
+            self.asm.alu(Alu::Or, Width::Q, RAX, hart_field(layout::FFLAGS));
         }
         if !writes {
             return;
@@ -68,18 +67,18 @@ impl Emitter<'_, '_> {
             self.asm.mov_imm(RCX, u64::from(inst.rs1));
         } else {
             self.copy(inst.rs1, RCX);
-            self.asm.alu_imm(Alu::And, W::D, RCX, FLAGS);
+            self.asm.alu_imm(Alu::And, Width::D, RCX, FFLAGS_MASK);
         }
         match inst.opcode {
-            Op::Csrrs | Op::Csrrsi => self.asm.alu(Alu::Or, W::D, RCX, RAX),
+            Op::Csrrs | Op::Csrrsi => self.asm.alu(Alu::Or, Width::D, RCX, RAX),
             Op::Csrrc | Op::Csrrci => {
-                // Of those that are there, the others.
-                self.asm.alu_imm(Alu::Xor, W::D, RCX, FLAGS);
-                self.asm.alu(Alu::And, W::D, RCX, RAX);
+                // Keep the flags that are not in the mask.
+                self.asm.alu_imm(Alu::Xor, Width::D, RCX, FFLAGS_MASK);
+                self.asm.alu(Alu::And, Width::D, RCX, RAX);
             }
             _ => {}
         }
-        self.asm.store(W::Q, part(layout::FFLAGS), RCX);
+        self.asm.store(Width::Q, hart_field(layout::FFLAGS), RCX);
         self.asm.mxcsr(false, word(state::CLEAN));
     }
 }

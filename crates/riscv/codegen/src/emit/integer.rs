@@ -1,27 +1,28 @@
-//! Integer instructions, in the order of the specification's chapters: I and M. `bits` has the others, `exits` the jumps.
+//! The I and M extensions, in the order of the specification's chapters. See `bits` for bit manipulation and
+//! `exits` for jumps.
 
 use super::Emitter;
-use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Unary, W, at, at2};
-use crate::block::Place;
+use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Unary, Width, at, at_indexed};
+use crate::block::DecodedInst;
 use crate::block::registers::X0;
 use crate::state::{self, word};
 use pollux_isa::{Inst, Opcode as Op};
 
 impl Emitter<'_, '_> {
-    /// I.
-    pub(super) fn base(&mut self, place: Place) -> bool {
-        let inst = place.inst;
+    /// Emits a base integer instruction. Returns `false` for other opcodes.
+    pub(super) fn base_integer(&mut self, decoded: DecodedInst) -> bool {
+        let inst = decoded.inst;
         let Inst { rd, rs1, rs2, imm, .. } = inst;
         match inst.opcode {
             Op::Lui => {
-                let to = self.place_for(rd, false, RAX);
+                let to = self.dest_register(rd, false, RAX);
                 self.asm.mov_imm(to, i64::from(imm) as u64);
                 self.put(rd, to);
             }
             Op::Auipc => {
-                let to = self.place_for(rd, false, RAX);
-                self.asm.load(W::Q, to, word(state::PAGE_BASE));
-                self.asm.alu_imm(Alu::Add, W::Q, to, imm + i32::from(place.offset));
+                let to = self.dest_register(rd, false, RAX);
+                self.asm.load(Width::Q, to, word(state::PAGE_BASE));
+                self.asm.alu_imm(Alu::Add, Width::Q, to, imm + i32::from(decoded.offset));
                 self.put(rd, to);
             }
             Op::Addi => self.add_immediate(rd, rs1, imm),
@@ -30,22 +31,22 @@ impl Emitter<'_, '_> {
             Op::Xori => self.immediate(Alu::Xor, inst),
             Op::Ori => self.immediate(Alu::Or, inst),
             Op::Andi => self.immediate(Alu::And, inst),
-            Op::Slli => self.shift_immediate(Shift::Shl, W::Q, inst),
-            Op::Srli => self.shift_immediate(Shift::Shr, W::Q, inst),
-            Op::Srai => self.shift_immediate(Shift::Sar, W::Q, inst),
-            Op::Add => self.binary(Alu::Add, W::Q, rd, rs1, rs2),
-            Op::Sub => self.binary(Alu::Sub, W::Q, rd, rs1, rs2),
-            Op::Xor => self.binary(Alu::Xor, W::Q, rd, rs1, rs2),
-            Op::Or => self.binary(Alu::Or, W::Q, rd, rs1, rs2),
-            Op::And => self.binary(Alu::And, W::Q, rd, rs1, rs2),
-            Op::Sll => self.shift_register(Shift::Shl, W::Q, inst),
-            Op::Srl => self.shift_register(Shift::Shr, W::Q, inst),
-            Op::Sra => self.shift_register(Shift::Sar, W::Q, inst),
+            Op::Slli => self.shift_immediate(Shift::Shl, Width::Q, inst),
+            Op::Srli => self.shift_immediate(Shift::Shr, Width::Q, inst),
+            Op::Srai => self.shift_immediate(Shift::Sar, Width::Q, inst),
+            Op::Add => self.binary(Alu::Add, Width::Q, rd, rs1, rs2),
+            Op::Sub => self.binary(Alu::Sub, Width::Q, rd, rs1, rs2),
+            Op::Xor => self.binary(Alu::Xor, Width::Q, rd, rs1, rs2),
+            Op::Or => self.binary(Alu::Or, Width::Q, rd, rs1, rs2),
+            Op::And => self.binary(Alu::And, Width::Q, rd, rs1, rs2),
+            Op::Sll => self.shift_register(Shift::Shl, Width::Q, inst),
+            Op::Srl => self.shift_register(Shift::Shr, Width::Q, inst),
+            Op::Sra => self.shift_register(Shift::Sar, Width::Q, inst),
             Op::Slt => self.set_less(inst, Cond::L),
             Op::Sltu => self.set_less(inst, Cond::B),
             Op::Addiw => {
-                let to = self.place_for(rd, false, RAX);
-                match self.home(rs1) {
+                let to = self.dest_register(rd, false, RAX);
+                match self.host_register(rs1) {
                     _ if imm == 0 => {
                         let from = self.operand(rs1);
                         self.asm.load_extended(4, true, to, from);
@@ -56,20 +57,20 @@ impl Emitter<'_, '_> {
                     }
                     _ => {
                         self.copy(rs1, to);
-                        self.asm.alu_imm(Alu::Add, W::D, to, imm);
+                        self.asm.alu_imm(Alu::Add, Width::D, to, imm);
                         self.asm.load_extended(4, true, to, to.into());
                     }
                 }
                 self.put(rd, to);
             }
-            Op::Slliw => self.shift_immediate(Shift::Shl, W::D, inst),
-            Op::Srliw => self.shift_immediate(Shift::Shr, W::D, inst),
-            Op::Sraiw => self.shift_immediate(Shift::Sar, W::D, inst),
-            Op::Addw => self.binary(Alu::Add, W::D, rd, rs1, rs2),
-            Op::Subw => self.binary(Alu::Sub, W::D, rd, rs1, rs2),
-            Op::Sllw => self.shift_register(Shift::Shl, W::D, inst),
-            Op::Srlw => self.shift_register(Shift::Shr, W::D, inst),
-            Op::Sraw => self.shift_register(Shift::Sar, W::D, inst),
+            Op::Slliw => self.shift_immediate(Shift::Shl, Width::D, inst),
+            Op::Srliw => self.shift_immediate(Shift::Shr, Width::D, inst),
+            Op::Sraiw => self.shift_immediate(Shift::Sar, Width::D, inst),
+            Op::Addw => self.binary(Alu::Add, Width::D, rd, rs1, rs2),
+            Op::Subw => self.binary(Alu::Sub, Width::D, rd, rs1, rs2),
+            Op::Sllw => self.shift_register(Shift::Shl, Width::D, inst),
+            Op::Srlw => self.shift_register(Shift::Shr, Width::D, inst),
+            Op::Sraw => self.shift_register(Shift::Sar, Width::D, inst),
             _ => return false,
         }
         true
@@ -78,16 +79,16 @@ impl Emitter<'_, '_> {
     fn add_immediate(&mut self, rd: u8, rs1: u8, imm: i32) {
         if rd == rs1 {
             let operand = self.in_place(rd);
-            return self.asm.alu_imm(Alu::Add, W::Q, operand, imm);
+            return self.asm.alu_imm(Alu::Add, Width::Q, operand, imm);
         }
-        let to = self.place_for(rd, false, RAX);
-        match self.home(rs1) {
+        let to = self.dest_register(rd, false, RAX);
+        match self.host_register(rs1) {
             _ if rs1 == X0 => self.asm.mov_imm(to, i64::from(imm) as u64),
             Some(reg) if imm != 0 => self.asm.lea(to, at(reg, imm)),
             _ => {
                 self.copy(rs1, to);
                 if imm != 0 {
-                    self.asm.alu_imm(Alu::Add, W::Q, to, imm);
+                    self.asm.alu_imm(Alu::Add, Width::Q, to, imm);
                 }
             }
         }
@@ -95,67 +96,67 @@ impl Emitter<'_, '_> {
     }
 
     fn immediate(&mut self, op: Alu, inst: Inst) {
-        let to = self.place_for(inst.rd, false, RAX);
+        let to = self.dest_register(inst.rd, false, RAX);
         self.copy(inst.rs1, to);
-        self.asm.alu_imm(op, W::Q, to, inst.imm);
+        self.asm.alu_imm(op, Width::Q, to, inst.imm);
         self.put(inst.rd, to);
     }
 
     /// rd = rs1 op rs2; a word result is sign-extended.
-    fn binary(&mut self, op: Alu, wide: W, rd: u8, rs1: u8, rs2: u8) {
+    fn binary(&mut self, op: Alu, width: Width, rd: u8, rs1: u8, rs2: u8) {
         let commutes = op != Alu::Sub;
         let (a, b) = if rd == rs2 && commutes { (rs2, rs1) } else { (rs1, rs2) };
-        if a == X0 && wide == W::Q && matches!(op, Alu::Add | Alu::Or | Alu::Xor) {
+        if a == X0 && width == Width::Q && matches!(op, Alu::Add | Alu::Or | Alu::Xor) {
             // A move.
-            let to = self.place_for(rd, false, RAX);
+            let to = self.dest_register(rd, false, RAX);
             self.copy(b, to);
             return self.put(rd, to);
         }
-        let to = self.place_for(rd, rd == b && rd != a, RAX);
-        match (self.home(a), self.home(b)) {
+        let to = self.dest_register(rd, rd == b && rd != a, RAX);
+        match (self.host_register(a), self.host_register(b)) {
             (Some(first), Some(second)) if op == Alu::Add && rd != a => {
-                self.asm.lea(to, at2(first, second, 0));
+                self.asm.lea(to, at_indexed(first, second, 0));
             }
             _ => {
                 self.copy(a, to);
                 let second = self.operand(b);
-                self.asm.alu(op, wide, to, second);
+                self.asm.alu(op, width, to, second);
             }
         }
-        if wide == W::D {
+        if width == Width::D {
             self.asm.load_extended(4, true, to, to.into());
         }
         self.put(rd, to);
     }
 
-    pub(super) fn shift_immediate(&mut self, op: Shift, wide: W, inst: Inst) {
-        let to = self.place_for(inst.rd, false, RAX);
-        let count = inst.imm as u8 & if wide == W::Q { 63 } else { 31 };
-        if op == Shift::Sar && wide == W::D {
+    pub(super) fn shift_immediate(&mut self, op: Shift, width: Width, inst: Inst) {
+        let to = self.dest_register(inst.rd, false, RAX);
+        let count = inst.imm as u8 & if width == Width::Q { 63 } else { 31 };
+        if op == Shift::Sar && width == Width::D {
             let from = self.operand(inst.rs1);
             self.asm.load_extended(4, true, to, from);
             if count != 0 {
-                self.asm.shift_imm(op, W::Q, to, count);
+                self.asm.shift_imm(op, Width::Q, to, count);
             }
             return self.put(inst.rd, to);
         }
         self.copy(inst.rs1, to);
         if count != 0 {
-            self.asm.shift_imm(op, wide, to, count);
+            self.asm.shift_imm(op, width, to, count);
         }
-        // A word shifted right has lost its sign, and is extended by zeros already.
-        if wide == W::D && (op != Shift::Shr || count == 0) {
+        // A logical right shift clears a word's sign bit, so zero extension is already correct.
+        if width == Width::D && (op != Shift::Shr || count == 0) {
             self.asm.load_extended(4, true, to, to.into());
         }
         self.put(inst.rd, to);
     }
 
-    /// The host, too, takes the low five or six bits of a count.
-    pub(super) fn shift_register(&mut self, op: Shift, wide: W, inst: Inst) {
+    /// Like RISC-V, the host masks the count to five or six bits.
+    pub(super) fn shift_register(&mut self, op: Shift, width: Width, inst: Inst) {
         self.copy(inst.rs2, RCX);
         self.copy(inst.rs1, RAX);
-        self.asm.shift_cl(op, wide, RAX);
-        if wide == W::D {
+        self.asm.shift_cl(op, width, RAX);
+        if width == Width::D {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }
         self.put(inst.rd, RAX);
@@ -167,28 +168,28 @@ impl Emitter<'_, '_> {
     }
 
     fn put_condition(&mut self, rd: u8, cond: Cond) {
-        let to = self.place_for(rd, false, RAX);
+        let to = self.dest_register(rd, false, RAX);
         self.asm.set(cond, to);
         self.put(rd, to);
     }
 
     fn set_less_immediate(&mut self, inst: Inst, cond: Cond) {
         let first = self.get(inst.rs1, RAX);
-        self.asm.alu_imm(Alu::Cmp, W::Q, first, inst.imm);
+        self.asm.alu_imm(Alu::Cmp, Width::Q, first, inst.imm);
         self.put_condition(inst.rd, cond);
     }
 
-    /// M.
+    /// Emits a multiplication or division. Returns `false` for other opcodes.
     pub(super) fn multiply(&mut self, inst: Inst) -> bool {
         let Inst { rd, rs1, rs2, .. } = inst;
         match inst.opcode {
             Op::Mul | Op::Mulw => {
-                let wide = if inst.opcode == Op::Mul { W::Q } else { W::D };
-                let to = self.place_for(rd, rd == rs2 && rd != rs1, RAX);
+                let width = if inst.opcode == Op::Mul { Width::Q } else { Width::D };
+                let to = self.dest_register(rd, rd == rs2 && rd != rs1, RAX);
                 self.copy(rs1, to);
                 let second = self.operand(rs2);
-                self.asm.imul(wide, to, second);
-                if wide == W::D {
+                self.asm.imul(width, to, second);
+                if width == Width::D {
                     self.asm.load_extended(4, true, to, to.into());
                 }
                 self.put(rd, to);
@@ -196,18 +197,18 @@ impl Emitter<'_, '_> {
             Op::Mulh | Op::Mulhu => {
                 self.copy(rs1, RAX);
                 let second = self.operand(rs2);
-                self.asm.unary(if inst.opcode == Op::Mulh { Unary::Imul } else { Unary::Mul }, W::Q, second);
+                self.asm.unary(if inst.opcode == Op::Mulh { Unary::Imul } else { Unary::Mul }, Width::Q, second);
                 self.put(rd, RDX);
             }
             Op::Mulhsu => {
-                // Of the unsigned product's upper half, rs2 is taken off if rs1 is negative.
+                // Subtract rs2 from the unsigned product's upper half if rs1 is negative.
                 self.copy(rs1, RAX);
                 let second = self.operand(rs2);
-                self.asm.unary(Unary::Mul, W::Q, second);
+                self.asm.unary(Unary::Mul, Width::Q, second);
                 self.copy(rs1, RCX);
-                self.asm.shift_imm(Shift::Sar, W::Q, RCX, 63);
-                self.asm.alu(Alu::And, W::Q, RCX, second);
-                self.asm.alu(Alu::Sub, W::Q, RDX, RCX);
+                self.asm.shift_imm(Shift::Sar, Width::Q, RCX, 63);
+                self.asm.alu(Alu::And, Width::Q, RCX, second);
+                self.asm.alu(Alu::Sub, Width::Q, RDX, RCX);
                 self.put(rd, RDX);
             }
             Op::Div => self.divide(inst, true, false, false),
@@ -223,8 +224,8 @@ impl Emitter<'_, '_> {
         true
     }
 
-    /// Division, in 64 bits also for words. The host traps where RISC-V has results: by zero (all ones; the
-    /// dividend), and by -1 where the quotient would overflow, so that -1 is always handled apart.
+    /// Emits a 64-bit division, also for words. The host traps on division by zero and on overflow, where
+    /// RISC-V defines results, so the divisors 0 and -1 are handled separately.
     fn divide(&mut self, inst: Inst, signed: bool, remainder: bool, words: bool) {
         let bytes = if words { 4 } else { 8 };
         let (dividend, divisor) = (self.operand(inst.rs1), self.operand(inst.rs2));
@@ -233,18 +234,18 @@ impl Emitter<'_, '_> {
         let special = if signed {
             // 0 and -1 become 1 and 0.
             self.asm.lea(RDX, at(RCX, 1));
-            self.asm.alu_imm(Alu::Cmp, W::Q, RDX, 1);
+            self.asm.alu_imm(Alu::Cmp, Width::Q, RDX, 1);
             self.asm.jcc(Cond::A.not())
         } else {
-            self.asm.test(W::Q, RCX, RCX);
+            self.asm.test(Width::Q, RCX, RCX);
             self.asm.jcc(Cond::E as u8)
         };
         if signed {
-            self.asm.sign_into_rdx(W::Q);
-            self.asm.unary(Unary::Idiv, W::Q, RCX);
+            self.asm.sign_into_rdx(Width::Q);
+            self.asm.unary(Unary::Idiv, Width::Q, RCX);
         } else {
             self.asm.mov_imm(RDX, 0);
-            self.asm.unary(Unary::Div, W::Q, RCX);
+            self.asm.unary(Unary::Div, Width::Q, RCX);
         }
         if remainder {
             self.asm.mov(RAX, RDX);
@@ -253,12 +254,12 @@ impl Emitter<'_, '_> {
         self.asm.bind_here(special);
         let mut ends = alloc::vec![done];
         if signed {
-            self.asm.test(W::Q, RCX, RCX);
+            self.asm.test(Width::Q, RCX, RCX);
             let by_zero = self.asm.jcc(Cond::E as u8);
             if remainder {
                 self.asm.mov_imm(RAX, 0);
             } else {
-                self.asm.unary(Unary::Neg, W::Q, RAX);
+                self.asm.unary(Unary::Neg, Width::Q, RAX);
             }
             ends.push(self.asm.jmp());
             self.asm.bind_here(by_zero);

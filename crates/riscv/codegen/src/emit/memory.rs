@@ -1,29 +1,28 @@
-//! Loads and stores. Three ways, from the fast to the slow:
+//! Loads and stores. There are three paths, from fastest to slowest:
 //!
-//! 1. In line, one of two. Where few pages are accessed (`block::locality`, the stack): the inline cache of the base
-//!    register, one page, that of the last access through it (`state::LOAD_TAGS`), five instructions, of which the
-//!    address waits for none. Elsewhere: the soft TLB (`tlb`), thirteen instructions, whose branch nearly always goes
-//!    the same way.
-//! 2. The soft TLB, out of line (`stubs`), which then fills the register's inline cache.
+//! 1. Inline. Code that accesses few pages (`block::locality`, the stack) checks the base register's one-page
+//!    inline cache (`state::LOAD_TAGS`): five instructions, none on the address's critical path. Other code
+//!    queries the soft TLB (`tlb`): thirteen instructions with a predictable branch.
+//! 2. An out-of-line soft TLB lookup (`stubs`), which refills the inline cache.
 //! 3. The interpreter.
 //!
-//! One comparison proves four things: the page is translated, in this context (what is cached is of this one), with
-//! this right, and the access is aligned (`pollux_riscv::engine::layout::TLB_READ`). A store goes the third way if its
-//! page has a flag set: such a page is in somebody's cache, which the interpreter will see to.
+//! One comparison checks the mapping, context, permission and alignment
+//! (`pollux_riscv::engine::layout::TLB_READ`). A store to a page with any flag set goes to the interpreter,
+//! which updates the caches that depend on that page.
 
 use super::Emitter;
-use super::float::BOX;
-use super::tlb::{Miss, Resume, Span};
-use crate::asm::{Alu, Cond, Mem, RAX, RCX, RDX, Reg, Rm, W, at, at2};
-use crate::block::Planned;
-use crate::block::checks::Check;
+use super::float::NAN_BOX;
+use super::tlb::{CheckRange, Resume, TlbMiss};
+use crate::asm::{Alu, Cond, Mem, RAX, RCX, RDX, Reg, Rm, Width, at, at_indexed};
+use crate::block::PlannedInst;
+use crate::block::checks::AddressCheck;
 use crate::block::registers::X0;
 use crate::state::{self, FIRST_LOOP_REGISTER, LOOP_REGISTERS, word};
 use alloc::vec::Vec;
 use pollux_isa::Inst;
 
-/// Whose words a register has in a loop with this number.
-fn moved(register: u8, rotation: u8) -> u8 {
+/// Returns a register's inline cache slot under a loop's rotation.
+fn cache_slot(register: u8, rotation: u8) -> u8 {
     match register.checked_sub(FIRST_LOOP_REGISTER) {
         Some(index) => FIRST_LOOP_REGISTER + (index + rotation) % LOOP_REGISTERS,
         None => register,
@@ -31,38 +30,47 @@ fn moved(register: u8, rotation: u8) -> u8 {
 }
 
 impl Emitter<'_, '_> {
-    /// The engine word of the tag in a register's inline cache. Loops that follow each other use the same registers
-    /// for other things, so that each has its own order of words.
+    /// Returns the engine word of a register's inline cache tag. Slots rotate per loop, because consecutive
+    /// loops use the same registers for different data.
     pub(super) fn tag_word(&self, register: u8, store: bool) -> usize {
-        usize::from(moved(register, self.block.locality.rotation))
+        usize::from(cache_slot(register, self.block.locality.rotation))
             + if store { state::STORE_TAGS } else { state::LOAD_TAGS }
     }
 
-    /// And of what is added to an address.
+    /// Returns the engine word of the corresponding address addend.
     pub(super) fn addend_word(&self, register: u8, store: bool) -> usize {
         self.tag_word(register, store) + state::TAG_TO_ADDEND
     }
 
-    /// The host memory that `bytes` bytes at rs1 + imm are. Uses rax, rcx and rdx.
-    fn translate_address(&mut self, planned: &Planned, bytes: u8, store: bool) -> Mem {
+    /// Returns the host operand for `bytes` bytes at rs1 + imm. Clobbers rax, rcx and rdx.
+    fn translate_address(&mut self, planned: &PlannedInst, bytes: u8, store: bool) -> Mem {
         let Inst { rs1, imm, .. } = planned.place.inst;
         self.pending.start = self.asm.here();
         let span = match planned.check {
-            Check::Follows { store } => return self.proved(rs1, imm, store),
-            Check::Leads { low, high, align, store } => Span { low, high, align, leads: true, store },
-            Check::Own => Span { low: imm, high: imm, align: bytes, leads: false, store },
+            AddressCheck::Follower { store } => return self.follower_address(rs1, imm, store),
+            AddressCheck::Leader { low, high, align, store } => CheckRange { low, high, align, is_leader: true, store },
+            AddressCheck::Own => CheckRange { low: imm, high: imm, align: bytes, is_leader: false, store },
         };
-        if self.home(rs1).is_none() {
+        if self.host_register(rs1).is_none() {
             self.copy(rs1, RAX);
             self.addend_in_rax = None;
         }
-        if self.wanders(rs1) { self.ask_tlb(rs1, imm, span) } else { self.compare_page(rs1, imm, span) }
+        if self.has_poor_locality(rs1) {
+            self.access_via_tlb(rs1, imm, span)
+        } else {
+            self.access_via_inline_cache(rs1, imm, span)
+        }
     }
 
-    /// The host memory at `base` + `imm`, of which rax has the base register's value unless that has a home; in the page
-    /// in the register's inline cache.
-    fn compare_page(&mut self, rs1: u8, imm: i32, Span { low, high, align, leads, store }: Span) -> Mem {
-        let home = self.home(rs1);
+    /// Translates `rs1 + imm` through the inline cache. If `rs1` has no host register, rax must hold its
+    /// value.
+    fn access_via_inline_cache(
+        &mut self,
+        rs1: u8,
+        imm: i32,
+        CheckRange { low, high, align, is_leader, store }: CheckRange,
+    ) -> Mem {
+        let home = self.host_register(rs1);
         let base = home.unwrap_or(RAX);
         if low == 0 {
             self.asm.mov(RDX, base);
@@ -70,98 +78,97 @@ impl Emitter<'_, '_> {
             self.asm.lea(RDX, at(base, low));
         }
         let checked = self.check_page(rs1, align, store);
-        let mut miss = Miss { base: home, low, alone: !leads, ..checked };
+        let mut miss = TlbMiss { base: home, low, standalone: !is_leader, ..checked };
         if high > low {
-            // The last byte lies in the same page, or in the next.
+            // Check that the last byte is in the same page.
             let tag = word(self.tag_word(rs1, store));
             self.asm.lea(RCX, at(base, high));
-            self.asm.alu_imm(Alu::And, W::D, RCX, -4096);
-            self.asm.alu(Alu::Cmp, W::D, RCX, tag);
-            miss.fails.push(self.asm.jcc(Cond::Ne as u8));
+            self.asm.alu_imm(Alu::And, Width::D, RCX, -4096);
+            self.asm.alu(Alu::Cmp, Width::D, RCX, tag);
+            miss.failure_jumps.push(self.asm.jcc(Cond::Ne as u8));
         }
         self.pending.miss = Some(miss);
-        let place = match home {
+        let operand = match home {
             Some(reg) => {
-                // What a miss has done to rax is made good here.
-                self.asm.load(W::Q, RAX, word(self.addend_word(rs1, store)));
+                // Reload rax, which a miss clobbers.
+                self.asm.load(Width::Q, RAX, word(self.addend_word(rs1, store)));
                 self.addend_in_rax = Some(self.addend_word(rs1, store));
-                at2(RAX, reg, imm)
+                at_indexed(RAX, reg, imm)
             }
             None => {
-                self.asm.alu(Alu::Add, W::Q, RAX, word(self.addend_word(rs1, store)));
+                self.asm.alu(Alu::Add, Width::Q, RAX, word(self.addend_word(rs1, store)));
                 at(RAX, imm)
             }
         };
-        self.address_is_ready();
-        place
+        self.mark_address_ready();
+        operand
     }
 
-    /// What is to be added to the address has been. What a miss finds goes on here, unless it has more to
-    /// prove.
-    pub(super) fn address_is_ready(&mut self) {
+    /// Makes a miss resume here, with the addend applied, unless it has further checks to repeat.
+    pub(super) fn mark_address_ready(&mut self) {
         let here = self.asm.here();
         if let Some(miss) = &mut self.pending.miss
-            && miss.fails.is_empty()
+            && miss.failure_jumps.is_empty()
         {
-            miss.resume = Resume::Accessing(here);
+            miss.resume = Resume::Access(here);
         }
     }
 
-    /// rax, an address that is a multiple of `bytes`, becomes a host address; `base` is the register it came from. Uses
-    /// rdx.
-    pub(super) fn find_page(&mut self, base: u8, bytes: u8, store: bool) {
+    /// Translates the address in rax, which came from register `base` and must be aligned to `bytes`.
+    /// Clobbers rdx.
+    pub(super) fn translate_aligned(&mut self, base: u8, bytes: u8, store: bool) {
         self.asm.mov(RDX, RAX);
         let checked = self.check_page(base, bytes, store);
-        self.pending.miss = Some(Miss { aligned: true, ..checked });
-        self.asm.alu(Alu::Add, W::Q, RAX, word(self.addend_word(base, store)));
-        self.address_is_ready();
+        self.pending.miss = Some(TlbMiss { aligned: true, ..checked });
+        self.asm.alu(Alu::Add, Width::Q, RAX, word(self.addend_word(base, store)));
+        self.mark_address_ready();
     }
 
     /// Compares rdx with the page in a register's inline cache.
-    fn check_page(&mut self, base: u8, align: u8, store: bool) -> Miss {
+    fn check_page(&mut self, base: u8, align: u8, store: bool) -> TlbMiss {
         let tag = self.tag_word(base, store);
-        self.asm.alu_imm(Alu::And, W::Q, RDX, -4096 | i32::from(align - 1));
-        self.asm.alu(Alu::Cmp, W::Q, RDX, word(tag));
+        self.asm.alu_imm(Alu::And, Width::Q, RDX, -4096 | i32::from(align - 1));
+        self.asm.alu(Alu::Cmp, Width::Q, RDX, word(tag));
         let from = self.asm.jcc(Cond::Ne as u8);
-        Miss {
+        TlbMiss {
             from,
             base: None,
             low: 0,
             tag,
             store,
             aligned: false,
-            alone: false,
-            in_line: false,
-            resume: Resume::Proving(self.asm.here()),
-            fails: Vec::new(),
+            standalone: false,
+            inline_lookup: false,
+            resume: Resume::Checks(self.asm.here()),
+            failure_jumps: Vec::new(),
         }
     }
 
-    /// The same, for an address in the page that the group's leader has proved.
-    fn proved(&mut self, base: u8, imm: i32, store: bool) -> Mem {
-        let addend = self.proved_addend(base, store);
+    /// Returns the host operand for an access that the group's leader has checked.
+    fn follower_address(&mut self, base: u8, imm: i32, store: bool) -> Mem {
+        let addend = self.group_addend(base, store);
         if self.addend_in_rax != Some(addend) {
-            self.asm.load(W::Q, RAX, word(addend));
+            self.asm.load(Width::Q, RAX, word(addend));
         }
-        match self.home(base) {
+        match self.host_register(base) {
             Some(reg) => {
                 self.addend_in_rax = Some(addend);
-                at2(RAX, reg, imm)
+                at_indexed(RAX, reg, imm)
             }
             None => {
                 self.addend_in_rax = None;
-                self.asm.alu(Alu::Add, W::Q, RAX, state::x(base));
+                self.asm.alu(Alu::Add, Width::Q, RAX, state::x(base));
                 at(RAX, imm)
             }
         }
     }
 
-    /// An integer load.
-    pub(super) fn load(&mut self, planned: &Planned, bytes: u8, signed: bool) {
+    /// Emits an integer load.
+    pub(super) fn load(&mut self, planned: &PlannedInst, bytes: u8, signed: bool) {
         let from = Rm::M(self.translate_address(planned, bytes, false));
         let rd = planned.place.inst.rd;
         if rd != X0 {
-            let to = self.place_for(rd, false, RAX);
+            let to = self.dest_register(rd, false, RAX);
             if to == RAX {
                 self.addend_in_rax = None;
             }
@@ -171,8 +178,8 @@ impl Emitter<'_, '_> {
         self.end_fast_path(planned, false);
     }
 
-    /// An integer store.
-    pub(super) fn store(&mut self, planned: &Planned, bytes: u8) {
+    /// Emits an integer store.
+    pub(super) fn store(&mut self, planned: &PlannedInst, bytes: u8) {
         let to = self.translate_address(planned, bytes, true);
         let rs2 = planned.place.inst.rs2;
         if rs2 == X0 {
@@ -184,46 +191,46 @@ impl Emitter<'_, '_> {
         self.end_fast_path(planned, false);
     }
 
-    /// A floating-point load.
-    pub(super) fn load_float(&mut self, planned: &Planned, double: bool) {
+    /// Emits a floating-point load.
+    pub(super) fn load_float(&mut self, planned: &PlannedInst, double: bool) {
         self.check_float();
         let from = self.translate_address(planned, if double { 8 } else { 4 }, false);
-        let to = self.floats.fresh();
+        let to = self.floats.allocate();
         self.asm.load_xmm(double, to, from);
         self.floats.define(planned.place.inst.rd, double, to, false);
         self.end_fast_path(planned, true);
         self.float_checked = true;
     }
 
-    /// A floating-point store.
-    pub(super) fn store_float(&mut self, planned: &Planned, double: bool) {
+    /// Emits a floating-point store.
+    pub(super) fn store_float(&mut self, planned: &PlannedInst, double: bool) {
         self.check_float();
         let to = self.translate_address(planned, if double { 8 } else { 4 }, true);
         let rs2 = planned.place.inst.rs2;
-        self.look_at(rs2);
-        // The lower half of a double-precision register is what `fsw` stores.
+        self.ensure_canonical(rs2);
+        // `fsw` stores the lower half of a double-precision register.
         let copy = self.floats.find(rs2, true).or_else(|| self.floats.find(rs2, false).filter(|_| !double));
         match copy {
             Some(xmm) => self.asm.store_xmm(double, to, xmm),
             None => {
-                let wide = if double { W::Q } else { W::D };
+                let width = if double { Width::Q } else { Width::D };
                 self.write_back(rs2);
-                self.asm.load(wide, RCX, state::f(rs2));
-                self.asm.store(wide, to, RCX);
+                self.asm.load(width, RCX, state::f(rs2));
+                self.asm.store(width, to, RCX);
             }
         }
         self.end_fast_path(planned, true);
         self.float_checked = true;
     }
 
-    /// Writes the bits of a floating-point register; single precision is boxed.
+    /// Writes raw bits to a floating-point register, NaN-boxing single precision.
     pub(super) fn put_float_bits(&mut self, rd: u8, from: Reg, double: bool) {
-        self.floats.forget(rd);
+        self.floats.invalidate(rd);
         if double {
-            self.asm.store(W::Q, state::f(rd), from);
+            self.asm.store(Width::Q, state::f(rd), from);
         } else {
-            self.asm.store(W::D, state::f(rd), from);
-            self.asm.store_imm(W::D, state::f_high(rd), BOX);
+            self.asm.store(Width::D, state::f(rd), from);
+            self.asm.store_imm(Width::D, state::f_high(rd), NAN_BOX);
         }
     }
 }
@@ -233,12 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_registers_of_a_loop_have_the_same_words() {
+    fn rotation_is_a_permutation() {
         for rotation in 0..LOOP_REGISTERS {
-            let mut words: Vec<u8> = (0..32).map(|register| moved(register, rotation)).collect();
-            assert!(words.iter().take(usize::from(FIRST_LOOP_REGISTER)).copied().eq(0..FIRST_LOOP_REGISTER));
-            words.sort_unstable();
-            assert!(words.into_iter().eq(0..32), "{rotation}");
+            let mut slots: Vec<u8> = (0..32).map(|register| cache_slot(register, rotation)).collect();
+            assert!(slots.iter().take(usize::from(FIRST_LOOP_REGISTER)).copied().eq(0..FIRST_LOOP_REGISTER));
+            slots.sort_unstable();
+            assert!(slots.into_iter().eq(0..32), "{rotation}");
         }
     }
 }

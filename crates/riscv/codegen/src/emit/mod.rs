@@ -1,11 +1,13 @@
-//! From a plan to bytes. An [`Emitter`] emits one block: it reads the block's plan, appends to what the region has so far
-//! ([`Output`]), and keeps the little that depends on what has been emitted: which floating-point registers are in xmm
-//! registers, what rax holds, and the slow path of the present instruction.
+//! Emits host code from block plans. An [`Emitter`] appends one block to the region's [`Output`]. It tracks
+//! the cached floating-point registers, the content of rax and the current instruction's slow path.
 //!
-//! `registers` are operands, and where x0 is kept zero; `integer`, `bits`, `float`, `convert`, `atomic`, `system`,
-//! `float_csr`, `clock`, `memory` emit instructions, `select` branches over a few; `tlb` is how loads and stores ask it,
-//! `float_cache` floating-point registers within a block; `straddle` checks the next page, `exits` go elsewhere; `slow` is
-//! what is rarely needed, out of line.
+//! - `integer`, `bits`, `float`, `convert`, `atomic`, `system`, `float_csr`, `clock`, `memory`: instructions.
+//! - `select`: fused pairs and conditional moves.
+//! - `registers`, `float_cache`: integer and floating-point operands.
+//! - `tlb`: address translation.
+//! - `straddle`: page-crossing instructions.
+//! - `exits`: block exits.
+//! - `slow`: out-of-line slow paths.
 
 mod atomic;
 mod bits;
@@ -24,63 +26,63 @@ mod straddle;
 mod system;
 mod tlb;
 
-use crate::asm::{Alu, Asm, Cond, Fixup, R15, Reg, W};
+use crate::asm::{Alu, Asm, Cond, Fixup, R15, Reg, Width};
 use crate::block::native::{is_atomic, is_csr, is_float_compute};
-use crate::block::{Block, Kind, Next, Planned, Work};
+use crate::block::{Block, BlockOp, Execution, PlannedInst, Successor};
 use crate::region::{Link, Region};
 use crate::state::{self, word};
 use crate::stubs::Stubs;
 use alloc::vec::Vec;
 use float_cache::FloatCache;
 use pollux_isa::Opcode as Op;
-use slow::{Pending, SlowPath};
+use slow::{PendingSlowPath, SlowPath};
 
-/// Where loops begin: the host fetches aligned pieces of code.
+/// Loops are aligned for the host's instruction fetch.
 const LOOP_ALIGNMENT: u32 = 32;
 
-/// What is the same for all blocks of a region.
+/// Settings shared by all blocks of a region.
 #[derive(Clone, Copy)]
-pub(crate) struct Target<'a> {
+pub(crate) struct EmitContext<'a> {
     pub(crate) stubs: &'a Stubs,
-    /// The half of the address space that the code is likely to lie in.
+    /// The half of the address space (0 or 1) that probably contains the code.
     pub(crate) half: usize,
 }
 
-/// What a region has so far.
+/// The region emitted so far.
 pub(crate) struct Output<'p> {
     asm: Asm,
     entries: Vec<(u16, u32)>,
     /// Jumps to blocks of this page.
     jumps: Vec<(u16, Fixup)>,
     slow_paths: Vec<SlowPath<'p>>,
-    /// Empty between blocks; which xmm register is the next goes on.
+    /// Cleared for each block, except for the round-robin position.
     floats: FloatCache,
 }
 
-/// A block, as far as it is emitted.
+/// The emission state of one block.
 pub(crate) struct Emitter<'o, 'p> {
-    target: Target<'p>,
+    context: EmitContext<'p>,
     block: &'p Block,
     asm: &'o mut Asm,
     jumps: &'o mut Vec<(u16, Fixup)>,
     slow_paths: &'o mut Vec<SlowPath<'p>>,
     /// Floating-point registers in xmm registers.
     floats: &'o mut FloatCache,
-    /// Whether floating point has been found to be on.
+    /// Whether the block has already checked that floating point is enabled.
     float_checked: bool,
-    /// The engine word that rax holds, if it holds one of those that are added to addresses.
+    /// The engine word whose address addend is currently in rax, if any.
     addend_in_rax: Option<usize>,
-    /// A guest register that is in another host register for the moment.
-    aside: Option<(u8, Reg)>,
-    /// The slow path of the present instruction.
-    pending: Pending,
+    /// A guest register that is temporarily in another host register.
+    redirected: Option<(u8, Reg)>,
+    /// The current instruction's slow path.
+    pending: PendingSlowPath,
 }
 
-/// Emits a region, at two places of code memory. `known` says where the blocks are that were translated before.
+/// Emits a region's hot and cold code at `bases`. `known` looks up previously translated blocks.
 pub(crate) fn region(
     blocks: &[Block],
     bases: (u32, u32),
-    target: Target<'_>,
+    context: EmitContext<'_>,
     known: &dyn Fn(u16) -> Option<u32>,
 ) -> Region {
     let mut output = Output {
@@ -91,58 +93,59 @@ pub(crate) fn region(
         floats: FloatCache::default(),
     };
     for block in blocks {
-        if block.repeats && block.allocation.is_default() {
+        if block.is_self_loop && block.allocation.is_default() {
             output.asm.align(LOOP_ALIGNMENT);
         }
         output.entries.push((block.offset, output.asm.here()));
-        Emitter::new(&mut output, target, block).block();
+        Emitter::new(&mut output, context, block).block();
     }
     let Output { mut asm, entries, jumps, slow_paths, .. } = output;
-    asm.go_on_at(bases.1);
-    slow::emit(&mut asm, target.stubs, slow_paths);
-    let place_of = |target: u16| {
-        let mine = entries.iter().find(|(offset, _)| *offset == target).map(|&(_, place)| place);
-        mine.or_else(|| known(target))
+    asm.start_section(bases.1);
+    slow::emit(&mut asm, context.stubs, slow_paths);
+    let position_of = |context: u16| {
+        let local = entries.iter().find(|(offset, _)| *offset == context).map(|&(_, position)| position);
+        local.or_else(|| known(context))
     };
-    let links = connect(&mut asm, target.stubs, jumps, &place_of);
+    let links = link_jumps(&mut asm, context.stubs, jumps, &position_of);
     let ranges = blocks.iter().map(|block| (block.offset, block.end)).collect();
     let (bytes, cold) = asm.finish();
     Region { bytes, cold, entries, links, ranges }
 }
 
-/// Lets jumps lead to their blocks; those that have none leave translated code, and are returned.
-fn connect(
+/// Binds jumps to their blocks. Jumps to untranslated blocks exit translated code and are returned for later
+/// patching.
+fn link_jumps(
     asm: &mut Asm,
     stubs: &Stubs,
     jumps: Vec<(u16, Fixup)>,
-    place_of: &dyn Fn(u16) -> Option<u32>,
+    position_of: &dyn Fn(u16) -> Option<u32>,
 ) -> Vec<Link> {
     let mut links: Vec<Link> = Vec::new();
     let mut exits: Vec<(u16, u32)> = Vec::new();
     for (target, jump) in jumps {
-        if let Some(place) = place_of(target) {
-            asm.bind(jump, place);
+        if let Some(position) = position_of(target) {
+            asm.bind(jump, position);
             continue;
         }
-        let known = exits.iter().find(|(exit, _)| *exit == target).map(|&(_, place)| place);
+        let known = exits.iter().find(|(exit, _)| *exit == target).map(|&(_, position)| position);
         let exit = known.unwrap_or_else(|| {
-            let place = asm.here();
-            exits::leave_at(asm, stubs, target);
-            exits.push((target, place));
-            place
+            let position = asm.here();
+            exits::exit_at(asm, stubs, target);
+            exits.push((target, position));
+            position
         });
         asm.bind(jump, exit);
-        links.push(Link { target, place: jump.0 });
+        links.push(Link { target, position: jump.0 });
     }
     links
 }
 
 impl<'o, 'p> Emitter<'o, 'p> {
-    fn new(output: &'o mut Output<'p>, target: Target<'p>, block: &'p Block) -> Self {
+    fn new(output: &'o mut Output<'p>, context: EmitContext<'p>, block: &'p Block) -> Self {
         let Output { asm, jumps, slow_paths, floats, .. } = output;
         floats.clear();
         Self {
-            target,
+            context,
             block,
             asm,
             jumps,
@@ -150,31 +153,31 @@ impl<'o, 'p> Emitter<'o, 'p> {
             floats,
             float_checked: false,
             addend_in_rax: None,
-            aside: None,
-            pending: Pending::default(),
+            redirected: None,
+            pending: PendingSlowPath::default(),
         }
     }
 
-    /// The whole block: it takes its steps off the budget, or does not begin.
+    /// Emits the block. It charges its instructions to the budget on entry, or exits if they do not fit.
     fn block(&mut self) {
         let block = self.block;
-        self.asm.alu_imm(Alu::Sub, W::Q, R15, i32::from(block.steps));
+        self.asm.alu_imm(Alu::Sub, Width::Q, R15, i32::from(block.steps));
         let from = self.asm.jcc(Cond::L as u8);
         let (offset, steps) = (block.offset, block.steps);
-        self.slow_paths.push(SlowPath::Short { from, offset, steps, allocation: None });
-        if let Some(behind) = block.behind {
-            self.check_next_page(behind);
+        self.slow_paths.push(SlowPath::BudgetExhausted { from, offset, steps, allocation: None });
+        if let Some(next_page) = block.next_page {
+            self.check_next_page(next_page);
         }
         registers::assign(self.asm, &block.allocation);
-        if block.repeats && !block.allocation.is_default() {
+        if block.is_self_loop && !block.allocation.is_default() {
             self.asm.align(LOOP_ALIGNMENT);
         }
         let body = self.asm.here();
-        for work in &block.work {
-            match work {
-                Work::One(planned) => self.one(planned),
-                Work::Fused(fused) => self.fused_pair(*fused),
-                Work::Select { branch, first, skipped, instructions } => {
+        for op in &block.ops {
+            match op {
+                BlockOp::Single(planned) => self.emit_single(planned),
+                BlockOp::Fused(fused) => self.fused_pair(*fused),
+                BlockOp::Select { branch, first, skipped, instructions } => {
                     self.select(*branch, *first, skipped, *instructions);
                 }
             }
@@ -182,38 +185,38 @@ impl<'o, 'p> Emitter<'o, 'p> {
         self.write_back_all();
         self.terminate(body);
         match block.next {
-            Next::Following(_) | Next::Nowhere => {}
-            Next::Block(target) => {
+            Successor::Following(_) | Successor::Indirect => {}
+            Successor::Block(target) => {
                 let jump = self.asm.jmp();
                 self.jumps.push((target, jump));
             }
-            Next::Far(offset) => exits::go_far(self.asm, self.target.stubs, offset),
+            Successor::Far(offset) => exits::jump_far(self.asm, self.context.stubs, offset),
         }
     }
 
-    /// An instruction of the block that is no jump.
-    fn one(&mut self, planned: &Planned) {
-        if let Some(guest) = self.floats.begin() {
+    /// Prepares the float cache and slow path, then emits a non-jump instruction.
+    fn emit_single(&mut self, planned: &PlannedInst) {
+        if let Some(guest) = self.floats.begin_instruction() {
             self.write_back(guest);
         }
-        self.pending = Pending::new(self.floats.dirty().collect(), planned.is_spanned);
+        self.pending = PendingSlowPath::new(self.floats.dirty().collect(), planned.in_check_group);
         self.instruction(planned);
     }
 
-    /// Emits one instruction that is no jump.
-    fn instruction(&mut self, planned: &Planned) {
+    /// Emits a non-jump instruction.
+    fn instruction(&mut self, planned: &PlannedInst) {
         let inst = planned.place.inst;
-        if !self.leaves_rax(inst) {
+        if !self.preserves_rax(inst) {
             self.addend_in_rax = None;
         }
         match planned.kind {
-            Kind::Nothing => {}
-            Kind::Step => self.step(planned),
-            Kind::Native => self.native(planned),
+            Execution::Nop => {}
+            Execution::Step => self.step(planned),
+            Execution::Native => self.native(planned),
         }
     }
 
-    fn native(&mut self, planned: &Planned) {
+    fn native(&mut self, planned: &PlannedInst) {
         let inst = planned.place.inst;
         match inst.opcode {
             Op::Lb => self.load(planned, 1, true),
@@ -232,39 +235,39 @@ impl<'o, 'p> Emitter<'o, 'p> {
             Op::Fsw => self.store_float(planned, false),
             Op::Fsd => self.store_float(planned, true),
             Op::Pause | Op::WrsNto | Op::WrsSto => self.pause(planned),
-            Op::SfenceVma => self.fence_translations(planned),
+            Op::SfenceVma => self.sfence_vma(planned),
             opcode if is_float_compute(opcode) => self.float(planned),
             opcode if is_atomic(opcode) => self.atomic(planned),
             opcode if is_csr(opcode) => self.csr(planned),
             _ => {
-                let done = self.base(planned.place) || self.multiply(inst) || self.bits(inst);
-                assert!(done, "{inst:?} is neither translated nor a step");
+                let emitted = self.base_integer(planned.place) || self.multiply(inst) || self.bits(inst);
+                assert!(emitted, "{inst:?} is neither translated nor interpreted");
             }
         }
     }
 
-    /// One interpreted step, whatever happens.
-    fn step(&mut self, planned: &Planned) {
+    /// Emits an unconditional call to the interpreter.
+    fn step(&mut self, planned: &PlannedInst) {
         self.write_back_all();
-        exits::step(self.asm, self.target.stubs, planned.info());
+        exits::step(self.asm, self.context.stubs, planned.info());
         self.float_checked = false;
         self.floats.clear();
     }
 
-    /// `pause` and its like: other harts get the rest of the turn, if there are any.
-    fn pause(&mut self, planned: &Planned) {
-        self.asm.cmp_byte(word(state::ALONE), 0);
+    /// Emits `pause` or `wrs`, which yield the rest of the quantum if there are other harts.
+    fn pause(&mut self, planned: &PlannedInst) {
+        self.asm.cmp_byte(word(state::SINGLE_HART), 0);
         self.slow_if(Cond::E);
         self.end_fast_path(planned, false);
         self.float_checked = false;
     }
 
-    /// Whether what is emitted for an instruction leaves rax alone, or sees itself to what becomes of it.
-    fn leaves_rax(&self, inst: pollux_isa::Inst) -> bool {
+    /// Returns whether an instruction's code preserves rax or updates `addend_in_rax` itself.
+    fn preserves_rax(&self, inst: pollux_isa::Inst) -> bool {
         match inst.opcode {
             Op::Lb | Op::Lh | Op::Lw | Op::Lbu | Op::Lhu | Op::Lwu | Op::Ld => true,
             Op::Sb | Op::Sh | Op::Sw | Op::Sd | Op::Flw | Op::Fld | Op::Fsw | Op::Fsd => true,
-            Op::Addi => self.home(inst.rd).is_some(),
+            Op::Addi => self.host_register(inst.rd).is_some(),
             _ => false,
         }
     }

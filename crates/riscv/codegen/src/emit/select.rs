@@ -1,63 +1,62 @@
-//! What is emitted for several instructions at once: pairs that are one operation, and branches over an instruction or
-//! two. What a compiler for RISC-V says with a branch over a move, one for the host says with a conditional move
-//! (if-conversion): nobody has to predict the branch.
+//! Fused pairs and if-conversion. A branch over a few instructions becomes a conditional move, which needs no
+//! branch prediction.
 //!
-//! The block takes the instructions that may be skipped off the budget along with its others, and gives them back if
-//! they were. They only compute one register, so that nothing can look in between.
+//! The block charges the skippable instructions to the budget and refunds them if they are skipped. They only
+//! compute one register, so the speculation is not observable.
 
 use super::Emitter;
-use crate::asm::{R15, RAX, RCX, RDX, Shift, W, at};
-use crate::block::Work;
+use crate::asm::{R15, RAX, RCX, RDX, Shift, Width, at};
+use crate::block::BlockOp;
 use crate::block::fuse::Fused;
-use crate::block::registers::read;
+use crate::block::registers::source_registers;
 use pollux_isa::Inst;
 
 impl Emitter<'_, '_> {
-    /// A branch, and so many instructions that it may skip, which compute the register that the first one does.
-    pub(super) fn select(&mut self, branch: Inst, first: Inst, skipped: &[Work], instructions: u8) {
+    /// Emits a branch and the instructions that it may skip, all of which write the `rd` of `first`.
+    pub(super) fn select(&mut self, branch: Inst, first: Inst, skipped: &[BlockOp], instructions: u8) {
         let rd = first.rd;
         self.addend_in_rax = None;
-        if read(first).contains(&Some(rd)) {
+        if source_registers(first).contains(&Some(rd)) {
             self.copy(rd, RDX);
         }
-        self.aside = Some((rd, RDX));
-        for work in skipped {
-            match work {
-                Work::One(planned) => self.instruction(planned),
-                Work::Fused(fused) => self.fused_pair(*fused),
-                Work::Select { .. } => debug_assert!(false, "a branch is not skipped"),
+        self.redirected = Some((rd, RDX));
+        for op in skipped {
+            match op {
+                BlockOp::Single(planned) => self.instruction(planned),
+                BlockOp::Fused(fused) => self.fused_pair(*fused),
+                BlockOp::Select { .. } => debug_assert!(false, "skipped instructions cannot contain a branch"),
             }
         }
-        self.aside = None;
+        self.redirected = None;
         let taken = self.compare(branch);
         self.asm.lea(RCX, at(R15, i32::from(instructions)));
-        self.asm.cmov(taken, W::Q, R15, RCX);
+        self.asm.cmov(taken, Width::Q, R15, RCX);
         self.put_if(taken ^ 1, rd, RDX);
     }
 
-    /// Two instructions that are one operation.
+    /// Emits a fused pair.
     pub(super) fn fused_pair(&mut self, fused: Fused) {
         self.addend_in_rax = None;
         match fused {
             Fused::Constant { rd, value } => {
-                let to = self.place_for(rd, false, RAX);
+                let to = self.dest_register(rd, false, RAX);
                 self.asm.mov_imm(to, value as u64);
                 self.put(rd, to);
             }
             Fused::Address { rd, offset } => {
-                let to = self.place_for(rd, false, RAX);
+                let to = self.dest_register(rd, false, RAX);
                 self.address(to, offset);
                 self.put(rd, to);
             }
-            Fused::Extend { rd, rs1, bytes, signed, up } => {
-                let to = self.place_for(rd, false, RAX);
+            Fused::Extend { rd, rs1, bytes, signed, shift } => {
+                let to = self.dest_register(rd, false, RAX);
                 let from = self.operand(rs1);
                 self.asm.load_extended(bytes, signed, to, from);
-                match (up, signed) {
+                match (shift, signed) {
                     (0, _) => {}
-                    (1.., _) => self.asm.shift_imm(Shift::Shl, W::Q, to, up as u8),
-                    (_, true) => self.asm.shift_imm(Shift::Sar, W::Q, to, up.unsigned_abs() as u8),
-                    (_, false) => self.asm.shift_imm(Shift::Shr, W::Q, to, up.unsigned_abs() as u8),
+                    (1.., _) => self.asm.shift_imm(Shift::Shl, Width::Q, to, shift as u8),
+                    (_, true) => self.asm.shift_imm(Shift::Sar, Width::Q, to, shift.unsigned_abs() as u8),
+                    (_, false) => self.asm.shift_imm(Shift::Shr, Width::Q, to, shift.unsigned_abs() as u8),
                 }
                 self.put(rd, to);
             }

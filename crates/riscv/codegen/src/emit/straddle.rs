@@ -1,31 +1,30 @@
-//! The check that a block of one instruction makes that ends in the next page: the TLB for fetches must say that the page
-//! behind is the one that it was when the block was translated, and the halfword there must be what it was. If not, the
-//! instruction is a step. Nothing has to be told to forget it on account of the second page.
+//! The runtime check for a page-crossing instruction. The fetch TLB must map the same next page as at
+//! translation time, and its first halfword must be unchanged. Otherwise the instruction is interpreted.
+//! Changes to the next page therefore need no invalidation.
 
 use super::Emitter;
 use super::slow::SlowPath;
-use crate::asm::{Alu, Cond, RAX, RCX, RDX, W, at2};
-use crate::block::LAST_HALF;
-use crate::block::find::Behind;
+use crate::asm::{Alu, Cond, RAX, RCX, RDX, Width, at_indexed};
+use crate::block::LAST_HALFWORD;
+use crate::block::find::NextPage;
 use crate::state::{self, StepInfo, word};
 use alloc::vec::Vec;
 
 impl Emitter<'_, '_> {
-    /// Goes on if the page behind is as it was.
-    pub(super) fn check_next_page(&mut self, behind: Behind) {
+    /// Takes the slow path if the next page has changed.
+    pub(super) fn check_next_page(&mut self, next_page: NextPage) {
         let mut from = Vec::new();
-        self.address(RAX, i32::from(LAST_HALF) + 2);
-        self.asm.call(self.target.stubs.page_at);
+        self.address(RAX, i32::from(LAST_HALFWORD) + 2);
+        self.asm.call(self.context.stubs.page_at);
         from.push(self.asm.jcc(Cond::Ne as u8));
-        self.asm.alu_imm(Alu::Cmp, W::D, RCX, behind.page as i32);
+        self.asm.alu_imm(Alu::Cmp, Width::D, RCX, next_page.page as i32);
         from.push(self.asm.jcc(Cond::Ne as u8));
-        self.asm.load(W::Q, RDX, word(state::RAM));
-        self.asm.mov_imm(RCX, behind.ram_offset);
-        self.asm.load_extended(2, false, RDX, at2(RDX, RCX, 0).into());
-        self.asm.alu_imm(Alu::Cmp, W::D, RDX, i32::from(behind.half));
+        self.asm.load(Width::Q, RDX, word(state::RAM));
+        self.asm.mov_imm(RCX, next_page.ram_offset);
+        self.asm.load_extended(2, false, RDX, at_indexed(RDX, RCX, 0).into());
+        self.asm.alu_imm(Alu::Cmp, Width::D, RDX, i32::from(next_page.half));
         from.push(self.asm.jcc(Cond::Ne as u8));
-        let info =
-            StepInfo { offset: LAST_HALF, len: 4, unexecuted: 1, needs_float: false, comes_back: true };
-        self.slow_paths.push(SlowPath::StepAway { from, info });
+        let info = StepInfo { offset: LAST_HALFWORD, len: 4, unexecuted: 1, needs_float: false, can_resume: true };
+        self.slow_paths.push(SlowPath::StepAcrossPage { from, info });
     }
 }

@@ -1,8 +1,8 @@
-//! Instructions as words, and code with labels.
+//! A minimal assembler with forward branches.
 
 use pollux_isa::{Format, Opcode as Op};
 
-/// An instruction's fields. What its format has no room for is ignored.
+/// The fields of an instruction. Fields that its format lacks are ignored.
 #[derive(Clone, Copy, Default)]
 pub struct Fields {
     pub rd: u8,
@@ -11,18 +11,15 @@ pub struct Fields {
     pub imm: i32,
 }
 
-/// The word of an instruction (volume I, "Immediate Encoding Variants"). CSR numbers and shift amounts are immediates.
+/// Encodes an instruction (volume I, "Immediate Encoding Variants"). CSR numbers and shift amounts go in
+/// `imm`.
 pub fn word(op: Op, Fields { rd, rs1, rs2, imm }: Fields) -> u32 {
-    let info = op.info().expect("a row of the table");
+    let info = op.info().expect("the opcode is in the table");
     let bits = imm as u32;
     let immediate = match info.format {
         Format::U => bits << 12,
-        Format::J => {
-            (bits >> 20 & 1) << 31 | (bits >> 1 & 0x3ff) << 21 | (bits >> 11 & 1) << 20 | bits & 0xf_f000
-        }
-        Format::B => {
-            (bits >> 12 & 1) << 31 | (bits >> 5 & 63) << 25 | (bits >> 1 & 15) << 8 | (bits >> 11 & 1) << 7
-        }
+        Format::J => (bits >> 20 & 1) << 31 | (bits >> 1 & 0x3ff) << 21 | (bits >> 11 & 1) << 20 | bits & 0xf_f000,
+        Format::B => (bits >> 12 & 1) << 31 | (bits >> 5 & 63) << 25 | (bits >> 1 & 15) << 8 | (bits >> 11 & 1) << 7,
         Format::Store | Format::FStore => (bits >> 5 & 127) << 25 | (bits & 31) << 7,
         _ => bits << 20,
     };
@@ -34,7 +31,7 @@ pub fn word(op: Op, Fields { rd, rs1, rs2, imm }: Fields) -> u32 {
 #[must_use]
 pub struct Jump(usize, Op, Fields);
 
-/// Code that is being written, for an address.
+/// Code under construction, to be loaded at `base`.
 pub struct Code {
     pub base: u64,
     pub words: Vec<u32>,
@@ -61,7 +58,7 @@ impl Code {
         self.emit(Op::Csrrw, 0, rs1, 0, i32::from(csr));
     }
 
-    /// rd = an address, from where the code lies.
+    /// Loads `target` into rd with a pc-relative sequence.
     pub fn address(&mut self, rd: u8, target: u64) {
         let here = self.base + 4 * self.words.len() as u64;
         let distance = target.wrapping_sub(here) as i32;
@@ -76,7 +73,7 @@ impl Code {
         jump
     }
 
-    /// Lets a jump lead to here.
+    /// Sets the target of a jump to the current position.
     pub fn bind(&mut self, Jump(at, op, fields): Jump) {
         let imm = 4 * (self.words.len() - at) as i32;
         self.words[at] = word(op, Fields { imm, ..fields });

@@ -1,7 +1,7 @@
-//! What a guest starts with: reset code, trap handlers, page tables, registers.
+//! Builds the guest image: reset code, trap handlers, page tables and initial registers.
 //!
-//! The handlers skip what faults, go on somewhere in the code after a wild jump, answer `ecall` by flipping something
-//! in `mstatus`, `satp` or PMP, and set the timer anew. They clobber t4 to t6 and need nothing to have survived.
+//! The handlers skip faulting instructions, restart in the code after a wild jump, toggle bits in `mstatus`,
+//! `satp` or PMP on `ecall`, and rearm the timer. They clobber t4 to t6 and rely on no register contents.
 
 use super::asm::{Code, Jump};
 use super::layout::*;
@@ -13,7 +13,7 @@ const T4: u8 = 29;
 const T5: u8 = 30;
 const T6: u8 = 31;
 
-/// Which mode the program begins in; traps may change it.
+/// The privilege mode in which the program starts. Traps may change it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum World {
     Machine,
@@ -37,7 +37,7 @@ const CONTROL: [u16; 13] = [
     csr::SATP,
     csr::MSTATUS,
 ];
-/// Where they are in what a hart starts with, behind its 32 integer and 32 floating-point registers.
+/// Offset of the CSRs in a hart's initial state, after its 32 integer and 32 floating-point registers.
 const CONTROL_AT: u64 = 0x200;
 const PC_AT: u64 = CONTROL_AT + 8 * CONTROL.len() as u64;
 const MACHINE_HANDLER: u64 = RESET + 0x400;
@@ -48,7 +48,7 @@ struct TrapCsrs {
     pc: u16,
     status: u16,
     cycle: u16,
-    back: Op,
+    return_op: Op,
     flips: u64,
 }
 
@@ -57,7 +57,7 @@ const MACHINE: TrapCsrs = TrapCsrs {
     pc: csr::MEPC,
     status: csr::MSTATUS,
     cycle: csr::MCYCLE,
-    back: Op::Mret,
+    return_op: Op::Mret,
     flips: FLIPS,
 };
 const SUPERVISED: TrapCsrs = TrapCsrs {
@@ -65,12 +65,12 @@ const SUPERVISED: TrapCsrs = TrapCsrs {
     pc: csr::SEPC,
     status: csr::SSTATUS,
     cycle: csr::CYCLE,
-    back: Op::Sret,
+    return_op: Op::Sret,
     flips: FLIPS + 64,
 };
 
-/// The image, with `code` in the code pages. `starts` are the offsets in it where instructions begin.
-/// In a `calm` one, pages have the rights that the program needs.
+/// Builds the image with `code` in the code pages. `starts` are its instruction offsets. With `calm`, pages
+/// have the permissions that the program needs.
 pub fn image(rng: &mut Rng, world: World, calm: bool, code: &[u8], starts: &[u64]) -> Vec<u8> {
     let mut image = vec![0; IMAGE_BYTES as usize];
     put(&mut image, RESET, &words(&reset()));
@@ -84,9 +84,9 @@ pub fn image(rng: &mut Rng, world: World, calm: bool, code: &[u8], starts: &[u64
     (0..2).for_each(|space| tables(rng, world, calm, &mut image, space));
     let satps = [0, 1].map(|space| satp(space, rng.percent(30)));
     let pmp = protection(rng);
-    (0..4).for_each(|hart| first(rng, world, &mut image, hart, starts, satps, pmp));
-    for way in 0..WAYS {
-        put64(&mut image, ENTRIES + 8 * way, entry(rng, world, starts));
+    (0..4).for_each(|hart| initial_registers(rng, world, &mut image, hart, starts, satps, pmp));
+    for index in 0..ENTRY_COUNT {
+        put64(&mut image, ENTRIES + 8 * index, entry(rng, world, starts));
     }
     // FS, SUM, MXR, MPRV, MPP, SPP, SPIE, MPIE.
     let flips = [0x2000, 0x4000, 0x6000, 0x4_0000, 0x8_0000, 0xc_0000, 0x2_0000, 0x1800, 0x800, 0x100, 0xa0];
@@ -100,10 +100,11 @@ pub fn image(rng: &mut Rng, world: World, calm: bool, code: &[u8], starts: &[u64
     image
 }
 
-/// `pmpcfg0` and `pmpaddr0`: a first entry about some piece of memory, or none, and a second one about all of it.
+/// Returns random `pmpcfg0` and `pmpaddr0` values. Entry 0 covers a small region or is off, and entry 1
+/// covers all memory.
 fn protection(rng: &mut Rng) -> (u64, u64) {
-    let rights = rng.pick(&[0, 1, 3, 3, 4, 5, 7]);
-    let piece = rng.pick(&[
+    let permissions = rng.pick(&[0, 1, 3, 3, 4, 5, 7]);
+    let region = rng.pick(&[
         CODE,
         DATA,
         DATA,
@@ -112,10 +113,10 @@ fn protection(rng: &mut Rng) -> (u64, u64) {
         leaf_table(1),
         TABLES,
         TABLES + PAGE,
-        TOPS,
+        SV48_ROOTS,
         HIGH_TABLE,
     ]);
-    let page = if piece == DATA { DATA + rng.below(DATA_PAGES) * PAGE } else { piece };
+    let page = if region == DATA { DATA + rng.below(DATA_PAGES) * PAGE } else { region };
     // Whole pages, and parts of them.
     let (matching, addr) = match rng.below(6) {
         0 | 1 => (0, 0),
@@ -124,7 +125,7 @@ fn protection(rng: &mut Rng) -> (u64, u64) {
         4 => (0x18, page | (0x7ffc >> rng.below(2))),
         _ => (0x18, page | 0x7fc),
     };
-    (0x1f00 | if matching == 0 { 0 } else { matching | rights }, addr >> 2)
+    (0x1f00 | if matching == 0 { 0 } else { matching | permissions }, addr >> 2)
 }
 
 fn put(image: &mut [u8], at: u64, bytes: &[u8]) {
@@ -140,7 +141,7 @@ fn words(code: &Code) -> Vec<u8> {
     code.words.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
-/// Loads a hart's registers, control registers first, and returns from a trap that was none.
+/// Builds reset code that loads a hart's CSRs and registers and enters the program with `mret`.
 fn reset() -> Code {
     let mut code = Code::new(RESET);
     code.csrr(T4, csr::MHARTID);
@@ -150,8 +151,8 @@ fn reset() -> Code {
     // mtimecmp = 1.
     code.addi(T5, 0, 1);
     code.emit(Op::Sd, 0, T6, T5, 0);
-    code.emit(Op::Slli, T4, T4, 0, FIRST_BYTES.trailing_zeros() as i32);
-    code.address(T6, FIRST);
+    code.emit(Op::Slli, T4, T4, 0, INITIAL_STATE_BYTES.trailing_zeros() as i32);
+    code.address(T6, INITIAL_STATE);
     code.emit(Op::Add, T6, T6, T4, 0);
     for (index, number) in (0..).zip(CONTROL) {
         code.emit(Op::Ld, T5, T6, 0, CONTROL_AT as i32 + 8 * index);
@@ -168,7 +169,7 @@ fn reset() -> Code {
 
 fn handler(rng: &mut Rng, t: &TrapCsrs, base: u64) -> Code {
     let mut code = Code::new(base);
-    let is_machine = t.back == Op::Mret;
+    let is_machine = t.return_op == Op::Mret;
     code.csrr(T6, t.cause);
     let interrupt = code.branch(Op::Blt, T6, 0);
     let wild: Vec<Jump> = [1, 12]
@@ -186,7 +187,7 @@ fn handler(rng: &mut Rng, t: &TrapCsrs, base: u64) -> Code {
     code.csrr(T5, t.pc);
     code.addi(T5, T5, rng.pick(&[2, 4, 4]));
     code.csrw(t.pc, T5);
-    code.emit(t.back, 0, 0, 0, 0);
+    code.emit(t.return_op, 0, 0, 0, 0);
     code.bind(interrupt);
     if is_machine {
         rearm_machine(&mut code, rng);
@@ -195,26 +196,26 @@ fn handler(rng: &mut Rng, t: &TrapCsrs, base: u64) -> Code {
     code.addi(T5, T5, rng.between(1, 40) as i32);
     code.csrw(csr::STIMECMP, T5);
     code.emit(Op::Csrrci, 0, 2, 0, i32::from(if is_machine { csr::MIP } else { csr::SIP }));
-    // Now and then the program is stuck in a loop.
+    // Occasionally restart elsewhere, in case the program is stuck in a loop.
     code.csrr(T5, t.cycle);
     code.emit(Op::Andi, T5, T5, 0, 0x30);
     let stuck = code.branch(Op::Beq, T5, 0);
-    code.emit(t.back, 0, 0, 0, 0);
+    code.emit(t.return_op, 0, 0, 0, 0);
     wild.into_iter().for_each(|jump| code.bind(jump));
     code.bind(stuck);
     code.csrr(T5, t.cycle);
     code.emit(Op::Slli, T5, T5, 0, 3);
-    code.emit(Op::Andi, T5, T5, 0, 8 * (WAYS as i32 - 1));
+    code.emit(Op::Andi, T5, T5, 0, 8 * (ENTRY_COUNT as i32 - 1));
     code.address(T4, ENTRIES);
     code.emit(Op::Add, T4, T4, T5, 0);
     code.emit(Op::Ld, T5, T4, 0, 0);
     code.csrw(t.pc, T5);
-    code.emit(t.back, 0, 0, 0, 0);
+    code.emit(t.return_op, 0, 0, 0, 0);
     assert!(code.words.len() < 0x100);
     code
 }
 
-/// Flips what the cycle counter says.
+/// Emits code that toggles CSR bits selected by the cycle counter.
 fn flip(code: &mut Code, t: &TrapCsrs) {
     code.csrr(T6, t.cycle);
     code.emit(Op::Andi, T5, T6, 0, 0x38);
@@ -232,7 +233,7 @@ fn flip(code: &mut Code, t: &TrapCsrs) {
     code.emit(Op::Xor, T5, T5, T4, 0);
     code.csrw(csr::SATP, T5);
     code.bind(same_space);
-    if t.back == Op::Mret {
+    if t.return_op == Op::Mret {
         let registers = [csr::PMPCFG0, csr::PMPADDR0];
         code.csrr(T6, t.cycle);
         code.emit(Op::Andi, T6, T6, 0, 12);
@@ -259,27 +260,27 @@ fn rearm_machine(code: &mut Code, rng: &mut Rng) {
     code.emit(Op::Lui, T6, 0, 0, 0x2004);
     code.emit(Op::Add, T4, T4, T6, 0);
     code.csrr(T5, csr::TIME);
-    // Ten steps to the tick, as the clock begins.
+    // At the initial clock rate, a tick is ten steps.
     let ticks = rng.pick(&[7, 13, 37, 90, 211, 400]);
     code.addi(T5, T5, ticks + rng.between(0, 5) as i32);
     code.emit(Op::Sd, 0, T4, T5, 0);
 }
 
-/// One address space: the program's window in small pages, twice; RAM as one large and one huge page.
+/// Builds one address space: the program's window twice in 4 KiB pages, and RAM as a megapage and a gigapage.
 fn tables(rng: &mut Rng, world: World, calm: bool, image: &mut [u8], space: u64) {
     let root = TABLES + space * SPACE_BYTES;
     let pointer = |to: u64| to >> 12 << 10 | 1;
     put64(image, root + 8 * (VIRTUAL >> 30), pointer(root + PAGE));
-    // All rights but the user's, so that the handlers are always there.
+    // All permissions except U, so that the handlers are always mapped.
     put64(image, root + 8 * (RESET >> 30), RESET >> 12 << 10 | 0xef);
-    // The upper half: mostly through one table in both, as kernels do it.
+    // Both address spaces usually share one table for the upper half, as in a real kernel.
     let is_shared = rng.percent(85);
     put64(image, HIGH_TABLE, RESET >> 12 << 10 | 0xef);
-    let giant = RESET >> 12 << 10 | rng.pick(&[0x2f, 0xef]);
-    put64(image, root + 8 * (HIGH >> 30 & 511), if is_shared { pointer(HIGH_TABLE) } else { giant });
+    let superpage = RESET >> 12 << 10 | rng.pick(&[0x2f, 0xef]);
+    put64(image, root + 8 * (HIGH >> 30 & 511), if is_shared { pointer(HIGH_TABLE) } else { superpage });
     put64(image, root + PAGE, pointer(root + 2 * PAGE));
-    // One level more.
-    let top = TOPS + space * PAGE;
+    // The extra level for Sv48.
+    let top = SV48_ROOTS + space * PAGE;
     put64(image, top, pointer(root));
     put64(image, top + 8 * 511, pointer(if is_shared { HIGH_MIDDLE } else { root }));
     put64(image, HIGH_MIDDLE + 8 * (HIGH >> 30 & 511), pointer(HIGH_TABLE));
@@ -291,7 +292,7 @@ fn tables(rng: &mut Rng, world: World, calm: bool, image: &mut [u8], space: u64)
     }
     put64(image, root + 8 * (FAR >> 30), pointer(DATA_MIDDLE));
     let leaf = leaf_table(space);
-    let rights = Rights::new(rng, world, calm);
+    let permissions = PteOdds::new(rng, world, calm);
     let mut pages: Vec<u64> = (0..SHARED_PAGES).collect();
     if space == 1 || rng.percent(50) {
         shuffle(rng, &mut pages[..CODE_PAGES as usize]);
@@ -299,9 +300,9 @@ fn tables(rng: &mut Rng, world: World, calm: bool, image: &mut [u8], space: u64)
     shuffle(rng, &mut pages[CODE_PAGES as usize..]);
     for page in 0..SHARED_PAGES {
         let moved = pages[page as usize];
-        put64(image, leaf + 8 * page, rights.entry(rng, CODE + moved * PAGE));
+        put64(image, leaf + 8 * page, permissions.entry(rng, CODE + moved * PAGE));
         let any = if page < CODE_PAGES { page ^ 1 } else { rng.below(SHARED_PAGES) };
-        put64(image, leaf + 8 * (SECOND + page), rights.entry(rng, CODE + any * PAGE));
+        put64(image, leaf + 8 * (SECOND + page), permissions.entry(rng, CODE + any * PAGE));
     }
     for other in 0..2 {
         put64(image, leaf + 8 * (TABLE_PAGES + other), leaf_table(other) >> 12 << 10 | 0xc7 | user);
@@ -311,7 +312,7 @@ fn tables(rng: &mut Rng, world: World, calm: bool, image: &mut [u8], space: u64)
     }
 }
 
-/// Fills the data pages that also are tables: every other doubleword is an entry, mostly.
+/// Fills the data pages that also serve as page tables, about half of each with entries.
 fn data_tables(rng: &mut Rng, world: World, image: &mut [u8]) {
     let table = |page: u64| page >> 12 << 10 | 1;
     for index in 0..512 {
@@ -329,7 +330,7 @@ fn data_tables(rng: &mut Rng, world: World, image: &mut [u8]) {
     }
 }
 
-/// A leaf entry with any rights, for some page of code, data or tables.
+/// Returns a leaf entry with random permissions for a code, data or table page.
 pub fn entry_in_data(rng: &mut Rng, world: World) -> u64 {
     let page = match rng.below(10) {
         0..3 => CODE + rng.below(CODE_PAGES) * PAGE,
@@ -337,8 +338,8 @@ pub fn entry_in_data(rng: &mut Rng, world: World) -> u64 {
         _ => leaf_table(rng.below(2)),
     };
     let user = if world == World::User { 0x10 } else { 0 };
-    let rights = rng.pick(&[0xc7, 0xcf, 0x07, 0x0f, 0x47, 0x43, 0x03, 0x4b, 0x49, 0x09, 0x17, 0xd7, 0x01, 0]);
-    page >> 12 << 10 | rights | user
+    let permissions = rng.pick(&[0xc7, 0xcf, 0x07, 0x0f, 0x47, 0x43, 0x03, 0x4b, 0x49, 0x09, 0x17, 0xd7, 0x01, 0]);
+    page >> 12 << 10 | permissions | user
 }
 
 fn shuffle(rng: &mut Rng, pages: &mut [u64]) {
@@ -347,10 +348,10 @@ fn shuffle(rng: &mut Rng, pages: &mut [u64]) {
     }
 }
 
-/// How likely a leaf entry has each of its bits, V to D.
-struct Rights([u64; 8]);
+/// Probability in percent of each leaf entry bit, V to D.
+struct PteOdds([u64; 8]);
 
-impl Rights {
+impl PteOdds {
     fn new(rng: &mut Rng, world: World, calm: bool) -> Self {
         if calm {
             return Self([100, 100, 97, 40, if world == World::User { 100 } else { 0 }, 20, 95, 95]);
@@ -361,31 +362,31 @@ impl Rights {
 
     /// A leaf entry. Code is mostly executable.
     fn entry(&self, rng: &mut Rng, physical: u64) -> u64 {
-        let mut chances = self.0;
+        let mut odds = self.0;
         if physical < DATA {
-            chances[3] = 97;
-            chances[4] = if self.0[4] == 50 { 5 } else { self.0[4] };
+            odds[3] = 97;
+            odds[4] = if self.0[4] == 50 { 5 } else { self.0[4] };
         }
         (0..)
-            .zip(chances)
-            .fold(physical >> 12 << 10, |entry, (bit, chance)| entry | u64::from(rng.percent(chance)) << bit)
+            .zip(odds)
+            .fold(physical >> 12 << 10, |entry, (bit, percent)| entry | u64::from(rng.percent(percent)) << bit)
     }
 }
 
-/// Somewhere in the code.
+/// Returns a random code address.
 fn entry(rng: &mut Rng, world: World, starts: &[u64]) -> u64 {
     let translated = [VIRTUAL, VIRTUAL, VIRTUAL + SECOND * PAGE, LARGE + (CODE - RESET)];
-    let home = match world {
+    let identity_percent = match world {
         World::Machine => 90,
         World::Supervisor => 25,
         World::User => 5,
     };
-    let window = if rng.percent(home) { CODE } else { rng.pick(&translated) };
+    let window = if rng.percent(identity_percent) { CODE } else { rng.pick(&translated) };
     let is_high = world == World::Supervisor && window == CODE && rng.percent(50);
     (if is_high { high(window) } else { window }) + rng.pick(starts)
 }
 
-fn first(
+fn initial_registers(
     rng: &mut Rng,
     world: World,
     image: &mut [u8],
@@ -394,7 +395,7 @@ fn first(
     satps: [u64; 2],
     pmp: (u64, u64),
 ) {
-    let at = FIRST + hart * FIRST_BYTES;
+    let at = INITIAL_STATE + hart * INITIAL_STATE_BYTES;
     for x in 1..32 {
         let value = if rng.percent(30) { base_address(rng, world) } else { number(rng) };
         put64(image, at + 8 * x, value);
@@ -439,7 +440,7 @@ fn first(
     put64(image, at + PC_AT, window + rng.pick(starts));
 }
 
-/// Doubles that are not like others: zeros, the least, ones, the largest, infinities, NaNs.
+/// Special doubles: zeros, the smallest subnormal, ones, the maximum, infinities and NaNs.
 const DOUBLES: [u64; 12] = [
     0,
     0,
@@ -455,7 +456,7 @@ const DOUBLES: [u64; 12] = [
     0x7ff4_0000_0000_0001,
 ];
 
-/// A number worth computing with, as an integer or as one or two floating-point numbers.
+/// Returns a value that is interesting as an integer, a single or a double.
 fn number(rng: &mut Rng) -> u64 {
     let single = |rng: &mut Rng| {
         let special = [

@@ -1,4 +1,4 @@
-//! What is chosen with numbers of any source of chance (`rng`, which the fuzzer replaces by its own).
+//! Random choice helpers on top of `rng`, which the coverage-guided fuzzer replaces with its own.
 
 use super::rng::Rng;
 
@@ -8,15 +8,15 @@ impl Rng {
         first + self.below((last - first + 1) as u64) as i64
     }
 
-    pub fn percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
+    pub fn percent(&mut self, probability: u64) -> bool {
+        self.below(100) < probability
     }
 
     pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[self.below(from.len() as u64) as usize]
     }
 
-    /// The index of one of the weights.
+    /// Returns an index chosen with probability proportional to its weight.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut left = self.below(weights.iter().sum());
         for (index, &weight) in weights.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Two machines that run the same random program, one interpreted and one translated, stopped at random steps.
+//! Runs one random program on an interpreted and a translated machine, and compares them at random steps.
 
 use super::boot::{World, image};
 use super::layout::*;
@@ -6,41 +6,41 @@ use super::program::program;
 use super::rng::Rng;
 use super::trace::trace;
 use pollux_jit::Jit;
-use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, Stop};
+use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, ConsoleId, GuestAddr, Icount, Input, VirtTime};
 
-/// What a seed is run as.
+/// Parameters for running a seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub world: World,
     pub harts: u32,
     pub steps: u64,
-    /// No seed lets the interpreter have caches; otherwise some do not.
+    /// Clear the interpreter's caches after every step for all seeds, not just a few.
     pub cold: bool,
 }
 
-/// Steps that are shown of those before the difference.
-const TRACED: u64 = 120;
+/// Steps to print before a divergence.
+const TRACE_STEPS: u64 = 120;
 
-/// The machines differ.
+/// A divergence between the two machines.
 #[derive(Debug)]
 pub struct Difference {
-    /// Pieces that went well, and steps of the one that did not.
-    pub piece: u64,
+    /// Number of runs that matched, and length of the run that did not.
+    pub run_index: u64,
     pub steps: u64,
     pub report: String,
     /// Harts and names of the registers that differ.
     pub registers: Vec<(usize, String)>,
 }
 
-/// What a seed came to, so that it can be seen that programs live.
+/// Statistics that show whether the random programs make progress.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Tally {
     pub steps: u64,
     pub stops: u64,
     pub trapped: u64,
     /// Stops at which the program counter was in random code.
-    pub at_home: u64,
+    pub in_program: u64,
     pub by_mode: [u64; 4],
 }
 
@@ -49,7 +49,7 @@ impl Tally {
         self.steps += other.steps;
         self.stops += other.stops;
         self.trapped += other.trapped;
-        self.at_home += other.at_home;
+        self.in_program += other.in_program;
         self.by_mode.iter_mut().zip(other.by_mode).for_each(|(sum, count)| *sum += count);
     }
 }
@@ -59,16 +59,16 @@ pub struct Duel {
     plan: Plan,
     pristine: Vec<u8>,
     eager: bool,
-    /// The interpreter remembers nothing from one step to the next: the machine's own caches are judged, too.
+    /// Clear the interpreter's caches after every step, which also tests the machine's own caches.
     cold: bool,
     interpreted: Computer,
     translated: Computer,
 }
 
 fn set_jit(computer: &mut Computer, eager: bool) {
-    // As little code memory as there may be, so that it fills up.
+    // Use the minimum code memory, so that it fills up.
     let jit = if eager { Jit::eager(0) } else { Jit::new(0) };
-    // Elsewhere than on x86-64 there is none, and nothing to compare.
+    // Hosts other than x86-64 have no JIT.
     if let Ok(jit) = jit {
         computer.set_engine(Some(Box::new(jit)));
     }
@@ -80,13 +80,8 @@ impl Duel {
         let calm = rng.percent(50);
         let (code, starts) = program(&mut rng, plan.world, calm);
         let pristine = image(&mut rng, plan.world, calm, &code, &starts);
-        let config = Config {
-            ram_bytes: 4 << 20,
-            harts: plan.harts,
-            devices: vec![],
-            rtc_base_ns: 0,
-            ..Config::default()
-        };
+        let config =
+            Config { ram_bytes: 4 << 20, harts: plan.harts, devices: vec![], rtc_base_ns: 0, ..Config::default() };
         let boot = Boot::Firmware { image: &pristine, kernel: None, initrd: None, command_line: "" };
         let interpreted = Computer::new(&config, boot).expect("a machine");
         let mut translated = Computer::new(&config, boot).expect("a machine");
@@ -96,11 +91,11 @@ impl Duel {
         Self { rng, plan, pristine, eager, cold, interpreted, translated }
     }
 
-    /// Runs to the end, or through `until.0` pieces and `until.1` steps of the next one.
+    /// Runs to the end, or for `until.0` runs plus `until.1` steps.
     pub fn run(&mut self, until: Option<(u64, u64)>) -> Result<Tally, Difference> {
         let mut tally = Tally::default();
-        for piece in 0.. {
-            if self.interpreted.icount().0 >= self.plan.steps || piece > self.plan.steps {
+        for run_index in 0.. {
+            if self.interpreted.icount().0 >= self.plan.steps || run_index > self.plan.steps {
                 break;
             }
             let steps = match self.rng.below(10) {
@@ -109,19 +104,19 @@ impl Duel {
                 3..8 => self.rng.between(30, 600),
                 _ => self.rng.between(600, 6000),
             };
-            let last = until.filter(|until| until.0 == piece);
+            let last = until.filter(|until| until.0 == run_index);
             let steps = last.map_or(steps as u64, |until| until.1);
-            let stop = self.advance(piece, steps)?;
+            let stop = self.advance(run_index, steps)?;
             self.count(&mut tally);
             match stop {
                 _ if last.is_some() => break,
-                Stop::Halted | Stop::Idle { wake: None } => break,
-                Stop::Idle { wake: Some(time) } => {
+                StopReason::Halted | StopReason::Idle { wake: None } => break,
+                StopReason::Idle { wake: Some(time) } => {
                     self.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
-                Stop::Until | Stop::Output => {}
+                StopReason::Limit | StopReason::Output => {}
             }
-            self.meddle();
+            self.perturb();
         }
         tally.steps = self.interpreted.icount().0;
         for hart in 0..self.plan.harts as usize {
@@ -134,19 +129,19 @@ impl Duel {
         tally.stops += 1;
         let pc = register(&self.interpreted, 0, "pc");
         let windows = [CODE, VIRTUAL, VIRTUAL + SECOND * PAGE, LARGE + (CODE - RESET)];
-        let at_home = windows.iter().any(|window| (*window..*window + CODE_PAGES * PAGE).contains(&pc));
-        tally.at_home += u64::from(at_home);
+        let in_program = windows.iter().any(|window| (*window..*window + CODE_PAGES * PAGE).contains(&pc));
+        tally.in_program += u64::from(in_program);
         tally.by_mode[register(&self.interpreted, 0, "mode") as usize % 4] += 1;
     }
 
-    fn advance(&mut self, piece: u64, steps: u64) -> Result<Stop, Difference> {
+    fn advance(&mut self, run_index: u64, steps: u64) -> Result<StopReason, Difference> {
         let until = self.interpreted.icount().after(steps);
         let before = self.interpreted.icount();
         let stop = loop {
             let stop = self.interpret(until);
             let mut other = self.translated.run(until);
             // An engine may stop for outputs only where the interpreter does; both report all of them.
-            while other == Stop::Until && self.translated.icount() < until {
+            while other == StopReason::Limit && self.translated.icount() < until {
                 other = self.translated.run(until);
             }
             let outputs = [&mut self.interpreted, &mut self.translated]
@@ -157,20 +152,20 @@ impl Duel {
                 && self.interpreted.digest() == self.translated.digest();
             if !same {
                 let report = format!("from {before:?}: {stop:?} and {other:?}\n{}", self.describe());
-                let registers = self.different();
-                return Err(Difference { piece, steps, report, registers });
+                let registers = self.differing_registers();
+                return Err(Difference { run_index, steps, report, registers });
             }
-            if stop != Stop::Output {
+            if stop != StopReason::Output {
                 break stop;
             }
         };
         Ok(stop)
     }
 
-    fn interpret(&mut self, until: Icount) -> Stop {
+    fn interpret(&mut self, until: Icount) -> StopReason {
         while self.cold && self.interpreted.icount().after(1) < until {
             let stop = self.interpreted.run(self.interpreted.icount().after(1));
-            if stop != Stop::Until {
+            if stop != StopReason::Limit {
                 return stop;
             }
             self.interpreted.clear_caches();
@@ -190,8 +185,8 @@ impl Duel {
         }
     }
 
-    /// Does something to both machines that is not the program's doing, or nothing.
-    fn meddle(&mut self) {
+    /// Occasionally applies an external event or a cache flush.
+    fn perturb(&mut self) {
         match self.rng.below(160) {
             0..4 => self.translated.clear_caches(),
             4..6 => self.interpreted.clear_caches(),
@@ -205,7 +200,7 @@ impl Duel {
                 self.apply(&Input::Console { console: ConsoleId::Uart, bytes });
             }
             12..18 => {
-                // What programs have done to page tables, or handlers, is undone.
+                // Undo the program's changes to page tables or handlers.
                 let at = self.rng.pick(&[TABLES, leaf_table(0), leaf_table(1), RESET, ENTRIES & !(PAGE - 1)]);
                 self.restore(at);
             }
@@ -230,7 +225,7 @@ impl Duel {
         self.write(at, &page);
     }
 
-    /// Each machine goes on as the other one did.
+    /// Restores each machine from the other's snapshot.
     fn swap(&mut self) {
         let [interpreted, translated] = [self.interpreted.snapshot(), self.translated.snapshot()];
         assert!(interpreted == translated, "equal digests, but not equal snapshots");
@@ -239,7 +234,7 @@ impl Duel {
         set_jit(&mut self.translated, self.eager);
     }
 
-    fn different(&self) -> Vec<(usize, String)> {
+    fn differing_registers(&self) -> Vec<(usize, String)> {
         let names = |hart| {
             let (one, two) = (self.interpreted.describe_hart(hart), self.translated.describe_hart(hart));
             one.into_iter().zip(two).filter(|(one, two)| one != two).map(move |((name, _), _)| (hart, name))
@@ -247,18 +242,14 @@ impl Duel {
         (0..self.plan.harts as usize).flat_map(names).collect()
     }
 
-    /// Where the machines differ.
+    /// Describes how the machines differ.
     fn describe(&mut self) -> String {
         let mut lines = Vec::new();
         let (icount, other) = (self.interpreted.icount(), self.translated.icount());
         lines.push(format!("step {icount} interpreted, {other} translated"));
         for hart in 0..self.plan.harts as usize {
             let (one, two) = (self.interpreted.describe_hart(hart), self.translated.describe_hart(hart));
-            lines.push(format!(
-                "hart {hart}: pc {:#x} mode {}",
-                one[0].1,
-                register(&self.interpreted, hart, "mode")
-            ));
+            lines.push(format!("hart {hart}: pc {:#x} mode {}", one[0].1, register(&self.interpreted, hart, "mode")));
             for ((name, one), (_, two)) in one.iter().zip(&two).filter(|(one, two)| one != two) {
                 lines.push(format!("  {name}: {one:#x} interpreted, {two:#x} translated"));
             }
@@ -270,12 +261,7 @@ impl Duel {
                 continue;
             };
             if let Some(first) = (0..one.len()).find(|&i| one[i] != two[i]) {
-                lines.push(format!(
-                    "  RAM differs from {:#x}: {:#x} {:#x}",
-                    at + first as u64,
-                    one[first],
-                    two[first]
-                ));
+                lines.push(format!("  RAM differs from {:#x}: {:#x} {:#x}", at + first as u64, one[first], two[first]));
             }
         }
         lines.join("\n")
@@ -286,32 +272,32 @@ pub fn register(computer: &Computer, hart: usize, name: &str) -> u64 {
     computer.describe_hart(hart).iter().find(|(known, _)| known == name).map_or(0, |(_, value)| *value)
 }
 
-/// Runs a seed; what differs is described from the step at which it begins to.
+/// Runs a seed. On a divergence, returns a report of the first differing step.
 pub fn duel(seed: u64, plan: Plan) -> Result<Tally, String> {
     let found = match Duel::new(seed, plan).run(None) {
         Ok(tally) => return Ok(tally),
         Err(found) => found,
     };
-    // The least number of steps of that piece after which they differ.
+    // Bisect for the first step of that run at which the machines differ.
     let (mut same, mut differs) = (0, found.steps);
-    let (piece, mut nearest) = (found.piece, found);
+    let (run_index, mut nearest) = (found.run_index, found);
     while differs - same > 1 {
         let middle = same + (differs - same) / 2;
-        match Duel::new(seed, plan).run(Some((piece, middle))) {
-            Err(difference) if difference.piece == piece => (differs, nearest) = (middle, difference),
+        match Duel::new(seed, plan).run(Some((run_index, middle))) {
+            Err(difference) if difference.run_index == run_index => (differs, nearest) = (middle, difference),
             _ => same = middle,
         }
     }
-    // The last steps may have been interpreted on both sides, so what went wrong lies up to a block or two before.
+    // The last steps may have been interpreted on both sides, so the bug can be a block or two earlier.
     let mut before = Duel::new(seed, plan);
-    let first = same.saturating_sub(TRACED);
-    let traced = match before.run(Some((piece, first))) {
+    let first = same.saturating_sub(TRACE_STEPS);
+    let traced = match before.run(Some((run_index, first))) {
         Ok(_) => trace(&before.interpreted, differs - first, &nearest.registers),
-        Err(_) => "they differ even before".into(),
+        Err(_) => "the machines already differ before the trace".into(),
     };
     let Difference { report, .. } = nearest;
     Err(format!(
-        "seed {seed}, {plan:?}: after {piece} pieces the machines part by step {differs} of the next.\n{report}\n\
-         The steps before that, with an asterisk where a register that differs is written:\n{traced}"
+        "seed {seed}, {plan:?}: after {run_index} runs, the machines diverge by step {differs} of \
+         the next.\n{report}\nPreceding steps (* marks a write to a differing register):\n{traced}"
     ))
 }

@@ -1,4 +1,4 @@
-//! What lies where in the guest, physically and virtually.
+//! The physical and virtual memory map of the fuzzed guest.
 
 use pollux_riscv::RAM_BASE;
 
@@ -7,7 +7,7 @@ pub const PAGE: u64 = 4096;
 pub const RESET: u64 = RAM_BASE;
 /// The supervisor-mode trap handler.
 pub const SUPERVISOR: u64 = RAM_BASE + 0x1000;
-/// Random code, then data: pages that lie side by side.
+/// Random code, directly followed by the data pages.
 pub const CODE: u64 = RAM_BASE + 0x2000;
 pub const CODE_PAGES: u64 = 4;
 pub const DATA: u64 = CODE + CODE_PAGES * PAGE;
@@ -15,28 +15,28 @@ pub const DATA_PAGES: u64 = 8;
 /// Both address spaces' page tables: a root, a middle and a leaf table each.
 pub const TABLES: u64 = RAM_BASE + 0x1_0000;
 pub const SPACE_BYTES: u64 = 3 * PAGE;
-/// Where RAM lies a second time, in the upper half, for the supervisor alone; and the middle table that says so.
+/// A supervisor-only alias of RAM in the upper half, and the middle table that maps it.
 pub const HIGH: u64 = 0xffff_ffff_8000_0000;
 pub const HIGH_TABLE: u64 = TABLES + 2 * SPACE_BYTES;
-/// What harts start with.
-pub const FIRST: u64 = RAM_BASE + 0x1_8000;
-pub const FIRST_BYTES: u64 = 0x400;
-/// Where the handlers go on after a wild jump: [`WAYS`] addresses.
-pub const ENTRIES: u64 = FIRST + 0x2000;
-pub const WAYS: u64 = 16;
-/// What the handlers flip: doublewords for `mstatus`, then for `sstatus`, then one each for `satp`, `pmpcfg0` and
-/// `pmpaddr0`.
-pub const FLIPS: u64 = ENTRIES + 8 * WAYS;
+/// Initial register values of the harts.
+pub const INITIAL_STATE: u64 = RAM_BASE + 0x1_8000;
+pub const INITIAL_STATE_BYTES: u64 = 0x400;
+/// A table of [`ENTRY_COUNT`] addresses at which the handlers restart after a wild jump.
+pub const ENTRIES: u64 = INITIAL_STATE + 0x2000;
+pub const ENTRY_COUNT: u64 = 16;
+/// XOR masks for the handlers: doublewords for `mstatus`, then for `sstatus`, then one each for `satp`,
+/// `pmpcfg0` and `pmpaddr0`.
+pub const FLIPS: u64 = ENTRIES + 8 * ENTRY_COUNT;
 /// Bytes of the image.
 pub const IMAGE_BYTES: u64 = 0x1_f000;
-/// What an Sv48 address space's root is, above its Sv39 one, and the table between that and [`HIGH_TABLE`].
-pub const TOPS: u64 = RAM_BASE + 0x1_c000;
-pub const HIGH_MIDDLE: u64 = TOPS + 2 * PAGE;
+/// The Sv48 root tables, which point to the Sv39 roots, and the table between them and [`HIGH_TABLE`].
+pub const SV48_ROOTS: u64 = RAM_BASE + 0x1_c000;
+pub const HIGH_MIDDLE: u64 = SV48_ROOTS + 2 * PAGE;
 
-/// Where both address spaces map code and data, page by page as they lie in memory or permuted.
+/// The window in which both address spaces map the code and data pages, in order or permuted.
 pub const VIRTUAL: u64 = 0x4000_0000;
 pub const SHARED_PAGES: u64 = CODE_PAGES + DATA_PAGES;
-/// Where they are mapped a second time: an index into the leaf table.
+/// Leaf table index of their second mapping.
 pub const SECOND: u64 = 16;
 /// Where the two leaf tables are mapped.
 pub const TABLE_PAGES: u64 = 30;
@@ -49,17 +49,17 @@ pub const LEAVES: u64 = 40;
 /// Where a page of 2 MiB maps the beginning of RAM.
 pub const LARGE: u64 = VIRTUAL + 0x20_0000;
 
-/// Code pages that also are leaf tables, of the large pages from here on: what 8 bytes of code say as an entry is
-/// mapped. Behind them come the [`DATA_TABLES`].
+/// A region whose leaf tables are the code pages, one per 2 MiB, followed by the [`DATA_TABLES`]. Code bytes
+/// are interpreted as entries.
 pub const TANGLED: u64 = VIRTUAL + 0x40_0000;
 pub const LARGE_BYTES: u64 = 0x20_0000;
 /// Data pages that also are leaf tables.
 pub const DATA_TABLES: [u64; 2] = [DATA + 5 * PAGE, DATA + 6 * PAGE];
-/// The last data page also is a middle table, of this part of both address spaces.
+/// The last data page is also the middle table for [`FAR`] in both address spaces.
 pub const DATA_MIDDLE: u64 = DATA + 7 * PAGE;
 pub const FAR: u64 = 0xc000_0000;
 
-/// The same place in the upper half.
+/// Returns the upper-half alias of a RAM address.
 pub fn high(addr: u64) -> u64 {
     addr - RESET + HIGH
 }
@@ -68,8 +68,8 @@ pub fn leaf_table(space: u64) -> u64 {
     TABLES + space * SPACE_BYTES + 2 * PAGE
 }
 
-/// Sv48 if it is deep.
-pub fn satp(space: u64, is_deep: bool) -> u64 {
-    let root = if is_deep { TOPS + space * PAGE } else { TABLES + space * SPACE_BYTES };
-    (8 + u64::from(is_deep)) << 60 | (space + 1) << 44 | root >> 12
+/// Returns the `satp` value of an address space, for Sv48 or Sv39.
+pub fn satp(space: u64, is_sv48: bool) -> u64 {
+    let root = if is_sv48 { SV48_ROOTS + space * PAGE } else { TABLES + space * SPACE_BYTES };
+    (8 + u64::from(is_sv48)) << 60 | (space + 1) << 44 | root >> 12
 }

@@ -1,11 +1,12 @@
-//! Random programs for two machines that must agree.
+//! Differential fuzzing of the JIT against the interpreter with random programs.
 //!
-//! Map: `rng` chance from a seed, `choose` what is made of it; `asm` instructions as words; `layout` what lies where in
-//! the guest; `boot` reset and trap handlers, tables and first registers; `program` the code, `straight` the part of it
-//! that is seen as a whole, `privileged` the privileged half and `tangled` pages that are code, data and tables at
-//! once; `duel` the two machines and the search for the step at which they part, `trace` how they came there.
+//! `rng` and `choose` provide seeded randomness, and `asm` encodes instructions. `layout` is the guest memory
+//! map, and `boot` builds the reset code, trap handlers, page tables and initial registers. `program`
+//! generates code with the help of `straight` (straight-line sequences), `numbers` (floating point),
+//! `privileged` and `tangled` (pages that are code, data and tables at once). `duel` runs both machines and
+//! finds the step where they diverge, and `trace` prints the steps before it.
 //!
-//! Not here: what an instruction should do. The interpreter says so; that it is right is `crates/riscv/riscv`'s to test.
+//! The interpreter is the reference. Its own tests are in `crates/riscv/riscv`.
 
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 

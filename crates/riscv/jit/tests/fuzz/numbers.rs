@@ -1,30 +1,29 @@
-//! Straight code that computes with floating-point registers: results that are operands of the next instruction, that
-//! are overwritten before anybody has seen them, that are no numbers, and that somebody sees after all.
+//! Generates straight-line floating-point code with chained, dead, NaN and observed results.
 
 use super::asm::{Fields, word};
 use super::program::Program;
 use super::rng::Rng;
 use pollux_isa::{Opcode as Op, csr};
 
-/// Where a `rm` field lies.
+/// Bit position of the `rm` field.
 const RM: u32 = 12;
-/// As `frm` says.
+/// The dynamic rounding mode, taken from `frm`.
 const DYNAMIC: u32 = 7;
 
 impl Program<'_> {
-    /// A float that arithmetic finds unusual: infinity, NaN with any bits, the smallest number, a zero.
-    fn unusual(&mut self, rd: u8, double: bool) {
-        let through = self.any();
+    /// Loads a special value: an infinity, a NaN with any payload, a subnormal or a zero.
+    fn special_value(&mut self, rd: u8, double: bool) {
+        let scratch = self.free_register();
         let (ones, up) = if double { (2047, 52) } else { (255, 23) };
         let exponent = self.rng.pick(&[ones, ones, ones, ones - 1, 0, 0]);
         let fraction = self.rng.pick(&[0, 0, 0, 1, 5, -1]);
-        self.emit(Op::Addi, through, 0, 0, exponent);
-        self.emit(Op::Slli, through, through, 0, up);
-        self.emit(Op::Addi, through, through, 0, fraction);
+        self.emit(Op::Addi, scratch, 0, 0, exponent);
+        self.emit(Op::Slli, scratch, scratch, 0, up);
+        self.emit(Op::Addi, scratch, scratch, 0, fraction);
         if self.rng.percent(30) {
-            self.emit(Op::Sub, through, 0, through, 0);
+            self.emit(Op::Sub, scratch, 0, scratch, 0);
         }
-        self.emit(if double { Op::FmvDX } else { Op::FmvWX }, rd, through, 0, 0);
+        self.emit(if double { Op::FmvDX } else { Op::FmvWX }, rd, scratch, 0, 0);
     }
 
     fn rounded(&mut self, op: Op, fields: Fields) {
@@ -32,17 +31,16 @@ impl Program<'_> {
         self.word(word(op, fields) | mode << RM);
     }
 
-    /// Mostly as `frm` says; every mode of its own, and now and then what is none.
+    /// Returns a rounding mode: usually dynamic, sometimes static, rarely reserved.
     fn rounding_mode(&mut self) -> u32 {
         if self.rng.percent(80) { DYNAMIC } else { self.rng.pick(&[0, 1, 1, 2, 2, 3, 3, 4, 1, 2, 3, 5]) }
     }
 
-    /// What compilers emit around quiet comparisons: `fflags` read, and written again; `frm`; both.
+    /// Emits accesses to `fflags`, `frm` or `fcsr`, as compilers do around quiet comparisons.
     fn flags(&mut self, integer: u8) {
         let number = self.rng.pick(&[csr::FFLAGS, csr::FFLAGS, csr::FCSR, csr::FRM]);
-        let other = self.any();
-        let op =
-            self.rng.pick(&[Op::Csrrs, Op::Csrrs, Op::Csrrw, Op::Csrrc, Op::Csrrwi, Op::Csrrsi, Op::Csrrci]);
+        let other = self.free_register();
+        let op = self.rng.pick(&[Op::Csrrs, Op::Csrrs, Op::Csrrw, Op::Csrrc, Op::Csrrwi, Op::Csrrsi, Op::Csrrci]);
         let immediate = matches!(op, Op::Csrrwi | Op::Csrrsi | Op::Csrrci);
         let source = match self.rng.below(4) {
             0 if immediate => self.rng.below(32) as u8,
@@ -50,7 +48,7 @@ impl Program<'_> {
             0 => other,
             1 => 0,
             _ => {
-                // Most programs give back what they were given, or single exceptions.
+                // Most programs write back the flags they read, or single exceptions.
                 let mask = self.rng.pick(&[31, 16, 1, 8, 0x3f]);
                 self.emit(Op::Andi, other, integer, 0, mask);
                 other
@@ -62,12 +60,11 @@ impl Program<'_> {
         }
     }
 
-    /// Conversions, rounding in every way, of numbers near the bounds.
+    /// Emits conversions of values near the integer limits, in all rounding modes.
     fn conversion(&mut self, rd: u8, rs1: u8, integer: u8, double: bool) {
-        let of =
-            |singles: &[Op], doubles: &[Op], rng: &mut Rng| rng.pick(if double { doubles } else { singles });
+        let of = |singles: &[Op], doubles: &[Op], rng: &mut Rng| rng.pick(if double { doubles } else { singles });
         if self.rng.percent(60) {
-            let near = self.any();
+            let near = self.free_register();
             let up = self.rng.pick(&[0, 0, 0, 22, 23, 30, 31, 32, 51, 52, 53, 62, 63]);
             let offset = self.rng.between(-5, 5) as i32;
             let bits = self.rng.pick(&[1, 1, 3, -1, -5, 0]);
@@ -82,7 +79,7 @@ impl Program<'_> {
             let mode = self.rng.pick(&[7, 7, 0, 1, 2, 3, 4, 5]);
             self.word(word(op, Fields { rd: rs1, rs1: near, rs2: 0, imm: 0 }) | mode << RM);
             if self.rng.percent(60) {
-                // Halves and quarters; or what any of them was.
+                // Combine with another register to get fractional values.
                 let op = of(&[Op::FdivS, Op::FaddS], &[Op::FdivD, Op::FaddD], self.rng);
                 self.rounded(op, Fields { rd: rs1, rs1, rs2: rd, imm: 0 });
             }
@@ -95,19 +92,16 @@ impl Program<'_> {
             &[Op::FcvtWD, Op::FcvtLD, Op::FcvtWuD, Op::FcvtLuD, Op::FclassD],
             self.rng,
         );
-        let mode = if matches!(op, Op::FclassS | Op::FclassD) {
-            0
-        } else {
-            self.rng.pick(&[7, 0, 1, 1, 2, 2, 3, 4, 4, 6])
-        };
+        let mode =
+            if matches!(op, Op::FclassS | Op::FclassD) { 0 } else { self.rng.pick(&[7, 0, 1, 1, 2, 2, 3, 4, 4, 6]) };
         self.word(word(op, Fields { rd: integer, rs1, rs2: 0, imm: 0 }) | mode << RM);
     }
 
-    /// Arithmetic, and what looks at bits.
-    fn calculation(&mut self, few: &[u8], double: bool) {
-        let [rd, rs1, rs2, rs3] = [0; 4].map(|_| self.rng.pick(few));
+    /// Emits one arithmetic, comparison or bit-level operation.
+    fn calculation(&mut self, registers: &[u8], double: bool) {
+        let [rd, rs1, rs2, rs3] = [0; 4].map(|_| self.rng.pick(registers));
         let fields = Fields { rd, rs1, rs2, imm: 0 };
-        let integer = self.any();
+        let integer = self.free_register();
         let of = |single: Op, other: Op| if double { other } else { single };
         match self.rng.below(28) {
             22 | 23 => self.flags(integer),
@@ -126,9 +120,9 @@ impl Program<'_> {
                 ]);
                 let mode = self.rounding_mode();
                 if self.rng.percent(20) {
-                    // Infinity times zero, plus anything; or nothing new.
-                    self.unusual(rs1, double);
-                    self.unusual(rs3, double);
+                    // Aim for infinity times zero plus any addend.
+                    self.special_value(rs1, double);
+                    self.special_value(rs3, double);
                 }
                 self.word(word(op, fields) | mode << RM | u32::from(rs3) << 27);
             }
@@ -153,48 +147,47 @@ impl Program<'_> {
                     of(Op::FclassS, Op::FclassD),
                     of(Op::FmvXW, Op::FmvXD),
                 ]);
-                let looks = matches!(op, Op::FclassS | Op::FclassD | Op::FmvXW | Op::FmvXD);
-                self.emit(op, integer, rs1, if looks { 0 } else { rs2 }, 0);
+                let is_unary = matches!(op, Op::FclassS | Op::FclassD | Op::FmvXW | Op::FmvXD);
+                self.emit(op, integer, rs1, if is_unary { 0 } else { rs2 }, 0);
             }
             18 => self.rounded(of(Op::FcvtDS, Op::FcvtSD), Fields { rs2: 0, ..fields }),
             19 => self.rounded(of(Op::FcvtWS, Op::FcvtLD), Fields { rd: integer, rs2: 0, ..fields }),
-            _ => self.unusual(rd, double),
+            _ => self.special_value(rd, double),
         }
     }
 
-    /// Much arithmetic with a few registers, or with nearly as many as the host has, with memory and integers in between.
+    /// Emits a long computation on few or many registers, mixed with memory and integer instructions.
     pub(super) fn calculations(&mut self) {
         let count = self.rng.pick(&[2, 4, 4, 8, 14, 24]);
         let first = self.rng.below(32 - count) as u8;
-        let few: Vec<u8> = (first..first + count as u8).collect();
+        let registers: Vec<u8> = (first..first + count as u8).collect();
         let double = self.rng.percent(60);
-        for &register in &few {
+        for &register in &registers {
             if self.rng.percent(30) {
-                self.unusual(register, double);
+                self.special_value(register, double);
             }
         }
         if self.rng.percent(40) {
-            // Exceptions that are noted already would hide others.
+            // Clear `fflags`, because accrued exceptions would hide new ones.
             self.emit(Op::Csrrwi, 0, 0, 0, i32::from(pollux_isa::csr::FFLAGS));
         }
         for _ in 0..self.rng.between(6, 36) {
             let precision = if self.rng.percent(95) { double } else { !double };
             match self.rng.below(20) {
-                0..13 => self.calculation(&few, precision),
+                0..13 => self.calculation(&registers, precision),
                 13..16 => {
                     let (base, imm) = (self.base(), 8 * self.rng.between(-8, 8) as i32);
-                    let ops =
-                        if precision { [Op::Fld, Op::Fsd, Op::Fsd] } else { [Op::Flw, Op::Fsw, Op::Fsw] };
-                    let (op, register) = (self.rng.pick(&ops), self.rng.pick(&few));
+                    let ops = if precision { [Op::Fld, Op::Fsd, Op::Fsd] } else { [Op::Flw, Op::Fsw, Op::Fsw] };
+                    let (op, register) = (self.rng.pick(&ops), self.rng.pick(&registers));
                     self.emit(op, register, base, register, imm);
                 }
                 16 => {
                     let (base, imm) = (self.base(), self.rng.between(-64, 64) as i32);
-                    let (op, value) = (self.rng.pick(&[Op::Ld, Op::Lw, Op::Sd, Op::Sb]), self.any());
+                    let (op, value) = (self.rng.pick(&[Op::Ld, Op::Lw, Op::Sd, Op::Sb]), self.free_register());
                     self.emit(op, value, base, value, imm);
                 }
                 _ => {
-                    let (rd, rs1, rs2) = (self.any(), self.any(), self.rng.below(32) as u8);
+                    let (rd, rs1, rs2) = (self.free_register(), self.free_register(), self.rng.below(32) as u8);
                     let op = self.rng.pick(&[Op::Add, Op::Xor, Op::Addw]);
                     self.emit(op, rd, rs1, rs2, 0);
                 }

@@ -1,6 +1,6 @@
-//! The privileged half of random code: control registers, returns and fences, page tables, and code that changes.
+//! Generates privileged code: CSR accesses, trap returns, fences, page table edits and self-modifying code.
 //!
-//! Not here: pages that are code and tables at once, and instructions across pages (`tangled`).
+//! Pages that are both code and tables, and page-crossing instructions, are in `tangled`.
 
 use super::boot::World;
 use super::layout::*;
@@ -42,24 +42,24 @@ impl Program<'_> {
         ];
         let common = self.rng.percent(85);
         let number = if common { self.rng.pick(&COMMON) } else { self.rng.pick(&RARE) };
-        let rd = self.any();
+        let rd = self.free_register();
         let source = self.rng.below(32) as u8;
-        let small = i32::from(number);
+        let csr_number = i32::from(number);
         match self.rng.below(10) {
-            3 if common => self.emit(Op::Csrrwi, rd, source, 0, small),
-            4 if common => self.emit(Op::Csrrci, rd, source, 0, small),
-            5 if common => self.emit(Op::Csrrsi, rd, source & 7, 0, small),
-            6 if number <= csr::FCSR => self.emit(Op::Csrrw, rd, source, 0, small),
+            3 if common => self.emit(Op::Csrrwi, rd, source, 0, csr_number),
+            4 if common => self.emit(Op::Csrrci, rd, source, 0, csr_number),
+            5 if common => self.emit(Op::Csrrsi, rd, source & 7, 0, csr_number),
+            6 if number <= csr::FCSR => self.emit(Op::Csrrw, rd, source, 0, csr_number),
             7 if matches!(number, csr::SSCRATCH | csr::SEPC | csr::SCAUSE | csr::STVAL) => {
-                self.emit(Op::Csrrw, rd, source, 0, small);
+                self.emit(Op::Csrrw, rd, source, 0, csr_number);
             }
             8 if number == csr::SATP => {
                 let space = self.rng.pick(&SATP_REGISTERS);
-                self.emit(Op::Csrrw, rd, space, 0, small);
+                self.emit(Op::Csrrw, rd, space, 0, csr_number);
             }
-            _ => self.emit(Op::Csrrs, rd, 0, 0, small),
+            _ => self.emit(Op::Csrrs, rd, 0, 0, csr_number),
         }
-        // Other rounding modes than the nearest do not last, so that much is computed by the host.
+        // Soon restore round to nearest, so that most arithmetic runs on the host.
         if matches!(number, csr::FRM | csr::FCSR) && self.rng.percent(80) {
             for _ in 0..self.rng.below(4) {
                 self.float();
@@ -70,7 +70,7 @@ impl Program<'_> {
 
     /// Sets or clears something in the status register: FS, SUM, MXR, MPRV, or bits of MPP.
     pub(super) fn status(&mut self) {
-        let register = self.any();
+        let register = self.free_register();
         if register == 0 || self.rng.percent(15) {
             let space = self.rng.pick(&SATP_REGISTERS);
             return self.emit(Op::Csrrw, 0, space, 0, i32::from(csr::SATP));
@@ -97,35 +97,33 @@ impl Program<'_> {
                 let op = self.rng.pick(&[Op::CboClean, Op::CboFlush, Op::CboInval]);
                 self.emit(op, 0, base, 0, 0);
             }
-            9 => self.emit(self_return(self.world), 0, 0, 0, 0),
+            9 => self.emit(return_op(self.world), 0, 0, 0, 0),
             10 if self.rng.percent(30) => self.emit(Op::Wfi, 0, 0, 0, 0),
             _ => self.emit(Op::Ecall, 0, 0, 0, 0),
         }
     }
 
-    /// Copies a piece of the code over another one, near or in the next page.
+    /// Copies a few bytes of code over other code, nearby or in an adjacent page.
     pub(super) fn rewrite(&mut self) {
-        let (at, piece) = (self.any(), self.any());
-        if at == 0 || piece == 0 || at == piece {
+        let (at, value) = (self.free_register(), self.free_register());
+        if at == 0 || value == 0 || at == value {
             return;
         }
         let page = self.rng.pick(&[0, 0, 0, 1, -1]);
         self.emit(Op::Auipc, at, 0, 0, page);
         let reach = self.rng.pick(&[24, 80, 400, 2040]);
-        let (from, to) =
-            (2 * self.rng.between(-reach / 2, reach / 2), 2 * self.rng.between(-reach / 2, reach / 2));
-        let (load, store) =
-            self.rng.pick(&[(Op::Lh, Op::Sh), (Op::Lw, Op::Sw), (Op::Lw, Op::Sw), (Op::Ld, Op::Sd)]);
-        self.emit(load, piece, at, 0, from.clamp(-2048, 2047) as i32);
-        self.emit(store, 0, at, piece, to.clamp(-2048, 2047) as i32);
+        let (from, to) = (2 * self.rng.between(-reach / 2, reach / 2), 2 * self.rng.between(-reach / 2, reach / 2));
+        let (load, store) = self.rng.pick(&[(Op::Lh, Op::Sh), (Op::Lw, Op::Sw), (Op::Lw, Op::Sw), (Op::Ld, Op::Sd)]);
+        self.emit(load, value, at, 0, from.clamp(-2048, 2047) as i32);
+        self.emit(store, 0, at, value, to.clamp(-2048, 2047) as i32);
         if self.rng.percent(40) {
             self.emit(Op::FenceI, 0, 0, 0, 0);
         }
     }
 
-    /// Changes a leaf entry of a page table: toggles its rights, or swaps it with another one.
+    /// Toggles the permissions of a leaf entry, or swaps it with another.
     pub(super) fn remap(&mut self) {
-        let [table, first, second] = [self.any(), self.any(), self.any()];
+        let [table, first, second] = [self.free_register(), self.free_register(), self.free_register()];
         if table == 0 || first == 0 || second == 0 || table == first || table == second || first == second {
             return;
         }
@@ -144,7 +142,7 @@ impl Program<'_> {
         self.load_address(table, address);
         self.emit(Op::Ld, first, table, 0, a);
         if self.rng.percent(30) {
-            // It has been forgotten that this is a table; then it is written to before it is walked, and behind.
+            // Make the page lose its table flag, then write to it both before and after the next walk.
             let base = self.base();
             self.load_address(base, VIRTUAL + a as u64 / 8 * PAGE);
             self.emit(Op::Xori, first, first, 0, 0x100);
@@ -176,9 +174,9 @@ impl Program<'_> {
         self.emit(Op::SfenceVma, 0, page, space, 0);
     }
 
-    /// Accesses a page, changes what the supervisor may access, and accesses it again through the same register.
+    /// Accesses a page, toggles SUM or MXR, and accesses it again through the same register.
     pub(super) fn toggle(&mut self) {
-        let (register, base, value) = (self.any(), self.base(), self.any());
+        let (register, base, value) = (self.free_register(), self.base(), self.free_register());
         if register == 0 || register == value {
             return;
         }
@@ -199,6 +197,6 @@ impl Program<'_> {
 }
 
 /// The return instruction of the mode.
-fn self_return(world: World) -> Op {
+fn return_op(world: World) -> Op {
     if world == World::Machine { Op::Mret } else { Op::Sret }
 }

@@ -1,9 +1,10 @@
-//! Random code: what a translator gets wrong, in a mixture that every seed weighs differently.
+//! Generates random code that targets likely translator bugs. Each seed weights the snippet kinds
+//! differently.
 //!
-//! Registers have roles, so that programs live long: addresses, counters of loops, values for `satp`. Code keeps to
-//! them, mostly; what it does to itself need not.
+//! Some registers are reserved for addresses, loop counters and `satp` values, so that programs keep running.
+//! Generated code mostly preserves them, but self-modified code may not.
 //!
-//! Not here: control registers, page tables, code that changes (`privileged`, `tangled`).
+//! CSR accesses, page table edits and self-modifying code are in `privileged` and `tangled`.
 
 use super::asm::{Fields, word};
 use super::boot::World;
@@ -11,16 +12,16 @@ use super::layout::*;
 use super::rng::Rng;
 use pollux_isa::{Format, Inst, OPCODES, Opcode as Op, OpcodeInfo, decode, decode_compressed};
 
-/// Registers that point near pages' ends; the translator keeps some in host registers, and others not.
+/// Registers that point near page boundaries. The translator keeps only some of them in host registers.
 pub const BASES: [u8; 8] = [2, 8, 9, 10, 15, 18, 20, 21];
 /// Registers that count loops, one for each depth.
 const COUNTERS: [u8; 2] = [7, 13];
-/// Registers that hold what `satp` is for each address space.
+/// Registers that hold the `satp` value of each address space.
 pub const SATP_REGISTERS: [u8; 2] = [26, 27];
 
 const CODE_BYTES: usize = (CODE_PAGES * PAGE) as usize;
 
-/// An address near the end of a page of the program's window, however it is mapped.
+/// Returns an address near a page boundary in one of the program's mappings.
 pub fn base_address(rng: &mut Rng, world: World) -> u64 {
     let bare = rng.percent(if world == World::Machine { 95 } else { 4 });
     let window = match rng.below(20) {
@@ -35,17 +36,7 @@ pub fn base_address(rng: &mut Rng, world: World) -> u64 {
     } else if bare {
         rng.below(CODE_PAGES)
     } else {
-        rng.pick(&[
-            0,
-            1,
-            2,
-            3,
-            TABLE_PAGES,
-            TABLE_PAGES + 1,
-            DEVICE_PAGES,
-            DEVICE_PAGES + 1,
-            DEVICE_PAGES + 3,
-        ])
+        rng.pick(&[0, 1, 2, 3, TABLE_PAGES, TABLE_PAGES + 1, DEVICE_PAGES, DEVICE_PAGES + 1, DEVICE_PAGES + 3])
     };
     let near = match rng.below(8) {
         0 => rng.between(-8, 8),
@@ -57,9 +48,9 @@ pub fn base_address(rng: &mut Rng, world: World) -> u64 {
     (window + page * PAGE).wrapping_add(near as u64)
 }
 
-/// The kinds of things that programs consist of; in the order of [`WEIGHTS`].
+/// The kinds of generated snippets, in the order of [`WEIGHTS`].
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum SnippetKind {
     Compute,
     Float,
     Access,
@@ -88,33 +79,33 @@ enum Kind {
     Wait,
 }
 
-const WEIGHTS: [(Kind, u64); 26] = [
-    (Kind::Compute, 30),
-    (Kind::Float, 14),
-    (Kind::Access, 16),
-    (Kind::Atomic, 4),
-    (Kind::MoveBase, 7),
-    (Kind::Branch, 8),
-    (Kind::Jump, 1),
-    (Kind::FarJump, 2),
-    (Kind::Loop, 8),
-    (Kind::Compressed, 8),
-    (Kind::Control, 3),
-    (Kind::Status, 1),
-    (Kind::System, 1),
-    (Kind::Rewrite, 2),
-    (Kind::Remap, 1),
-    (Kind::Raw, 1),
-    (Kind::Busy, 3),
-    (Kind::Pair, 4),
-    (Kind::Poke, 1),
-    (Kind::Edge, 1),
-    (Kind::Entry, 1),
-    (Kind::Island, 1),
-    (Kind::Toggle, 1),
-    (Kind::Calculate, 3),
-    (Kind::Cross, 2),
-    (Kind::Wait, 1),
+const WEIGHTS: [(SnippetKind, u64); 26] = [
+    (SnippetKind::Compute, 30),
+    (SnippetKind::Float, 14),
+    (SnippetKind::Access, 16),
+    (SnippetKind::Atomic, 4),
+    (SnippetKind::MoveBase, 7),
+    (SnippetKind::Branch, 8),
+    (SnippetKind::Jump, 1),
+    (SnippetKind::FarJump, 2),
+    (SnippetKind::Loop, 8),
+    (SnippetKind::Compressed, 8),
+    (SnippetKind::Control, 3),
+    (SnippetKind::Status, 1),
+    (SnippetKind::System, 1),
+    (SnippetKind::Rewrite, 2),
+    (SnippetKind::Remap, 1),
+    (SnippetKind::Raw, 1),
+    (SnippetKind::Busy, 3),
+    (SnippetKind::Pair, 4),
+    (SnippetKind::Poke, 1),
+    (SnippetKind::Edge, 1),
+    (SnippetKind::Entry, 1),
+    (SnippetKind::Island, 1),
+    (SnippetKind::Toggle, 1),
+    (SnippetKind::Calculate, 3),
+    (SnippetKind::Cross, 2),
+    (SnippetKind::Wait, 1),
 ];
 
 pub struct Program<'r> {
@@ -124,9 +115,9 @@ pub struct Program<'r> {
     weights: [u64; WEIGHTS.len()],
     pub(super) code: Vec<u8>,
     starts: Vec<u64>,
-    /// Where in the code doublewords are that are meant as page-table entries.
-    pub(super) islands: Vec<u64>,
-    /// Jumps whose targets are chosen when all is written.
+    /// Offsets of the doublewords in the code that are meant as page table entries.
+    pub(super) embedded_ptes: Vec<u64>,
+    /// Jumps whose targets are chosen after all code is generated.
     jumps: Vec<(usize, Op, Fields)>,
     pub(super) integer: Vec<&'static OpcodeInfo>,
     float: Vec<&'static OpcodeInfo>,
@@ -136,8 +127,8 @@ pub struct Program<'r> {
     favourite: u8,
 }
 
-/// Random code for the code pages, and where its instructions begin.
-/// A `calm` program does little that traps, so that much of it runs translated, and often.
+/// Generates the code pages, and returns them with the instruction offsets. A `calm` program rarely traps, so
+/// more of it runs translated.
 pub fn program(rng: &mut Rng, world: World, calm: bool) -> (Vec<u8>, Vec<u64>) {
     let of = |extensions: &[&str]| -> Vec<&'static OpcodeInfo> {
         OPCODES.iter().filter(|info| extensions.contains(&info.extension)).collect()
@@ -149,14 +140,14 @@ pub fn program(rng: &mut Rng, world: World, calm: bool) -> (Vec<u8>, Vec<u64>) {
     });
     let (float, atomic) = (of(&["F", "D", "Zfhmin", "Zfa"]), of(&["A", "Zacas"]));
     let weights = WEIGHTS.map(|(kind, weight)| {
-        use Kind::{Control, Edge, Entry, Island, Raw, Remap, Status, System};
+        use SnippetKind::{Control, Edge, Entry, Island, Raw, Remap, Status, System};
         let traps = matches!(kind, Control | Status | System | Remap | Raw | Edge | Entry | Island);
         if world == World::Machine && matches!(kind, Entry | Island) && rng.percent(80) {
             return 0;
         }
         if calm && traps { rng.below(2) } else { weight * rng.pick(&[0, 2, 2, 2, 2, 8, 20]) }
     });
-    let (code, starts, islands, jumps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (code, starts, embedded_ptes, jumps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let (loops, favourite) = (0, BASES[0]);
     let mut program = Program {
         rng,
@@ -165,7 +156,7 @@ pub fn program(rng: &mut Rng, world: World, calm: bool) -> (Vec<u8>, Vec<u64>) {
         weights,
         code,
         starts,
-        islands,
+        embedded_ptes,
         jumps,
         integer,
         float,
@@ -173,14 +164,14 @@ pub fn program(rng: &mut Rng, world: World, calm: bool) -> (Vec<u8>, Vec<u64>) {
         loops,
         favourite,
     };
-    // No seed is without integers and accesses.
+    // Every seed includes integer instructions and memory accesses.
     program.weights[0] += 10;
     program.weights[2] += 16;
     while program.code.len() < CODE_BYTES - 8 {
-        program.thing();
+        program.emit_snippet();
         program.straddle();
     }
-    // What is written beyond is cut off. Programs hardly ever run into the data.
+    // Drop the excess and end with a jump, so that programs rarely run into the data.
     program.code.truncate(CODE_BYTES - 4);
     program.starts.retain(|&start| start < CODE_BYTES as u64 - 4);
     program.jumps.retain(|(at, ..)| *at <= CODE_BYTES - 8);
@@ -195,9 +186,7 @@ pub fn program(rng: &mut Rng, world: World, calm: bool) -> (Vec<u8>, Vec<u64>) {
 fn written(inst: Inst) -> u8 {
     use Format as F;
     match inst.opcode.info().map(|info| info.format) {
-        Some(F::U | F::J | F::I | F::Load | F::Shift | F::ShiftW | F::R | F::Unary | F::Csr | F::CsrI) => {
-            inst.rd
-        }
+        Some(F::U | F::J | F::I | F::Load | F::Shift | F::ShiftW | F::R | F::Unary | F::Csr | F::CsrI) => inst.rd,
         Some(F::Lr | F::Amo | F::FCompare | F::FToIntRound | F::FToInt) => inst.rd,
         _ => 0,
     }
@@ -218,8 +207,8 @@ impl Program<'_> {
         self.code.extend(word.to_le_bytes());
     }
 
-    /// Takes back what was written from an offset on.
-    pub(super) fn forget_from(&mut self, offset: usize) {
+    /// Discards the code from `offset` on.
+    pub(super) fn truncate(&mut self, offset: usize) {
         self.code.truncate(offset);
         while self.starts.last().is_some_and(|&start| start >= offset as u64) {
             self.starts.pop();
@@ -230,8 +219,8 @@ impl Program<'_> {
         self.word(word(op, Fields { rd, rs1, rs2, imm }));
     }
 
-    /// A register without a role.
-    pub(super) fn any(&mut self) -> u8 {
+    /// Returns a random unreserved register.
+    pub(super) fn free_register(&mut self) -> u8 {
         loop {
             let register = self.rng.below(32) as u8;
             if !has_role(register) {
@@ -247,53 +236,53 @@ impl Program<'_> {
         if self.rng.percent(70) { self.favourite } else { self.rng.pick(&BASES) }
     }
 
-    /// A random instruction of a row, which writes no register with a role.
-    pub(super) fn of(&mut self, info: &OpcodeInfo) {
+    /// Emits a random instance of an opcode, avoiding reserved destination registers.
+    pub(super) fn emit_random(&mut self, info: &OpcodeInfo) {
         let word = info.value | self.rng.next() as u32 & !info.mask;
         let Some(inst) = decode(word) else { return };
         let rd =
-            if has_role(written(inst)) && (self.calm || self.rng.percent(98)) { self.any() } else { inst.rd };
+            if has_role(written(inst)) && (self.calm || self.rng.percent(98)) { self.free_register() } else { inst.rd };
         self.word(word & !(31 << 7) | u32::from(if written(inst) == 0 { inst.rd } else { rd }) << 7);
     }
 
-    pub(super) fn thing(&mut self) {
+    pub(super) fn emit_snippet(&mut self) {
         match WEIGHTS[self.rng.weighted(&self.weights)].0 {
-            Kind::Compute => {
+            SnippetKind::Compute => {
                 let info = self.rng.pick(&self.integer);
-                self.of(info);
+                self.emit_random(info);
             }
-            Kind::Float => self.float(),
-            Kind::Access => self.accesses(),
-            Kind::Atomic => self.atomic(),
-            Kind::MoveBase => self.move_base(),
-            Kind::Branch => {
+            SnippetKind::Float => self.float(),
+            SnippetKind::Access => self.accesses(),
+            SnippetKind::Atomic => self.atomic(),
+            SnippetKind::MoveBase => self.move_base(),
+            SnippetKind::Branch => {
                 let op = self.rng.pick(&[Op::Beq, Op::Bne, Op::Blt, Op::Bge, Op::Bltu, Op::Bgeu]);
                 let (rs1, rs2) = (self.rng.below(32) as u8, self.rng.below(32) as u8);
                 self.jump(op, Fields { rs1, rs2, ..Fields::default() });
             }
-            Kind::Jump => {
-                let rd = if self.rng.percent(50) { 0 } else { self.any() };
+            SnippetKind::Jump => {
+                let rd = if self.rng.percent(50) { 0 } else { self.free_register() };
                 self.jump(Op::Jal, Fields { rd, ..Fields::default() });
             }
-            Kind::FarJump => self.far_jump(),
-            Kind::Loop => self.a_loop(),
-            Kind::Compressed => self.compressed(),
-            Kind::Control => self.control(),
-            Kind::Status => self.status(),
-            Kind::System => self.system(),
-            Kind::Rewrite => self.rewrite(),
-            Kind::Remap => self.remap(),
-            Kind::Busy => self.busy(),
-            Kind::Pair => self.pair(),
-            Kind::Poke => self.poke(),
-            Kind::Edge => self.edge(),
-            Kind::Entry => self.entry(),
-            Kind::Island => self.island(),
-            Kind::Toggle => self.toggle(),
-            Kind::Calculate => self.calculations(),
-            Kind::Cross => self.crossings(),
-            Kind::Wait => self.wait(),
-            Kind::Raw => {
+            SnippetKind::FarJump => self.far_jump(),
+            SnippetKind::Loop => self.counted_loop(),
+            SnippetKind::Compressed => self.compressed(),
+            SnippetKind::Control => self.control(),
+            SnippetKind::Status => self.status(),
+            SnippetKind::System => self.system(),
+            SnippetKind::Rewrite => self.rewrite(),
+            SnippetKind::Remap => self.remap(),
+            SnippetKind::Busy => self.busy(),
+            SnippetKind::Pair => self.pair(),
+            SnippetKind::Poke => self.poke(),
+            SnippetKind::Edge => self.edge(),
+            SnippetKind::Entry => self.entry(),
+            SnippetKind::Island => self.embedded_pte(),
+            SnippetKind::Toggle => self.toggle(),
+            SnippetKind::Calculate => self.calculations(),
+            SnippetKind::Cross => self.crossings(),
+            SnippetKind::Wait => self.wait(),
+            SnippetKind::Raw => {
                 let any = self.rng.next() as u32;
                 if self.rng.percent(50) { self.half(any as u16) } else { self.word(any | 3) }
             }
@@ -305,22 +294,22 @@ impl Program<'_> {
         self.word(0);
     }
 
-    /// Jumps lead to instructions, mostly to near ones.
+    /// Chooses jump targets, usually nearby instruction starts.
     fn choose_targets(&mut self) {
         for (at, op, fields) in std::mem::take(&mut self.jumps) {
             let reach = self.rng.pick(&[24, 80, 80, 400, 400, 3900]);
             let last = (CODE_PAGES * PAGE) as i64 - 2;
-            let wanted = (at as i64 + self.rng.between(-reach / 4, reach)).clamp(0, last) as u64;
-            let near = self.starts.partition_point(|&start| start < wanted).min(self.starts.len() - 1);
-            let target = if self.rng.percent(97) { self.starts[near] } else { wanted & !1 };
+            let approximate = (at as i64 + self.rng.between(-reach / 4, reach)).clamp(0, last) as u64;
+            let near = self.starts.partition_point(|&start| start < approximate).min(self.starts.len() - 1);
+            let target = if self.rng.percent(97) { self.starts[near] } else { approximate & !1 };
             let imm = (target as i64 - at as i64) as i32;
             let word = word(op, Fields { imm, ..fields });
             self.code[at..at + 4].copy_from_slice(&word.to_le_bytes());
         }
     }
 
-    /// Puts a number into a floating-point register: without that, nearly all would soon be NaN.
-    fn refresh(&mut self) {
+    /// Loads a number into a floating-point register. Without this, nearly all would soon be NaN.
+    fn load_float(&mut self) {
         let double = self.rng.percent(50);
         let rd = self.rng.below(16) as u8 + if double { 16 } else { 0 };
         let op = match self.rng.below(4) {
@@ -342,7 +331,7 @@ impl Program<'_> {
 
     pub(super) fn float(&mut self) {
         if self.rng.percent(15) {
-            return self.refresh();
+            return self.load_float();
         }
         let info = self.rng.pick(&self.float);
         if matches!(info.format, Format::FLoad | Format::FStore) {
@@ -350,7 +339,7 @@ impl Program<'_> {
             let imm = self.offset();
             return self.access(info.opcode, base, imm);
         }
-        // Singles live in the lower half of the registers, doubles in the upper, mostly.
+        // Usually keep singles in f0 to f15 and doubles in f16 to f31.
         let double = info.name.contains(".d") && !info.name.starts_with("fcvt.s.d");
         let mut word = info.value | self.rng.next() as u32 & !info.mask;
         if self.rng.percent(90) {
@@ -378,7 +367,7 @@ impl Program<'_> {
             word = word & !(7 << 12) | mode << 12;
         }
         if decode(word).is_some_and(|inst| has_role(written(inst))) {
-            word = word & !(31 << 7) | u32::from(self.any()) << 7;
+            word = word & !(31 << 7) | u32::from(self.free_register()) << 7;
         }
         self.word(word);
     }
@@ -401,12 +390,12 @@ impl Program<'_> {
         let value = self.rng.below(32) as u8;
         let chases = !self.calm && self.rng.percent(1);
         let float = op >= Op::Flw;
-        let rd = if float || !has_role(value) || chases { value } else { self.any() };
+        let rd = if float || !has_role(value) || chases { value } else { self.free_register() };
         self.emit(op, rd, base, value, imm);
     }
 
-    /// Accesses through one register to two pages, the first one again behind the second.
-    fn stretch(&mut self) {
+    /// Emits accesses through one register to one page, a second page, and the first again.
+    fn two_page_accesses(&mut self) {
         let base = self.base();
         let end = (base_address(self.rng, self.world) + PAGE / 2) & !(PAGE - 1);
         let before = 8 * self.rng.between(1, 12) as u64;
@@ -419,10 +408,10 @@ impl Program<'_> {
         }
     }
 
-    /// Accesses that may share a check, with other things in between.
+    /// Emits accesses that may share a TLB check, mixed with other instructions.
     fn accesses(&mut self) {
         if self.rng.percent(10) {
-            return self.stretch();
+            return self.two_page_accesses();
         }
         const OPS: [Op; 15] = [
             Op::Lb,
@@ -454,7 +443,7 @@ impl Program<'_> {
             match self.rng.below(12) {
                 0 | 1 => {
                     let info = self.rng.pick(&self.integer);
-                    self.of(info);
+                    self.emit_random(info);
                 }
                 2 => self.float(),
                 3 => {
@@ -480,10 +469,10 @@ impl Program<'_> {
         }
         if self.rng.percent(30) {
             let (load, store) = self.rng.pick(&[(Op::LrW, Op::ScW), (Op::LrD, Op::ScD), (Op::LrD, Op::ScW)]);
-            let (value, success) = (self.any(), self.any());
+            let (value, success) = (self.free_register(), self.free_register());
             self.emit(load, value, base, 0, 0);
             match self.rng.below(8) {
-                0..4 => self.thing(),
+                0..4 => self.emit_snippet(),
                 4 => self.between_lr_and_sc(),
                 _ => {}
             }
@@ -491,7 +480,7 @@ impl Program<'_> {
         }
         let info = self.rng.pick(&self.atomic);
         let at = self.code.len();
-        self.of(info);
+        self.emit_random(info);
         if let Some(&[a, b, c, d]) = self.code.get(at..at + 4) {
             let word = u32::from_le_bytes([a, b, c, d]) & !(31 << 15) | u32::from(base) << 15;
             self.code[at..at + 4].copy_from_slice(&word.to_le_bytes());
@@ -508,7 +497,7 @@ impl Program<'_> {
         self.load_address(base, address);
     }
 
-    /// Loads an address below 4 GiB, or as far from the upper end.
+    /// Loads an address in the lowest 4 GiB or at the top of the address space.
     pub(super) fn load_address(&mut self, rd: u8, address: u64) {
         let high = (address as i32).wrapping_add(0x800) >> 12;
         self.emit(Op::Lui, rd, 0, 0, high);
@@ -518,9 +507,9 @@ impl Program<'_> {
         }
     }
 
-    /// Goes to a register's address: in this code, often in another page of it, or by the other way it is mapped.
+    /// Emits an indirect jump within the code, often to another page or through another mapping.
     fn far_jump(&mut self) {
-        let (register, link) = (self.any(), self.any());
+        let (register, link) = (self.free_register(), self.free_register());
         let from = self.code.len() as i64;
         let target = self.rng.below(CODE_PAGES * PAGE - 2) as i64 & !1;
         let start = self.starts.partition_point(|&start| (start as i64) < target);
@@ -537,14 +526,14 @@ impl Program<'_> {
         self.emit(Op::Jalr, link, register, 0, distance - (high << 12));
     }
 
-    fn a_loop(&mut self) {
+    fn counted_loop(&mut self) {
         let Some(&counter) = COUNTERS.get(self.loops) else { return };
         self.loops += 1;
         let rounds = self.rng.between(2, 30) as i32;
         self.emit(Op::Addi, counter, 0, 0, rounds);
         let start = self.code.len();
         for _ in 0..self.rng.between(1, 10) {
-            self.thing();
+            self.emit_snippet();
         }
         self.emit(Op::Addi, counter, counter, 0, -1);
         let imm = start as i32 - self.code.len() as i32;

@@ -1,7 +1,7 @@
-//! Numbers by chance, from a seed.
+//! A seeded random number generator.
 
-#[path = "../../../../../tests/chance.rs"]
-mod chance;
+#[path = "../../../../../tests/prng.rs"]
+mod prng;
 
 pub struct Rng(u64);
 
@@ -11,7 +11,7 @@ impl Rng {
     }
 
     pub fn next(&mut self) -> u64 {
-        chance::splitmix(&mut self.0)
+        prng::splitmix(&mut self.0)
     }
 
     /// A number below `end`.

@@ -1,15 +1,15 @@
-//! Straight code that the translator looks at as a whole: registers that are used much, pairs of instructions that are
-//! one for the host, branches over a few instructions, accesses across pages, waiting.
+//! Generates straight-line code that the translator optimizes as a unit: hot registers, fusable pairs, short
+//! branches, page-crossing accesses and wait hints.
 
 use super::program::Program;
 use pollux_isa::Opcode as Op;
 
 impl Program<'_> {
-    /// Straight code that uses a few registers much, and looks at memory in between.
+    /// Emits code that uses a few registers heavily, mixed with memory accesses.
     pub(super) fn busy(&mut self) {
-        let few = [self.any(), self.any(), self.any(), self.any()];
+        let registers = [self.free_register(), self.free_register(), self.free_register(), self.free_register()];
         for _ in 0..self.rng.between(8, 40) {
-            let [rd, rs1, rs2] = [0; 3].map(|_| self.rng.pick(&few));
+            let [rd, rs1, rs2] = [0; 3].map(|_| self.rng.pick(&registers));
             if self.rng.percent(25) {
                 let (base, imm) = (self.base(), 8 * self.rng.between(-8, 8) as i32);
                 let op = self.rng.pick(&[Op::Ld, Op::Lw, Op::Lbu, Op::Sd, Op::Sw, Op::Sb]);
@@ -36,14 +36,14 @@ impl Program<'_> {
 
     /// A branch over instructions that compute one register.
     fn skip(&mut self) {
-        let (rd, rs1, rs2) = (self.any(), self.rng.below(32) as u8, self.rng.below(32) as u8);
+        let (rd, rs1, rs2) = (self.free_register(), self.rng.below(32) as u8, self.rng.below(32) as u8);
         let branch = self.rng.pick(&[Op::Beq, Op::Bne, Op::Blt, Op::Bge, Op::Bltu, Op::Bgeu]);
         let count = self.rng.between(1, 4) as i32;
         let rs1 = if self.rng.percent(30) { rd } else { rs1 };
         self.emit(branch, 0, rs1, rs2, 4 * (count + 1));
         for _ in 0..count {
-            let from = if self.rng.percent(50) { rd } else { self.any() };
-            let other = if self.rng.percent(50) { rd } else { self.any() };
+            let from = if self.rng.percent(50) { rd } else { self.free_register() };
+            let other = if self.rng.percent(50) { rd } else { self.free_register() };
             let imm = self.rng.between(0, 31) as i32;
             match self.rng.below(2) {
                 0 => {
@@ -59,13 +59,13 @@ impl Program<'_> {
         }
     }
 
-    /// Accesses across the beginning of a page, of every kind.
+    /// Emits page-crossing accesses of all widths.
     pub(super) fn crossings(&mut self) {
-        let (page, base) = (self.any(), self.base());
+        let (page, base) = (self.free_register(), self.base());
         self.emit(Op::Srli, page, base, 0, 12);
         self.emit(Op::Slli, page, page, 0, 12);
         for _ in 0..self.rng.between(1, 8) {
-            let (register, imm) = (self.any(), -(self.rng.between(1, 8) as i32));
+            let (register, imm) = (self.free_register(), -(self.rng.between(1, 8) as i32));
             let op = self.rng.pick(&[
                 Op::Ld,
                 Op::Sd,
@@ -89,18 +89,18 @@ impl Program<'_> {
         }
     }
 
-    /// What gives a turn away, where there are others to give it to.
+    /// Emits an instruction that yields the quantum on a machine with several harts.
     pub(super) fn wait(&mut self) {
         let op = self.rng.pick(&[Op::Pause, Op::Pause, Op::WrsNto, Op::WrsSto]);
         self.emit(op, 0, 0, 0, 0);
     }
 
-    /// Two instructions that look like one.
+    /// Emits two instructions that the translator may fuse.
     pub(super) fn pair(&mut self) {
         if self.rng.percent(30) {
             return self.skip();
         }
-        let (rd, rs1) = (self.any(), self.rng.below(32) as u8);
+        let (rd, rs1) = (self.free_register(), self.rng.below(32) as u8);
         let any = self.rng.next() as i32;
         let low = any << 12 >> 20;
         match self.rng.below(4) {

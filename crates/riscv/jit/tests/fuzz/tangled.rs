@@ -1,42 +1,43 @@
-//! Pages that are several things at once: code that is page-table entries, data that is, and code that changes right
-//! before it is executed, or lies on two pages whose mappings change.
+//! Generates code in which pages have several roles: code or data that is also a page table, code that
+//! changes just before it runs, and instructions that span two remapped pages.
 //!
-//! Both address spaces take the code pages and two data pages as leaf tables, and another data page as a middle one
-//! (`layout`, from `TANGLED` on), so that any store to them may change translations, and any walk may set an accessed
-//! or dirty bit in an instruction.
+//! Both address spaces use the code pages and two data pages as leaf tables, and another data page as a
+//! middle table (`layout`, from `TANGLED` on). Any store to them may thus change translations, and any walk
+//! may set an accessed or dirty bit in an instruction.
 
 use super::boot::{World, entry_in_data};
 use super::layout::*;
 use super::program::Program;
 use pollux_isa::Opcode as Op;
 
-/// A page-table entry: where it lies physically, and what it maps.
+/// The physical address of a page table entry and the virtual address that it maps.
 #[derive(Clone, Copy)]
 struct Entry {
     at: u64,
     maps: u64,
 }
 
-/// Low bytes of entries that are instructions as well; with the accessed or dirty bit set they are others:
-/// `lw` (`fmadd`), `sw` (`beq`), `fence` (`fnmadd`), `amo` (`jal`), `jal` (another `rd`), `c.addi` (a larger step), `flw`.
-const KERNELS: [u64; 8] = [0x03, 0x23, 0x0f, 0x2f, 0x6f, 0x09, 0x07, 0xcf];
+/// Low bytes of entries that are also instructions. In parentheses is what the accessed or dirty bit turns
+/// them into: `lw` (`fmadd`), `sw` (`beq`), `fence` (`fnmadd`), `amo` (`jal`), `jal` (another `rd`), `c.addi`
+/// (a larger step), `flw`.
+const KERNEL_PTE_BYTES: [u64; 8] = [0x03, 0x23, 0x0f, 0x2f, 0x6f, 0x09, 0x07, 0xcf];
 /// The same for user pages: `addi` (`fsgnj`), `add` (`ecall` and its like), `auipc`, `lui`.
-const USERS: [u64; 6] = [0x13, 0x33, 0x17, 0x37, 0x19, 0xdf];
+const USER_PTE_BYTES: [u64; 6] = [0x13, 0x33, 0x17, 0x37, 0x19, 0xdf];
 
 impl Program<'_> {
-    /// What a doubleword of the code maps.
+    /// Returns the entry formed by the code doubleword at `offset`.
     fn in_code(offset: u64) -> Entry {
         let (page, index) = (offset / PAGE % CODE_PAGES, offset % PAGE / 8);
         Entry { at: CODE + (offset & !7), maps: TANGLED + page * LARGE_BYTES + index * PAGE }
     }
 
-    /// Some entry of some table.
+    /// Picks a random entry of a random table.
     fn some_entry(&mut self) -> Entry {
         let space = self.rng.below(2);
         let root = TABLES + space * SPACE_BYTES;
         match self.rng.below(20) {
-            0..7 if !self.islands.is_empty() => {
-                let island = self.rng.pick(&self.islands);
+            0..7 if !self.embedded_ptes.is_empty() => {
+                let island = self.rng.pick(&self.embedded_ptes);
                 Self::in_code(island)
             }
             0..11 => {
@@ -66,7 +67,7 @@ impl Program<'_> {
         }
     }
 
-    /// One of the addresses at which a part of RAM is, in one mode or another.
+    /// Returns one of the virtual aliases of a physical address.
     fn alias(&mut self, physical: u64) -> u64 {
         let in_window = physical.wrapping_sub(CODE) < SHARED_PAGES * PAGE;
         match (self.world, self.rng.below(8)) {
@@ -78,9 +79,9 @@ impl Program<'_> {
         }
     }
 
-    /// Looks at a page, or writes to it, or executes it.
+    /// Emits a load from, a store to or a jump into a page.
     fn use_page(&mut self, base: u8) {
-        let value = self.any();
+        let value = self.free_register();
         match self.rng.below(10) {
             0..4 => self.emit(Op::Ld, value, base, 0, 8),
             4..8 => self.emit(Op::Sd, 0, base, value, 16),
@@ -92,21 +93,21 @@ impl Program<'_> {
         }
     }
 
-    /// Changes a page-table entry, in one of the ways in which memory can be written, between uses of what it maps.
+    /// Emits a random kind of write to a page table entry, between uses of the page that it maps.
     pub(super) fn entry(&mut self) {
-        let [table, first] = [self.any(), self.any()];
+        let [table, first] = [self.free_register(), self.free_register()];
         let mapped = self.base();
         if table == 0 || first == 0 || table == first {
             return;
         }
         let Entry { at, maps } = self.some_entry();
-        // Now and then what is used lies on two pages.
+        // Occasionally make the access cross a page boundary.
         let near = if self.rng.percent(15) { PAGE - 12 } else { 8 * self.rng.below(500) };
         let table_at = self.alias(at);
         self.load_address(mapped, maps + near);
         self.load_address(table, table_at);
         if self.rng.percent(25) {
-            self.forget_tables(table, first);
+            self.drop_table_flags(table, first);
         } else if self.rng.percent(70) {
             self.use_page(mapped);
         }
@@ -115,15 +116,15 @@ impl Program<'_> {
             self.change(table, first);
             match self.rng.below(8) {
                 0 => self.fence(mapped),
-                1 => self.thing(),
+                1 => self.emit_snippet(),
                 _ => {}
             }
             self.use_page(mapped);
         }
     }
 
-    /// Changes a part of an entry, so that nobody knows any more which pages are tables, and writes to it as to data.
-    fn forget_tables(&mut self, table: u8, first: u8) {
+    /// Emits a partial write to an entry, which clears all table flags, and then writes to it as plain data.
+    fn drop_table_flags(&mut self, table: u8, first: u8) {
         self.emit(Op::Lbu, first, table, 0, 0);
         let bits = self.rng.pick(&[0x80, 0x80, 0x40, 0x20]);
         self.emit(Op::Xori, first, first, 0, bits);
@@ -146,7 +147,7 @@ impl Program<'_> {
                 self.emit(Op::AmoxorD, first, table, first, 0);
             }
             2 => {
-                // One byte, or one that is no part of it.
+                // Write one byte, in or next to the entry.
                 let imm = self.rng.pick(&[0, 0, 1, 7, 8, -1]);
                 self.emit(Op::Lbu, first, table, 0, imm);
                 self.emit(Op::Xori, first, first, 0, bits & 0xff);
@@ -177,8 +178,8 @@ impl Program<'_> {
         }
     }
 
-    /// An entry among the code, which mostly is executed, behind an access to what it maps.
-    pub(super) fn island(&mut self) {
+    /// Emits an access through a page table entry, followed by that entry as code, which is usually executed.
+    pub(super) fn embedded_pte(&mut self) {
         let base = self.base();
         let jumps = self.rng.percent(40);
         let before = if jumps { 16 } else { 12 };
@@ -186,12 +187,12 @@ impl Program<'_> {
             self.half(1);
         }
         let offset = (self.code.len() + before) as u64;
-        let shown = if self.rng.percent(80) || self.islands.is_empty() {
+        let target = if self.rng.percent(80) || self.embedded_ptes.is_empty() {
             offset
         } else {
-            self.rng.pick(&self.islands)
+            self.rng.pick(&self.embedded_ptes)
         };
-        let address = Self::in_code(shown).maps + 8 * self.rng.below(32);
+        let address = Self::in_code(target).maps + 8 * self.rng.below(32);
         self.emit(Op::Lui, base, 0, 0, (address >> 12) as i32);
         self.emit(Op::Addi, base, base, 0, (address & 0xfff) as i32);
         self.use_page(base);
@@ -199,15 +200,15 @@ impl Program<'_> {
             self.emit(Op::Jal, 0, 0, 0, 12);
         }
         let is_user = self.rng.percent(if self.world == World::User { 85 } else { 25 });
-        let low = if is_user { self.rng.pick(&USERS) } else { self.rng.pick(&KERNELS) };
+        let low = if is_user { self.rng.pick(&USER_PTE_BYTES) } else { self.rng.pick(&KERNEL_PTE_BYTES) };
         let low = low | if self.rng.percent(15) { self.rng.next() & 0xc8 } else { 0 };
-        // Pages further up have registers in the place of rs1.
+        // Higher page numbers set bits in the rs1 field.
         let page = match self.rng.below(10) {
             0..4 => CODE + self.rng.below(CODE_PAGES) * PAGE,
             4..7 => DATA + self.rng.below(DATA_PAGES) * PAGE,
             _ => RESET + u64::from(base) * 32 * PAGE + self.rng.below(32) * PAGE,
         };
-        self.islands.push(offset);
+        self.embedded_ptes.push(offset);
         self.word((page >> 12 << 10 | low) as u32);
         self.word(0);
         if self.rng.percent(30) {
@@ -215,84 +216,79 @@ impl Program<'_> {
         }
     }
 
-    /// Changes an instruction behind the store, in the same block, and tells nobody.
+    /// Emits a store that modifies a later instruction in the same block, without a fence.
     pub(super) fn poke(&mut self) {
-        let (at, piece) = (self.any(), self.any());
-        if at == 0 || piece == 0 || at == piece {
+        let (at, value) = (self.free_register(), self.free_register());
+        if at == 0 || value == 0 || at == value {
             return;
         }
-        let behind = self.rng.pick(&[0, 0, 0, 0, 2, 4, 4, 8, -4, -12]);
+        let distance = self.rng.pick(&[0, 0, 0, 0, 2, 4, 4, 8, -4, -12]);
         self.emit(Op::Auipc, at, 0, 0, 0);
         if self.rng.percent(50) {
             // Another register, or another immediate, every time.
             let bits = self.rng.pick(&[0x80, 0x100, 0x180, 0x400]);
-            self.emit(Op::Lw, piece, at, 0, 16 + behind);
-            self.emit(Op::Xori, piece, piece, 0, bits);
+            self.emit(Op::Lw, value, at, 0, 16 + distance);
+            self.emit(Op::Xori, value, value, 0, bits);
         } else {
-            let word = if self.rng.percent(30) { 0x0001_0001 } else { self.an_instruction() };
+            let word = if self.rng.percent(30) { 0x0001_0001 } else { self.random_instruction() };
             let high = word.wrapping_add(0x800) >> 12;
-            self.emit(Op::Lui, piece, 0, 0, high as i32);
-            self.emit(Op::Addiw, piece, piece, 0, word.wrapping_sub(high << 12) as i32);
+            self.emit(Op::Lui, value, 0, 0, high as i32);
+            self.emit(Op::Addiw, value, value, 0, word.wrapping_sub(high << 12) as i32);
         }
         let op = self.rng.pick(&[Op::Sw, Op::Sw, Op::Sw, Op::Sh, Op::Sb]);
-        self.emit(op, 0, at, piece, 16 + behind);
+        self.emit(op, 0, at, value, 16 + distance);
         for _ in 0..3 {
             let info = self.rng.pick(&self.integer);
-            self.of(info);
+            self.emit_random(info);
         }
     }
 
-    /// The word of one that does little harm.
-    fn an_instruction(&mut self) -> u32 {
+    /// Returns the encoding of a random, mostly harmless instruction.
+    fn random_instruction(&mut self) -> u32 {
         let at = self.code.len();
         let info = self.rng.pick(&self.integer);
-        self.of(info);
-        let word = self
-            .code
-            .get(at..at + 4)
-            .map_or(1, |word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
-        self.forget_from(at);
+        self.emit_random(info);
+        let word = self.code.get(at..at + 4).map_or(1, |word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
+        self.truncate(at);
         word
     }
 
-    /// Near a page's end, lets an instruction lie on it and on the next one.
+    /// Near the end of a page, emits an instruction that crosses into the next one.
     pub(super) fn straddle(&mut self) {
         let left = (PAGE as usize - 2).wrapping_sub(self.code.len() % PAGE as usize);
         if left < 24 && self.rng.percent(60) {
             (0..left / 2).for_each(|_| self.half(1));
-            let word = self.an_instruction();
+            let word = self.random_instruction();
             self.word(word);
         }
     }
 
-    /// Executes across two pages: after a change of the halves of the instruction that lies on both, or of how the second
-    /// one is mapped.
+    /// Emits a jump to a page-crossing instruction, after changing its bytes or the mapping of one of its
+    /// pages.
     pub(super) fn edge(&mut self) {
-        let [register, table, piece] = [self.any(), self.any(), self.any()];
-        if [register, table, piece].contains(&0) || register == table || register == piece || table == piece {
+        let [register, table, value] = [self.free_register(), self.free_register(), self.free_register()];
+        if [register, table, value].contains(&0) || register == table || register == value || table == value {
             return;
         }
         let page = self.rng.below(CODE_PAGES);
         let window = match self.world {
             World::Machine => CODE,
             World::Supervisor => self.rng.pick(&[VIRTUAL, VIRTUAL, VIRTUAL + SECOND * PAGE, CODE]),
-            World::User => {
-                self.rng.pick(&[VIRTUAL, VIRTUAL, VIRTUAL + SECOND * PAGE, LARGE + (CODE - RESET)])
-            }
+            World::User => self.rng.pick(&[VIRTUAL, VIRTUAL, VIRTUAL + SECOND * PAGE, LARGE + (CODE - RESET)]),
         };
         let last = window + (page + 1) * PAGE - 16;
         self.load_address(register, last);
         if self.rng.percent(50) {
-            let word = self.an_instruction();
+            let word = self.random_instruction();
             let imm = self.rng.pick(&[14, 14, 16, 16, 12]);
             let op = self.rng.pick(&[Op::Sh, Op::Sw]);
             if self.rng.percent(50) {
-                self.load_address(piece, u64::from(word));
+                self.load_address(value, u64::from(word));
             } else {
-                self.emit(Op::Lw, piece, register, 0, imm);
-                self.emit(Op::Xori, piece, piece, 0, 0x180);
+                self.emit(Op::Lw, value, register, 0, imm);
+                self.emit(Op::Xori, value, value, 0, 0x180);
             }
-            self.emit(op, 0, register, piece, imm);
+            self.emit(op, 0, register, value, imm);
         }
         if self.world != World::Machine && self.rng.percent(50) {
             let space = self.rng.below(2);
@@ -300,22 +296,22 @@ impl Program<'_> {
             let next = page + self.rng.below(2);
             let at = self.alias(leaf_table(space) + 8 * (second + next));
             self.load_address(table, at);
-            self.change(table, piece);
+            self.change(table, value);
             if self.rng.percent(30) {
                 self.fence(register);
             }
         }
-        let (link, target) = (self.rng.pick(&[0, piece]), self.rng.pick(&[14, 14, 14, 12, 10, 6, 0]));
+        let (link, target) = (self.rng.pick(&[0, value]), self.rng.pick(&[14, 14, 14, 12, 10, 6, 0]));
         self.emit(Op::Jalr, link, register, 0, target);
     }
 
-    /// What may come between the two, and takes the reservation's page away, or makes it something else.
+    /// Emits code between `lr` and `sc` that remaps or repurposes the reserved page.
     pub(super) fn between_lr_and_sc(&mut self) {
         match self.rng.below(5) {
             0 => self.remap(),
             1 => self.entry(),
             2 => self.poke(),
-            3 => self.island(),
+            3 => self.embedded_pte(),
             _ => self.status(),
         }
     }

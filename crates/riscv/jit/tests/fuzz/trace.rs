@@ -1,11 +1,11 @@
-//! What a machine executes, step by step, as text.
+//! Prints an instruction trace of a machine.
 
 use super::duel::register;
 use pollux_isa::{decode, decode_compressed, disasm, is_compressed};
 use pollux_riscv::{Computer, Machine};
 use pollux_types::GuestAddr;
 
-/// The next steps of a copy of a machine. Where one writes a register of those named, it is marked.
+/// Traces the next `steps` steps on a copy of the machine, and marks those that change one of `registers`.
 pub fn trace(computer: &Computer, steps: u64, registers: &[(usize, String)]) -> String {
     let mut copy = Computer::restore(&computer.snapshot()).expect("a snapshot");
     let harts = copy.config().harts as usize;
@@ -14,8 +14,7 @@ pub fn trace(computer: &Computer, steps: u64, registers: &[(usize, String)]) -> 
         let values = |copy: &Computer| -> Vec<u64> {
             registers.iter().map(|(hart, name)| register(copy, *hart, name)).collect()
         };
-        let taken =
-            |copy: &Computer| -> Vec<u64> { (0..harts).map(|hart| register(copy, hart, "steps")).collect() };
+        let taken = |copy: &Computer| -> Vec<u64> { (0..harts).map(|hart| register(copy, hart, "steps")).collect() };
         let before = (values(&copy), taken(&copy));
         let texts: Vec<String> = (0..harts).map(|hart| instruction(&copy, hart)).collect();
         copy.run(copy.icount().after(1));
@@ -28,7 +27,7 @@ pub fn trace(computer: &Computer, steps: u64, registers: &[(usize, String)]) -> 
     lines.join("\n")
 }
 
-/// The instruction at a hart's program counter, if it lies on one page.
+/// Disassembles the instruction at a hart's `pc`.
 fn instruction(computer: &Computer, hart: usize) -> String {
     let pc = register(computer, hart, "pc");
     let half = |at: u64| computer.ram().read_u16(GuestAddr(physical(computer, hart, at))).unwrap_or(0);
@@ -42,7 +41,7 @@ fn instruction(computer: &Computer, hart: usize) -> String {
     format!("{pc:#x}: {word:08x} {text}")
 }
 
-/// Where a fetch goes, as far as the page tables say without their rights.
+/// Translates a fetch address, ignoring permissions.
 fn physical(computer: &Computer, hart: usize, at: u64) -> u64 {
     let satp = register(computer, hart, "satp");
     let levels = match satp >> 60 {

@@ -1,6 +1,5 @@
-//! Guests of a few pages for one hart: a program in supervisor mode under Sv39, and RAM where it lies.
-//!
-//! Not here: what they do; each test writes its own program, and says what its window maps.
+//! Builds small single-hart guests that run in S-mode under Sv39, with RAM identity-mapped. Each test
+//! supplies the program and the mappings of its window.
 
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 
@@ -12,11 +11,11 @@ use pollux_riscv::{Boot, Config, RAM_BASE};
 pub const PAGE: u64 = 4096;
 /// Where the program begins.
 pub const PROGRAM: u64 = RAM_BASE + PAGE;
-/// Where traps lead to, in machine mode.
+/// The M-mode trap handler.
 pub const HANDLER: u64 = RAM_BASE + 2 * PAGE;
 /// The root table; the middle table of [`WINDOW`] comes next.
 pub const TABLES: u64 = RAM_BASE + 4 * PAGE;
-/// Where the guest maps what it likes, through a leaf table of its own.
+/// A virtual region that each test maps through its own leaf table.
 pub const WINDOW: u64 = 1 << 30;
 const PAGES: u64 = 8;
 /// The status register's SUM.
@@ -67,8 +66,8 @@ fn reset(status: i32) -> Code {
     code
 }
 
-/// A guest about to be reset: `codes` where they say that they lie; `leaves` is the window's leaf table, in which
-/// `entries` are, by their numbers.
+/// Creates a pair of machines at reset with `codes` loaded. `leaves` is the address of the window's leaf
+/// table, and `entries` are its (index, entry) pairs.
 pub fn guest(status: i32, codes: &[&Code], leaves: u64, entries: &[(u64, u64)]) -> Pair {
     let mut image = vec![0; (PAGES * PAGE) as usize];
     let mut put = |at: u64, bytes: &[u8]| {
@@ -88,18 +87,17 @@ pub fn guest(status: i32, codes: &[&Code], leaves: u64, entries: &[(u64, u64)]) 
     tables.iter().for_each(|(at, entry)| put(*at, &entry.to_le_bytes()));
     entries.iter().for_each(|(index, entry)| put(leaves + 8 * index, &entry.to_le_bytes()));
     let image: &'static [u8] = image.leak();
-    let config =
-        Config { ram_bytes: 4 << 20, harts: 1, devices: vec![], rtc_base_ns: 0, ..Config::default() };
+    let config = Config { ram_bytes: 4 << 20, harts: 1, devices: vec![], rtc_base_ns: 0, ..Config::default() };
     Pair::new(&config, || Boot::Firmware { image, kernel: None, initrd: None, command_line: "" })
 }
 
-/// Goes back for as long as a register is not zero.
-pub fn back(code: &mut Code, register: u8, to: usize) {
+/// Emits a branch to instruction `to` that is taken while `register` is non-zero.
+pub fn branch_back(code: &mut Code, register: u8, to: usize) {
     let distance = 4 * (to as i32 - code.words.len() as i32);
     code.emit(Op::Bne, 0, register, 0, distance);
 }
 
-/// A register as both have it.
+/// Returns a register by name. Both machines have the same value.
 pub fn value(pair: &Pair, name: &str) -> u64 {
     let hart = pair.interpreted.describe_hart(0);
     hart.iter().find(|(known, _)| known == name).expect("a register").1

@@ -1,18 +1,18 @@
-//! Two machines of the same build, one interpreted and one translated, that are taken the same way.
+//! Two identically configured machines, one interpreted and one translated, that run in lockstep.
 
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 
 use pollux_jit::Jit;
-use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, Replayable, Stop};
+use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, Replayable, StopReason};
 use pollux_types::{ClockRate, Input, Output};
 
-/// Where a program that does not end is given up.
-const STEPS_MAX: u64 = 400_000_000;
+/// Step limit for a program that does not halt.
+const MAX_STEPS: u64 = 400_000_000;
 /// Little code memory, so that it fills up.
 pub const CODE_BYTES: usize = 4 << 20;
 
 pub fn jit() -> Option<Box<Jit>> {
-    // Elsewhere than on x86-64 there is none, and nothing to compare.
+    // Hosts other than x86-64 have no JIT.
     Jit::eager(CODE_BYTES).ok().map(Box::new)
 }
 
@@ -43,22 +43,22 @@ impl Pair {
         Self::new(&Self::config(harts), || Boot::Kernel { image, initrd: None, command_line })
     }
 
-    /// A guest whose resets begin another life.
+    /// Creates a pair that reboots in place on reset.
     pub fn restarting(image: &'static [u8]) -> Self {
         let config = Config { on_reset: OnReset::Restart, ..Self::config(1) };
         Self::new(&config, || Boot::Kernel { image, initrd: None, command_line: "" })
     }
 
-    /// Lets both run to the same step, where they must be the same; returns why they stopped.
-    pub fn advance(&mut self, steps: u64, cold: bool) -> Stop {
+    /// Runs both machines to the same step and checks that they are equal. Returns the stop reason.
+    pub fn advance(&mut self, steps: u64, cold: bool) -> StopReason {
         let until = self.interpreted.icount().after(steps);
         let mut stop = self.interpreted.run(until);
-        while stop == Stop::Until && self.interpreted.icount() < until {
+        while stop == StopReason::Limit && self.interpreted.icount() < until {
             stop = self.interpreted.run(until);
         }
         let mut other = self.translated.run(until);
         // An engine may stop for outputs only where the interpreter does; both report all of them.
-        while other == Stop::Until && self.translated.icount() < until {
+        while other == StopReason::Limit && self.translated.icount() < until {
             other = self.translated.run(until);
         }
         assert_eq!((stop, self.interpreted.icount()), (other, self.translated.icount()));
@@ -79,16 +79,16 @@ impl Pair {
         self.translated.apply(input);
     }
 
-    /// Runs a program in pieces to its end, which must be a good one.
-    pub fn passes(mut self, piece: u64, cold: bool) {
+    /// Runs the program to completion and checks that it exits with status 0.
+    pub fn passes(mut self, steps_per_run: u64, cold: bool) {
         let mut status = None;
-        while self.interpreted.icount().0 < STEPS_MAX {
-            match self.advance(piece, cold) {
-                Stop::Idle { wake: Some(time) } => {
+        while self.interpreted.icount().0 < MAX_STEPS {
+            match self.advance(steps_per_run, cold) {
+                StopReason::Idle { wake: Some(time) } => {
                     self.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
-                Stop::Idle { wake: None } | Stop::Halted => break,
-                Stop::Until | Stop::Output => {}
+                StopReason::Idle { wake: None } | StopReason::Halted => break,
+                StopReason::Limit | StopReason::Output => {}
             }
             while let Some(output) = self.interpreted.take_output() {
                 assert_eq!(Some(&output), self.translated.take_output().as_ref());

@@ -1,11 +1,9 @@
-//! The device tree that the guest is given: what the board has, in the words of the Linux bindings.
+//! Generates the guest's device tree, following the Linux bindings.
 //!
-//! Built with `vm-fdt`. The same configuration gives the same bytes: the random seed in it is the configuration's, and
-//! there is no time.
+//! The tree is built with `vm-fdt` and depends only on the configuration: the random seed comes from there,
+//! and there is no timestamp.
 
-use super::{
-    CLINT_BASE, FINISHER_BASE, PLIC_BASE, RTC_BASE, RTC_SOURCE, UART_BASE, UART_SOURCE, VIRTIO_BASE,
-};
+use super::{CLINT_BASE, FINISHER_BASE, PLIC_BASE, RTC_BASE, RTC_SOURCE, UART_BASE, UART_SOURCE, VIRTIO_BASE};
 use crate::config::{Config, RNG_SEED_BYTES, SLOTS};
 use crate::device::{clint, finisher, plic, rtc, uart};
 use crate::ram::RAM_BASE;
@@ -15,7 +13,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use vm_fdt::{FdtWriter, FdtWriterResult};
 
-/// What the harts implement, in the canonical order of the ISA manual's chapter on naming.
+/// Implemented extensions, in the canonical order of the ISA manual's naming chapter.
 const EXTENSIONS: [&str; 48] = [
     "i",
     "m",
@@ -60,7 +58,7 @@ const EXTENSIONS: [&str; 48] = [
     "sstvala",
     "sstvecd",
     "ssu64xl",
-    // Alone: accessed and dirty bits are set for the supervisor from the start.
+    // Svadu without Svade: hardware updates of the accessed and dirty bits are enabled at boot.
     "svadu",
     "svbare",
     "svinval",
@@ -69,24 +67,24 @@ const EXTENSIONS: [&str; 48] = [
 ];
 const TIMEBASE_HZ: u32 = 10_000_000;
 const UART_CLOCK_HZ: u32 = 3_686_400;
-/// Bytes of a cache block: what `cbo.zero` clears, and the others name.
+/// Cache block size in bytes for the `cbo.*` instructions.
 const BLOCK_BYTES: u32 = 64;
-/// Room behind the tree's content: U-Boot adds nodes for reserved memory, graphics and its own start.
+/// Free space after the tree. U-Boot adds nodes for reserved memory, graphics and its own boot.
 const SLACK_BYTES: usize = 16 << 10;
-/// Where a blob says how long it is.
+/// Location of the `totalsize` header field.
 const TOTAL_SIZE: core::ops::Range<usize> = 4..8;
-/// Stands for the seed until the blob is written: no text, and nothing else in the tree, has these bytes.
-const SEED_MARK: [u8; RNG_SEED_BYTES] = [0xff; RNG_SEED_BYTES];
+/// Marks the position of the seed until the blob is finished. These bytes occur nowhere else in the tree.
+const SEED_PLACEHOLDER: [u8; RNG_SEED_BYTES] = [0xff; RNG_SEED_BYTES];
 const PHANDLE_PLIC: u32 = 1;
 const PHANDLE_FINISHER: u32 = 2;
 const PHANDLE_HART: u32 = 16;
 
 fn isa_string() -> String {
-    let (letters, words) = EXTENSIONS.split_at(6);
+    let (letters, multi_letter) = EXTENSIONS.split_at(6);
     let mut isa = format!("rv64{}", letters.concat());
-    for word in words {
+    for extension in multi_letter {
         isa.push('_');
-        isa.push_str(word);
+        isa.push_str(extension);
     }
     isa
 }
@@ -95,7 +93,8 @@ fn cells(base: u64, bytes: u64) -> [u64; 2] {
     [base, bytes]
 }
 
-/// The blob, and where in it the seed lies. `initrd` is where it lies: first byte, and the first behind it.
+/// Returns the blob and the offset of the seed in it. `initrd` is the start and exclusive end address of the
+/// initial RAM disk.
 pub(super) fn build(
     config: &Config,
     command_line: &str,
@@ -123,15 +122,14 @@ pub(super) fn build(
     fdt.end_node(soc)?;
     fdt.end_node(root)?;
     let mut blob = with_slack(fdt.finish()?);
-    let seed = blob.windows(SEED_MARK.len()).position(|bytes| *bytes == SEED_MARK).unwrap_or(0);
-    if let Some(place) = blob.get_mut(seed..seed + SEED_MARK.len()) {
-        place.copy_from_slice(&config.rng_seed);
+    let seed = blob.windows(SEED_PLACEHOLDER.len()).position(|bytes| *bytes == SEED_PLACEHOLDER).unwrap_or(0);
+    if let Some(field) = blob.get_mut(seed..seed + SEED_PLACEHOLDER.len()) {
+        field.copy_from_slice(&config.rng_seed);
     }
     Ok((blob, seed))
 }
 
-/// Lets the blob end [`SLACK_BYTES`] behind its content, so that a boot loader that edits it in place has room, as on
-/// QEMU's `virt`.
+/// Pads the blob by [`SLACK_BYTES`] so that a boot loader can edit it in place, as on QEMU's `virt`.
 fn with_slack(mut blob: Vec<u8>) -> Vec<u8> {
     blob.resize(blob.len() + SLACK_BYTES, 0);
     let total = (blob.len() as u32).to_be_bytes();
@@ -143,7 +141,7 @@ fn with_slack(mut blob: Vec<u8>) -> Vec<u8> {
 
 fn chosen(fdt: &mut FdtWriter, command_line: &str, initrd: Option<(u64, u64)>) -> FdtWriterResult<()> {
     let chosen = fdt.begin_node("chosen")?;
-    fdt.property("rng-seed", &SEED_MARK)?;
+    fdt.property("rng-seed", &SEED_PLACEHOLDER)?;
     fdt.property_string("bootargs", command_line)?;
     fdt.property_string("stdout-path", &format!("/soc/serial@{UART_BASE:x}"))?;
     if let Some((start, end)) = initrd {
@@ -182,11 +180,9 @@ fn cpus(fdt: &mut FdtWriter, harts: u32) -> FdtWriterResult<()> {
     fdt.end_node(cpus)
 }
 
-/// How a guest without SBI powers off and reboots: through the finisher.
+/// Adds the nodes that let a guest without SBI power off and reboot through the test finisher.
 fn power(fdt: &mut FdtWriter) -> FdtWriterResult<()> {
-    for (name, compatible, value) in
-        [("poweroff", "syscon-poweroff", 0x5555), ("reboot", "syscon-reboot", 0x7777)]
-    {
+    for (name, compatible, value) in [("poweroff", "syscon-poweroff", 0x5555), ("reboot", "syscon-reboot", 0x7777)] {
         let node = fdt.begin_node(name)?;
         fdt.property_string("compatible", compatible)?;
         fdt.property_u32("regmap", PHANDLE_FINISHER)?;
@@ -199,10 +195,7 @@ fn power(fdt: &mut FdtWriter) -> FdtWriterResult<()> {
 
 fn devices(fdt: &mut FdtWriter, harts: u32) -> FdtWriterResult<()> {
     let node = fdt.begin_node(&format!("test@{FINISHER_BASE:x}"))?;
-    fdt.property_string_list(
-        "compatible",
-        alloc::vec!["sifive,test1".into(), "sifive,test0".into(), "syscon".into()],
-    )?;
+    fdt.property_string_list("compatible", alloc::vec!["sifive,test1".into(), "sifive,test0".into(), "syscon".into()])?;
     fdt.property_array_u64("reg", &cells(FINISHER_BASE, finisher::BYTES))?;
     fdt.property_phandle(PHANDLE_FINISHER)?;
     fdt.end_node(node)?;

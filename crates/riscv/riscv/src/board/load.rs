@@ -1,114 +1,119 @@
-//! What reset finds in memory: kernel or firmware, initial RAM disk, device tree, reset code.
+//! Loads the kernel or firmware, initial RAM disk, device tree and reset code into guest memory.
 //!
-//! Sources: Linux `Documentation/arch/riscv/boot.rst` (a0 hart id, a1 device tree, kernel on a 2 MiB boundary); QEMU
-//! `hw/riscv/boot.c` for where the next stage and the reset vector lie; OpenSBI `fw_dynamic_info`.
+//! Sources: Linux `Documentation/arch/riscv/boot.rst` (a0 hart id, a1 device tree, kernel on a 2 MiB
+//! boundary); QEMU `hw/riscv/boot.c` for the addresses of the next stage and the reset vector; OpenSBI
+//! `fw_dynamic_info`.
 
-use super::image::{Image, Piece, understand};
+use super::image::{Image, Segment, parse_image};
 use super::{Board, ROM_BASE, fdt};
-use crate::config::{Boot, Config, DeviceConfig, HARTS_MAX, SLOTS};
+use crate::config::{Boot, Config, DeviceConfig, MAX_HARTS, SLOTS};
 use crate::ram::{RAM_BASE, Ram};
 use alloc::vec::Vec;
 use pollux_types::GuestAddr;
 
-/// Where the next stage of a firmware is expected, as an offset in RAM (QEMU, OpenSBI's `fw_jump`).
+/// RAM offset at which firmware expects the next boot stage (QEMU, OpenSBI's `fw_jump`).
 const NEXT_STAGE: u64 = 0x20_0000;
-/// A kernel or device tree lies on a boundary of this.
+/// Alignment of the kernel and the device tree.
 const ALIGN: u64 = 2 << 20;
-/// Room kept for the device tree at the end of RAM.
-pub(crate) const FDT_ROOM: u64 = 2 << 20;
-/// Least RAM: the device tree's room, and as much again.
-const RAM_BYTES_MIN: u64 = 4 << 20;
+/// Space reserved for the device tree at the end of RAM.
+pub(crate) const FDT_RESERVED_BYTES: u64 = 2 << 20;
+/// Twice the space reserved for the device tree.
+const MIN_RAM_BYTES: u64 = 4 << 20;
 /// The initial RAM disk and device tree lie below this offset, so that every kernel maps them early.
 const LOW_RAM: u64 = 1 << 30;
 const PAGE: u64 = 4096;
-/// Longest command line in bytes: Linux keeps 1024 (`COMMAND_LINE_SIZE` of riscv), one of them for the NUL behind it, and
-/// would cut a longer one off without a word.
+/// Maximum command line length in bytes. Linux stores 1024 bytes (`COMMAND_LINE_SIZE` on riscv), including
+/// the NUL, and silently truncates the rest.
 const COMMAND_LINE_MAX: usize = 1023;
 
-/// Why a machine cannot be started.
+/// An error that prevents a machine from booting.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BootError {
-    /// The configuration is impossible.
-    #[error("impossible machine: {0}")]
+    /// The configuration is invalid.
+    #[error("invalid machine config: {0}")]
     Config(&'static str),
-    /// The host has not the memory.
-    #[error(
-        "a machine with {bytes} bytes of RAM is more than this host has got to give; give it less --memory"
-    )]
+    /// The host is out of memory.
+    #[error("cannot allocate {bytes} bytes of guest RAM\nhint: reduce --memory")]
     NoMemory {
-        /// How much it wants.
+        /// Requested RAM size.
         bytes: u64,
     },
-    /// A file without content.
-    #[error("the {what} file is empty")]
+    /// A boot file is empty.
+    #[error("cannot load the {file_kind}: file is empty")]
     Empty {
-        /// Which.
-        what: &'static str,
+        /// The role of the file, such as "kernel".
+        file_kind: &'static str,
     },
-    /// A file that makes no sense.
-    #[error("the {what} cannot be started: {why}")]
+    /// A boot file is malformed.
+    #[error("cannot load the {file_kind}: {reason}")]
     Corrupt {
-        /// Which.
-        what: &'static str,
-        /// Why not.
-        why: &'static str,
+        /// The role of the file, such as "kernel".
+        file_kind: &'static str,
+        /// Description of the defect.
+        reason: &'static str,
     },
-    /// A gzip file.
-    #[error("the {what} is compressed with gzip; unpack it first: zcat FILE > Image")]
-    Compressed {
-        /// Which.
-        what: &'static str,
-    },
-    /// It does not fit.
+    /// A boot file is compressed with gzip.
     #[error(
-        "the {what} ({bytes} bytes at {addr:#x}) does not fit into {ram} bytes of RAM at {RAM_BASE:#x}; give the machine more --memory, or a smaller file"
+        "cannot load the {file_kind}: file is compressed with gzip\n\
+         hint: decompress it first: zcat FILE > Image"
     )]
-    NoRoom {
-        /// Which.
-        what: &'static str,
-        /// Where it belongs.
+    Compressed {
+        /// The role of the file, such as "kernel".
+        file_kind: &'static str,
+    },
+    /// A boot file does not fit into RAM.
+    #[error(
+        "cannot load the {file_kind}: {bytes} bytes at {addr:#x} do not fit into {ram} bytes of RAM \
+         at {RAM_BASE:#x}\n\
+         hint: increase --memory or use a smaller file"
+    )]
+    DoesNotFit {
+        /// The role of the file, such as "kernel".
+        file_kind: &'static str,
+        /// Load address.
         addr: u64,
-        /// How large it is.
+        /// Size in memory.
         bytes: u64,
-        /// How much RAM there is.
+        /// RAM size in bytes.
         ram: u64,
     },
-    /// Two files in the same place.
-    #[error("the {what} does not fit beside the {other}; give the machine more --memory")]
+    /// Two boot files overlap in memory.
+    #[error("cannot load the {file_kind}: it overlaps the {other}\nhint: increase --memory")]
     Overlap {
-        /// Which.
-        what: &'static str,
-        /// With which.
+        /// The role of the file being loaded.
+        file_kind: &'static str,
+        /// The role of the file already at that address.
         other: &'static str,
     },
-    /// The command line.
+    /// The kernel command line is too long or contains a NUL.
     #[error(
-        "the kernel command line has {bytes} bytes; at most {COMMAND_LINE_MAX} fit into Linux's 1024 with the NUL behind them, and it may not contain a NUL itself"
+        "invalid kernel command line ({bytes} bytes): it must have at most {COMMAND_LINE_MAX} bytes \
+         and contain no NUL"
     )]
     CommandLine {
-        /// How long it is.
+        /// Length of the command line.
         bytes: usize,
     },
 }
 
-/// How every hart leaves reset.
+/// The state in which harts leave reset.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ResetState {
-    /// The first instruction.
+    /// Address of the first instruction.
     pub pc: u64,
     /// Address of the device tree, for a1 (direct boot) or the reset code.
     pub fdt: u64,
-    /// Address of the random seed in it.
+    /// Address of the random seed in the device tree.
     pub rng_seed: u64,
-    /// Whether a kernel is entered directly, in S-mode under the machine's own SBI, by hart 0 alone. Otherwise all
+    /// If true, only hart 0 starts, and enters the kernel in S-mode with the built-in SBI. Otherwise all
     /// harts run the reset code in M-mode.
     pub direct: bool,
 }
 
-/// The memory taken so far.
+/// Tracks the RAM ranges occupied by boot files.
 struct Layout<'a> {
     ram: &'a mut Ram,
-    taken: Vec<(&'static str, u64, u64)>,
+    reserved: Vec<(&'static str, u64, u64)>,
 }
 
 impl Layout<'_> {
@@ -116,65 +121,65 @@ impl Layout<'_> {
         RAM_BASE + self.ram.len()
     }
 
-    /// Takes `[addr, addr + bytes)` for `what`.
-    fn take(&mut self, what: &'static str, addr: u64, bytes: u64) -> Result<(), BootError> {
+    /// Reserves `[addr, addr + bytes)` for `file_kind`.
+    fn reserve(&mut self, file_kind: &'static str, addr: u64, bytes: u64) -> Result<(), BootError> {
         let end = addr.checked_add(bytes).filter(|end| addr >= RAM_BASE && *end <= self.end());
         let Some(end) = end else {
-            return Err(BootError::NoRoom { what, addr, bytes, ram: self.ram.len() });
+            return Err(BootError::DoesNotFit { file_kind, addr, bytes, ram: self.ram.len() });
         };
         if let Some((other, ..)) =
-            self.taken.iter().find(|(other, from, to)| addr < *to && *from < end && *other != what)
+            self.reserved.iter().find(|(other, from, to)| addr < *to && *from < end && *other != file_kind)
         {
-            return Err(BootError::Overlap { what, other });
+            return Err(BootError::Overlap { file_kind, other });
         }
-        self.taken.push((what, addr, end));
+        self.reserved.push((file_kind, addr, end));
         Ok(())
     }
 
-    fn put(&mut self, what: &'static str, addr: u64, bytes: &[u8], mem_bytes: u64) -> Result<(), BootError> {
-        self.take(what, addr, mem_bytes.max(bytes.len() as u64))?;
-        let no_room = |_| BootError::NoRoom { what, addr, bytes: bytes.len() as u64, ram: 0 };
-        self.ram.write(GuestAddr(addr), bytes).map_err(no_room)
+    fn put(&mut self, file_kind: &'static str, addr: u64, bytes: &[u8], mem_bytes: u64) -> Result<(), BootError> {
+        self.reserve(file_kind, addr, mem_bytes.max(bytes.len() as u64))?;
+        let does_not_fit = |_| BootError::DoesNotFit { file_kind, addr, bytes: bytes.len() as u64, ram: 0 };
+        self.ram.write(GuestAddr(addr), bytes).map_err(does_not_fit)
     }
 
-    fn put_pieces(&mut self, what: &'static str, pieces: &[Piece<'_>]) -> Result<(), BootError> {
-        pieces.iter().try_for_each(|piece| self.put(what, piece.addr, piece.bytes, piece.mem_bytes))
+    fn put_segments(&mut self, file_kind: &'static str, segments: &[Segment<'_>]) -> Result<(), BootError> {
+        segments.iter().try_for_each(|segment| self.put(file_kind, segment.addr, segment.bytes, segment.mem_bytes))
     }
 
-    /// Puts `image` where it belongs, `default` if it does not say. Returns its entry.
-    fn put_image(&mut self, what: &'static str, bytes: &[u8], default: u64) -> Result<u64, BootError> {
-        match understand(what, bytes)? {
-            Image::Elf { entry, pieces } => {
-                self.put_pieces(what, &pieces)?;
+    /// Loads an image at the address it specifies, or else at `default`. Returns the entry point.
+    fn put_image(&mut self, file_kind: &'static str, bytes: &[u8], default: u64) -> Result<u64, BootError> {
+        match parse_image(file_kind, bytes)? {
+            Image::Elf { entry, load_segments: segments } => {
+                self.put_segments(file_kind, &segments)?;
                 Ok(entry)
             }
             Image::Linux { text_offset, image_bytes } => {
-                // `default` is a 2 MiB boundary; the kernel wants to lie `text_offset` behind one.
+                // `default` is a 2 MiB boundary, and the kernel must start `text_offset` after one.
                 let addr = default + text_offset % ALIGN;
-                self.put(what, addr, bytes, image_bytes)?;
+                self.put(file_kind, addr, bytes, image_bytes)?;
                 Ok(addr)
             }
             Image::Flat => {
-                self.put(what, default, bytes, 0)?;
+                self.put(file_kind, default, bytes, 0)?;
                 Ok(default)
             }
         }
     }
 
-    /// Puts the initial RAM disk and the device tree as high as the kernel can be sure to reach. Returns where the tree and
-    /// the seed in it lie.
-    fn put_tail(
+    /// Loads the initial RAM disk and the device tree at the highest address that every kernel can reach.
+    /// Returns the addresses of the tree and of the seed in it.
+    fn put_initrd_and_fdt(
         &mut self,
         config: &Config,
         initrd: Option<&[u8]>,
         command_line: &str,
     ) -> Result<(u64, u64), BootError> {
         let top = self.end().min(RAM_BASE + LOW_RAM);
-        let fdt_addr = top.saturating_sub(FDT_ROOM);
+        let fdt_addr = top.saturating_sub(FDT_RESERVED_BYTES);
         let mut range = None;
         if let Some(initrd) = initrd {
             if initrd.is_empty() {
-                return Err(BootError::Empty { what: "initial RAM disk" });
+                return Err(BootError::Empty { file_kind: "initial RAM disk" });
             }
             let addr = fdt_addr.saturating_sub(initrd.len() as u64) & !(PAGE - 1);
             self.put("initial RAM disk", addr, initrd, 0)?;
@@ -183,42 +188,36 @@ impl Layout<'_> {
         if command_line.len() > COMMAND_LINE_MAX || command_line.contains('\0') {
             return Err(BootError::CommandLine { bytes: command_line.len() });
         }
-        let (blob, seed) = fdt::build(config, command_line, range)
-            .map_err(|_| BootError::Config("its device tree cannot be written"))?;
-        self.put("device tree", fdt_addr, &blob, FDT_ROOM)?;
+        let (blob, seed) =
+            fdt::build(config, command_line, range).map_err(|_| BootError::Config("cannot build the device tree"))?;
+        self.put("device tree", fdt_addr, &blob, FDT_RESERVED_BYTES)?;
         Ok((fdt_addr, fdt_addr + seed as u64))
     }
 }
 
-/// Whether a machine can be built like this.
-fn check(config: &Config) -> Result<(), BootError> {
-    let wrong = if !(1..=HARTS_MAX).contains(&config.harts) {
-        "it has 1 to 8 harts"
+fn validate_config(config: &Config) -> Result<(), BootError> {
+    let reason = if !(1..=MAX_HARTS).contains(&config.harts) {
+        "the number of harts must be 1 to 8"
     } else if config.devices.len() > SLOTS {
-        "it has at most 8 devices"
+        "at most 8 devices are supported"
     } else if config.devices.contains(&DeviceConfig::Button) {
-        "it has one power button, and that in its own place"
-    } else if config.ram_bytes < RAM_BYTES_MIN || !config.ram_bytes.is_multiple_of(ALIGN) {
-        "its RAM is a multiple of 2 MiB, and at least 4 MiB"
+        "the power button has a fixed slot and cannot be added"
+    } else if config.ram_bytes < MIN_RAM_BYTES || !config.ram_bytes.is_multiple_of(ALIGN) {
+        "RAM size must be a multiple of 2 MiB and at least 4 MiB"
     } else {
         return Ok(());
     };
-    Err(BootError::Config(wrong))
+    Err(BootError::Config(reason))
 }
 
-/// Fills RAM and ROM as `boot` asks.
-pub fn load(
-    config: &Config,
-    boot: &Boot<'_>,
-    ram: &mut Ram,
-    board: &mut Board,
-) -> Result<ResetState, BootError> {
-    check(config)?;
-    let mut layout = Layout { ram, taken: Vec::new() };
+/// Loads the files in `boot` into RAM and ROM.
+pub fn load(config: &Config, boot: &Boot<'_>, ram: &mut Ram, board: &mut Board) -> Result<ResetState, BootError> {
+    validate_config(config)?;
+    let mut layout = Layout { ram, reserved: Vec::new() };
     match *boot {
         Boot::Kernel { image, initrd, command_line } => {
             let pc = layout.put_image("kernel", image, RAM_BASE + NEXT_STAGE)?;
-            let (fdt, rng_seed) = layout.put_tail(config, initrd, command_line)?;
+            let (fdt, rng_seed) = layout.put_initrd_and_fdt(config, initrd, command_line)?;
             Ok(ResetState { pc, fdt, rng_seed, direct: true })
         }
         Boot::Firmware { image, kernel, initrd, command_line } => {
@@ -227,7 +226,7 @@ pub fn load(
                 Some(kernel) => layout.put_image("kernel", kernel, RAM_BASE + NEXT_STAGE)?,
                 None => 0,
             };
-            let (fdt, rng_seed) = layout.put_tail(config, initrd, command_line)?;
+            let (fdt, rng_seed) = layout.put_initrd_and_fdt(config, initrd, command_line)?;
             board.set_rom(reset_code(entry, fdt, next));
             Ok(ResetState { pc: ROM_BASE, fdt, rng_seed, direct: false })
         }
@@ -256,7 +255,7 @@ fn reset_code(entry: u64, fdt: u64, next: u64) -> Vec<u8> {
 }
 
 impl Board {
-    /// What the harts find at [`ROM_BASE`].
+    /// Sets the ROM contents at [`ROM_BASE`].
     fn set_rom(&mut self, rom: Vec<u8>) {
         self.misc.rom = rom;
     }

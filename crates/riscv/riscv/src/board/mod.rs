@@ -1,14 +1,15 @@
-//! The board: QEMU's `virt` memory map, so that the same kernels, firmware and bare-metal programs run on both.
+//! The board. It uses the memory map of QEMU's `virt`, so the same kernels, firmware and bare-metal programs
+//! run on both.
 //!
-//! `read` and `write` are what a hart sees outside of RAM; `apply` is what the world does to the devices; what the
-//! devices say to the world collects in `outputs`.
+//! `read` and `write` handle a hart's accesses outside RAM. `apply` delivers host inputs to the devices.
+//! Device outputs are queued in `outputs`.
 
 mod fdt;
 mod image;
 mod load;
 pub(crate) mod state;
 
-pub(crate) use load::FDT_ROOM;
+pub(crate) use load::FDT_RESERVED_BYTES;
 pub use load::{BootError, ResetState, load};
 
 use crate::config::{Config, DeviceConfig, OnPanic, OnReset, SLOTS};
@@ -20,7 +21,7 @@ use crate::device::uart::{self, Uart};
 use crate::hart::csr::irq;
 use crate::ram::Ram;
 use crate::snapshot::{SnapshotError, check_version};
-use crate::state::{Fields, Saved, UNFIT, decode as decode_state, encode};
+use crate::state::{Fields, INCONSISTENT, Saved, decode as decode_state, encode};
 use crate::virtio::mmio::{self, Slot};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -46,8 +47,8 @@ pub const UART_SOURCE: usize = 10;
 /// PLIC source of the real-time clock.
 pub const RTC_SOURCE: usize = 11;
 
-/// The slot of the power button: behind those that QEMU's `virt` has.
-const BUTTON: usize = SLOTS;
+/// Slot of the power button, after the slots that QEMU's `virt` has.
+const BUTTON_SLOT: usize = SLOTS;
 
 /// Section kinds of the board's state.
 mod kind {
@@ -59,37 +60,37 @@ mod kind {
     pub(super) const SLOTS: u16 = 6;
 }
 const V1: u16 = 1;
-/// Of the UART, of what belongs to no device, and of the slots.
+/// Section version of the UART, [`BoardState`] and the virtio slots.
 const V2: u16 = 2;
 
-/// What belongs to no device.
+/// Board state that belongs to no device.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Misc {
+struct BoardState {
     halted: bool,
     rom: Vec<u8>,
-    /// The guest has asked for a new life, and it has not begun.
+    /// The guest has requested a reboot that has not happened yet.
     restart: bool,
-    /// How many lives came before this one.
+    /// Number of reboots so far.
     restarts: u64,
 }
 
 /// All devices.
 pub struct Board {
-    /// What the machine says to the world, oldest first.
+    /// Outputs that the host has not taken yet, oldest first.
     pub outputs: VecDeque<Output>,
     clint: Clint,
     plic: Plic,
     uart: Uart,
     rtc: Rtc,
     slots: Vec<Slot>,
-    misc: Misc,
-    /// The configuration's: not saved with the board.
+    misc: BoardState,
+    /// Comes from the machine config and is not saved with the board.
     on_reset: OnReset,
     on_panic: OnPanic,
 }
 
 impl Board {
-    /// The board at reset.
+    /// Creates the board in its reset state.
     #[must_use]
     pub fn new(config: &Config) -> Self {
         Self {
@@ -98,14 +99,14 @@ impl Board {
             plic: Plic::new(config.harts),
             uart: Uart::default(),
             rtc: Rtc::new(config.rtc_base_ns),
-            slots: (0..=BUTTON).map(|slot| Slot::new(device_at(config, slot))).collect(),
-            misc: Misc::default(),
+            slots: (0..=BUTTON_SLOT).map(|slot| Slot::new(device_at(config, slot))).collect(),
+            misc: BoardState::default(),
             on_reset: config.on_reset,
             on_panic: config.on_panic,
         }
     }
 
-    /// A hart reads `bytes` (1, 2, 4 or 8) at `addr`. `None`: access fault.
+    /// Reads `bytes` (1, 2, 4 or 8) at `addr` for a hart. Returns `None` on an access fault.
     pub fn read(&mut self, _ram: &mut Ram, now: VirtTime, addr: u64, bytes: u8) -> Option<u64> {
         let (device, offset) = decode(addr)?;
         let value = match device {
@@ -117,25 +118,25 @@ impl Board {
                 let value = self.plic.read(offset, bytes)?;
                 if plic::is_claim(offset) && value == UART_SOURCE as u64 {
                     self.uart.handle_claim();
-                    self.raise_lines(Device::Uart);
+                    self.update_irq_lines(Device::Uart);
                 }
                 value
             }
             Device::Uart => u64::from(self.uart.read(offset)),
             Device::Virtio(slot) => self.slots.get(slot)?.read(offset, bytes)?,
         };
-        self.raise_lines(device);
+        self.update_irq_lines(device);
         Some(value)
     }
 
-    /// A hart writes. `None`: access fault.
+    /// Writes `bytes` at `addr` for a hart. Returns `None` on an access fault.
     pub fn write(&mut self, ram: &mut Ram, now: VirtTime, addr: u64, bytes: u8, value: u64) -> Option<()> {
         let (device, offset) = decode(addr)?;
         match device {
             Device::Rom => return None,
             Device::Finisher => {
-                if let Some(output) = finisher::output_of(offset, value) {
-                    self.end(output);
+                if let Some(output) = finisher::decode_write(offset, value) {
+                    self.shut_down(output);
                 }
             }
             Device::Rtc => self.rtc.write(now, offset, value),
@@ -143,30 +144,23 @@ impl Board {
             Device::Plic => self.plic.write(offset, bytes, value)?,
             Device::Uart => {
                 if let Some(byte) = self.uart.write(offset, value as u8) {
-                    self.say(&[byte]);
+                    self.console_write(&[byte]);
                 }
             }
             Device::Virtio(slot) => {
-                self.slots.get_mut(slot)?.write(
-                    slot as SlotId,
-                    offset,
-                    bytes,
-                    value,
-                    ram,
-                    &mut self.outputs,
-                )?;
+                self.slots.get_mut(slot)?.write(slot as SlotId, offset, bytes, value, ram, &mut self.outputs)?;
             }
         }
-        self.raise_lines(device);
+        self.update_irq_lines(device);
         Some(())
     }
 
-    /// Something happened outside.
+    /// Delivers a host input to its device.
     pub fn apply(&mut self, ram: &mut Ram, _now: VirtTime, input: &Input) {
         match input {
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.uart.receive(bytes);
-                self.raise_lines(Device::Uart);
+                self.update_irq_lines(Device::Uart);
             }
             Input::Packet { slot, .. }
             | Input::DiskDone { slot, .. }
@@ -174,7 +168,7 @@ impl Board {
             | Input::Console { console: ConsoleId::Virtio(slot), .. } => {
                 if let Some(device) = self.slots.get_mut(usize::from(*slot)) {
                     device.handle_input(*slot, input, ram, &mut self.outputs);
-                    self.raise_lines(Device::Virtio(usize::from(*slot)));
+                    self.update_irq_lines(Device::Virtio(usize::from(*slot)));
                 }
             }
             Input::PowerButton => self.press_button(ram),
@@ -182,28 +176,28 @@ impl Board {
         }
     }
 
-    /// Tells the guest, or, if no driver listens, does what a button does that nobody else takes care of.
+    /// Sends a power button event to the guest, or powers off if no driver is attached.
     fn press_button(&mut self, ram: &mut Ram) {
-        match self.slots.get_mut(BUTTON) {
-            Some(button) if button.is_live() => {
-                button.handle_input(BUTTON as SlotId, &Input::PowerButton, ram, &mut self.outputs);
-                self.raise_lines(Device::Virtio(BUTTON));
+        match self.slots.get_mut(BUTTON_SLOT) {
+            Some(button) if button.is_driver_ok() => {
+                button.handle_input(BUTTON_SLOT as SlotId, &Input::PowerButton, ram, &mut self.outputs);
+                self.update_irq_lines(Device::Virtio(BUTTON_SLOT));
             }
-            _ => self.end(Output::PowerOff { status: 0 }),
+            _ => self.shut_down(Output::PowerOff { status: 0 }),
         }
     }
 
-    /// The machine's last word, or that of one of its lives.
-    pub(crate) fn end(&mut self, output: Output) {
+    /// Handles a reset or power-off: schedules a reboot if configured, otherwise halts and emits `output`.
+    pub(crate) fn shut_down(&mut self, output: Output) {
         if self.misc.halted || self.misc.restart {
             return;
         }
-        let again = match output {
+        let should_restart = match output {
             Output::Reset => self.on_reset == OnReset::Restart,
             Output::PowerOff { status } => status != 0 && self.on_panic == OnPanic::Restart,
             _ => false,
         };
-        if again {
+        if should_restart {
             self.misc.restart = true;
         } else {
             self.misc.halted = true;
@@ -211,20 +205,20 @@ impl Board {
         }
     }
 
-    /// Whether a new life is to begin before the next step.
+    /// Returns whether a reboot is due before the next step.
     #[must_use]
     pub fn is_restarting(&self) -> bool {
         self.misc.restart
     }
 
-    /// How many lives came before this one.
+    /// Returns the number of reboots so far.
     #[must_use]
     pub fn restarts(&self) -> u64 {
         self.misc.restarts
     }
 
-    /// All devices as reset finds them. What the world still does for them stays counted, and the real-time clock keeps
-    /// its time; what was said and not taken is still to be.
+    /// Resets all devices. Host requests in flight remain counted, the real-time clock keeps its time, and
+    /// queued outputs remain queued.
     pub(crate) fn restart(&mut self, config: &Config) {
         self.clint = Clint::new(config.harts);
         self.plic = Plic::new(config.harts);
@@ -234,31 +228,31 @@ impl Board {
         self.misc.restarts += 1;
     }
 
-    /// There is nothing to begin again from.
-    pub(crate) fn give_up_restart(&mut self) {
+    /// Halts instead of rebooting. Used when there is no boot image.
+    pub(crate) fn abort_restart(&mut self) {
         self.misc.restart = false;
         self.misc.halted = true;
         self.outputs.push_back(Output::Reset);
     }
 
-    /// Shows bytes on the UART's terminal.
-    pub(crate) fn say(&mut self, bytes: &[u8]) {
-        // Bytes of one instant leave as one output.
-        if let Some(Output::Console { console: ConsoleId::Uart, bytes: said }) = self.outputs.back_mut() {
-            said.extend_from_slice(bytes);
+    /// Writes bytes to the UART console.
+    pub(crate) fn console_write(&mut self, bytes: &[u8]) {
+        // Merge consecutive console writes into one output.
+        if let Some(Output::Console { console: ConsoleId::Uart, bytes: output }) = self.outputs.back_mut() {
+            output.extend_from_slice(bytes);
         } else {
             self.outputs.push_back(Output::Console { console: ConsoleId::Uart, bytes: bytes.to_vec() });
         }
     }
 
-    /// A byte typed at the UART, for the SBI's console calls.
-    pub(crate) fn heard(&mut self) -> Option<u8> {
-        let byte = self.uart.take_typed();
-        self.raise_lines(Device::Uart);
+    /// Takes one byte of UART input, for the SBI console calls.
+    pub(crate) fn console_read(&mut self) -> Option<u8> {
+        let byte = self.uart.take_input_byte();
+        self.update_irq_lines(Device::Uart);
         byte
     }
 
-    fn raise_lines(&mut self, device: Device) {
+    fn update_irq_lines(&mut self, device: Device) {
         match device {
             Device::Uart => self.plic.set_level(UART_SOURCE, self.uart.interrupts()),
             Device::Virtio(slot) => {
@@ -274,7 +268,7 @@ impl Board {
         (0..u64::from(bytes)).fold(0, |value, i| value | u64::from(byte(i)) << (8 * i))
     }
 
-    /// The bits of a hart's `mip` that the board drives: MSIP, SEIP, MEIP.
+    /// Returns the bits of a hart's `mip` that the board drives: MSIP, SEIP and MEIP.
     #[must_use]
     pub fn interrupts(&self, hart: usize) -> u64 {
         let (machine, supervisor) = self.plic.interrupts(hart);
@@ -282,44 +276,40 @@ impl Board {
         bit(self.clint.msip(hart), irq::MSI) | bit(supervisor, irq::SEI) | bit(machine, irq::MEI)
     }
 
-    /// When a hart's machine timer goes off, in ticks.
+    /// Returns the deadline of a hart's machine timer, in ticks.
     #[must_use]
     pub fn mtimecmp(&self, hart: usize) -> u64 {
         self.clint.mtimecmp(hart)
     }
 
-    /// Whether the guest has reset or powered off.
+    /// Returns whether the machine has halted after a reset or power-off.
     #[must_use]
     pub fn halted(&self) -> bool {
         self.misc.halted
     }
 
-    /// Whether a packet would find a receive buffer.
+    /// Returns whether the NIC in `slot` has a free receive buffer.
     #[must_use]
     pub fn packet_room(&self, ram: &Ram, slot: SlotId) -> bool {
         self.slots.get(usize::from(slot)).is_some_and(|device| device.packet_room(ram))
     }
 
-    /// How much typed input would be taken.
+    /// Returns how many bytes of input the console can accept.
     #[must_use]
     pub fn console_room(&self, console: ConsoleId) -> usize {
         match console {
-            ConsoleId::Uart => self.uart.room(),
+            ConsoleId::Uart => self.uart.input_space(),
             ConsoleId::Virtio(slot) => self.slots.get(usize::from(slot)).map_or(0, Slot::console_room),
         }
     }
 
-    /// What the devices have asked the world for and not been answered.
+    /// Returns the device requests that the host has not completed.
     #[must_use]
     pub fn pending(&self) -> Vec<Output> {
-        self.slots
-            .iter()
-            .enumerate()
-            .flat_map(|(slot, device)| device.chip().pending(slot as SlotId))
-            .collect()
+        self.slots.iter().enumerate().flat_map(|(slot, device)| device.chip().pending(slot as SlotId)).collect()
     }
 
-    /// What a section of [`Board::save`] is of, for people.
+    /// Returns the display name of a section of [`Board::save`].
     #[must_use]
     pub const fn section_name(kind: u16) -> Option<&'static str> {
         Some(match kind {
@@ -333,11 +323,11 @@ impl Board {
         })
     }
 
-    /// The state, in sections.
+    /// Serializes the state as (kind, version, bytes) sections.
     #[must_use]
     pub fn save(&self) -> Vec<(u16, u16, Vec<u8>)> {
-        fn section<T: Saved<State: Serialize>>(kind: u16, live: &T) -> (u16, u16, Vec<u8>) {
-            (kind, version_of(kind), encode(&live.save()))
+        fn section<T: Saved<State: Serialize>>(kind: u16, device: &T) -> (u16, u16, Vec<u8>) {
+            (kind, version_of(kind), encode(&device.save()))
         }
         alloc::vec![
             section(kind::CLINT, &self.clint),
@@ -349,21 +339,21 @@ impl Board {
         ]
     }
 
-    /// The board that sections are of. All of them must be the board's, and all of the board's must be there.
+    /// Restores a board from its sections. Fails if a section is missing, malformed or unknown.
     pub fn restore(config: &Config, sections: Vec<(u16, u16, Vec<u8>)>) -> Result<Self, SnapshotError> {
         let mut rest = sections;
         let board = Self {
             on_reset: config.on_reset,
             on_panic: config.on_panic,
             outputs: VecDeque::new(),
-            clint: take(&mut rest, kind::CLINT, |c: &Clint| c.fits(config.harts))?,
-            plic: take(&mut rest, kind::PLIC, |p: &Plic| p.fits(config.harts))?,
-            uart: take(&mut rest, kind::UART, Uart::is_sound)?,
-            rtc: take(&mut rest, kind::RTC, |_: &Rtc| true)?,
-            misc: take(&mut rest, kind::MISC, |_: &Misc| true)?,
-            slots: take(&mut rest, kind::SLOTS, |slots: &Vec<Slot>| {
+            clint: take_section(&mut rest, kind::CLINT, |c: &Clint| c.matches_config(config.harts))?,
+            plic: take_section(&mut rest, kind::PLIC, |p: &Plic| p.matches_config(config.harts))?,
+            uart: take_section(&mut rest, kind::UART, Uart::is_valid)?,
+            rtc: take_section(&mut rest, kind::RTC, |_: &Rtc| true)?,
+            misc: take_section(&mut rest, kind::MISC, |_: &BoardState| true)?,
+            slots: take_section(&mut rest, kind::SLOTS, |slots: &Vec<Slot>| {
                 slots.len() == SLOTS + 1
-                    && slots.iter().enumerate().all(|(i, slot)| slot.fits(device_at(config, i)))
+                    && slots.iter().enumerate().all(|(i, slot)| slot.matches_config(device_at(config, i)))
             })?,
         };
         match rest.first() {
@@ -373,26 +363,26 @@ impl Board {
     }
 }
 
-/// The version of a section of the board's that this code writes; `snapshot` says which it reads.
+/// Returns the version with which a board section is written. `snapshot` defines the readable versions.
 pub(crate) const fn version_of(kind: u16) -> u16 {
     if matches!(kind, kind::UART | kind::MISC | kind::SLOTS) { V2 } else { V1 }
 }
 
-fn take<T: Saved<State: Fields>>(
+fn take_section<T: Saved<State: Fields>>(
     sections: &mut Vec<(u16, u16, Vec<u8>)>,
     kind: u16,
-    fits: impl FnOnce(&T) -> bool,
+    is_valid: impl FnOnce(&T) -> bool,
 ) -> Result<T, SnapshotError> {
-    let at = sections.iter().position(|section| section.0 == kind).ok_or(SnapshotError::Missing { kind })?;
-    let (_, version, bytes) = sections.remove(at);
+    let index = sections.iter().position(|section| section.0 == kind).ok_or(SnapshotError::Missing { kind })?;
+    let (_, version, bytes) = sections.remove(index);
     check_version(kind, version)?;
     let malformed = |field| SnapshotError::Malformed { kind, field };
-    let live = T::revive(decode_state(&bytes).map_err(malformed)?);
-    if fits(&live) { Ok(live) } else { Err(malformed(UNFIT)) }
+    let device = T::from_state(decode_state(&bytes).map_err(malformed)?);
+    if is_valid(&device) { Ok(device) } else { Err(malformed(INCONSISTENT)) }
 }
 
 fn device_at(config: &Config, slot: usize) -> &DeviceConfig {
-    if slot == BUTTON {
+    if slot == BUTTON_SLOT {
         return &DeviceConfig::Button;
     }
     config.devices.get(slot).unwrap_or(&DeviceConfig::Empty)
@@ -409,7 +399,7 @@ enum Device {
     Virtio(usize),
 }
 
-/// Which device answers at an address, and where in it.
+/// Returns the device mapped at `addr` and the offset in its register window.
 fn decode(addr: u64) -> Option<(Device, u64)> {
     const MAP: [(u64, u64, Device); 6] = [
         (ROM_BASE, 0xf000, Device::Rom),
@@ -420,7 +410,7 @@ fn decode(addr: u64) -> Option<(Device, u64)> {
         (UART_BASE, uart::BYTES, Device::Uart),
     ];
     if let Some(offset) = addr.checked_sub(VIRTIO_BASE)
-        && offset < mmio::BYTES * (BUTTON as u64 + 1)
+        && offset < mmio::BYTES * (BUTTON_SLOT as u64 + 1)
     {
         return Some((Device::Virtio((offset / mmio::BYTES) as usize), offset % mmio::BYTES));
     }

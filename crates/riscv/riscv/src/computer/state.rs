@@ -1,11 +1,11 @@
-//! What belongs to the machine as a whole, to no hart and to no device, as it is saved.
+//! Snapshot format of the machine-wide state: clock, icount and scheduler.
 
 use super::Computer;
 use crate::state::{ClockV1, Saved, fields};
 use pollux_types::Clock;
 
 fields!(
-    /// Version 2. (In version 1 turns were shorter, and a lone hart gave its own away.)
+    /// Version 2. Version 1 had a shorter quantum, and a single hart could yield it.
     MachineV2 {
         clock: ClockV1,
         icount: u64,
@@ -16,7 +16,7 @@ fields!(
 );
 
 impl MachineV2 {
-    pub(crate) fn of(computer: &Computer) -> Self {
+    pub(crate) fn capture(computer: &Computer) -> Self {
         Self {
             clock: computer.clock.save(),
             icount: computer.icount,
@@ -26,9 +26,9 @@ impl MachineV2 {
         }
     }
 
-    /// Puts the machine into this state.
+    /// Restores this state into `computer`.
     pub(crate) fn apply(self, computer: &mut Computer) {
-        computer.clock = Clock::revive(self.clock);
+        computer.clock = Clock::from_state(self.clock);
         computer.icount = self.icount;
         computer.current = self.current as usize;
         computer.quantum_left = self.quantum_left;

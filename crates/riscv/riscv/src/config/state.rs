@@ -1,4 +1,4 @@
-//! The configuration as it is saved: a machine's snapshot says what it is made of.
+//! Snapshot format of the machine config.
 
 use super::{Config, DeviceConfig, OnPanic, OnReset, RNG_SEED_BYTES};
 use crate::state::{Saved, state};
@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 state!(
-    /// Version 2. (In version 1 every machine ended when its guest asked for a reset.)
+    /// Version 2. In version 1 a guest reset always halted the machine.
     ConfigV2 of Config {
         ram_bytes: u64,
         harts: u32,
@@ -19,30 +19,30 @@ state!(
     }
 );
 
-/// What a life ends with: version 1.
+/// Action on reset or panic, version 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum EndV1 {
+pub(crate) enum ExitActionV1 {
     Stop,
     Restart,
 }
 
-/// Of both choices.
+/// Implements `Saved` for `OnReset` or `OnPanic`.
 macro_rules! end {
     ($live:ident) => {
         impl Saved for $live {
-            type State = EndV1;
+            type State = ExitActionV1;
 
-            fn save(&self) -> EndV1 {
+            fn save(&self) -> ExitActionV1 {
                 match self {
-                    Self::Stop => EndV1::Stop,
-                    Self::Restart => EndV1::Restart,
+                    Self::Stop => ExitActionV1::Stop,
+                    Self::Restart => ExitActionV1::Restart,
                 }
             }
 
-            fn revive(state: EndV1) -> Self {
+            fn from_state(state: ExitActionV1) -> Self {
                 match state {
-                    EndV1::Stop => Self::Stop,
-                    EndV1::Restart => Self::Restart,
+                    ExitActionV1::Stop => Self::Stop,
+                    ExitActionV1::Restart => Self::Restart,
                 }
             }
         }
@@ -52,7 +52,7 @@ macro_rules! end {
 end!(OnReset);
 end!(OnPanic);
 
-/// What sits in a slot: version 1.
+/// Device config, version 1.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum DeviceV1 {
     Empty,
@@ -81,7 +81,7 @@ impl Saved for DeviceConfig {
         }
     }
 
-    fn revive(state: DeviceV1) -> Self {
+    fn from_state(state: DeviceV1) -> Self {
         match state {
             DeviceV1::Empty => Self::Empty,
             DeviceV1::Block { bytes, read_only, serial } => Self::Block { bytes, read_only, serial },

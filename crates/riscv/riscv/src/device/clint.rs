@@ -1,11 +1,11 @@
-//! The core-local interruptor: software interrupts and the machine timer.
+//! The core-local interruptor (CLINT): software interrupts and the machine timer.
 //!
-//! Source: SiFive FU540-C000 manual, chapter 9 (the layout that QEMU's `virt` has): `msip` at 4 × hart, `mtimecmp`
-//! at 0x4000 + 8 × hart, `mtime` at 0xbff8. Time is a function of icount (DESIGN 2.4), so `mtime` is read-only.
+//! Source: SiFive FU540-C000 manual, chapter 9. The layout matches QEMU's `virt`: `msip` at 4 × hart,
+//! `mtimecmp` at 0x4000 + 8 × hart, `mtime` at 0xbff8. Time is a function of icount, so `mtime` is read-only.
 
 pub(crate) mod state;
 
-use crate::config::HARTS_MAX;
+use crate::config::MAX_HARTS;
 use crate::hart::csr::NS_PER_TICK;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -16,7 +16,7 @@ pub const BYTES: u64 = 0x1_0000;
 const MTIMECMP: u64 = 0x4000;
 const MTIME: u64 = 0xbff8;
 
-/// The chip.
+/// The CLINT device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Clint {
     msip: Vec<bool>,
@@ -24,16 +24,16 @@ pub struct Clint {
 }
 
 impl Clint {
-    /// At reset: no software interrupt, no timer armed.
+    /// Creates the reset state: no software interrupt pending and no timer armed.
     #[must_use]
     pub fn new(harts: u32) -> Self {
-        let harts = harts.min(HARTS_MAX) as usize;
+        let harts = harts.min(MAX_HARTS) as usize;
         Self { msip: vec![false; harts], mtimecmp: vec![u64::MAX; harts] }
     }
 
-    /// Whether this state belongs to a board with `harts` harts.
+    /// Returns whether this state is valid for a board with `harts` harts.
     #[must_use]
-    pub fn fits(&self, harts: u32) -> bool {
+    pub fn matches_config(&self, harts: u32) -> bool {
         self.msip.len() == harts as usize && self.mtimecmp.len() == harts as usize
     }
 
@@ -46,16 +46,14 @@ impl Clint {
         let word = |value: u64| if offset & 4 != 0 { value >> 32 } else { value };
         let value = match offset {
             0..MTIMECMP => u64::from(self.msip.get((offset / 4) as usize).copied().unwrap_or(false)),
-            MTIMECMP..MTIME => {
-                word(self.mtimecmp.get(((offset - MTIMECMP) / 8) as usize).copied().unwrap_or(0))
-            }
+            MTIMECMP..MTIME => word(self.mtimecmp.get(((offset - MTIMECMP) / 8) as usize).copied().unwrap_or(0)),
             _ if offset & !7 == MTIME => word(now.0 / NS_PER_TICK),
             _ => 0,
         };
         Some(if bytes == 4 { value & 0xffff_ffff } else { value })
     }
 
-    /// Writes 4 or 8 bytes. Unassigned registers, and `mtime`, take nothing.
+    /// Writes 4 or 8 bytes. Writes to `mtime` and to unassigned registers are ignored.
     pub fn write(&mut self, offset: u64, bytes: u8, value: u64) -> Option<()> {
         if !matches!(bytes, 4 | 8) || !offset.is_multiple_of(u64::from(bytes)) {
             return None;
@@ -80,13 +78,13 @@ impl Clint {
         Some(())
     }
 
-    /// Whether software has interrupted this hart.
+    /// Returns whether a software interrupt is pending for `hart`.
     #[must_use]
     pub fn msip(&self, hart: usize) -> bool {
         self.msip.get(hart).copied().unwrap_or(false)
     }
 
-    /// When this hart's machine timer goes off, in ticks.
+    /// Returns the deadline of the hart's machine timer, in ticks.
     #[must_use]
     pub fn mtimecmp(&self, hart: usize) -> u64 {
         self.mtimecmp.get(hart).copied().unwrap_or(u64::MAX)

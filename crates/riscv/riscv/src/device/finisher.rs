@@ -1,7 +1,7 @@
-//! The test finisher: a guest's way to end the machine with a status.
+//! The test finisher, which lets a guest halt the machine with a status.
 //!
-//! Source: SiFive test device, as on QEMU's `virt`: the low half of what is written says how, the high half is the
-//! status of a failure.
+//! Source: SiFive test device, as on QEMU's `virt`. The low 16 bits of a write select the action, and the
+//! next 16 bits hold the failure status.
 
 use pollux_types::Output;
 
@@ -11,9 +11,9 @@ const FAIL: u64 = 0x3333;
 const PASS: u64 = 0x5555;
 const RESET: u64 = 0x7777;
 
-/// What a write to the finisher makes the machine say as its last word, if anything.
+/// Returns the power-off or reset that a write requests, if any.
 #[must_use]
-pub fn output_of(offset: u64, value: u64) -> Option<Output> {
+pub fn decode_write(offset: u64, value: u64) -> Option<Output> {
     match (offset, value & 0xffff) {
         (0, PASS) => Some(Output::PowerOff { status: 0 }),
         (0, FAIL) => Some(Output::PowerOff { status: ((value >> 16) & 0xffff) as i32 }),

@@ -1,5 +1,4 @@
-//! The board's chips: registers and nothing else (LAYOUT: a chip holds no descriptor; it emits `Output`, it
-//! receives `Input`).
+//! Register-level device models. They hold no host resources: they only emit `Output` and receive `Input`.
 
 pub mod clint;
 pub mod finisher;

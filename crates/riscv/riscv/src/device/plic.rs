@@ -1,21 +1,21 @@
-//! The platform-level interrupt controller: which device interrupts which hart.
+//! The platform-level interrupt controller (PLIC), which routes device interrupts to harts.
 //!
-//! Source: RISC-V PLIC specification 1.0.0. Contexts as on QEMU's `virt`: for each hart M, then S. All sources of
-//! this board are level-triggered. The outcome per context is computed when something changes, so that asking
-//! for it ([`Plic::interrupts`]) costs nothing.
+//! Source: RISC-V PLIC specification 1.0.0. As on QEMU's `virt`, each hart has an M context followed by an S
+//! context. All sources on this board are level-triggered. Each context's output is recomputed on every
+//! change, so [`Plic::interrupts`] is cheap.
 
 pub(crate) mod state;
 
-use crate::config::HARTS_MAX;
+use crate::config::MAX_HARTS;
 use alloc::vec;
 use alloc::vec::Vec;
 
 /// Size of the register window, in bytes.
 pub const BYTES: u64 = 0x60_0000;
-/// Sources, with the number 0 that means none. As on QEMU's `virt`.
+/// Number of sources, including the reserved source 0. Matches QEMU's `virt`.
 pub const SOURCES: usize = 96;
 /// Highest priority.
-const PRIORITY_MAX: u32 = 7;
+const MAX_PRIORITY: u32 = 7;
 const WORDS: usize = SOURCES / 32;
 const PENDING: u64 = 0x1000;
 const ENABLE: u64 = 0x2000;
@@ -29,13 +29,13 @@ pub(crate) struct Context {
     threshold: u32,
 }
 
-/// Whether reading this register is a claim.
+/// Returns whether a read at `offset` claims an interrupt.
 #[must_use]
 pub const fn is_claim(offset: u64) -> bool {
     offset >= CONTEXT && (offset - CONTEXT) % CONTEXT_STRIDE == 4
 }
 
-/// The chip.
+/// The PLIC device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plic {
     priority: Vec<u32>,
@@ -43,12 +43,12 @@ pub struct Plic {
     pending: [u32; WORDS],
     claimed: [u32; WORDS],
     contexts: Vec<Context>,
-    /// Bit per context: an interrupt is to be delivered. Follows from the rest.
+    /// One bit per context, set if it has an interrupt to deliver. Derived from the other fields.
     outcome: u32,
 }
 
 impl Plic {
-    /// At reset: nothing enabled, all priorities zero.
+    /// Creates the reset state: nothing enabled and all priorities zero.
     #[must_use]
     pub fn new(harts: u32) -> Self {
         let context = Context { enable: [0; WORDS], threshold: 0 };
@@ -57,18 +57,18 @@ impl Plic {
             level: [0; WORDS],
             pending: [0; WORDS],
             claimed: [0; WORDS],
-            contexts: vec![context; 2 * harts.min(HARTS_MAX) as usize],
+            contexts: vec![context; 2 * harts.min(MAX_HARTS) as usize],
             outcome: 0,
         }
     }
 
-    /// Whether this state belongs to a board with `harts` harts.
+    /// Returns whether this state is valid for a board with `harts` harts.
     #[must_use]
-    pub fn fits(&self, harts: u32) -> bool {
+    pub fn matches_config(&self, harts: u32) -> bool {
         self.contexts.len() == 2 * harts as usize && self.priority.len() == SOURCES
     }
 
-    /// A device's line.
+    /// Sets the level of a device's interrupt line.
     pub fn set_level(&mut self, source: usize, high: bool) {
         let (word, bit) = (source / 32, 1u32 << (source % 32));
         let Some(level) = self.level.get_mut(word) else { return };
@@ -76,24 +76,24 @@ impl Plic {
             return;
         }
         *level ^= bit;
-        // The gateway forwards one request at a time: a claimed source is looked at again when it completes. A
-        // request once made is not taken back when the line falls (PLIC 1.0.0, chapter 2, "Interrupt Gateways").
+        // The gateway forwards one request at a time, and samples a claimed source again on completion. A
+        // request stays pending when the line falls (PLIC 1.0.0, chapter 2, "Interrupt Gateways").
         if high && self.claimed[word] & bit == 0 {
             self.pending[word] |= bit;
-            self.decide();
+            self.update_outcome();
         }
     }
 
-    /// Whether M-mode, S-mode of this hart have an interrupt.
+    /// Returns whether an interrupt is pending for the hart's (M-mode, S-mode) context.
     #[must_use]
     pub fn interrupts(&self, hart: usize) -> (bool, bool) {
         let bits = self.outcome >> (2 * hart);
         (bits & 1 != 0, bits & 2 != 0)
     }
 
-    fn best(&self, context: usize) -> Option<usize> {
+    fn highest_pending(&self, context: usize) -> Option<usize> {
         let context = self.contexts.get(context)?;
-        let mut best: Option<(u32, usize)> = None;
+        let mut highest_pending: Option<(u32, usize)> = None;
         for word in 0..WORDS {
             let mut bits = self.pending[word] & context.enable[word];
             while bits != 0 {
@@ -101,41 +101,40 @@ impl Plic {
                 bits &= bits - 1;
                 let priority = self.priority[source];
                 // Ties go to the lowest number (PLIC 1.0.0, chapter 5), which comes first here.
-                if priority > context.threshold && best.is_none_or(|(highest, _)| priority > highest) {
-                    best = Some((priority, source));
+                if priority > context.threshold && highest_pending.is_none_or(|(highest, _)| priority > highest) {
+                    highest_pending = Some((priority, source));
                 }
             }
         }
-        best.map(|(_, source)| source)
+        highest_pending.map(|(_, source)| source)
     }
 
-    fn decide(&mut self) {
+    fn update_outcome(&mut self) {
         self.outcome = (0..self.contexts.len())
-            .filter(|&context| self.best(context).is_some())
+            .filter(|&context| self.highest_pending(context).is_some())
             .fold(0, |bits, c| bits | 1 << c);
     }
 
     fn claim(&mut self, context: usize) -> u32 {
-        let Some(source) = self.best(context) else { return 0 };
+        let Some(source) = self.highest_pending(context) else { return 0 };
         let (word, bit) = (source / 32, 1u32 << (source % 32));
         self.pending[word] &= !bit;
         self.claimed[word] |= bit;
-        self.decide();
+        self.update_outcome();
         source as u32
     }
 
     fn complete(&mut self, context: usize, source: u32) {
         let source = source as usize;
         let (word, bit) = (source / 32, 1u32 << (source % 32));
-        let enabled =
-            self.contexts.get(context).and_then(|c| c.enable.get(word)).is_some_and(|e| e & bit != 0);
+        let enabled = self.contexts.get(context).and_then(|c| c.enable.get(word)).is_some_and(|e| e & bit != 0);
         // A completion for a source that this context has not enabled is ignored (PLIC 1.0.0, chapter 9).
         if !enabled || self.claimed[word] & bit == 0 {
             return;
         }
         self.claimed[word] &= !bit;
         self.pending[word] |= self.level[word] & bit;
-        self.decide();
+        self.update_outcome();
     }
 
     /// Reads a register (4 bytes). Claiming is a read.
@@ -174,7 +173,7 @@ impl Plic {
             0..PENDING => {
                 let source = (offset / 4) as usize;
                 if (1..SOURCES).contains(&source) {
-                    self.priority[source] = value & PRIORITY_MAX;
+                    self.priority[source] = value & MAX_PRIORITY;
                 }
             }
             PENDING..ENABLE => {}
@@ -193,7 +192,7 @@ impl Plic {
                 match at % CONTEXT_STRIDE {
                     0 => {
                         if let Some(c) = self.contexts.get_mut(context) {
-                            c.threshold = value & PRIORITY_MAX;
+                            c.threshold = value & MAX_PRIORITY;
                         }
                     }
                     4 => self.complete(context, value),
@@ -201,7 +200,7 @@ impl Plic {
                 }
             }
         }
-        self.decide();
+        self.update_outcome();
         Some(())
     }
 }

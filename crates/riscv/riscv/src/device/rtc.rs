@@ -1,7 +1,8 @@
-//! The goldfish real-time clock: wall-clock time, which is the reset's plus virtual time.
+//! The goldfish real-time clock. It reports the wall-clock time at reset plus virtual time.
 //!
-//! Source: "Goldfish RTC" in Android's emulator, as QEMU's `virt` has it. Reading `TIME_LOW` latches `TIME_HIGH`. Setting
-//! the time moves the base. The alarm is kept and reads back, but never rings: Linux does not need it to.
+//! Source: "Goldfish RTC" of the Android emulator, as on QEMU's `virt`. Reading `TIME_LOW` latches
+//! `TIME_HIGH`. Setting the time moves the base. The alarm can be written and read back but never fires;
+//! Linux does not need it.
 
 pub(crate) mod state;
 
@@ -10,7 +11,7 @@ use pollux_types::VirtTime;
 /// Size of the register window, in bytes.
 pub const BYTES: u64 = 0x1000;
 
-/// The chip.
+/// The RTC device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rtc {
     base_ns: u64,
@@ -21,7 +22,7 @@ pub struct Rtc {
 }
 
 impl Rtc {
-    /// A clock that says `base_ns` (since 1970) at virtual time zero.
+    /// Creates a clock that reads `base_ns` (since 1970) at virtual time zero.
     #[must_use]
     pub fn new(base_ns: u64) -> Self {
         Self { base_ns, latched_high: 0, written_high: 0, alarm: 0, irq_enabled: false }

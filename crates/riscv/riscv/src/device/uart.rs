@@ -1,10 +1,11 @@
-//! The 16550 UART: the first console of every guest.
+//! The 16550 UART, which is every guest's first console.
 //!
-//! Source: National Semiconductor PC16550D data sheet. Transmission takes no time: what is written leaves at once,
-//! so the transmitter is always empty. Baud rate and line format are kept for those who read them back.
+//! Source: National Semiconductor PC16550D data sheet. Transmission is instantaneous, so the transmitter is
+//! always empty. Baud rate and line format are stored only so that the guest can read them back.
 //!
-//! The transmitter's interrupt is requested once for each time that it becomes empty, as on QEMU's `virt`: a driver that
-//! takes the interrupt and neither reads its cause nor writes is not asked again. Its cause stays to be read.
+//! As on QEMU's `virt`, the transmitter interrupt is raised once each time the transmitter becomes empty. If
+//! a driver claims it and neither reads the cause nor writes a byte, it is not raised again, but the cause
+//! remains readable.
 
 pub(crate) mod state;
 
@@ -12,12 +13,12 @@ use alloc::collections::VecDeque;
 
 /// Size of the register window, in bytes.
 pub const BYTES: u64 = 0x100;
-/// Bytes of input that are taken; the guest sees them through a 16-byte FIFO's registers.
-pub const INPUT_MAX: usize = 64;
+/// Size of the input buffer. The guest reads it through the registers of a 16-byte FIFO.
+pub const MAX_INPUT_BYTES: usize = 64;
 
 const IER_RX: u8 = 1;
 const IER_THRE: u8 = 2;
-/// What the interrupt identification says.
+/// Values of the interrupt identification register.
 const CAUSE_NONE: u8 = 1;
 const CAUSE_THRE: u8 = 2;
 const CAUSE_RX: u8 = 4;
@@ -26,7 +27,7 @@ const MCR_LOOP: u8 = 0x10;
 const LSR_DATA: u8 = 1;
 const LSR_EMPTY: u8 = 0x60;
 
-/// The chip.
+/// The UART device model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Uart {
     ier: u8,
@@ -36,14 +37,14 @@ pub struct Uart {
     fifo: bool,
     divisor: u16,
     input: VecDeque<u8>,
-    /// The transmitter became empty, and nobody has taken note yet.
+    /// The transmitter became empty, and the guest has not read that cause yet.
     thre: bool,
-    /// The interrupt for that is still to be taken.
+    /// The transmitter-empty interrupt has not been claimed yet.
     thre_asks: bool,
 }
 
 impl Uart {
-    /// Whether the chip asks for an interrupt.
+    /// Returns the level of the interrupt line.
     #[must_use]
     pub fn interrupts(&self) -> bool {
         match self.cause() {
@@ -52,19 +53,19 @@ impl Uart {
         }
     }
 
-    /// A hart has claimed the chip's interrupt.
+    /// Records that a hart has claimed the UART's interrupt.
     pub fn handle_claim(&mut self) {
         if self.cause() == CAUSE_THRE {
             self.thre_asks = false;
         }
     }
 
-    /// The transmitter has become empty.
-    fn empty(&mut self) {
+    /// Records that the transmitter has become empty.
+    fn set_tx_empty(&mut self) {
         (self.thre, self.thre_asks) = (true, true);
     }
 
-    /// The interrupt identification, without the FIFO bits: 1 for none.
+    /// Returns the interrupt identification without the FIFO bits.
     fn cause(&self) -> u8 {
         if self.ier & IER_RX != 0 && !self.input.is_empty() {
             CAUSE_RX
@@ -75,27 +76,27 @@ impl Uart {
         }
     }
 
-    /// How many bytes of input would be taken.
+    /// Returns the free space in the input buffer, in bytes.
     #[must_use]
-    pub fn room(&self) -> usize {
-        INPUT_MAX.saturating_sub(self.input.len())
+    pub fn input_space(&self) -> usize {
+        MAX_INPUT_BYTES.saturating_sub(self.input.len())
     }
 
-    /// Takes a typed byte out past the registers, for the SBI's console.
-    pub fn take_typed(&mut self) -> Option<u8> {
+    /// Takes one input byte without going through the registers, for the SBI console.
+    pub fn take_input_byte(&mut self) -> Option<u8> {
         self.input.pop_front()
     }
 
-    /// Whether a state that was saved is one this chip can be in.
+    /// Returns whether a restored state is valid.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.input.len() <= INPUT_MAX
+    pub fn is_valid(&self) -> bool {
+        self.input.len() <= MAX_INPUT_BYTES
     }
 
-    /// Somebody typed. What finds no room is lost.
+    /// Appends console input. Bytes that do not fit are dropped.
     pub fn receive(&mut self, bytes: &[u8]) {
-        let room = self.room();
-        self.input.extend(bytes.iter().take(room));
+        let space = self.input_space();
+        self.input.extend(bytes.iter().take(space));
     }
 
     /// Reads a register.
@@ -115,22 +116,20 @@ impl Uart {
             3 => self.lcr,
             4 => self.mcr,
             5 => LSR_EMPTY | if self.input.is_empty() { 0 } else { LSR_DATA },
-            // Carrier, ready and clear to send; in loopback what MCR says.
-            6 if self.mcr & MCR_LOOP != 0 => {
-                (self.mcr & 0x0c) << 4 | (self.mcr & 0x02) << 3 | (self.mcr & 0x01) << 5
-            }
+            // Carrier detect, data set ready and clear to send. In loopback mode these mirror MCR.
+            6 if self.mcr & MCR_LOOP != 0 => (self.mcr & 0x0c) << 4 | (self.mcr & 0x02) << 3 | (self.mcr & 0x01) << 5,
             6 => 0xb0,
             7 => self.scratch,
             _ => 0,
         }
     }
 
-    /// Writes a register. Returns the byte that leaves, if one does.
+    /// Writes a register. Returns the transmitted byte, if any.
     pub fn write(&mut self, offset: u64, value: u8) -> Option<u8> {
         match offset {
             0 if self.lcr & LCR_DLAB != 0 => self.divisor = self.divisor & 0xff00 | u16::from(value),
             0 => {
-                self.empty();
+                self.set_tx_empty();
                 if self.mcr & MCR_LOOP != 0 {
                     self.receive(&[value]);
                 } else {
@@ -141,7 +140,7 @@ impl Uart {
             1 => {
                 // Enabling the transmitter's interrupt while it is empty raises it.
                 if value & IER_THRE != 0 && self.ier & IER_THRE == 0 {
-                    self.empty();
+                    self.set_tx_empty();
                 }
                 self.ier = value & 0x0f;
             }

@@ -1,28 +1,24 @@
-//! The A extension, Zacas, and `cbo.zero` (which is a store of its own kind).
+//! The A and Zacas extensions, and `cbo.zero`.
 //!
-//! Choices: a misaligned address is an address-misaligned exception; a device is an access fault; `sc`
-//! succeeds if the reservation is on exactly its doubleword and was not lost (see [`Hart::reservation`]);
-//! a failing `sc` touches no memory, so it cannot fault. Source: unprivileged specification, "A", "Zacas"; CMO.
+//! Implementation choices: a misaligned address raises an address-misaligned exception, and a device address
+//! raises an access fault. `sc` succeeds if the hart still has a reservation on exactly that doubleword (see
+//! [`Hart::reservation`]). An `sc` without a reservation touches no memory, so it cannot fault. Source:
+//! unprivileged specification, "A", "Zacas"; CMO.
 
-use super::code::{Packed, SINK};
+use super::code::{PackedInst, SINK};
 use super::execute::Env;
-use super::memory::{Target, resolve, settle};
+use super::memory::{Target, flush_stale, resolve};
 use super::trap::{Exception, cause};
 use super::{Access, Hart, NO_RESERVATION};
 use crate::ram::{RAM_BASE, Ram};
 use pollux_isa::code;
 
-/// Bytes in a cache block (CMO; told to the guest in the device tree).
+/// Cache block size in bytes (CMO), as reported in the device tree.
 pub(crate) const BLOCK_BYTES: u64 = 64;
 
 /// Executes one instruction of the A extension.
 #[inline(never)]
-pub(super) fn execute(
-    hart: &mut Hart,
-    ram: &mut Ram,
-    env: &mut Env<'_>,
-    op: Packed,
-) -> Result<(), Exception> {
+pub(super) fn execute(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<(), Exception> {
     let kind = op.kind();
     let double = kind >= code::LrD;
     let bytes = if double { 8 } else { 4 };
@@ -33,11 +29,11 @@ pub(super) fn execute(
         return Err(Exception { cause, tval: addr });
     }
     if reserve {
-        let at = in_ram(hart, ram, addr, bytes, Access::Load)?;
+        let at = resolve_ram(hart, ram, addr, bytes, Access::Load)?;
         hart.reservation = RAM_BASE + (at & !7) as u64;
         hart.x[op.rd()] = read(ram, at, double);
-        // The walk may have set an accessed bit in what is executed.
-        settle(ram, env);
+        // The walk may have set an accessed bit in a page that holds code.
+        flush_stale(ram, env);
         return Ok(());
     }
     let source = hart.x[op.rs2()];
@@ -47,15 +43,15 @@ pub(super) fn execute(
             hart.x[op.rd()] = 1;
             return Ok(());
         }
-        let at = in_ram(hart, ram, addr, bytes, Access::Store)?;
-        let held = reserved == RAM_BASE + (at & !7) as u64;
-        if held {
+        let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
+        let is_reserved = reserved == RAM_BASE + (at & !7) as u64;
+        if is_reserved {
             write(ram, env, at, double, source);
         }
-        hart.x[op.rd()] = u64::from(!held);
+        hart.x[op.rd()] = u64::from(!is_reserved);
         return Ok(());
     }
-    let at = in_ram(hart, ram, addr, bytes, Access::Store)?;
+    let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
     let old = read(ram, at, double);
     let new = combine(kind, old, if double { source } else { source as i32 as u64 });
     write(ram, env, at, double, new);
@@ -63,18 +59,19 @@ pub(super) fn execute(
     Ok(())
 }
 
-/// Whether an `amocas.q` names half a pair of registers, which is reserved. Its rd is the sink if it was x0.
-pub(super) fn is_odd(op: Packed) -> bool {
+/// Returns whether an `amocas.q` names an odd register, which is reserved. An rd of x0 has been replaced by
+/// [`SINK`], which is even.
+pub(super) fn has_odd_register(op: PackedInst) -> bool {
     (op.rd() | op.rs2()) & 1 != 0
 }
 
-/// Executes one instruction of Zacas. Memory must be writable whatever the comparison says.
+/// Executes one Zacas instruction. The memory must be writable even if the comparison fails.
 #[inline(never)]
 pub(super) fn compare_and_swap(
     hart: &mut Hart,
     ram: &mut Ram,
     env: &mut Env<'_>,
-    op: Packed,
+    op: PackedInst,
 ) -> Result<(), Exception> {
     let bytes = match op.kind() {
         code::AmocasW => 4,
@@ -85,8 +82,8 @@ pub(super) fn compare_and_swap(
     if !addr.is_multiple_of(bytes) {
         return Err(Exception { cause: cause::STORE_MISALIGNED, tval: addr });
     }
-    let at = in_ram(hart, ram, addr, bytes, Access::Store)?;
-    // x0 as rd is the sink, which holds anything; what is compared with is zero then.
+    let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
+    // An rd of x0 is mapped to the sink register, whose value is arbitrary. Compare with zero instead.
     let is_zero = op.rd() == usize::from(SINK);
     let expected = if is_zero { 0 } else { hart.x[op.rd()] };
     if bytes < 16 {
@@ -96,7 +93,7 @@ pub(super) fn compare_and_swap(
             write(ram, env, at, double, hart.x[op.rs2()]);
         }
         hart.x[op.rd()] = old;
-        settle(ram, env);
+        flush_stale(ram, env);
         return Ok(());
     }
     let upper = |first: usize, hart: &Hart| if first == 0 { 0 } else { hart.x[first + 1] };
@@ -111,11 +108,12 @@ pub(super) fn compare_and_swap(
     if !is_zero {
         hart.x[op.rd() + 1] = high;
     }
-    settle(ram, env);
+    flush_stale(ram, env);
     Ok(())
 }
 
-/// What an AMO stores. Words come sign-extended, which keeps both orders.
+/// Returns the value that an AMO stores. Words are passed sign-extended, which preserves signed and unsigned
+/// order.
 fn combine(kind: u8, old: u64, source: u64) -> u64 {
     let (signed_old, signed_source) = (old as i64, source as i64);
     match kind {
@@ -131,7 +129,7 @@ fn combine(kind: u8, old: u64, source: u64) -> u64 {
     }
 }
 
-fn in_ram(hart: &mut Hart, ram: &mut Ram, addr: u64, bytes: u64, access: Access) -> Result<usize, Exception> {
+fn resolve_ram(hart: &mut Hart, ram: &mut Ram, addr: u64, bytes: u64, access: Access) -> Result<usize, Exception> {
     let cached = if access == Access::Load { &hart.tlb.read } else { &hart.tlb.write };
     let entry = &cached[hart.data.slot(addr)];
     if entry.tag == addr & crate::mmu::PAGE_MASK | hart.data.tag(addr) {
@@ -151,31 +149,25 @@ fn read(ram: &Ram, at: usize, double: bool) -> u64 {
 }
 
 fn write(ram: &mut Ram, env: &mut Env<'_>, at: usize, double: bool, value: u64) {
-    let stale =
-        if double { ram.store(at, value.to_le_bytes()) } else { ram.store(at, (value as u32).to_le_bytes()) };
+    let stale = if double { ram.store(at, value.to_le_bytes()) } else { ram.store(at, (value as u32).to_le_bytes()) };
     if stale {
-        settle(ram, env);
+        flush_stale(ram, env);
     }
 }
 
 /// `cbo.zero`: zeroes the cache block around an address.
-pub(super) fn zero_block(
-    hart: &mut Hart,
-    ram: &mut Ram,
-    env: &mut Env<'_>,
-    addr: u64,
-) -> Result<(), Exception> {
+pub(super) fn zero_block(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, addr: u64) -> Result<(), Exception> {
     let block = addr & !(BLOCK_BYTES - 1);
-    let at = in_ram(hart, ram, block, BLOCK_BYTES, Access::Store)
+    let at = resolve_ram(hart, ram, block, BLOCK_BYTES, Access::Store)
         .map_err(|exception| Exception { tval: addr, ..exception })?;
     if ram.store(at, [0u8; BLOCK_BYTES as usize]) {
-        settle(ram, env);
+        flush_stale(ram, env);
     }
     Ok(())
 }
 
-/// Checks that a cache-block management instruction may name the block around an address: it may if a load or
-/// a store may; if neither may, it is a store that faults (CMO, "Traps").
+/// Checks permissions for a cache-block management instruction. It is allowed if a load or a store is
+/// allowed, and otherwise faults like a store (CMO, "Traps").
 pub(super) fn check_block(hart: &mut Hart, ram: &mut Ram, addr: u64) -> Result<(), Exception> {
     let block = addr & !(BLOCK_BYTES - 1);
     if resolve(hart, ram, block, BLOCK_BYTES, Access::Load).is_ok() {

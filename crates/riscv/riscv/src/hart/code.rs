@@ -1,11 +1,11 @@
-//! The decoded-instruction cache: for every page of RAM that was executed, a packed operation per halfword.
+//! The decode cache: one packed instruction per halfword of every RAM page that has been executed.
 //!
-//! Invariant (DESIGN 2.1): a slot is either empty or what decoding RAM gives; a store to a page flagged as
-//! code empties the slots it touches, including that of an instruction begun two bytes earlier. Instructions
-//! that straddle two pages are never cached, for their second half has a translation of its own.
+//! A slot is either empty or equal to the result of decoding RAM. A store to a page flagged as code clears
+//! the slots it touches, including that of an instruction starting two bytes earlier. Instructions that
+//! straddle two pages are never cached, because their second half is translated separately.
 //!
-//! Slots are atomics only so that the executing hart can hold a page and empty slots of it at the same time;
-//! there is no second thread, and relaxed loads cost nothing.
+//! Slots are atomics only so that the hart can clear them while it holds a reference to the page. There is no
+//! second thread, and relaxed loads are free.
 
 use crate::ram::{Ram, StaleCode};
 use alloc::boxed::Box;
@@ -17,23 +17,23 @@ use pollux_isa::{Format, Inst};
 
 /// Slots per page: one per halfword.
 pub(crate) const SLOTS: usize = 2048;
-/// Decoded pages kept at most (16 KiB of host memory each); when they run out, all are dropped.
-const PAGES_MAX: usize = 8192;
+/// Maximum number of decoded pages (16 KiB of host memory each). When it is reached, all are dropped.
+const MAX_PAGES: usize = 8192;
 
-/// Writes that a page takes before it counts as data, the first time.
-const WEAR_FIRST: u32 = 16;
+/// Initial number of writes after which a code page is treated as data.
+const INITIAL_WRITE_LIMIT: u32 = 16;
 
 /// A decoded page.
 pub(crate) type CodePage = [AtomicU64; SLOTS];
 
-/// Where writes to x0 go: a register that nobody reads.
+/// The register that receives writes to x0. It is never read.
 pub(crate) const SINK: u8 = 32;
 
 /// A decoded instruction in eight bytes: kind, rd, rs1, rs2, length, 24-bit immediate, from the low end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Packed(pub(crate) u64);
+pub(crate) struct PackedInst(pub(crate) u64);
 
-impl Packed {
+impl PackedInst {
     /// Not decoded yet.
     pub(crate) const EMPTY: Self = Self(0);
 
@@ -101,23 +101,23 @@ impl Packed {
 pub(crate) struct CodeCache {
     pages: Vec<Box<CodePage>>,
     origins: Vec<PageOrigin>,
-    /// Of each decoded page: writes to it that changed no decoded instruction, and how many of them it may take.
-    wear: Vec<Cell<(u32, u32)>>,
+    /// Per decoded page: the number of writes that hit no decoded instruction, and the limit for that number.
+    write_counts: Vec<Cell<(u32, u32)>>,
     /// Decoded page of each RAM page, plus one; 0 for none.
     by_ram_page: Vec<u32>,
-    /// Counts the times that all was dropped.
+    /// Incremented whenever all pages are dropped.
     epoch: u64,
-    /// Whether somebody takes what `written` collects: ranges of decoded pages that were written to.
-    reports: bool,
+    /// Whether to record written ranges of decoded pages in `written`, for an engine.
+    tracks_writes: bool,
     written: RefCell<Vec<(u32, u16, u16)>>,
 }
 
-/// What a decoded page mirrors.
+/// The guest page that a decoded page was built from.
 #[derive(Clone, Copy)]
 pub(crate) struct PageOrigin {
-    /// Its physical address.
+    /// Guest physical address.
     pub(crate) physical: u64,
-    /// Whether decoded instructions may stay in it.
+    /// Whether decoded instructions may be cached.
     pub(crate) cached: bool,
 }
 
@@ -126,39 +126,39 @@ impl CodeCache {
         Self {
             pages: Vec::new(),
             origins: Vec::new(),
-            wear: Vec::new(),
+            write_counts: Vec::new(),
             by_ram_page: vec![0; ram_pages],
             epoch: 0,
-            reports: false,
+            tracks_writes: false,
             written: RefCell::default(),
         }
     }
 
-    /// The decoded page with this index.
+    /// Returns the decoded page at `index`.
     #[inline(always)]
     pub(crate) fn page(&self, index: u32) -> Option<&CodePage> {
         self.pages.get(index as usize).map(|page| &**page)
     }
 
-    /// The physical address of the page that a decoded page mirrors.
+    /// Returns the guest physical address of a decoded page.
     pub(crate) fn physical(&self, index: u32) -> u64 {
         self.origin(index).map_or(0, |origin| origin.physical)
     }
 
-    /// What the decoded page with this index mirrors.
+    /// Returns the origin of the decoded page at `index`.
     pub(crate) fn origin(&self, index: u32) -> Option<PageOrigin> {
         self.origins.get(index as usize).copied()
     }
 
-    /// Whether an engine wants to know of writes to decoded pages.
-    pub(crate) fn report_writes(&mut self, wanted: bool) {
-        self.reports = wanted;
+    /// Enables or disables recording of writes to decoded pages.
+    pub(crate) fn report_writes(&mut self, enabled: bool) {
+        self.tracks_writes = enabled;
         self.written.get_mut().clear();
-        // Whoever asks from now on knows no page yet.
+        // A new engine must not rely on any earlier page index.
         self.epoch += 1;
     }
 
-    /// Changes when pages are numbered anew.
+    /// Returns a counter that changes when pages are renumbered.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -168,7 +168,7 @@ impl CodeCache {
         self.written.borrow_mut().pop()
     }
 
-    /// Whether there is one.
+    /// Returns whether [`CodeCache::take_written`] would return a range.
     #[inline(always)]
     pub(crate) fn has_written(&self) -> bool {
         !self.written.borrow().is_empty()
@@ -176,10 +176,10 @@ impl CodeCache {
 
     /// Whether the next new page needs [`CodeCache::clear`] first.
     pub(crate) fn is_full(&self) -> bool {
-        self.pages.len() >= PAGES_MAX
+        self.pages.len() >= MAX_PAGES
     }
 
-    /// The decoded page of a RAM page at a physical address, made empty if there is none yet.
+    /// Returns the decoded page for a RAM page, and creates an empty one if needed.
     pub(crate) fn page_for(&mut self, ram: &mut Ram, ram_page: usize, physical: u64) -> u32 {
         let known = self.by_ram_page[ram_page];
         if known != 0 {
@@ -196,8 +196,8 @@ impl CodeCache {
         self.by_ram_page.get(ram_page)?.checked_sub(1)
     }
 
-    /// A decoded page whose slots stay empty, so that every fetch from it is checked: for ROM, and for pages of
-    /// which PMP allows only a part.
+    /// Creates a decoded page whose slots stay empty, so that every fetch is checked. Used for ROM and for
+    /// pages that PMP allows only in part.
     pub(crate) fn uncached_page_for(&mut self, physical: u64) -> u32 {
         self.push(physical, false)
     }
@@ -205,49 +205,49 @@ impl CodeCache {
     fn push(&mut self, physical: u64, cached: bool) -> u32 {
         self.pages.push(Box::new([const { AtomicU64::new(0) }; SLOTS]));
         self.origins.push(PageOrigin { physical, cached });
-        self.wear.push(Cell::new((0, WEAR_FIRST)));
+        self.write_counts.push(Cell::new((0, INITIAL_WRITE_LIMIT)));
         self.pages.len() as u32 - 1
     }
 
-    /// Keeps a decoded instruction, if its page keeps any.
-    pub(crate) fn remember(&self, index: u32, slot: usize, packed: Packed) {
+    /// Caches a decoded instruction, unless its page is uncached.
+    pub(crate) fn insert(&self, index: u32, slot: usize, packed: PackedInst) {
         if let (Some(page), Some(PageOrigin { cached: true, .. })) = (self.page(index), self.origin(index)) {
             page[slot % SLOTS].store(packed.0, Ordering::Relaxed);
         }
     }
 
-    /// Empties the slots that a store made stale. True if the page should not count as code any more: what is written
-    /// again and again without being executed is data, and data that is taken for code is slow to write. A page that
-    /// turns out to be code all the same is given twice as long the next time.
+    /// Clears the slots that a store invalidated. Returns true if the page should lose its code flag: it is
+    /// written repeatedly without being executed, and the flag slows down stores. The page's write limit then
+    /// doubles, in case it is executed again.
     fn invalidate(&self, stale: StaleCode) -> bool {
         let Some(&known) = self.by_ram_page.get(stale.page as usize) else { return false };
         let Some(index) = known.checked_sub(1) else { return false };
-        let (Some(page), Some(wear)) = (self.page(index), self.wear.get(index as usize)) else {
+        let (Some(page), Some(write_counts)) = (self.page(index), self.write_counts.get(index as usize)) else {
             return false;
         };
-        if self.reports {
+        if self.tracks_writes {
             self.written.borrow_mut().push((index, stale.first, stale.last));
         }
         let first = (stale.first / 2).saturating_sub(1);
         let mut changed = false;
         for slot in first..=stale.last / 2 {
             changed |=
-                page[usize::from(slot) % SLOTS].swap(Packed::EMPTY.0, Ordering::Relaxed) != Packed::EMPTY.0;
+                page[usize::from(slot) % SLOTS].swap(PackedInst::EMPTY.0, Ordering::Relaxed) != PackedInst::EMPTY.0;
         }
-        let (writes, writes_max) = wear.get();
-        if changed || writes < writes_max {
-            wear.set((if changed { 0 } else { writes + 1 }, writes_max));
+        let (writes, write_limit) = write_counts.get();
+        if changed || writes < write_limit {
+            write_counts.set((if changed { 0 } else { writes + 1 }, write_limit));
             return false;
         }
-        wear.set((0, writes_max.saturating_mul(2)));
-        page.iter().for_each(|slot| slot.store(Packed::EMPTY.0, Ordering::Relaxed));
-        if self.reports {
+        write_counts.set((0, write_limit.saturating_mul(2)));
+        page.iter().for_each(|slot| slot.store(PackedInst::EMPTY.0, Ordering::Relaxed));
+        if self.tracks_writes {
             self.written.borrow_mut().push((index, 0, (2 * SLOTS - 1) as u16));
         }
         true
     }
 
-    /// Empties the slots behind everything that is stale.
+    /// Clears the slots of all code ranges that `ram` reports as written.
     pub(crate) fn drain(&self, ram: &mut Ram) {
         while let Some(stale) = ram.take_stale_code() {
             if self.invalidate(stale) {
@@ -256,14 +256,14 @@ impl CodeCache {
         }
     }
 
-    /// Drops every decoded page. The caller forgets all fetch translations, which hold indices.
+    /// Drops every decoded page. The caller must flush all fetch translations, which hold page indices.
     pub(crate) fn clear(&mut self, ram: &mut Ram) {
         self.pages.clear();
         self.origins.clear();
-        self.wear.clear();
+        self.write_counts.clear();
         self.by_ram_page.fill(0);
         self.written.get_mut().clear();
         self.epoch += 1;
-        ram.forget_code();
+        ram.clear_code_flags();
     }
 }

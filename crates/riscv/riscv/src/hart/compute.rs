@@ -1,16 +1,16 @@
-//! Instructions that only compute an integer register from others, but for those of I: M, Zimop, Zicond and Zb*, in the
-//! specification's order.
+//! Integer register-to-register instructions outside the base ISA: M, Zimop, Zicond and Zb*, in specification
+//! order.
 //!
-//! They have a match of their own behind the inner loop's, so that they cost what is frequent nothing. (With I's
-//! instructions here, too, the interpreter was slower by two fifths.)
+//! They have a separate `match` so that they do not slow down the common instructions in the inner loop.
+//! (Moving the base instructions here too made the interpreter 40% slower.)
 
 use super::Hart;
-use super::code::Packed;
+use super::code::PackedInst;
 use pollux_isa::code;
 
-/// What an instruction writes into rd; `None` if it is no such instruction. Here: Zimop, Zicond, M.
+/// Returns the value written to rd, or `None` if `op` is not implemented in this module.
 #[inline(never)]
-pub(super) fn value(hart: &Hart, op: Packed) -> Option<u64> {
+pub(super) fn value(hart: &Hart, op: PackedInst) -> Option<u64> {
     let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
     let value = match op.kind() {
         // Zimop, Zicond
@@ -53,7 +53,7 @@ pub(super) fn value(hart: &Hart, op: Packed) -> Option<u64> {
 
 /// Zba, Zbb, Zbc, Zbs, Zbkb.
 #[inline(always)]
-fn bits(hart: &Hart, op: Packed) -> Option<u64> {
+fn bits(hart: &Hart, op: PackedInst) -> Option<u64> {
     let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
     let value = match op.kind() {
         // Zba
@@ -137,7 +137,7 @@ fn remainder(dividend: i64, divisor: i64) -> u64 {
     if divisor == 0 { dividend as u64 } else { dividend.wrapping_rem(divisor) as u64 }
 }
 
-/// A product without carries, all of it (Zbc).
+/// Returns the full carry-less product (Zbc).
 fn carryless(a: u64, b: u64) -> u128 {
     (0..64).filter(|bit| b >> bit & 1 != 0).fold(0, |sum, bit| sum ^ u128::from(a) << bit)
 }

@@ -1,10 +1,13 @@
-//! Control and status registers: what they hold, who may touch them, which writes stick.
+//! Control and status registers: contents, access permissions and write masks.
 //!
-//! Choices where the specification leaves one (all WARL): `misa`, `mcountinhibit` and the hardware performance
-//! counters are read-only; `mcycle` counts the machine's steps (so `cycle` is the icount, plus what software
-//! wrote), `minstret` the hart's retired instructions; `satp` ignores a write with an unsupported mode;
-//! `mtvec`/`stvec` ignore a write with a reserved mode; accessed/dirty bits are the walker's (`mmu::walk`)
-//! if `menvcfg.ADUE` says so, as it does at reset.
+//! Implementation choices (all WARL):
+//!
+//! - `misa`, `mcountinhibit` and the hardware performance counters are read-only.
+//! - `mcycle` is the icount plus a software offset. `minstret` counts the hart's retired instructions.
+//! - `satp`, `mtvec` and `stvec` ignore writes with an unsupported or reserved mode.
+//! - The page table walker (`mmu::walk`) sets accessed and dirty bits if `menvcfg.ADUE` is set, as it is at
+//!   reset.
+//!
 //! Source: privileged specification, chapters "Machine-Level CSRs", "Supervisor CSRs"; Sstc; CMO.
 
 use super::{Hart, Mode, trap};
@@ -54,20 +57,20 @@ pub(crate) mod envcfg {
     pub(crate) const CBIE: u64 = 3 << 4;
     pub(crate) const CBCFE: u64 = 1 << 6;
     pub(crate) const CBZE: u64 = 1 << 7;
-    /// The walk sets accessed and dirty bits (Svadu); without, it faults where one is missing (Svade).
+    /// If set, the walk sets accessed and dirty bits (Svadu). If clear, a missing bit causes a fault (Svade).
     pub(crate) const ADUE: u64 = 1 << 61;
     /// Page-table entries may name memory types (Svpbmt).
     pub(crate) const PBMTE: u64 = 1 << 62;
     pub(crate) const STCE: u64 = 1 << 63;
     pub(crate) const SENVCFG: u64 = FIOM | CBIE | CBCFE | CBZE;
     pub(crate) const MENVCFG: u64 = SENVCFG | ADUE | PBMTE | STCE;
-    /// What firmware that has never heard of it finds, as on QEMU's `virt` board.
+    /// Reset value, for firmware that does not program this register. Matches QEMU's `virt`.
     pub(crate) const AT_RESET: u64 = ADUE | PBMTE;
 }
 
 /// RV64 with A, B, C, D, F, I, M, S, U.
 const MISA: u64 = 2 << 62 | 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 5 | 1 << 8 | 1 << 12 | 1 << 18 | 1 << 20;
-/// Exceptions that may be delegated: all that exist but `ecall` from M-mode.
+/// Exceptions that may be delegated: all except `ecall` from M-mode.
 const MEDELEG: u64 = 0xb3ff;
 /// `mcounteren`/`scounteren`: cycle, time, instret.
 const COUNTEREN: u64 = 7;
@@ -77,8 +80,8 @@ pub(crate) const NS_PER_TICK: u64 = 100;
 
 macro_rules! csrs {
     ($($field:ident)*) => {
-        /// The registers that hold something. Fields are as software reads them in M-mode, but for what is
-        /// computed on reading (`mstatus.SD`, the lines in `mip`, counters).
+        /// The CSRs that have storage. Fields hold the values read in M-mode, except for parts computed on
+        /// read (`mstatus.SD`, the interrupt lines in `mip`, counters).
         #[derive(Clone, PartialEq, Eq, Debug, Default)]
         pub(crate) struct Csrs { pub(crate) hart_id: u64, $(pub(crate) $field: u64,)* }
 
@@ -86,7 +89,7 @@ macro_rules! csrs {
             /// Names in the order of [`Csrs::values`].
             pub(crate) const NAMES: &[&str] = &[$(stringify!($field)),*];
 
-            /// All values, in the order that snapshots have them.
+            /// Returns all values in snapshot order.
             pub(crate) fn values(&self) -> [u64; Self::NAMES.len()] {
                 [$(self.$field),*]
             }
@@ -108,13 +111,7 @@ csrs! {
 
 impl Csrs {
     pub(crate) fn new(hart_id: u64) -> Self {
-        Self {
-            hart_id,
-            mstatus: status::XL,
-            menvcfg: envcfg::AT_RESET,
-            stimecmp: u64::MAX,
-            ..Self::default()
-        }
+        Self { hart_id, mstatus: status::XL, menvcfg: envcfg::AT_RESET, stimecmp: u64::MAX, ..Self::default() }
     }
 
     /// The timer interrupts that are pending at `time`: MTIP against the CLINT's `mtimecmp`, STIP against
@@ -133,9 +130,9 @@ impl Csrs {
     }
 }
 
-/// What an instruction that reads a CSR needs to know of the world.
+/// The machine state that CSR accesses depend on.
 #[derive(Clone, Copy)]
-pub(crate) struct Now {
+pub(crate) struct CsrContext {
     /// The machine's steps before this instruction.
     pub(crate) icount: u64,
     /// This hart's steps before this instruction.
@@ -146,19 +143,20 @@ pub(crate) struct Now {
     pub(crate) lines: u64,
 }
 
-/// Illegal instruction: the register does not exist, or not for this mode, or is read-only.
+/// An illegal-instruction result: the register does not exist, is not accessible in this mode, or is
+/// read-only.
 pub(crate) struct Illegal;
 
-/// What a write may have changed that the inner loop caches.
+/// The cached state that a CSR write may have invalidated.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Effects {
+pub(crate) struct CsrEffects {
     /// The hart's TLB contexts.
     pub(crate) contexts: bool,
-    /// These, and the address space.
+    /// The TLB contexts and the address space.
     pub(crate) space: bool,
-    /// What is cached in the TLB at all.
+    /// All TLB entries.
     pub(crate) translations: bool,
-    /// When the next timer interrupt is due.
+    /// The next timer deadline.
     pub(crate) timers: bool,
 }
 
@@ -172,26 +170,25 @@ impl Hart {
         }
         let allowed = match csr {
             number::FFLAGS..=number::FCSR => self.csrs.mstatus & status::FS != 0,
-            number::CYCLE..=number::HPMCOUNTER31 => self.may_count(self.mode, csr),
+            number::CYCLE..=number::HPMCOUNTER31 => self.may_read_counter(self.mode, csr),
             number::SATP => self.mode == Mode::Machine || self.csrs.mstatus & status::TVM == 0,
             number::STIMECMP => {
-                self.mode == Mode::Machine
-                    || (self.csrs.menvcfg & envcfg::STCE != 0 && self.csrs.mcounteren & 2 != 0)
+                self.mode == Mode::Machine || (self.csrs.menvcfg & envcfg::STCE != 0 && self.csrs.mcounteren & 2 != 0)
             }
             _ => true,
         };
         if allowed { Ok(()) } else { Err(Illegal) }
     }
 
-    /// Whether a mode may read a counter, from `cycle` to `hpmcounter31`.
-    pub(crate) fn may_count(&self, mode: Mode, counter: u16) -> bool {
+    /// Returns whether `mode` may read a counter (`cycle` to `hpmcounter31`).
+    pub(crate) fn may_read_counter(&self, mode: Mode, counter: u16) -> bool {
         let bit = 1 << (counter - number::CYCLE);
         (mode == Mode::Machine || self.csrs.mcounteren & bit != 0)
             && (mode != Mode::User || self.csrs.scounteren & bit != 0)
     }
 
-    /// Reads a CSR for the current mode; `write` says that a write will follow.
-    pub(crate) fn csr_read(&self, csr: u16, write: bool, now: &Now) -> Result<u64, Illegal> {
+    /// Reads a CSR in the current mode. With `write`, also checks write permission.
+    pub(crate) fn csr_read(&self, csr: u16, write: bool, now: &CsrContext) -> Result<u64, Illegal> {
         self.csr_access(csr, write)?;
         let c = &self.csrs;
         Ok(match csr {
@@ -200,9 +197,7 @@ impl Hart {
             number::FCSR => c.frm << 5 | c.fflags,
             number::CYCLE | number::MCYCLE => now.icount.wrapping_add(c.mcycle_offset),
             number::TIME => now.time.0 / NS_PER_TICK,
-            number::INSTRET | number::MINSTRET => {
-                now.steps.wrapping_sub(self.trapped).wrapping_add(c.minstret_offset)
-            }
+            number::INSTRET | number::MINSTRET => now.steps.wrapping_sub(self.trapped).wrapping_add(c.minstret_offset),
             number::SSTATUS => c.mstatus_read() & (status::S_WRITABLE | status::UXL | status::SD),
             number::SIE => c.mie & c.mideleg,
             number::SIP => (c.mip | now.lines) & c.mideleg,
@@ -241,9 +236,9 @@ impl Hart {
         })
     }
 
-    /// Writes a CSR that [`Hart::csr_read`] has allowed. Bits that do not stick are dropped.
-    pub(crate) fn csr_write(&mut self, csr: u16, value: u64, now: &Now) -> Effects {
-        let mut effects = Effects::default();
+    /// Writes a CSR whose access [`Hart::csr_read`] has checked. Read-only bits are ignored.
+    pub(crate) fn csr_write(&mut self, csr: u16, value: u64, now: &CsrContext) -> CsrEffects {
+        let mut effects = CsrEffects::default();
         let c = &mut self.csrs;
         match csr {
             number::FFLAGS | number::FRM | number::FCSR => self.fcsr_write(csr, value),
@@ -287,7 +282,7 @@ impl Hart {
             number::MENVCFG => {
                 let old = c.menvcfg;
                 self.csr_write_plain(csr, value);
-                // What is cached was found under the old rules.
+                // These bits change translation rules, so cached translations become invalid.
                 let rules = envcfg::ADUE | envcfg::PBMTE;
                 effects.translations = (old ^ self.csrs.menvcfg) & rules != 0;
             }
@@ -298,12 +293,11 @@ impl Hart {
             }
             _ => self.csr_write_plain(csr, value),
         }
-        effects.timers =
-            matches!(csr, number::STIMECMP | number::MENVCFG | number::MIE | number::SIE | number::MIP);
+        effects.timers = matches!(csr, number::STIMECMP | number::MENVCFG | number::MIE | number::SIE | number::MIP);
         effects
     }
 
-    /// Registers that merely hold what they are given, masked.
+    /// Writes a register that only stores its masked value.
     fn csr_write_plain(&mut self, csr: u16, value: u64) {
         let c = &mut self.csrs;
         match csr {
@@ -345,8 +339,8 @@ impl Hart {
         self.csrs.mstatus |= status::FS;
     }
 
-    /// What a read-modify-write of `csr` starts from: as read, but without the external line in SEIP
-    /// (privileged specification, "Machine Interrupt Registers").
+    /// Returns the base value for a read-modify-write of `csr`: the value read, without the external line in
+    /// SEIP (privileged specification, "Machine Interrupt Registers").
     pub(crate) fn csr_modify_base(&self, csr: u16, read: u64) -> u64 {
         if csr == number::MIP { read & !irq::SEI | self.csrs.mip & irq::SEI } else { read }
     }

@@ -1,18 +1,18 @@
 //! The interpreter's inner loop.
 //!
-//! Invariant: it leaves after exactly the number of steps it was given, or earlier, between two steps, when
-//! something happened that only the machine can settle (a device, a changed translation, an interrupt). Every
-//! step is one instruction attempted. Nothing that is cached here shows.
+//! The loop runs exactly the requested number of steps, unless the machine must handle an event (device
+//! access, changed translation, interrupt). In that case it exits between two steps. A step is one attempted
+//! instruction. No cache is visible to the guest.
 //!
-//! How it is fast: instructions are decoded once per page and looked up by the page that is executing; loads
-//! and stores hit a TLB entry with one comparison, which also proves alignment; interrupts are not polled,
-//! because the step budget ends where the next one could become due.
+//! For speed, instructions are decoded once and looked up in the current page. Loads and stores check the TLB
+//! tag and alignment with a single comparison. Interrupts are not polled, because the step budget ends where
+//! the next one could become due.
 //!
-//! Here are I, A, Zawrs and what leads elsewhere, in the specification's order; what else only computes a register is
-//! in [`compute`]. The function is longer than one should be because its short ways are macros over what it holds in
-//! registers.
+//! This module handles I, A and Zawrs and dispatches the rest, in specification order. Other register-only
+//! instructions are in [`compute`]. The function is long because its fast paths are macros over locals that
+//! must stay in host registers.
 
-use super::code::{CodeCache, CodePage, Packed, SLOTS};
+use super::code::{CodeCache, CodePage, PackedInst, SLOTS};
 use super::compute::{self, word};
 use super::csr::irq;
 use super::system::Next;
@@ -25,7 +25,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use pollux_isa::code;
 use pollux_types::{Clock, Icount, VirtTime};
 
-/// What the inner loop needs of the machine around the hart, and what it reports back.
+/// The inner loop's access to the machine, and its exit reasons.
 pub(crate) struct Env<'a> {
     pub(crate) board: &'a mut Board,
     pub(crate) code: &'a CodeCache,
@@ -33,70 +33,65 @@ pub(crate) struct Env<'a> {
     /// The machine's steps, and the hart's, when the loop was entered.
     pub(crate) icount_base: u64,
     pub(crate) steps_base: u64,
-    /// Interrupt lines into the hart. They change only where the loop is left.
+    /// Interrupt lines into the hart. They change only outside the loop.
     pub(crate) lines: u64,
-    /// `ecall` from S-mode is the machine's own SBI.
+    /// The built-in SBI handles `ecall` from S-mode.
     pub(crate) builtin_sbi: bool,
     /// The machine has no other hart.
-    pub(crate) is_alone: bool,
-    /// Steps begun since the loop was entered; up to date whenever a slow path runs.
-    pub(crate) begun: u64,
+    pub(crate) is_single_hart: bool,
+    /// Steps started since the loop was entered. Updated before each slow path.
+    pub(crate) steps_started: u64,
     /// Leave the loop after this step.
-    pub(crate) leave: bool,
+    pub(crate) must_exit: bool,
     /// Out: the page of `pc` is not in the fetch TLB.
     pub(crate) fetch_miss: bool,
-    /// Out: the hart asks the SBI for something.
+    /// Out: the hart made an SBI call.
     pub(crate) sbi_call: bool,
-    /// Out: the hart gives the rest of its turn away.
+    /// Out: the hart yields the rest of its quantum.
     pub(crate) yielded: bool,
 }
 
 impl Env<'_> {
-    /// The machine's steps before the instruction that executes.
+    /// Returns the machine's step count before the current instruction.
     pub(super) fn icount(&self) -> u64 {
-        self.icount_base + self.begun - 1
+        self.icount_base + self.steps_started - 1
     }
 
-    /// The hart's steps before the instruction that executes.
+    /// Returns the hart's step count before the current instruction.
     pub(super) fn hart_steps(&self) -> u64 {
-        self.steps_base + self.begun - 1
+        self.steps_base + self.steps_started - 1
     }
 
-    /// The interrupt lines at the instruction that executes. Timers that no interrupt is enabled for do not end
-    /// the step budget, so they are compared with the clock again.
+    /// Returns the interrupt lines at the current instruction. Masked timers do not limit the step budget, so
+    /// their lines are recomputed from the clock.
     pub(super) fn lines_now(&self, hart: &Hart) -> u64 {
         let mtimecmp = self.board.mtimecmp(hart.csrs.hart_id as usize);
         self.lines & !(irq::MTI | irq::STI) | hart.csrs.timer_lines(mtimecmp, self.time())
     }
 
-    /// Virtual time at the instruction that executes.
+    /// Returns the virtual time at the current instruction.
     pub(super) fn time(&self) -> VirtTime {
         self.clock.at(Icount(self.icount()))
     }
 }
 
-/// A page with nothing decoded: where the loop stands before it has looked its page up.
+/// An empty page, used until the loop has looked up the current one.
 static NO_CODE: CodePage = [const { AtomicU64::new(0) }; SLOTS];
 /// No page starts at an odd address.
 const NO_PAGE: u64 = 1;
 
-/// Runs at most `limit` steps, and with `ONE_BLOCK` not beyond the first jump. Returns how many it ran; `hart.pc` is
-/// where to go on.
+/// Runs at most `limit` steps, and with `ONE_BLOCK` stops after the first jump. Returns the number of steps
+/// and leaves the next address in `hart.pc`.
 #[allow(clippy::cognitive_complexity)]
-pub(crate) fn run<const ONE_BLOCK: bool>(
-    hart: &mut Hart,
-    ram: &mut Ram,
-    env: &mut Env<'_>,
-    mut limit: u64,
-) -> u64 {
+pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, mut limit: u64) -> u64 {
     let code_cache = env.code;
-    let mut begun = 0u64;
+    let mut steps_started = 0u64;
     let mut pc = hart.pc;
     let mut page: &CodePage = &NO_CODE;
     let mut page_addr = NO_PAGE;
     let mut page_index = 0;
 
-    'jump: while begun < limit && !(ONE_BLOCK && begun > 0) {
+    'jump: while steps_started < limit && !(ONE_BLOCK && steps_started > 0) {
         if pc & PAGE_MASK != page_addr {
             let entry = &hart.tlb.fetch[hart.fetches.slot(pc)];
             page_index = entry.code_page;
@@ -109,9 +104,10 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
             }
             page_addr = pc & PAGE_MASK;
         }
-        // From here to the next jump, `slot` is where we are; `pc` is where we came from.
+        // Until the next jump, `slot` tracks the current instruction and `pc` stays at the start of the
+        // block.
         let mut slot = (pc >> 1) as usize % SLOTS;
-        let mut op: Packed;
+        let mut op: PackedInst;
 
         macro_rules! here {
             () => {
@@ -153,16 +149,16 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
         // Runs a path that may trap, touch devices or make caches stale.
         macro_rules! slow {
             ($call:expr) => {{
-                env.begun = begun;
+                env.steps_started = steps_started;
                 let result = $call;
                 // A walk may have set bits of an entry in a page that also holds code.
                 if ram.is_stale() {
-                    memory::settle(ram, env);
+                    memory::flush_stale(ram, env);
                 }
                 match result {
                     Ok(value) => {
-                        if env.leave {
-                            limit = begun;
+                        if env.must_exit {
+                            limit = steps_started;
                         }
                         value
                     }
@@ -190,9 +186,9 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
                 if entry.tag == addr & (PAGE_MASK | ($bytes - 1)) | hart.data.tag(addr) {
                     let at = addr.wrapping_add(entry.delta) as usize;
                     if ram.store(at, (value as $type).to_le_bytes()) {
-                        memory::settle(ram, env);
-                        if env.leave {
-                            limit = begun;
+                        memory::flush_stale(ram, env);
+                        if env.must_exit {
+                            limit = steps_started;
                         }
                     }
                 } else {
@@ -209,18 +205,18 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
         }
         macro_rules! illegal {
             () => {{
-                env.begun = begun;
+                env.steps_started = steps_started;
                 raise!(Exception::illegal(fetch::bits_at(hart, ram, env, here!())))
             }};
         }
 
         loop {
             let Some(cell) = page.get(slot) else { jump!(here!()) };
-            op = Packed(cell.load(Ordering::Relaxed));
-            begun += 1;
-            if op == Packed::EMPTY {
-                if ram.meets_breakpoint(here!(), Icount(env.icount_base + begun - 1)) {
-                    (begun, limit, env.leave) = (begun - 1, 0, true);
+            op = PackedInst(cell.load(Ordering::Relaxed));
+            steps_started += 1;
+            if op == PackedInst::EMPTY {
+                if ram.check_breakpoint(here!(), Icount(env.icount_base + steps_started - 1)) {
+                    (steps_started, limit, env.must_exit) = (steps_started - 1, 0, true);
                     jump!(here!());
                 }
                 op = slow!(fetch::decode_at(hart, ram, env, page_index, here!()));
@@ -271,11 +267,11 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
                 code::Sra => x!(rd = (x!(rs1) as i64 >> (x!(rs2) & 63)) as u64),
                 code::Or => x!(rd = x!(rs1) | x!(rs2)),
                 code::And => x!(rd = x!(rs1) & x!(rs2)),
-                // Other harts may have what is waited for: whoever waits gives its turn away, and looks again.
+                // The hart may be waiting for another hart, so yield the quantum.
                 code::Pause | code::WrsNto | code::WrsSto => {
-                    if !env.is_alone {
+                    if !env.is_single_hart {
                         env.yielded = true;
-                        limit = begun;
+                        limit = steps_started;
                     }
                 }
                 code::Fence | code::FenceI => {}
@@ -294,7 +290,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
                 // A
                 code::LrW..=code::AmomaxuD => slow!(amo::execute(hart, ram, env, op)),
                 // Zacas
-                code::AmocasQ if amo::is_odd(op) => illegal!(),
+                code::AmocasQ if amo::has_odd_register(op) => illegal!(),
                 code::AmocasW..=code::AmocasQ => slow!(amo::compare_and_swap(hart, ram, env, op)),
                 // F, D, Zfhmin, Zfa
                 code::Flw | code::Fld | code::Fsw | code::Fsd if !float::enabled(hart) => illegal!(),
@@ -324,13 +320,13 @@ pub(crate) fn run<const ONE_BLOCK: bool>(
                 },
             }
             slot += op.len() as usize / 2;
-            if begun >= limit {
+            if steps_started >= limit {
                 jump!(here!())
             }
         }
     }
     hart.pc = pc;
-    begun
+    steps_started
 }
 
 /// Little-endian bytes as a number.

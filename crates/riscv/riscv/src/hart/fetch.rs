@@ -1,10 +1,10 @@
-//! Instruction fetch off the fast path: translating a page of code, decoding a slot, instructions that straddle
+//! The slow paths of instruction fetch: translating a code page, decoding a slot, instructions that straddle
 //! two pages, and the reset code in ROM.
 //!
-//! Invariant: a fetch that faults has no effect but its exception; an instruction's second halfword is only
-//! fetched if the first says that there is one. Instructions are fetched from RAM and ROM alone.
+//! A faulting fetch has no effect other than its exception. The second halfword is fetched only if the first
+//! indicates a 32-bit instruction. Only RAM and ROM are executable.
 
-use super::code::{CodeCache, Packed};
+use super::code::{CodeCache, PackedInst};
 use super::execute::Env;
 use super::memory::translate;
 use super::trap::{Exception, cause};
@@ -49,31 +49,31 @@ fn half_at(ram: &mut Ram, env: &mut Env<'_>, physical: u64) -> u16 {
     }
 }
 
-/// Translates the page of `hart.pc` and makes the fast path find it.
+/// Translates the page of `hart.pc` and inserts it into the fetch TLB.
 pub(crate) fn fill(hart: &mut Hart, ram: &mut Ram, code: &mut CodeCache) -> Result<(), Exception> {
     let pc = hart.pc;
     let physical = translate_fetch(hart, ram, pc)?;
     let page = physical & PAGE_MASK;
-    // Whoever waits at an instruction must meet it each time.
-    let whole = hart.pmp.allows(page, PAGE_BYTES, Access::Fetch, hart.mode) && !ram.has_breakpoints_at(pc);
+    // Pages with breakpoints stay uncached, so that the breakpoint is checked on every execution.
+    let is_cacheable = hart.pmp.allows(page, PAGE_BYTES, Access::Fetch, hart.mode) && !ram.has_breakpoints_at(pc);
     let code_page = match ram.offset(page, PAGE_BYTES) {
-        Some(at) if whole => code.page_for(ram, at / PAGE, page),
+        Some(at) if is_cacheable => code.page_for(ram, at / PAGE, page),
         _ => code.uncached_page_for(page),
     };
     hart.tlb.cache_fetch(pc, &hart.fetches, code_page);
     Ok(())
 }
 
-/// The same for the page of `pc`, wherever the hart is, as long as it needs no new decoded page and sets no accessed
-/// bit, which may be one in code; returns whether it did. A fetch that faults is left to [`fill`].
+/// Like [`fill`] for an arbitrary `pc`, but never creates a decoded page or sets an accessed bit (which could
+/// modify a code page). Returns whether it filled the TLB. Faults are left to [`fill`].
 pub(crate) fn refill(hart: &mut Hart, ram: &mut Ram, code: &CodeCache, pc: u64) -> bool {
     let translated = translate(hart, ram, pc, Access::Fetch, false);
     let checked = translated.and_then(|physical| check_fetch(hart, ram, pc, physical));
     let Ok(physical) = checked else { return false };
     let page = physical & PAGE_MASK;
-    let whole = hart.pmp.allows(page, PAGE_BYTES, Access::Fetch, hart.mode) && !ram.has_breakpoints_at(pc);
+    let is_cacheable = hart.pmp.allows(page, PAGE_BYTES, Access::Fetch, hart.mode) && !ram.has_breakpoints_at(pc);
     match ram.offset(page, PAGE_BYTES).and_then(|at| code.known_page(at / PAGE)) {
-        Some(code_page) if whole => {
+        Some(code_page) if is_cacheable => {
             hart.tlb.cache_fetch(pc, &hart.fetches, code_page);
             true
         }
@@ -90,7 +90,7 @@ pub(super) fn decode_at(
     env: &mut Env<'_>,
     code_page: u32,
     pc: u64,
-) -> Result<Packed, Exception> {
+) -> Result<PackedInst, Exception> {
     let in_page = pc % PAGE_BYTES;
     let physical = env.code.physical(code_page) + in_page;
     check_pmp(hart, pc, physical)?;
@@ -109,10 +109,10 @@ pub(super) fn decode_at(
         (decode(word), word)
     };
     let inst = inst.ok_or(Exception::illegal(bits))?;
-    let packed = Packed::new(&inst);
+    let packed = PackedInst::new(&inst);
     if in_page + u64::from(inst.len) <= PAGE_BYTES {
-        env.code.remember(code_page, in_page as usize / 2, packed);
-        // The page may have been taken for data in between.
+        env.code.insert(code_page, in_page as usize / 2, packed);
+        // The page may have lost its code flag in the meantime.
         if let Some(at) = ram.offset(physical & PAGE_MASK, PAGE_BYTES) {
             ram.mark_code(at / PAGE);
         }
@@ -120,8 +120,8 @@ pub(super) fn decode_at(
     Ok(packed)
 }
 
-/// The bits of the instruction at `pc`, for `mtval` of an illegal-instruction exception. It has just been
-/// fetched, so this cannot fault; if it does all the same, 0 is a legal answer.
+/// Returns the bits of the instruction at `pc`, for `mtval` of an illegal-instruction exception. The
+/// instruction was just fetched, so this should not fault. If it does, 0 is a legal value.
 pub(super) fn bits_at(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, pc: u64) -> u32 {
     let Ok(physical) = translate_fetch(hart, ram, pc) else { return 0 };
     let low = half_at(ram, env, physical);

@@ -1,12 +1,12 @@
-//! The F, D, Zfhmin and Zfa extensions: register file, rounding modes, `fflags` and `mstatus.FS` around the pure functions
-//! of [`fp`](super::fp).
+//! The F, D, Zfhmin and Zfa extensions. Adds the register file, rounding modes, `fflags` and `mstatus.FS` to
+//! the pure functions in [`fp`](super::fp).
 //!
-//! Choices: FS becomes Dirty with every write of an FP register and every accrual of flags, as precise
-//! tracking would have it at the latest; a reserved rounding mode is an illegal instruction.
-//! Source: unprivileged specification, "F", "D"; privileged, "Extension Context Status".
+//! Implementation choices: FS becomes Dirty on every FP register write and every change of the flags. A
+//! reserved rounding mode is an illegal instruction. Source: unprivileged specification, "F", "D"; privileged
+//! specification, "Extension Context Status".
 
 use super::Hart;
-use super::code::Packed;
+use super::code::PackedInst;
 use super::csr::{Illegal, status};
 use super::fp::{self, Rounding, boxed, unbox};
 use pollux_isa::code;
@@ -24,26 +24,26 @@ pub(super) fn set(hart: &mut Hart, rd: usize, value: u64) {
     hart.csrs.mstatus |= status::FS;
 }
 
-/// The rounding mode an instruction asks for.
-fn rounding(hart: &Hart, op: Packed) -> Result<Rounding, Illegal> {
+/// Returns the effective rounding mode of an instruction.
+fn rounding(hart: &Hart, op: PackedInst) -> Result<Rounding, Illegal> {
     let bits = if op.rm() == 7 { hart.csrs.frm as u8 } else { op.rm() };
     Rounding::from_bits(bits).ok_or(Illegal)
 }
 
 /// Executes one computational instruction of F or D.
 #[inline(never)]
-pub(super) fn execute(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
+pub(super) fn execute(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
     if !enabled(hart) {
         return Err(Illegal);
     }
     match op.kind() {
-        kind if kind >= code::FmvXH => execute_more(hart, op),
+        kind if kind >= code::FmvXH => execute_zfhmin_zfa(hart, op),
         kind if kind >= code::FmaddD => execute_double(hart, op),
         _ => execute_single(hart, op),
     }
 }
 
-/// Notes flags that an operation accrued, from what `fflags` was before.
+/// Stores the updated `flags` in `fflags`, and marks the FP state dirty if they changed.
 fn accrue(hart: &mut Hart, flags: u8) {
     if u64::from(flags) != hart.csrs.fflags {
         hart.csrs.fflags = u64::from(flags);
@@ -51,7 +51,7 @@ fn accrue(hart: &mut Hart, flags: u8) {
     }
 }
 
-fn execute_single(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
+fn execute_single(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
     let a = unbox(hart.f[op.rs1() & 31]);
     let b = unbox(hart.f[op.rs2() & 31]);
     let c = unbox(hart.f[op.rs3() & 31]);
@@ -102,7 +102,7 @@ fn execute_single(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
     Ok(())
 }
 
-fn execute_double(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
+fn execute_double(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
     let a = hart.f[op.rs1() & 31];
     let b = hart.f[op.rs2() & 31];
     let c = hart.f[op.rs3() & 31];
@@ -156,7 +156,7 @@ fn execute_double(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
 }
 
 /// Zfhmin and Zfa.
-fn execute_more(hart: &mut Hart, op: Packed) -> Result<(), Illegal> {
+fn execute_zfhmin_zfa(hart: &mut Hart, op: PackedInst) -> Result<(), Illegal> {
     let (raw_a, raw_b) = (hart.f[op.rs1() & 31], hart.f[op.rs2() & 31]);
     let (a, b) = (unbox(raw_a), unbox(raw_b));
     let half = fp::unbox_half(raw_a);

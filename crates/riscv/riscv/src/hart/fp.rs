@@ -1,31 +1,31 @@
-//! Floating point exactly as RISC-V has it (Unprivileged ISA, "F" and "D"; IEEE 754-2019), as pure functions
-//! on bit patterns.
+//! Bit-exact RISC-V floating point (Unprivileged ISA, "F" and "D"; IEEE 754-2019), as pure functions on bit
+//! patterns.
 //!
-//! Why not the host's arithmetic: its flags cannot be read from here, its NaNs and its fused multiply-add
-//! differ from one host to the next, and it rounds one way only. So the reference is integer arithmetic
-//! ([`arith`], [`convert`], all ending in [`format::round_pack`]); [`fast`] answers with the host's add,
-//! multiply and divide where IEEE 754 leaves the host no choice, which is nearly always.
+//! Host arithmetic is not sufficient: its flags are not accessible, its NaNs and fused multiply-add vary
+//! between hosts, and it has only one rounding mode. The reference implementation therefore uses integer
+//! arithmetic ([`arith`] and [`convert`], both ending in [`format::round_pack`]). [`fast`] uses the host's
+//! add, multiply and divide where IEEE 754 fully determines the result, which is nearly always.
 //!
-//! Invariant guarded here (DESIGN 2.7): the same operands, rounding mode and flags give the same result and
-//! flags on every host. NaN results are canonical, a signalling NaN raises NV, tininess is detected after
-//! rounding, `min` and `max` are `minimumNumber` and `maximumNumber`.
+//! The same operands, rounding mode and flags give the same result and flags on every host. NaN results are
+//! canonical, a signalling NaN raises NV, tininess is detected after rounding, and `min` and `max` are
+//! `minimumNumber` and `maximumNumber`.
 //!
-//! Functions are named after the instructions: `fcvt.w.d` is [`cvt_w_d`], `fmadd.s` is [`fmadd_s`]. Single
-//! precision values are plain `u32`s; [`unbox`] and [`boxed`] go from and to registers. Flags are *accrued*:
-//! a function ors its own into `flags`, which must hold `fflags` on entry (the fast path profits from NX
-//! being set already). Not here: which rounding modes are illegal, `mstatus.FS`, the register file.
+//! Functions are named after the instructions: `fcvt.w.d` is [`cvt_w_d`] and `fmadd.s` is [`fmadd_s`].
+//! Single-precision values are plain `u32`s; [`unbox`] and [`boxed`] convert from and to register values.
+//! Each function ORs its exceptions into `flags`, which must hold `fflags` on entry (the fast path benefits
+//! if NX is already set). The caller handles illegal rounding modes, `mstatus.FS` and the register file.
 
 mod arith;
 mod compare;
 mod convert;
+mod extensions;
 mod fast;
 mod format;
-mod more;
 #[cfg(test)]
 mod tests;
 
+pub use extensions::*;
 use format::{Double, Format, Single};
-pub use more::*;
 
 /// Inexact, as in `fflags`.
 pub const NX: u8 = 1;
@@ -38,9 +38,9 @@ pub const DZ: u8 = 1 << 3;
 /// Invalid operation.
 pub const NV: u8 = 1 << 4;
 
-/// The NaN that every operation makes, single precision.
+/// The canonical single-precision NaN.
 pub const CANONICAL_NAN_S: u32 = 0x7fc0_0000;
-/// The NaN that every operation makes, double precision.
+/// The canonical double-precision NaN.
 pub const CANONICAL_NAN_D: u64 = 0x7ff8_0000_0000_0000;
 
 /// A rounding mode, numbered as in an instruction's `rm` field and in `frm`.
@@ -74,14 +74,14 @@ impl Rounding {
     }
 }
 
-/// The single that a 64-bit register holds: its low half if NaN-boxed, else the canonical NaN.
+/// Extracts a single from a 64-bit register: the low half if NaN-boxed, otherwise the canonical NaN.
 #[inline]
 #[must_use]
 pub const fn unbox(register: u64) -> u32 {
     if register >> 32 == 0xffff_ffff { register as u32 } else { CANONICAL_NAN_S }
 }
 
-/// A single as a 64-bit register holds it.
+/// NaN-boxes a single for a 64-bit register.
 #[inline]
 #[must_use]
 pub const fn boxed(single: u32) -> u64 {
@@ -147,11 +147,11 @@ macro_rules! instructions {
             let sign = <$format>::SIGN as $bits;
             $fmadd(a ^ sign, b, c ^ sign, rm, flags)
         }
-        /// The smaller, a number rather than a NaN, -0 rather than +0.
+        /// The minimum. Prefers a number to a NaN, and -0 to +0.
         pub fn $min(a: $bits, b: $bits, flags: &mut u8) -> $bits {
             compare::min::<$format>(a.into(), b.into(), flags) as $bits
         }
-        /// The larger, a number rather than a NaN, +0 rather than -0.
+        /// The maximum. Prefers a number to a NaN, and +0 to -0.
         pub fn $max(a: $bits, b: $bits, flags: &mut u8) -> $bits {
             compare::max::<$format>(a.into(), b.into(), flags) as $bits
         }
@@ -198,7 +198,7 @@ macro_rules! instructions {
         pub fn $to_w(a: $bits, rm: Rounding, flags: &mut u8) -> u64 {
             convert::to_i32::<$format>(a.into(), rm, flags)
         }
-        /// To an unsigned 32-bit integer, sign-extended all the same.
+        /// To an unsigned 32-bit integer, which is also sign-extended.
         pub fn $to_wu(a: $bits, rm: Rounding, flags: &mut u8) -> u64 {
             convert::to_u32::<$format>(a.into(), rm, flags)
         }

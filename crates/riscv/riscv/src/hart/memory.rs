@@ -1,15 +1,15 @@
-//! Loads and stores off the fast path: translation, misaligned and page-crossing accesses, devices, and what
-//! a store makes stale.
+//! The slow paths of loads and stores: translation, misaligned and page-crossing accesses, devices, and cache
+//! invalidation.
 //!
-//! Choices: misaligned loads and stores to RAM work, byte order and all; one that crosses a page checks both
-//! pages before it touches either. A device sees only naturally aligned accesses; others are access faults.
-//! Source: unprivileged specification, "Load and Store Instructions"; privileged, "Address Translation".
+//! Implementation choices: misaligned RAM accesses are supported, and a page-crossing access checks both
+//! pages before it touches either. Misaligned device accesses raise access faults. Source: unprivileged
+//! specification, "Load and Store Instructions"; privileged specification, "Address Translation".
 
 use super::csr::{envcfg, status};
 use super::execute::Env;
 use super::trap::{Exception, cause};
 use super::{Access, Hart, Mode, NO_RESERVATION};
-use crate::mmu::walk::{Fault, Request, walk};
+use crate::mmu::walk::{Fault, WalkRequest, walk};
 use crate::mmu::{Entry, PAGE_MASK};
 use crate::ram::{PAGE, Ram};
 
@@ -26,18 +26,19 @@ fn exception(fault: Fault, access: Access, addr: u64) -> Exception {
     Exception { cause, tval: addr }
 }
 
-/// The mode an access runs under.
+/// Returns the effective privilege mode of an access.
 fn mode_of(hart: &Hart, access: Access) -> Mode {
     if access == Access::Fetch { hart.mode } else { hart.data_mode() }
 }
 
-/// Translates an address by walking the tables; see [`Request::happens`]. PMP of the result is the caller's to check.
+/// Translates an address by walking the page tables; see [`WalkRequest::commit`]. The caller must check PMP
+/// on the result.
 pub(super) fn translate(
     hart: &mut Hart,
     ram: &mut Ram,
     addr: u64,
     access: Access,
-    happens: bool,
+    commit: bool,
 ) -> Result<u64, Exception> {
     let mode = mode_of(hart, access);
     let satp = hart.satp_for(mode);
@@ -46,17 +47,17 @@ pub(super) fn translate(
     }
     let mstatus = hart.csrs.mstatus;
     let (sum, mxr) = (mstatus & status::SUM != 0, mstatus & status::MXR != 0);
-    let sets_bits = hart.csrs.menvcfg & envcfg::ADUE != 0;
-    let has_types = hart.csrs.menvcfg & envcfg::PBMTE != 0;
-    let request = Request { satp, mode, sum, mxr, access, happens, sets_bits, has_types };
+    let updates_ad_bits = hart.csrs.menvcfg & envcfg::ADUE != 0;
+    let allows_pbmt = hart.csrs.menvcfg & envcfg::PBMTE != 0;
+    let request = WalkRequest { satp, mode, sum, mxr, access, commit, updates_ad_bits, allows_pbmt };
     walk(ram, &hart.pmp, &request, addr).map_err(|fault| exception(fault, access, addr))
 }
 
-/// Where an access within one page goes.
+/// The target of an access within one page.
 pub(crate) enum Target {
     /// RAM, at this offset.
     Ram(usize),
-    /// Not RAM: this physical address.
+    /// A physical address outside RAM.
     Device(u64),
 }
 
@@ -72,9 +73,9 @@ pub(super) fn resolve(
     check_and_cache(hart, ram, addr, physical, bytes, access)
 }
 
-/// Caches the translation of an access that has not happened, if that changes nothing else; returns whether it is one to
-/// RAM that it can tell of.
-pub(crate) fn foresee(hart: &mut Hart, ram: &mut Ram, addr: u64, access: Access) -> bool {
+/// Caches the translation of an upcoming access, if that has no side effects. Returns whether it succeeded
+/// and the target is RAM.
+pub(crate) fn prefill_tlb(hart: &mut Hart, ram: &mut Ram, addr: u64, access: Access) -> bool {
     translate(hart, ram, addr, access, false)
         .and_then(|physical| check_and_cache(hart, ram, addr, physical, 1, access))
         .is_ok_and(|target| matches!(target, Target::Ram(_)))
@@ -94,8 +95,7 @@ fn check_and_cache(
     }
     let Some(at) = ram.offset(physical, bytes) else { return Ok(Target::Device(physical)) };
     if hart.pmp.allows(physical & PAGE_MASK, PAGE as u64, access, mode) {
-        let entry =
-            Entry { tag: addr & PAGE_MASK | hart.data.tag(addr), delta: (at as u64).wrapping_sub(addr) };
+        let entry = Entry { tag: addr & PAGE_MASK | hart.data.tag(addr), delta: (at as u64).wrapping_sub(addr) };
         match access {
             Access::Load => hart.tlb.read[hart.data.slot(addr)] = entry,
             _ => hart.tlb.write[hart.data.slot(addr)] = entry,
@@ -109,16 +109,10 @@ fn in_first_page(addr: u64, bytes: u64) -> u64 {
     bytes.min(PAGE as u64 - addr % PAGE as u64)
 }
 
-/// Any load, zero-extended.
+/// Performs any load and zero-extends the result.
 #[cold]
 #[inline(never)]
-pub(super) fn load(
-    hart: &mut Hart,
-    ram: &mut Ram,
-    env: &mut Env<'_>,
-    addr: u64,
-    bytes: u64,
-) -> Result<u64, Exception> {
+pub(super) fn load(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, addr: u64, bytes: u64) -> Result<u64, Exception> {
     let first = in_first_page(addr, bytes);
     let mut buffer = [0u8; 8];
     match resolve(hart, ram, addr, first, Access::Load)? {
@@ -128,7 +122,7 @@ pub(super) fn load(
                 return Err(fault);
             }
             hart.reservation = NO_RESERVATION;
-            env.leave = true;
+            env.must_exit = true;
             let now = env.time();
             return env.board.read(ram, now, physical, bytes as u8).ok_or(fault);
         }
@@ -147,14 +141,14 @@ pub(super) fn load(
                 let from = if i < first { at + i as usize } else { rest + (i - first) as usize };
                 buffer[i as usize] = ram.load::<1>(from)[0];
             }
-            // The walk may have set an accessed bit in what is executed.
-            settle(ram, env);
+            // The walk may have set an accessed bit in a page that holds code.
+            flush_stale(ram, env);
         }
     }
     Ok(u64::from_le_bytes(buffer))
 }
 
-/// Any store of the low `bytes` bytes of `value`.
+/// Stores the low `bytes` bytes of `value` at any address.
 #[cold]
 #[inline(never)]
 pub(super) fn store(
@@ -173,7 +167,7 @@ pub(super) fn store(
                 return Err(fault);
             }
             hart.reservation = NO_RESERVATION;
-            env.leave = true;
+            env.must_exit = true;
             let now = env.time();
             let value = if bytes == 8 { value } else { value & ((1 << (8 * bytes)) - 1) };
             env.board.write(ram, now, physical, bytes as u8, value).ok_or(fault)?;
@@ -191,7 +185,7 @@ pub(super) fn store(
             }
             store_ram(ram, at, &value.to_le_bytes()[..first as usize]);
             store_ram(ram, rest, &value.to_le_bytes()[first as usize..bytes as usize]);
-            settle(ram, env);
+            flush_stale(ram, env);
         }
     }
     Ok(())
@@ -206,13 +200,13 @@ fn store_ram(ram: &mut Ram, at: usize, bytes: &[u8]) {
     }
 }
 
-/// Drops what a store has made stale: decoded instructions here and now; translations, which other harts hold
-/// too, once the inner loop has been left. That is left, too, if somebody waits for what was written.
+/// Handles invalidations after a store. Drops stale decoded instructions at once. Exits the inner loop if a
+/// watchpoint was hit or translations are stale, because other harts may cache them too.
 #[cold]
 #[inline(never)]
-pub(crate) fn settle(ram: &mut Ram, env: &mut Env<'_>) {
+pub(crate) fn flush_stale(ram: &mut Ram, env: &mut Env<'_>) {
     if ram.is_stale() {
         env.code.drain(ram);
-        env.leave |= ram.stale_translations() || ram.has_stopped();
+        env.must_exit |= ram.stale_translations() || ram.has_stopped();
     }
 }

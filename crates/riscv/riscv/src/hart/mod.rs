@@ -1,10 +1,12 @@
-//! One hardware thread: its registers, and in the submodules how it executes.
+//! A hardware thread (hart): its registers and, in the submodules, instruction execution.
 //!
-//! Map: `execute` the interpreter's inner loop; `code` its decoded instructions; `fetch`, `memory`, `amo` the
-//! paths that translate; `system` and `csr` the privileged half; `trap` exceptions and interrupts; `pmp`;
-//! `float` the F and D extensions over the pure functions of [`fp`]; `shortcut` single instructions for an engine.
+//! `execute` is the interpreter's inner loop and `code` its decode cache. `fetch`, `memory` and `amo` are the
+//! paths that translate addresses. `system`, `csr`, `trap` and `pmp` implement the privileged architecture.
+//! `float` implements F and D on top of the pure functions in [`fp`]. `single_step` executes single
+//! instructions for an engine.
 //!
-//! Invariant: everything in [`Hart`] is state except `tlb`, its contexts, `upper`, `views` and `engine`, which never show.
+//! Every field of [`Hart`] is machine state except `tlb`, its contexts, `upper`, `views` and `engine`, which
+//! are not visible to the guest.
 
 mod amo;
 pub(crate) mod code;
@@ -16,7 +18,7 @@ mod float;
 pub mod fp;
 pub(crate) mod memory;
 pub(crate) mod pmp;
-pub(crate) mod shortcut;
+pub(crate) mod single_step;
 pub(crate) mod state;
 pub(crate) mod system;
 pub(crate) mod trap;
@@ -30,16 +32,16 @@ use pmp::Pmp;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Mode {
-    /// U.
+    /// U-mode.
     User = 0,
-    /// S.
+    /// S-mode.
     Supervisor = 1,
-    /// M.
+    /// M-mode.
     Machine = 3,
 }
 
 impl Mode {
-    /// The mode numbered `bits`; the reserved 2 reads as U.
+    /// Decodes a mode number. The reserved value 2 yields U-mode.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         match bits & 3 {
@@ -50,7 +52,7 @@ impl Mode {
     }
 }
 
-/// What a memory access is for.
+/// The type of a memory access.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Fetch,
@@ -58,15 +60,15 @@ pub(crate) enum Access {
     Store,
 }
 
-/// Whether a hart executes.
+/// The run state of a hart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Activity {
-    /// It does.
+    /// Executing instructions.
     Running = 0,
-    /// It sleeps in `wfi` until an interrupt that `mie` enables is pending.
+    /// Sleeping in `wfi` until an interrupt enabled in `mie` is pending.
     Waiting = 1,
-    /// It is stopped until another hart starts it through the SBI.
+    /// Stopped until another hart starts it through the SBI.
     Stopped = 2,
 }
 
@@ -74,13 +76,14 @@ pub enum Activity {
 const SUM: u8 = 1 << 2;
 const MXR: u8 = 1 << 3;
 
-/// What [`Hart::reservation`] is when there is none: no RAM is there.
+/// The value of [`Hart::reservation`] when there is none. Address 0 is never RAM.
 pub(crate) const NO_RESERVATION: u64 = 0;
 
-/// One hart. An engine finds its parts by `engine::layout`; the registers come first, so that they are near.
+/// One hart. Engines access its fields through `engine::layout`. The registers come first to keep their
+/// offsets small.
 #[repr(C)]
 pub(crate) struct Hart {
-    /// Not state: words that belong to an engine.
+    /// Not machine state: the engine's scratch area.
     pub(crate) engine: [u64; crate::engine::layout::ENGINE_WORDS],
     /// Integer registers 0 to 31, and the sink for writes to x0 at 32. The rest is padding, so that an 8-bit
     /// register number needs no bounds check.
@@ -91,24 +94,25 @@ pub(crate) struct Hart {
     pub(crate) activity: Activity,
     pub(crate) csrs: Csrs,
     pub(crate) pmp: Pmp,
-    /// Physical address of the doubleword that `lr` reserved, or [`NO_RESERVATION`]. Lost at every trap, trap return,
-    /// `sc`, access to a device, input, and when another hart gets its turn: so no store needs to look at it.
+    /// Physical address of the doubleword that `lr` reserved, or [`NO_RESERVATION`]. Cleared on every trap,
+    /// trap return, `sc`, device access, input and hart switch, so stores need not check it.
     pub(crate) reservation: u64,
     /// Steps this hart has taken: instructions attempted.
     pub(crate) steps: u64,
     /// Steps that did not retire: exceptions.
     pub(crate) trapped: u64,
-    /// Not state: the software TLB.
+    /// Not machine state: the software TLB.
     pub(crate) tlb: Tlb,
-    /// Not state: the TLB's contexts for fetches, and for loads and stores, as things are.
+    /// Not machine state: the current TLB contexts for fetches and for data accesses.
     pub(crate) fetches: Contexts,
     pub(crate) data: Contexts,
-    /// Not state: a `satp`, and what stands for its upper half.
+    /// Not machine state: a `satp` value and the key that identifies its upper half in the TLB.
     upper: (u64, u64),
-    /// Not state: the contexts of U-mode, of S-mode, and of S-mode's loads and stores under SUM, all with MXR clear.
+    /// Not machine state: the contexts of U-mode, S-mode, and S-mode data accesses with SUM, all with MXR
+    /// clear.
     pub(crate) views: [Contexts; 3],
-    /// Not state: when they were found out ([`Tlb::changes`]), and for which `satp` and upper half.
-    views_of: (u64, u64, u64),
+    /// Not machine state: the [`Tlb::changes`] count, `satp` and upper half for which `views` was computed.
+    views_key: (u64, u64, u64),
 }
 
 impl Hart {
@@ -130,13 +134,13 @@ impl Hart {
             data: Contexts::default(),
             upper: (0, 0),
             views: [Contexts::default(); 3],
-            views_of: (u64::MAX, 0, 0),
+            views_key: (u64::MAX, 0, 0),
         };
         hart.refresh_contexts();
         hart
     }
 
-    /// The privilege that loads and stores have (`mstatus.MPRV`).
+    /// Returns the effective privilege mode of loads and stores (`mstatus.MPRV`).
     pub(crate) fn data_mode(&self) -> Mode {
         if self.mode == Mode::Machine && self.csrs.mstatus & status::MPRV != 0 {
             Mode::from_bits(self.csrs.mstatus >> status::MPP_SHIFT)
@@ -145,12 +149,12 @@ impl Hart {
         }
     }
 
-    /// `satp` as it applies to a mode: machine mode is never translated.
+    /// Returns the effective `satp` of a mode. M-mode is never translated.
     pub(crate) fn satp_for(&self, mode: Mode) -> u64 {
         if mode == Mode::Machine { 0 } else { self.csrs.satp }
     }
 
-    /// Recomputes the TLB contexts: after anything that changes mode, `satp`, `mstatus` or what is cached.
+    /// Recomputes the TLB contexts. Call after any change to the mode, `satp`, `mstatus` or the TLB.
     pub(crate) fn refresh_contexts(&mut self) {
         let data_mode = self.data_mode();
         let sum = data_mode == Mode::Supervisor && self.csrs.mstatus & status::SUM != 0;
@@ -158,11 +162,11 @@ impl Hart {
         loop {
             let (satp, upper) = (self.csrs.satp, self.upper_for(self.csrs.satp));
             let changes = self.tlb.changes();
-            if self.views_of != (changes, satp, upper) {
+            if self.views_key != (changes, satp, upper) {
                 let user = self.contexts(Mode::User, Mode::User as u8);
                 let supervisor = self.contexts(Mode::Supervisor, Mode::Supervisor as u8);
-                let reaching = self.contexts(Mode::Supervisor, Mode::Supervisor as u8 | SUM);
-                self.views = [user, supervisor, reaching];
+                let supervisor_sum = self.contexts(Mode::Supervisor, Mode::Supervisor as u8 | SUM);
+                self.views = [user, supervisor, supervisor_sum];
             }
             self.fetches = match self.mode {
                 Mode::Machine => self.contexts(Mode::Machine, Mode::Machine as u8),
@@ -173,15 +177,15 @@ impl Hart {
                 mode if mxr => self.contexts(mode, mode as u8 | if sum { SUM } else { 0 } | MXR),
                 mode => self.views[mode as usize + usize::from(sum)],
             };
-            // Numbering one may have taken another one's number away.
+            // Allocating one context number may have evicted another.
             if self.tlb.changes() == changes {
-                self.views_of = (changes, satp, upper);
+                self.views_key = (changes, satp, upper);
                 return;
             }
         }
     }
 
-    /// What stands for `satp` where the upper half is translated.
+    /// Returns the key that replaces `satp` for upper-half addresses.
     fn upper_for(&self, satp: u64) -> u64 {
         if satp == self.upper.0 { self.upper.1 } else { satp }
     }
@@ -193,25 +197,25 @@ impl Hart {
         Contexts::new(lower, self.tlb.context(ContextKey { satp: upper, bits }))
     }
 
-    /// Finds out what the upper half of the address space is: after anything that changes `satp`, PMP or that half.
-    /// Without, an upper half is its address space's own.
+    /// Recomputes the key of the upper half of the address space. Call after any change to `satp`, PMP or
+    /// that half. Until then, the upper half is not shared with other address spaces.
     pub(crate) fn refresh_upper(&mut self, ram: &mut Ram) {
         let satp = self.csrs.satp;
-        self.upper = (satp, self.tlb.upper(ram, &self.pmp, satp));
+        self.upper = (satp, self.tlb.upper_half_key(ram, &self.pmp, satp));
         self.refresh_contexts();
     }
 
-    /// Drops some cached translations.
-    pub(crate) fn forget(&mut self, ram: &mut Ram, stale: StaleTranslation) {
+    /// Drops the cached translations that `stale` describes.
+    pub(crate) fn invalidate_translation(&mut self, ram: &mut Ram, stale: StaleTranslation) {
         match stale {
             StaleTranslation::Page { addr, is_executable } => {
-                if self.tlb.forget_page(addr, is_executable) {
+                if self.tlb.flush_page(addr, is_executable) {
                     self.refresh_contexts();
                 }
             }
             StaleTranslation::Space(root) => {
-                let has_forgotten = self.tlb.forget_space(root);
-                if has_forgotten || walk::root(self.csrs.satp) == Some(root) {
+                let was_cached = self.tlb.flush_space(root);
+                if was_cached || walk::root(self.csrs.satp) == Some(root) {
                     self.refresh_upper(ram);
                 }
             }
@@ -219,8 +223,8 @@ impl Hart {
     }
 
     /// Drops every cached translation.
-    pub(crate) fn forget_translations(&mut self, ram: &mut Ram) {
-        self.tlb.forget();
+    pub(crate) fn flush_translations(&mut self, ram: &mut Ram) {
+        self.tlb.flush();
         self.refresh_upper(ram);
     }
 }

@@ -1,8 +1,8 @@
-//! Physical memory protection: 16 entries (privileged specification, "Physical Memory Protection").
+//! Physical memory protection with 16 entries (privileged specification, "Physical Memory Protection").
 //!
-//! Choices: granularity 4 bytes; the reserved combination W without R reads as neither. An access from S- or
-//! U-mode that no entry matches fails, also while every entry is off: firmware has to open memory first, as on
-//! QEMU and as [`Pmp::open`] does for a machine that is its own firmware.
+//! Implementation choices: the granularity is 4 bytes, and the reserved combination W without R reads as
+//! neither. An S- or U-mode access that matches no entry fails, even if all entries are off. As on QEMU,
+//! firmware must grant access first; the built-in SBI uses [`Pmp::allow_all`].
 
 pub(crate) mod state;
 
@@ -20,7 +20,7 @@ const LOCKED: u8 = 0x80;
 const OFF: u8 = 0;
 const TOR: u8 = 1;
 const NA4: u8 = 2;
-/// NAPOT, in its place.
+/// NAPOT, shifted into the A field.
 const NAPOT: u8 = 3 << 3;
 
 /// The PMP registers of one hart.
@@ -31,8 +31,8 @@ pub(crate) struct Pmp {
 }
 
 impl Pmp {
-    /// All of memory open to every mode, by one entry: what firmware leaves behind that protects nothing.
-    pub(crate) fn open() -> Self {
+    /// Returns a configuration with one entry that grants all modes access to all memory.
+    pub(crate) fn allow_all() -> Self {
         let mut pmp = Self::default();
         pmp.set_addr(0, u64::MAX);
         pmp.set_cfg(0, u64::from(R | W | X | NAPOT));
@@ -44,7 +44,7 @@ impl Pmp {
         (0..8).fold(0, |value, i| value | u64::from(self.cfg.get(first + i).copied().unwrap_or(0)) << (8 * i))
     }
 
-    /// Writes one of `pmpcfg0`, `pmpcfg2`; locked entries keep theirs.
+    /// Writes `pmpcfg0` or `pmpcfg2`. Locked entries are unchanged.
     pub(crate) fn set_cfg(&mut self, first: usize, value: u64) {
         for i in 0..8 {
             let Some(cfg) = self.cfg.get_mut(first + i) else { return };
@@ -101,11 +101,11 @@ impl Pmp {
         }
         let end = addr.saturating_add(len);
         for index in 0..ENTRIES {
-            let (first, past) = self.range(index);
-            if addr >= past || end <= first {
+            let (first, range_end) = self.range(index);
+            if addr >= range_end || end <= first {
                 continue;
             }
-            if addr < first || end > past {
+            if addr < first || end > range_end {
                 return false;
             }
             let cfg = self.cfg[index];
@@ -125,11 +125,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_numbered_match_decides() {
+    fn lowest_numbered_match_wins() {
         let mut pmp = Pmp::default();
         assert!(!pmp.allows(0x8000_0000, 8, Access::Store, Mode::User), "no entry matches");
         assert!(pmp.allows(0x8000_0000, 8, Access::Store, Mode::Machine));
-        assert!(Pmp::open().allows(0x8000_0000, 8, Access::Store, Mode::User));
+        assert!(Pmp::allow_all().allows(0x8000_0000, 8, Access::Store, Mode::User));
         pmp.set_addr(0, 0x8000_0000 >> 2 | 0x1ff); // NAPOT, 4 KiB
         pmp.set_addr(1, u64::MAX);
         pmp.set_cfg(0, 0x1f18); // entry 0: NAPOT, nothing allowed; entry 1: NAPOT, RWX
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn locked_entries_bind_machine_mode_and_keep_their_value() {
+    fn locked_entries_apply_to_machine_mode_and_are_read_only() {
         let mut pmp = Pmp::default();
         pmp.set_addr(0, 0x1000);
         pmp.set_cfg(0, 0x88 | u64::from(R));

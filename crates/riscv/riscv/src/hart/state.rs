@@ -1,4 +1,4 @@
-//! A hart as it is saved.
+//! Snapshot format of a hart.
 
 use super::csr::Csrs;
 use super::pmp::Pmp;
@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use pollux_isa::{freg_name, reg_name};
 
 fields!(
-    /// Version 1. CSRs are in the order of [`Csrs::NAMES`]; mode and activity are their numbers.
+    /// Version 1. CSRs are in the order of [`Csrs::NAMES`]. Mode and activity are stored as numbers.
     HartV1 {
         x: [u64; 32],
         f: [u64; 32],
@@ -26,7 +26,7 @@ fields!(
 );
 
 impl HartV1 {
-    pub(crate) fn of(hart: &Hart) -> Self {
+    pub(crate) fn capture(hart: &Hart) -> Self {
         let mut x = [0; 32];
         x.copy_from_slice(&hart.x[..32]);
         Self {
@@ -43,9 +43,9 @@ impl HartV1 {
         }
     }
 
-    /// The registers by name.
+    /// Returns the registers as (name, value) pairs.
     pub(crate) fn describe(&self) -> Vec<(String, u64)> {
-        let pmp = Pmp::revive(self.pmp.clone());
+        let pmp = Pmp::from_state(self.pmp.clone());
         let mut all = alloc::vec![("pc".to_string(), self.pc)];
         all.extend((1..32u8).map(|i| (reg_name(i).to_string(), self.x[usize::from(i)])));
         all.extend((0..32u8).map(|i| (freg_name(i).to_string(), self.f[usize::from(i)])));
@@ -60,8 +60,8 @@ impl HartV1 {
         all
     }
 
-    /// The hart this is the state of; `None` if it is no hart's state.
-    pub(crate) fn revive(&self, id: u64) -> Option<Hart> {
+    /// Restores the hart, or returns `None` if the state is invalid.
+    pub(crate) fn restore(&self, id: u64) -> Option<Hart> {
         let mut hart = Hart::new(id);
         hart.x[1..32].copy_from_slice(&self.x[1..]);
         hart.f = self.f;
@@ -79,7 +79,7 @@ impl HartV1 {
             _ => return None,
         };
         hart.csrs.set_values(self.csrs.as_slice().try_into().ok()?);
-        hart.pmp = Pmp::revive(self.pmp.clone());
+        hart.pmp = Pmp::from_state(self.pmp.clone());
         hart.reservation = self.reservation.unwrap_or(NO_RESERVATION);
         hart.steps = self.steps;
         hart.trapped = self.trapped;

@@ -1,12 +1,12 @@
-//! Instructions of the privileged half: CSR accesses, environment calls, trap returns, `wfi`, fences and
-//! cache-block management.
+//! System instructions: CSR accesses, environment calls, trap returns, `wfi`, fences and cache-block
+//! management.
 //!
-//! Choices: `wfi` in U-mode is illegal; `wfi` under TW traps at once; fences have nothing to do, and
-//! `cbo.clean/flush/inval` nothing but to check the address, because memory is coherent and the MMU too (`mmu`).
-//! Source: privileged specification, "Machine-Mode Privileged Instructions", "Supervisor Instructions"; Zicsr; CMO.
+//! Implementation choices: `wfi` is illegal in U-mode and traps immediately under TW. Memory and the MMU
+//! (`mmu`) are coherent, so fences do nothing and `cbo.clean/flush/inval` only check the address. Source:
+//! privileged specification, "Machine-Mode Privileged Instructions", "Supervisor Instructions"; Zicsr; CMO.
 
-use super::code::Packed;
-use super::csr::{Illegal, Now, envcfg, status};
+use super::code::PackedInst;
+use super::csr::{CsrContext, Illegal, envcfg, status};
 use super::execute::Env;
 use super::fetch::bits_at;
 use super::trap::{self, Exception, cause};
@@ -14,22 +14,17 @@ use super::{Activity, Hart, Mode, amo};
 use crate::ram::Ram;
 use pollux_isa::code;
 
-/// What a system instruction did to the flow of control.
+/// The control flow after a system instruction.
 pub(super) enum Next {
-    /// On to the next instruction.
+    /// Continue with the next instruction.
     Following,
-    /// `hart.pc` says where.
+    /// Continue at `hart.pc`.
     Jump,
 }
 
 /// Executes one system instruction. `hart.pc` is its address.
 #[inline(never)]
-pub(super) fn execute(
-    hart: &mut Hart,
-    ram: &mut Ram,
-    env: &mut Env<'_>,
-    op: Packed,
-) -> Result<Next, Exception> {
+pub(super) fn execute(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<Next, Exception> {
     let pc = hart.pc;
     let done = match op.kind() {
         code::Csrrw | code::Csrrs | code::Csrrc | code::Csrrwi | code::Csrrsi | code::Csrrci => {
@@ -41,16 +36,16 @@ pub(super) fn execute(
             trap::return_machine(hart);
             Ok(Next::Jump)
         }
-        code::Sret if may_supervise(hart, status::TSR) => {
+        code::Sret if is_privileged(hart, status::TSR) => {
             trap::return_supervisor(hart);
             Ok(Next::Jump)
         }
-        code::Wfi if may_supervise(hart, status::TW) => {
+        code::Wfi if is_privileged(hart, status::TW) => {
             hart.activity = Activity::Waiting;
-            env.leave = true;
+            env.must_exit = true;
             Ok(Next::Following)
         }
-        code::SfenceVma | code::SinvalVma if may_supervise(hart, status::TVM) => Ok(Next::Following),
+        code::SfenceVma | code::SinvalVma if is_privileged(hart, status::TVM) => Ok(Next::Following),
         code::SfenceWInval | code::SfenceInvalIr if hart.mode != Mode::User => Ok(Next::Following),
         code::CboZero if block_op_enabled(hart, hart.mode, envcfg::CBZE) => {
             amo::zero_block(hart, ram, env, hart.x[op.rs1()])?;
@@ -67,12 +62,12 @@ pub(super) fn execute(
         _ => Err(Illegal),
     };
     let next = done.map_err(|Illegal| Exception::illegal(bits_at(hart, ram, env, pc)))?;
-    env.leave |= hart.interrupt_due(env.lines);
+    env.must_exit |= hart.interrupt_due(env.lines);
     Ok(next)
 }
 
-/// Whether S-mode (unless `trapped_by` is set in `mstatus`) or M-mode executes.
-fn may_supervise(hart: &Hart, trapped_by: u64) -> bool {
+/// Returns whether the hart is in M-mode, or in S-mode with the `mstatus` bit `trapped_by` clear.
+fn is_privileged(hart: &Hart, trapped_by: u64) -> bool {
     match hart.mode {
         Mode::Machine => true,
         Mode::Supervisor => hart.csrs.mstatus & trapped_by == 0,
@@ -91,19 +86,19 @@ pub(crate) fn block_op_enabled(hart: &Hart, mode: Mode, field: u64) -> bool {
     }
 }
 
-/// `ecall`: an exception, unless the machine itself is the supervisor's execution environment.
+/// Executes `ecall`: a call to the built-in SBI from S-mode, otherwise an exception.
 fn environment_call(hart: &mut Hart, env: &mut Env<'_>) -> Result<Next, Exception> {
     if env.builtin_sbi && hart.mode == Mode::Supervisor {
         hart.trapped = hart.trapped.wrapping_add(1);
         env.sbi_call = true;
-        env.leave = true;
+        env.must_exit = true;
         return Ok(Next::Following);
     }
     Err(Exception { cause: cause::ECALL_U + hart.mode as u64, tval: 0 })
 }
 
 /// The six CSR instructions (Zicsr, table "Conditions determining whether a CSR instruction reads or writes").
-fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: Packed) -> Result<(), Illegal> {
+fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<(), Illegal> {
     let kind = op.kind();
     let number = (op.imm() & 0xfff) as u16;
     let immediate = kind >= code::Csrrwi;
@@ -111,7 +106,7 @@ fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: Packed) -> Result<
     let writes = swap || op.rs1() != 0;
     let source = if immediate { op.rs1() as u64 } else { hart.x[op.rs1()] };
     let now =
-        Now { icount: env.icount(), steps: env.hart_steps(), time: env.time(), lines: env.lines_now(hart) };
+        CsrContext { icount: env.icount(), steps: env.hart_steps(), time: env.time(), lines: env.lines_now(hart) };
     let old = hart.csr_read(number, writes, &now)?;
     if writes {
         let base = hart.csr_modify_base(number, old);
@@ -122,13 +117,13 @@ fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: Packed) -> Result<
         };
         let effects = hart.csr_write(number, new, &now);
         if effects.translations {
-            hart.forget_translations(ram);
+            hart.flush_translations(ram);
         } else if effects.space {
             hart.refresh_upper(ram);
         } else if effects.contexts {
             hart.refresh_contexts();
         }
-        env.leave |= effects.timers;
+        env.must_exit |= effects.timers;
     }
     hart.x[op.rd()] = old;
     Ok(())

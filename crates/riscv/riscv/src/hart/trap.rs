@@ -1,8 +1,7 @@
-//! Exceptions and interrupts: who takes them, and the way back (privileged specification, "Trap Handling",
-//! `mret`/`sret`).
+//! Trap entry and return (privileged specification, "Trap Handling", `mret`/`sret`).
 //!
-//! Invariant: an interrupt is taken between two steps and costs none; an exception ends its step without
-//! retiring. Both lose the LR reservation.
+//! An interrupt is taken between two steps and does not count as a step. An exception ends its step without
+//! retiring the instruction. Both clear the LR reservation.
 
 use super::csr::{irq, status};
 use super::{Hart, Mode, NO_RESERVATION};
@@ -63,7 +62,7 @@ fn highest(pending: u64) -> Option<u64> {
     PRIORITY.iter().find(|&&bit| pending & bit != 0).map(|bit| u64::from(bit.trailing_zeros()))
 }
 
-/// Takes an interrupt that [`due`] has named.
+/// Takes an interrupt returned by [`due`].
 pub(crate) fn interrupt(hart: &mut Hart, number: u64, mode: Mode) {
     enter(hart, cause::INTERRUPT | number, 0, mode);
 }
@@ -84,8 +83,7 @@ fn enter(hart: &mut Hart, cause: u64, tval: u64, mode: Mode) {
         c.mcause = cause;
         c.mepc = hart.pc;
         c.mtval = tval;
-        *s =
-            *s & !(status::MPIE | status::MPP) | (*s & status::MIE) << 4 | (from as u64) << status::MPP_SHIFT;
+        *s = *s & !(status::MPIE | status::MPP) | (*s & status::MIE) << 4 | (from as u64) << status::MPP_SHIFT;
         *s &= !status::MIE;
         c.mtvec
     } else {
@@ -106,7 +104,7 @@ fn enter(hart: &mut Hart, cause: u64, tval: u64, mode: Mode) {
     hart.refresh_contexts();
 }
 
-/// `mret`: back to where `mepc` and `mstatus.MPP` say.
+/// Executes `mret`: returns to `mepc` in mode `mstatus.MPP`.
 pub(crate) fn return_machine(hart: &mut Hart) {
     let s = &mut hart.csrs.mstatus;
     let to = Mode::from_bits(*s >> status::MPP_SHIFT);
@@ -120,7 +118,7 @@ pub(crate) fn return_machine(hart: &mut Hart) {
     leave(hart, to);
 }
 
-/// `sret`: back to where `sepc` and `mstatus.SPP` say.
+/// Executes `sret`: returns to `sepc` in mode `mstatus.SPP`.
 pub(crate) fn return_supervisor(hart: &mut Hart) {
     let s = &mut hart.csrs.mstatus;
     let to = if *s & status::SPP != 0 { Mode::Supervisor } else { Mode::User };

@@ -1,21 +1,20 @@
-//! The page-table walk of Sv39 and Sv48 (privileged specification, "Virtual Address Translation Process").
+//! The page table walk of Sv39 and Sv48 (privileged specification, "Virtual Address Translation Process").
 //!
-//! Choices where the specification leaves one: accessed and dirty bits are set by the walk itself (Svadu), just before
-//! the access they stand for, or faults (Svade), as `menvcfg.ADUE` says. All memory is of one type, whatever Svpbmt says
-//! of it. Of the sixteen entries of a Svnapot page each stands for its own 4 KiB. Every entry read is subject to PMP as a
-//! supervisor access.
+//! Implementation choices: depending on `menvcfg.ADUE`, the walk either sets accessed and dirty bits just
+//! before the access (Svadu) or faults (Svade). Svpbmt memory types have no effect. Each of the 16 entries of
+//! a Svnapot page maps only its own 4 KiB. PMP checks every entry read as a supervisor access.
 
 use crate::hart::pmp::Pmp;
 use crate::hart::{Access, Mode};
-use crate::ram::{Ram, TablePlace};
+use crate::ram::{Ram, TableRole};
 
 /// `satp` MODE values (privileged specification, table "Encoding of satp MODE field").
 pub(crate) const SATP_SV39: u64 = 8;
 pub(crate) const SATP_SV48: u64 = 9;
-/// `satp` PPN: the page where walks begin.
+/// The PPN field of `satp`: the root table's page number.
 const SATP_PPN: u64 = 0xfff_ffff_ffff;
 
-/// The guest physical address of the table where walks under this `satp` begin.
+/// Returns the guest physical address of the root table, or `None` if paging is off.
 pub(crate) fn root(satp: u64) -> Option<u64> {
     matches!(satp >> 60, SATP_SV39 | SATP_SV48).then_some((satp & SATP_PPN) << 12)
 }
@@ -35,11 +34,11 @@ pub(crate) mod pte {
     pub(crate) const RESERVED: u64 = 0x1fc0_0000_0000_0000;
     /// Svpbmt: the memory type. All ones is reserved.
     pub(crate) const PBMT: u64 = 3 << 61;
-    /// Svnapot: one of the entries of a larger page.
+    /// Svnapot: the entry is part of a larger page.
     pub(crate) const N: u64 = 1 << 63;
 }
 
-/// The page's number within a 64 KiB page, and what an entry has there to say that it is of one.
+/// Mask of the page index within a 64 KiB page. A Svnapot entry holds `NAPOT_64K` in these bits.
 const NAPOT_MASK: u64 = 0xf000;
 const NAPOT_64K: u64 = 0x8000;
 
@@ -50,49 +49,49 @@ pub(crate) enum Fault {
     Access,
 }
 
-/// What an access is and on whose behalf.
+/// The type and privileges of the access to translate.
 #[derive(Clone, Copy)]
-pub(crate) struct Request {
+pub(crate) struct WalkRequest {
     pub(crate) satp: u64,
     pub(crate) mode: Mode,
     pub(crate) sum: bool,
     pub(crate) mxr: bool,
     pub(crate) access: Access,
-    /// Whether the access happens, and its accessed and dirty bits are to be set. Without, the walk fails where one is
-    /// missing, and changes nothing.
-    pub(crate) happens: bool,
+    /// Whether the access is really performed. If false, the walk changes nothing and fails if an accessed or
+    /// dirty bit is missing.
+    pub(crate) commit: bool,
     /// Whether the walk sets accessed and dirty bits (Svadu); else it faults (Svade).
-    pub(crate) sets_bits: bool,
+    pub(crate) updates_ad_bits: bool,
     /// Whether entries may name memory types (Svpbmt).
-    pub(crate) has_types: bool,
+    pub(crate) allows_pbmt: bool,
 }
 
-impl Request {
-    /// Whether an entry is one that the specification leaves no meaning.
+impl WalkRequest {
+    /// Returns whether an entry uses a reserved encoding.
     fn is_reserved(&self, entry: u64) -> bool {
         let kind = entry & pte::PBMT;
-        entry & pte::RESERVED != 0 || kind == pte::PBMT || (kind != 0 && !self.has_types)
+        entry & pte::RESERVED != 0 || kind == pte::PBMT || (kind != 0 && !self.allows_pbmt)
     }
 
     /// Whether a leaf entry allows the access.
     fn allowed(&self, entry: u64) -> bool {
         let user_page = entry & pte::U != 0;
-        let who = match self.mode {
+        let mode_allowed = match self.mode {
             Mode::User => user_page,
             _ => !user_page || (self.sum && self.access != Access::Fetch),
         };
-        let what = match self.access {
+        let access_allowed = match self.access {
             Access::Fetch => entry & pte::X != 0,
             Access::Load => entry & pte::R != 0 || (self.mxr && entry & pte::X != 0),
             Access::Store => entry & pte::W != 0,
         };
-        who && what
+        mode_allowed && access_allowed
     }
 }
 
-/// Translates `addr` to a physical address, setting accessed and dirty bits, and flags the table pages read.
-/// PMP for the final access is the caller's to check.
-pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &Request, addr: u64) -> Result<u64, Fault> {
+/// Translates `addr` to a physical address, sets accessed and dirty bits, and flags the table pages read. The
+/// caller must check PMP for the final access.
+pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &WalkRequest, addr: u64) -> Result<u64, Fault> {
     let levels = match request.satp >> 60 {
         SATP_SV39 => 3,
         SATP_SV48 => 4,
@@ -118,14 +117,14 @@ pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &Request, addr: u64) -> Re
             if entry & (pte::U | pte::A | pte::D | pte::PBMT | pte::N) != 0 {
                 return Err(Fault::Page);
             }
-            let place = if level == levels - 1 { TablePlace::Root } else { TablePlace::Other };
-            ram.mark_table(at, place);
+            let role = if level == levels - 1 { TableRole::Root } else { TableRole::Other };
+            ram.mark_table(at, role);
             table = target;
             continue;
         }
         let offset_mask = (1u64 << (12 + 9 * level)) - 1;
         if entry & pte::N != 0 {
-            // There is one larger size: 64 KiB, of entries of the last level.
+            // The only Svnapot size is 64 KiB, at the last level.
             if level != 0 || target & NAPOT_MASK != NAPOT_64K {
                 return Err(Fault::Page);
             }
@@ -134,23 +133,23 @@ pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &Request, addr: u64) -> Re
         if target & offset_mask != 0 || !request.allowed(entry) {
             return Err(Fault::Page);
         }
-        let wanted = if request.access == Access::Store { pte::A | pte::D } else { pte::A };
-        if entry & wanted != wanted {
-            if !request.sets_bits {
+        let required = if request.access == Access::Store { pte::A | pte::D } else { pte::A };
+        if entry & required != required {
+            if !request.updates_ad_bits {
                 return Err(Fault::Page);
             }
-            if !request.happens || !pmp.allows(entry_addr, 8, Access::Store, Mode::Supervisor) {
+            if !request.commit || !pmp.allows(entry_addr, 8, Access::Store, Mode::Supervisor) {
                 return Err(Fault::Access);
             }
-            ram.store_pte(at, entry | wanted);
+            ram.store_pte(at, entry | required);
         }
-        let place = match level {
-            // An entry of the last level stands for one page.
-            0 => TablePlace::Last(addr & !0x1f_ffff),
-            _ if level == levels - 1 => TablePlace::Root,
-            _ => TablePlace::Other,
+        let role = match level {
+            // A last-level entry maps a single page.
+            0 => TableRole::Last(addr & !0x1f_ffff),
+            _ if level == levels - 1 => TableRole::Root,
+            _ => TableRole::Other,
         };
-        ram.mark_table(at, place);
+        ram.mark_table(at, role);
         return Ok(target | addr & offset_mask);
     }
     Err(Fault::Page)

@@ -1,16 +1,16 @@
-//! The machine's own SBI: what firmware would do for a supervisor, done by the machine (DESIGN 3).
+//! The built-in SBI, which replaces firmware for a directly booted kernel.
 //!
-//! Source: RISC-V Supervisor Binary Interface specification 2.0: base, TIME, IPI, RFENCE, HSM, SRST, DBCN, and the
-//! legacy console, timer and shutdown calls. Remote fences have nothing to do: the MMU and instruction fetch are
-//! coherent (DESIGN 2.1), so a fence is over before it begins.
+//! Source: RISC-V Supervisor Binary Interface specification 2.0: base, TIME, IPI, RFENCE, HSM, SRST, DBCN,
+//! and the legacy console, timer and shutdown calls. Remote fences do nothing, because the MMU and
+//! instruction fetch are coherent.
 //!
-//! The handler is a function over [`Host`]; the machine implements that in `sbi_host`.
+//! The handler is generic over [`SbiHost`], which the machine implements in `sbi_host`.
 
-/// What the SBI needs of the machine.
-pub trait Host {
-    /// Number of harts; their ids are 0 and up.
+/// The machine operations that the SBI needs.
+pub trait SbiHost {
+    /// Returns the number of harts. Hart IDs start at 0.
     fn hart_count(&self) -> u64;
-    /// Arms a hart's timer: an interrupt when `time` reaches `ticks`; clears a pending one.
+    /// Arms a hart's timer to interrupt when `time` reaches `ticks`, and clears a pending timer interrupt.
     fn set_timer(&mut self, hart: usize, ticks: u64);
     /// Makes a supervisor software interrupt pending.
     fn raise_software_interrupt(&mut self, hart: usize);
@@ -20,33 +20,33 @@ pub trait Host {
     fn start(&mut self, hart: usize, addr: u64, opaque: u64);
     /// Stops a hart.
     fn stop(&mut self, hart: usize);
-    /// Lets a hart sleep until an interrupt that it has enabled is pending.
+    /// Suspends a hart until an enabled interrupt is pending.
     fn suspend(&mut self, hart: usize);
-    /// Whether an address can be executed from.
+    /// Returns whether `addr` is in RAM and thus a valid start address.
     fn is_ram(&self, addr: u64) -> bool;
     /// Reads guest memory; false if it is not all RAM.
     fn read_memory(&self, addr: u64, to: &mut [u8]) -> bool;
     /// Writes guest memory; false if it is not all RAM.
     fn write_memory(&mut self, addr: u64, from: &[u8]) -> bool;
-    /// Shows bytes on the console.
+    /// Writes bytes to the console.
     fn console_write(&mut self, bytes: &[u8]);
-    /// A byte that was typed, if any.
+    /// Takes one byte of console input, if any.
     fn console_read(&mut self) -> Option<u8>;
-    /// Ends the machine.
-    fn end(&mut self, how: End);
+    /// Powers off or resets the machine.
+    fn shut_down(&mut self, kind: Shutdown);
 }
 
-/// How a supervisor ends the machine.
+/// A shutdown request from the supervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
-    /// Power-off; whether the supervisor calls it a failure.
+pub enum Shutdown {
+    /// Power-off.
     PowerOff {
-        /// It does.
+        /// The supervisor reported a system failure.
         failed: bool,
     },
     /// Reboot.
     Reset {
-        /// Whether the supervisor asks for a warm one.
+        /// The supervisor requested a warm reset.
         warm: bool,
     },
 }
@@ -72,7 +72,7 @@ pub const ERR_INVALID_ADDRESS: i64 = -5;
 pub const ERR_ALREADY_AVAILABLE: i64 = -6;
 
 const SPEC_VERSION: u64 = 2 << 24;
-/// Nobody has registered it with RISC-V International: large and arbitrary.
+/// An arbitrary large value, not registered with RISC-V International.
 const IMPLEMENTATION_ID: u64 = 0x504c58;
 const IMPLEMENTATION_VERSION: u64 = 1;
 
@@ -100,8 +100,8 @@ const EXTENSIONS: [u64; 11] = [
     EID_SRST,
     EID_DBCN,
 ];
-/// Bytes that one debug-console call moves.
-const DBCN_BYTES_MAX: u64 = 4096;
+/// Maximum bytes transferred by one debug console call.
+const MAX_DBCN_BYTES: u64 = 4096;
 
 const fn ok(value: u64) -> SbiRet {
     SbiRet { error: 0, value, legacy: false }
@@ -115,15 +115,15 @@ const fn legacy(error: i64) -> SbiRet {
     SbiRet { error, value: 0, legacy: true }
 }
 
-/// Answers a call: extension `eid` (a7), function `fid` (a6), arguments a0 to a5.
-pub fn handle(host: &mut impl Host, hart: usize, eid: u64, fid: u64, args: [u64; 6]) -> SbiRet {
+/// Handles an SBI call: extension `eid` (a7), function `fid` (a6), arguments a0 to a5.
+pub fn handle(host: &mut impl SbiHost, hart: usize, eid: u64, fid: u64, args: [u64; 6]) -> SbiRet {
     match (eid, fid) {
         (EID_BASE, _) => base(fid, args[0]),
         (EID_TIME, 0) => {
             host.set_timer(hart, args[0]);
             ok(0)
         }
-        (EID_IPI, 0) => match harts_of(host, args[0], args[1]) {
+        (EID_IPI, 0) => match decode_hart_mask(host, args[0], args[1]) {
             Some(harts) => {
                 harts
                     .into_iter()
@@ -135,7 +135,7 @@ pub fn handle(host: &mut impl Host, hart: usize, eid: u64, fid: u64, args: [u64;
             None => err(ERR_INVALID_PARAM),
         },
         // Functions 3 to 6 are the hypervisor extension's, which these harts do not have.
-        (EID_RFENCE, 0..=2) => match harts_of(host, args[0], args[1]) {
+        (EID_RFENCE, 0..=2) => match decode_hart_mask(host, args[0], args[1]) {
             Some(_) => ok(0),
             None => err(ERR_INVALID_PARAM),
         },
@@ -152,7 +152,7 @@ pub fn handle(host: &mut impl Host, hart: usize, eid: u64, fid: u64, args: [u64;
         }
         (EID_GETCHAR, _) => legacy(host.console_read().map_or(-1, i64::from)),
         (EID_SHUTDOWN, _) => {
-            host.end(End::PowerOff { failed: false });
+            host.shut_down(Shutdown::PowerOff { failed: false });
             legacy(0)
         }
         _ => err(ERR_NOT_SUPPORTED),
@@ -171,8 +171,9 @@ fn base(fid: u64, arg: u64) -> SbiRet {
     }
 }
 
-/// The harts of a mask (chapter 3.1), as flags; `None` if one does not exist.
-fn harts_of(host: &impl Host, mask: u64, first: u64) -> Option<[bool; 64]> {
+/// Decodes a hart mask (chapter 3.1) into one flag per hart. Returns `None` if it names a hart that does not
+/// exist.
+fn decode_hart_mask(host: &impl SbiHost, mask: u64, first: u64) -> Option<[bool; 64]> {
     let count = host.hart_count();
     let mut harts = [false; 64];
     if first == u64::MAX {
@@ -186,7 +187,7 @@ fn harts_of(host: &impl Host, mask: u64, first: u64) -> Option<[bool; 64]> {
     Some(harts)
 }
 
-fn hsm(host: &mut impl Host, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet {
+fn hsm(host: &mut impl SbiHost, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet {
     let exists = args[0] < host.hart_count();
     match fid {
         0 if !exists => err(ERR_INVALID_PARAM),
@@ -216,18 +217,18 @@ fn hsm(host: &mut impl Host, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet {
     }
 }
 
-fn reset(host: &mut impl Host, how: u64, reason: u64) -> SbiRet {
-    match (how, reason) {
-        (0, 0 | 1) => host.end(End::PowerOff { failed: reason == 1 }),
-        // What is done is the same for both.
-        (1 | 2, 0 | 1) => host.end(End::Reset { warm: how == 2 }),
+fn reset(host: &mut impl SbiHost, kind: u64, reason: u64) -> SbiRet {
+    match (kind, reason) {
+        (0, 0 | 1) => host.shut_down(Shutdown::PowerOff { failed: reason == 1 }),
+        // Cold and warm reboot.
+        (1 | 2, 0 | 1) => host.shut_down(Shutdown::Reset { warm: kind == 2 }),
         _ => return err(ERR_INVALID_PARAM),
     }
     ok(0)
 }
 
-fn console(host: &mut impl Host, fid: u64, args: [u64; 6]) -> SbiRet {
-    let (length, addr) = (args[0].min(DBCN_BYTES_MAX) as usize, args[1]);
+fn console(host: &mut impl SbiHost, fid: u64, args: [u64; 6]) -> SbiRet {
+    let (length, addr) = (args[0].min(MAX_DBCN_BYTES) as usize, args[1]);
     match fid {
         0 if args[2] != 0 => err(ERR_INVALID_PARAM),
         0 => {
@@ -239,7 +240,7 @@ fn console(host: &mut impl Host, fid: u64, args: [u64; 6]) -> SbiRet {
             ok(length as u64)
         }
         1 if args[2] != 0 => err(ERR_INVALID_PARAM),
-        // What was typed must not be lost to an address that takes nothing.
+        // Validate the buffer first, so that a bad address does not consume input.
         1 if !host.read_memory(addr, &mut alloc::vec![0; length]) => err(ERR_INVALID_PARAM),
         1 => {
             let bytes: alloc::vec::Vec<u8> = (0..length).map_while(|_| host.console_read()).collect();

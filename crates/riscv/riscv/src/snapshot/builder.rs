@@ -1,7 +1,7 @@
-//! Builds the computer from a snapshot as its bytes come.
+//! Restores a machine incrementally from a snapshot stream.
 //!
-//! RAM comes last, and goes where it belongs at once: besides the machine no more is held than one page. What has come is
-//! believed only when its section's checksum is right; a machine of a snapshot that turns out damaged is never given out.
+//! The RAM section comes last and is written directly to guest RAM, so at most one page is buffered. The
+//! machine is returned only after all section checksums have been verified.
 
 use super::{PAGES, Sections, SnapshotError, check_version, fill_ram, kind};
 use crate::boot_image::ImageReader;
@@ -11,21 +11,21 @@ use crate::snapshot::entries::Entries;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_codec::snapshot::{Item, Reader};
-use pollux_machine::{Build, DiskPart, MemorySource, Parts, Restore};
+use pollux_machine::{DiskLayout, MachineLayout, MemorySource, Restore, RestoreBuilder};
 use pollux_types::SlotId;
 
-/// What the section under way goes into.
-enum Into {
-    Nothing,
+/// The destination of the current section.
+enum Destination {
+    None,
     Small,
     Boot,
     Ram,
 }
 
-/// Takes a snapshot in.
+/// An incremental snapshot reader.
 pub struct Builder {
     reader: Reader,
-    section: Into,
+    section: Destination,
     small: Vec<(u16, u16, Vec<u8>)>,
     boot: Option<ImageReader>,
     memory: Option<Box<dyn MemorySource>>,
@@ -34,9 +34,9 @@ pub struct Builder {
 }
 
 impl Builder {
-    fn begin(&mut self, kind: u16, version: u16) -> Result<(), SnapshotError> {
+    fn start_section(&mut self, kind: u16, version: u16) -> Result<(), SnapshotError> {
         if self.computer.is_some() {
-            return Err(SnapshotError::BehindRam { kind });
+            return Err(SnapshotError::AfterRam { kind });
         }
         self.section = match kind {
             kind::RAM => {
@@ -45,35 +45,35 @@ impl Builder {
                 let (small, boot) = (core::mem::take(&mut self.small), self.boot.take());
                 let computer = Computer::build(Sections(small), boot, self.memory.take().ok_or(missing)?)?;
                 self.computer = Some(Box::new(computer));
-                Into::Ram
+                Destination::Ram
             }
             kind::BOOT => {
                 check_version(kind, version)?;
                 self.boot = Some(ImageReader::default());
-                Into::Boot
+                Destination::Boot
             }
             _ => {
                 self.small.push((kind, version, Vec::new()));
-                Into::Small
+                Destination::Small
             }
         };
         Ok(())
     }
 
-    fn take(&mut self, content: &[u8]) -> Result<(), SnapshotError> {
+    fn push_content(&mut self, content: &[u8]) -> Result<(), SnapshotError> {
         let malformed = |kind| SnapshotError::Malformed { kind, field: PAGES };
         match self.section {
-            Into::Nothing => {}
-            Into::Small => {
+            Destination::None => {}
+            Destination::Small => {
                 if let Some((_, _, bytes)) = self.small.last_mut() {
                     bytes.extend_from_slice(content);
                 }
             }
-            Into::Boot => {
+            Destination::Boot => {
                 let boot = self.boot.as_mut().and_then(|boot| boot.push(content));
                 boot.ok_or(malformed(kind::BOOT))?;
             }
-            Into::Ram => {
+            Destination::Ram => {
                 let computer = self.computer.as_mut();
                 let filled = computer.and_then(|computer| fill_ram(computer, &mut self.entries, content));
                 filled.ok_or(malformed(kind::RAM))?;
@@ -83,16 +83,16 @@ impl Builder {
     }
 }
 
-impl Build for Builder {
+impl RestoreBuilder for Builder {
     type Machine = Computer;
     type Error = SnapshotError;
 
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
         while let Some(item) = self.reader.next(&mut bytes)? {
             match item {
-                Item::Begin { kind, version, .. } => self.begin(kind, version)?,
-                Item::Content(content) => self.take(content)?,
-                Item::End => self.section = Into::Nothing,
+                Item::Begin { kind, version, .. } => self.start_section(kind, version)?,
+                Item::Content(content) => self.push_content(content)?,
+                Item::End => self.section = Destination::None,
             }
         }
         Ok(())
@@ -101,7 +101,7 @@ impl Build for Builder {
     fn finish(self) -> Result<Computer, SnapshotError> {
         self.reader.finish()?;
         let computer = self.computer.ok_or(SnapshotError::Missing { kind: kind::RAM })?;
-        if self.entries.is_whole() {
+        if self.entries.is_complete() {
             Ok(*computer)
         } else {
             Err(SnapshotError::Malformed { kind: kind::RAM, field: PAGES })
@@ -116,7 +116,7 @@ impl Restore for Computer {
     fn builder(memory: Box<dyn MemorySource>) -> Builder {
         Builder {
             reader: Reader::default(),
-            section: Into::Nothing,
+            section: Destination::None,
             small: Vec::new(),
             boot: None,
             memory: Some(memory),
@@ -125,14 +125,14 @@ impl Restore for Computer {
         }
     }
 
-    fn parts(&self) -> Parts {
+    fn layout(&self) -> MachineLayout {
         let disk = |(slot, device): (usize, &DeviceConfig)| match device {
             DeviceConfig::Block { bytes, read_only, .. } => {
-                Some(DiskPart { slot: slot as SlotId, bytes: *bytes, read_only: *read_only })
+                Some(DiskLayout { slot: slot as SlotId, bytes: *bytes, read_only: *read_only })
             }
             _ => None,
         };
-        Parts {
+        MachineLayout {
             harts: self.config.harts,
             memory_bytes: self.config.ram_bytes,
             disks: self.config.devices.iter().enumerate().filter_map(disk).collect(),

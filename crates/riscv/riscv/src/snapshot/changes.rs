@@ -1,13 +1,15 @@
-//! What has changed of the computer since one instant, as bytes, and into a copy that stands there (checkpoints).
+//! Incremental checkpoints: encodes the changes since the previous checkpoint, and applies them to a replica
+//! that is at that checkpoint.
 //!
 //! ```text
-//!  sections u8; of each: kind u16, version u16, length u32, content     all state but memory
-//!  pages: number u32, then 4096 bytes; or the number with ZEROS alone    those that have changed
+//!  count u8; per section: kind u16, version u16, length u32, content    all state except RAM
+//!  per page: number u32 and 4096 bytes, or only the number with ZEROS   changed pages
 //! ```
 //!
-//! Integers are little-endian. The channel has checksums. Invariant: changes that do not fit change nothing.
+//! Integers are little-endian. The channel provides checksums. An invalid checkpoint leaves the machine
+//! unchanged.
 
-use super::{Revived, Sections, SnapshotError, kind};
+use super::{RestoredState, Sections, SnapshotError, kind};
 use crate::computer::Computer;
 use crate::ram::{PAGE, RAM_BASE};
 use crate::state::Saved;
@@ -17,10 +19,10 @@ use pollux_types::{GuestAddr, PAGE_BYTES};
 
 /// Set in the number of a page that holds nothing but zeros.
 const ZEROS: u32 = 1 << 31;
-/// What is malformed.
-const SHAPE: &str = "(its length)";
+/// Pseudo field name for errors about a truncated checkpoint.
+const LENGTH_FIELD: &str = "(length)";
 
-fn cut(cursor: &mut Cursor<'_>) -> Option<Sections> {
+fn parse_sections(cursor: &mut Cursor<'_>) -> Option<Sections> {
     let count = cursor.u8()?;
     let mut sections = Vec::new();
     for _ in 0..count {
@@ -31,7 +33,7 @@ fn cut(cursor: &mut Cursor<'_>) -> Option<Sections> {
 }
 
 impl Computer {
-    pub(crate) fn hold(&mut self) {
+    pub(crate) fn capture_checkpoint(&mut self) {
         let sections = self.sections();
         let mut state = alloc::vec![sections.len() as u8];
         for (kind, version, content) in sections {
@@ -40,15 +42,15 @@ impl Computer {
             state.extend((content.len() as u32).to_le_bytes());
             state.extend(content);
         }
-        self.held_state = state;
-        self.ram.hold_changes();
+        self.checkpoint_state = state;
+        self.ram.capture_dirty_pages();
     }
 
-    pub(crate) fn read_held(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
-        let begun = out.len();
-        out.append(&mut self.held_state);
-        for _ in 0..pages_max {
-            let is_there = self.ram.read_change(|page, content| {
+    pub(crate) fn read_checkpoint(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        let start_len = out.len();
+        out.append(&mut self.checkpoint_state);
+        for _ in 0..max_pages {
+            let has_page = self.ram.read_captured_page(|page, content| {
                 if *content == [0; PAGE] {
                     out.extend((page | ZEROS).to_le_bytes());
                 } else {
@@ -56,62 +58,62 @@ impl Computer {
                     out.extend(content);
                 }
             });
-            if !is_there {
+            if !has_page {
                 break;
             }
         }
-        out.len() > begun
+        out.len() > start_len
     }
 
-    /// Looks whether the changes fit, and begins to take them.
-    pub(crate) fn take(&mut self, changes: Vec<u8>) -> Result<(), SnapshotError> {
-        let malformed = |kind| SnapshotError::Malformed { kind, field: SHAPE };
+    /// Validates a checkpoint and applies everything except its pages.
+    pub(crate) fn start_applying(&mut self, changes: Vec<u8>) -> Result<(), SnapshotError> {
+        let malformed = |kind| SnapshotError::Malformed { kind, field: LENGTH_FIELD };
         let mut cursor = Cursor::new(&changes);
-        let sections = cut(&mut cursor).ok_or(malformed(kind::MACHINE))?;
+        let sections = parse_sections(&mut cursor).ok_or(malformed(kind::MACHINE))?;
         let at = cursor.position();
-        let Revived { config, machine, harts, board } = sections.revive()?;
+        let RestoredState { config, machine, harts, board } = sections.restore()?;
         if config.save() != self.config.save() {
             return Err(malformed(kind::CONFIG));
         }
         let mut rest = &changes[at..];
         while !rest.is_empty() {
-            let (page, _, behind) = entry(rest).ok_or(malformed(kind::RAM))?;
+            let (page, _, remainder) = parse_page(rest).ok_or(malformed(kind::RAM))?;
             if page as usize >= self.ram.pages() {
                 return Err(malformed(kind::RAM));
             }
-            rest = behind;
+            rest = remainder;
         }
         self.clear_caches();
         (self.harts, self.board, self.next_ram) = (harts, board, None);
         machine.apply(self);
-        self.taking = Some((changes, at));
+        self.incoming_changes = Some((changes, at));
         Ok(())
     }
 
-    /// Takes more pages. False: all are taken.
-    pub(crate) fn take_pages(&mut self, pages_max: usize) -> bool {
-        let Some((changes, at)) = self.taking.take() else { return false };
+    /// Applies up to `max_pages` pages. Returns whether more remain.
+    pub(crate) fn apply_pages(&mut self, max_pages: usize) -> bool {
+        let Some((changes, at)) = self.incoming_changes.take() else { return false };
         let mut rest = changes.get(at..).unwrap_or_default();
-        for _ in 0..pages_max {
-            let Some((page, content, behind)) = entry(rest) else { break };
-            // Memory that nobody has written need not be there.
+        for _ in 0..max_pages {
+            let Some((page, content, remainder)) = parse_page(rest) else { break };
+            // Skip equal pages, so that untouched RAM needs no host memory.
             if self.ram.page(page as usize).is_some_and(|old| old != content) {
-                // It was looked at before.
+                // Cannot fail: the page number was validated in `start_applying`.
                 let _ = self.ram.write(GuestAddr(RAM_BASE + u64::from(page) * PAGE_BYTES), content);
             }
-            rest = behind;
+            rest = remainder;
         }
         let at = changes.len() - rest.len();
-        self.settle();
+        self.flush_stale();
         if at < changes.len() {
-            self.taking = Some((changes, at));
+            self.incoming_changes = Some((changes, at));
         }
-        self.taking.is_some()
+        self.incoming_changes.is_some()
     }
 }
 
-/// The first page, what it holds, and what comes behind it.
-fn entry(bytes: &[u8]) -> Option<(u32, &[u8; PAGE], &[u8])> {
+/// Returns the first page's number and contents, and the remaining bytes.
+fn parse_page(bytes: &[u8]) -> Option<(u32, &[u8; PAGE], &[u8])> {
     let (number, rest) = bytes.split_first_chunk()?;
     let number = u32::from_le_bytes(*number);
     if number & ZEROS != 0 {

@@ -1,16 +1,17 @@
-//! Pages in a section of a snapshot, as their bytes come: a number (32 bits, little-endian), then its content.
+//! Incremental parser for the page entries of a snapshot section. An entry is a number (32 bits,
+//! little-endian) and its contents.
 
 use alloc::vec::Vec;
 
-/// Cuts a section into its entries. Holds the beginning of one at most.
+/// Splits a section into entries, buffering at most one partial entry.
 #[derive(Default)]
 pub(crate) struct Entries {
-    begun: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl Entries {
-    /// Gives all entries that end in `bytes` to `take`; how long an entry's content is depends on its number. `None` if
-    /// `take` says so.
+    /// Passes each entry that ends in `bytes` to `take`. `len_of` gives the content length for a number.
+    /// Returns `None` if `take` does.
     pub(crate) fn push(
         &mut self,
         mut bytes: &[u8],
@@ -18,34 +19,34 @@ impl Entries {
         mut take: impl FnMut(u32, &[u8]) -> Option<()>,
     ) -> Option<()> {
         while !bytes.is_empty() {
-            if self.begun.is_empty()
-                && let Some((number, behind)) = bytes.split_first_chunk()
+            if self.partial.is_empty()
+                && let Some((number, tail)) = bytes.split_first_chunk()
                 && let number = u32::from_le_bytes(*number)
-                && let Some((content, rest)) = behind.split_at_checked(len_of(number))
+                && let Some((content, rest)) = tail.split_at_checked(len_of(number))
             {
                 take(number, content)?;
                 bytes = rest;
                 continue;
             }
-            let number = |begun: &[u8]| begun.first_chunk().map(|number| u32::from_le_bytes(*number));
-            let wanted = 4 + number(&self.begun).map_or(0, &len_of);
-            let missing = wanted.saturating_sub(self.begun.len()).min(bytes.len());
+            let number = |partial: &[u8]| partial.first_chunk().map(|number| u32::from_le_bytes(*number));
+            let needed = 4 + number(&self.partial).map_or(0, &len_of);
+            let missing = needed.saturating_sub(self.partial.len()).min(bytes.len());
             let (head, rest) = bytes.split_at(missing);
-            self.begun.extend_from_slice(head);
+            self.partial.extend_from_slice(head);
             bytes = rest;
-            if let Some(number) = number(&self.begun)
-                && self.begun.len() == 4 + len_of(number)
+            if let Some(number) = number(&self.partial)
+                && self.partial.len() == 4 + len_of(number)
             {
-                take(number, &self.begun[4..])?;
-                self.begun.clear();
+                take(number, &self.partial[4..])?;
+                self.partial.clear();
             }
         }
         Some(())
     }
 
-    /// Whether no entry has begun and not ended.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.begun.is_empty()
+    /// Returns whether the input so far ends at an entry boundary.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.partial.is_empty()
     }
 }
 
@@ -54,32 +55,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_come_out_whole_in_whatever_pieces_they_come() {
+    fn entries_are_reassembled_from_any_chunking() {
         let len_of = |number: u32| number as usize % 10;
         let all: Vec<u8> = [3u32, 10, 7, 20, 9]
             .iter()
-            .flat_map(|&n| {
-                n.to_le_bytes().into_iter().chain((0..len_of(n)).map(move |i| (n as usize + i) as u8))
-            })
+            .flat_map(|&n| n.to_le_bytes().into_iter().chain((0..len_of(n)).map(move |i| (n as usize + i) as u8)))
             .collect();
-        let read = |piece: usize| {
+        let read = |chunk_len: usize| {
             let (mut entries, mut got) = (Entries::default(), Vec::new());
-            for bytes in all.chunks(piece) {
+            for bytes in all.chunks(chunk_len) {
                 let take = |number: u32, content: &[u8]| {
                     got.push((number, content.to_vec()));
                     Some(())
                 };
-                entries.push(bytes, len_of, take).expect("nobody minds");
+                entries.push(bytes, len_of, take).expect("parse the entries");
             }
-            assert!(entries.is_whole());
+            assert!(entries.is_complete());
             got
         };
         assert_eq!(read(all.len()).iter().map(|entry| entry.0).collect::<Vec<_>>(), [3, 10, 7, 20, 9]);
-        for piece in 1..all.len() {
-            assert_eq!(read(piece), read(all.len()), "in pieces of {piece}");
+        for chunk_len in 1..all.len() {
+            assert_eq!(read(chunk_len), read(all.len()), "in chunks of {chunk_len}");
         }
         let mut entries = Entries::default();
-        entries.push(&all[..5], len_of, |_, _| Some(())).expect("nobody minds");
-        assert!(!entries.is_whole());
+        entries.push(&all[..5], len_of, |_, _| Some(())).expect("parse the entries");
+        assert!(!entries.is_complete());
     }
 }

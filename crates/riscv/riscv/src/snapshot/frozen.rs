@@ -1,11 +1,11 @@
-//! A frozen image of the computer, and its snapshot as a stream: the same bytes as [`Computer::snapshot`] at that
-//! instant, while the machine runs on.
+//! Streams a copy-on-write snapshot while the machine keeps running. The bytes equal those of
+//! [`Computer::snapshot`] at the time of the freeze.
 //!
-//! State and devices are copied when the image is frozen, for they are small; RAM is kept by copy before write
-//! (`ram::frozen`); the boot image never changes. A section's length and checksum stand before its content, so pages are
-//! looked at twice: once to measure them, once to give them.
+//! Hart and device state is small and is copied at the freeze. RAM is copy-on-write (`ram::frozen`), and the
+//! boot image never changes. A section's length and checksum precede its contents, so pages are read twice:
+//! once to measure and once to emit them.
 
-use super::{AS_BOOTED, HartV1, kind, version_of};
+use super::{HartV1, IN_BOOT_IMAGE, kind, version_of};
 use crate::board::Board;
 use crate::boot_image::BootImage;
 use crate::computer::Computer;
@@ -15,14 +15,14 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
-use pollux_codec::snapshot::{HEADER_BYTES, SECTION_BYTES, SectionSum, header};
+use pollux_codec::snapshot::{HEADER_BYTES, SECTION_HEADER_BYTES, SectionChecksum, header};
 use pollux_machine::{DeviceState, Freeze, Inspect, Machine};
 use pollux_types::{GuestAddr, Icount, VirtTime};
 
-/// So many pages that were never written count as one that was.
+/// Number of never-written pages that count as one page in a batch.
 const UNWRITTEN_PAGES: usize = 64;
 
-/// How far the stream is. Numbers are of the next page.
+/// The position of the stream. Each number is the next page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     MeasureBoot(usize),
@@ -32,71 +32,67 @@ enum Stage {
     Ram(u32),
 }
 
-/// What was frozen, but for memory.
+/// The frozen state, without RAM.
 #[derive(Debug)]
-pub(crate) struct Image {
+pub(crate) struct FrozenImage {
     icount: Icount,
     time: VirtTime,
     /// All sections but boot image and RAM.
     sections: Vec<(u16, u16, Vec<u8>)>,
     harts: Vec<HartV1>,
-    /// The boot image's places, and the section's sum.
-    boot: Option<(Vec<u8>, SectionSum)>,
-    ram: SectionSum,
+    /// The boot image's header and the checksum of its section.
+    boot: Option<(Vec<u8>, SectionChecksum)>,
+    ram: SectionChecksum,
     stage: Stage,
 }
 
-/// What a snapshot says of a page of RAM; `None` if that is nothing, for it is all zeros.
-pub(super) fn entry_of<'a>(
-    boot: Option<&BootImage>,
-    page: u32,
-    content: &'a [u8; PAGE],
-) -> Option<(u32, &'a [u8])> {
+/// Returns the snapshot entry for a page of RAM, or `None` if a zero page needs none.
+pub(super) fn entry_of<'a>(boot: Option<&BootImage>, page: u32, content: &'a [u8; PAGE]) -> Option<(u32, &'a [u8])> {
     if boot.and_then(|image| image.page(page)) == Some(content) {
-        Some((page | AS_BOOTED, &[]))
+        Some((page | IN_BOOT_IMAGE, &[]))
     } else {
         (*content != [0; PAGE]).then_some((page, content))
     }
 }
 
-impl Image {
-    fn of(computer: &Computer) -> Self {
-        let places = computer.image.as_ref().map(BootImage::places);
-        let boot = places.map(|places| {
-            let mut sum = SectionSum::default();
-            sum.add(&places);
-            (places, sum)
+impl FrozenImage {
+    fn capture(computer: &Computer) -> Self {
+        let boot_header = computer.image.as_ref().map(BootImage::encode_header);
+        let boot = boot_header.map(|boot_header| {
+            let mut checksum = SectionChecksum::default();
+            checksum.add(&boot_header);
+            (boot_header, checksum)
         });
         Self {
             icount: computer.icount(),
             time: computer.time(),
             sections: computer.sections(),
-            harts: computer.harts.iter().map(HartV1::of).collect(),
+            harts: computer.harts.iter().map(HartV1::capture).collect(),
             boot,
-            ram: SectionSum::default(),
+            ram: SectionChecksum::default(),
             stage: Stage::MeasureBoot(0),
         }
     }
 
-    /// Bytes of the whole snapshot, once they are known.
+    /// Returns the total snapshot size, once it has been measured.
     fn bytes(&self) -> Option<u64> {
         if matches!(self.stage, Stage::MeasureBoot(_) | Stage::MeasureRam(_)) {
             return None;
         }
         let small = self.sections.iter().map(|section| section.2.len() as u64);
-        let large = self.boot.iter().map(|(_, sum)| sum.len()).chain([self.ram.len()]);
-        Some(small.chain(large).fold(HEADER_BYTES as u64, |all, len| all + SECTION_BYTES as u64 + len))
+        let large = self.boot.iter().map(|(_, checksum)| checksum.len()).chain([self.ram.len()]);
+        Some(small.chain(large).fold(HEADER_BYTES as u64, |all, len| all + SECTION_HEADER_BYTES as u64 + len))
     }
 
-    fn measure(&mut self, computer: &Computer, pages_max: usize) {
-        for _ in 0..pages_max {
+    fn measure(&mut self, computer: &Computer, max_pages: usize) {
+        for _ in 0..max_pages {
             match self.stage {
                 Stage::MeasureBoot(index) => {
                     let entry = computer.image.as_ref().and_then(|image| image.entry(index));
                     self.stage = match (entry, &mut self.boot) {
-                        (Some((page, content)), Some((_, sum))) => {
-                            sum.add(&page.to_le_bytes());
-                            sum.add(content);
+                        (Some((page, content)), Some((_, checksum))) => {
+                            checksum.add(&page.to_le_bytes());
+                            checksum.add(content);
                             Stage::MeasureBoot(index + 1)
                         }
                         _ => Stage::MeasureRam(0),
@@ -119,15 +115,15 @@ impl Image {
         let count = self.sections.len() as u32 + u32::from(self.boot.is_some()) + 1;
         out.extend_from_slice(&header(self.bytes().unwrap_or(0), count));
         for (kind, _, content) in &self.sections {
-            let mut sum = SectionSum::default();
-            sum.add(content);
-            out.extend_from_slice(&sum.header(*kind, version_of(*kind)));
+            let mut checksum = SectionChecksum::default();
+            checksum.add(content);
+            out.extend_from_slice(&checksum.header(*kind, version_of(*kind)));
             out.extend_from_slice(content);
         }
         match &self.boot {
-            Some((places, sum)) => {
-                out.extend_from_slice(&sum.header(kind::BOOT, version_of(kind::BOOT)));
-                out.extend_from_slice(places);
+            Some((boot_header, checksum)) => {
+                out.extend_from_slice(&checksum.header(kind::BOOT, version_of(kind::BOOT)));
+                out.extend_from_slice(boot_header);
                 self.stage = Stage::Boot(0);
             }
             None => self.begin_ram(out),
@@ -139,87 +135,85 @@ impl Image {
         self.stage = Stage::Ram(0);
     }
 
-    /// Whether a page of RAM can still be read.
+    /// Returns whether a page is still readable, that is, not yet streamed and released.
     fn has_page(&self, page: u64) -> bool {
         !matches!(self.stage, Stage::Ram(next) if page < u64::from(next))
     }
 }
 
-fn put(out: &mut Vec<u8>, (number, content): (u32, &[u8])) {
+fn write_entry(out: &mut Vec<u8>, (number, content): (u32, &[u8])) {
     out.extend_from_slice(&number.to_le_bytes());
     out.extend_from_slice(content);
 }
 
 impl Computer {
-    /// What a snapshot of the frozen image says of a page.
+    /// Returns the snapshot entry for a frozen page.
     fn frozen_entry(&self, page: u32) -> Option<(u32, &[u8])> {
         entry_of(self.image.as_ref(), page, self.ram.frozen_page(page)?)
     }
 
-    fn read_image(&mut self, image: &mut Image, pages_max: usize, out: &mut Vec<u8>) -> bool {
+    fn read_image(&mut self, image: &mut FrozenImage, max_pages: usize, out: &mut Vec<u8>) -> bool {
         image.measure(self, usize::MAX);
-        let begun = out.len();
+        let start_len = out.len();
         match image.stage {
             Stage::Boot(index) => {
                 let entries = (index..).map_while(|index| self.image.as_ref()?.entry(index));
-                let given = entries.take(pages_max.max(1)).map(|entry| put(out, entry)).count();
-                if given == 0 {
+                let count_written = entries.take(max_pages.max(1)).map(|entry| write_entry(out, entry)).count();
+                if count_written == 0 {
                     image.begin_ram(out);
                 } else {
-                    image.stage = Stage::Boot(index + given);
+                    image.stage = Stage::Boot(index + count_written);
                 }
             }
             Stage::Ram(first) => {
                 let mut page = first;
-                let mut left = pages_max.max(1);
-                // Pages that nobody has written cost little, and not nothing.
-                let end = (first as usize)
-                    .saturating_add(left.saturating_mul(UNWRITTEN_PAGES))
-                    .min(self.ram.pages());
+                let mut left = max_pages.max(1);
+                // Never-written pages are cheap but not free, so limit them too.
+                let end = (first as usize).saturating_add(left.saturating_mul(UNWRITTEN_PAGES)).min(self.ram.pages());
                 while (page as usize) < end && left > 0 {
                     left -= usize::from(self.ram.frozen_page(page).is_some());
                     if let Some(entry) = self.frozen_entry(page) {
-                        put(out, entry);
+                        write_entry(out, entry);
                     }
                     self.ram.release_frozen(page);
                     page += 1;
                 }
                 image.stage = Stage::Ram(page);
-                // A portion of zeros says nothing, and is not the last one.
+                // A batch of zero pages emits no bytes but does not end the stream.
                 return page > first;
             }
             Stage::MeasureBoot(_) | Stage::MeasureRam(_) | Stage::Head => image.write_head(out),
         }
-        out.len() > begun
+        out.len() > start_len
     }
 }
 
 impl Freeze for Computer {
     fn freeze(&mut self) {
         self.thaw();
-        self.frozen = Some(Box::new(Image::of(self)));
+        self.frozen = Some(Box::new(FrozenImage::capture(self)));
         self.ram.freeze();
     }
 
-    fn measure_frozen(&mut self, pages_max: usize) -> Option<u64> {
+    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
         let Some(mut image) = self.frozen.take() else { return Some(0) };
-        image.measure(self, pages_max);
+        image.measure(self, max_pages);
         let bytes = image.bytes();
         self.frozen = Some(image);
         bytes
     }
 
-    fn read_frozen(&mut self, pages_max: usize, out: &mut Vec<u8>) -> bool {
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
         let Some(mut image) = self.frozen.take() else { return false };
-        let is_more = self.read_image(&mut image, pages_max, out);
+        let has_more = self.read_image(&mut image, max_pages, out);
         self.frozen = Some(image);
-        is_more
+        has_more
     }
 
     fn thaw(&mut self) {
         self.frozen = None;
-        let kept = self.ram.thaw();
-        self.retire(kept);
+        let old_memory = self.ram.thaw();
+        self.release_memory(old_memory);
     }
 
     fn inspector(&self) -> Option<&dyn Inspect> {
@@ -228,7 +222,7 @@ impl Freeze for Computer {
 }
 
 impl Inspect for Computer {
-    fn is_quiet(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         self.harts.iter().all(|hart| hart.mode == Mode::User || hart.activity != Activity::Running)
     }
 
@@ -246,16 +240,16 @@ impl Inspect for Computer {
         let (mut at, mut rest) = (offset, to);
         while !rest.is_empty() {
             let (page, first) = (at / PAGE, at % PAGE);
-            let (now, later) = rest.split_at_mut(rest.len().min(PAGE - first));
+            let (chunk, remainder) = rest.split_at_mut(rest.len().min(PAGE - first));
             if !image.has_page(page as u64) {
                 return false;
             }
             match self.ram.frozen_page(page as u32) {
-                Some(content) => now.copy_from_slice(&content[first..first + now.len()]),
-                None => now.fill(0),
+                Some(content) => chunk.copy_from_slice(&content[first..first + chunk.len()]),
+                None => chunk.fill(0),
             }
-            at += now.len();
-            rest = later;
+            at += chunk.len();
+            rest = remainder;
         }
         true
     }

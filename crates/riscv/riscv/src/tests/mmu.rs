@@ -1,4 +1,4 @@
-//! The coherent MMU: what software sees when it edits page tables and code under the machine's caches.
+//! Tests that edits to page tables and code take effect immediately despite the machine's caches.
 
 use super::asm::r::*;
 use super::asm::*;
@@ -28,8 +28,8 @@ fn entry(physical: u64, bits: u64) -> u64 {
     physical >> 2 | bits
 }
 
-/// A machine in S-mode under Sv39: RAM mapped onto itself by a gigapage, `VIRTUAL` by 4 KiB pages whose first
-/// entry is `first`. Traps go to M-mode, to an endless loop at `TRAPS`. T0 holds `VIRTUAL`, T1 the address of
+/// Creates a machine in S-mode with Sv39. A gigapage identity-maps RAM, and leaf entry `first` maps
+/// `VIRTUAL`. Traps go to an infinite loop at `TRAPS` in M-mode. T0 holds `VIRTUAL`, and T1 the address of
 /// leaf entry 0.
 fn paged(program: &[u32], first: u64) -> Computer {
     let mut m = machine(1, program);
@@ -61,7 +61,7 @@ fn assert_trap(m: &Computer, cause: u64, tval: u64) {
 }
 
 #[test]
-fn an_edited_page_table_is_seen_at_once_without_a_fence() {
+fn page_table_edit_needs_no_fence() {
     let program = [ld(A0, 0, T0), sd(A2, 0, T1), ld(A1, 0, T0)];
     let mut m = paged(&program, entry(PAGE_A, pte::V | pte::R));
     m.harts[0].x[A2 as usize] = entry(PAGE_B, pte::V | pte::R);
@@ -70,7 +70,7 @@ fn an_edited_page_table_is_seen_at_once_without_a_fence() {
 }
 
 #[test]
-fn an_entry_made_invalid_faults_and_made_valid_works() {
+fn valid_bit_changes_take_effect() {
     let program = [ld(A0, 0, T0), sd(ZERO, 0, T1), ld(A1, 0, T0)];
     let mut m = paged(&program, entry(PAGE_A, pte::V | pte::R));
     steps(&mut m, 3);
@@ -84,7 +84,7 @@ fn an_entry_made_invalid_faults_and_made_valid_works() {
 }
 
 #[test]
-fn a_higher_level_entry_edited_by_dma_is_seen_at_once() {
+fn dma_to_upper_level_entry_takes_effect() {
     let program = [ld(A0, 0, T0), ld(A1, 0, T0)];
     let mut m = paged(&program, entry(PAGE_A, pte::V | pte::R));
     steps(&mut m, 1);
@@ -120,7 +120,7 @@ fn without_adue_a_walk_faults_where_a_bit_is_missing() {
 }
 
 #[test]
-fn an_entry_of_a_larger_page_stands_for_its_own_part_of_it() {
+fn napot_entry_maps_its_own_4k_page() {
     let bits = pte::V | pte::R | pte::A | pte::N;
     let larger = PAGE_B & !0xffff;
     let mut m = paged(&[ld(A0, 0, T0)], entry(larger | 0x8000, bits));
@@ -135,7 +135,7 @@ fn an_entry_of_a_larger_page_stands_for_its_own_part_of_it() {
 }
 
 #[test]
-fn memory_types_mean_nothing_where_they_are_enabled_and_fault_where_not() {
+fn pbmt_is_ignored_if_enabled_and_faults_otherwise() {
     let bits = pte::V | pte::R | pte::A;
     for (kind, menvcfg, works) in
         [(1, envcfg::PBMTE, true), (2, envcfg::PBMTE, true), (3, envcfg::PBMTE, false), (1, 0, false)]
@@ -195,7 +195,7 @@ fn toggling_sum_is_seen_by_cached_translations() {
 }
 
 #[test]
-fn a_store_across_two_pages_touches_neither_if_the_second_faults() {
+fn faulting_cross_page_store_writes_nothing() {
     let mut m = paged(&[sd(A2, -4, T2)], entry(PAGE_A, pte::V | pte::R | pte::W));
     m.harts[0].x[T2 as usize] = VIRTUAL + 0x1000;
     m.harts[0].x[A2 as usize] = u64::MAX;
@@ -241,7 +241,7 @@ fn an_instruction_across_two_pages_faults_at_its_second_half() {
 }
 
 #[test]
-fn code_that_is_overwritten_executes_as_written_without_a_fence() {
+fn self_modifying_code_needs_no_fence() {
     // The store replaces the instruction after it, which was executed (and cached) the first time round.
     let program = [
         addi(A1, ZERO, 0),
@@ -283,7 +283,7 @@ fn sv48_translates_with_four_levels() {
 }
 
 #[test]
-fn many_contexts_never_confuse_translations() {
+fn translations_survive_context_wraparound() {
     // More address spaces than the TLB has context numbers, each mapping VIRTUAL somewhere else.
     let mut m = paged(&[ld(A0, 0, T0), jal(ZERO, -4)], 0);
     for round in 0..1500u64 {

@@ -1,14 +1,14 @@
-//! Tests of the whole computer, with programs assembled in place.
+//! Tests of the complete machine, with programs assembled inline.
 
 mod asm;
-#[path = "../../../../../tests/chance.rs"]
-pub(crate) mod chance;
 mod mmu;
+#[path = "../../../../../tests/prng.rs"]
+pub(crate) mod prng;
 mod revision;
 mod run;
-mod shortcut;
+mod single_step;
 mod states;
-mod uppers;
+mod upper_halves;
 
 use crate::board::Board;
 use crate::computer::Computer;
@@ -20,17 +20,16 @@ use alloc::vec::Vec;
 use pollux_machine::Machine;
 use pollux_types::{GuestAddr, Icount};
 
-/// A machine with this many harts, all about to execute `program` at the start of RAM in M-mode, memory
-/// open to all modes.
+/// Creates a machine whose harts all start `program` at the base of RAM in M-mode, with PMP allowing all
+/// accesses.
 pub(super) fn machine(harts: u32, program: &[u32]) -> Computer {
-    let config =
-        Config { ram_bytes: 8 << 20, harts, devices: Vec::new(), rtc_base_ns: 0, ..Config::default() };
+    let config = Config { ram_bytes: 8 << 20, harts, devices: Vec::new(), rtc_base_ns: 0, ..Config::default() };
     let mut computer = Computer::assemble(&config, Board::new(&config));
     put(&mut computer, RAM_BASE, program);
     for hart in &mut computer.harts {
         hart.pc = RAM_BASE;
         hart.mode = Mode::Machine;
-        hart.pmp = Pmp::open();
+        hart.pmp = Pmp::allow_all();
         hart.x[10] = hart.csrs.hart_id;
         hart.refresh_contexts();
     }
@@ -43,7 +42,7 @@ fn put(computer: &mut Computer, addr: u64, program: &[u32]) {
     computer.ram.write(GuestAddr(addr), &bytes).expect("the program fits");
 }
 
-/// Runs this many steps more.
+/// Runs `count` more steps.
 fn steps(computer: &mut Computer, count: u64) {
     let until = computer.icount().after(count);
     computer.run(until);
@@ -55,5 +54,5 @@ fn x(computer: &Computer, register: u32) -> u64 {
     computer.harts[0].x[register as usize]
 }
 
-/// The first icount that nothing in these tests reaches.
+/// An icount that no test reaches.
 const FAR: Icount = Icount(1 << 40);

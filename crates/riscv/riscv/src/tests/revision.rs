@@ -1,29 +1,30 @@
-//! What two replicas must have in common besides their state: the bounds that a guest can feel.
+//! Pins the guest-visible limits, which must be equal on both replicas.
 
 use crate::computer::QUANTUM_STEPS;
 use crate::device::uart;
 use crate::virtio::{blk, queue, rng};
-use pollux_types::REVISION;
+use pollux_types::MACHINE_REVISION;
 
-/// Since revision 2.
+/// (name, current value, value since revision 2).
 const BOUNDS: [(&str, u64, u64); 8] = [
-    ("steps of a hart's turn", QUANTUM_STEPS, 20_000),
-    ("characters that the UART keeps", uart::INPUT_MAX as u64, 64),
-    ("descriptors of a chain", queue::CHAIN_MAX as u64, 512),
-    ("entries of a queue", queue::QUEUE_SIZE_MAX as u64, 256),
-    ("bytes of a disk's request", blk::REQUEST_BYTES_MAX, 16 << 20),
-    ("bytes that a disk has under way", blk::IN_FLIGHT_BYTES_MAX, 16 << 20),
-    ("bytes of zeros in a request", blk::ZERO_BYTES_MAX, 64 << 20),
-    ("random bytes of a request", rng::BYTES_MAX, 4096),
+    ("steps per quantum", QUANTUM_STEPS, 20_000),
+    ("UART input buffer size", uart::MAX_INPUT_BYTES as u64, 64),
+    ("descriptors per chain", queue::MAX_CHAIN_LEN as u64, 512),
+    ("entries per queue", queue::MAX_QUEUE_SIZE as u64, 256),
+    ("bytes per disk request", blk::MAX_REQUEST_BYTES, 16 << 20),
+    ("disk bytes in flight", blk::MAX_IN_FLIGHT_BYTES, 16 << 20),
+    ("bytes per write-zeroes request", blk::MAX_ZERO_BYTES, 64 << 20),
+    ("bytes per entropy request", rng::MAX_REQUEST_BYTES, 4096),
 ];
 
 #[test]
-fn a_build_whose_machine_does_something_else_has_another_revision() {
-    for (what, now, then) in BOUNDS {
+fn guest_visible_limits_match_revision() {
+    for (name, actual, expected) in BOUNDS {
         assert_eq!(
-            now, then,
-            "{what}: raise pollux_types::REVISION, or older builds will be taken for replicas"
+            actual, expected,
+            "{name} changed: increment pollux_types::REVISION, or incompatible older builds will be \
+             accepted as replicas"
         );
     }
-    assert_eq!(REVISION, 5, "write the new revision's bounds down here");
+    assert_eq!(MACHINE_REVISION, 5, "record the limits of the new revision here");
 }

@@ -1,4 +1,5 @@
-//! The run loop: exact stops, exact interrupts, harts in turns, and that neither caches nor stops show.
+//! Tests of the run loop: exact stops and interrupts, hart scheduling, and independence from caches and run
+//! boundaries.
 
 use super::asm::r::*;
 use super::asm::*;
@@ -7,14 +8,14 @@ use crate::computer::Computer;
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::{Activity, trap::cause};
 use crate::ram::RAM_BASE;
-use pollux_machine::{Machine, Replayable, Stop};
+use pollux_machine::{Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, Icount, Input, VirtTime};
 
 const STIMECMP: u16 = 0x14d;
 const TIME: u16 = 0xc01;
 
-/// All harts add to a shared counter, by `amoadd` and by `lr`/`sc`, store to memory of their own, pause now
-/// and then; each takes timer interrupts at its own pace. Handler at +0x100.
+/// Creates a machine whose harts increment a shared counter with `amoadd` and `lr`/`sc`, store to private
+/// memory, pause occasionally and take timer interrupts. The handler is at +0x100.
 fn busy(harts: u32) -> Computer {
     let mut program = std::vec![
         auipc(T0, 0x100),
@@ -38,13 +39,7 @@ fn busy(harts: u32) -> Computer {
         jal(ZERO, -56),
     ];
     program.resize(64, nop());
-    program.extend([
-        addi(A7, A7, 1),
-        csrrs(A5, TIME, ZERO),
-        addi(A5, A5, 17),
-        csrrw(ZERO, STIMECMP, A5),
-        mret(),
-    ]);
+    program.extend([addi(A7, A7, 1), csrrs(A5, TIME, ZERO), addi(A5, A5, 17), csrrw(ZERO, STIMECMP, A5), mret()]);
     let mut m = machine(harts, &program);
     for hart in &mut m.harts {
         hart.csrs.mtvec = RAM_BASE + 0x100;
@@ -56,7 +51,7 @@ fn busy(harts: u32) -> Computer {
     m
 }
 
-/// A small deterministic generator for the tests' cuts.
+/// A deterministic generator for choosing run boundaries.
 struct Lcg(u64);
 
 impl Lcg {
@@ -67,27 +62,27 @@ impl Lcg {
 }
 
 #[test]
-fn a_run_in_pieces_with_cold_caches_ends_where_one_run_ends() {
+fn split_run_with_cold_caches_matches_single_run() {
     for harts in [1, 2, 5] {
         let end = Icount(60_000);
-        let mut whole = busy(harts);
-        assert_eq!(whole.run(end), Stop::Until);
-        let expected = whole.digest();
-        assert!(whole.harts[0].x[A7 as usize] > 10, "interrupts were taken");
+        let mut single_run = busy(harts);
+        assert_eq!(single_run.run(end), StopReason::Limit);
+        let expected = single_run.digest();
+        assert!(single_run.harts[0].x[A7 as usize] > 10, "interrupts were taken");
         for seed in 1..4 {
-            let mut pieces = busy(harts);
-            let mut cuts = Lcg(seed);
-            while pieces.icount() < end {
-                let until = Icount(end.0.min(pieces.icount().0 + cuts.below(700)));
-                assert_eq!(pieces.run(until), Stop::Until);
-                assert_eq!(pieces.icount(), until);
-                match cuts.below(4) {
-                    0 => pieces.clear_caches(),
-                    1 => _ = pieces.digest(),
+            let mut split_run = busy(harts);
+            let mut rng = Lcg(seed);
+            while split_run.icount() < end {
+                let until = Icount(end.0.min(split_run.icount().0 + rng.below(700)));
+                assert_eq!(split_run.run(until), StopReason::Limit);
+                assert_eq!(split_run.icount(), until);
+                match rng.below(4) {
+                    0 => split_run.clear_caches(),
+                    1 => _ = split_run.digest(),
                     _ => {}
                 }
             }
-            let digest = pieces.digest();
+            let digest = split_run.digest();
             assert_eq!(digest.harts, expected.harts, "{harts} harts, seed {seed}");
             assert_eq!((digest.ram, digest.devices), (expected.ram, expected.devices.clone()));
         }
@@ -95,10 +90,10 @@ fn a_run_in_pieces_with_cold_caches_ends_where_one_run_ends() {
 }
 
 #[test]
-fn a_snapshot_in_the_middle_goes_on_as_the_machine_would_have() {
+fn restored_machine_matches_original() {
     let mut m = busy(3);
     m.run(Icount(12_345));
-    let mut restored = Computer::restore(&m.snapshot()).expect("the snapshot is sound");
+    let mut restored = Computer::restore(&m.snapshot()).expect("restore the snapshot");
     assert_eq!(restored.icount(), m.icount());
     m.run(Icount(50_000));
     restored.run(Icount(50_000));
@@ -139,18 +134,18 @@ fn waiting_harts_idle_until_the_clock_is_moved() {
     }
     m.harts[1].csrs.stimecmp = 900;
     let wake = VirtTime(90_000);
-    assert_eq!(m.run(FAR), Stop::Idle { wake: Some(wake) });
+    assert_eq!(m.run(FAR), StopReason::Idle { wake: Some(wake) });
     assert_eq!((m.icount(), m.harts[0].activity), (Icount(2), Activity::Waiting));
-    assert_eq!(m.run(Icount(0)), Stop::Idle { wake: Some(wake) });
+    assert_eq!(m.run(Icount(0)), StopReason::Idle { wake: Some(wake) });
     m.apply(&Input::Clock { time: wake, rate: ClockRate::default() });
-    assert_eq!(m.run(Icount(3)), Stop::Until);
+    assert_eq!(m.run(Icount(3)), StopReason::Limit);
     assert_eq!((m.harts[1].x[A1 as usize], m.harts[0].activity), (1, Activity::Waiting));
 }
 
 #[test]
 fn a_machine_with_no_timer_armed_idles_for_ever() {
     let mut m = machine(1, &[wfi()]);
-    assert_eq!(m.run(FAR), Stop::Idle { wake: None });
+    assert_eq!(m.run(FAR), StopReason::Idle { wake: None });
 }
 
 #[test]
@@ -163,7 +158,7 @@ fn a_fetch_that_faults_is_a_step() {
 }
 
 #[test]
-fn a_flipped_bit_shows_in_the_digest_and_names_its_page() {
+fn digest_detects_and_locates_flipped_bit() {
     let mut m = busy(1);
     m.run(Icount(1000));
     let before = m.digest();
@@ -187,26 +182,27 @@ fn a_store_conditional_fails_after_a_trap() {
 }
 
 #[test]
-fn polling_a_timer_that_is_not_enabled_sees_it_at_the_exact_step() {
-    // Counts polls of mip until STIP shows; no interrupt is enabled, so nothing ends the run's step budget.
+fn masked_timer_becomes_pending_at_exact_step() {
+    // Counts polls of `mip` until STIP is set. No interrupt is enabled, so the timer does not limit the step
+    // budget.
     let program = [addi(A1, A1, 1), csrrs(A2, 0x344, ZERO), beq(A2, ZERO, -8), jal(ZERO, 0)];
     let machine = || {
         let mut m = machine(1, &program);
         (m.harts[0].csrs.menvcfg, m.harts[0].csrs.stimecmp) = (envcfg::STCE, 50);
         m
     };
-    let mut whole = machine();
-    whole.run(Icount(2000));
-    let mut pieces = machine();
+    let mut single_run = machine();
+    single_run.run(Icount(2000));
+    let mut split_run = machine();
     for until in 0..2000 {
-        pieces.run(Icount(until));
+        split_run.run(Icount(until));
     }
     // The poll at step 500 is the first that can see tick 50; polls are the steps 1, 4, 7, ...
-    assert_eq!((x(&whole, A1), x(&pieces, A1)), (168, 168));
+    assert_eq!((x(&single_run, A1), x(&split_run, A1)), (168, 168));
 }
 
 #[test]
-fn code_in_the_page_of_its_own_page_table_sees_the_accessed_bit() {
+fn accessed_bit_update_invalidates_decoded_code() {
     // A leaf entry whose accessed bit is an immediate bit of the next instruction to execute.
     let mut m = machine(1, &[jal(ZERO, 0)]);
     let (root, target) = (RAM_BASE + 0x10_0000, RAM_BASE + 0x20_0000);
@@ -238,7 +234,7 @@ fn code_in_the_page_of_its_own_page_table_sees_the_accessed_bit() {
 }
 
 #[test]
-fn a_hart_that_waits_gives_its_turn_away_if_there_is_another_to_take_it() {
+fn pause_yields_only_with_several_harts() {
     const PAUSE: u32 = 0x0100_000f;
     for harts in [1, 2] {
         let mut m = machine(harts, &[PAUSE, nop(), nop()]);

@@ -1,38 +1,38 @@
-//! The disk (virtio 1.2, 5.2).
+//! The block device (virtio 1.2, 5.2).
 //!
-//! A request's data is copied at the kick; what was read is copied in when its completion is applied (DESIGN 2.5).
-//! Requests that overlap and of which one writes are never in flight together: the later one waits in here, so
-//! every replica's disk sees them in the same order (DESIGN 2.6). A flush waits for the writes before it.
+//! Write data is copied at the kick, and read data when the completion is applied. Overlapping requests of
+//! which one writes are never issued together: the later one waits in the device, so every replica's disk
+//! sees the same order. A flush waits for earlier writes.
 //!
-//! Invariant: what the world still does is counted here, whatever the guest does to its device. A reset forgets who
-//! waits for a request that has been issued, never the request: it takes up its room, and its place in the order,
-//! until the world has answered.
+//! An issued request stays tracked until the host completes it, whatever the guest does. A reset discards
+//! only its response buffers. The request still counts towards the limits and the ordering.
 
 pub(crate) mod state;
 
 use super::Context;
-use super::queue::{Chain, QueueError, Segment, gather, gather_from, scatter, total};
-use crate::virtio::queue::QUEUE_SIZE_MAX;
+use super::queue::{Chain, QueueError, Segment, gather, gather_from, scatter, total_len};
+use crate::virtio::queue::MAX_QUEUE_SIZE;
 use alloc::collections::VecDeque;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, GuestAddr, Output, RequestId, SECTOR_BYTES, SlotId};
 
-/// Data segments that a request may have.
+/// Maximum data segments per request.
 pub const SEG_MAX: u32 = 126;
-/// Data bytes that a request may have.
-pub const REQUEST_BYTES_MAX: u64 = 16 << 20;
-/// Data bytes in flight at which no further request is taken: what a guest can make the host hold is this and one
-/// request more.
-pub const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
-/// What that once was: a snapshot may have so much.
-const IN_FLIGHT_BYTES_SAVED: u64 = 64 << 20;
-/// Bytes that one request may discard or make zeros of. A file system that cannot writes so many.
-pub const ZERO_BYTES_MAX: u64 = 64 << 20;
+/// Maximum data bytes per request.
+pub const MAX_REQUEST_BYTES: u64 = 16 << 20;
+/// No new request is accepted once this many data bytes are in flight. This bounds host memory to this amount
+/// plus one request.
+pub const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;
+/// The limit of earlier builds, still accepted in snapshots.
+const MAX_SAVED_IN_FLIGHT_BYTES: u64 = 64 << 20;
+/// Maximum bytes per discard or write-zeroes request. A host file system without hole punching must write
+/// this many zeros.
+pub const MAX_ZERO_BYTES: u64 = 64 << 20;
 const BLOCK_BYTES: u32 = 512;
 const SERIAL_BYTES: usize = 20;
 const HEADER_BYTES: usize = 16;
-/// `struct virtio_blk_discard_write_zeroes`, of which a request has one.
+/// Size of `struct virtio_blk_discard_write_zeroes`. A request has exactly one.
 const ZERO_SEGMENT_BYTES: usize = 16;
 
 const F_SEG_MAX: u64 = 1 << 2;
@@ -48,26 +48,26 @@ const T_FLUSH: u32 = 4;
 const T_GET_ID: u32 = 8;
 const T_DISCARD: u32 = 11;
 const T_WRITE_ZEROES: u32 = 13;
-/// A write of zeros may give the room back.
+/// Flag that allows a write-zeroes request to deallocate the range.
 const ZERO_UNMAP: u32 = 1;
 
 const S_OK: u8 = 0;
 const S_IOERR: u8 = 1;
 const S_UNSUPP: u8 = 2;
 
-/// A request that has not been answered.
+/// A request that has not completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct InFlight {
     request: RequestId,
     head: u16,
     op: DiskOp,
-    /// Where the data that is read goes, then the status byte. Empty: a reset came between, and nobody waits.
+    /// Guest buffers for the read data and the status byte. Empty after a device reset.
     answer: Vec<Segment>,
-    /// Whether the world knows of it; if not, it waits for an earlier one.
+    /// Whether the request was sent to the host. If not, it waits for a conflicting earlier one.
     issued: bool,
 }
 
-/// The chip.
+/// The block device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Blk {
     bytes: u64,
@@ -77,7 +77,7 @@ pub struct Blk {
     in_flight: VecDeque<InFlight>,
 }
 
-/// Whether `later` may not be in flight beside `earlier`.
+/// Returns whether `later` must wait for `earlier`.
 fn conflict(earlier: &DiskOp, later: &DiskOp) -> bool {
     let range = |op: &DiskOp| match op {
         DiskOp::Read { offset, len } => (*offset, u64::from(*len), false),
@@ -86,7 +86,7 @@ fn conflict(earlier: &DiskOp, later: &DiskOp) -> bool {
         DiskOp::Flush => (0, u64::MAX, true),
     };
     match (earlier, later) {
-        // A flush is about the writes before it, and holds nothing up behind it.
+        // A flush waits only for earlier writes, and does not block later requests.
         (DiskOp::Flush, _) | (DiskOp::Read { .. }, DiskOp::Flush) => false,
         _ => {
             let (a, a_len, a_writes) = range(earlier);
@@ -96,8 +96,8 @@ fn conflict(earlier: &DiskOp, later: &DiskOp) -> bool {
     }
 }
 
-/// Bytes that a request moves.
-fn moved(op: &DiskOp) -> u64 {
+/// Returns the data size of a request.
+fn transfer_bytes(op: &DiskOp) -> u64 {
     match op {
         DiskOp::Read { len, .. } => u64::from(*len),
         DiskOp::Write { data, .. } => data.len() as u64,
@@ -110,7 +110,7 @@ fn word(bytes: &[u8], at: usize) -> u32 {
     byte(0) | byte(1) | byte(2) | byte(3)
 }
 
-fn long(bytes: &[u8], at: usize) -> u64 {
+fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from(word(bytes, at)) | u64::from(word(bytes, at + 4)) << 32
 }
 
@@ -121,22 +121,21 @@ impl Blk {
         Self { bytes, read_only, serial: serial.to_string(), next_request: 0, in_flight: VecDeque::new() }
     }
 
-    /// Whether this is `fresh` with a past.
-    pub(crate) fn fits(&self, fresh: &Self) -> bool {
-        let same =
-            (self.bytes, self.read_only, &self.serial) == (fresh.bytes, fresh.read_only, &fresh.serial);
+    /// Returns whether this restored state is valid and has the same config as `fresh`.
+    pub(crate) fn matches_config(&self, fresh: &Self) -> bool {
+        let same = (self.bytes, self.read_only, &self.serial) == (fresh.bytes, fresh.read_only, &fresh.serial);
         let sane = |f: &InFlight| match &f.op {
-            DiskOp::Read { offset, len } => self.holds(*offset, u64::from(*len), REQUEST_BYTES_MAX),
-            DiskOp::Write { offset, data } => self.holds(*offset, data.len() as u64, REQUEST_BYTES_MAX),
-            DiskOp::Zero { offset, len, .. } => self.holds(*offset, *len, ZERO_BYTES_MAX),
+            DiskOp::Read { offset, len } => self.is_valid_range(*offset, u64::from(*len), MAX_REQUEST_BYTES),
+            DiskOp::Write { offset, data } => self.is_valid_range(*offset, data.len() as u64, MAX_REQUEST_BYTES),
+            DiskOp::Zero { offset, len, .. } => self.is_valid_range(*offset, *len, MAX_ZERO_BYTES),
             DiskOp::Flush => true,
         };
-        same && self.in_flight.len() <= usize::from(QUEUE_SIZE_MAX)
+        same && self.in_flight.len() <= usize::from(MAX_QUEUE_SIZE)
             && self.in_flight.iter().all(sane)
-            && self.in_flight_bytes() < IN_FLIGHT_BYTES_SAVED + REQUEST_BYTES_MAX
+            && self.in_flight_bytes() < MAX_SAVED_IN_FLIGHT_BYTES + MAX_REQUEST_BYTES
     }
 
-    /// What it offers.
+    /// Returns the offered feature bits.
     #[must_use]
     pub fn features(&self) -> u64 {
         let zeroing = F_DISCARD | F_WRITE_ZEROES;
@@ -146,16 +145,17 @@ impl Blk {
     /// `struct virtio_blk_config` (5.2.4) up to `write_zeroes_may_unmap`.
     #[must_use]
     pub fn config_space(&self) -> Vec<u8> {
-        let zero_sectors = (ZERO_BYTES_MAX / SECTOR_BYTES) as u32;
+        let zero_sectors = (MAX_ZERO_BYTES / SECTOR_BYTES) as u32;
         let mut space = Vec::with_capacity(60);
         space.extend_from_slice(&(self.bytes / SECTOR_BYTES).to_le_bytes());
         space.extend_from_slice(&0u32.to_le_bytes());
         space.extend_from_slice(&SEG_MAX.to_le_bytes());
         space.extend_from_slice(&[0; 4]);
         space.extend_from_slice(&BLOCK_BYTES.to_le_bytes());
-        // No topology, no choice of a cache, one queue.
+        // No topology, no writeback setting, one queue.
         space.extend_from_slice(&[0; 12]);
-        // Discard: most sectors, segments a request, and the alignment in sectors; then the same for zeros.
+        // Discard: maximum sectors, maximum segments, sector alignment. Write zeroes: maximum sectors,
+        // maximum segments.
         for word in [zero_sectors, 1, 1, zero_sectors, 1] {
             space.extend_from_slice(&word.to_le_bytes());
         }
@@ -163,57 +163,57 @@ impl Blk {
         space
     }
 
-    /// Forgets what the world has not been told of, and who waits for the rest.
+    /// Drops unissued requests and the response buffers of issued ones.
     pub(crate) fn reset(&mut self) {
         self.in_flight.retain(|f| f.issued);
         self.in_flight.iter_mut().for_each(|f| f.answer = Vec::new());
     }
 
-    /// The world is done with a request, and holds nothing for it any more.
-    fn settle(&mut self, request: RequestId) -> Option<InFlight> {
+    /// Removes a request that the host has completed.
+    fn retire_request(&mut self, request: RequestId) -> Option<InFlight> {
         let index = self.in_flight.iter().position(|f| f.issued && f.request == request)?;
         self.in_flight.remove(index)
     }
 
-    /// The world is done with a request, and there is no driver to be told.
-    pub(crate) fn handle_unheard(&mut self, request: RequestId) {
-        self.settle(request);
+    /// Retires a completed request while no driver is active.
+    pub(crate) fn handle_without_driver(&mut self, request: RequestId) {
+        self.retire_request(request);
     }
 
     pub(crate) fn handle_kick(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        for _ in 0..QUEUE_SIZE_MAX {
+        for _ in 0..MAX_QUEUE_SIZE {
             if self.is_full() {
                 break;
             }
             let Some(chain) = context.pop(0)? else { break };
-            self.begin(chain, context)?;
+            self.start_request(chain, context)?;
         }
         self.issue(context);
         Ok(())
     }
 
-    /// Whether requests have to wait in the queue for now.
+    /// Returns whether further requests must stay in the virtqueue.
     fn is_full(&self) -> bool {
-        self.in_flight.len() >= usize::from(QUEUE_SIZE_MAX) || self.in_flight_bytes() >= IN_FLIGHT_BYTES_MAX
+        self.in_flight.len() >= usize::from(MAX_QUEUE_SIZE) || self.in_flight_bytes() >= MAX_IN_FLIGHT_BYTES
     }
 
     fn in_flight_bytes(&self) -> u64 {
-        self.in_flight.iter().map(|f| moved(&f.op)).fold(0, u64::saturating_add)
+        self.in_flight.iter().map(|f| transfer_bytes(&f.op)).fold(0, u64::saturating_add)
     }
 
-    fn begin(&mut self, chain: Chain, context: &mut Context<'_>) -> Result<(), QueueError> {
-        // Somewhere behind the data there must be a byte for the status.
-        if total(&chain.writable) == 0 || total(&chain.readable) < HEADER_BYTES as u64 {
-            return Err(QueueError::Shape);
+    fn start_request(&mut self, chain: Chain, context: &mut Context<'_>) -> Result<(), QueueError> {
+        // The chain needs a complete header and a writable status byte.
+        if total_len(&chain.writable) == 0 || total_len(&chain.readable) < HEADER_BYTES as u64 {
+            return Err(QueueError::Layout);
         }
-        let room = total(&chain.writable) - 1;
-        let payload = total(&chain.readable) - HEADER_BYTES as u64;
+        let capacity = total_len(&chain.writable) - 1;
+        let payload = total_len(&chain.readable) - HEADER_BYTES as u64;
         let header = gather(context.ram, &chain.readable, HEADER_BYTES)?;
-        let sector = long(&header, 8);
+        let sector = read_u64(&header, 8);
         let op = match word(&header, 0) {
             T_IN => self
-                .in_bounds(sector, room)
-                .map(|offset| DiskOp::Read { offset, len: room as u32 })
+                .in_bounds(sector, capacity)
+                .map(|offset| DiskOp::Read { offset, len: capacity as u32 })
                 .ok_or(S_IOERR),
             T_OUT if self.read_only => Err(S_IOERR),
             T_OUT => match self.in_bounds(sector, payload) {
@@ -227,16 +227,16 @@ impl Blk {
             T_FLUSH => Ok(DiskOp::Flush),
             kind @ (T_DISCARD | T_WRITE_ZEROES) if payload == ZERO_SEGMENT_BYTES as u64 => {
                 let request = gather(context.ram, &chain.readable, HEADER_BYTES + ZERO_SEGMENT_BYTES)?;
-                self.zero(kind, &request[HEADER_BYTES..])
+                self.parse_zero_request(kind, &request[HEADER_BYTES..])
             }
             T_DISCARD | T_WRITE_ZEROES => Err(S_IOERR),
             T_GET_ID => {
                 let mut serial = [0; SERIAL_BYTES];
                 let bytes = self.serial.as_bytes();
-                let len = bytes.len().min(SERIAL_BYTES).min(room as usize);
+                let len = bytes.len().min(SERIAL_BYTES).min(capacity as usize);
                 serial[..len].copy_from_slice(&bytes[..len]);
-                let answer = &serial[..SERIAL_BYTES.min(room as usize)];
-                return answer_chain(context, chain.head, &chain.writable, answer, S_OK);
+                let response = &serial[..SERIAL_BYTES.min(capacity as usize)];
+                return complete_chain(context, chain.head, &chain.writable, response, S_OK);
             }
             _ => Err(S_UNSUPP),
         };
@@ -244,39 +244,40 @@ impl Blk {
             Ok(op) => {
                 let request = self.next_request;
                 self.next_request = self.next_request.wrapping_add(1);
-                let (head, answer) = (chain.head, chain.writable);
-                self.in_flight.push_back(InFlight { request, head, op, answer, issued: false });
+                let (head, response) = (chain.head, chain.writable);
+                self.in_flight.push_back(InFlight { request, head, op, answer: response, issued: false });
                 Ok(())
             }
-            Err(status) => answer_chain(context, chain.head, &chain.writable, &[], status),
+            Err(status) => complete_chain(context, chain.head, &chain.writable, &[], status),
         }
     }
 
-    /// What a segment of `kind` asks for (5.2.6). A discard is zeros, too: what is read afterwards is not left to hosts.
-    fn zero(&self, kind: u32, segment: &[u8]) -> Result<DiskOp, u8> {
+    /// Parses a discard or write-zeroes segment (5.2.6). A discard also zeroes, so that later reads do not
+    /// depend on the host.
+    fn parse_zero_request(&self, kind: u32, segment: &[u8]) -> Result<DiskOp, u8> {
         let unmap = match (kind, word(segment, 12)) {
             (T_DISCARD, 0) | (T_WRITE_ZEROES, ZERO_UNMAP) => true,
             (T_WRITE_ZEROES, 0) => false,
             _ => return Err(S_UNSUPP),
         };
         let len = u64::from(word(segment, 8)) * SECTOR_BYTES;
-        let offset = long(segment, 0).checked_mul(SECTOR_BYTES).ok_or(S_IOERR)?;
-        let allowed = !self.read_only && self.holds(offset, len, ZERO_BYTES_MAX);
+        let offset = read_u64(segment, 0).checked_mul(SECTOR_BYTES).ok_or(S_IOERR)?;
+        let allowed = !self.read_only && self.is_valid_range(offset, len, MAX_ZERO_BYTES);
         if allowed { Ok(DiskOp::Zero { offset, len, unmap }) } else { Err(S_IOERR) }
     }
 
-    /// The byte offset of an access that lies on the disk and is no longer than one may be.
+    /// Returns the byte offset of an access, if it is within the disk and the size limit.
     fn in_bounds(&self, sector: u64, len: u64) -> Option<u64> {
-        sector.checked_mul(SECTOR_BYTES).filter(|offset| self.holds(*offset, len, REQUEST_BYTES_MAX))
+        sector.checked_mul(SECTOR_BYTES).filter(|offset| self.is_valid_range(*offset, len, MAX_REQUEST_BYTES))
     }
 
-    fn holds(&self, offset: u64, len: u64, len_max: u64) -> bool {
-        let whole = offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES);
+    fn is_valid_range(&self, offset: u64, len: u64, len_max: u64) -> bool {
+        let is_aligned = offset.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES);
         let on_disk = offset.checked_add(len).is_some_and(|end| end <= self.bytes);
-        whole && on_disk && (1..=len_max).contains(&len)
+        is_aligned && on_disk && (1..=len_max).contains(&len)
     }
 
-    /// Tells the world of every request that no earlier one stands in the way of.
+    /// Issues every waiting request that conflicts with no earlier one.
     fn issue(&mut self, context: &mut Context<'_>) {
         for index in 0..self.in_flight.len() {
             let (earlier, this) = (self.in_flight.iter().take(index), &self.in_flight[index]);
@@ -297,23 +298,23 @@ impl Blk {
         data: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), QueueError> {
-        let Some(done) = self.settle(request) else { return Ok(()) };
-        let wanted = match done.op {
+        let Some(done) = self.retire_request(request) else { return Ok(()) };
+        let expected_len = match done.op {
             DiskOp::Read { len, .. } => len as usize,
             DiskOp::Write { .. } | DiskOp::Flush | DiskOp::Zero { .. } => 0,
         };
         let (data, status) = match status {
-            DiskStatus::Ok if data.len() == wanted => (data, S_OK),
+            DiskStatus::Ok if data.len() == expected_len => (data, S_OK),
             _ => (&[][..], S_IOERR),
         };
         if !done.answer.is_empty() {
-            answer_chain(context, done.head, &done.answer, data, status)?;
+            complete_chain(context, done.head, &done.answer, data, status)?;
         }
-        // Room in here: the driver may have queued more than could be taken.
+        // The completion freed capacity, so accept requests still in the virtqueue.
         self.handle_kick(context)
     }
 
-    /// Requests that the world knows of; those, too, that nobody waits for any more.
+    /// Returns the issued requests, including those orphaned by a reset.
     #[must_use]
     pub fn pending(&self, slot: SlotId) -> Vec<Output> {
         let issued = self.in_flight.iter().filter(|f| f.issued);
@@ -321,8 +322,8 @@ impl Blk {
     }
 }
 
-/// Data from the front of the chain's writable part, the status in its last byte.
-fn answer_chain(
+/// Completes a chain: writes `data` at the start of its writable part and `status` to the last byte.
+fn complete_chain(
     context: &mut Context<'_>,
     head: u16,
     writable: &[Segment],

@@ -1,17 +1,17 @@
 //! The power button: an input device (virtio 1.2, 5.8) with one key, `KEY_POWER`.
 //!
-//! Why virtio: Debian's kernel for riscv64 has `virtio_input`, and neither `gpio-keys` nor a GPIO controller of the `virt`
-//! boards of other architectures. systemd-logind and acpid listen to such a key without being told.
+//! It uses virtio because Debian's riscv64 kernel has `virtio_input`, but neither `gpio-keys` nor the GPIO
+//! controllers of other architectures' `virt` boards. systemd-logind and acpid handle this key by default.
 
 pub(crate) mod state;
 
 use super::Context;
-use super::queue::{QUEUE_SIZE_MAX, QueueError, scatter};
+use super::queue::{MAX_QUEUE_SIZE, QueueError, scatter};
 use alloc::vec::Vec;
 
 const EVENTS_QUEUE: usize = 0;
 const STATUS_QUEUE: usize = 1;
-/// What the driver may ask the configuration for.
+/// Selectors for the configuration space.
 mod select {
     pub(super) const NAME: u8 = 1;
     pub(super) const IDS: u8 = 3;
@@ -24,29 +24,28 @@ const IDS: [u8; 8] = [6, 0, 0, 0, 0, 0, 1, 0];
 const EV_SYN: u16 = 0;
 const EV_KEY: u16 = 1;
 const KEY_POWER: u16 = 116;
-/// A press and its release; each is told by an event of type `EV_SYN`.
-const PRESS: [(u16, u16, u32); 4] =
-    [(EV_KEY, KEY_POWER, 1), (EV_SYN, 0, 0), (EV_KEY, KEY_POWER, 0), (EV_SYN, 0, 0)];
-/// Nothing of a press is still to be told.
-const TOLD: u8 = PRESS.len() as u8;
+/// A key press and release, each followed by `EV_SYN`.
+const PRESS: [(u16, u16, u32); 4] = [(EV_KEY, KEY_POWER, 1), (EV_SYN, 0, 0), (EV_KEY, KEY_POWER, 0), (EV_SYN, 0, 0)];
+/// The value of `next` when no event is pending.
+const ALL_DELIVERED: u8 = PRESS.len() as u8;
 
-/// The chip.
+/// The power button device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Button {
     select: u8,
     subselect: u8,
-    /// Which event of a press is told next.
+    /// Index of the next event in `PRESS` to deliver.
     next: u8,
 }
 
 impl Default for Button {
     fn default() -> Self {
-        Self { select: 0, subselect: 0, next: TOLD }
+        Self { select: 0, subselect: 0, next: ALL_DELIVERED }
     }
 }
 
 impl Button {
-    /// `struct virtio_input_config`: what was selected, how much there is of it, and what it is.
+    /// Returns `struct virtio_input_config`: the selectors, and the size and contents of the selected item.
     #[must_use]
     pub fn config_space(&self) -> Vec<u8> {
         let mut keys = [0; KEY_POWER as usize / 8 + 1];
@@ -60,7 +59,7 @@ impl Button {
         [&[self.select, self.subselect, content.len() as u8, 0, 0, 0, 0, 0], content].concat()
     }
 
-    /// The driver selects what it wants to read.
+    /// Handles a write to the selectors.
     pub(crate) fn write_config(&mut self, offset: u64, byte: u8) {
         match offset {
             0 => self.select = byte,
@@ -77,17 +76,17 @@ impl Button {
         if queue != STATUS_QUEUE {
             return self.deliver(context);
         }
-        // What the driver wants lit: there is no lamp.
-        for _ in 0..QUEUE_SIZE_MAX {
+        // Discard LED status updates.
+        for _ in 0..MAX_QUEUE_SIZE {
             let Some(chain) = context.pop(STATUS_QUEUE)? else { break };
             context.push(STATUS_QUEUE, chain.head, 0)?;
         }
         Ok(())
     }
 
-    /// Somebody presses the button. One press at a time: a second one before the first was heard is the same.
+    /// Handles a button press. A press that arrives while another is pending is merged with it.
     pub(crate) fn handle_press(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        if self.next >= TOLD {
+        if self.next >= ALL_DELIVERED {
             self.next = 0;
         }
         self.deliver(context)

@@ -3,30 +3,30 @@
 pub(crate) mod state;
 
 use super::Context;
-use super::queue::{QUEUE_SIZE_MAX, QueueError, gather, scatter};
+use super::queue::{MAX_QUEUE_SIZE, QueueError, gather, scatter};
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Output};
 
-/// No size, one port, no emergency write: the features that would fill these in are not offered.
+/// All zero, because the size, multiport and emergency write features are not offered.
 pub const CONFIG_SPACE: [u8; 12] = [0; 12];
-/// Typed bytes that wait for the guest to offer a buffer.
-const INPUT_MAX: usize = 4096;
-/// Bytes taken from one chain.
-const CHAIN_BYTES_MAX: usize = 64 * 1024;
+/// Maximum input buffered until the guest provides a receive buffer.
+const MAX_INPUT_BYTES: usize = 4096;
+/// Maximum bytes read from one chain.
+const MAX_CHAIN_BYTES: usize = 64 * 1024;
 const RX: usize = 0;
 const TX: usize = 1;
 
-/// The chip.
+/// The console device model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Console {
     input: Vec<u8>,
 }
 
 impl Console {
-    /// How much typed input would be taken.
+    /// Returns the free space in the input buffer, in bytes.
     #[must_use]
-    pub fn room(&self) -> usize {
-        INPUT_MAX.saturating_sub(self.input.len())
+    pub fn input_space(&self) -> usize {
+        MAX_INPUT_BYTES.saturating_sub(self.input.len())
     }
 
     pub(crate) fn reset(&mut self) {
@@ -37,26 +37,24 @@ impl Console {
         if queue != TX {
             return self.deliver(context);
         }
-        for _ in 0..QUEUE_SIZE_MAX {
+        for _ in 0..MAX_QUEUE_SIZE {
             let Some(chain) = context.pop(TX)? else { break };
-            let bytes = gather(context.ram, &chain.readable, CHAIN_BYTES_MAX)?;
+            let bytes = gather(context.ram, &chain.readable, MAX_CHAIN_BYTES)?;
             if !bytes.is_empty() {
-                context
-                    .outputs
-                    .push_back(Output::Console { console: ConsoleId::Virtio(context.slot), bytes });
+                context.outputs.push_back(Output::Console { console: ConsoleId::Virtio(context.slot), bytes });
             }
             context.push(TX, chain.head, 0)?;
         }
         Ok(())
     }
 
-    pub(crate) fn handle_typed(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<(), QueueError> {
-        self.input.extend(bytes.iter().take(self.room()));
+    pub(crate) fn handle_console_input(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<(), QueueError> {
+        self.input.extend(bytes.iter().take(self.input_space()));
         self.deliver(context)
     }
 
     fn deliver(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        for _ in 0..QUEUE_SIZE_MAX {
+        for _ in 0..MAX_QUEUE_SIZE {
             if self.input.is_empty() {
                 break;
             }

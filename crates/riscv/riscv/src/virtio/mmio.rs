@@ -2,7 +2,7 @@
 
 pub(crate) mod state;
 
-use super::queue::{QUEUE_SIZE_MAX, Queue, QueueError};
+use super::queue::{MAX_QUEUE_SIZE, Queue, QueueError};
 use super::{Chip, Context, F_VERSION_1};
 use crate::config::DeviceConfig;
 use crate::ram::Ram;
@@ -15,7 +15,7 @@ use pollux_types::{Input, Output, SlotId};
 pub const BYTES: u64 = 0x1000;
 const CONFIG: u64 = 0x100;
 const MAGIC: u32 = 0x7472_6976;
-/// "QEMU": drivers written against its `virt` board look for it.
+/// "QEMU". Drivers written for its `virt` board check this value.
 const VENDOR: u32 = 0x554d_4551;
 const STATUS_DRIVER_OK: u32 = 4;
 const STATUS_FEATURES_OK: u32 = 8;
@@ -23,7 +23,7 @@ const STATUS_NEEDS_RESET: u32 = 64;
 const INTERRUPT_USED: u32 = 1;
 const INTERRUPT_CONFIG: u32 = 2;
 
-/// A slot of the board: a chip behind registers.
+/// A virtio-mmio slot: the transport registers and the device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Slot {
     chip: Chip,
@@ -37,7 +37,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// At reset.
+    /// Creates the slot in its reset state.
     #[must_use]
     pub fn new(config: &DeviceConfig) -> Self {
         let chip = Chip::new(config);
@@ -53,60 +53,60 @@ impl Slot {
         }
     }
 
-    /// As at reset, but that what the world still does for the device stays counted.
+    /// Resets the slot. Host requests in flight remain counted.
     pub(crate) fn power_on(&mut self) {
         self.set_status(0);
         (self.device_features_sel, self.driver_features_sel, self.queue_sel) = (0, 0, 0);
     }
 
-    /// Whether this state belongs to a slot of `config`.
+    /// Returns whether this restored state is valid for `config`.
     #[must_use]
-    pub fn fits(&self, config: &DeviceConfig) -> bool {
+    pub fn matches_config(&self, config: &DeviceConfig) -> bool {
         let fresh = Self::new(config);
-        let chips = match (&self.chip, &fresh.chip) {
-            (Chip::Blk(a), Chip::Blk(b)) => a.fits(b),
+        let same_device = match (&self.chip, &fresh.chip) {
+            (Chip::Blk(a), Chip::Blk(b)) => a.matches_config(b),
             (Chip::Net(a), Chip::Net(b)) => a == b,
-            (Chip::Rng(a), Chip::Rng(_)) => a.is_sound(),
+            (Chip::Rng(a), Chip::Rng(_)) => a.is_valid(),
             (a, b) => core::mem::discriminant(a) == core::mem::discriminant(b),
         };
-        chips && self.queues.len() == fresh.queues.len() && self.queues.iter().all(Queue::is_sound)
+        same_device && self.queues.len() == fresh.queues.len() && self.queues.iter().all(Queue::is_valid)
     }
 
-    /// Whether the device asks for an interrupt.
+    /// Returns the level of the interrupt line.
     #[must_use]
     pub fn interrupts(&self) -> bool {
         self.interrupt != 0
     }
 
-    /// The chip.
+    /// Returns the device model.
     #[must_use]
     pub fn chip(&self) -> &Chip {
         &self.chip
     }
 
-    /// Whether a frame would find a receive buffer.
+    /// Returns whether the NIC has a free receive buffer.
     #[must_use]
     pub fn packet_room(&self, ram: &Ram) -> bool {
-        let header = super::net::header_bytes(self.knows_version_1());
-        matches!(self.chip, Chip::Net(_)) && self.is_live() && super::net::has_room(&self.queues, ram, header)
+        let header = super::net::header_bytes(self.has_version_1());
+        matches!(self.chip, Chip::Net(_)) && self.is_driver_ok() && super::net::has_rx_buffer(&self.queues, ram, header)
     }
 
-    /// How much typed input would be taken.
+    /// Returns how many bytes of input the console can accept.
     #[must_use]
     pub fn console_room(&self) -> usize {
         match &self.chip {
-            Chip::Console(chip) if self.is_live() => chip.room(),
-            Chip::Port(chip) if self.is_live() => chip.console.room(),
+            Chip::Console(chip) if self.is_driver_ok() => chip.input_space(),
+            Chip::Port(chip) if self.is_driver_ok() => chip.console.input_space(),
             _ => 0,
         }
     }
 
-    fn knows_version_1(&self) -> bool {
+    fn has_version_1(&self) -> bool {
         self.driver_features & F_VERSION_1 != 0
     }
 
-    /// Whether a driver is there to be told of things.
-    pub(crate) fn is_live(&self) -> bool {
+    /// Returns whether a driver is active and the device does not need a reset.
+    pub(crate) fn is_driver_ok(&self) -> bool {
         self.status & STATUS_DRIVER_OK != 0 && self.status & STATUS_NEEDS_RESET == 0
     }
 
@@ -132,7 +132,7 @@ impl Slot {
                 1 => (self.chip.features() >> 32) as u32,
                 _ => 0,
             },
-            0x34 => queue.map_or(0, |_| u32::from(QUEUE_SIZE_MAX)),
+            0x34 => queue.map_or(0, |_| u32::from(MAX_QUEUE_SIZE)),
             0x44 => queue.map_or(0, |q| u32::from(q.ready)),
             0x60 => self.interrupt,
             0x70 => self.status,
@@ -143,7 +143,7 @@ impl Slot {
         Some(u64::from(value))
     }
 
-    /// Writes a register (4 bytes), or configuration space, which is read-only but for what selects its content.
+    /// Writes a register (4 bytes) or the configuration space, in which only selectors are writable.
     pub(crate) fn write(
         &mut self,
         slot: SlotId,
@@ -164,8 +164,7 @@ impl Slot {
         match offset {
             0x14 => self.device_features_sel = value,
             0x20 if self.status & STATUS_FEATURES_OK == 0 => {
-                let (shift, keep) =
-                    if self.driver_features_sel == 0 { (0, !0xffff_ffff) } else { (32, 0xffff_ffff) };
+                let (shift, keep) = if self.driver_features_sel == 0 { (0, !0xffff_ffff) } else { (32, 0xffff_ffff) };
                 if self.driver_features_sel < 2 {
                     self.driver_features = self.driver_features & keep | u64::from(value) << shift;
                 }
@@ -191,8 +190,8 @@ impl Slot {
             return;
         }
         let mut status = value & !STATUS_NEEDS_RESET | self.status & STATUS_NEEDS_RESET;
-        // Features are accepted if they were offered. A driver ought to accept version 1 (6.1); one that does not is
-        // served all the same, as QEMU does: drivers written against its `virt` board leave it out.
+        // Accept any subset of the offered features. Drivers should accept VERSION_1 (6.1), but some written
+        // for QEMU's `virt` board do not. Like QEMU, serve them anyway.
         let offered = self.driver_features & !self.chip.features() == 0;
         if status & STATUS_FEATURES_OK != 0 && !offered {
             status &= !STATUS_FEATURES_OK;
@@ -221,7 +220,7 @@ impl Slot {
             0x38 => {
                 if let Ok(size) = u16::try_from(value)
                     && size.is_power_of_two()
-                    && size <= QUEUE_SIZE_MAX
+                    && size <= MAX_QUEUE_SIZE
                 {
                     queue.size = size;
                 }
@@ -237,40 +236,34 @@ impl Slot {
     }
 
     fn kick(&mut self, slot: SlotId, queue: u32, ram: &mut Ram, outputs: &mut VecDeque<Output>) {
-        if !self.is_live() {
+        if !self.is_driver_ok() {
             return;
         }
-        self.with_chip(slot, ram, outputs, |chip, context| chip.handle_kick(queue as usize, context));
+        self.with_device(slot, ram, outputs, |chip, context| chip.handle_kick(queue as usize, context));
     }
 
-    /// Something happened outside.
-    pub(crate) fn handle_input(
-        &mut self,
-        slot: SlotId,
-        input: &Input,
-        ram: &mut Ram,
-        outputs: &mut VecDeque<Output>,
-    ) {
-        if !self.is_live() {
-            return self.chip.handle_unheard(input);
+    /// Delivers a host input to the device.
+    pub(crate) fn handle_input(&mut self, slot: SlotId, input: &Input, ram: &mut Ram, outputs: &mut VecDeque<Output>) {
+        if !self.is_driver_ok() {
+            return self.chip.handle_without_driver(input);
         }
-        self.with_chip(slot, ram, outputs, |chip, context| chip.handle_input(input, context));
+        self.with_device(slot, ram, outputs, |chip, context| chip.handle_input(input, context));
     }
 
-    fn with_chip(
+    fn with_device(
         &mut self,
         slot: SlotId,
         ram: &mut Ram,
         outputs: &mut VecDeque<Output>,
-        act: impl FnOnce(&mut Chip, &mut Context<'_>) -> Result<(), QueueError>,
+        handler: impl FnOnce(&mut Chip, &mut Context<'_>) -> Result<(), QueueError>,
     ) {
-        let version_1 = self.knows_version_1();
+        let version_1 = self.has_version_1();
         let mut context = Context { slot, ram, queues: &mut self.queues, outputs, version_1, used: false };
-        let acted = act(&mut self.chip, &mut context);
+        let result = handler(&mut self.chip, &mut context);
         if context.used {
             self.interrupt |= INTERRUPT_USED;
         }
-        if acted.is_err() {
+        if result.is_err() {
             self.status |= STATUS_NEEDS_RESET;
             self.interrupt |= INTERRUPT_CONFIG;
         }

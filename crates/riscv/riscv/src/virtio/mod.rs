@@ -1,9 +1,9 @@
-//! virtio 1.2 devices: chips (`blk`, `net`, `console`, `port`, `rng`) under one transport (`mmio`) over split virtqueues
-//! (`queue`).
+//! virtio 1.2 device models (`blk`, `net`, `console`, `port`, `rng`) on the MMIO transport (`mmio`) with
+//! split virtqueues (`queue`).
 //!
-//! Invariant (DESIGN 2.5): a chip copies out of guest memory when the guest kicks a queue, and into guest memory
-//! when the completion event is applied; at no other instant. Everything that the guest writes is untrusted: what
-//! makes no sense puts the device into `DEVICE_NEEDS_RESET`, and nothing else happens.
+//! A device reads guest memory only when the guest kicks a queue, and writes it only when the completion
+//! event is applied. All guest data is untrusted. Invalid data puts the device into `DEVICE_NEEDS_RESET` and
+//! has no other effect.
 
 pub mod blk;
 pub mod button;
@@ -27,15 +27,15 @@ pub const F_INDIRECT_DESC: u64 = 1 << 28;
 /// VIRTIO_F_VERSION_1.
 pub const F_VERSION_1: u64 = 1 << 32;
 
-/// What a chip works with while it handles a kick or an event.
+/// The resources that a device uses while it handles a kick or an event.
 pub(crate) struct Context<'a> {
     pub(crate) slot: SlotId,
     pub(crate) ram: &'a mut Ram,
     pub(crate) queues: &'a mut [Queue],
     pub(crate) outputs: &'a mut VecDeque<Output>,
-    /// The driver has accepted version 1 of the standard.
+    /// The driver has negotiated `VIRTIO_F_VERSION_1`.
     pub(crate) version_1: bool,
-    /// Set when the guest is to be told that a queue has been used.
+    /// Set if the guest must get a used-buffer interrupt.
     pub(crate) used: bool,
 }
 
@@ -46,12 +46,12 @@ impl Context<'_> {
         let chain = q.pop(self.ram);
         self.ram.charge(match &chain {
             Ok(chain) => chain.as_ref().map_or(0, queue::Chain::work),
-            Err(_) => queue::WALK_WORK_MAX,
+            Err(_) => queue::MAX_WALK_WORK,
         });
         chain
     }
 
-    /// Gives a chain back, `written` bytes of it filled.
+    /// Returns a chain to the driver with `written` bytes filled.
     pub(crate) fn push(&mut self, queue: usize, head: u16, written: u32) -> Result<(), QueueError> {
         if let Some(q) = self.queues.get_mut(queue) {
             self.used |= q.push(self.ram, head, written)?;
@@ -60,14 +60,14 @@ impl Context<'_> {
     }
 }
 
-/// A device's own part.
+/// The device model in a virtio slot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Chip {
-    /// Nothing in this slot.
+    /// An empty slot.
     Empty,
     /// A disk.
     Blk(blk::Blk),
-    /// A network card.
+    /// A NIC.
     Net(net::Net),
     /// A console.
     Console(console::Console),
@@ -80,14 +80,12 @@ pub enum Chip {
 }
 
 impl Chip {
-    /// The chip that a slot is configured with.
+    /// Creates the device model for `config`.
     #[must_use]
     pub fn new(config: &DeviceConfig) -> Self {
         match config {
             DeviceConfig::Empty => Self::Empty,
-            DeviceConfig::Block { bytes, read_only, serial } => {
-                Self::Blk(blk::Blk::new(*bytes, *read_only, serial))
-            }
+            DeviceConfig::Block { bytes, read_only, serial } => Self::Blk(blk::Blk::new(*bytes, *read_only, serial)),
             DeviceConfig::Net { mac } => Self::Net(net::Net::new(*mac)),
             DeviceConfig::Console => Self::Console(console::Console::default()),
             DeviceConfig::Rng => Self::Rng(rng::Rng::default()),
@@ -109,7 +107,7 @@ impl Chip {
         }
     }
 
-    /// How many queues it has.
+    /// Returns the number of virtqueues.
     #[must_use]
     pub const fn queue_count(&self) -> usize {
         match self {
@@ -120,12 +118,12 @@ impl Chip {
         }
     }
 
-    /// The features it offers.
+    /// Returns the offered feature bits.
     #[must_use]
     pub fn features(&self) -> u64 {
         let own = match self {
             Self::Empty => return 0,
-            Self::Blk(chip) => chip.features(),
+            Self::Blk(device) => device.features(),
             Self::Net(_) => net::FEATURES,
             Self::Port(_) => port::FEATURES,
             Self::Console(_) | Self::Rng(_) | Self::Button(_) => 0,
@@ -133,87 +131,81 @@ impl Chip {
         own | F_VERSION_1 | F_INDIRECT_DESC
     }
 
-    /// Its configuration space.
+    /// Returns the configuration space.
     #[must_use]
     pub fn config_space(&self) -> Vec<u8> {
         match self {
-            Self::Blk(chip) => chip.config_space(),
-            Self::Net(chip) => chip.config_space(),
+            Self::Blk(device) => device.config_space(),
+            Self::Net(device) => device.config_space(),
             Self::Console(_) => console::CONFIG_SPACE.to_vec(),
             Self::Port(_) => port::CONFIG_SPACE.to_vec(),
-            Self::Button(chip) => chip.config_space(),
+            Self::Button(device) => device.config_space(),
             Self::Empty | Self::Rng(_) => Vec::new(),
         }
     }
 
-    /// The driver writes to the configuration space.
+    /// Handles a driver write to the configuration space.
     pub(crate) fn write_config(&mut self, offset: u64, bytes: u8, value: u64) {
-        if let Self::Button(chip) = self {
-            (0..u64::from(bytes)).for_each(|i| chip.write_config(offset + i, (value >> (8 * i)) as u8));
+        if let Self::Button(device) = self {
+            (0..u64::from(bytes)).for_each(|i| device.write_config(offset + i, (value >> (8 * i)) as u8));
         }
     }
 
-    /// The driver has reset the device: who waited for what is in flight is forgotten.
+    /// Handles a device reset. Completions of requests in flight will be discarded.
     pub(crate) fn reset(&mut self) {
         match self {
-            Self::Blk(chip) => chip.reset(),
-            Self::Rng(chip) => chip.reset(),
-            Self::Console(chip) => chip.reset(),
-            Self::Port(chip) => *chip = port::Port::default(),
-            Self::Button(chip) => chip.reset(),
+            Self::Blk(device) => device.reset(),
+            Self::Rng(device) => device.reset(),
+            Self::Console(device) => device.reset(),
+            Self::Port(device) => *device = port::Port::default(),
+            Self::Button(device) => device.reset(),
             Self::Empty | Self::Net(_) => {}
         }
     }
 
-    /// The driver has kicked a queue.
+    /// Handles a queue notification.
     pub(crate) fn handle_kick(&mut self, queue: usize, context: &mut Context<'_>) -> Result<(), QueueError> {
         match self {
             Self::Empty => Ok(()),
-            Self::Blk(chip) => chip.handle_kick(context),
+            Self::Blk(device) => device.handle_kick(context),
             Self::Net(_) => net::handle_kick(queue, context),
-            Self::Console(chip) => chip.handle_kick(queue, context),
-            Self::Port(chip) => chip.handle_kick(queue, context),
-            Self::Rng(chip) => chip.handle_kick(context),
-            Self::Button(chip) => chip.handle_kick(queue, context),
+            Self::Console(device) => device.handle_kick(queue, context),
+            Self::Port(device) => device.handle_kick(queue, context),
+            Self::Rng(device) => device.handle_kick(context),
+            Self::Button(device) => device.handle_kick(queue, context),
         }
     }
 
-    /// Something happened outside. An event that is not for this kind of device, or comes too late, is dropped.
-    pub(crate) fn handle_input(
-        &mut self,
-        input: &Input,
-        context: &mut Context<'_>,
-    ) -> Result<(), QueueError> {
+    /// Handles a host input. Drops inputs that are stale or meant for another device type.
+    pub(crate) fn handle_input(&mut self, input: &Input, context: &mut Context<'_>) -> Result<(), QueueError> {
         match (self, input) {
-            (Self::Blk(chip), Input::DiskDone { request, status, data, .. }) => {
-                chip.handle_done(*request, *status, data, context)
+            (Self::Blk(device), Input::DiskDone { request, status, data, .. }) => {
+                device.handle_done(*request, *status, data, context)
             }
-            (Self::Button(chip), Input::PowerButton) => chip.handle_press(context),
+            (Self::Button(device), Input::PowerButton) => device.handle_press(context),
             (Self::Net(_), Input::Packet { frame, .. }) => net::handle_packet(frame, context),
-            (Self::Console(chip), Input::Console { bytes, .. }) => chip.handle_typed(bytes, context),
-            (Self::Port(chip), Input::Console { bytes, .. }) => chip.console.handle_typed(bytes, context),
-            (Self::Rng(chip), Input::Entropy { request, bytes, .. }) => {
-                chip.handle_bytes(*request, bytes, context)
-            }
+            (Self::Console(device), Input::Console { bytes, .. }) => device.handle_console_input(bytes, context),
+            (Self::Port(device), Input::Console { bytes, .. }) => device.console.handle_console_input(bytes, context),
+            (Self::Rng(device), Input::Entropy { request, bytes, .. }) => device.handle_bytes(*request, bytes, context),
             _ => Ok(()),
         }
     }
 
-    /// The same while no driver is there to be told: what was asked for is settled, and that is all.
-    pub(crate) fn handle_unheard(&mut self, input: &Input) {
+    /// Handles a host input while no driver is active: only retires the completed request.
+    pub(crate) fn handle_without_driver(&mut self, input: &Input) {
         match (self, input) {
-            (Self::Blk(chip), Input::DiskDone { request, .. }) => chip.handle_unheard(*request),
-            (Self::Rng(chip), Input::Entropy { request, .. }) => chip.handle_unheard(*request),
+            (Self::Blk(device), Input::DiskDone { request, .. }) => device.handle_without_driver(*request),
+            (Self::Rng(device), Input::Entropy { request, .. }) => device.handle_without_driver(*request),
             _ => {}
         }
     }
 
-    /// What it has asked the world for and not been answered, oldest first.
+    /// Returns the requests that the host has not completed, oldest first.
     #[must_use]
     pub fn pending(&self, slot: SlotId) -> Vec<Output> {
         match self {
-            Self::Blk(chip) => chip.pending(slot),
-            Self::Rng(chip) => chip.pending(slot),
+            Self::Blk(device) => device.pending(slot),
+            Self::Rng(device) => device.pending(slot),
             _ => Vec::new(),
         }
     }

@@ -1,37 +1,37 @@
-//! The network card (virtio 1.2, 5.1): one pair of queues, no offloads, so that what enters and leaves is frames.
+//! The NIC (virtio 1.2, 5.1). It has one queue pair and no offloads, so it exchanges plain Ethernet frames.
 
 pub(crate) mod state;
 
 use super::Context;
-use super::queue::{QUEUE_SIZE_MAX, Queue, QueueError, gather, scatter, total};
+use super::queue::{MAX_QUEUE_SIZE, Queue, QueueError, gather, scatter, total_len};
 use crate::ram::Ram;
 use alloc::vec::Vec;
 use pollux_types::Output;
 
 const F_MAC: u64 = 1 << 5;
 const F_STATUS: u64 = 1 << 16;
-/// What the card offers.
+/// Offered feature bits.
 pub const FEATURES: u64 = F_MAC | F_STATUS;
-/// `struct virtio_net_hdr` with `num_buffers`, as VERSION_1 has it always (5.1.6).
+/// Size of `struct virtio_net_hdr` with `num_buffers`, which VERSION_1 always includes (5.1.6).
 const HEADER_BYTES: usize = 12;
 /// The same without `num_buffers`, for a driver that has not accepted VERSION_1 (5.1.6.1).
 const LEGACY_HEADER_BYTES: usize = 10;
-/// The shortest frame that leaves: two addresses and a type.
-const FRAME_BYTES_MIN: usize = 14;
-/// The longest frame that enters or leaves.
-pub const FRAME_BYTES_MAX: usize = 1514 + 4;
+/// Minimum size of a transmitted frame: two addresses and an EtherType.
+const MIN_FRAME_BYTES: usize = 14;
+/// Maximum frame size in either direction.
+pub const MAX_FRAME_BYTES: usize = 1514 + 4;
 const RX: usize = 0;
 const TX: usize = 1;
 const LINK_UP: u16 = 1;
 
-/// The chip.
+/// The NIC device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Net {
     mac: [u8; 6],
 }
 
 impl Net {
-    /// A card with this address.
+    /// Creates a NIC with the given MAC address.
     #[must_use]
     pub fn new(mac: [u8; 6]) -> Self {
         Self { mac }
@@ -44,33 +44,33 @@ impl Net {
     }
 }
 
-/// Bytes before each frame.
+/// Returns the size of the header that precedes each frame.
 pub(crate) const fn header_bytes(version_1: bool) -> usize {
     if version_1 { HEADER_BYTES } else { LEGACY_HEADER_BYTES }
 }
 
-/// Whether a receive buffer waits that takes a frame at all.
-pub(crate) fn has_room(queues: &[Queue], ram: &Ram, header: usize) -> bool {
+/// Returns whether the next receive buffer can hold a minimal frame.
+pub(crate) fn has_rx_buffer(queues: &[Queue], ram: &Ram, header: usize) -> bool {
     let next = queues.get(RX).map(|queue| queue.peek(ram));
-    // A broken queue takes the frame, and the device notices.
+    // Accept the frame if the queue is corrupt, so that the device detects the error.
     match next {
-        Some(Ok(Some(chain))) => total(&chain.writable) >= (header + FRAME_BYTES_MIN) as u64,
+        Some(Ok(Some(chain))) => total_len(&chain.writable) >= (header + MIN_FRAME_BYTES) as u64,
         Some(Ok(None)) | None => false,
         Some(Err(_)) => true,
     }
 }
 
-/// The guest sends.
+/// Transmits the frames that the guest has queued.
 pub(crate) fn handle_kick(queue: usize, context: &mut Context<'_>) -> Result<(), QueueError> {
     if queue != TX {
         return Ok(());
     }
     let header = header_bytes(context.version_1);
-    for _ in 0..QUEUE_SIZE_MAX {
+    for _ in 0..MAX_QUEUE_SIZE {
         let Some(chain) = context.pop(TX)? else { break };
-        let mut frame = gather(context.ram, &chain.readable, header + FRAME_BYTES_MAX)?;
-        let whole = total(&chain.readable) as usize == frame.len();
-        if whole && frame.len() >= header + FRAME_BYTES_MIN {
+        let mut frame = gather(context.ram, &chain.readable, header + MAX_FRAME_BYTES)?;
+        let is_complete = total_len(&chain.readable) as usize == frame.len();
+        if is_complete && frame.len() >= header + MIN_FRAME_BYTES {
             frame.drain(..header);
             context.outputs.push_back(Output::Packet { slot: context.slot, frame });
         }
@@ -79,12 +79,12 @@ pub(crate) fn handle_kick(queue: usize, context: &mut Context<'_>) -> Result<(),
     Ok(())
 }
 
-/// A frame arrives. Without a buffer that takes it, it is lost.
+/// Delivers a received frame, or drops it if there is no large enough buffer.
 pub(crate) fn handle_packet(frame: &[u8], context: &mut Context<'_>) -> Result<(), QueueError> {
     let header = header_bytes(context.version_1);
     let Some(queue) = context.queues.get(RX) else { return Ok(()) };
     let Some(chain) = queue.peek(context.ram)? else { return Ok(()) };
-    if total(&chain.writable) < (header + frame.len()) as u64 || frame.len() > FRAME_BYTES_MAX {
+    if total_len(&chain.writable) < (header + frame.len()) as u64 || frame.len() > MAX_FRAME_BYTES {
         return Ok(());
     }
     context.pop(RX)?;

@@ -1,19 +1,19 @@
-//! A console with one port that has a name and is no terminal (virtio 1.2, 5.3.6.2): Linux shows it as
+//! A multiport console with one named, non-terminal port (virtio 1.2, 5.3.6.2). Linux exposes it as
 //! `/dev/virtio-ports/org.pollux.orbit.0`.
 //!
-//! Not here: the bytes themselves, which go as a console's do (`console`), and what they mean (`pollux_codec::orbit`).
+//! `console` transfers the data, and `pollux_codec::orbit` defines its format.
 
 pub(crate) mod state;
 
 use super::Context;
 use super::console::Console;
-use super::queue::{QUEUE_SIZE_MAX, QueueError, gather, scatter};
+use super::queue::{MAX_QUEUE_SIZE, QueueError, gather, scatter};
 
 /// VIRTIO_CONSOLE_F_MULTIPORT.
 pub const FEATURES: u64 = 1 << 1;
 /// No size; `max_nr_ports` is 1.
 pub const CONFIG_SPACE: [u8; 12] = [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
-/// What the guest finds it by.
+/// The port name that the guest sees.
 pub const NAME: &str = "org.pollux.orbit.0";
 const CONTROL_RX: usize = 2;
 const CONTROL_TX: usize = 3;
@@ -26,11 +26,11 @@ const PORT_READY: u8 = 3;
 const PORT_OPEN: u8 = 6;
 const PORT_NAME: u8 = 7;
 
-/// The chip.
+/// The named port device model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Port {
     pub(super) console: Console,
-    /// A bit for each event that the driver is still to be told: however often it asks, nothing grows.
+    /// Bitmap of control events still to be sent to the driver. Repeated requests use no extra memory.
     owed: u8,
 }
 
@@ -38,7 +38,7 @@ impl Port {
     pub(crate) fn handle_kick(&mut self, queue: usize, context: &mut Context<'_>) -> Result<(), QueueError> {
         match queue {
             CONTROL_RX => {}
-            CONTROL_TX => self.listen(context)?,
+            CONTROL_TX => self.read_control_messages(context)?,
             _ => return self.console.handle_kick(queue, context),
         }
         for (event, rest) in [(DEVICE_ADD, ""), (PORT_NAME, NAME), (PORT_OPEN, "")] {
@@ -53,8 +53,8 @@ impl Port {
         Ok(())
     }
 
-    fn listen(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        for _ in 0..QUEUE_SIZE_MAX {
+    fn read_control_messages(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
+        for _ in 0..MAX_QUEUE_SIZE {
             let Some(chain) = context.pop(CONTROL_TX)? else { break };
             match gather(context.ram, &chain.readable, MESSAGE_BYTES)?[..] {
                 [_, _, _, _, DEVICE_READY, 0, 1, 0] => self.owed |= 1 << DEVICE_ADD,

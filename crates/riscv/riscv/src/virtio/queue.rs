@@ -1,47 +1,48 @@
-//! Split virtqueues (virtio 1.2, 2.7): the walk through guest memory.
+//! Split virtqueues (virtio 1.2, 2.7).
 //!
-//! Nothing found there is believed: indices, addresses, lengths and links are checked, a chain has at most as many
-//! descriptors as [`CHAIN_MAX`], and a loop is therefore an error and not a hang. Rings may overlap in memory, so
-//! giving a chain back can make another available: chips take at most [`QUEUE_SIZE_MAX`] of them at an instant.
+//! Queue contents are untrusted: all indices, addresses, lengths and links are checked. A chain has at most
+//! [`MAX_CHAIN_LEN`] descriptors, so a cycle is an error instead of a hang. Rings may overlap in memory, so
+//! returning one chain can make another available. Devices therefore take at most [`MAX_QUEUE_SIZE`] chains
+//! at a time.
 
 pub(crate) mod state;
 
-use super::blk::REQUEST_BYTES_MAX;
+use super::blk::MAX_REQUEST_BYTES;
 use crate::ram::{BadAddress, Ram};
 use alloc::vec::Vec;
 use pollux_types::GuestAddr;
 
-/// Entries that a queue may have.
-pub const QUEUE_SIZE_MAX: u16 = 256;
-/// Descriptors that one chain may have, indirect ones included.
-pub const CHAIN_MAX: usize = 512;
+/// Maximum entries per queue.
+pub const MAX_QUEUE_SIZE: u16 = 256;
+/// Maximum descriptors per chain, including indirect ones.
+pub const MAX_CHAIN_LEN: usize = 512;
 const DESC_BYTES: u64 = 16;
-/// What a look at a descriptor costs, in bytes that could be copied meanwhile.
+/// Cost of reading one descriptor, in equivalent bytes copied.
 const DESC_WORK: u64 = 256;
-/// The dearest walk through a chain.
-pub(crate) const WALK_WORK_MAX: u64 = CHAIN_MAX as u64 * DESC_WORK;
+/// Cost of walking the longest possible chain.
+pub(crate) const MAX_WALK_WORK: u64 = MAX_CHAIN_LEN as u64 * DESC_WORK;
 const F_NEXT: u16 = 1;
 const F_WRITE: u16 = 2;
 const F_INDIRECT: u16 = 4;
 const AVAIL_F_NO_INTERRUPT: u16 = 1;
 
-/// The driver has put something into the queue that makes no sense.
+/// The driver has put invalid data into a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueueError {
     /// A ring, table or buffer is not in RAM.
     Address(BadAddress),
     /// More entries are available than the queue has.
     Index,
-    /// A descriptor's number is outside of its table.
+    /// A descriptor index is out of range.
     Descriptor,
-    /// A chain that is too long, or runs in a circle.
+    /// A chain is too long or has a cycle.
     TooLong,
-    /// An indirect table in an indirect table, or one of a crooked length.
+    /// An indirect table is nested or has an invalid length.
     Indirect,
-    /// A readable descriptor behind a writable one.
+    /// A readable descriptor follows a writable one.
     Order,
-    /// A request that the device cannot answer: it has no room for the answer.
-    Shape,
+    /// A request lacks its header or space for the response.
+    Layout,
 }
 
 impl From<BadAddress> for QueueError {
@@ -50,19 +51,19 @@ impl From<BadAddress> for QueueError {
     }
 }
 
-/// A piece of guest memory.
+/// A contiguous buffer in guest memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Segment {
-    /// Where.
+    /// Guest physical address.
     pub addr: GuestAddr,
-    /// How many bytes.
+    /// Length in bytes.
     pub len: u32,
 }
 
-/// What the driver has made available with one head: buffers to read, then buffers to write.
+/// A descriptor chain: readable buffers followed by writable ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chain {
-    /// Identifies it when it is given back.
+    /// Index of the first descriptor, which identifies the chain in the used ring.
     pub head: u16,
     /// For the device to read.
     pub readable: Vec<Segment>,
@@ -71,20 +72,21 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// What it costs to walk and to copy, in bytes; no device copies more than a disk does.
+    /// Returns the cost of walking and copying the chain, in bytes. No device copies more than the largest
+    /// disk request.
     pub(crate) fn work(&self) -> u64 {
-        let bytes = total(&self.readable).saturating_add(total(&self.writable));
+        let bytes = total_len(&self.readable).saturating_add(total_len(&self.writable));
         let walk = (self.readable.len() + self.writable.len()) as u64 * DESC_WORK;
-        walk + bytes.min(REQUEST_BYTES_MAX)
+        walk + bytes.min(MAX_REQUEST_BYTES)
     }
 }
 
 /// One virtqueue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Entries; a power of two, at most [`QUEUE_SIZE_MAX`].
+    /// Entries; a power of two, at most [`MAX_QUEUE_SIZE`].
     pub size: u16,
-    /// Whether the driver has put it into use.
+    /// Whether the driver has enabled the queue.
     pub ready: bool,
     /// The descriptor table.
     pub desc: u64,
@@ -98,7 +100,7 @@ pub struct Queue {
 
 impl Default for Queue {
     fn default() -> Self {
-        Self { size: QUEUE_SIZE_MAX, ready: false, desc: 0, avail: 0, used: 0, next_avail: 0, next_used: 0 }
+        Self { size: MAX_QUEUE_SIZE, ready: false, desc: 0, avail: 0, used: 0, next_avail: 0, next_used: 0 }
     }
 }
 
@@ -107,13 +109,13 @@ fn at(base: u64, offset: u64) -> GuestAddr {
 }
 
 impl Queue {
-    /// Whether the sizes and states make sense; for a queue that comes from a snapshot.
+    /// Returns whether a restored queue has a valid size.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.size.is_power_of_two() && self.size <= QUEUE_SIZE_MAX
+    pub fn is_valid(&self) -> bool {
+        self.size.is_power_of_two() && self.size <= MAX_QUEUE_SIZE
     }
 
-    /// Chains that the driver has made available and nobody has taken.
+    /// Returns the number of available chains that the device has not taken.
     pub fn available(&self, ram: &Ram) -> Result<u16, QueueError> {
         if !self.ready {
             return Ok(0);
@@ -122,7 +124,7 @@ impl Queue {
         if count > self.size { Err(QueueError::Index) } else { Ok(count) }
     }
 
-    /// The next available chain; it stays available.
+    /// Returns the next available chain without taking it.
     pub fn peek(&self, ram: &Ram) -> Result<Option<Chain>, QueueError> {
         if self.available(ram)? == 0 {
             return Ok(None);
@@ -157,7 +159,7 @@ impl Queue {
             if index >= entries {
                 return Err(QueueError::Descriptor);
             }
-            if chain.readable.len() + chain.writable.len() >= CHAIN_MAX {
+            if chain.readable.len() + chain.writable.len() >= MAX_CHAIN_LEN {
                 return Err(QueueError::TooLong);
             }
             let desc = table.wrapping_add(index * DESC_BYTES);
@@ -166,11 +168,7 @@ impl Queue {
             let flags = ram.read_u16(at(desc, 12))?;
             if flags & F_INDIRECT != 0 {
                 let entries = u64::from(len) / DESC_BYTES;
-                if !may_nest
-                    || flags & F_NEXT != 0
-                    || entries == 0
-                    || !u64::from(len).is_multiple_of(DESC_BYTES)
-                {
+                if !may_nest || flags & F_NEXT != 0 || entries == 0 || !u64::from(len).is_multiple_of(DESC_BYTES) {
                     return Err(QueueError::Indirect);
                 }
                 return self.walk(ram, addr, entries, 0, false, chain);
@@ -193,7 +191,7 @@ impl Queue {
         }
     }
 
-    /// Gives a chain back. True if the driver wants to be interrupted for it.
+    /// Adds a chain to the used ring. Returns whether the driver wants an interrupt.
     pub fn push(&mut self, ram: &mut Ram, head: u16, written: u32) -> Result<bool, QueueError> {
         if !self.ready {
             return Ok(false);
@@ -209,7 +207,7 @@ impl Queue {
 
 /// Bytes in all segments.
 #[must_use]
-pub fn total(segments: &[Segment]) -> u64 {
+pub fn total_len(segments: &[Segment]) -> u64 {
     segments.iter().map(|s| u64::from(s.len)).sum()
 }
 
@@ -218,14 +216,10 @@ pub fn gather(ram: &Ram, segments: &[Segment], max: usize) -> Result<Vec<u8>, Qu
     gather_from(ram, segments, 0, max)
 }
 
-/// The same without the first `skip` bytes. Each byte is touched once: a guest may ask for 16 MiB at a time.
-pub fn gather_from(
-    ram: &Ram,
-    segments: &[Segment],
-    mut skip: u64,
-    max: usize,
-) -> Result<Vec<u8>, QueueError> {
-    let mut bytes = Vec::with_capacity(total(segments).saturating_sub(skip).min(max as u64) as usize);
+/// Like [`gather`], but skips the first `skip` bytes. Copies each byte only once, because a request can have
+/// 16 MiB.
+pub fn gather_from(ram: &Ram, segments: &[Segment], mut skip: u64, max: usize) -> Result<Vec<u8>, QueueError> {
+    let mut bytes = Vec::with_capacity(total_len(segments).saturating_sub(skip).min(max as u64) as usize);
     for segment in segments {
         let skipped = skip.min(u64::from(segment.len));
         skip -= skipped;
@@ -236,14 +230,14 @@ pub fn gather_from(
     Ok(bytes)
 }
 
-/// Copies into guest memory as much of `bytes` as has room; returns how much.
+/// Copies as much of `bytes` as fits into the segments, and returns that length.
 pub fn scatter(ram: &mut Ram, segments: &[Segment], mut bytes: &[u8]) -> Result<u32, QueueError> {
     let mut written = 0;
     for segment in segments {
-        let (now, later) = bytes.split_at(bytes.len().min(segment.len as usize));
-        ram.write(segment.addr, now)?;
-        written += now.len() as u32;
-        bytes = later;
+        let (chunk, remainder) = bytes.split_at(bytes.len().min(segment.len as usize));
+        ram.write(segment.addr, chunk)?;
+        written += chunk.len() as u32;
+        bytes = remainder;
     }
     Ok(written)
 }

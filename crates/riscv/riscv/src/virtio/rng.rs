@@ -1,28 +1,30 @@
-//! The source of entropy (virtio 1.2, 5.4). Random bytes are an event like any other: asked for, logged, applied.
+//! The entropy device (virtio 1.2, 5.4). Random bytes are requested from the host and arrive as a logged
+//! input.
 //!
-//! Invariant: a reset forgets who waits for an answer, not that the world owes it (as in `blk`).
+//! As in `blk`, a reset discards the response buffers, but requests stay in flight until the host completes
+//! them.
 
 pub(crate) mod state;
 
 use super::Context;
-use super::queue::{QUEUE_SIZE_MAX, QueueError, Segment, scatter, total};
+use super::queue::{MAX_QUEUE_SIZE, QueueError, Segment, scatter, total_len};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_types::{Output, RequestId, SlotId};
 
-/// Bytes given at a time; a driver that wants more asks again.
-pub const BYTES_MAX: u64 = 4096;
+/// Maximum bytes per request. A driver that needs more sends another request.
+pub const MAX_REQUEST_BYTES: u64 = 4096;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct InFlight {
     request: RequestId,
     head: u16,
     len: u32,
-    /// Empty: a reset came between, and nobody waits.
+    /// Guest buffers for the response. Empty after a device reset.
     answer: Vec<Segment>,
 }
 
-/// The chip.
+/// The entropy device model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Rng {
     next_request: RequestId,
@@ -30,29 +32,29 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// Whether this could be what a source has come to.
-    pub(crate) fn is_sound(&self) -> bool {
-        self.in_flight.len() <= usize::from(QUEUE_SIZE_MAX)
-            && self.in_flight.iter().all(|f| u64::from(f.len) <= BYTES_MAX)
+    /// Returns whether a restored state is valid.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.in_flight.len() <= usize::from(MAX_QUEUE_SIZE)
+            && self.in_flight.iter().all(|f| u64::from(f.len) <= MAX_REQUEST_BYTES)
     }
 
     pub(crate) fn reset(&mut self) {
         self.in_flight.iter_mut().for_each(|f| f.answer = Vec::new());
     }
 
-    fn settle(&mut self, request: RequestId) -> Option<InFlight> {
+    fn retire_request(&mut self, request: RequestId) -> Option<InFlight> {
         let index = self.in_flight.iter().position(|f| f.request == request)?;
         self.in_flight.remove(index)
     }
 
-    /// An answer has come, and there is no driver to be told.
-    pub(crate) fn handle_unheard(&mut self, request: RequestId) {
-        self.settle(request);
+    /// Retires a completed request while no driver is active.
+    pub(crate) fn handle_without_driver(&mut self, request: RequestId) {
+        self.retire_request(request);
     }
 
     pub(crate) fn handle_kick(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        for _ in 0..QUEUE_SIZE_MAX {
-            if self.in_flight.len() >= usize::from(QUEUE_SIZE_MAX) {
+        for _ in 0..MAX_QUEUE_SIZE {
+            if self.in_flight.len() >= usize::from(MAX_QUEUE_SIZE) {
                 break;
             }
             let Some(chain) = context.pop(0)? else { break };
@@ -60,7 +62,7 @@ impl Rng {
                 context.push(0, chain.head, 0)?;
                 continue;
             }
-            let len = total(&chain.writable).min(BYTES_MAX) as u32;
+            let len = total_len(&chain.writable).min(MAX_REQUEST_BYTES) as u32;
             let request = self.next_request;
             self.next_request = self.next_request.wrapping_add(1);
             self.in_flight.push_back(InFlight { request, head: chain.head, len, answer: chain.writable });
@@ -75,19 +77,19 @@ impl Rng {
         bytes: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), QueueError> {
-        let Some(done) = self.settle(request) else { return Ok(()) };
+        let Some(done) = self.retire_request(request) else { return Ok(()) };
         if !done.answer.is_empty() {
             let written = scatter(context.ram, &done.answer, &bytes[..bytes.len().min(done.len as usize)])?;
             context.push(0, done.head, written)?;
         }
-        // Room in here: the driver may have queued more than could be taken.
+        // The completion freed capacity, so accept requests still in the virtqueue.
         self.handle_kick(context)
     }
 
-    /// Requests without an answer.
+    /// Returns the requests that the host has not completed.
     #[must_use]
     pub fn pending(&self, slot: SlotId) -> Vec<Output> {
-        let wanted = |f: &InFlight| Output::EntropyWanted { slot, request: f.request, len: f.len };
-        self.in_flight.iter().map(wanted).collect()
+        let to_output = |f: &InFlight| Output::EntropyWanted { slot, request: f.request, len: f.len };
+        self.in_flight.iter().map(to_output).collect()
     }
 }

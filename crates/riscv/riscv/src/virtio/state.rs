@@ -1,4 +1,4 @@
-//! A slot's device as it is saved.
+//! Snapshot format of the device model in a slot.
 
 use super::Chip;
 use super::blk::state::BlkV1;
@@ -10,7 +10,7 @@ use super::rng::state::RngV1;
 use crate::state::Saved;
 use serde::{Deserialize, Serialize};
 
-/// Version 2. (In version 1 there was no button.)
+/// Version 2, which adds the power button.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ChipV2 {
     Empty,
@@ -28,24 +28,24 @@ impl Saved for Chip {
     fn save(&self) -> ChipV2 {
         match self {
             Self::Empty => ChipV2::Empty,
-            Self::Blk(chip) => ChipV2::Blk(chip.save()),
-            Self::Net(chip) => ChipV2::Net(chip.save()),
-            Self::Console(chip) => ChipV2::Console(chip.save()),
-            Self::Rng(chip) => ChipV2::Rng(chip.save()),
-            Self::Button(chip) => ChipV2::Button(chip.save()),
-            Self::Port(chip) => ChipV2::Port(chip.save()),
+            Self::Blk(device) => ChipV2::Blk(device.save()),
+            Self::Net(device) => ChipV2::Net(device.save()),
+            Self::Console(device) => ChipV2::Console(device.save()),
+            Self::Rng(device) => ChipV2::Rng(device.save()),
+            Self::Button(device) => ChipV2::Button(device.save()),
+            Self::Port(device) => ChipV2::Port(device.save()),
         }
     }
 
-    fn revive(state: ChipV2) -> Self {
+    fn from_state(state: ChipV2) -> Self {
         match state {
             ChipV2::Empty => Self::Empty,
-            ChipV2::Blk(chip) => Self::Blk(Saved::revive(chip)),
-            ChipV2::Net(chip) => Self::Net(Saved::revive(chip)),
-            ChipV2::Console(chip) => Self::Console(Saved::revive(chip)),
-            ChipV2::Rng(chip) => Self::Rng(Saved::revive(chip)),
-            ChipV2::Button(chip) => Self::Button(Saved::revive(chip)),
-            ChipV2::Port(chip) => Self::Port(Saved::revive(chip)),
+            ChipV2::Blk(device) => Self::Blk(Saved::from_state(device)),
+            ChipV2::Net(device) => Self::Net(Saved::from_state(device)),
+            ChipV2::Console(device) => Self::Console(Saved::from_state(device)),
+            ChipV2::Rng(device) => Self::Rng(Saved::from_state(device)),
+            ChipV2::Button(device) => Self::Button(Saved::from_state(device)),
+            ChipV2::Port(device) => Self::Port(Saved::from_state(device)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How the chips are reached: addresses, widths, interrupt lines, the machine's last word.
+//! Tests of the bus: address decoding, access widths, interrupt lines and shutdown.
 
 use super::world::driver::Bench;
 use pollux_riscv::board::*;
@@ -13,12 +13,12 @@ fn bench() -> Bench {
     Bench::new(vec![DeviceConfig::Console])
 }
 
-fn typed(bytes: &[u8]) -> Input {
+fn console_input(bytes: &[u8]) -> Input {
     Input::Console { console: ConsoleId::Uart, bytes: bytes.to_vec() }
 }
 
 #[test]
-fn between_the_devices_there_is_nothing() {
+fn unmapped_addresses_fault() {
     let mut bench = bench();
     let edges = [
         0,
@@ -47,7 +47,7 @@ fn between_the_devices_there_is_nothing() {
 }
 
 #[test]
-fn no_width_at_any_windows_end_is_a_panic() {
+fn accesses_at_window_ends_do_not_panic() {
     let mut bench = bench();
     for end in [ROM_BASE + 0xf000, FINISHER_BASE + 0x1000, RTC_BASE + 0x1000, CLINT_BASE + 0x1_0000]
         .into_iter()
@@ -67,21 +67,21 @@ fn rom_is_read_only() {
 }
 
 #[test]
-fn bytes_of_one_instant_leave_as_one_output() {
+fn consecutive_uart_bytes_form_one_output() {
     let mut bench = bench();
     b"hi".iter().for_each(|byte| _ = bench.store(UART_BASE, 1, u64::from(*byte)));
     assert_eq!(bench.outputs(), [Output::Console { console: ConsoleId::Uart, bytes: b"hi".to_vec() }]);
 }
 
 #[test]
-fn typing_interrupts_the_hart_that_asked_for_it() {
+fn uart_input_interrupts_enabled_contexts() {
     let mut bench = bench();
     bench.set_word(PLIC_BASE + 4 * UART_SOURCE as u64, 1);
     // Hart 0 takes it in S-mode, hart 1 in M-mode.
     for context in [1, 2] {
         bench.set_word(PLIC_BASE + 0x2000 + 0x80 * context, 1 << UART_SOURCE);
     }
-    bench.apply(&typed(b"x"));
+    bench.apply(&console_input(b"x"));
     assert_eq!(bench.board.interrupts(0), 0, "the UART's own enable is off");
     bench.store(UART_BASE + 1, 1, 1);
     assert_eq!((bench.board.interrupts(0), bench.board.interrupts(1)), (SEI, MEI));
@@ -100,7 +100,7 @@ fn a_hart_interrupts_another() {
 }
 
 #[test]
-fn the_last_word_is_said_once() {
+fn only_first_shutdown_is_reported() {
     let mut bench = bench();
     bench.set_word(FINISHER_BASE, 0x0003_3333);
     bench.set_word(FINISHER_BASE, 0x7777);
@@ -112,16 +112,16 @@ fn the_last_word_is_said_once() {
 }
 
 #[test]
-fn a_power_button_that_nobody_listens_to_is_an_orderly_end() {
+fn power_button_without_driver_powers_off() {
     let mut bench = bench();
     bench.apply(&Input::PowerButton);
     assert_eq!(bench.outputs(), [Output::PowerOff { status: 0 }]);
 }
 
-/// xv6-riscv's handler as it was for years: claims, reads what was typed, writes nothing, completes; the cause it never
-/// reads.
+/// Models xv6-riscv's long-standing handler, which claims, reads input and completes, but never reads the
+/// cause.
 #[test]
-fn a_driver_that_neither_reads_nor_clears_the_transmitters_interrupt_is_not_asked_for_ever() {
+fn unacknowledged_tx_interrupt_fires_only_once() {
     let mut bench = bench();
     let context = PLIC_BASE + 0x20_1000;
     bench.set_word(PLIC_BASE + 4 * UART_SOURCE as u64, 1);
@@ -136,8 +136,8 @@ fn a_driver_that_neither_reads_nor_clears_the_transmitters_interrupt_is_not_aske
             bench.set_word(context + 4, claimed);
         }
     }
-    // What is typed goes on asking until it is read.
-    bench.apply(&typed(b"ab"));
+    // Pending input keeps the interrupt raised until it is read.
+    bench.apply(&console_input(b"ab"));
     for _ in 0..2 {
         assert_eq!(bench.word(context + 4), UART_SOURCE as u32);
         bench.load(UART_BASE, 1);

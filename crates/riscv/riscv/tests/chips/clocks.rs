@@ -1,4 +1,4 @@
-//! The interruptor and its timer, the real-time clock, the finisher.
+//! Tests of the CLINT, the real-time clock and the test finisher.
 
 use pollux_riscv::device::clint::Clint;
 use pollux_riscv::device::finisher;
@@ -7,11 +7,11 @@ use pollux_types::{Output, VirtTime};
 
 const MTIMECMP: u64 = 0x4000;
 const MTIME: u64 = 0xbff8;
-/// 100 ns a tick.
+/// A tick is 100 ns.
 const NOW: VirtTime = VirtTime(0x1_2345_6789 * 100 + 99);
 
 #[test]
-fn software_interrupts_are_one_bit_a_hart() {
+fn msip_has_one_bit_per_hart() {
     let mut clint = Clint::new(2);
     clint.write(4, 4, 0xffff_ffff).unwrap();
     assert_eq!((clint.msip(0), clint.msip(1)), (false, true));
@@ -23,7 +23,7 @@ fn software_interrupts_are_one_bit_a_hart() {
 }
 
 #[test]
-fn the_time_is_the_clocks_and_nobody_can_set_it() {
+fn mtime_is_read_only() {
     let mut clint = Clint::new(1);
     clint.write(MTIME, 8, 7).unwrap();
     assert_eq!(clint.read(NOW, MTIME, 8), Some(0x1_2345_6789));
@@ -33,7 +33,7 @@ fn the_time_is_the_clocks_and_nobody_can_set_it() {
 }
 
 #[test]
-fn timers_are_set_whole_or_by_halves() {
+fn mtimecmp_accepts_32_and_64_bit_writes() {
     let mut clint = Clint::new(2);
     assert_eq!(clint.mtimecmp(0), u64::MAX, "not armed at reset");
     clint.write(MTIMECMP, 8, 0x1122_3344_5566_7788).unwrap();
@@ -50,7 +50,7 @@ fn timers_are_set_whole_or_by_halves() {
 }
 
 #[test]
-fn the_interruptor_takes_aligned_words_and_doublewords() {
+fn clint_requires_aligned_accesses() {
     let mut clint = Clint::new(1);
     for (offset, bytes) in [(0, 1), (0, 2), (2, 4), (MTIMECMP + 4, 8), (MTIME + 1, 4)] {
         assert_eq!((clint.read(NOW, offset, bytes), clint.write(offset, bytes, 1)), (None, None));
@@ -63,18 +63,18 @@ fn reading_the_low_half_of_the_time_latches_the_high_half() {
     let mut rtc = Rtc::new(0xffff_ffff);
     let (before, after) = (VirtTime(0), VirtTime(1));
     assert_eq!(rtc.read(before, 0), 0xffff_ffff);
-    assert_eq!(rtc.read(after, 4), 0, "of the instant at which the low half was read");
+    assert_eq!(rtc.read(after, 4), 0, "latched when the low half was read");
     assert_eq!((rtc.read(after, 0), rtc.read(after, 4)), (0, 1));
 }
 
 #[test]
-fn a_set_clock_goes_on_from_there() {
+fn rtc_continues_from_written_time() {
     let mut rtc = Rtc::new(1_700_000_000_000_000_000);
     rtc.write(VirtTime(1000), 4, 3);
     rtc.write(VirtTime(1000), 0, 0xffff_fff0);
     assert_eq!((rtc.read(VirtTime(1000), 0), rtc.read(VirtTime(1000), 4)), (0xffff_fff0, 3));
     assert_eq!((rtc.read(VirtTime(1016), 0), rtc.read(VirtTime(1016), 4)), (0, 4));
-    // Earlier than the machine has been running, and at the end of all numbers.
+    // Set a time below the uptime, at the maximum virtual time.
     rtc.write(VirtTime(u64::MAX), 4, 0);
     rtc.write(VirtTime(u64::MAX), 0, 5);
     assert_eq!((rtc.read(VirtTime(u64::MAX), 0), rtc.read(VirtTime(u64::MAX), 4)), (5, 0));
@@ -95,13 +95,13 @@ fn the_alarm_reads_back() {
 #[test]
 fn the_finisher_passes_fails_and_resets() {
     let off = |status| Some(Output::PowerOff { status });
-    assert_eq!(finisher::output_of(0, 0x5555), off(0));
-    assert_eq!(finisher::output_of(0, 0x1234_5555), off(0), "a pass has no status");
-    assert_eq!(finisher::output_of(0, 0x0001_3333), off(1));
-    assert_eq!(finisher::output_of(0, 0xffff_3333), off(65535));
-    assert_eq!(finisher::output_of(0, 0xaaaa_0007_3333), off(7), "the register has 32 bits");
-    assert_eq!(finisher::output_of(0, 0x7777), Some(Output::Reset));
+    assert_eq!(finisher::decode_write(0, 0x5555), off(0));
+    assert_eq!(finisher::decode_write(0, 0x1234_5555), off(0), "a pass has no status");
+    assert_eq!(finisher::decode_write(0, 0x0001_3333), off(1));
+    assert_eq!(finisher::decode_write(0, 0xffff_3333), off(65535));
+    assert_eq!(finisher::decode_write(0, 0xaaaa_0007_3333), off(7), "the register has 32 bits");
+    assert_eq!(finisher::decode_write(0, 0x7777), Some(Output::Reset));
     for (offset, value) in [(0, 0), (0, 1), (0, 0x5554), (0, 0x5555_0000), (4, 0x5555), (0xffc, 0x7777)] {
-        assert_eq!(finisher::output_of(offset, value), None, "{value:#x} at {offset:#x}");
+        assert_eq!(finisher::decode_write(offset, value), None, "{value:#x} at {offset:#x}");
     }
 }

@@ -1,4 +1,4 @@
-//! The board's chips, register by register, and the calls of the machine's own SBI. How they are reached: `bus`.
+//! Register-level tests of the device models, and tests of the built-in SBI.
 
 use crate::world;
 

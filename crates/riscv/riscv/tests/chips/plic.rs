@@ -73,7 +73,7 @@ fn an_interrupt_goes_to_the_contexts_that_enabled_it() {
 }
 
 #[test]
-fn a_claim_takes_the_interrupt_from_every_context_and_completion_rearms_it() {
+fn claim_clears_all_contexts_and_completion_rearms() {
     let mut plic = Bench::new();
     plic.enable(S0, &[10]);
     plic.enable(S1, &[10]);
@@ -82,7 +82,7 @@ fn a_claim_takes_the_interrupt_from_every_context_and_completion_rearms_it() {
     assert_eq!((plic.0.interrupts(0), plic.0.interrupts(1)), ((false, false), (false, false)));
     assert_eq!(plic.claim(S1), 0);
     assert!(!plic.is_pending(10));
-    // The line is still high when the handler is done: another round.
+    // The line is still high at completion, so the source becomes pending again.
     plic.complete(S0, 10);
     assert_eq!((plic.is_pending(10), plic.0.interrupts(1)), (true, (false, true)));
     assert_eq!(plic.claim(S1), 10);
@@ -92,7 +92,7 @@ fn a_claim_takes_the_interrupt_from_every_context_and_completion_rearms_it() {
 }
 
 #[test]
-fn a_request_once_made_is_kept_until_it_is_claimed() {
+fn request_stays_pending_until_claimed() {
     let mut plic = Bench::new();
     plic.enable(S0, &[10]);
     plic.raise(&[10]);
@@ -104,7 +104,7 @@ fn a_request_once_made_is_kept_until_it_is_claimed() {
 
 #[test]
 fn a_line_that_pulses_during_service_is_not_remembered() {
-    // The gateway of a level-triggered source looks at the level when the handler is done, and at no other time.
+    // During service, the gateway samples a level-triggered source only at completion.
     let mut plic = Bench::new();
     plic.enable(S0, &[10]);
     plic.raise(&[10]);
@@ -118,7 +118,7 @@ fn a_line_that_pulses_during_service_is_not_remembered() {
 }
 
 #[test]
-fn the_highest_priority_is_claimed_first_and_the_lowest_number_among_equals() {
+fn claims_follow_priority_then_source_number() {
     let mut plic = Bench::new();
     plic.enable(S0, &[3, 40, 41, 95]);
     plic.set(4 * 40, 7);
@@ -165,14 +165,12 @@ fn a_disabled_interrupt_stays_pending() {
 }
 
 #[test]
-fn completions_that_are_out_of_place_do_nothing() {
+fn invalid_completions_are_ignored() {
     let mut plic = Bench::new();
     plic.enable(S0, &[10, 11]);
     plic.raise(&[10]);
     assert_eq!(plic.claim(S0), 10);
-    for (context, source) in
-        [(S1, 10), (S0, 11), (S0, 0), (S0, 12), (S0, 96), (S0, 1 << 20), (S0, 0xffff_ffff)]
-    {
+    for (context, source) in [(S1, 10), (S0, 11), (S0, 0), (S0, 12), (S0, 96), (S0, 1 << 20), (S0, 0xffff_ffff)] {
         plic.complete(context, source);
         assert!(!plic.is_pending(10), "context {context} source {source}");
     }
@@ -181,7 +179,7 @@ fn completions_that_are_out_of_place_do_nothing() {
 }
 
 #[test]
-fn registers_hold_what_they_can_hold() {
+fn register_writes_are_masked() {
     let mut plic = Bench::new();
     plic.set(4 * 10, 0xffff_ffff);
     plic.threshold(S0, 0xffff_ffff);
@@ -190,11 +188,9 @@ fn registers_hold_what_they_can_hold() {
     plic.set(ENABLE, 0xffff_ffff);
     assert_eq!((plic.get(0), plic.get(ENABLE)), (0, 0xffff_fffe), "source 0 does not exist");
     plic.set(PENDING, 0xffff_ffff);
-    assert_eq!(plic.get(PENDING), 0, "pending bits are the gateways'");
-    // Behind the last source, the last context, the last register of a context.
-    for offset in
-        [4 * 96, PENDING + 12, ENABLE + 12, ENABLE + 0x80 * 4, CONTEXT + 8, CONTEXT + 0x4000, 0x5f_fffc]
-    {
+    assert_eq!(plic.get(PENDING), 0, "pending bits are read-only");
+    // Offsets past the last source, the last context and a context's last register.
+    for offset in [4 * 96, PENDING + 12, ENABLE + 12, ENABLE + 0x80 * 4, CONTEXT + 8, CONTEXT + 0x4000, 0x5f_fffc] {
         plic.set(offset, 0xffff_ffff);
         assert_eq!(plic.get(offset), 0, "offset {offset:#x}");
     }
@@ -210,7 +206,7 @@ fn only_aligned_words_are_registers() {
 }
 
 #[test]
-fn lines_that_do_not_exist_are_not_connected() {
+fn out_of_range_sources_are_ignored() {
     let mut plic = Bench::new();
     plic.enable(S0, &[10]);
     plic.raise(&[96, 1000, usize::MAX]);

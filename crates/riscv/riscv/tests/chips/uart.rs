@@ -1,6 +1,6 @@
 //! The serial port (PC16550D data sheet).
 
-use pollux_riscv::device::uart::{INPUT_MAX, Uart};
+use pollux_riscv::device::uart::{MAX_INPUT_BYTES, Uart};
 
 const DATA: u64 = 0;
 const IER: u64 = 1;
@@ -17,15 +17,15 @@ const EMPTY_TRANSMITTER: u8 = 2;
 const RECEIVED: u8 = 4;
 
 #[test]
-fn what_is_written_leaves_at_once_and_in_order() {
+fn output_is_transmitted_immediately() {
     let mut uart = Uart::default();
-    let said: Vec<u8> = b"hello\0\xff".iter().filter_map(|byte| uart.write(DATA, *byte)).collect();
-    assert_eq!(said, b"hello\0\xff");
+    let transmitted: Vec<u8> = b"hello\0\xff".iter().filter_map(|byte| uart.write(DATA, *byte)).collect();
+    assert_eq!(transmitted, b"hello\0\xff");
     assert_eq!(uart.read(LSR), 0x60, "the transmitter is always empty");
 }
 
 #[test]
-fn what_is_typed_is_read_in_order() {
+fn input_is_read_in_order() {
     let mut uart = Uart::default();
     uart.receive(b"ab");
     assert_eq!((uart.read(LSR), uart.read(DATA)), (0x61, b'a'));
@@ -34,15 +34,15 @@ fn what_is_typed_is_read_in_order() {
 }
 
 #[test]
-fn what_finds_no_room_is_lost() {
+fn input_overflow_is_dropped() {
     let mut uart = Uart::default();
-    let typed: Vec<u8> = (0..100).collect();
-    uart.receive(&typed);
-    assert_eq!(uart.room(), 0);
+    let input: Vec<u8> = (0..100).collect();
+    uart.receive(&input);
+    assert_eq!(uart.input_space(), 0);
     uart.receive(b"x");
-    let read: Vec<u8> = (0..INPUT_MAX).map(|_| uart.read(DATA)).collect();
-    assert_eq!(read, typed[..INPUT_MAX]);
-    assert_eq!((uart.room(), uart.read(LSR)), (INPUT_MAX, 0x60));
+    let read: Vec<u8> = (0..MAX_INPUT_BYTES).map(|_| uart.read(DATA)).collect();
+    assert_eq!(read, input[..MAX_INPUT_BYTES]);
+    assert_eq!((uart.input_space(), uart.read(LSR)), (MAX_INPUT_BYTES, 0x60));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn the_divisor_latch_hides_data_and_interrupt_enable() {
 }
 
 #[test]
-fn received_data_interrupts_while_there_is_some() {
+fn rx_interrupt_stays_raised_until_drained() {
     let mut uart = Uart::default();
     uart.receive(b"ab");
     assert_eq!((uart.interrupts(), uart.read(IIR)), (false, NO_INTERRUPT), "not enabled");
@@ -73,7 +73,7 @@ fn received_data_interrupts_while_there_is_some() {
 }
 
 #[test]
-fn the_empty_transmitter_interrupts_once_for_every_time_it_becomes_empty() {
+fn tx_interrupt_fires_once_per_transition() {
     let mut uart = Uart::default();
     uart.write(IER, 2);
     assert!(uart.interrupts(), "enabling it while empty");
@@ -94,7 +94,11 @@ fn received_data_comes_before_the_empty_transmitter() {
     uart.receive(b"x");
     assert_eq!((uart.read(IIR), uart.read(IIR)), (RECEIVED, RECEIVED));
     uart.read(DATA);
-    assert_eq!((uart.read(IIR), uart.read(IIR)), (EMPTY_TRANSMITTER, NO_INTERRUPT), "it has waited its turn");
+    assert_eq!(
+        (uart.read(IIR), uart.read(IIR)),
+        (EMPTY_TRANSMITTER, NO_INTERRUPT),
+        "the transmitter interrupt stayed pending"
+    );
 }
 
 #[test]
@@ -108,7 +112,7 @@ fn the_fifo_shows_in_iir_and_can_be_cleared() {
     assert_eq!((uart.read(LSR), uart.read(IIR)), (0x60, 0xc0 | NO_INTERRUPT));
     uart.receive(b"x");
     uart.write(FCR, 5);
-    assert_eq!(uart.read(DATA), b'x', "clearing the transmitter's side is no business of the receiver's");
+    assert_eq!(uart.read(DATA), b'x', "clearing the transmit FIFO keeps received data");
 }
 
 #[test]
@@ -122,7 +126,7 @@ fn turning_the_fifo_on_or_off_clears_it() {
 }
 
 #[test]
-fn loopback_turns_data_and_modem_lines_round() {
+fn loopback_mirrors_data_and_modem_lines() {
     let mut uart = Uart::default();
     assert_eq!(uart.read(MSR), 0xb0, "carrier, ready, clear to send");
     uart.write(MCR, 0x10);
@@ -137,7 +141,7 @@ fn loopback_turns_data_and_modem_lines_round() {
 }
 
 #[test]
-fn registers_hold_what_they_can_hold() {
+fn register_writes_are_masked() {
     let mut uart = Uart::default();
     uart.write(SCRATCH, 0xa5);
     uart.write(IER, 0xff);

@@ -1,4 +1,4 @@
-//! The disk (virtio 1.2, 5.2).
+//! Tests of the block device (virtio 1.2, 5.2).
 
 use super::world::driver::*;
 use super::{DISK, DISK_SECTORS, READ_ONLY, bench};
@@ -15,7 +15,7 @@ const UNSUPP: u8 = 2;
 const DISCARD: u32 = 11;
 const WRITE_ZEROES: u32 = 13;
 const MIB_SECTORS: u32 = 2048;
-/// What a buffer holds that the device has not written.
+/// Fill byte of a buffer that the device has not written.
 const UNTOUCHED: u8 = 0xee;
 
 fn header(kind: u32, sector: u64) -> Vec<u8> {
@@ -26,7 +26,7 @@ fn sectors(count: usize, byte: u8) -> Vec<u8> {
     vec![byte; count * 512]
 }
 
-/// A live disk, one queue.
+/// An initialized disk with one queue.
 struct Disk {
     bench: Bench,
     ring: Ring,
@@ -39,26 +39,26 @@ impl Disk {
         Self { bench, ring }
     }
 
-    /// A request as one readable and one writable buffer; where the answer will be.
-    fn ask(&mut self, readable: &[u8], writable: u32) -> Buf {
+    /// Submits a request as one readable and one writable buffer. Returns the writable one.
+    fn submit(&mut self, readable: &[u8], writable: u32) -> Buf {
         let bufs = [self.bench.full(readable), self.bench.empty(writable)];
         self.ring.offer_and_kick(&mut self.bench, &bufs);
         bufs[1]
     }
 
     fn write(&mut self, sector: u64, data: &[u8]) -> Buf {
-        self.ask(&[&header(OUT, sector), data].concat(), 1)
+        self.submit(&[&header(OUT, sector), data].concat(), 1)
     }
 
     fn read(&mut self, sector: u64, count: u32) -> Buf {
-        self.ask(&header(IN, sector), count * 512 + 1)
+        self.submit(&header(IN, sector), count * 512 + 1)
     }
 
     fn flush(&mut self) -> Buf {
-        self.ask(&header(FLUSH, 0), 1)
+        self.submit(&header(FLUSH, 0), 1)
     }
 
-    /// The numbers of the requests that the world has been told of since the last look.
+    /// Returns the IDs of the requests issued to the host since the last call.
     fn issued(&mut self) -> Vec<u64> {
         self.bench.disk_requests().into_iter().map(|(request, _)| request).collect()
     }
@@ -67,21 +67,21 @@ impl Disk {
         self.bench.disk_done(DISK, request, data);
     }
 
-    fn status(&self, answer: Buf) -> u8 {
-        *self.bench.bytes(answer).last().unwrap()
+    fn status(&self, response: Buf) -> u8 {
+        *self.bench.bytes(response).last().unwrap()
     }
 
-    /// A request that never reaches the world: its status.
+    /// Submits a request that must fail without reaching the host. Returns its status.
     fn refused(&mut self, readable: &[u8], writable: u32) -> u8 {
-        let answer = self.ask(readable, writable);
+        let response = self.submit(readable, writable);
         assert_eq!(self.issued(), []);
         assert_eq!(self.ring.take_used(&self.bench).len(), 1);
-        self.status(answer)
+        self.status(response)
     }
 }
 
 #[test]
-fn the_configuration_tells_the_disks_size() {
+fn config_space_reports_size_and_limits() {
     let mut bench = bench();
     assert_eq!(bench.get(DISK, reg::CONFIG), DISK_SECTORS as u32);
     assert_eq!(bench.get(DISK, reg::CONFIG + 12), 126, "seg_max");
@@ -94,33 +94,29 @@ fn the_configuration_tells_the_disks_size() {
         assert_eq!(zeroing, if read_only == 1 { 0 } else { 3 }, "discard, write zeroes");
     }
     let limits: Vec<u32> = (36..60).step_by(4).map(|at| bench.get(DISK, reg::CONFIG + at)).collect();
-    assert_eq!(
-        limits,
-        [64 * MIB_SECTORS, 1, 1, 64 * MIB_SECTORS, 1, 1],
-        "sectors, segments, alignment; may unmap"
-    );
+    assert_eq!(limits, [64 * MIB_SECTORS, 1, 1, 64 * MIB_SECTORS, 1, 1], "sectors, segments, alignment; may unmap");
 }
 
 #[test]
-fn a_write_may_lie_in_many_segments_of_any_length() {
+fn write_accepts_any_segment_layout() {
     let mut disk = Disk::new();
     let data: Vec<u8> = (0..1024u32).map(|i| i as u8).collect();
     let head = header(OUT, 3);
     // The layout of segments means nothing (2.6.4): even the header may be split.
     let parts = [&head[..5], &head[5..], &data[..1], &data[1..1000], &[], &data[1000..]];
     let mut bufs: Vec<Buf> = parts.iter().map(|part| disk.bench.full(part)).collect();
-    let answer = disk.bench.empty(1);
-    bufs.push(answer);
+    let response = disk.bench.empty(1);
+    bufs.push(response);
     let head = disk.ring.offer_and_kick(&mut disk.bench, &bufs);
     assert_eq!(disk.bench.disk_requests(), [(0, DiskOp::Write { offset: 3 * 512, data })]);
-    assert_eq!(disk.status(answer), UNTOUCHED);
+    assert_eq!(disk.status(response), UNTOUCHED);
     disk.done(0, &[]);
     assert_eq!(disk.ring.take_used(&disk.bench), [(head, 1)]);
-    assert_eq!(disk.status(answer), OK);
+    assert_eq!(disk.status(response), OK);
 }
 
 #[test]
-fn what_is_read_is_scattered_and_the_status_comes_last() {
+fn read_scatters_data_then_status() {
     let mut disk = Disk::new();
     let bufs = [
         disk.bench.full(&header(IN, 7)),
@@ -143,15 +139,15 @@ fn data_is_copied_out_at_the_kick_and_in_at_the_completion() {
     let mut disk = Disk::new();
     let bufs = [disk.bench.full(&header(OUT, 0)), disk.bench.full(&sectors(1, 1)), disk.bench.empty(1)];
     disk.ring.offer_and_kick(&mut disk.bench, &bufs);
-    // Too late for the guest to change its mind (DESIGN 2.5).
+    // Changing the buffer after the kick has no effect.
     disk.bench.ram.write(pollux_types::GuestAddr(bufs[1].addr), &sectors(1, 2)).unwrap();
     assert_eq!(disk.bench.disk_requests(), [(0, DiskOp::Write { offset: 0, data: sectors(1, 1) })]);
 }
 
 #[test]
-fn requests_that_touch_different_sectors_are_in_flight_together_and_may_overtake_each_other() {
+fn disjoint_requests_complete_in_any_order() {
     let mut disk = Disk::new();
-    let answers = [disk.write(0, &sectors(2, 1)), disk.read(2, 1), disk.write(3, &sectors(1, 2))];
+    let responses = [disk.write(0, &sectors(2, 1)), disk.read(2, 1), disk.write(3, &sectors(1, 2))];
     assert_eq!(disk.issued(), [0, 1, 2]);
     assert_eq!(disk.bench.board.pending().len(), 3);
     for request in [2, 0] {
@@ -160,7 +156,7 @@ fn requests_that_touch_different_sectors_are_in_flight_together_and_may_overtake
     disk.done(1, &sectors(1, 9));
     let heads: Vec<u16> = disk.ring.take_used(&disk.bench).iter().map(|used| used.0).collect();
     assert_eq!(heads, [4, 0, 2]);
-    assert!(answers.iter().all(|answer| disk.status(*answer) == OK));
+    assert!(responses.iter().all(|response| disk.status(*response) == OK));
     assert_eq!(disk.bench.board.pending(), []);
 }
 
@@ -180,7 +176,7 @@ fn overlapping_requests_are_serialised_in_the_drivers_order() {
 }
 
 #[test]
-fn neighbours_do_not_wait_for_each_other() {
+fn adjacent_writes_are_concurrent() {
     let mut disk = Disk::new();
     for sector in [5, 6, 4, 0, 2] {
         disk.write(sector, &sectors(if sector == 2 { 2 } else { 1 }, 1));
@@ -197,7 +193,7 @@ fn reads_of_the_same_sectors_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn a_flush_waits_for_the_writes_before_it_and_holds_nothing_up() {
+fn flush_waits_only_for_earlier_writes() {
     let mut disk = Disk::new();
     disk.write(0, &sectors(1, 1));
     disk.read(9, 1);
@@ -205,7 +201,7 @@ fn a_flush_waits_for_the_writes_before_it_and_holds_nothing_up() {
     disk.write(5, &sectors(1, 2));
     assert_eq!(disk.issued(), [0, 1, 3]);
     disk.done(3, &[]);
-    assert_eq!(disk.issued(), [], "a write behind the flush is not what it waits for");
+    assert_eq!(disk.issued(), [], "the flush does not wait for a later write");
     disk.done(0, &[]);
     assert_eq!(disk.bench.disk_requests(), [(2, DiskOp::Flush)]);
     disk.done(2, &[]);
@@ -213,16 +209,16 @@ fn a_flush_waits_for_the_writes_before_it_and_holds_nothing_up() {
 }
 
 #[test]
-fn requests_of_other_kinds_and_shapes_get_their_status() {
+fn invalid_requests_return_error_status() {
     let mut disk = Disk::new();
     for kind in [2, 3, 5, 12, 14, u32::MAX] {
         assert_eq!(disk.refused(&header(kind, 0), 1), UNSUPP, "kind {kind}");
     }
     assert_eq!(disk.refused(&[&header(OUT, 0)[..], &[0; 511]].concat(), 1), IOERR, "not whole sectors");
-    assert_eq!(disk.refused(&header(IN, 0), 512), IOERR, "no room for the status behind a whole sector");
+    assert_eq!(disk.refused(&header(IN, 0), 512), IOERR, "no space for the status after the sector");
     assert_eq!(disk.refused(&header(OUT, 0), 1), IOERR, "nothing to write");
     assert_eq!(disk.refused(&header(IN, 0), 1), IOERR, "nothing to read");
-    assert!(!disk.bench.has_given_up(DISK));
+    assert!(!disk.bench.needs_reset(DISK));
 }
 
 /// A request to discard, or to write zeros.
@@ -231,21 +227,21 @@ fn zeros(kind: u32, sector: u64, sectors: u32, flags: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_discard_asks_for_zeros_and_so_does_a_write_of_zeros() {
+fn discard_and_write_zeroes_issue_zero_op() {
     for (kind, flags, unmap) in [(DISCARD, 0, true), (WRITE_ZEROES, 0, false), (WRITE_ZEROES, 1, true)] {
         let mut disk = Disk::new();
-        let answer = disk.ask(&zeros(kind, 8, 16, flags), 1);
-        let wanted = DiskOp::Zero { offset: 8 * 512, len: 16 * 512, unmap };
-        assert_eq!(disk.bench.disk_requests(), [(0, wanted)]);
+        let response = disk.submit(&zeros(kind, 8, 16, flags), 1);
+        let expected = DiskOp::Zero { offset: 8 * 512, len: 16 * 512, unmap };
+        assert_eq!(disk.bench.disk_requests(), [(0, expected)]);
         disk.done(0, &[]);
-        assert_eq!(disk.status(answer), OK);
+        assert_eq!(disk.status(response), OK);
     }
 }
 
 #[test]
-fn zeros_and_whatever_overlaps_them_are_serialised_and_a_flush_waits_for_them() {
+fn zero_requests_are_ordered_like_writes() {
     let mut disk = Disk::new();
-    disk.ask(&zeros(DISCARD, 8, 16, 0), 1);
+    disk.submit(&zeros(DISCARD, 8, 16, 0), 1);
     disk.write(23, &sectors(1, 1));
     disk.read(8, 1);
     disk.write(24, &sectors(1, 1));
@@ -254,14 +250,14 @@ fn zeros_and_whatever_overlaps_them_are_serialised_and_a_flush_waits_for_them() 
     disk.bench.save_and_restore();
     disk.done(0, &[]);
     assert_eq!(disk.issued(), [1, 2]);
-    disk.ask(&zeros(WRITE_ZEROES, 8, 1, 0), 1);
-    assert_eq!(disk.issued(), [], "the read is still under way");
+    disk.submit(&zeros(WRITE_ZEROES, 8, 1, 0), 1);
+    assert_eq!(disk.issued(), [], "the read is still in flight");
 }
 
 #[test]
-fn zeros_that_make_no_sense_get_their_status() {
+fn invalid_zero_requests_return_error_status() {
     let mut disk = Disk::new();
-    assert_eq!(disk.refused(&zeros(DISCARD, 0, 1, 1), 1), UNSUPP, "no flag has a meaning here");
+    assert_eq!(disk.refused(&zeros(DISCARD, 0, 1, 1), 1), UNSUPP, "a discard accepts no flags");
     assert_eq!(disk.refused(&zeros(WRITE_ZEROES, 0, 1, 2), 1), UNSUPP);
     assert_eq!(disk.refused(&zeros(DISCARD, 0, 0, 0), 1), IOERR, "nothing");
     assert_eq!(disk.refused(&zeros(DISCARD, DISK_SECTORS - 1, 2, 0), 1), IOERR, "beyond the end");
@@ -305,10 +301,10 @@ fn a_read_only_disk_refuses_writes_and_serves_reads() {
 #[test]
 fn the_serial_is_padded_with_zeros_or_cut() {
     let mut disk = Disk::new();
-    let answer = disk.ask(&header(GET_ID, 0), 21);
-    assert_eq!(disk.bench.bytes(answer), b"a serial\0\0\0\0\0\0\0\0\0\0\0\0\0");
-    let answer = disk.ask(&header(GET_ID, 0), 4);
-    assert_eq!(disk.bench.bytes(answer), b"a s\0");
+    let response = disk.submit(&header(GET_ID, 0), 21);
+    assert_eq!(disk.bench.bytes(response), b"a serial\0\0\0\0\0\0\0\0\0\0\0\0\0");
+    let response = disk.submit(&header(GET_ID, 0), 4);
+    assert_eq!(disk.bench.bytes(response), b"a s\0");
     // No NUL at its end if there is no room for one (5.2.6.1).
     let serial = "0123456789abcdefghijklmnop".to_owned();
     let mut bench = Bench::new(vec![DeviceConfig::Block { bytes: 512, read_only: false, serial }]);
@@ -319,18 +315,18 @@ fn the_serial_is_padded_with_zeros_or_cut() {
 }
 
 #[test]
-fn a_request_without_room_for_header_or_status_breaks_the_device() {
+fn missing_header_or_status_needs_reset() {
     for (readable, writable) in [(16, 0), (15, 1), (0, 1), (600, 0)] {
         let mut disk = Disk::new();
         let bufs = [disk.bench.full(&vec![0; readable]), disk.bench.empty(writable)];
         disk.ring.offer_and_kick(&mut disk.bench, &bufs);
-        assert!(disk.bench.has_given_up(DISK), "{readable} bytes to read, {writable} to write");
+        assert!(disk.bench.needs_reset(DISK), "{readable} bytes to read, {writable} to write");
         assert_eq!(disk.issued(), []);
     }
 }
 
 #[test]
-fn answers_that_nobody_waits_for_do_nothing() {
+fn unexpected_completions_are_ignored() {
     let mut disk = Disk::new();
     let first = disk.read(0, 1);
     disk.write(0, &sectors(1, 1));
@@ -343,36 +339,39 @@ fn answers_that_nobody_waits_for_do_nothing() {
     disk.done(0, &sectors(1, 5));
     assert_eq!(disk.bench.bytes(first)[..512], sectors(1, 5));
     disk.done(0, &sectors(1, 6));
-    assert_eq!(disk.bench.bytes(first)[..512], sectors(1, 5), "a second answer to the same request");
+    assert_eq!(disk.bench.bytes(first)[..512], sectors(1, 5), "a duplicate completion is ignored");
     assert_eq!(disk.ring.take_used(&disk.bench).len(), 1);
 }
 
 #[test]
-fn a_failed_or_crooked_answer_is_an_io_error_and_writes_no_data() {
+fn failed_or_wrong_length_completion_is_io_error() {
     let mut disk = Disk::new();
     for (status, len) in
         [(DiskStatus::IoError, 0), (DiskStatus::IoError, 512), (DiskStatus::Ok, 511), (DiskStatus::Ok, 513)]
     {
-        let answer = disk.read(0, 1);
+        let response = disk.read(0, 1);
         let request = disk.issued()[0];
         disk.bench.apply(&Input::DiskDone { slot: DISK, request, status, data: vec![1; len] });
-        assert_eq!(disk.status(answer), IOERR);
-        assert!(disk.bench.bytes(answer)[..512].iter().all(|byte| *byte == UNTOUCHED));
+        assert_eq!(disk.status(response), IOERR);
+        assert!(disk.bench.bytes(response)[..512].iter().all(|byte| *byte == UNTOUCHED));
         assert_eq!(disk.ring.take_used(&disk.bench)[0].1, 1);
     }
 }
 
 #[test]
-fn a_reset_forgets_who_waits_but_not_what_the_host_still_does_and_numbers_are_not_used_again() {
+fn reset_keeps_issued_requests_and_never_reuses_ids() {
     let mut disk = Disk::new();
     let stale = disk.read(0, 1);
     disk.write(0, &sectors(1, 1));
     assert_eq!(disk.issued(), [0]);
     disk.ring = disk.bench.start(DISK, 1, 64).remove(0);
-    assert_eq!(disk.bench.board.pending().len(), 1, "what was never issued is forgotten whole");
+    assert_eq!(disk.bench.board.pending().len(), 1, "the unissued request is dropped");
     disk.done(0, &sectors(1, 7));
     assert_eq!(disk.bench.board.pending(), []);
-    assert!(disk.bench.bytes(stale).iter().all(|byte| *byte == UNTOUCHED), "an answer from before the reset");
+    assert!(
+        disk.bench.bytes(stale).iter().all(|byte| *byte == UNTOUCHED),
+        "a completion from before the reset writes nothing"
+    );
     assert_eq!(disk.ring.take_used(&disk.bench), []);
     let fresh = disk.read(0, 1);
     assert_eq!(disk.issued(), [2]);
@@ -383,7 +382,7 @@ fn a_reset_forgets_who_waits_but_not_what_the_host_still_does_and_numbers_are_no
 }
 
 #[test]
-fn a_guest_that_resets_its_disk_makes_the_host_hold_no_more_than_one_that_does_not() {
+fn reset_does_not_bypass_in_flight_limits() {
     let mut disk = Disk::new();
     let (read, mib) = (disk.bench.full(&header(IN, 0)), disk.bench.empty(1 << 20));
     let (flush, status) = (disk.bench.full(&header(FLUSH, 0)), disk.bench.empty(1));
@@ -395,7 +394,7 @@ fn a_guest_that_resets_its_disk_makes_the_host_hold_no_more_than_one_that_does_n
         open += disk.issued().len();
         disk.ring = disk.bench.start(DISK, 1, 256).remove(0);
     }
-    assert_eq!(open, 1, "16 MiB, whatever the guest does to its device");
+    assert_eq!(open, 1, "the 16 MiB limit holds across resets");
     disk.done(0, &vec![7; 16 << 20]);
     assert_eq!(disk.bench.board.pending(), []);
     assert!(disk.bench.bytes(mib).iter().all(|byte| *byte == UNTOUCHED));
@@ -410,14 +409,14 @@ fn a_guest_that_resets_its_disk_makes_the_host_hold_no_more_than_one_that_does_n
 }
 
 #[test]
-fn what_was_begun_before_a_reset_makes_room_when_it_is_done_and_still_orders_what_comes_later() {
+fn request_issued_before_reset_still_orders_later_ones() {
     let mut disk = Disk::new();
     disk.write(3, &sectors(1, 1));
     assert_eq!(disk.issued(), [0]);
     disk.ring = disk.bench.start(DISK, 1, 64).remove(0);
     disk.write(3, &sectors(1, 2));
     disk.write(9, &sectors(1, 3));
-    assert_eq!(disk.issued(), [2], "the same sector again waits for what the disk still does");
+    assert_eq!(disk.issued(), [2], "a write to the same sector waits for the one in flight");
     disk.bench.save_and_restore();
     disk.done(0, &[]);
     assert_eq!(disk.issued(), [1]);
@@ -425,7 +424,7 @@ fn what_was_begun_before_a_reset_makes_room_when_it_is_done_and_still_orders_wha
 }
 
 #[test]
-fn an_answer_that_finds_no_driver_is_heard_all_the_same() {
+fn completion_without_driver_retires_request() {
     let mut disk = Disk::new();
     disk.write(3, &sectors(1, 1));
     disk.bench.set(DISK, reg::STATUS, 0);
@@ -435,14 +434,14 @@ fn an_answer_that_finds_no_driver_is_heard_all_the_same() {
     disk.write(3, &sectors(1, 1));
     disk.ring.offer_head(&mut disk.bench.ram, 60_000);
     disk.ring.kick(&mut disk.bench);
-    assert!(disk.bench.has_given_up(DISK));
+    assert!(disk.bench.needs_reset(DISK));
     disk.done(1, &[]);
     assert_eq!(disk.bench.board.pending(), []);
 }
 
 #[test]
-fn what_does_not_fit_in_flight_waits_in_the_queue() {
-    // Segments may share memory, so a guest with little of it can ask for much.
+fn excess_requests_wait_in_queue() {
+    // Segments may share memory, so a small guest can make large requests.
     let mut disk = Disk::new();
     let (head, mib) = (disk.bench.full(&header(IN, 0)), disk.bench.empty(1 << 20));
     let full = [&[head][..], &[mib; 4], &[disk.bench.empty(1)]].concat();
@@ -452,23 +451,23 @@ fn what_does_not_fit_in_flight_waits_in_the_queue() {
     disk.ring.kick(&mut disk.bench);
     assert_eq!(disk.issued(), []);
     disk.done(2, &vec![7; 4 << 20]);
-    assert_eq!(disk.issued(), [4], "an answer makes room, and nobody has to kick");
+    assert_eq!(disk.issued(), [4], "a completion admits the next request without a kick");
     assert_eq!(disk.bench.bytes(mib), vec![7; 1 << 20]);
 }
 
 #[test]
-fn a_request_has_a_longest_length() {
+fn oversized_request_fails() {
     let mut disk = Disk::new();
     let (head, mib) = (disk.bench.full(&header(IN, 0)), disk.bench.empty(1 << 20));
-    let answer = disk.bench.empty(513);
-    disk.ring.offer_and_kick(&mut disk.bench, &[&[head][..], &[mib; 16], &[answer]].concat());
-    assert_eq!((disk.issued(), disk.status(answer)), (vec![], IOERR));
+    let response = disk.bench.empty(513);
+    disk.ring.offer_and_kick(&mut disk.bench, &[&[head][..], &[mib; 16], &[response]].concat());
+    assert_eq!((disk.issued(), disk.status(response)), (vec![], IOERR));
 }
 
 #[test]
-fn a_saved_and_restored_disk_answers_what_it_was_asked_before() {
+fn pending_requests_survive_snapshot() {
     let mut disk = Disk::new();
-    let answers = [disk.write(0, &sectors(1, 1)), disk.read(0, 1)];
+    let responses = [disk.write(0, &sectors(1, 1)), disk.read(0, 1)];
     disk.issued();
     let pending = disk.bench.board.pending();
     disk.bench.save_and_restore();
@@ -476,5 +475,5 @@ fn a_saved_and_restored_disk_answers_what_it_was_asked_before() {
     disk.done(0, &[]);
     assert_eq!(disk.issued(), [1]);
     disk.done(1, &sectors(1, 1));
-    assert_eq!(answers.map(|answer| disk.status(answer)), [OK, OK]);
+    assert_eq!(responses.map(|response| disk.status(response)), [OK, OK]);
 }

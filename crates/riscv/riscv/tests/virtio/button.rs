@@ -1,11 +1,11 @@
-//! The power button (virtio 1.2, 5.8), as Linux's `virtio_input` drives it.
+//! Tests of the power button (virtio 1.2, 5.8), driven like Linux's `virtio_input`.
 
 use super::world::driver::*;
 use super::{BUTTON, bench};
 use pollux_riscv::board::VIRTIO_BASE;
 use pollux_types::{Input, Output};
 
-fn ask(bench: &mut Bench, select: u8, subselect: u8) -> Vec<u8> {
+fn read_config(bench: &mut Bench, select: u8, subselect: u8) -> Vec<u8> {
     let base = VIRTIO_BASE + u64::from(BUTTON) * 0x1000 + reg::CONFIG;
     bench.store(base, 1, u64::from(select)).unwrap();
     bench.store(base + 1, 1, u64::from(subselect)).unwrap();
@@ -20,20 +20,20 @@ fn event(bench: &Bench, buf: Buf) -> (u16, u16, u32) {
 }
 
 #[test]
-fn the_button_says_that_it_has_one_key_and_which() {
+fn config_reports_only_key_power() {
     let mut bench = bench();
     assert_eq!(bench.get(BUTTON, reg::DEVICE_ID), 18);
-    assert_eq!(ask(&mut bench, 1, 0), b"Pollux power button");
-    let keys = ask(&mut bench, 0x11, 1);
+    assert_eq!(read_config(&mut bench, 1, 0), b"Pollux power button");
+    let keys = read_config(&mut bench, 0x11, 1);
     let set: Vec<usize> = (0..keys.len() * 8).filter(|bit| keys[bit / 8] >> (bit % 8) & 1 != 0).collect();
     assert_eq!(set, [116], "KEY_POWER");
     for (select, subselect) in [(0, 0), (2, 0), (0x10, 0), (0x11, 0), (0x11, 2), (0x12, 0), (0xff, 0xff)] {
-        assert_eq!(ask(&mut bench, select, subselect), b"", "{select:#x} {subselect}");
+        assert_eq!(read_config(&mut bench, select, subselect), b"", "{select:#x} {subselect}");
     }
 }
 
 #[test]
-fn a_press_is_told_to_a_guest_that_listens_and_the_machine_goes_on() {
+fn press_is_delivered_to_driver() {
     let mut bench = bench();
     let mut ring = bench.start(BUTTON, 2, 16).remove(0);
     let bufs: Vec<Buf> = (0..6).map(|_| bench.empty(8)).collect();
@@ -42,7 +42,7 @@ fn a_press_is_told_to_a_guest_that_listens_and_the_machine_goes_on() {
     }
     ring.kick(&mut bench);
     bench.apply(&Input::PowerButton);
-    // The fourth event waits for a buffer; a second press meanwhile is the same press.
+    // The fourth event waits for a buffer, so a second press is merged with the first.
     bench.apply(&Input::PowerButton);
     assert_eq!(ring.take_used(&bench).len(), 3);
     bench.save_and_restore();
@@ -57,7 +57,7 @@ fn a_press_is_told_to_a_guest_that_listens_and_the_machine_goes_on() {
 }
 
 #[test]
-fn a_button_that_nobody_listens_to_cuts_the_power() {
+fn press_without_driver_powers_off() {
     let mut bench = bench();
     bench.start(BUTTON, 2, 16);
     bench.set(BUTTON, reg::STATUS, 0);
@@ -66,7 +66,7 @@ fn a_button_that_nobody_listens_to_cuts_the_power() {
 }
 
 #[test]
-fn a_guest_that_lights_lamps_has_its_buffers_back() {
+fn status_buffers_are_returned() {
     let mut bench = bench();
     let mut ring = bench.start(BUTTON, 2, 16).remove(1);
     let buf = bench.full(&[0; 8]);

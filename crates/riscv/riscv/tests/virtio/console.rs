@@ -4,9 +4,9 @@ use super::world::driver::*;
 use super::{TERMINAL, bench};
 use pollux_types::{ConsoleId, Input, Output};
 
-const THIS: ConsoleId = ConsoleId::Virtio(TERMINAL);
-/// Typed bytes that the device keeps.
-const ROOM: usize = 4096;
+const CONSOLE: ConsoleId = ConsoleId::Virtio(TERMINAL);
+/// Size of the device's input buffer.
+const INPUT_CAPACITY: usize = 4096;
 
 fn console() -> (Bench, Ring, Ring) {
     let mut bench = bench();
@@ -15,16 +15,16 @@ fn console() -> (Bench, Ring, Ring) {
     (bench, rings.remove(0), tx)
 }
 
-fn type_in(bench: &mut Bench, bytes: &[u8]) {
-    bench.apply(&Input::Console { console: THIS, bytes: bytes.to_vec() });
+fn send_input(bench: &mut Bench, bytes: &[u8]) {
+    bench.apply(&Input::Console { console: CONSOLE, bytes: bytes.to_vec() });
 }
 
 #[test]
-fn what_the_guest_writes_is_shown() {
+fn guest_writes_are_output() {
     let (mut bench, _, mut tx) = console();
     let bufs = [bench.full(b"hel"), bench.full(b""), bench.full(b"lo")];
     let head = tx.offer_and_kick(&mut bench, &bufs);
-    assert_eq!(bench.outputs(), [Output::Console { console: THIS, bytes: b"hello".to_vec() }]);
+    assert_eq!(bench.outputs(), [Output::Console { console: CONSOLE, bytes: b"hello".to_vec() }]);
     assert_eq!(tx.take_used(&bench), [(head, 0)]);
     let bufs = [bench.full(b"")];
     tx.offer_and_kick(&mut bench, &bufs);
@@ -33,39 +33,39 @@ fn what_the_guest_writes_is_shown() {
 }
 
 #[test]
-fn typed_bytes_fill_one_buffer_after_the_other() {
+fn input_fills_buffers_in_order() {
     let (mut bench, mut rx, _) = console();
     let bufs = [bench.empty(3), bench.empty(3), bench.empty(3)];
     let heads = bufs.map(|buf| rx.offer(&mut bench, &[buf]));
     rx.kick(&mut bench);
-    type_in(&mut bench, b"abcd");
+    send_input(&mut bench, b"abcd");
     assert_eq!(rx.take_used(&bench), [(heads[0], 3), (heads[1], 1)]);
     assert_eq!((bench.bytes(bufs[0]), bench.bytes(bufs[1])), (&b"abc"[..], &b"d\xee\xee"[..]));
-    type_in(&mut bench, b"e");
+    send_input(&mut bench, b"e");
     assert_eq!(rx.take_used(&bench), [(heads[2], 1)]);
 }
 
 #[test]
-fn typed_bytes_wait_for_a_buffer_as_long_as_there_is_room() {
+fn input_is_buffered_up_to_capacity() {
     let (mut bench, mut rx, _) = console();
-    let typed: Vec<u8> = (0..ROOM + 100).map(|i| i as u8).collect();
-    type_in(&mut bench, &typed[..10]);
-    assert_eq!(bench.board.console_room(THIS), ROOM - 10);
-    type_in(&mut bench, &typed[10..]);
-    assert_eq!(bench.board.console_room(THIS), 0);
-    let buf = bench.empty(2 * ROOM as u32);
+    let input: Vec<u8> = (0..INPUT_CAPACITY + 100).map(|i| i as u8).collect();
+    send_input(&mut bench, &input[..10]);
+    assert_eq!(bench.board.console_room(CONSOLE), INPUT_CAPACITY - 10);
+    send_input(&mut bench, &input[10..]);
+    assert_eq!(bench.board.console_room(CONSOLE), 0);
+    let buf = bench.empty(2 * INPUT_CAPACITY as u32);
     let head = rx.offer_and_kick(&mut bench, &[buf]);
-    assert_eq!(rx.take_used(&bench), [(head, ROOM as u32)]);
-    assert_eq!(bench.bytes(buf)[..ROOM], typed[..ROOM]);
-    assert_eq!(bench.board.console_room(THIS), ROOM);
+    assert_eq!(rx.take_used(&bench), [(head, INPUT_CAPACITY as u32)]);
+    assert_eq!(bench.bytes(buf)[..INPUT_CAPACITY], input[..INPUT_CAPACITY]);
+    assert_eq!(bench.board.console_room(CONSOLE), INPUT_CAPACITY);
 }
 
 #[test]
-fn a_buffer_without_room_comes_back_empty_and_loses_nothing() {
+fn unwritable_buffer_loses_no_input() {
     let (mut bench, mut rx, _) = console();
     let nothing = [bench.full(b"not writable")];
     rx.offer_and_kick(&mut bench, &nothing);
-    type_in(&mut bench, b"x");
+    send_input(&mut bench, b"x");
     assert_eq!(rx.take_used(&bench), [(0, 0)]);
     let buf = bench.empty(8);
     rx.offer_and_kick(&mut bench, &[buf]);
@@ -74,22 +74,22 @@ fn a_buffer_without_room_comes_back_empty_and_loses_nothing() {
 }
 
 #[test]
-fn one_output_has_a_bound_and_its_chain_is_still_given_back() {
+fn oversized_output_is_truncated() {
     let (mut bench, _, mut tx) = console();
     let bufs = [bench.full(&[b'x'; 100_000])];
     tx.offer_and_kick(&mut bench, &bufs);
-    let Some(Output::Console { bytes, .. }) = bench.outputs().pop() else { panic!("it says something") };
+    let Some(Output::Console { bytes, .. }) = bench.outputs().pop() else { panic!("expected console output") };
     assert_eq!(bytes.len(), 64 * 1024);
     assert_eq!(tx.take_used(&bench).len(), 1);
 }
 
 #[test]
-fn a_reset_forgets_what_was_typed_and_a_dead_console_takes_nothing() {
+fn reset_discards_input() {
     let (mut bench, _, _) = console();
-    type_in(&mut bench, b"lost");
+    send_input(&mut bench, b"lost");
     bench.set(TERMINAL, reg::STATUS, 0);
-    assert_eq!(bench.board.console_room(THIS), 0);
-    type_in(&mut bench, b"lost too");
+    assert_eq!(bench.board.console_room(CONSOLE), 0);
+    send_input(&mut bench, b"lost too");
     let mut rx = bench.start(TERMINAL, 2, 16).remove(0);
     let bufs = [bench.empty(8)];
     rx.offer_and_kick(&mut bench, &bufs);
@@ -97,9 +97,9 @@ fn a_reset_forgets_what_was_typed_and_a_dead_console_takes_nothing() {
 }
 
 #[test]
-fn what_was_typed_outlives_a_snapshot() {
+fn input_survives_snapshot() {
     let (mut bench, mut rx, _) = console();
-    type_in(&mut bench, b"kept");
+    send_input(&mut bench, b"kept");
     bench.save_and_restore();
     let buf = bench.empty(4);
     rx.offer_and_kick(&mut bench, &[buf]);

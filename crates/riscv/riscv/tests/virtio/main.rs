@@ -1,13 +1,13 @@
-//! The virtio devices, driven by a driver that is no guest: what the specification asks of them, and what becomes of
-//! requests that make no sense. Random nonsense is in `hostile.rs`.
+//! Tests the virtio devices with a host-side driver, for conformance and for invalid requests. Randomized
+//! tests are in `hostile.rs`.
 
 use crate::world;
 
 mod blk;
 mod button;
 mod console;
-mod foreign;
 mod net;
+mod qemu_drivers;
 mod queue;
 mod rng;
 mod transport;
@@ -25,8 +25,7 @@ const DISK_SECTORS: u64 = 100_000;
 const MAC: [u8; 6] = [0x52, 0x54, 0, 1, 2, 3];
 
 fn bench() -> world::driver::Bench {
-    let disk =
-        |read_only| DeviceConfig::Block { bytes: DISK_SECTORS * 512, read_only, serial: "a serial".into() };
+    let disk = |read_only| DeviceConfig::Block { bytes: DISK_SECTORS * 512, read_only, serial: "a serial".into() };
     world::driver::Bench::new(vec![
         disk(false),
         DeviceConfig::Net { mac: MAC },

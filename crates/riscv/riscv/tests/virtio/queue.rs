@@ -1,4 +1,4 @@
-//! Split virtqueues (virtio 1.2, 2.7): what is in them is the driver's word, and nobody's truth.
+//! Tests of split virtqueues (virtio 1.2, 2.7), whose contents are untrusted.
 
 use super::world::driver::*;
 use super::{RNG, bench};
@@ -13,8 +13,8 @@ fn started() -> (Bench, Ring) {
     (bench, ring)
 }
 
-/// Bytes that were asked for, in order.
-fn wanted(bench: &mut Bench) -> Vec<u32> {
+/// Returns the lengths of the entropy requests, in order.
+fn requested_lengths(bench: &mut Bench) -> Vec<u32> {
     let len = |output| match output {
         Output::EntropyWanted { len, .. } => len,
         other => panic!("not entropy: {other:?}"),
@@ -22,7 +22,7 @@ fn wanted(bench: &mut Bench) -> Vec<u32> {
     bench.outputs().into_iter().map(len).collect()
 }
 
-/// Puts descriptors into a table of their own.
+/// Builds an indirect descriptor table.
 fn table(bench: &mut Bench, descs: &[(Buf, u16, u16)]) -> Buf {
     let mut bytes = Vec::new();
     for (buf, flags, next) in descs {
@@ -35,28 +35,28 @@ fn table(bench: &mut Bench, descs: &[(Buf, u16, u16)]) -> Buf {
     bench.full(&bytes)
 }
 
-/// A good buffer, so that nothing else can be what breaks the device.
+/// A valid buffer, so that each test isolates one defect.
 const GOOD: Buf = Buf { addr: RAM_BASE + 0x11_0000, len: 1, writable: true };
-/// Where [`breaks`] puts an indirect table of two good buffers.
+/// Where [`causes_reset`] puts an indirect table of two valid buffers.
 const TABLE: Buf = Buf { addr: RAM_BASE + 0x10_0000, len: 32, writable: false };
 
-/// What becomes of a single descriptor: whether the device gives up.
-fn breaks(buf: Buf, flags: u16, next: u16) -> bool {
+/// Submits one descriptor and returns whether the device then needs a reset.
+fn causes_reset(buf: Buf, flags: u16, next: u16) -> bool {
     let (mut bench, mut ring) = started();
-    // Good descriptors in all of the table, and behind it.
+    // Fill the table, and the memory after it, with valid descriptors.
     (0..2 * SIZE).for_each(|index| ring.write_desc(&mut bench.ram, index, GOOD, 0, 0));
     let two = bench.ram.slice(GuestAddr(ring.desc), 32).unwrap().to_vec();
     bench.ram.write(GuestAddr(TABLE.addr), &two).unwrap();
     ring.write_desc(&mut bench.ram, 0, buf, flags, next);
     ring.offer_head(&mut bench.ram, 0);
     ring.kick(&mut bench);
-    let gave_up = bench.has_given_up(RNG);
-    assert_eq!(bench.outputs().is_empty(), gave_up);
-    gave_up
+    let needs_reset = bench.needs_reset(RNG);
+    assert_eq!(bench.outputs().is_empty(), needs_reset);
+    needs_reset
 }
 
 #[test]
-fn indices_run_round_the_ring_and_past_the_sixteenth_bit() {
+fn ring_indices_wrap() {
     let (mut bench, mut ring) = started();
     let buf = bench.empty(1);
     for request in 0..70_000u64 {
@@ -74,14 +74,14 @@ fn a_queue_of_one_entry_works() {
     let buf = bench.empty(1);
     for request in 0..5 {
         ring.offer_and_kick(&mut bench, &[buf]);
-        assert_eq!(wanted(&mut bench), [1]);
+        assert_eq!(requested_lengths(&mut bench), [1]);
         bench.apply(&Input::Entropy { slot: RNG, request, bytes: vec![7] });
         assert_eq!(ring.take_used(&bench), [(0, 1)]);
     }
 }
 
 #[test]
-fn an_indirect_table_is_a_chain_of_its_own() {
+fn indirect_table_is_followed() {
     let (mut bench, mut ring) = started();
     let bufs = [bench.empty(3), bench.empty(4), bench.empty(5)];
     // More entries than the queue has, and only some of them used.
@@ -94,7 +94,7 @@ fn an_indirect_table_is_a_chain_of_its_own() {
     ring.write_desc(&mut bench.ram, 9, table, DESC_INDIRECT, 0);
     ring.offer_head(&mut bench.ram, 9);
     ring.kick(&mut bench);
-    assert_eq!(wanted(&mut bench), [12]);
+    assert_eq!(requested_lengths(&mut bench), [12]);
     bench.apply(&Input::Entropy { slot: RNG, request: 0, bytes: (0..12).collect() });
     assert_eq!(ring.take_used(&bench), [(9, 12)]);
     assert_eq!(bench.bytes(bufs[2]), [7, 8, 9, 10, 11]);
@@ -109,13 +109,13 @@ fn an_indirect_descriptor_may_follow_others_but_end_the_chain() {
     ring.write_desc(&mut bench.ram, 1, table, DESC_INDIRECT, 0);
     ring.offer_head(&mut bench.ram, 0);
     ring.kick(&mut bench);
-    assert_eq!(wanted(&mut bench), [7]);
+    assert_eq!(requested_lengths(&mut bench), [7]);
 }
 
 #[test]
-fn crooked_indirect_tables_break_the_device() {
+fn invalid_indirect_table_needs_reset() {
     let good = TABLE;
-    assert!(!breaks(good, DESC_INDIRECT, 1));
+    assert!(!causes_reset(good, DESC_INDIRECT, 1));
     for (table, flags) in [
         (Buf { len: 0, ..good }, DESC_INDIRECT),
         (Buf { len: 15, ..good }, DESC_INDIRECT),
@@ -126,12 +126,12 @@ fn crooked_indirect_tables_break_the_device() {
         (Buf { addr: u64::MAX - 7, ..good }, DESC_INDIRECT),
         (good, DESC_INDIRECT | DESC_NEXT),
     ] {
-        assert!(breaks(table, flags, 1), "{table:?} flags {flags}");
+        assert!(causes_reset(table, flags, 1), "{table:?} flags {flags}");
     }
 }
 
 #[test]
-fn an_indirect_table_in_an_indirect_table_breaks_the_device() {
+fn nested_indirect_table_needs_reset() {
     let (mut bench, mut ring) = started();
     let buf = bench.empty(1);
     let inner = table(&mut bench, &[(buf, 0, 0)]);
@@ -139,11 +139,11 @@ fn an_indirect_table_in_an_indirect_table_breaks_the_device() {
     ring.write_desc(&mut bench.ram, 0, outer, DESC_INDIRECT, 0);
     ring.offer_head(&mut bench.ram, 0);
     ring.kick(&mut bench);
-    assert!(bench.has_given_up(RNG));
+    assert!(bench.needs_reset(RNG));
 }
 
 #[test]
-fn buffers_that_are_not_all_ram_break_the_device() {
+fn buffer_outside_ram_needs_reset() {
     let at = |addr, len| Buf { addr, len, writable: true };
     for buf in [
         at(0x1000_0000, 1), // the UART
@@ -157,56 +157,55 @@ fn buffers_that_are_not_all_ram_break_the_device() {
         at(u64::MAX, u32::MAX),
         at(u64::MAX - u64::from(u32::MAX) + 1, u32::MAX),
     ] {
-        assert!(breaks(buf, 0, 0), "{buf:?}");
+        assert!(causes_reset(buf, 0, 0), "{buf:?}");
     }
-    assert!(!breaks(at(RAM_END - 1, 1), 0, 0), "the last byte of RAM is RAM");
-    assert!(!breaks(at(RAM_BASE, RAM_BYTES as u32), 0, 0), "and so is all of it");
+    assert!(!causes_reset(at(RAM_END - 1, 1), 0, 0), "the last byte of RAM is RAM");
+    assert!(!causes_reset(at(RAM_BASE, RAM_BYTES as u32), 0, 0), "a buffer may span all of RAM");
 }
 
 #[test]
-fn chains_in_a_circle_and_out_of_the_table_break_the_device() {
+fn cyclic_or_out_of_range_chain_needs_reset() {
     let buf = GOOD;
-    assert!(!breaks(buf, DESC_NEXT, SIZE - 1), "the last of the table");
-    assert!(breaks(buf, DESC_NEXT, 0), "its own successor");
-    assert!(breaks(buf, DESC_NEXT, SIZE), "behind the table");
-    assert!(breaks(buf, DESC_NEXT, u16::MAX));
-    assert!(breaks(Buf { len: 0, ..buf }, DESC_NEXT, 0), "a circle of nothing");
+    assert!(!causes_reset(buf, DESC_NEXT, SIZE - 1), "the last of the table");
+    assert!(causes_reset(buf, DESC_NEXT, 0), "its own successor");
+    assert!(causes_reset(buf, DESC_NEXT, SIZE), "past the end of the table");
+    assert!(causes_reset(buf, DESC_NEXT, u16::MAX));
+    assert!(causes_reset(Buf { len: 0, ..buf }, DESC_NEXT, 0), "a cycle of empty descriptors");
     let (mut bench, mut ring) = started();
     let table = table(&mut bench, &[(buf, DESC_NEXT, 1), (buf, DESC_NEXT, 0)]);
     ring.write_desc(&mut bench.ram, 0, table, DESC_INDIRECT, 0);
     ring.offer_head(&mut bench.ram, 0);
     ring.kick(&mut bench);
-    assert!(bench.has_given_up(RNG));
+    assert!(bench.needs_reset(RNG));
 }
 
 #[test]
-fn a_readable_buffer_behind_a_writable_one_breaks_the_device() {
+fn readable_after_writable_needs_reset() {
     let (mut bench, mut ring) = started();
     let bufs = [bench.full(b"x"), bench.empty(1), bench.full(b"y")];
     ring.offer_and_kick(&mut bench, &bufs);
-    assert!(bench.has_given_up(RNG));
+    assert!(bench.needs_reset(RNG));
 }
 
 #[test]
-fn more_than_the_ring_holds_cannot_be_available() {
+fn available_index_overrun_needs_reset() {
     for ahead in [SIZE + 1, 300, u16::MAX] {
         let (mut bench, ring) = started();
         ring.write_desc(&mut bench.ram, 0, GOOD, 0, 0);
         bench.ram.write_u16(GuestAddr(ring.avail + 2), ahead).unwrap();
         ring.kick(&mut bench);
-        assert!(bench.has_given_up(RNG), "{ahead} ahead");
+        assert!(bench.needs_reset(RNG), "{ahead} ahead");
         assert_eq!(bench.outputs(), []);
     }
 }
 
 #[test]
-fn rings_outside_ram_break_the_device() {
+fn ring_outside_ram_needs_reset() {
     for register in [reg::QUEUE_DESC, reg::QUEUE_AVAIL, reg::QUEUE_USED] {
         for addr in [0u64, RAM_BASE - 16, RAM_END - 2, u64::MAX - 15] {
             let (mut bench, mut ring) = started();
             bench.set(RNG, reg::QUEUE_READY, 0);
-            let parts =
-                [(reg::QUEUE_DESC, ring.desc), (reg::QUEUE_AVAIL, ring.avail), (reg::QUEUE_USED, ring.used)];
+            let parts = [(reg::QUEUE_DESC, ring.desc), (reg::QUEUE_AVAIL, ring.avail), (reg::QUEUE_USED, ring.used)];
             for (part, good) in parts {
                 let addr = if part == register { addr } else { good };
                 bench.set(RNG, part, addr as u32);
@@ -216,13 +215,13 @@ fn rings_outside_ram_break_the_device() {
             let bufs = [bench.empty(1)];
             ring.offer_and_kick(&mut bench, &bufs);
             bench.apply(&Input::Entropy { slot: RNG, request: 0, bytes: vec![1] });
-            assert!(bench.has_given_up(RNG), "register {register:#x} address {addr:#x}");
+            assert!(bench.needs_reset(RNG), "register {register:#x} address {addr:#x}");
         }
     }
 }
 
 #[test]
-fn a_queue_taken_away_in_the_middle_of_a_request_gets_no_answer() {
+fn disabled_queue_gets_no_completion() {
     let (mut bench, mut ring) = started();
     let bufs = [bench.empty(1)];
     ring.offer_and_kick(&mut bench, &bufs);
@@ -230,7 +229,7 @@ fn a_queue_taken_away_in_the_middle_of_a_request_gets_no_answer() {
     bench.set(RNG, reg::QUEUE_READY, 0);
     bench.apply(&Input::Entropy { slot: RNG, request: 0, bytes: vec![1] });
     assert_eq!(ring.take_used(&bench), []);
-    assert!(!bench.has_given_up(RNG));
+    assert!(!bench.needs_reset(RNG));
 }
 
 #[test]
@@ -247,8 +246,8 @@ fn a_queue_set_up_again_starts_from_the_beginning() {
 }
 
 #[test]
-fn rings_that_overlap_end_a_kick_all_the_same() {
-    // The used ring lies on the available ring, so that giving a chain back changes what is available.
+fn kick_terminates_with_overlapping_rings() {
+    // The used ring overlaps the available ring, so returning a chain changes what is available.
     let mut bench = bench();
     bench.start(super::TERMINAL, 2, SIZE);
     bench.set(super::TERMINAL, reg::QUEUE_SEL, 1);

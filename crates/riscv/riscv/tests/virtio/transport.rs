@@ -19,7 +19,7 @@ fn negotiate(bench: &mut Bench, features: u64) -> u32 {
 }
 
 #[test]
-fn every_slot_says_what_it_is() {
+fn slots_report_magic_version_and_device_id() {
     let mut bench = bench();
     for (slot, device) in [(DISK, 2), (NET, 1), (RNG, 4), (TERMINAL, 3), (NOTHING, 0)] {
         assert_eq!(bench.get(slot, 0), 0x7472_6976, "magic");
@@ -41,7 +41,7 @@ fn registers_are_words_and_configuration_is_bytes() {
         assert!(bench.store(VIRTIO_BASE + reg::CONFIG, bytes, u64::MAX).is_some());
     }
     assert_eq!(bench.get(DISK, reg::CONFIG), super::DISK_SECTORS as u32, "configuration is read-only");
-    assert_eq!(bench.load(VIRTIO_BASE + 9 * 0x1000, 4), None, "behind the last slot");
+    assert_eq!(bench.load(VIRTIO_BASE + 9 * 0x1000, 4), None, "past the last slot");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn features_are_accepted_if_they_were_offered() {
 }
 
 #[test]
-fn features_beyond_the_sixty_fourth_do_not_exist() {
+fn feature_bits_above_63_are_ignored() {
     let mut bench = bench();
     bench.set(RNG, reg::DEVICE_FEATURES_SEL, 2);
     assert_eq!(bench.get(RNG, reg::DEVICE_FEATURES), 0);
@@ -88,10 +88,10 @@ fn features_are_fixed_once_they_are_accepted() {
 }
 
 #[test]
-fn a_queue_takes_only_the_sizes_it_can_have() {
+fn invalid_queue_sizes_are_ignored() {
     let mut bench = bench();
     assert_eq!(bench.get(RNG, reg::QUEUE_NUM_MAX), 256);
-    // A crooked size is not taken, so the size from before stays: here what reset left, the maximum.
+    // An invalid size is ignored, so the queue keeps its reset size, the maximum.
     for size in [0u32, 3, 100, 257, 512, 65536, 0x1_0001, u32::MAX] {
         let mut ring = bench.start(RNG, 1, 256).remove(0);
         bench.set(RNG, reg::QUEUE_READY, 0);
@@ -107,10 +107,10 @@ fn a_queue_takes_only_the_sizes_it_can_have() {
             ring.offer(&mut bench, &[buf]);
         }
         ring.kick(&mut bench);
-        let asked = bench.outputs();
-        assert_eq!(asked.len(), 200, "size {size}");
-        // What is asked for is owed across resets: answered, it makes room for the next round.
-        for output in asked {
+        let requests = bench.outputs();
+        assert_eq!(requests.len(), 200, "size {size}");
+        // Requests stay in flight across resets, so complete them before the next round.
+        for output in requests {
             let Output::EntropyWanted { slot, request, .. } = output else { panic!("{output:?}") };
             bench.apply(&Input::Entropy { slot, request, bytes: vec![0] });
         }
@@ -118,7 +118,7 @@ fn a_queue_takes_only_the_sizes_it_can_have() {
 }
 
 #[test]
-fn queues_that_do_not_exist_read_as_zero_and_take_nothing() {
+fn nonexistent_queues_are_ignored() {
     let mut bench = bench();
     for (slot, queue) in [(RNG, 1), (RNG, u32::MAX), (NET, 2), (NOTHING, 0)] {
         bench.set(slot, reg::QUEUE_SEL, queue);
@@ -130,7 +130,7 @@ fn queues_that_do_not_exist_read_as_zero_and_take_nothing() {
     for queue in [2, 100, u32::MAX] {
         bench.set(NET, reg::QUEUE_NOTIFY, queue);
     }
-    assert!(!bench.has_given_up(NET));
+    assert!(!bench.needs_reset(NET));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_queue_in_use_cannot_be_moved() {
     let bufs = [bench.empty(1)];
     ring.offer_and_kick(&mut bench, &bufs);
     assert_eq!(bench.outputs().len(), 1);
-    assert!(!bench.has_given_up(RNG));
+    assert!(!bench.needs_reset(RNG));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn nothing_happens_before_the_driver_is_ready() {
     }
     bench.set(RNG, reg::STATUS, STATUS_LIVE);
     ring.kick(&mut bench);
-    assert_eq!(bench.outputs().len(), 3, "what was offered has waited");
+    assert_eq!(bench.outputs().len(), 3, "buffers offered earlier are processed");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_reset_leaves_a_device_as_it_was_at_power_on() {
         rings[0].kick(&mut bench);
         bench.set(slot, reg::STATUS, 0);
         assert_eq!((bench.status(slot), bench.get(slot, reg::INTERRUPT_STATUS)), (0, 0));
-        // Selectors are not part of what a reset resets.
+        // A device reset does not clear the selectors.
         for selector in [reg::DEVICE_FEATURES_SEL, reg::DRIVER_FEATURES_SEL, reg::QUEUE_SEL] {
             bench.set(slot, selector, 0);
         }
@@ -204,12 +204,12 @@ fn a_reset_leaves_a_device_as_it_was_at_power_on() {
 }
 
 #[test]
-fn a_device_that_has_given_up_stays_so_until_it_is_reset() {
+fn needs_reset_persists_until_reset() {
     let mut bench = bench();
     let mut ring = bench.start(RNG, 1, 16).remove(0);
     ring.offer_head(&mut bench.ram, 999);
     ring.kick(&mut bench);
-    assert!(bench.has_given_up(RNG));
+    assert!(bench.needs_reset(RNG));
     bench.set(RNG, reg::STATUS, STATUS_LIVE);
     assert_eq!(bench.status(RNG), STATUS_LIVE | STATUS_NEEDS_RESET);
     let bufs = [bench.empty(1)];
@@ -221,7 +221,7 @@ fn a_device_that_has_given_up_stays_so_until_it_is_reset() {
 }
 
 #[test]
-fn a_driver_cannot_ask_for_needs_reset() {
+fn driver_cannot_set_needs_reset() {
     let mut bench = bench();
     bench.set(RNG, reg::STATUS, STATUS_ACKNOWLEDGED | STATUS_NEEDS_RESET);
     assert_eq!(bench.status(RNG), STATUS_ACKNOWLEDGED);

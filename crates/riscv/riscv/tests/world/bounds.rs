@@ -1,19 +1,19 @@
-//! What a board may say and hold whatever its guest does, and answers to what it asks; for guests that mean harm, by
-//! chance (`hostile.rs`) and by the fuzzer (`fuzz/src/guest.rs`).
+//! Checks the bounds on a board's outputs and memory use, and completes its requests. Used by the random
+//! hostile guest (`hostile.rs`) and the fuzzer (`fuzz/src/guest.rs`).
 
 use super::driver::Bench;
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output};
 
-/// What one kick may make a device say: a queue's worth of the longest things it can say.
-const OUTPUTS_MAX: usize = 256;
-/// Bytes that disk requests may hold: what may be in flight, and one request more.
-const HELD_BYTES_MAX: u64 = (64 + 16) << 20;
+/// Maximum outputs from one kick: one per queue entry.
+const MAX_OUTPUTS: usize = 256;
+/// Maximum bytes in pending disk requests: the in-flight limit plus one request.
+const MAX_PENDING_BYTES: u64 = (64 + 16) << 20;
 
-/// What the devices have said since they were asked last: it makes sense for a disk of this size, and is within bounds,
-/// and so is what the board holds. Who may say it is the caller's to check.
+/// Takes the board's outputs, and checks that they and the pending requests are valid and within bounds. The
+/// caller checks which slot they came from.
 pub fn listen(bench: &mut Bench, disk_bytes: u64) -> Vec<Output> {
     let outputs = bench.outputs();
-    assert!(outputs.len() <= OUTPUTS_MAX, "{} outputs at once", outputs.len());
+    assert!(outputs.len() <= MAX_OUTPUTS, "{} outputs at once", outputs.len());
     for output in &outputs {
         match output {
             Output::Packet { frame, .. } => assert!((14..=1518).contains(&frame.len())),
@@ -29,11 +29,11 @@ pub fn listen(bench: &mut Bench, disk_bytes: u64) -> Vec<Output> {
     };
     let pending = bench.board.pending();
     assert!(pending.len() <= 2 * 256, "{} requests are open", pending.len());
-    assert!(pending.iter().map(held).sum::<u64>() <= HELD_BYTES_MAX);
+    assert!(pending.iter().map(held).sum::<u64>() <= MAX_PENDING_BYTES);
     outputs
 }
 
-/// On the disk, and of whole sectors: what the device lets through is what the host will do.
+/// Checks that a request is sector-aligned and within the disk, because the host executes it as is.
 fn check_op(op: &DiskOp, disk_bytes: u64) {
     let (offset, len) = match op {
         DiskOp::Read { offset, len } => (*offset, u64::from(*len)),
@@ -44,27 +44,27 @@ fn check_op(op: &DiskOp, disk_bytes: u64) {
     assert!(len > 0 && len.is_multiple_of(512) && offset.is_multiple_of(512) && offset + len <= disk_bytes);
 }
 
-/// Answers that a host remembers to have given, to give them again.
-const GIVEN_MAX: usize = 16;
+/// Number of completed requests kept for duplicate completions.
+const MAX_COMPLETED: usize = 16;
 
-/// A host behind the devices: it owes an answer to each request, for as long as it likes, across all resets, gives
-/// them in any order, well or not, and sometimes twice.
+/// A simulated host that completes requests at any time, in any order and across resets, sometimes with
+/// errors or twice.
 #[derive(Default)]
 pub struct Host {
-    owed: Vec<Output>,
-    given: Vec<Output>,
+    pending: Vec<Output>,
+    completed: Vec<Output>,
 }
 
 impl Host {
-    /// What a device has said, if it is a request.
+    /// Records `output` if it is a request.
     pub fn hear(&mut self, output: &Output) {
         if matches!(output, Output::Disk(_) | Output::EntropyWanted { .. }) {
-            self.owed.push(output.clone());
+            self.pending.push(output.clone());
         }
     }
 
-    /// The `nth` of the answers that are owed, or with `again` of those that were given, as many bytes as `len` makes
-    /// of those that were asked for.
+    /// Builds the completion of the `nth` pending request, or with `again` of an already completed one. `len`
+    /// maps the requested length to the returned one.
     pub fn answer(
         &mut self,
         nth: usize,
@@ -73,30 +73,30 @@ impl Host {
         fill: u8,
         len: impl FnOnce(u32) -> u32,
     ) -> Option<Input> {
-        let from = if again { &mut self.given } else { &mut self.owed };
+        let from = if again { &mut self.completed } else { &mut self.pending };
         let request = if from.is_empty() { return None } else { from.swap_remove(nth % from.len()) };
-        if !again && self.given.len() < GIVEN_MAX {
-            self.given.push(request.clone());
+        if !again && self.completed.len() < MAX_COMPLETED {
+            self.completed.push(request.clone());
         }
         answer(request, status, fill, len)
     }
 
-    /// Something is applied that may happen to be an answer.
-    pub fn settle(&mut self, input: &Input) {
-        let answers = |output: &Output| match (output, input) {
-            (Output::Disk(asked), Input::DiskDone { slot, request, .. }) => {
-                (asked.slot, asked.request) == (*slot, *request)
+    /// Removes the pending request that `input` happens to complete, if any.
+    pub fn complete(&mut self, input: &Input) {
+        let matches_input = |output: &Output| match (output, input) {
+            (Output::Disk(requested), Input::DiskDone { slot, request, .. }) => {
+                (requested.slot, requested.request) == (*slot, *request)
             }
             (Output::EntropyWanted { slot: s, request: r, .. }, Input::Entropy { slot, request, .. }) => {
                 (s, r) == (slot, request)
             }
             _ => false,
         };
-        self.owed.retain(|output| !answers(output));
+        self.pending.retain(|output| !matches_input(output));
     }
 
-    /// What the host still does is what the machine knows that it does, whatever the guest has done to its devices:
-    /// so the bounds of the one are those of the other.
+    /// Checks that the host and the board agree on the pending requests, so that the board's limits also
+    /// bound the host.
     pub fn check(&self, bench: &Bench) {
         let key = |output: &Output| match output {
             Output::Disk(DiskRequest { slot, request, .. }) => (*slot, *request),
@@ -109,9 +109,9 @@ impl Host {
             keys
         };
         assert_eq!(
-            sorted(&self.owed),
+            sorted(&self.pending),
             sorted(&bench.board.pending()),
-            "the host's requests and the machine's"
+            "the host and the board must agree on the pending requests"
         );
     }
 }
@@ -119,11 +119,11 @@ impl Host {
 fn answer(owed: Output, status: DiskStatus, fill: u8, len: impl FnOnce(u32) -> u32) -> Option<Input> {
     match owed {
         Output::Disk(DiskRequest { slot, request, op }) => {
-            let asked = if let DiskOp::Read { len, .. } = op { len } else { 0 };
-            Some(Input::DiskDone { slot, request, status, data: vec![fill; len(asked) as usize] })
+            let requested = if let DiskOp::Read { len, .. } = op { len } else { 0 };
+            Some(Input::DiskDone { slot, request, status, data: vec![fill; len(requested) as usize] })
         }
-        Output::EntropyWanted { slot, request, len: asked } => {
-            Some(Input::Entropy { slot, request, bytes: vec![fill; len(asked) as usize] })
+        Output::EntropyWanted { slot, request, len: requested } => {
+            Some(Input::Entropy { slot, request, bytes: vec![fill; len(requested) as usize] })
         }
         _ => None,
     }

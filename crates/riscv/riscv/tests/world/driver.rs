@@ -1,5 +1,5 @@
-//! A driver for tests that is no guest: it writes the board's registers and RAM itself, and can thus do what no
-//! honest driver does.
+//! A host-side virtio driver for tests. It writes the board's registers and RAM directly, so it can also
+//! misbehave.
 
 use pollux_riscv::board::{Board, PLIC_BASE, VIRTIO_BASE};
 use pollux_riscv::{Config, DeviceConfig, RAM_BASE, Ram};
@@ -39,9 +39,9 @@ pub const F_VERSION_1: u64 = 1 << 32;
 
 pub const RAM_BYTES: u64 = 4 << 20;
 pub const RAM_END: u64 = RAM_BASE + RAM_BYTES;
-/// Buffers lie from here on; rings before.
+/// Start of the buffer area. The rings come before it.
 const BUFFERS: u64 = RAM_BASE + (1 << 20);
-/// Every queue's rings: the table, one page on the available ring, another page on the used ring.
+/// Space per queue. The descriptor table, available ring and used ring start one page apart.
 const RINGS_BYTES: u64 = 0x4000;
 
 /// A buffer of a chain.
@@ -68,7 +68,7 @@ impl Bench {
         Self { board, ram, now: VirtTime(0), config, next_buffer: BUFFERS }
     }
 
-    /// The same board, out of its own saved state.
+    /// Replaces the board with one restored from its saved state.
     pub fn save_and_restore(&mut self) {
         let saved = self.board.save();
         self.board = Board::restore(&self.config, saved).expect("its own state");
@@ -82,7 +82,7 @@ impl Bench {
         self.board.write(&mut self.ram, self.now, addr, bytes, value)
     }
 
-    /// A word register that must be there.
+    /// Reads a 32-bit register, and panics on an access fault.
     pub fn word(&mut self, addr: u64) -> u32 {
         self.load(addr, 4).unwrap_or_else(|| panic!("access fault at {addr:#x}")) as u32
     }
@@ -103,14 +103,14 @@ impl Bench {
         self.get(slot, reg::STATUS)
     }
 
-    /// Whether the device has given up on its driver, and says so by an interrupt.
-    pub fn has_given_up(&mut self, slot: SlotId) -> bool {
-        let gave_up = self.status(slot) & STATUS_NEEDS_RESET != 0;
-        assert_eq!(gave_up, self.get(slot, reg::INTERRUPT_STATUS) & INTERRUPT_CONFIG != 0);
-        gave_up
+    /// Returns whether `DEVICE_NEEDS_RESET` is set, and checks that the config interrupt matches.
+    pub fn needs_reset(&mut self, slot: SlotId) -> bool {
+        let is_set = self.status(slot) & STATUS_NEEDS_RESET != 0;
+        assert_eq!(is_set, self.get(slot, reg::INTERRUPT_STATUS) & INTERRUPT_CONFIG != 0);
+        is_set
     }
 
-    /// Whether the slot's line at the interrupt controller is high; for a test that has not enabled it.
+    /// Returns whether the slot's interrupt is pending in the PLIC. The test must not have claimed it.
     pub fn is_pending(&mut self, slot: SlotId) -> bool {
         self.word(PLIC_BASE + 0x1000) >> (slot + 1) & 1 != 0
     }
@@ -123,11 +123,11 @@ impl Bench {
         self.board.outputs.drain(..).collect()
     }
 
-    /// What the disks are asked for; nothing else may be said.
+    /// Takes the outputs, all of which must be disk requests.
     pub fn disk_requests(&mut self) -> Vec<(RequestId, DiskOp)> {
         let op = |output| match output {
             Output::Disk(DiskRequest { request, op, .. }) => (request, op),
-            other => panic!("not a disk's: {other:?}"),
+            other => panic!("not a disk request: {other:?}"),
         };
         self.outputs().into_iter().map(op).collect()
     }
@@ -137,7 +137,7 @@ impl Bench {
         self.apply(&Input::DiskDone { slot, request, status: DiskStatus::Ok, data });
     }
 
-    /// Reset, negotiation of all that is offered, queues of `size` entries, go.
+    /// Resets and initializes a device, with all offered features and queues of `size` entries.
     pub fn start(&mut self, slot: SlotId, queues: u32, size: u16) -> Vec<Ring> {
         self.set(slot, reg::STATUS, 0);
         self.set(slot, reg::STATUS, STATUS_ACKNOWLEDGED);
@@ -160,8 +160,7 @@ impl Bench {
         self.ram.write(GuestAddr(base), &[0; RINGS_BYTES as usize]).unwrap();
         self.set(slot, reg::QUEUE_SEL, queue);
         self.set(slot, reg::QUEUE_NUM, u32::from(size));
-        for (register, addr) in [(reg::QUEUE_DESC, desc), (reg::QUEUE_AVAIL, avail), (reg::QUEUE_USED, used)]
-        {
+        for (register, addr) in [(reg::QUEUE_DESC, desc), (reg::QUEUE_AVAIL, avail), (reg::QUEUE_USED, used)] {
             self.set(slot, register, addr as u32);
             self.set(slot, register + 4, (addr >> 32) as u32);
         }
@@ -176,7 +175,7 @@ impl Bench {
         buf
     }
 
-    /// A buffer for the device to write, filled with what no device writes by chance.
+    /// Allocates a device-writable buffer filled with 0xee.
     pub fn empty(&mut self, len: u32) -> Buf {
         let addr = self.next_buffer;
         self.next_buffer = (addr + u64::from(len)).next_multiple_of(64);
@@ -220,7 +219,7 @@ impl Ring {
         ram.write_u16(GuestAddr(self.avail + 2), self.offered).unwrap();
     }
 
-    /// Offers a chain; its head. Descriptors are used in turn, so the caller keeps few chains in flight.
+    /// Offers a chain and returns its head. Descriptors are reused round-robin, so keep few chains in flight.
     pub fn offer(&mut self, bench: &mut Bench, bufs: &[Buf]) -> u16 {
         let index = |i: usize| (self.next_desc + i as u16) % self.size;
         for (i, buf) in bufs.iter().enumerate() {
@@ -243,7 +242,7 @@ impl Ring {
         head
     }
 
-    /// What came back since the last look: heads and bytes written.
+    /// Takes the new used-ring entries as (head, bytes written).
     pub fn take_used(&mut self, bench: &Bench) -> Vec<(u16, u32)> {
         let end = bench.ram.read_u16(GuestAddr(self.used + 2)).unwrap();
         let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! Ethernet frames as a client makes and reads them: ARP, ICMP echo, UDP.
+//! Builds and parses a test client's Ethernet frames: ARP, ICMP echo and UDP.
 
 pub const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 pub const GUEST_IP: [u8; 4] = [10, 0, 2, 15];
@@ -9,10 +9,8 @@ const CLIENT_PORT: u16 = 40_000;
 
 fn checksum(parts: &[&[u8]]) -> u16 {
     let bytes = parts.concat();
-    let mut sum: u32 = bytes
-        .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)))
-        .sum();
+    let mut sum: u32 =
+        bytes.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0))).sum();
     while sum >> 16 != 0 {
         sum = (sum & 0xffff) + (sum >> 16);
     }
@@ -32,19 +30,18 @@ fn ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
 /// A request to the service.
 pub fn udp(text: &str) -> Vec<u8> {
     let len = 8 + text.len() as u16;
-    let mut datagram =
-        [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
+    let mut datagram = [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
     datagram.extend_from_slice(text.as_bytes());
     let sum = checksum(&[&CLIENT_IP, &GUEST_IP, &[0, 17], &len.to_be_bytes(), &datagram]);
     datagram[6..8].copy_from_slice(&sum.to_be_bytes());
     ipv4(17, &datagram)
 }
 
-/// The text of an answer from the service, if the frame is one and all its checksums are right.
+/// Returns the payload if the frame is a UDP response from the service, and verifies its checksums.
 pub fn udp_text(frame: &[u8]) -> Option<String> {
     let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
-    let ours = frame[..6] == CLIENT_MAC && frame[6..12] == GUEST_MAC && frame[12..14] == [8, 0];
-    if !ours || ip[9] != 17 || ip[12..16] != GUEST_IP || ip[16..20] != CLIENT_IP || datagram.len() < 8 {
+    let is_for_client = frame[..6] == CLIENT_MAC && frame[6..12] == GUEST_MAC && frame[12..14] == [8, 0];
+    if !is_for_client || ip[9] != 17 || ip[12..16] != GUEST_IP || ip[16..20] != CLIENT_IP || datagram.len() < 8 {
         return None;
     }
     let len = datagram[4..6].to_owned();
@@ -55,19 +52,19 @@ pub fn udp_text(frame: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(&datagram[8..]).into_owned())
 }
 
-/// Who has the guest's address?
+/// An ARP request for the guest's address.
 pub fn arp_request() -> Vec<u8> {
     let head = [0, 1, 8, 0, 6, 4, 0, 1];
     [&[0xff; 6][..], &CLIENT_MAC, &[8, 6], &head, &CLIENT_MAC, &CLIENT_IP, &[0; 6], &GUEST_IP].concat()
 }
 
-/// What the guest answers to that.
+/// The guest's reply to [`arp_request`].
 pub fn arp_reply() -> Vec<u8> {
     let head = [0, 1, 8, 0, 6, 4, 0, 2];
     [&CLIENT_MAC[..], &GUEST_MAC, &[8, 6], &head, &GUEST_MAC, &GUEST_IP, &CLIENT_MAC, &CLIENT_IP].concat()
 }
 
-/// What the guest says when its network comes up: who it is.
+/// The gratuitous ARP that the guest sends when its network comes up.
 pub fn gratuitous_arp() -> Vec<u8> {
     let head = [0, 1, 8, 0, 6, 4, 0, 1];
     [&[0xff; 6][..], &GUEST_MAC, &[8, 6], &head, &GUEST_MAC, &GUEST_IP, &[0; 6], &GUEST_IP].concat()
@@ -81,10 +78,9 @@ pub fn ping(payload: &[u8]) -> Vec<u8> {
     ipv4(1, &message)
 }
 
-/// The payload of a pong whose checksums are right.
+/// Returns the payload if the frame is an ICMP echo reply, and verifies its checksums.
 pub fn pong_payload(frame: &[u8]) -> Option<&[u8]> {
-    let message =
-        frame.get(34..).filter(|message| frame[23] == 1 && message.len() >= 8 && message[0] == 0)?;
+    let message = frame.get(34..).filter(|message| frame[23] == 1 && message.len() >= 8 && message[0] == 0)?;
     assert_eq!((checksum(&[&frame[14..34]]), checksum(&[message])), (0, 0));
     Some(&message[8..])
 }

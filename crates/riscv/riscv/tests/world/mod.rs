@@ -1,31 +1,29 @@
-//! A world around a machine, for tests: an in-memory disk, entropy from a seed, a network with one client, somebody
-//! at the terminal. All that it does to the machine goes into a log, which other machines are then fed.
+//! A simulated host for tests: an in-memory disk, seeded entropy, a network with one client, and a terminal.
+//! It logs every input so that other machines can replay it.
 //!
-//! Delays come from a seed, so that answers overtake each other and arrive in the middle of things.
+//! Delays are seeded and random, so completions are reordered and arrive at arbitrary points.
 
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
 
 pub mod bounds;
-#[path = "../../../../../tests/chance.rs"]
-mod chance;
 pub mod driver;
 pub mod frames;
+#[path = "../../../../../tests/prng.rs"]
+mod prng;
 
-pub use chance::Xorshift as Random;
 use frames::{GUEST_MAC, udp};
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, Stop};
-use pollux_types::{
-    ClockRate, ConsoleId, Digest, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, VirtTime,
-};
+use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, StopReason};
+use pollux_types::{ClockRate, ConsoleId, Digest, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, VirtTime};
+pub use prng::Xorshift as Random;
 
 /// The guest that a busy machine runs.
 pub const TINY: &[u8] = include_bytes!("../../../../../guests/tiny/tiny.elf");
-/// Bytes of a busy machine's disk, and the slot of its network card.
+/// Disk size and NIC slot of the machine that [`busy`] creates.
 pub const DISK_BYTES: usize = 1 << 20;
 pub const NET: u8 = 1;
 
-/// Two harts, disk, network card, source of entropy and console, in the middle of its work: a request to the disk is in
-/// flight.
+/// Creates a two-hart machine with disk, NIC, entropy device and console, and runs it until a disk request is
+/// in flight.
 pub fn busy(command_line: &str) -> World {
     let devices = vec![
         DeviceConfig::Block { bytes: DISK_BYTES as u64, read_only: false, serial: "tiny".into() },
@@ -37,43 +35,43 @@ pub fn busy(command_line: &str) -> World {
     let mut world = World::new(&config, TINY, command_line, vec![0; DISK_BYTES]);
     assert!(world.run_until(|world| world.uart.contains("tiny: ready")), "{}", world.uart);
     world.send(Input::Packet { slot: NET, frame: udp("PUT 1 1 3 feed\n") });
-    assert!(world.run_until(|world| !world.machine.pending().is_empty()), "the disk is asked");
+    assert!(world.run_until(|world| !world.machine.pending_requests().is_empty()), "the guest issues a disk request");
     world
 }
 
-/// Steps between two digests in the log; an odd number, so that they hit anything.
+/// Steps between logged digests. The odd value makes them fall at arbitrary points.
 const DIGEST_STEPS: u64 = 300_007;
-/// Where a test gives up.
-const STEPS_MAX: u64 = 200_000_000;
-/// Idle waits in a row that nothing but the timer ends, after which the world has nothing more to do.
-const QUIET_WAITS: u32 = 3;
+/// Step limit after which a test fails.
+const MAX_STEPS: u64 = 200_000_000;
+/// Consecutive timer-only idle waits after which the guest counts as finished.
+const MAX_IDLE_WAITS: u32 = 3;
 
-/// What was done to the machine, and what was true of it.
+/// An input to replay, or a digest to compare.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Deed {
+pub enum LogEntry {
     Apply(Input),
     Compare(Digest),
 }
 
-/// A machine and all that stands around it.
+/// A machine and its simulated host.
 pub struct World {
     pub machine: Computer,
     pub disk: Vec<u8>,
     pub disk_fails: bool,
     pub random: Random,
-    /// What was done, and when.
-    pub log: Vec<(Icount, Deed)>,
-    /// What the machine said, and when.
-    pub said: Vec<(Icount, Output)>,
-    /// What the UART and the virtio console showed.
+    /// Inputs and digests, with their icounts.
+    pub log: Vec<(Icount, LogEntry)>,
+    /// Outputs, with their icounts.
+    pub outputs: Vec<(Icount, Output)>,
+    /// Text output of the UART and the virtio console.
     pub uart: String,
     pub terminal: String,
-    /// Frames from the guest that nobody has looked at.
+    /// Frames from the guest that the test has not consumed.
     pub frames: Vec<Vec<u8>>,
-    /// What will happen, and from when on.
-    coming: Vec<(Icount, Input)>,
+    /// Scheduled inputs and their due icounts.
+    scheduled: Vec<(Icount, Input)>,
     next_digest: Icount,
-    quiet: u32,
+    idle_waits: u32,
 }
 
 impl World {
@@ -85,21 +83,21 @@ impl World {
             disk_fails: false,
             random: Random(0x5eed),
             log: Vec::new(),
-            said: Vec::new(),
+            outputs: Vec::new(),
             uart: String::new(),
             terminal: String::new(),
             frames: Vec::new(),
-            coming: Vec::new(),
+            scheduled: Vec::new(),
             next_digest: Icount(DIGEST_STEPS),
-            quiet: 0,
+            idle_waits: 0,
         }
     }
 
-    /// Something will happen in a while.
+    /// Schedules an input after a random delay.
     pub fn send(&mut self, input: Input) {
         let delay = self.random.below(30_000);
-        self.coming.push((self.machine.icount().after(delay), input));
-        self.quiet = 0;
+        self.scheduled.push((self.machine.icount().after(delay), input));
+        self.idle_waits = 0;
     }
 
     pub fn type_line(&mut self, line: &str) {
@@ -107,21 +105,21 @@ impl World {
         self.send(Input::Console { console: ConsoleId::Uart, bytes });
     }
 
-    /// Goes on until a condition holds; `false` if the guest has ended, or nothing goes on, before that.
+    /// Runs until `done` returns true. Returns false if the guest halts or stays idle first.
     pub fn run_until(&mut self, mut done: impl FnMut(&mut Self) -> bool) -> bool {
-        self.quiet = 0;
+        self.idle_waits = 0;
         while !done(self) {
-            assert!(self.machine.icount().0 < STEPS_MAX, "not within {STEPS_MAX} steps:\n{}", self.uart);
-            let due = self.coming.iter().map(|event| event.0).min().unwrap_or(self.next_digest);
+            assert!(self.machine.icount().0 < MAX_STEPS, "not within {MAX_STEPS} steps:\n{}", self.uart);
+            let due = self.scheduled.iter().map(|event| event.0).min().unwrap_or(self.next_digest);
             match self.machine.run(due.min(self.next_digest)) {
-                Stop::Output => self.listen(),
-                Stop::Until => self.act(),
-                Stop::Idle { wake } => {
-                    if !self.hurry(wake) {
+                StopReason::Output => self.collect_outputs(),
+                StopReason::Limit => self.run_due_events(),
+                StopReason::Idle { wake } => {
+                    if !self.skip_idle_time(wake) {
                         return false;
                     }
                 }
-                Stop::Halted => return false,
+                StopReason::Halted => return false,
             }
         }
         true
@@ -129,12 +127,12 @@ impl World {
 
     fn apply(&mut self, input: Input) {
         self.machine.apply(&input);
-        self.log.push((self.machine.icount(), Deed::Apply(input)));
+        self.log.push((self.machine.icount(), LogEntry::Apply(input)));
     }
 
-    fn listen(&mut self) {
+    fn collect_outputs(&mut self) {
         while let Some(output) = self.machine.take_output() {
-            self.said.push((self.machine.icount(), output.clone()));
+            self.outputs.push((self.machine.icount(), output.clone()));
             match output {
                 Output::Console { console: ConsoleId::Uart, bytes } => {
                     self.uart.push_str(&String::from_utf8_lossy(&bytes));
@@ -142,7 +140,7 @@ impl World {
                 Output::Console { bytes, .. } => self.terminal.push_str(&String::from_utf8_lossy(&bytes)),
                 Output::Packet { frame, .. } => self.frames.push(frame),
                 Output::Disk(request) => {
-                    let input = self.disk_answer(&request);
+                    let input = self.execute_disk_request(&request);
                     self.send(input);
                 }
                 Output::EntropyWanted { slot, request, len } => {
@@ -154,31 +152,33 @@ impl World {
         }
     }
 
-    fn disk_answer(&mut self, request: &DiskRequest) -> Input {
+    fn execute_disk_request(&mut self, request: &DiskRequest) -> Input {
         let (mut data, mut status) = (Vec::new(), DiskStatus::Ok);
         match &request.op {
             _ if self.disk_fails => status = DiskStatus::IoError,
             DiskOp::Read { offset, len } => data = self.disk[*offset as usize..][..*len as usize].to_vec(),
-            DiskOp::Write { offset, data } => {
-                self.disk[*offset as usize..][..data.len()].copy_from_slice(data)
-            }
+            DiskOp::Write { offset, data } => self.disk[*offset as usize..][..data.len()].copy_from_slice(data),
             DiskOp::Zero { offset, len, .. } => self.disk[*offset as usize..][..*len as usize].fill(0),
             DiskOp::Flush => {}
         }
         Input::DiskDone { slot: request.slot, request: request.request, status, data }
     }
 
-    /// Does what is due, and takes a digest if one is.
-    fn act(&mut self) {
+    /// Takes a digest if one is due, and delivers the due inputs.
+    fn run_due_events(&mut self) {
         let now = self.machine.icount();
         if now >= self.next_digest {
-            assert_eq!(self.machine.pending().len(), self.open_requests(), "what the machine waits for");
+            assert_eq!(
+                self.machine.pending_requests().len(),
+                self.open_requests(),
+                "the machine and the host agree on the pending requests"
+            );
             let digest = self.machine.digest();
-            self.log.push((now, Deed::Compare(digest)));
+            self.log.push((now, LogEntry::Compare(digest)));
             self.next_digest = now.after(DIGEST_STEPS);
         }
-        let (due, coming) = std::mem::take(&mut self.coming).into_iter().partition(|event| event.0 <= now);
-        self.coming = coming;
+        let (due, scheduled) = std::mem::take(&mut self.scheduled).into_iter().partition(|event| event.0 <= now);
+        self.scheduled = scheduled;
         let due: Vec<(Icount, Input)> = due;
         for (_, input) in due {
             self.deliver(input);
@@ -187,41 +187,41 @@ impl World {
 
     fn deliver(&mut self, input: Input) {
         match input {
-            Input::Packet { slot, .. } if !self.machine.packet_room(slot) => self.send(input),
+            Input::Packet { slot, .. } if !self.machine.can_receive_packet(slot) => self.send(input),
             _ => self.apply(input),
         }
     }
 
-    /// The guest idles: time jumps to what happens next. `false`: nothing does.
-    fn hurry(&mut self, wake: Option<VirtTime>) -> bool {
-        let first = (0..self.coming.len()).min_by_key(|i| self.coming[*i].0);
+    /// Advances an idle guest to the next event. Returns false if there is none.
+    fn skip_idle_time(&mut self, wake: Option<VirtTime>) -> bool {
+        let first = (0..self.scheduled.len()).min_by_key(|i| self.scheduled[*i].0);
         if let Some(first) = first {
-            let input = self.coming.remove(first).1;
+            let input = self.scheduled.remove(first).1;
             self.deliver(input);
             return true;
         }
-        self.quiet += 1;
-        let Some(time) = wake.filter(|_| self.quiet <= QUIET_WAITS) else { return false };
+        self.idle_waits += 1;
+        let Some(time) = wake.filter(|_| self.idle_waits <= MAX_IDLE_WAITS) else { return false };
         self.apply(Input::Clock { time, rate: ClockRate::default() });
         true
     }
 
-    /// Requests that are not answered yet.
+    /// Returns the number of requests whose completion is still scheduled.
     fn open_requests(&self) -> usize {
-        let answers = |input: &Input| matches!(input, Input::DiskDone { .. } | Input::Entropy { .. });
-        self.coming.iter().filter(|event| answers(&event.1)).count()
+        let is_completion = |input: &Input| matches!(input, Input::DiskDone { .. } | Input::Entropy { .. });
+        self.scheduled.iter().filter(|event| is_completion(&event.1)).count()
     }
 
-    /// How the guest powered off, if that was the last it did.
+    /// Returns the exit status if the last output was a power-off.
     pub fn power_off_status(&self) -> Option<i32> {
-        match self.said.last() {
+        match self.outputs.last() {
             Some((_, Output::PowerOff { status })) => Some(*status),
             _ => None,
         }
     }
 }
 
-/// How a replayed machine is disturbed. None of it may show.
+/// A disturbance during replay, which must not affect the result.
 #[derive(Clone, Copy)]
 pub enum Disturbance {
     None,
@@ -231,38 +231,38 @@ pub enum Disturbance {
     Restored,
 }
 
-/// Feeds a machine what another was fed. Every digest and every output must be the other's.
+/// Replays the log of `world` on `machine`, and checks that all digests and outputs match.
 pub fn replay(mut machine: Computer, world: &World, disturbance: Disturbance) {
-    let mut said = Vec::new();
+    let mut outputs = Vec::new();
     let mut random = Random(if let Disturbance::Splits(seed) = disturbance { seed } else { 1 });
-    for (at, deed) in &world.log {
-        advance(&mut machine, *at, disturbance, &mut random, &mut said);
-        assert_eq!(machine.icount(), *at, "it must be possible to do {deed:?} where it was done");
-        match deed {
-            Deed::Apply(input) => machine.apply(input),
-            Deed::Compare(digest) => {
+    for (at, entry) in &world.log {
+        advance(&mut machine, *at, disturbance, &mut random, &mut outputs);
+        assert_eq!(machine.icount(), *at, "replay must reach the icount of {entry:?}");
+        match entry {
+            LogEntry::Apply(input) => machine.apply(input),
+            LogEntry::Compare(digest) => {
                 assert_same(&machine.digest(), digest, *at);
                 if let Disturbance::Restored = disturbance {
-                    let pending = machine.pending();
+                    let pending = machine.pending_requests();
                     machine = Computer::restore(&machine.snapshot()).expect("its own snapshot");
-                    assert_eq!(machine.pending(), pending);
+                    assert_eq!(machine.pending_requests(), pending);
                     assert_same(&machine.digest(), digest, *at);
                 }
             }
         }
     }
     let last = world.machine.icount();
-    advance(&mut machine, last, disturbance, &mut random, &mut said);
-    assert_eq!(said.len(), world.said.len());
-    for (ours, theirs) in said.iter().zip(&world.said) {
-        assert_eq!(ours, theirs);
+    advance(&mut machine, last, disturbance, &mut random, &mut outputs);
+    assert_eq!(outputs.len(), world.outputs.len());
+    for (actual, expected) in outputs.iter().zip(&world.outputs) {
+        assert_eq!(actual, expected);
     }
 }
 
-fn assert_same(ours: &Digest, theirs: &Digest, at: Icount) {
+fn assert_same(actual: &Digest, expected: &Digest, at: Icount) {
     assert_eq!(
-        (&ours.harts, &ours.devices, ours.ram),
-        (&theirs.harts, &theirs.devices, theirs.ram),
+        (&actual.harts, &actual.devices, actual.ram),
+        (&expected.harts, &expected.devices, expected.ram),
         "at {at}"
     );
 }
@@ -272,7 +272,7 @@ fn advance(
     to: Icount,
     disturbance: Disturbance,
     random: &mut Random,
-    said: &mut Vec<(Icount, Output)>,
+    outputs: &mut Vec<(Icount, Output)>,
 ) {
     loop {
         let mut until = to;
@@ -283,13 +283,13 @@ fn advance(
             }
         }
         match machine.run(until) {
-            Stop::Output => {
+            StopReason::Output => {
                 while let Some(output) = machine.take_output() {
-                    said.push((machine.icount(), output));
+                    outputs.push((machine.icount(), output));
                 }
             }
-            Stop::Until if machine.icount() < to => {}
-            Stop::Until | Stop::Idle { .. } | Stop::Halted => return,
+            StopReason::Limit if machine.icount() < to => {}
+            StopReason::Limit | StopReason::Idle { .. } | StopReason::Halted => return,
         }
     }
 }

@@ -1,141 +1,140 @@
-//! A kernel whose code or constants are not what they were.
+//! Detects changes to the kernel's code and read-only data.
 //!
-//! Both are written while it boots, and hardly ever later: where static branches are turned, functions are traced and probes
-//! are set, and the kernel says where that is. Whatever else changes was changed by somebody. Source: Linux,
-//! `include/linux/jump_label.h`, `kernel/trace/ftrace.c`, `kernel/kprobes.c`.
+//! After boot, the kernel modifies them only at static branches, ftrace sites and kprobes, all of which it
+//! lists.
+//!
+//! Source: Linux, `include/linux/jump_label.h`, `kernel/trace/ftrace.c`, `kernel/kprobes.c`.
 
 use super::super::{Finding, intrusion};
-use super::{Follower, Now};
+use super::{Sample, TrendDetector};
 use crate::kernel::Kernel;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// The largest part that is kept.
-const PART_BYTES_MAX: u64 = 64 << 20;
-/// What is looked through ends so far below the last address.
-const BYTES_ABOVE: u64 = 4096;
-/// Changed words that are told, and that are looked at.
-const WORDS_TOLD: usize = 4;
-const WORDS_MAX: usize = 4096;
-/// Places that the kernel names.
-const PLACES_MAX: usize = 1 << 21;
-/// Bytes around a traced function's beginning that tracing writes.
+const MAX_SECTION_BYTES: u64 = 64 << 20;
+/// Ranges must end this far below the top of the address space, so that additions cannot overflow.
+const TOP_GUARD_BYTES: u64 = 4096;
+const MAX_REPORTED_WORDS: usize = 4;
+const MAX_CHANGED_WORDS: usize = 4096;
+const MAX_PATCH_SITES: usize = 1 << 21;
+/// The bytes that ftrace patches, counted from 8 bytes before the site.
 const TRACED_BYTES: Range<u64> = 0..24;
-/// Where tracing begins: what is called there changes with who traces.
+/// The ftrace trampolines, which are patched when the tracer changes.
 const TRACERS: [&str; 4] = ["ftrace_call", "ftrace_regs_call", "ftrace_graph_call", "ftrace_graph_regs_call"];
 /// Buckets of `kprobe_table`.
-const PROBE_BUCKETS: u64 = 64;
+const KPROBE_BUCKETS: u64 = 64;
 
 #[derive(Clone, Default)]
 pub(super) struct Integrity {
-    /// Where each part begins, and what it was.
-    parts: Vec<(u64, Vec<u8>)>,
+    /// The start address and the reference copy of each section.
+    sections: Vec<(u64, Vec<u8>)>,
 }
 
-impl Follower for Integrity {
+impl TrendDetector for Integrity {
     fn name(&self) -> &'static str {
         "intrusion"
     }
 
-    fn look(&mut self, now: &Now<'_, '_>, found: &mut Vec<Finding>) {
-        let kernel = now.sight.kernel;
-        if self.parts.is_empty() && now.is_thorough && now.sight.is_up() {
-            let parts = [("_stext", "_etext"), ("__start_rodata", "__end_rodata")];
-            self.parts = parts.into_iter().filter_map(|(start, end)| read(kernel, start, end)).collect();
+    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
+        let kernel = now.state.kernel;
+        if self.sections.is_empty() && now.is_full_check && now.state.is_up() {
+            let sections = [("_stext", "_etext"), ("__start_rodata", "__end_rodata")];
+            self.sections = sections.into_iter().filter_map(|(start, end)| read(kernel, start, end)).collect();
         } else {
-            found.extend(self.told(kernel));
+            found.extend(self.compare(kernel));
         }
     }
 }
 
 impl Integrity {
-    /// What has changed and is not explained; what is explained is as it should be from here on.
-    fn told(&mut self, kernel: &Kernel<'_>) -> Option<Finding> {
-        let mut places: Option<(BTreeSet<u64>, BTreeSet<u64>)> = None;
+    /// Reports unexplained changes, and copies legitimate ones into the reference.
+    fn compare(&mut self, kernel: &Kernel<'_>) -> Option<Finding> {
+        let mut sites: Option<(BTreeSet<u64>, BTreeSet<u64>)> = None;
         let mut changed = Vec::new();
-        for (start, before) in &mut self.parts {
+        for (start, before) in &mut self.sections {
             let mut now = alloc::vec![0; before.len()];
             if !kernel.read(*start, &mut now) || now == *before {
                 continue;
             }
             let words = now.chunks(4).zip(before.chunks_mut(4));
             let differ = (*start..).step_by(4).zip(words).filter(|(_, (now, before))| now != before);
-            for (at, (now, before)) in differ.take(WORDS_MAX) {
-                let (places, probes) = places.get_or_insert_with(|| (written(kernel), probed(kernel)));
-                // A probe goes again, and then stands there what stood there before.
+            for (at, (now, before)) in differ.take(MAX_CHANGED_WORDS) {
+                let (sites, probes) = sites.get_or_insert_with(|| (patch_sites(kernel), kprobe_sites(kernel)));
+                // Removing a probe restores the original word, so keep the reference.
                 if probes.contains(&at) {
                     continue;
                 }
-                let is_tracers =
+                let is_ftrace_entry =
                     || kernel.symbol_at(at).is_some_and(|(symbol, ..)| TRACERS.contains(&symbol.as_str()));
-                if places.contains(&at) || is_tracers() {
+                if sites.contains(&at) || is_ftrace_entry() {
                     before.copy_from_slice(now);
                 } else {
-                    let word =
-                        |bytes: &[u8]| bytes.iter().rev().fold(0u32, |all, byte| all << 8 | u32::from(*byte));
+                    let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |all, byte| all << 8 | u32::from(*byte));
                     changed.push((at, word(before), word(now)));
                 }
             }
         }
         let (first, ..) = *changed.first()?;
-        let told = changed
+        let reported = changed
             .iter()
-            .take(WORDS_TOLD)
+            .take(MAX_REPORTED_WORDS)
             .map(|(at, old, new)| format!("{}: {old:08x} became {new:08x}", name(kernel, *at)));
-        let what = format!("{} words of the kernel are not what they were", changed.len());
-        let closer = intrusion::who_wrote(first);
-        Some(Finding::of("changed-kernel", what).by(told.collect()).about(first).closer(closer))
+        let what = format!("{} words of kernel code or constants have changed", changed.len());
+        let next_step = intrusion::last_write_hint(first);
+        Some(
+            Finding::new("changed-kernel", what)
+                .with_evidence(reported.collect())
+                .with_subject(first)
+                .next_step(next_step),
+        )
     }
 }
 
-/// Constants have names, too.
+/// Formats an address with its symbol, including data symbols.
 fn name(kernel: &Kernel<'_>, at: u64) -> alloc::string::String {
-    kernel
-        .symbol_at(at)
-        .map_or_else(|| format!("{at:#x}"), |(symbol, distance, _)| format!("{symbol}+{distance:#x}"))
+    kernel.symbol_at(at).map_or_else(|| format!("{at:#x}"), |(symbol, distance, _)| format!("{symbol}+{distance:#x}"))
 }
 
 fn read(kernel: &Kernel<'_>, start: &'static str, end: &'static str) -> Option<(u64, Vec<u8>)> {
-    let (start, end) =
-        (kernel.symbol(start)?, kernel.symbol(end).filter(|end| *end < u64::MAX - BYTES_ABOVE)?);
-    let mut bytes = alloc::vec![0; end.checked_sub(start).filter(|len| *len <= PART_BYTES_MAX)? as usize];
+    let (start, end) = (kernel.symbol(start)?, kernel.symbol(end).filter(|end| *end < u64::MAX - TOP_GUARD_BYTES)?);
+    let mut bytes = alloc::vec![0; end.checked_sub(start).filter(|len| *len <= MAX_SECTION_BYTES)? as usize];
     kernel.read(start, &mut bytes).then_some((start, bytes))
 }
 
-/// Words that the kernel itself writes while it runs.
-fn written(kernel: &Kernel<'_>) -> BTreeSet<u64> {
-    let mut places = BTreeSet::new();
+/// Returns the addresses of the words that the kernel may patch at run time.
+fn patch_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
+    let mut sites = BTreeSet::new();
     let mut add = |at: u64, bytes: Range<u64>| {
-        if places.len() < PLACES_MAX {
-            places.extend(bytes.step_by(2).map(|offset| at.wrapping_add(offset) & !3));
+        if sites.len() < MAX_PATCH_SITES {
+            sites.extend(bytes.step_by(2).map(|offset| at.wrapping_add(offset) & !3));
         }
     };
-    jumps(kernel).into_iter().for_each(|at| add(at, 0..4));
-    traced(kernel).into_iter().for_each(|at| add(at.wrapping_sub(8), TRACED_BYTES));
-    places
+    jump_label_sites(kernel).into_iter().for_each(|at| add(at, 0..4));
+    ftrace_sites(kernel).into_iter().for_each(|at| add(at.wrapping_sub(8), TRACED_BYTES));
+    sites
 }
 
-/// Words where probes are now.
-fn probed(kernel: &Kernel<'_>) -> BTreeSet<u64> {
+/// Returns the addresses of the words that currently hold a kprobe.
+fn kprobe_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
     let table = kernel.symbol("kprobe_table").unwrap_or(0);
-    let heads = (0..PROBE_BUCKETS).filter_map(|bucket| kernel.word(table.checked_add(bucket * 8)?));
-    let probes: Vec<u64> = heads.flat_map(|head| kernel.chain(head, "kprobe", "hlist")).collect();
-    let places = probes.iter().filter_map(|probe| kernel.num_at("kprobe", *probe, "addr"));
-    places.flat_map(|at| [at & !3, at.wrapping_add(2) & !3]).collect()
+    let heads = (0..KPROBE_BUCKETS).filter_map(|bucket| kernel.word(table.checked_add(bucket * 8)?));
+    let probes: Vec<u64> = heads.flat_map(|head| kernel.hlist(head, "kprobe", "hlist")).collect();
+    let sites = probes.iter().filter_map(|probe| kernel.num_at("kprobe", *probe, "addr"));
+    sites.flat_map(|at| [at & !3, at.wrapping_add(2) & !3]).collect()
 }
 
-/// Static branches: each entry says where its code is, from itself.
-fn jumps(kernel: &Kernel<'_>) -> Vec<u64> {
+/// Returns the static branch sites. Each table entry holds a self-relative offset.
+fn jump_label_sites(kernel: &Kernel<'_>) -> Vec<u64> {
     let bounds = kernel.symbol("__start___jump_table").zip(kernel.symbol("__stop___jump_table"));
-    let Some((start, end)) = bounds.filter(|(_, end)| *end < u64::MAX - BYTES_ABOVE) else {
+    let Some((start, end)) = bounds.filter(|(_, end)| *end < u64::MAX - TOP_GUARD_BYTES) else {
         return Vec::new();
     };
     let Some(size) = kernel.size_of("jump_entry").filter(|size| (4..=64).contains(size)) else {
         return Vec::new();
     };
-    let len = end.saturating_sub(start).min(PLACES_MAX as u64 * size);
+    let len = end.saturating_sub(start).min(MAX_PATCH_SITES as u64 * size);
     let mut table = alloc::vec![0; len as usize];
     if !kernel.read(start, &mut table) {
         return Vec::new();
@@ -147,20 +146,19 @@ fn jumps(kernel: &Kernel<'_>) -> Vec<u64> {
     (start..).step_by(size as usize).zip(table.chunks_exact(size as usize)).map(code).collect()
 }
 
-/// Where functions can be traced.
-fn traced(kernel: &Kernel<'_>) -> Vec<u64> {
+fn ftrace_sites(kernel: &Kernel<'_>) -> Vec<u64> {
     let mut found = Vec::new();
     let mut page = kernel.symbol("ftrace_pages_start").and_then(|at| kernel.word(at)).unwrap_or(0);
     let Some(size) = kernel.size_of("dyn_ftrace").filter(|size| (8..=64).contains(size)) else {
         return found;
     };
-    while page != 0 && found.len() < PLACES_MAX {
+    while page != 0 && found.len() < MAX_PATCH_SITES {
         let Some(pages) = kernel.record("ftrace_page", page) else { break };
-        let count = pages.num("index").unwrap_or(0).min((PLACES_MAX - found.len()) as u64);
+        let count = pages.num("index").unwrap_or(0).min((MAX_PATCH_SITES - found.len()) as u64);
         let mut records = alloc::vec![0; (count * size) as usize];
         if kernel.read(pages.num("records").unwrap_or(0), &mut records) {
-            let place = |record: &[u8]| record.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
-            found.extend(records.chunks_exact(size as usize).map(place));
+            let address = |record: &[u8]| record.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
+            found.extend(records.chunks_exact(size as usize).map(address));
         } else {
             break;
         }

@@ -1,83 +1,83 @@
-//! What stands still: a processor that does not come back from what it does, and requests that nobody reads.
+//! Detects CPUs that are stuck with interrupts disabled, and requests that a service does not read.
 
 use super::super::Finding;
-use super::{Follower, Now};
-use crate::socket::User;
+use super::{Sample, TrendDetector};
+use crate::socket::SocketUser;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A request that waits for so long is slow, though not lost, nanoseconds.
+/// An unread request counts as slow after this time.
 const SLOW_NS: u64 = 2_000_000_000;
 
-/// `mstatus.SIE`: the kernel hears interrupts.
-const HEARS: u64 = 2;
-/// What `inspect_harts` calls the kernel's mode, and a hart that executes.
+/// `mstatus.SIE`.
+const STATUS_SIE: u64 = 2;
+/// Values of the pseudo-registers `mode` and `activity` from `inspect_harts`.
 const SUPERVISOR: u64 = 1;
-const RUNS: u64 = 0;
+const RUNNING: u64 = 0;
 
 #[derive(Clone, Default)]
 pub(super) struct Progress {
-    /// By hart: the task that it is at with interrupts off, and since when.
+    /// For each hart with interrupts disabled: its current task, and since when.
     harts: BTreeMap<usize, (u64, u64)>,
-    /// By both ends of a connection: what was read of it when something waited first, and since when.
+    /// For each connection with unread data: the read position, and since when it has not advanced.
     requests: BTreeMap<(String, String), (u32, u64)>,
 }
 
-impl Follower for Progress {
+impl TrendDetector for Progress {
     fn name(&self) -> &'static str {
         "hang"
     }
 
-    fn look(&mut self, now: &Now<'_, '_>, found: &mut Vec<Finding>) {
+    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
         self.harts(now, found);
         self.requests(now, found);
     }
 }
 
 impl Progress {
-    /// The kernel turns interrupts off for moments. Who is seen so at one task again and again will not turn them on.
-    fn harts(&mut self, now: &Now<'_, '_>, found: &mut Vec<Finding>) {
-        let kernel = now.sight.kernel;
-        for (index, hart) in kernel.look().harts().iter().enumerate() {
-            let is_deaf = hart.get("mode") == Some(SUPERVISOR)
-                && hart.get("activity") == Some(RUNS)
-                && hart.get("mstatus").is_some_and(|status| status & HEARS == 0);
-            let Some(task) = hart.get("tp").filter(|_| is_deaf) else {
+    /// Interrupts are normally disabled only briefly, so repeatedly finding the same task in that state
+    /// indicates a lockup.
+    fn harts(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
+        let kernel = now.state.kernel;
+        for (index, hart) in kernel.view().harts().iter().enumerate() {
+            let has_interrupts_off = hart.get("mode") == Some(SUPERVISOR)
+                && hart.get("activity") == Some(RUNNING)
+                && hart.get("mstatus").is_some_and(|status| status & STATUS_SIE == 0);
+            let Some(task) = hart.get("tp").filter(|_| has_interrupts_off) else {
                 self.harts.remove(&index);
                 continue;
             };
             let known = self.harts.get(&index).filter(|(then, _)| *then == task);
             let since_ns = known.map_or(now.time_ns, |(_, since)| *since);
             self.harts.insert(index, (task, since_ns));
-            let stood_ns = now.time_ns.saturating_sub(since_ns);
-            if stood_ns < now.sight.thresholds.hung_ns {
+            let stalled_ns = now.time_ns.saturating_sub(since_ns);
+            if stalled_ns < now.state.thresholds.hung_ns {
                 continue;
             }
             let task = kernel.record("task_struct", task);
             let comm = task.as_ref().map(|task| kernel.comm(task)).unwrap_or_default();
-            let seconds = stood_ns / 1_000_000_000;
-            let what = format!("processor {index} has heard nothing for {seconds} s, and is at {comm}");
+            let seconds = stalled_ns / 1_000_000_000;
+            let what = format!("CPU {index} has had interrupts disabled for {seconds} s in {comm}");
             let evidence = task.as_ref().map(|task| kernel.stack(task)).unwrap_or_default();
             let pid = task.and_then(|task| task.num("tgid"));
-            found.push(Finding::of("stuck-processor", what).by(evidence).process(pid).about(index as u64));
+            found.push(
+                Finding::new("stuck-cpu", what).with_evidence(evidence).with_process(pid).with_subject(index as u64),
+            );
         }
     }
 
-    fn requests(&mut self, now: &Now<'_, '_>, found: &mut Vec<Finding>) {
+    fn requests(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
         let port = |address: &str| address.rsplit(':').next().map(String::from);
-        let services: BTreeMap<String, &User> = now
-            .sight
-            .listening()
-            .filter_map(|socket| Some((port(&socket.local)?, socket.users.first()?)))
-            .collect();
+        let services: BTreeMap<String, &SocketUser> =
+            now.state.listening().filter_map(|socket| Some((port(&socket.local)?, socket.users.first()?))).collect();
         let mut waiting = BTreeMap::new();
-        // The longest of each service, and how many there are.
+        // For each port: the longest wait, the number of slow connections, and the process.
         let mut longest = BTreeMap::<String, (u64, usize, Option<u64>, String)>::new();
-        for socket in now.sight.sockets().iter().filter(|s| s.kind == "tcp" && s.state == "ESTAB") {
+        for socket in now.state.sockets().iter().filter(|s| s.kind == "tcp" && s.state == "ESTAB") {
             let Some(port) = port(&socket.local) else { continue };
-            // Nobody has a connection that was not taken yet.
+            // A connection that has not been accepted has no owner yet.
             let Some(user) = services.get(&port).map(|server| socket.users.first().unwrap_or(server)) else {
                 continue;
             };
@@ -99,13 +99,12 @@ impl Progress {
         self.requests = waiting;
         for (port, (ns, count, pid, comm)) in longest {
             let (seconds, subject) = (ns / 1_000_000_000, port.parse().unwrap_or(0));
-            let hangs = ns >= now.sight.thresholds.hung_ns;
+            let hangs = ns >= now.state.thresholds.hung_ns;
             if ns >= SLOW_NS {
-                let kind = if hangs { "unanswered" } else { "slow-answers" };
-                let what =
-                    format!("{comm} at port {port} has not read {count} requests for up to {seconds} s");
-                let said = Finding::of(kind, what).process(pid).about(subject).closer("sockets");
-                found.push(if hangs { said } else { said.likely() });
+                let kind = if hangs { "unread-requests" } else { "slow-responses" };
+                let what = format!("{comm} at port {port} has not read {count} requests for up to {seconds} s");
+                let finding = Finding::new(kind, what).with_process(pid).with_subject(subject).next_step("sockets");
+                found.push(if hangs { finding } else { finding.likely() });
             }
         }
     }

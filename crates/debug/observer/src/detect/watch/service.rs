@@ -1,10 +1,10 @@
-//! Services that end, and such as end again and again: what `mysqld_safe` does, from outside.
+//! Detects services that have exited or that restart in a loop.
 //!
-//! A service is what the first process looks after and what takes connections from elsewhere. Who ends one on purpose knows
-//! that; nobody can tell that from outside, so these findings are likely and no more.
+//! A service is a child of init that listens on a non-loopback TCP address. An intentional stop looks the
+//! same from outside, so these findings are only likely.
 
-use super::super::{Finding, Sight};
-use super::{Follower, Now};
+use super::super::{Finding, GuestState};
+use super::{Sample, TrendDetector};
 use crate::process::Process;
 use crate::socket::Socket;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,22 +12,20 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Who has taken connections for so long is a service, and one that is gone for so long is missed, nanoseconds.
-const KNOWN_NS: u64 = 5_000_000_000;
-const MISSED_NS: u64 = 10_000_000_000;
-/// Where several are gone at once, the guest may be on its way down, which takes no longer: systemd waits for 90 s.
-const DOWN_NS: u64 = 100_000_000_000;
-/// One that has not come back by then was not meant to.
-const FORGOTTEN_NS: u64 = 600_000_000_000;
-/// So many beginnings in so short a time are one fault, if each lasted no longer than this, and the next came so soon.
-const STARTS: usize = 4;
-const STARTS_NS: u64 = 60_000_000_000;
-const SHORT_NS: u64 = 15_000_000_000;
-const SOON_NS: u64 = 5_000_000_000;
-/// Things that are remembered.
-const KNOWN_MAX: usize = 4096;
-/// Programs that put an end to everything.
-const ENDING: [&str; 6] = ["systemd-shutdow", "shutdown", "halt", "reboot", "poweroff", "runlevel"];
+/// A listener counts as a service after this time.
+const ESTABLISHED_NS: u64 = 5_000_000_000;
+const MISSING_NS: u64 = 10_000_000_000;
+/// If all services are gone, the guest may be shutting down, for which systemd allows 90 s.
+const SHUTDOWN_NS: u64 = 100_000_000_000;
+/// A missing service is forgotten after this time.
+const EXPIRY_NS: u64 = 600_000_000_000;
+/// A restart loop is this many starts within the window, each short-lived and soon after the previous one.
+const LOOP_STARTS: usize = 4;
+const LOOP_WINDOW_NS: u64 = 60_000_000_000;
+const LOOP_LIFETIME_NS: u64 = 15_000_000_000;
+const LOOP_DELAY_NS: u64 = 5_000_000_000;
+const MAX_TRACKED: usize = 4096;
+const SHUTDOWN_PROGRAMS: [&str; 6] = ["systemd-shutdow", "shutdown", "halt", "reboot", "poweroff", "runlevel"];
 
 #[derive(Clone)]
 struct Service {
@@ -37,28 +35,28 @@ struct Service {
     seen_ns: u64,
 }
 
-/// One process of a program: when it began, and when it was seen last.
+/// One run of a program: its start time, and when it was last seen.
 #[derive(Clone)]
 struct Start {
     pid: u32,
-    began_ns: u64,
+    started_ns: u64,
     seen_ns: u64,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Services {
-    /// By where they take connections.
+    /// Keyed by listening address.
     listening: BTreeMap<String, Service>,
-    /// Of programs that the first process looks after, by their command lines.
+    /// The recent runs of init's children, keyed by command line.
     starts: BTreeMap<String, VecDeque<Start>>,
 }
 
-fn is_ending(sight: &Sight<'_>) -> bool {
-    let names = sight.leaders().iter().map(|task| sight.kernel.comm(task));
-    !sight.is_up() || names.into_iter().any(|comm| ENDING.contains(&comm.as_str()))
+fn is_shutting_down(state: &GuestState<'_>) -> bool {
+    let names = state.leaders().iter().map(|task| state.kernel.comm(task));
+    !state.is_up() || names.into_iter().any(|comm| SHUTDOWN_PROGRAMS.contains(&comm.as_str()))
 }
 
-/// Whether there were several services, and none is left. One may take connections at several places.
+/// Whether there were several service processes, and all are gone. One process may have several addresses.
 fn all_are_gone<'a>(services: impl Iterator<Item = &'a Service>, at: u64) -> bool {
     let (mut pids, mut is_all) = (BTreeSet::new(), true);
     for service in services {
@@ -68,34 +66,34 @@ fn all_are_gone<'a>(services: impl Iterator<Item = &'a Service>, at: u64) -> boo
     is_all && pids.len() > 1
 }
 
-impl Follower for Services {
+impl TrendDetector for Services {
     fn name(&self) -> &'static str {
         "crash"
     }
 
-    fn look(&mut self, now: &Now<'_, '_>, found: &mut Vec<Finding>) {
-        if is_ending(now.sight) {
+    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
+        if is_shutting_down(now.state) {
             *self = Self::default();
             return;
         }
-        let kernel = now.sight.kernel;
-        let is_kept = |process: &Process| process.ppid == 1 && process.vsz_kib > 0;
-        let kept: Vec<Process> =
-            now.sight.leaders().iter().map(|task| kernel.process(task)).filter(is_kept).collect();
-        self.ended(now, &kept, found);
-        self.looping(now, &kept, found);
+        let kernel = now.state.kernel;
+        let is_child_of_init = |process: &Process| process.ppid == 1 && process.vsz_kib > 0;
+        let daemons: Vec<Process> =
+            now.state.leaders().iter().map(|task| kernel.process(task)).filter(is_child_of_init).collect();
+        self.find_missing(now, &daemons, found);
+        self.find_restart_loops(now, &daemons, found);
     }
 }
 
 impl Services {
-    fn ended(&mut self, now: &Now<'_, '_>, kept: &[Process], found: &mut Vec<Finding>) {
+    fn find_missing(&mut self, now: &Sample<'_, '_>, daemons: &[Process], found: &mut Vec<Finding>) {
         let at = now.time_ns;
-        let is_open = |socket: &&Socket| {
+        let is_external = |socket: &&Socket| {
             socket.kind == "tcp" && !socket.local.starts_with("127.") && !socket.local.starts_with("[::1]")
         };
-        for socket in now.sight.listening().filter(is_open) {
-            let user = socket.users.iter().find(|user| kept.iter().any(|process| process.pid == user.pid));
-            let Some(user) = user.filter(|_| self.listening.len() < KNOWN_MAX) else { continue };
+        for socket in now.state.listening().filter(is_external) {
+            let user = socket.users.iter().find(|user| daemons.iter().any(|process| process.pid == user.pid));
+            let Some(user) = user.filter(|_| self.listening.len() < MAX_TRACKED) else { continue };
             let service = self.listening.entry(socket.local.clone()).or_insert_with(|| Service {
                 comm: user.comm.clone(),
                 pid: user.pid,
@@ -106,56 +104,52 @@ impl Services {
         }
         self.listening.retain(|_, service| {
             let gone_ns = at.saturating_sub(service.seen_ns);
-            let was_known = service.seen_ns.saturating_sub(service.since_ns) >= KNOWN_NS;
-            gone_ns == 0 || was_known && gone_ns < FORGOTTEN_NS
+            let was_known = service.seen_ns.saturating_sub(service.since_ns) >= ESTABLISHED_NS;
+            gone_ns == 0 || was_known && gone_ns < EXPIRY_NS
         });
-        let missed_ns = if all_are_gone(self.listening.values(), at) { DOWN_NS } else { MISSED_NS };
-        for (place, service) in &self.listening {
-            if at.saturating_sub(service.seen_ns) >= missed_ns {
-                let what = format!("{} took connections at {place}, and nobody does any more", service.comm);
+        let timeout_ns = if all_are_gone(self.listening.values(), at) { SHUTDOWN_NS } else { MISSING_NS };
+        for (address, service) in &self.listening {
+            if at.saturating_sub(service.seen_ns) >= timeout_ns {
+                let what = format!("{} no longer listens on {address}", service.comm);
                 let pid = Some(service.pid.into());
-                found.push(Finding::of("service-gone", what).process(pid).closer("dmesg").likely());
+                found.push(Finding::new("service-gone", what).with_process(pid).next_step("dmesg").likely());
             }
         }
     }
 
-    /// Who is begun again and again. What others than the first process begin is their business: a compiler, say.
-    fn looping(&mut self, now: &Now<'_, '_>, kept: &[Process], found: &mut Vec<Finding>) {
-        let up_ns = now.sight.kernel.clocks("clock").into_iter().max().unwrap_or(0);
-        for process in kept.iter().filter(|process| process.started_ns <= up_ns) {
-            if self.starts.len() >= KNOWN_MAX {
+    /// Only children of init are considered, because other programs, such as compilers, start many short
+    /// processes.
+    fn find_restart_loops(&mut self, now: &Sample<'_, '_>, daemons: &[Process], found: &mut Vec<Finding>) {
+        let up_ns = now.state.kernel.clocks("clock").into_iter().max().unwrap_or(0);
+        for process in daemons.iter().filter(|process| process.started_ns <= up_ns) {
+            if self.starts.len() >= MAX_TRACKED {
                 self.starts.clear();
             }
             let starts = self.starts.entry(process.args.clone()).or_default();
             match starts.iter_mut().find(|start| start.pid == process.pid) {
                 Some(start) => start.seen_ns = up_ns,
-                None => {
-                    starts.push_back(Start { pid: process.pid, began_ns: process.started_ns, seen_ns: up_ns })
-                }
+                None => starts.push_back(Start { pid: process.pid, started_ns: process.started_ns, seen_ns: up_ns }),
             }
-            // Two of a kind that live side by side are no loop.
-            if starts.len() > 2 * STARTS {
+            // Bound the history of a command line that many processes share.
+            if starts.len() > 2 * LOOP_STARTS {
                 starts.pop_front();
             }
         }
         self.starts.retain(|_, starts| {
-            starts
-                .retain(|start| up_ns.saturating_sub(start.began_ns) <= STARTS_NS || start.seen_ns == up_ns);
+            starts.retain(|start| up_ns.saturating_sub(start.started_ns) <= LOOP_WINDOW_NS || start.seen_ns == up_ns);
             !starts.is_empty()
         });
-        for (args, starts) in self.starts.iter().filter(|(_, starts)| starts.len() >= STARTS) {
+        for (args, starts) in self.starts.iter().filter(|(_, starts)| starts.len() >= LOOP_STARTS) {
             let is_next = |(old, new): (&Start, &Start)| {
-                new.began_ns > old.began_ns
-                    && new.began_ns - old.began_ns < SHORT_NS
+                new.started_ns > old.started_ns
+                    && new.started_ns - old.started_ns < LOOP_LIFETIME_NS
                     && old.seen_ns < up_ns
-                    && new.began_ns.saturating_sub(old.seen_ns) < SOON_NS
+                    && new.started_ns.saturating_sub(old.seen_ns) < LOOP_DELAY_NS
             };
             if starts.iter().zip(starts.iter().skip(1)).all(is_next) {
-                let what =
-                    format!("{args} has begun {} times within a minute, and does not last", starts.len());
-                let subject =
-                    args.bytes().fold(0u64, |all, byte| all.wrapping_mul(31).wrapping_add(byte.into()));
-                found.push(Finding::of("restart-loop", what).about(subject).closer("dmesg").likely());
+                let what = format!("{args} has started {} times within a minute", starts.len());
+                let subject = args.bytes().fold(0u64, |all, byte| all.wrapping_mul(31).wrapping_add(byte.into()));
+                found.push(Finding::new("restart-loop", what).with_subject(subject).next_step("dmesg").likely());
             }
         }
     }
@@ -166,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_with_two_addresses_is_one_and_is_missed_when_it_is_gone() {
+    fn service_with_two_addresses_counts_once() {
         let service = |pid, seen_ns| Service { comm: "nginx".into(), pid, since_ns: 0, seen_ns };
         let is_gone = |services: &[Service]| all_are_gone(services.iter(), 9);
         assert!(!is_gone(&[service(7, 1), service(7, 1)]), "nginx at 0.0.0.0:80 and [::]:80");

@@ -1,45 +1,45 @@
-//! The start and the end of a pair under a model checker: every order of steps and faults, within bounds.
+//! Model-checks pair startup and shutdown over all interleavings of steps and faults, within bounds.
 //!
-//! What is explored is shipped: [`PrimaryStart`](pollux_protocol::pairing::PrimaryStart),
-//! [`BackupStart`](pollux_protocol::pairing::BackupStart), the rules of the end
-//! ([`to_spend`](pollux_protocol::ending::to_spend)), [`Primary`](pollux_protocol::Primary) and
-//! [`Backup`](pollux_protocol::Backup) once they are a pair, and the arbiter's rules on a
-//! [`Ledger`](pollux_arbiter::Ledger). One step is one action of one of them, or one message that arrives, or a fault:
-//! a process crashes, a link ends and takes with it what was under way, the arbiter is not reached or its answer is
-//! lost, work on a host fails, somebody says stop, a deadline comes. Proofs are toys: bytes that name the secret.
+//! The model runs production code: [`PrimaryPairing`](pollux_protocol::pairing::PrimaryStart),
+//! [`BackupPairing`](pollux_protocol::pairing::BackupStart), the shutdown logic
+//! ([`generation_to_retire`](pollux_protocol::ending::to_spend)), [`Primary`](pollux_protocol::Primary),
+//! [`Backup`](pollux_protocol::Backup) and the arbiter's [`MemoryArbiter`](pollux_arbiter::Ledger). A step is
+//! one action, one message delivery or one fault: a crash, a link failure that drops messages in flight, an
+//! unreachable arbiter or lost verdict, a failed host operation, a stop request, or a timeout. Authentication
+//! tags are stubs that contain the secret.
 //!
-//! Time is each process's own. A deadline may come at any moment: that covers every delay.
+//! Each process has its own clock. A deadline can expire at any step, which covers every delay.
 //!
-//! Not here: what a running pair does under faults (the model beside this one).
+//! The parent module models a running pair.
 
 mod configs;
-mod judge;
 mod perform;
+mod properties;
 mod step;
 mod world;
 
 pub use configs::{CONFIGS, Config};
 pub use step::Action;
-pub use world::{Bounds, Broken, World};
+pub use world::{Bounds, Failure, World};
 
-use super::run::panicked;
+use super::run::panic_to_failure;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use world::Side;
+use world::ProcessState;
 
-/// What must hold, as it is printed.
-pub const RULES: &str = "the start and the end of a pair keep their rules";
+/// Name of the checked property.
+pub const RULES: &str = "pair startup and shutdown are correct";
 
-/// What must be reached by some deployment, or the faults do not bite.
-pub const REACHED: [&str; 5] = [
+/// Situations that at least one configuration must reach, to show that the faults have an effect.
+pub const COVERAGE_GOALS: [&str; 5] = [
     "a pair runs",
     "a start has failed and the VM is free",
     "a backup has taken over from a primary that it paired with",
-    "a stranger has been left",
+    "an intruder was disconnected",
     "a VM has ended and may be started again",
 ];
 
-/// Where it starts.
+/// The model, defined by its initial state.
 #[derive(Clone, Debug)]
 struct Deployment(World);
 
@@ -52,7 +52,7 @@ impl Model for Deployment {
     }
 
     fn actions(&self, state: &World, actions: &mut Vec<Action>) {
-        if state.broken.is_none() {
+        if state.failure.is_none() {
             state.actions(actions);
         }
     }
@@ -60,57 +60,57 @@ impl Model for Deployment {
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let next = catch_unwind(AssertUnwindSafe(|| {
             let mut next = last.clone();
-            next.take(action);
-            next.judge();
+            next.apply_action(action);
+            next.check();
             next
         }));
         Some(next.unwrap_or_else(|panic| {
-            let what = format!("{:?}", panicked(panic.as_ref()));
-            World { broken: Some(Broken::Panicked(what)), ..last.clone() }
+            let description = format!("{:?}", panic_to_failure(panic.as_ref()));
+            World { failure: Some(Failure::Panicked(description)), ..last.clone() }
         }))
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let [pair, failed, takeover, stranger, ended] = REACHED;
+        let [pair, failed, takeover, intruder, ended] = COVERAGE_GOALS;
         vec![
-            Property::always(RULES, |_, world: &World| world.broken.is_none() && world.ends_well().is_ok()),
+            Property::always(RULES, |_, world: &World| world.failure.is_none() && world.recovers().is_ok()),
             Property::sometimes(pair, |_, world: &World| {
-                world.sides().any(|side| matches!(side, Side::Runs(_)))
-                    && world.sides().any(|side| matches!(side, Side::Backs(..)))
+                world.states().any(|side| matches!(side, ProcessState::Running(_)))
+                    && world.states().any(|side| matches!(side, ProcessState::BackingUp(..)))
             }),
             Property::sometimes(failed, |_, world: &World| {
                 world.has_given_up() && world.is_free() && world.ran.is_empty()
             }),
             Property::sometimes(takeover, |_, world: &World| {
-                world.procs.iter().any(|at| at.is_backup && matches!(at.side, Side::Runs(_)))
+                world.procs.iter().any(|at| at.is_backup && matches!(at.state, ProcessState::Running(_)))
             }),
-            Property::sometimes(stranger, |_, world: &World| world.stranger_left),
+            Property::sometimes(intruder, |_, world: &World| world.intruder_disconnected),
             Property::sometimes(ended, |_, world: &World| !world.ended.is_empty() && world.is_free()),
         ]
     }
 }
 
-/// What came of a run.
+/// Result of an exploration.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Distinct states visited.
     pub states: usize,
-    /// The rule that was broken, and the steps that break it.
-    pub broken: Option<(Broken, Vec<Action>)>,
-    /// What should have been reached and was not.
+    /// The violation and its trace.
+    pub failure: Option<(Failure, Vec<Action>)>,
+    /// Coverage goals that were not reached.
     pub missed: Vec<&'static str>,
 }
 
-/// Explores until all is seen or a rule is broken.
+/// Explores until the state space is exhausted or a property is violated.
 #[must_use]
 pub fn check(start: World) -> Outcome {
     let checker = Deployment(start).checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let mut discoveries = checker.discoveries();
-    let missed = REACHED.into_iter().filter(|name| discoveries.remove(name).is_none()).collect();
-    let broken = discoveries.into_values().next().and_then(|path| {
+    let missed = COVERAGE_GOALS.into_iter().filter(|name| discoveries.remove(name).is_none()).collect();
+    let failure = discoveries.into_values().next().and_then(|path| {
         let last = path.last_state();
-        let broken = last.broken.clone().or_else(|| last.ends_well().err())?;
-        Some((broken, path.into_actions()))
+        let failure = last.failure.clone().or_else(|| last.recovers().err())?;
+        Some((failure, path.into_actions()))
     });
-    Outcome { states: checker.unique_state_count(), broken, missed }
+    Outcome { states: checker.unique_state_count(), failure, missed }
 }

@@ -1,135 +1,138 @@
-//! The work that a start, an end or a replica asks for, done on toys.
+//! Stub implementations of the actions that startup, shutdown and the replicas request.
 
-use super::step::Way;
-use super::world::{ARBITER, Broken, Down, Proc, SNAPSHOT_BYTES, STRANGER, Sent, Side, VM, World};
+use super::step::StepOutcome;
+use super::world::{ARBITER, ExitReason, Failure, INTRUDER, Proc, ProcessState, SNAPSHOT_BYTES, Sent, VM, World};
 use crate::fault::peer_of;
 use pollux_arbiter::Arbiter;
-use pollux_protocol::pairing::backup::BUSY;
+use pollux_protocol::pairing::backup::BUSY_REASON;
 use pollux_protocol::pairing::{
-    BackupAction, BackupInput, Found, Greeting, PrimaryAction, PrimaryInput, Word,
+    BackupAction, BackupInput, ClaimLookup, HandshakeMessage, PeerIdentity, PrimaryAction, PrimaryInput,
 };
 use pollux_protocol::{Backup, Primary};
 use pollux_types::{Generation, Lsn};
 
-/// What nobody but who drew it knows.
-const RANDOM: u8 = 0xee;
+/// Stands for a random secret that no other process knows.
+const UNKNOWN_SECRET: u8 = 0xee;
 
-/// A proof that names its secret, its side and both nonces.
-fn proof(secret: u8, side: u8, greeting: &Greeting, nonce: &[u8; 32]) -> [u8; 32] {
-    let mut proof = [secret; 32];
-    proof[1..4].copy_from_slice(&[side, greeting.nonce[0], nonce[0]]);
-    proof
+/// Returns a stub authentication tag that contains the secret, the role and both nonces.
+fn auth_tag(secret: u8, side: u8, handshake: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
+    let mut auth_tag = [secret; 32];
+    auth_tag[1..4].copy_from_slice(&[side, handshake.nonce[0], nonce[0]]);
+    auth_tag
 }
 
 impl World {
-    /// A process does what comes next.
-    pub(super) fn act(&mut self, who: usize, way: Way) {
-        if let Side::Spending(own) = self.procs[who].side {
-            self.spend(who, own, way);
-            return self.down(who, Down::Ended);
+    /// Performs the next action of a process.
+    pub(super) fn act(&mut self, process: usize, outcome: StepOutcome) {
+        if let ProcessState::Retiring(own) = self.procs[process].state {
+            self.retire(process, own, outcome);
+            return self.terminate(process, ExitReason::Ended);
         }
-        if let Some(generation) = self.procs[who].asks.take() {
-            return self.answer(who, generation, way);
+        if let Some(generation) = self.procs[process].pending_claim.take() {
+            return self.answer_claim(process, generation, outcome);
         }
-        let Side::Starting(start) = &mut self.procs[who].side else { return };
+        let ProcessState::Starting(start) = &mut self.procs[process].state else { return };
         let Some(action) = start.poll_action() else { return };
-        let input =
-            if way == Way::Fails { Some(PrimaryInput::Failed) } else { self.perform(who, action, way) };
-        let at = &mut self.procs[who];
-        if let (Side::Starting(start), Some(input)) = (&mut at.side, input) {
+        let input = if outcome == StepOutcome::Fails {
+            Some(PrimaryInput::Failed)
+        } else {
+            self.perform(process, action, outcome)
+        };
+        let at = &mut self.procs[process];
+        if let (ProcessState::Starting(start), Some(input)) = (&mut at.state, input) {
             start.handle(at.now, input);
         }
     }
 
-    /// The arbiter answers a replica.
-    fn answer(&mut self, who: usize, generation: Generation, way: Way) {
-        if matches!(&self.procs[who].side, Side::Backs(..))
+    /// Delivers the arbiter's verdict to a replica.
+    fn answer_claim(&mut self, process: usize, generation: Generation, outcome: StepOutcome) {
+        if matches!(&self.procs[process].state, ProcessState::BackingUp(..))
             && !generation.0.checked_sub(1).is_some_and(|before| self.ran.contains(&Generation(before)))
         {
-            self.broken = Some(Broken::TookNothing(who));
+            self.failure = Some(Failure::ClaimedUnstartedVm(process));
         }
-        let after = Some(self.procs[who].runs.clone());
-        let claim = self.claim(who, generation, after);
-        let verdict = self.ask(&claim, way);
-        let at = &mut self.procs[who];
-        match &mut at.side {
-            Side::Runs(primary) => primary.handle_arbiter(at.now, generation, verdict),
-            Side::Backs(backup, _) => backup.handle_arbiter(at.now, generation, verdict),
+        let after = Some(self.procs[process].holder.clone());
+        let claim = self.claim(process, generation, after);
+        let verdict = self.submit_claim(&claim, outcome);
+        let at = &mut self.procs[process];
+        match &mut at.state {
+            ProcessState::Running(primary) => primary.handle_arbiter(at.now, generation, verdict),
+            ProcessState::BackingUp(backup, _) => backup.handle_arbiter(at.now, generation, verdict),
             _ => {}
         }
-        self.pump(who);
+        self.pump(process);
     }
 
-    fn perform(&mut self, who: usize, action: PrimaryAction, way: Way) -> Option<PrimaryInput> {
-        let own = self.secret(who);
+    fn perform(&mut self, process: usize, action: PrimaryAction, outcome: StepOutcome) -> Option<PrimaryInput> {
+        let own = self.secret(process);
         Some(match action {
-            PrimaryAction::Connect => self.connect(who),
+            PrimaryAction::Connect => self.connect(process),
             PrimaryAction::Claim(generation) => {
-                let claim = self.claim(who, generation, self.procs[who].after.clone());
-                PrimaryInput::Claimed(self.ask(&claim, way))
+                let claim = self.claim(process, generation, self.procs[process].after.clone());
+                PrimaryInput::Claimed(self.submit_claim(&claim, outcome))
             }
-            PrimaryAction::Mark => PrimaryInput::Marked,
-            PrimaryAction::Draw => PrimaryInput::Nonce([own; 32]),
-            PrimaryAction::Send(word) => {
-                self.tell_backup(who, word);
+            PrimaryAction::LabelDisks => PrimaryInput::DisksLabeled,
+            PrimaryAction::GenerateNonce => PrimaryInput::Nonce([own; 32]),
+            PrimaryAction::Send(message) => {
+                self.send_to_backup(process, message);
                 return None;
             }
-            PrimaryAction::Check { greeting, nonce, proof: theirs } => {
-                let knows = theirs == proof(own, 0, &greeting, &nonce);
-                PrimaryInput::Checked(knows.then(|| proof(own, 1, &greeting, &nonce)))
+            PrimaryAction::VerifyProof { identity: handshake, nonce, proof: remote } => {
+                let is_authentic = remote == auth_tag(own, 0, &handshake, &nonce);
+                PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(own, 1, &handshake, &nonce)))
             }
             PrimaryAction::SendState => {
                 (0..SNAPSHOT_BYTES)
-                    .for_each(|at| self.tell_backup(who, Word::State { offset: at, bytes: 1 }));
-                self.tell_backup(who, Word::StateEnd(SNAPSHOT_BYTES));
+                    .for_each(|at| self.send_to_backup(process, HandshakeMessage::State { offset: at, bytes: 1 }));
+                self.send_to_backup(process, HandshakeMessage::StateEnd(SNAPSHOT_BYTES));
                 PrimaryInput::Sent
             }
-            PrimaryAction::Compare(theirs) => {
-                let equal = theirs == Self::digest(true);
+            PrimaryAction::Compare(remote) => {
+                let equal = remote == Self::digest(true);
                 PrimaryInput::Compared((!equal).then(|| "a page".into()))
             }
-            PrimaryAction::PlugIn => PrimaryInput::PluggedIn,
-            PrimaryAction::Spend(generation) => {
-                self.spend(who, generation, way);
-                PrimaryInput::Spent
+            PrimaryAction::Attach => PrimaryInput::Attached,
+            PrimaryAction::Retire(generation) => {
+                self.retire(process, generation, outcome);
+                PrimaryInput::Retired
             }
             PrimaryAction::Run => {
-                self.run(who);
+                self.run(process);
                 return None;
             }
-            PrimaryAction::GiveUp(why) => {
-                self.down(who, Down::GaveUp(why));
+            PrimaryAction::Abort(reason) => {
+                self.terminate(process, ExitReason::GaveUp(reason));
                 return None;
             }
         })
     }
 
-    fn connect(&mut self, who: usize) -> PrimaryInput {
-        let Some(to) = self.procs[who].backup else { return PrimaryInput::Failed };
-        let Proc { now, side, .. } = &mut self.procs[to];
+    fn connect(&mut self, process: usize) -> PrimaryInput {
+        let Some(to) = self.procs[process].backup else { return PrimaryInput::Failed };
+        let Proc { now, state, .. } = &mut self.procs[to];
         let now = *now;
-        let is_open = match side {
-            Side::Door(visits) => {
-                visits.insert(who, Self::visit(now));
+        let is_open = match state {
+            ProcessState::Listening(sessions) => {
+                sessions.insert(process, Self::new_session(now));
                 true
             }
-            Side::Down(_) => return PrimaryInput::NotConnected,
+            ProcessState::ExitReason(_) => return PrimaryInput::NotConnected,
             _ => false,
         };
-        self.pipes.insert((who, to), std::collections::VecDeque::new());
-        self.pipes.insert((to, who), std::collections::VecDeque::new());
+        self.pipes.insert((process, to), std::collections::VecDeque::new());
+        self.pipes.insert((to, process), std::collections::VecDeque::new());
         if !is_open {
-            self.say(to, who, Sent::Word(Word::Refuse(BUSY.into())));
-            self.say(to, who, Sent::End);
+            self.enqueue(to, process, Sent::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
+            self.enqueue(to, process, Sent::Close);
         }
         PrimaryInput::Connected
     }
 
-    /// The VM runs: with the backup that has said Ready, if there is to be one.
-    fn run(&mut self, who: usize) {
-        let at = &mut self.procs[who];
+    /// Starts running the VM, with the backup that sent `Ready` if one is configured.
+    fn run(&mut self, process: usize) {
+        let at = &mut self.procs[process];
         let Some(newest) = self.ledger.newest(VM) else {
-            self.broken = Some(Broken::RunsUnwon(who));
+            self.failure = Some(Failure::RunsWithoutWin(process));
             return;
         };
         let generation = newest.generation;
@@ -137,167 +140,166 @@ impl World {
             Some(to) => Primary::new_protected(Self::settings(), generation, at.now, peer_of(to)),
             None => Primary::new_solo(Self::settings(), generation, at.now, Lsn(1)),
         };
-        at.side = Side::Runs(primary);
+        at.state = ProcessState::Running(primary);
         self.ran.insert(generation);
-        if self.unequal.contains(&who) {
-            self.broken = Some(Broken::RunsUnequal);
+        if self.mismatched.contains(&process) {
+            self.failure = Some(Failure::MachineMismatch);
         }
     }
 
-    fn tell_backup(&mut self, who: usize, word: Word) {
-        let holder = self.name(who);
+    fn send_to_backup(&mut self, process: usize, message: HandshakeMessage) {
+        let holder = self.name(process);
         let holds = self.ledger.newest(VM).is_some_and(|claim| claim.holder == holder);
-        if !holds && matches!(word, Word::Greet(_)) {
-            self.broken = Some(Broken::SaidUnwon(who));
+        if !holds && matches!(message, HandshakeMessage::Greet(_)) {
+            self.failure = Some(Failure::HandshakeBeforeWin(process));
         }
-        if self.elsewhere && !matches!(word, Word::Greet(_)) {
-            self.broken = Some(Broken::ToldStranger(word.name().into()));
+        if self.foreign_arbiter && !matches!(message, HandshakeMessage::Greet(_)) {
+            self.failure = Some(Failure::LeakedToIntruder(message.name().into()));
         }
-        if let Some(to) = self.procs[who].backup {
-            self.say(who, to, Sent::Word(word));
+        if let Some(to) = self.procs[process].backup {
+            self.enqueue(process, to, Sent::Handshake(message));
         }
     }
 
-    /// A backup does what its start with a visitor asks for next.
-    pub(super) fn serve(&mut self, who: usize, visitor: usize, way: Way) {
-        let at = &mut self.procs[who];
-        let Side::Door(visits) = &mut at.side else { return };
-        let Some(visit) = visits.get_mut(&visitor) else { return };
-        let Some(action) = visit.start.poll_action() else { return };
-        let input = match (way, action) {
-            (Way::Fails, BackupAction::LookUp(_)) => Some(BackupInput::Looked(Err("not reached".into()))),
-            (Way::Fails, BackupAction::Send(_)) => Some(BackupInput::Failed),
-            (Way::Fails, BackupAction::GiveUp(_) | BackupAction::Back) => {
-                return self.down(who, Down::Crashed);
+    /// Performs the next action of a backup's handshake with `client`.
+    pub(super) fn serve(&mut self, process: usize, client: usize, outcome: StepOutcome) {
+        let at = &mut self.procs[process];
+        let ProcessState::Listening(sessions) = &mut at.state else { return };
+        let Some(session) = sessions.get_mut(&client) else { return };
+        let Some(action) = session.start.poll_action() else { return };
+        let input = match (outcome, action) {
+            (StepOutcome::Fails, BackupAction::LookUp(_)) => Some(BackupInput::LookedUp(Err("unreachable".into()))),
+            (StepOutcome::Fails, BackupAction::Send(_)) => Some(BackupInput::Failed),
+            (StepOutcome::Fails, BackupAction::Abort(_) | BackupAction::StartBackup) => {
+                return self.terminate(process, ExitReason::Crashed);
             }
-            (Way::Fails, _) => Some(BackupInput::Unfit("this host".into())),
-            (way, action) => self.perform_backup(who, visitor, action, way),
+            (StepOutcome::Fails, _) => Some(BackupInput::Rejected("this host".into())),
+            (outcome, action) => self.perform_backup(process, client, action, outcome),
         };
-        let at = &mut self.procs[who];
-        if let (Side::Door(visits), Some(input)) = (&mut at.side, input)
-            && let Some(visit) = visits.get_mut(&visitor)
+        let at = &mut self.procs[process];
+        if let (ProcessState::Listening(sessions), Some(input)) = (&mut at.state, input)
+            && let Some(session) = sessions.get_mut(&client)
         {
-            visit.start.handle(at.now, input);
+            session.start.handle(at.now, input);
         }
     }
 
     fn perform_backup(
         &mut self,
-        who: usize,
-        visitor: usize,
+        process: usize,
+        client: usize,
         action: BackupAction,
-        way: Way,
+        outcome: StepOutcome,
     ) -> Option<BackupInput> {
-        let looked = match &action {
-            BackupAction::LookUp(greeting) => Some(self.look_up(greeting)),
-            BackupAction::Send(word) => return self.tell_visitor(who, visitor, word.clone()),
-            BackupAction::Back => {
-                self.back(who, visitor);
+        let lookup = match &action {
+            BackupAction::LookUp(handshake) => Some(self.look_up_claim(handshake)),
+            BackupAction::Send(message) => return self.send_to_client(process, client, message.clone()),
+            BackupAction::StartBackup => {
+                self.become_backup(process, client);
                 return None;
             }
-            BackupAction::GiveUp(_) => {
-                self.leave(who, visitor);
+            BackupAction::Abort(_) => {
+                self.disconnect(process, client);
                 return None;
             }
             _ => None,
         };
-        let Side::Door(visits) = &mut self.procs[who].side else { return None };
-        let visit = visits.get_mut(&visitor)?;
+        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return None };
+        let session = sessions.get_mut(&client)?;
         Some(match action {
-            BackupAction::LookUp(greeting) => {
-                let (found, secret) = looked?;
-                (visit.greeting, visit.secret) = (Some(greeting), secret);
-                BackupInput::Looked(Ok(found))
+            BackupAction::LookUp(handshake) => {
+                let (found, secret) = lookup?;
+                (session.handshake, session.secret) = (Some(handshake), secret);
+                BackupInput::LookedUp(Ok(found))
             }
-            BackupAction::Prove { greeting, known } => {
+            BackupAction::Prove { identity: handshake, known } => {
                 if !known {
-                    visit.secret = RANDOM;
+                    session.secret = UNKNOWN_SECRET;
                 }
-                let nonce = [visitor as u8 + 100; 32];
-                BackupInput::Proved { nonce, proof: proof(visit.secret, 0, &greeting, &nonce) }
+                let nonce = [client as u8 + 100; 32];
+                BackupInput::Proved { nonce, proof: auth_tag(session.secret, 0, &handshake, &nonce) }
             }
-            BackupAction::Check(theirs) => {
-                let nonce = [visitor as u8 + 100; 32];
-                let ours = visit.greeting.as_ref().map(|greeting| proof(visit.secret, 1, greeting, &nonce));
-                BackupInput::Checked(ours == Some(theirs))
+            BackupAction::VerifyProof(remote) => {
+                let nonce = [client as u8 + 100; 32];
+                let local = session.handshake.as_ref().map(|handshake| auth_tag(session.secret, 1, handshake, &nonce));
+                BackupInput::ProofVerified(local == Some(remote))
             }
-            BackupAction::Knock => {
-                visit.knocks = true;
+            BackupAction::RequestAdmission => {
+                session.awaits_admission = true;
                 return None;
             }
-            BackupAction::OpenDisks => BackupInput::Disks(Vec::new()),
-            BackupAction::Fit(_) => BackupInput::Fits(Ok(())),
-            BackupAction::Keep => return None,
+            BackupAction::OpenDisks => BackupInput::DisksOpened(Vec::new()),
+            BackupAction::CheckCapacity(_) => BackupInput::CapacityChecked(Ok(())),
+            BackupAction::StoreChunk => return None,
             BackupAction::Build => {
-                visit.equal = way != Way::Unequal;
+                session.equal = outcome != StepOutcome::BitFlip;
                 BackupInput::Built { ram_bytes: 1, read_only: Vec::new() }
             }
-            BackupAction::PlugIn => {
-                visit.plugged_in = true;
-                BackupInput::PluggedIn
+            BackupAction::AttachDevices => {
+                session.attached = true;
+                BackupInput::DevicesAttached
             }
-            BackupAction::Digest => BackupInput::Digested(Self::digest(visit.equal)),
-            BackupAction::Send(_)
-            | BackupAction::KeepDisks
-            | BackupAction::Back
-            | BackupAction::GiveUp(_) => return None,
+            BackupAction::Digest => BackupInput::Digested(Self::digest(session.equal)),
+            BackupAction::Send(_) | BackupAction::ApplyResync | BackupAction::StartBackup | BackupAction::Abort(_) => {
+                return None;
+            }
         })
     }
 
-    /// What stands at the backup's arbiter, and the secret of the claim.
-    fn look_up(&mut self, greeting: &Greeting) -> (Found, u8) {
-        let Ok(held) = self.ledger.standing(VM, greeting.generation);
-        let Ok(next) = self.ledger.standing(VM, greeting.generation.next());
-        let held = held.filter(|claim| !claim.is_end());
-        // Another arbiter may hold a claim of the same names; its secret is another one.
-        let arbiter = if self.elsewhere { [9; 16] } else { ARBITER };
-        let secret = held.as_ref().map_or(RANDOM, |claim| claim.secret.0[0]);
-        let secret = if self.elsewhere { RANDOM } else { secret };
-        (Found { arbiter, holder: held.map(|claim| claim.holder), is_spent: next.is_some() }, secret)
+    /// Returns the claim at the backup's arbiter, and its secret.
+    fn look_up_claim(&mut self, handshake: &PeerIdentity) -> (ClaimLookup, u8) {
+        let Ok(held) = self.ledger.get_claim(VM, handshake.generation);
+        let Ok(next) = self.ledger.get_claim(VM, handshake.generation.next());
+        let held = held.filter(|claim| !claim.is_tombstone());
+        // A different arbiter can hold a claim with the same names, but its secret differs.
+        let arbiter = if self.foreign_arbiter { [9; 16] } else { ARBITER };
+        let secret = held.as_ref().map_or(UNKNOWN_SECRET, |claim| claim.secret.0[0]);
+        let secret = if self.foreign_arbiter { UNKNOWN_SECRET } else { secret };
+        (ClaimLookup { arbiter, holder: held.map(|claim| claim.holder), is_retired: next.is_some() }, secret)
     }
 
-    fn tell_visitor(&mut self, who: usize, visitor: usize, word: Word) -> Option<BackupInput> {
-        let Side::Door(visits) = &mut self.procs[who].side else { return None };
-        let visit = visits.get(&visitor)?;
-        let is_ready = matches!(word, Word::Ready(_));
-        if is_ready && !visit.plugged_in {
-            self.broken = Some(Broken::ReadyTooEarly);
+    fn send_to_client(&mut self, process: usize, client: usize, message: HandshakeMessage) -> Option<BackupInput> {
+        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return None };
+        let session = sessions.get(&client)?;
+        let is_ready = matches!(message, HandshakeMessage::Ready(_));
+        if is_ready && !session.attached {
+            self.failure = Some(Failure::ReadyTooEarly);
         }
-        if is_ready && !visit.equal {
-            self.unequal.insert(visitor);
+        if is_ready && !session.equal {
+            self.mismatched.insert(client);
         }
-        let is_stranger = visitor == STRANGER || self.elsewhere;
-        if is_stranger && !matches!(word, Word::Challenge { .. }) {
-            self.broken = Some(Broken::ToldStranger(word.name().into()));
+        let is_intruder = client == INTRUDER || self.foreign_arbiter;
+        if is_intruder && !matches!(message, HandshakeMessage::Challenge { .. }) {
+            self.failure = Some(Failure::LeakedToIntruder(message.name().into()));
         }
-        self.say(who, visitor, Sent::Word(word));
+        self.enqueue(process, client, Sent::Handshake(message));
         is_ready.then_some(BackupInput::Sent)
     }
 
-    fn back(&mut self, who: usize, visitor: usize) {
-        let runs = self.procs.get(visitor).map(|_| self.name(visitor)).unwrap_or_default();
-        let at = &mut self.procs[who];
-        let Side::Door(visits) = &mut at.side else { return };
-        let generation = visits.get(&visitor).and_then(|visit| visit.greeting.as_ref());
-        let generation = generation.map_or(Generation(0), |greeting| greeting.generation);
-        let others: Vec<_> = visits.keys().copied().filter(|other| *other != visitor).collect();
-        let backup = Backup::new(Self::settings(), generation, at.now, peer_of(visitor));
-        at.side = Side::Backs(backup, visitor);
-        at.runs = runs;
-        at.backup = Some(visitor);
+    fn become_backup(&mut self, process: usize, client: usize) {
+        let holder_name = self.procs.get(client).map(|_| self.name(client)).unwrap_or_default();
+        let at = &mut self.procs[process];
+        let ProcessState::Listening(sessions) = &mut at.state else { return };
+        let generation = sessions.get(&client).and_then(|session| session.handshake.as_ref());
+        let generation = generation.map_or(Generation(0), |handshake| handshake.generation);
+        let others: Vec<_> = sessions.keys().copied().filter(|other| *other != client).collect();
+        let backup = Backup::new(Self::settings(), generation, at.now, peer_of(client));
+        at.state = ProcessState::BackingUp(backup, client);
+        at.holder = holder_name;
+        at.backup = Some(client);
         for other in others {
-            self.say(who, other, Sent::Word(Word::Refuse(BUSY.into())));
-            self.say(who, other, Sent::End);
+            self.enqueue(process, other, Sent::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
+            self.enqueue(process, other, Sent::Close);
         }
     }
 
-    fn leave(&mut self, who: usize, visitor: usize) {
-        if let Side::Door(visits) = &mut self.procs[who].side {
-            visits.remove(&visitor);
+    fn disconnect(&mut self, process: usize, client: usize) {
+        if let ProcessState::Listening(sessions) = &mut self.procs[process].state {
+            sessions.remove(&client);
         }
-        self.say(who, visitor, Sent::End);
-        self.stranger_left |= visitor == STRANGER;
-        if let Some(pipe) = self.pipes.get_mut(&(visitor, who)) {
+        self.enqueue(process, client, Sent::Close);
+        self.intruder_disconnected |= client == INTRUDER;
+        if let Some(pipe) = self.pipes.get_mut(&(client, process)) {
             pipe.clear();
         }
     }

@@ -1,83 +1,87 @@
-//! What may happen next, and the faults.
+//! Enumerates and applies the actions and faults of the startup model.
 
-use super::world::{ARBITER, Down, STRANGER, Sent, Side, VM, World};
+use super::world::{ARBITER, ExitReason, INTRUDER, ProcessState, Sent, VM, World};
 use crate::fault::peer_of;
 use pollux_arbiter::{Arbiter, Claim, Decision};
-use pollux_protocol::ending::{Ended, Part, to_spend};
-use pollux_protocol::pairing::{BackupInput, BackupStart, Greeting, PrimaryInput, PrimaryStart, Terms, Word};
-use pollux_protocol::{Backup, BackupCommand, Command, HostTime, Primary, Role, Verdict};
+use pollux_protocol::pairing::{
+    BackupInput, BackupPairing, HandshakeMessage, PeerIdentity, PrimaryInput, PrimaryPairing, VmOffer,
+};
+use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
+use pollux_protocol::{Backup, BackupCommand, ClaimResult, HostTime, Primary, PrimaryCommand, Role};
 use pollux_types::{Generation, Lsn};
 use std::collections::VecDeque;
 
-/// How work comes out.
+/// Outcome of an action.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Way {
-    /// As it should.
-    Fine,
-    /// This host cannot do it.
+pub enum StepOutcome {
+    /// The action succeeds.
+    Success,
+    /// The host operation fails.
     Fails,
-    /// The arbiter is not reached.
-    Unreached,
-    /// It has decided, and its answer is lost.
-    Unheard,
-    /// The machine comes out with a wrong bit.
-    Unequal,
+    /// The arbiter is unreachable.
+    Unreachable,
+    /// The arbiter decides, but its verdict is lost.
+    VerdictLost,
+    /// The machine is built with a flipped bit.
+    BitFlip,
 }
 
-/// What may happen.
+/// A transition. The fields are process indices unless noted otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Action {
-    /// A process does what its start, its end or its replica asks for next.
-    Act(usize, Way),
-    /// A backup does what its start with that visitor asks for next.
-    Serve(usize, usize, Way),
-    /// A backup takes that visitor in, or says that it is busy.
-    Let(usize, usize),
-    /// What the first has said to the second arrives.
+    /// A process performs its next action.
+    Act(usize, StepOutcome),
+    /// A backup performs the next action of its handshake with a client.
+    Serve(usize, usize, StepOutcome),
+    /// A backup admits a client or rejects it as busy.
+    Admit(usize, usize),
+    /// A message from the first process reaches the second.
     Deliver(usize, usize),
-    /// A deadline of a process comes, or a heartbeat is due.
+    /// A deadline expires or a heartbeat is due.
     Tick(usize),
-    /// A deadline of a backup's start with that visitor comes.
-    TickVisit(usize, usize),
-    /// Somebody tells a process to stop.
+    /// The deadline of a backup's handshake with a client expires.
+    TickSession(usize, usize),
+    /// A process receives a stop request.
     Stop(usize),
-    /// A VM powers off where it runs.
+    /// The VM powers off.
     PowerOff(usize),
     /// A process crashes.
     Crash(usize),
-    /// The link between the two ends.
+    /// The link between two processes fails.
     Cut(usize, usize),
-    /// A stranger says the word of that number.
-    Stranger(u8),
+    /// An intruder sends the message with this index.
+    Intruder(u8),
     /// A process is started again.
     Start(usize),
 }
 
-/// Words that a stranger knows.
-const STRANGER_WORDS: u8 = 4;
+/// Number of different messages that an intruder can send.
+const INTRUDER_MESSAGE_KINDS: u8 = 4;
 
 impl World {
-    /// All that may happen.
+    /// Appends all enabled actions to `actions`.
     pub fn actions(&self, actions: &mut Vec<Action>) {
-        self.calm_actions(actions);
-        let calm = actions.clone();
-        for action in calm {
-            let ways: &[Way] = match action {
-                Action::Act(who, _) if self.asks_arbiter(who) => &[Way::Unreached, Way::Unheard],
-                Action::Act(..) | Action::Serve(..) => &[Way::Fails, Way::Unequal],
+        self.fault_free_actions(actions);
+        let fault_free = actions.clone();
+        for action in fault_free {
+            let outcomes: &[StepOutcome] = match action {
+                Action::Act(process, _) if self.contacts_arbiter(process) => {
+                    &[StepOutcome::Unreachable, StepOutcome::VerdictLost]
+                }
+                Action::Act(..) | Action::Serve(..) => &[StepOutcome::Fails, StepOutcome::BitFlip],
                 _ => &[],
             };
-            for way in ways {
-                let left = match way {
-                    Way::Unreached | Way::Unheard => self.left.unreachable,
-                    Way::Unequal if matches!(action, Action::Serve(..)) => self.left.unequal,
-                    Way::Fails => self.left.faults,
-                    Way::Fine | Way::Unequal => 0,
+            for outcome in outcomes {
+                let left = match outcome {
+                    StepOutcome::Unreachable | StepOutcome::VerdictLost => self.budget.unreachable,
+                    StepOutcome::BitFlip if matches!(action, Action::Serve(..)) => self.budget.bit_flips,
+                    StepOutcome::Fails => self.budget.faults,
+                    StepOutcome::Success | StepOutcome::BitFlip => 0,
                 };
                 match action {
-                    Action::Act(who, _) if left > 0 => actions.push(Action::Act(who, *way)),
-                    Action::Serve(who, visitor, _) if left > 0 => {
-                        actions.push(Action::Serve(who, visitor, *way));
+                    Action::Act(process, _) if left > 0 => actions.push(Action::Act(process, *outcome)),
+                    Action::Serve(process, client, _) if left > 0 => {
+                        actions.push(Action::Serve(process, client, *outcome));
                     }
                     _ => {}
                 }
@@ -87,312 +91,316 @@ impl World {
     }
 
     fn faults(&self, actions: &mut Vec<Action>) {
-        for (who, at) in self.procs.iter().enumerate() {
-            let is_up = !matches!(at.side, Side::Down(_));
-            if is_up && self.left.crashes > 0 {
-                actions.push(Action::Crash(who));
+        for (process, state) in self.procs.iter().enumerate() {
+            let is_up = !matches!(state.state, ProcessState::ExitReason(_));
+            if is_up && self.budget.crashes > 0 {
+                actions.push(Action::Crash(process));
             }
-            if self.left.stops > 0 && matches!(at.side, Side::Starting(_) | Side::Door(_)) {
-                actions.push(Action::Stop(who));
+            if self.budget.stops > 0 && matches!(state.state, ProcessState::Starting(_) | ProcessState::Listening(_)) {
+                actions.push(Action::Stop(process));
             }
-            if self.left.ticks > 0 {
-                self.ticks(who, actions);
+            if self.budget.ticks > 0 {
+                self.ticks(process, actions);
             }
-            // Also one that asks for its next generation, and may have been given it without knowing.
-            let asks = |primary: &Primary| primary.report().state == Role::Claiming;
-            let ends = matches!(&at.side, Side::Runs(primary) if runs(primary) || asks(primary));
-            let ends = ends && at.asks.is_none();
-            if ends && self.left.ends > 0 {
-                actions.push(Action::PowerOff(who));
+            // Includes a primary with a pending claim, which may have won without knowing it.
+            let asks = |primary: &Primary| primary.status().state == Role::Claiming;
+            let ends = matches!(&state.state, ProcessState::Running(primary) if is_running(primary) || asks(primary));
+            let ends = ends && state.pending_claim.is_none();
+            if ends && self.budget.power_offs > 0 {
+                actions.push(Action::PowerOff(process));
             }
-            if !is_up && !at.is_backup && self.left.starts > 0 {
-                actions.push(Action::Start(who));
+            if !is_up && !state.is_backup && self.budget.starts > 0 {
+                actions.push(Action::Start(process));
             }
         }
-        if self.left.cuts > 0 {
+        if self.budget.cuts > 0 {
             let links = self.pipes.keys().filter(|(a, b)| a < b);
             actions.extend(links.map(|(a, b)| Action::Cut(*a, *b)));
         }
-        if self.left.words > 0 {
-            actions.extend((0..STRANGER_WORDS).map(Action::Stranger));
+        if self.budget.intruder_messages > 0 {
+            actions.extend((0..INTRUDER_MESSAGE_KINDS).map(Action::Intruder));
         }
     }
 
-    pub(super) fn ticks(&self, who: usize, actions: &mut Vec<Action>) {
-        match &self.procs[who].side {
-            Side::Starting(start) if waits(start) => actions.push(Action::Tick(who)),
-            Side::Runs(_) | Side::Backs(..) => actions.push(Action::Tick(who)),
-            Side::Door(visits) => actions.extend(
-                visits.iter().filter(|(_, v)| hears(&v.start)).map(|(i, _)| Action::TickVisit(who, *i)),
+    pub(super) fn ticks(&self, process: usize, actions: &mut Vec<Action>) {
+        match &self.procs[process].state {
+            ProcessState::Starting(start) if primary_is_waiting(start) => actions.push(Action::Tick(process)),
+            ProcessState::Running(_) | ProcessState::BackingUp(..) => actions.push(Action::Tick(process)),
+            ProcessState::Listening(sessions) => actions.extend(
+                sessions
+                    .iter()
+                    .filter(|(_, v)| backup_is_waiting(&v.start))
+                    .map(|(i, _)| Action::TickSession(process, *i)),
             ),
             _ => {}
         }
     }
 
-    /// What happens without faults, and without deadlines that come.
-    pub(super) fn calm_actions(&self, actions: &mut Vec<Action>) {
-        for (who, at) in self.procs.iter().enumerate() {
-            match &at.side {
-                Side::Starting(start) if start.clone().poll_action().is_some() => {
-                    actions.push(Action::Act(who, Way::Fine));
+    /// Appends the enabled actions other than faults and timeouts.
+    pub(super) fn fault_free_actions(&self, actions: &mut Vec<Action>) {
+        for (process, state) in self.procs.iter().enumerate() {
+            match &state.state {
+                ProcessState::Starting(start) if start.clone().poll_action().is_some() => {
+                    actions.push(Action::Act(process, StepOutcome::Success));
                 }
-                Side::Spending(_) => actions.push(Action::Act(who, Way::Fine)),
-                Side::Runs(_) | Side::Backs(..) if at.asks.is_some() => {
-                    actions.push(Action::Act(who, Way::Fine));
+                ProcessState::Retiring(_) => actions.push(Action::Act(process, StepOutcome::Success)),
+                ProcessState::Running(_) | ProcessState::BackingUp(..) if state.pending_claim.is_some() => {
+                    actions.push(Action::Act(process, StepOutcome::Success));
                 }
-                Side::Door(visits) => {
-                    for (visitor, visit) in visits {
-                        if visit.knocks {
-                            actions.push(Action::Let(who, *visitor));
-                        } else if visit.start.clone().poll_action().is_some() {
-                            actions.push(Action::Serve(who, *visitor, Way::Fine));
+                ProcessState::Listening(sessions) => {
+                    for (client, session) in sessions {
+                        if session.awaits_admission {
+                            actions.push(Action::Admit(process, *client));
+                        } else if session.start.clone().poll_action().is_some() {
+                            actions.push(Action::Serve(process, *client, StepOutcome::Success));
                         }
                     }
                 }
                 _ => {}
             }
         }
-        let under_way = self.pipes.iter().filter(|(_, pipe)| !pipe.is_empty()).map(|(link, _)| *link);
-        actions.extend(
-            under_way.filter(|(from, to)| self.is_heard(*from, *to)).map(|(f, t)| Action::Deliver(f, t)),
-        );
+        let in_flight = self.pipes.iter().filter(|(_, pipe)| !pipe.is_empty()).map(|(link, _)| *link);
+        actions
+            .extend(in_flight.filter(|(from, to)| self.is_receiving(*from, *to)).map(|(f, t)| Action::Deliver(f, t)));
     }
 
-    /// Whether the receiver reads: a start reads when it waits for its peer.
-    fn is_heard(&self, from: usize, to: usize) -> bool {
-        match self.procs.get(to).map(|at| &at.side) {
-            Some(Side::Starting(start)) => waits(start),
-            Some(Side::Door(visits)) => visits.get(&from).is_some_and(|visit| hears(&visit.start)),
+    /// Returns whether `to` is reading. A handshake reads only while it waits for its peer.
+    fn is_receiving(&self, from: usize, to: usize) -> bool {
+        match self.procs.get(to).map(|state| &state.state) {
+            Some(ProcessState::Starting(start)) => primary_is_waiting(start),
+            Some(ProcessState::Listening(sessions)) => {
+                sessions.get(&from).is_some_and(|session| backup_is_waiting(&session.start))
+            }
             Some(_) => true,
             None => true,
         }
     }
 
-    /// Whether what the process does next is to ask the arbiter.
-    fn asks_arbiter(&self, who: usize) -> bool {
+    /// Returns whether the next action of the process is an arbiter request.
+    fn contacts_arbiter(&self, process: usize) -> bool {
         use pollux_protocol::pairing::PrimaryAction;
-        match &self.procs[who].side {
-            Side::Starting(start) => {
-                matches!(start.clone().poll_action(), Some(PrimaryAction::Claim(_) | PrimaryAction::Spend(_)))
+        match &self.procs[process].state {
+            ProcessState::Starting(start) => {
+                matches!(start.clone().poll_action(), Some(PrimaryAction::Claim(_) | PrimaryAction::Retire(_)))
             }
-            Side::Spending(_) => true,
-            Side::Runs(_) | Side::Backs(..) => true,
+            ProcessState::Retiring(_) => true,
+            ProcessState::Running(_) | ProcessState::BackingUp(..) => true,
             _ => false,
         }
     }
 
-    /// Lets it happen.
-    pub fn take(&mut self, action: Action) {
+    /// Applies `action`.
+    pub fn apply_action(&mut self, action: Action) {
         match action {
-            Action::Act(who, way) => {
-                self.pay(way);
-                self.act(who, way);
+            Action::Act(process, outcome) => {
+                self.charge_budget(outcome);
+                self.act(process, outcome);
             }
-            Action::Serve(who, visitor, way) => {
-                self.pay(way);
-                self.serve(who, visitor, way);
+            Action::Serve(process, client, outcome) => {
+                self.charge_budget(outcome);
+                self.serve(process, client, outcome);
             }
-            Action::Let(who, visitor) => self.let_in(who, visitor),
+            Action::Admit(process, client) => self.admit(process, client),
             Action::Deliver(from, to) => self.deliver(from, to),
-            Action::Tick(who) => {
-                self.left.ticks = self.left.ticks.saturating_sub(1);
-                self.tick(who);
+            Action::Tick(process) => {
+                self.budget.ticks = self.budget.ticks.saturating_sub(1);
+                self.tick(process);
             }
-            Action::TickVisit(who, visitor) => {
-                self.left.ticks = self.left.ticks.saturating_sub(1);
-                self.tick_visit(who, visitor);
+            Action::TickSession(process, client) => {
+                self.budget.ticks = self.budget.ticks.saturating_sub(1);
+                self.tick_session(process, client);
             }
-            Action::Stop(who) => {
-                self.left.stops -= 1;
-                self.stop(who);
+            Action::Stop(process) => {
+                self.budget.stops -= 1;
+                self.stop(process);
             }
-            Action::PowerOff(who) => {
-                self.left.ends -= 1;
-                self.power_off(who);
+            Action::PowerOff(process) => {
+                self.budget.power_offs -= 1;
+                self.power_off(process);
             }
-            Action::Crash(who) => {
-                self.left.crashes -= 1;
-                self.down(who, Down::Crashed);
+            Action::Crash(process) => {
+                self.budget.crashes -= 1;
+                self.terminate(process, ExitReason::Crashed);
             }
             Action::Cut(a, b) => {
-                self.left.cuts -= 1;
-                self.pipes.insert((a, b), VecDeque::from([Sent::End]));
-                self.pipes.insert((b, a), VecDeque::from([Sent::End]));
+                self.budget.cuts -= 1;
+                self.pipes.insert((a, b), VecDeque::from([Sent::Close]));
+                self.pipes.insert((b, a), VecDeque::from([Sent::Close]));
             }
-            Action::Stranger(word) => {
-                self.left.words -= 1;
-                self.stranger(word);
+            Action::Intruder(word) => {
+                self.budget.intruder_messages -= 1;
+                self.send_as_intruder(word);
             }
-            Action::Start(who) => {
-                self.left.starts -= 1;
-                self.procs[who].life += 1;
-                self.pipes.retain(|(a, b), _| *a != who && *b != who);
-                self.start(who);
+            Action::Start(process) => {
+                self.budget.starts -= 1;
+                self.procs[process].boot += 1;
+                self.pipes.retain(|(a, b), _| *a != process && *b != process);
+                self.start(process);
             }
         }
     }
 
-    fn pay(&mut self, way: Way) {
-        match way {
-            Way::Fine => {}
-            Way::Fails => self.left.faults -= 1,
-            Way::Unreached | Way::Unheard => self.left.unreachable -= 1,
-            Way::Unequal => self.left.unequal -= 1,
+    fn charge_budget(&mut self, outcome: StepOutcome) {
+        match outcome {
+            StepOutcome::Success => {}
+            StepOutcome::Fails => self.budget.faults -= 1,
+            StepOutcome::Unreachable | StepOutcome::VerdictLost => self.budget.unreachable -= 1,
+            StepOutcome::BitFlip => self.budget.bit_flips -= 1,
         }
     }
 
-    /// A process is gone: what it has said still arrives, and then an end.
-    pub(super) fn down(&mut self, who: usize, why: Down) {
-        self.procs[who].side = Side::Down(why);
-        self.procs[who].asks = None;
+    /// Terminates a process. Its sent messages still arrive, followed by a close.
+    pub(super) fn terminate(&mut self, process: usize, reason: ExitReason) {
+        self.procs[process].state = ProcessState::ExitReason(reason);
+        self.procs[process].pending_claim = None;
         for ((from, to), pipe) in &mut self.pipes {
-            if *from == who {
-                pipe.push_back(Sent::End);
-            } else if *to == who {
+            if *from == process {
+                pipe.push_back(Sent::Close);
+            } else if *to == process {
                 pipe.clear();
             }
         }
     }
 
-    pub(super) fn say(&mut self, from: usize, to: usize, said: Sent) {
+    pub(super) fn enqueue(&mut self, from: usize, to: usize, message: Sent) {
         if let Some(pipe) = self.pipes.get_mut(&(from, to))
-            && pipe.back() != Some(&Sent::End)
+            && pipe.back() != Some(&Sent::Close)
         {
-            pipe.push_back(said);
+            pipe.push_back(message);
         }
     }
 
     fn deliver(&mut self, from: usize, to: usize) {
-        let Some(said) = self.pipes.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
-        if said == Sent::End {
+        let Some(message) = self.pipes.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
+        if message == Sent::Close {
             self.pipes.remove(&(from, to));
         }
-        let Some(at) = self.procs.get_mut(to) else { return };
-        let now = at.now;
-        match (&mut at.side, said) {
-            (Side::Starting(start), said) => start.handle(
+        let Some(state) = self.procs.get_mut(to) else { return };
+        let now = state.now;
+        match (&mut state.state, message) {
+            (ProcessState::Starting(start), message) => start.handle(
                 now,
-                match said {
-                    Sent::Word(word) => PrimaryInput::Received(word),
-                    Sent::Message(_) => PrimaryInput::Received(Word::Other("message")),
-                    Sent::End => PrimaryInput::Failed,
+                match message {
+                    Sent::Handshake(word) => PrimaryInput::Received(word),
+                    Sent::Message(_) => PrimaryInput::Received(HandshakeMessage::Other("message")),
+                    Sent::Close => PrimaryInput::Failed,
                 },
             ),
-            (Side::Door(visits), said) => {
-                if let Some(visit) = visits.get_mut(&from) {
-                    visit.start.handle(
+            (ProcessState::Listening(sessions), message) => {
+                if let Some(session) = sessions.get_mut(&from) {
+                    session.start.handle(
                         now,
-                        match said {
-                            Sent::Word(word) => BackupInput::Received(word),
-                            Sent::Message(_) => BackupInput::Received(Word::Other("message")),
-                            Sent::End => BackupInput::Failed,
+                        match message {
+                            Sent::Handshake(word) => BackupInput::Received(word),
+                            Sent::Message(_) => BackupInput::Received(HandshakeMessage::Other("message")),
+                            Sent::Close => BackupInput::Failed,
                         },
                     );
                 }
             }
-            (Side::Runs(primary), Sent::Message(message)) => {
+            (ProcessState::Running(primary), Sent::Message(message)) => {
                 primary.handle_message(now, peer_of(from), message)
             }
-            (Side::Runs(primary), _) => primary.handle_link_lost(now, peer_of(from)),
-            (Side::Backs(backup, peer), Sent::Message(message)) if *peer == from => {
+            (ProcessState::Running(primary), _) => primary.handle_link_lost(now, peer_of(from)),
+            (ProcessState::BackingUp(backup, peer), Sent::Message(message)) if *peer == from => {
                 backup.handle_message(now, peer_of(from), message);
             }
-            (Side::Backs(backup, peer), _) if *peer == from => backup.handle_link_lost(now, peer_of(from)),
+            (ProcessState::BackingUp(backup, peer), _) if *peer == from => backup.handle_link_lost(now, peer_of(from)),
             _ => {}
         }
         self.pump(to);
     }
 
-    fn tick(&mut self, who: usize) {
-        let at = &mut self.procs[who];
-        match &mut at.side {
-            Side::Starting(start) => {
-                at.now = start.deadline().unwrap_or(at.now);
-                start.handle(at.now, PrimaryInput::Tick);
+    fn tick(&mut self, process: usize) {
+        let state = &mut self.procs[process];
+        match &mut state.state {
+            ProcessState::Starting(start) => {
+                state.now = start.deadline().unwrap_or(state.now);
+                start.handle(state.now, PrimaryInput::Tick);
             }
-            Side::Runs(primary) => {
-                at.now = HostTime(at.now.0 + 1);
-                primary.handle_tick(at.now);
+            ProcessState::Running(primary) => {
+                state.now = HostTime(state.now.0 + 1);
+                primary.handle_tick(state.now);
             }
-            Side::Backs(backup, _) => {
-                at.now = HostTime(at.now.0 + 1);
-                backup.handle_tick(at.now);
+            ProcessState::BackingUp(backup, _) => {
+                state.now = HostTime(state.now.0 + 1);
+                backup.handle_tick(state.now);
             }
             _ => {}
         }
-        self.pump(who);
+        self.pump(process);
     }
 
-    fn tick_visit(&mut self, who: usize, visitor: usize) {
-        let Side::Door(visits) = &mut self.procs[who].side else { return };
-        if let Some(visit) = visits.get_mut(&visitor) {
-            // Each visitor has a thread, and a clock that nothing else reads.
-            let now = visit.start.deadline().unwrap_or_default();
-            visit.start.handle(now, BackupInput::Tick);
+    fn tick_session(&mut self, process: usize, client: usize) {
+        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return };
+        if let Some(session) = sessions.get_mut(&client) {
+            // Each session has its own thread and an independent clock.
+            let now = session.start.deadline().unwrap_or_default();
+            session.start.handle(now, BackupInput::Tick);
         }
     }
 
-    fn stop(&mut self, who: usize) {
-        let at = &mut self.procs[who];
-        match &mut at.side {
-            Side::Starting(start) => start.handle(at.now, PrimaryInput::Stop),
-            Side::Door(visits) => {
-                visits.values_mut().for_each(|visit| {
-                    visit.knocks = false;
-                    visit.start.handle(at.now, BackupInput::Stop);
+    fn stop(&mut self, process: usize) {
+        let state = &mut self.procs[process];
+        match &mut state.state {
+            ProcessState::Starting(start) => start.handle(state.now, PrimaryInput::Stop),
+            ProcessState::Listening(sessions) => {
+                sessions.values_mut().for_each(|session| {
+                    session.awaits_admission = false;
+                    session.start.handle(state.now, BackupInput::Stop);
                 });
             }
             _ => {}
         }
     }
 
-    fn let_in(&mut self, who: usize, visitor: usize) {
-        let now = self.procs[who].now;
-        let Side::Door(visits) = &mut self.procs[who].side else { return };
-        let taken = visits.iter().any(|(other, visit)| *other != visitor && is_taken(visit));
-        if let Some(visit) = visits.get_mut(&visitor) {
-            (visit.knocks, visit.taken) = (false, !taken);
-            visit.start.handle(now, if taken { BackupInput::Busy } else { BackupInput::Taken });
+    fn admit(&mut self, process: usize, client: usize) {
+        let now = self.procs[process].now;
+        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return };
+        let taken = sessions.iter().any(|(other, session)| *other != client && is_admitted(session));
+        if let Some(session) = sessions.get_mut(&client) {
+            (session.awaits_admission, session.admitted) = (false, !taken);
+            session.start.handle(now, if taken { BackupInput::Busy } else { BackupInput::Admitted });
         }
     }
 
-    /// The VM powers off: the backup is told, and then the arbiter.
-    fn power_off(&mut self, who: usize) {
-        let at = &mut self.procs[who];
-        let Side::Runs(primary) = &mut at.side else { return };
-        let own = primary.report().generation;
+    /// Powers the VM off, notifying first the backup and then the arbiter.
+    fn power_off(&mut self, process: usize) {
+        let state = &mut self.procs[process];
+        let ProcessState::Running(primary) = &mut state.state else { return };
+        let own = primary.status().generation;
         primary.queue_goodbye();
         self.ended.insert(own);
-        self.pump_messages(who);
-        let part = Part::Live;
-        match to_spend(part, Ended::InGoodOrder, own) {
-            Some(own) => self.procs[who].side = Side::Spending(own),
-            None => self.down(who, Down::Ended),
+        self.pump_messages(process);
+        let part = ReplicaRole::Active;
+        match generation_to_retire(part, ExitKind::Clean, own) {
+            Some(own) => self.procs[process].state = ProcessState::Retiring(own),
+            None => self.terminate(process, ExitReason::Ended),
         }
     }
 
-    /// A running replica says and does what it has to.
-    pub(super) fn pump(&mut self, who: usize) {
-        self.pump_messages(who);
-        let name = self.name(who);
+    /// Sends a running replica's messages and executes its commands.
+    pub(super) fn pump(&mut self, process: usize) {
+        self.pump_messages(process);
+        let name = self.name(process);
         loop {
-            let at = &mut self.procs[who];
-            match &mut at.side {
-                Side::Runs(primary) => match primary.poll_command() {
-                    Some(Command::Claim(generation)) => at.asks = Some(generation),
-                    Some(Command::Halt(reason)) => self.down(who, Down::Halted(reason)),
+            let state = &mut self.procs[process];
+            match &mut state.state {
+                ProcessState::Running(primary) => match primary.poll_command() {
+                    Some(PrimaryCommand::Claim(generation)) => state.pending_claim = Some(generation),
+                    Some(PrimaryCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
                     Some(_) => {}
                     None => return,
                 },
-                Side::Backs(backup, _) => match replayed(backup).poll_command() {
-                    Some(BackupCommand::Claim(generation)) => at.asks = Some(generation),
-                    Some(BackupCommand::Halt(reason)) => self.down(who, Down::Halted(reason)),
+                ProcessState::BackingUp(backup, _) => match drain_records(backup).poll_command() {
+                    Some(BackupCommand::Claim(generation)) => state.pending_claim = Some(generation),
+                    Some(BackupCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
                     Some(BackupCommand::Joined(_)) => {}
-                    Some(BackupCommand::GoLive { generation, .. }) => {
-                        let (settings, now) = (Self::settings(), at.now);
-                        let alone = Primary::new_taken_over(backup, settings, generation, now, Lsn(1));
-                        at.side = Side::Runs(alone);
-                        at.runs.clone_from(&name);
+                    Some(BackupCommand::TakeOver { generation, .. }) => {
+                        let (settings, now) = (Self::settings(), state.now);
+                        let solo = Primary::from_backup(backup, settings, generation, now, Lsn(1));
+                        state.state = ProcessState::Running(solo);
+                        state.holder.clone_from(&name);
                         self.ran.insert(generation);
                     }
                     None => return,
@@ -402,60 +410,62 @@ impl World {
         }
     }
 
-    fn pump_messages(&mut self, who: usize) {
+    fn pump_messages(&mut self, process: usize) {
         loop {
-            let at = &mut self.procs[who];
-            let message = match &mut at.side {
-                Side::Runs(primary) => primary.poll_message(),
-                Side::Backs(backup, _) => backup.poll_message(),
+            let state = &mut self.procs[process];
+            let message = match &mut state.state {
+                ProcessState::Running(primary) => primary.poll_message(),
+                ProcessState::BackingUp(backup, _) => backup.poll_message(),
                 _ => return,
             };
             let Some((to, message)) = message else { return };
-            self.say(who, usize::from(to.0), Sent::Message(message));
+            self.enqueue(process, usize::from(to.0), Sent::Message(message));
         }
     }
 
-    /// The arbiter's test-and-set, as it looks to who asks.
-    pub(super) fn ask(&mut self, claim: &Claim, way: Way) -> Verdict {
-        if way == Way::Unreached {
-            return Verdict::Unreachable;
+    /// Performs the arbiter's test-and-set and returns the verdict that the claimant sees.
+    pub(super) fn submit_claim(&mut self, claim: &Claim, outcome: StepOutcome) -> ClaimResult {
+        if outcome == StepOutcome::Unreachable {
+            return ClaimResult::Unreachable;
         }
         let Ok(decision) = self.ledger.claim(claim);
         match decision {
-            _ if way == Way::Unheard => Verdict::Unreachable,
-            Decision::Won => Verdict::Won,
-            Decision::Lost { .. } => Verdict::Lost,
-            Decision::Elsewhere => Verdict::Unreachable,
+            _ if outcome == StepOutcome::VerdictLost => ClaimResult::Unreachable,
+            Decision::Won => ClaimResult::Won,
+            Decision::Lost { .. } => ClaimResult::Lost,
+            Decision::WrongStore => ClaimResult::Unreachable,
         }
     }
 
-    /// A process spends the generation behind its own, as far as it reaches the arbiter.
-    pub(super) fn spend(&mut self, who: usize, own: Generation, way: Way) {
-        self.procs[who].excused |= way == Way::Unreached;
-        if way != Way::Unreached {
-            let holder = self.name(who);
-            let Ok(_) = self.ledger.end(VM, own, &holder);
+    /// Writes the end marker after generation `own`, if the arbiter is reachable.
+    pub(super) fn retire(&mut self, process: usize, own: Generation, outcome: StepOutcome) {
+        self.procs[process].retire_failed |= outcome == StepOutcome::Unreachable;
+        if outcome != StepOutcome::Unreachable {
+            let holder = self.name(process);
+            let Ok(_) = self.ledger.retire(VM, own, &holder);
         }
     }
 
-    fn stranger(&mut self, word: u8) {
-        let Some(to) = self.procs.iter().position(|at| at.is_backup) else { return };
+    fn send_as_intruder(&mut self, word: u8) {
+        let Some(to) = self.procs.iter().position(|state| state.is_backup) else { return };
         let now = self.procs[to].now;
-        let Side::Door(visits) = &mut self.procs[to].side else { return };
-        visits.entry(STRANGER).or_insert_with(|| Self::visit(now));
-        self.pipes.entry((STRANGER, to)).or_default();
-        self.pipes.entry((to, STRANGER)).or_default();
+        let ProcessState::Listening(sessions) = &mut self.procs[to].state else { return };
+        sessions.entry(INTRUDER).or_insert_with(|| Self::new_session(now));
+        self.pipes.entry((INTRUDER, to)).or_default();
+        self.pipes.entry((to, INTRUDER)).or_default();
         let (vm, generation) = (VM.into(), Generation(1));
-        // What everybody may know: names, numbers, the arbiter's id.
+        // Uses only public information: names, generation numbers and the arbiter ID.
         let (holder, nonce) = ("p0-1".into(), [3; 32]);
-        let said = match word {
-            0 => Word::Greet(Greeting { vm, generation, arbiter: ARBITER, holder, nonce }),
-            1 => Word::Greet(Greeting { vm, generation, arbiter: ARBITER, holder: "p9-1".into(), nonce }),
-            2 => Word::Proof([0; 32]),
+        let message = match word {
+            0 => HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER, holder, nonce }),
+            1 => {
+                HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER, holder: "p9-1".into(), nonce })
+            }
+            2 => HandshakeMessage::Proof([0; 32]),
             _ => {
                 let (disks, snapshot_bytes) = (Vec::new(), 2);
                 let (ram_bytes, heartbeat_ns, failure_ns) = (1, 1, 2);
-                Word::Hello(Terms {
+                HandshakeMessage::Hello(VmOffer {
                     vm,
                     generation,
                     ram_bytes,
@@ -463,36 +473,35 @@ impl World {
                     heartbeat_ns,
                     failure_ns,
                     snapshot_bytes,
-                    runs: false,
+                    running: false,
                 })
             }
         };
-        self.say(STRANGER, to, Sent::Word(said));
+        self.enqueue(INTRUDER, to, Sent::Handshake(message));
     }
 }
 
-/// Whether it runs the VM, as far as it knows.
-pub(super) fn runs(primary: &Primary) -> bool {
-    matches!(primary.report().state, Role::Solo | Role::Primary)
+/// Returns whether the primary believes that it runs the VM.
+pub(super) fn is_running(primary: &Primary) -> bool {
+    matches!(primary.status().state, Role::Solo | Role::Primary)
 }
 
-/// Whether a primary's start has nothing to do before something arrives.
-pub(super) fn waits(start: &PrimaryStart) -> bool {
+/// Returns whether a primary's handshake is blocked on input.
+pub(super) fn primary_is_waiting(start: &PrimaryPairing) -> bool {
     start.deadline().is_some() && start.clone().poll_action().is_none()
 }
 
-/// Whether a backup's start has nothing to do before something arrives.
-pub(super) fn hears(start: &BackupStart) -> bool {
+/// Returns whether a backup's handshake is blocked on input.
+pub(super) fn backup_is_waiting(start: &BackupPairing) -> bool {
     start.deadline().is_some() && start.clone().poll_action().is_none()
 }
 
-/// Whether a visitor has the place.
-fn is_taken(visit: &super::world::Visit) -> bool {
-    visit.taken
+fn is_admitted(session: &super::world::Session) -> bool {
+    session.admitted
 }
 
-/// What its log has by then are signs of life, for which it needs no machine.
-fn replayed(backup: &mut Backup) -> &mut Backup {
+/// Discards the backup's log, which contains only heartbeats in this model.
+fn drain_records(backup: &mut Backup) -> &mut Backup {
     while backup.pop_record().is_some() {}
     backup
 }

@@ -1,189 +1,188 @@
-//! A state of all processes that start, back up or end a VM: what each is doing, what is under way, the arbiter.
+//! State of the startup model: processes, messages in flight and the arbiter.
 
-use pollux_arbiter::{Claim, Ledger, Secret, first_generation};
-use pollux_protocol::pairing::{BackupStart, Greeting, Own, PrimaryStart, Refusal, Terms, Word};
-use pollux_protocol::{Backup, HaltReason, HostTime, Message, Primary, Settings};
+use pollux_arbiter::{Claim, MemoryArbiter, Secret, first_generation};
+use pollux_protocol::pairing::{
+    BackupPairing, BackupRequirements, HandshakeMessage, PairingFailure, PeerIdentity, PrimaryPairing, VmOffer,
+};
+use pollux_protocol::{Backup, HaltReason, HostTime, Message, Primary, ProtocolConfig};
 use pollux_types::{Digest, Generation};
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
-/// The VM that everybody is about.
+/// Name of the VM.
 pub(super) const VM: &str = "castor";
-/// The arbiter that it is under.
+/// ID of the VM's arbiter.
 pub(super) const ARBITER: [u8; 16] = [1; 16];
-/// Who talks to the first backup and reads no arbiter.
-pub(super) const STRANGER: usize = 9;
-/// Pieces of a snapshot, a byte each.
+/// Process index of the intruder, which connects to the first backup and has no arbiter access.
+pub(super) const INTRUDER: usize = 9;
+/// Snapshot size. Each byte is sent as one chunk.
 pub(super) const SNAPSHOT_BYTES: u64 = 2;
 
-/// How often what may still happen. Every number counts down.
+/// Remaining budget for each kind of event.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Bounds {
     /// Processes that crash.
     pub crashes: u8,
-    /// Links that end and take with them what was under way.
+    /// Link failures that drop messages in flight.
     pub cuts: u8,
-    /// Times that somebody tells a process to stop while it starts.
+    /// Stop requests during startup.
     pub stops: u8,
-    /// Works on a host that fail.
+    /// Failed host operations.
     pub faults: u8,
-    /// Times that the arbiter is not reached, or its answer is lost after it has decided.
+    /// Arbiter requests that fail or whose verdict is lost.
     pub unreachable: u8,
-    /// Deadlines that come, and heartbeats.
+    /// Timeouts and heartbeats.
     pub ticks: u8,
-    /// Machines that are built with a wrong bit.
-    pub unequal: u8,
-    /// Words of a stranger.
-    pub words: u8,
+    /// Machines built with a flipped bit.
+    pub bit_flips: u8,
+    /// Messages from an intruder.
+    pub intruder_messages: u8,
     /// VMs that power off.
-    pub ends: u8,
+    pub power_offs: u8,
     /// Primaries that are started again.
     pub starts: u8,
 }
 
-/// What a process says to another.
+/// An item in flight between two processes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Sent {
-    /// Before they are a pair.
-    Word(Word),
-    /// Afterwards.
+    /// A message sent before pairing completes.
+    Handshake(HandshakeMessage),
+    /// A message sent after pairing.
     Message(Message),
-    /// It says no more.
-    End,
+    /// End of the stream.
+    Close,
 }
 
-/// A visitor of a backup.
+/// A backup's handshake with one client.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Visit {
-    /// The shipped machine.
-    pub start: BackupStart,
-    /// What it said of itself.
-    pub greeting: Option<Greeting>,
-    /// The secret of the claim that was looked up, or another one.
+pub struct Session {
+    /// The production state machine.
+    pub start: BackupPairing,
+    /// The client's first message.
+    pub handshake: Option<PeerIdentity>,
+    /// Secret of the claim that was looked up, or a random one.
     pub secret: u8,
-    /// It waits for a place.
-    pub knocks: bool,
-    /// It has the place.
-    pub taken: bool,
-    /// Everything is plugged in.
-    pub plugged_in: bool,
-    /// Whether its machine is the primary's.
+    /// The client is waiting for the backup slot.
+    pub awaits_admission: bool,
+    /// The client has the backup slot.
+    pub admitted: bool,
+    /// All devices are attached.
+    pub attached: bool,
+    /// Whether the backup's machine equals the primary's.
     pub equal: bool,
 }
 
-/// Why a process does nothing more.
+/// Reason that a process has exited.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Down {
-    /// It has crashed.
+pub enum ExitReason {
+    /// The process crashed.
     Crashed,
-    /// It has not started the VM.
-    GaveUp(Refusal),
+    /// The start failed.
+    GaveUp(PairingFailure),
     /// The protocol halted it.
     Halted(HaltReason),
-    /// The VM has ended here.
+    /// The VM shut down in this process.
     Ended,
-    /// The VM is somebody's: it was not started.
+    /// The VM already has a holder, so the process did not start it.
     Held,
 }
 
-/// What a process does.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "states are hashed and forgotten; there are few processes in each"
-)]
+/// Current activity of a process.
+#[expect(clippy::large_enum_variant, reason = "states are short-lived and contain few processes")]
 #[derive(Clone, Hash, Debug)]
-pub enum Side {
+pub enum ProcessState {
     /// Starts the VM.
-    Starting(PrimaryStart),
-    /// Waits for a primary; by visitor.
-    Door(BTreeMap<usize, Visit>),
+    Starting(PrimaryPairing),
+    /// Waits for a primary. Sessions are keyed by client.
+    Listening(BTreeMap<usize, Session>),
     /// Runs the VM.
-    Runs(Primary),
-    /// Backs up what that process runs.
-    Backs(Backup, usize),
-    /// The VM has ended here in that generation: says so to the arbiter.
-    Spending(Generation),
-    /// Nothing.
-    Down(Down),
+    Running(Primary),
+    /// Backs up the given process.
+    BackingUp(Backup, usize),
+    /// Reports to the arbiter that the VM exited in the given generation.
+    Retiring(Generation),
+    /// Has exited.
+    ExitReason(ExitReason),
 }
 
 /// A process.
 #[derive(Clone, Hash, Debug)]
 pub struct Proc {
-    /// Whether it was started to back up.
+    /// Whether the process was started as a backup.
     pub is_backup: bool,
-    /// Its how-manieth start.
-    pub life: u8,
-    /// Its clock.
+    /// Start count, from 1.
+    pub boot: u8,
+    /// Local clock.
     pub now: HostTime,
-    /// The backup that it is to have.
+    /// Index of the configured backup.
     pub backup: Option<usize>,
-    /// What its first claim stands on.
+    /// The previous holder, to which the first claim refers.
     pub after: Option<String>,
-    /// Who held the generation that it starts in or backs up.
-    pub runs: String,
-    /// A generation that it asks the arbiter for while it runs or backs up.
-    pub asks: Option<Generation>,
-    /// It could not tell the arbiter of its end.
-    pub excused: bool,
-    /// What it does.
-    pub side: Side,
+    /// Holder of the generation that the process starts or backs up.
+    pub holder: String,
+    /// Generation that the replica is claiming.
+    pub pending_claim: Option<Generation>,
+    /// The process could not report its exit to the arbiter.
+    pub retire_failed: bool,
+    /// Current activity.
+    pub state: ProcessState,
 }
 
-/// A rule that does not hold.
+/// A property violation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Broken {
+pub enum Failure {
     /// A process runs in a generation that it has not won.
-    RunsUnwon(usize),
-    /// A process runs alone although another one has a newer generation.
-    TwoRun(usize),
-    /// An end took the VM from who has it.
-    EndedAnothers(Generation),
-    /// A backup heard of a generation that its primary has not won.
-    SaidUnwon(usize),
-    /// Who has not proven itself heard this.
-    ToldStranger(String),
-    /// A VM runs beside a backup that does not hold it.
-    RunsUnequal,
-    /// A backup was ready before everything was plugged in.
+    RunsWithoutWin(usize),
+    /// A process runs unprotected although a newer generation exists.
+    SplitBrain(usize),
+    /// An end marker retired a generation in which the VM still runs.
+    RetiredForeignGeneration(Generation),
+    /// A primary started the handshake for a generation that it has not won.
+    HandshakeBeforeWin(usize),
+    /// An unauthenticated peer received this message.
+    LeakedToIntruder(String),
+    /// The VM runs with a backup whose machine differs.
+    MachineMismatch,
+    /// A backup reported ready before all devices were attached.
     ReadyTooEarly,
     /// A backup claims a VM that never ran.
-    TookNothing(usize),
+    ClaimedUnstartedVm(usize),
     /// A process waits for its peer without a deadline.
-    WaitsForEver(usize),
-    /// A start does not end.
+    WaitsWithoutDeadline(usize),
+    /// A start never completes.
     Stuck(usize),
-    /// Nobody runs the VM, and a process that is gone holds it.
+    /// An exited process still holds the VM.
     NotFree(String),
     /// An assertion failed.
     Panicked(String),
 }
 
-/// A state of everything.
-#[expect(clippy::derived_hash_with_manual_eq, reason = "equal is what hashes alike, as the checker has it")]
+/// Global state of the model.
+#[expect(clippy::derived_hash_with_manual_eq, reason = "the checker treats states with equal hashes as equal")]
 #[derive(Clone, Hash, Debug)]
 pub struct World {
-    /// Primaries first.
+    /// All processes, primaries first.
     pub procs: Vec<Proc>,
-    /// What is under way, by sender and receiver. A pair that is not there has no link.
+    /// Messages in flight, keyed by sender and receiver. A missing key means no link.
     pub pipes: BTreeMap<(usize, usize), VecDeque<Sent>>,
     /// The arbiter.
-    pub ledger: Ledger,
-    /// The first backup reads another arbiter that holds the same claims.
-    pub elsewhere: bool,
+    pub ledger: MemoryArbiter,
+    /// The first backup uses a different arbiter with the same claims.
+    pub foreign_arbiter: bool,
     /// Generations in which the VM ran.
     pub ran: BTreeSet<Generation>,
     /// Generations in which it ended.
     pub ended: BTreeSet<Generation>,
-    /// Primaries whose backups have said Ready with another machine.
-    pub unequal: BTreeSet<usize>,
-    /// A stranger talked to a backup and was left.
-    pub stranger_left: bool,
-    /// What may still happen.
-    pub left: Bounds,
-    /// What has.
-    pub broken: Option<Broken>,
+    /// Primaries whose backup sent `Ready` with a different machine.
+    pub mismatched: BTreeSet<usize>,
+    /// A backup has disconnected an intruder.
+    pub intruder_disconnected: bool,
+    /// Remaining event budget.
+    pub budget: Bounds,
+    /// The violation found, if any.
+    pub failure: Option<Failure>,
 }
 
 impl PartialEq for World {
@@ -198,62 +197,62 @@ impl PartialEq for World {
 }
 
 impl World {
-    /// Primaries that start at once, each with the backup (counted from 0) that it is to have, and so many backups.
+    /// Creates the initial state. `primaries` start concurrently, each with the zero-based index of its
+    /// backup.
     #[must_use]
-    pub fn new(primaries: &[Option<usize>], backups: usize, left: Bounds, elsewhere: bool) -> Self {
-        let proc = |is_backup, backup, side| Proc {
+    pub fn new(primaries: &[Option<usize>], backups: usize, budget: Bounds, foreign_arbiter: bool) -> Self {
+        let proc = |is_backup, backup, state| Proc {
             is_backup,
-            life: 1,
+            boot: 1,
             now: HostTime(0),
             backup,
             after: None,
-            runs: String::new(),
-            asks: None,
-            excused: false,
-            side,
+            holder: String::new(),
+            pending_claim: None,
+            retire_failed: false,
+            state,
         };
         let mut procs: Vec<_> = primaries
             .iter()
             .map(|backup| {
                 let backup = backup.map(|backup| primaries.len() + backup);
-                proc(false, backup, Side::Down(Down::Held))
+                proc(false, backup, ProcessState::ExitReason(ExitReason::Held))
             })
             .collect();
-        procs.extend((0..backups).map(|_| proc(true, None, Side::Door(BTreeMap::new()))));
+        procs.extend((0..backups).map(|_| proc(true, None, ProcessState::Listening(BTreeMap::new()))));
         let mut world = Self {
             procs,
             pipes: BTreeMap::new(),
-            ledger: Ledger::default(),
-            elsewhere,
+            ledger: MemoryArbiter::default(),
+            foreign_arbiter,
             ran: BTreeSet::new(),
             ended: BTreeSet::new(),
-            unequal: BTreeSet::new(),
-            stranger_left: false,
-            left,
-            broken: None,
+            mismatched: BTreeSet::new(),
+            intruder_disconnected: false,
+            budget,
+            failure: None,
         };
-        for who in 0..primaries.len() {
-            world.start(who);
+        for process in 0..primaries.len() {
+            world.start(process);
         }
         world
     }
 
-    /// A process starts the VM, if the books say that it is nobody's.
-    pub fn start(&mut self, who: usize) {
-        self.unequal.remove(&who);
+    /// Starts the VM in a process, unless the ledger shows a holder.
+    pub fn start(&mut self, process: usize) {
+        self.mismatched.remove(&process);
         let newest = self.ledger.newest(VM);
         let after = newest.map(|claim| claim.holder.clone());
         let Ok(generation) = first_generation(newest) else {
-            self.procs[who].side = Side::Down(Down::Held);
+            self.procs[process].state = ProcessState::ExitReason(ExitReason::Held);
             return;
         };
-        let holder = self.name(who);
+        let holder = self.name(process);
         let vm: String = VM.into();
         let nonce = [0; 32];
-        let greeting =
-            Greeting { vm: vm.clone(), generation, arbiter: ARBITER, holder: holder.clone(), nonce };
+        let handshake = PeerIdentity { vm: vm.clone(), generation, arbiter: ARBITER, holder: holder.clone(), nonce };
         let (disks, snapshot_bytes) = (Vec::new(), SNAPSHOT_BYTES);
-        let terms = Terms {
+        let terms = VmOffer {
             vm,
             generation,
             ram_bytes: 1,
@@ -261,80 +260,81 @@ impl World {
             heartbeat_ns: 1,
             failure_ns: 2,
             snapshot_bytes,
-            runs: false,
+            running: false,
         };
-        let at = &mut self.procs[who];
+        let at = &mut self.procs[process];
         let terms = at.backup.map(|_| terms);
-        (at.after, at.runs) = (after, holder);
-        at.side = Side::Starting(PrimaryStart::new(greeting, terms, at.now));
+        (at.after, at.holder) = (after, holder);
+        at.state = ProcessState::Starting(PrimaryPairing::new(handshake, terms, at.now));
     }
 
-    /// The identity of a process.
+    /// Returns the holder name of a process.
     #[must_use]
-    pub fn name(&self, who: usize) -> String {
-        format!("p{who}-{}", self.procs[who].life)
+    pub fn name(&self, process: usize) -> String {
+        format!("p{process}-{}", self.procs[process].boot)
     }
 
-    /// What is in its claims.
+    /// Returns the secret in the claims of a process.
     #[must_use]
-    pub fn secret(&self, who: usize) -> u8 {
-        who as u8 * 16 + self.procs[who].life
+    pub fn secret(&self, process: usize) -> u8 {
+        process as u8 * 16 + self.procs[process].boot
     }
 
-    /// A claim of a process, on what it knows of who held the VM before.
+    /// Builds a claim. `after` is the previous holder as known to the process.
     #[must_use]
-    pub fn claim(&self, who: usize, generation: Generation, after: Option<String>) -> Claim {
-        let secret = Secret([self.secret(who); 32]);
-        Claim { vm: VM.into(), generation, holder: self.name(who), after, secret }
+    pub fn claim(&self, process: usize, generation: Generation, after: Option<String>) -> Claim {
+        let secret = Secret([self.secret(process); 32]);
+        Claim { vm: VM.into(), generation, holder: self.name(process), predecessor: after, secret }
     }
 
-    /// What everybody does.
-    pub fn sides(&self) -> impl Iterator<Item = &Side> {
-        self.procs.iter().map(|at| &at.side)
+    /// Returns the state of each process.
+    pub fn states(&self) -> impl Iterator<Item = &ProcessState> {
+        self.procs.iter().map(|at| &at.state)
     }
 
-    /// Whether the VM may be started.
+    /// Returns whether the VM may be started.
     #[must_use]
     pub fn is_free(&self) -> bool {
         first_generation(self.ledger.newest(VM)).is_ok()
     }
 
-    /// Whether some start has failed.
+    /// Returns whether any start has failed.
     #[must_use]
     pub fn has_given_up(&self) -> bool {
-        self.sides().any(|side| matches!(side, Side::Down(Down::GaveUp(_))))
+        self.states().any(|state| matches!(state, ProcessState::ExitReason(ExitReason::GaveUp(_))))
     }
 
-    /// A new visitor of a backup.
+    /// Creates a session for a new client.
     #[must_use]
-    pub fn visit(now: HostTime) -> Visit {
-        let start = BackupStart::new(Own::default(), now);
-        Visit {
+    pub fn new_session(now: HostTime) -> Session {
+        let start = BackupPairing::new(BackupRequirements::default(), now);
+        Session {
             start,
-            greeting: None,
+            handshake: None,
             secret: 0,
-            knocks: false,
-            taken: false,
-            plugged_in: false,
+            awaits_admission: false,
+            admitted: false,
+            attached: false,
             equal: true,
         }
     }
 
-    /// Timeouts of a running pair: a unit is a heartbeat; nobody is taken for dead but by the end of a link.
+    /// Returns the settings of a running pair. One time unit is one heartbeat, and only link loss triggers
+    /// failover.
     #[must_use]
-    pub fn settings() -> Settings {
-        Settings {
-            heartbeat_every_ns: 1,
-            failure_after_ns: u64::MAX / 8,
+    pub fn settings() -> ProtocolConfig {
+        ProtocolConfig {
+            heartbeat_interval_ns: 1,
+            failure_timeout_ns: u64::MAX / 8,
             claim_retry_ns: 1,
-            claim_retry_max_ns: 1,
-            stall_after_ns: u64::MAX / 4,
-            progress_every_ns: u64::MAX,
-            ..Settings::default()
+            max_claim_retry_ns: 1,
+            stall_timeout_ns: u64::MAX / 4,
+            progress_interval_ns: u64::MAX,
+            ..ProtocolConfig::default()
         }
     }
 
-    /// The digest of the VM's machine; of another one if it is not equal.
+    /// Returns the digest of the VM's machine, or a different one if `equal` is false.
     #[must_use]
     pub fn digest(equal: bool) -> Digest {
         Digest { ram: 7 + u64::from(!equal), ..Digest::default() }

@@ -1,33 +1,35 @@
-//! A network namespace for each member, so that members can be cut off from each other and still be reached by clients.
+//! One network namespace per etcd member, so that members can be partitioned from each other while clients
+//! still reach them.
 //!
-//! The addresses are those that RFC 2544 keeps for tests. Everything made here is gone when the value is.
+//! The addresses are from the test range of RFC 2544. Dropping [`TestNetwork`] removes all namespaces and
+//! links.
 
-use crate::trial::Site;
+use crate::test_cluster::MemberHost;
 use std::io;
 use std::process::Command;
 
-fn ip(words: &str) -> io::Result<()> {
-    let output = Command::new("ip").args(words.split(' ')).output()?;
+fn ip(args: &str) -> io::Result<()> {
+    let output = Command::new("ip").args(args.split(' ')).output()?;
     if output.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!("ip {words}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    Err(io::Error::other(format!("ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
-pub(super) struct Net {
-    /// Of all names that are made.
+pub(super) struct TestNetwork {
+    /// The prefix of all namespace and link names.
     tag: String,
-    net: u32,
+    subnet: u32,
     hosts: usize,
 }
 
-impl Net {
-    pub(super) fn lay(hosts: usize) -> io::Result<Self> {
+impl TestNetwork {
+    pub(super) fn create(hosts: usize) -> io::Result<Self> {
         let pid = std::process::id();
-        let net = Self { tag: format!("pxe{pid}"), net: pid % 250, hosts };
+        let net = Self { tag: format!("pxe{pid}"), subnet: pid % 250, hosts };
         let tag = &net.tag;
         ip(&format!("link add {tag} type bridge"))?;
-        ip(&format!("addr add 198.19.{}.1/24 dev {tag}", net.net))?;
+        ip(&format!("addr add 198.19.{}.1/24 dev {tag}", net.subnet))?;
         ip(&format!("link set {tag} up"))?;
         for host in 0..hosts {
             let (name, address) = (format!("{tag}{host}"), net.address(host));
@@ -42,26 +44,25 @@ impl Net {
     }
 
     fn address(&self, host: usize) -> String {
-        format!("198.19.{}.{}", self.net, host + 2)
+        format!("198.19.{}.{}", self.subnet, host + 2)
     }
 
-    pub(super) fn sites(&self) -> Vec<Site> {
-        let wrapper =
-            |host| ["ip", "netns", "exec", &format!("{}{host}", self.tag)].map(String::from).to_vec();
-        (0..self.hosts).map(|host| Site { wrapper: wrapper(host), address: self.address(host) }).collect()
+    pub(super) fn sites(&self) -> Vec<MemberHost> {
+        let wrapper = |host| ["ip", "netns", "exec", &format!("{}{host}", self.tag)].map(String::from).to_vec();
+        (0..self.hosts).map(|host| MemberHost { wrapper: wrapper(host), address: self.address(host) }).collect()
     }
 
-    /// Cuts a host off from the others, and not from this process; or joins it again.
+    /// Partitions `host` from the other members, but not from this process, or heals the partition.
     pub(super) fn set_isolated(&self, host: usize, isolated: bool) {
         let verb = if isolated { "add" } else { "del" };
         for other in (0..self.hosts).filter(|other| *other != host) {
             let name = format!("{}{host}", self.tag);
-            ip(&format!("-n {name} route {verb} blackhole {}/32", self.address(other))).expect("a route");
+            ip(&format!("-n {name} route {verb} blackhole {}/32", self.address(other))).expect("change the route");
         }
     }
 }
 
-impl Drop for Net {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
         for host in 0..self.hosts {
             let _ = ip(&format!("netns del {}{host}", self.tag));

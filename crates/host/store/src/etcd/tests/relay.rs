@@ -1,61 +1,61 @@
-//! A relay in front of a member that loses what its clients ask, or what they are told.
+//! A TCP relay in front of an etcd member that can drop requests or responses.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// What is lost.
+/// The traffic that the relay drops.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Cut {
-    No,
-    /// No question gets there.
-    Before,
-    /// Questions get there, and no answer comes back.
-    Behind,
+pub(super) enum Loss {
+    Nothing,
+    /// Requests do not reach the member.
+    Requests,
+    /// Requests reach the member, but responses are dropped.
+    Responses,
 }
 
-/// It relays as long as the process lives.
+/// A relay that runs until the process exits.
 pub(super) struct Relay {
     address: String,
-    cut: Arc<AtomicU8>,
+    loss: Arc<AtomicU8>,
 }
 
 impl Relay {
     pub(super) fn start(to: String) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
-        let cut = Arc::new(AtomicU8::new(Cut::No as u8));
-        let state = Arc::clone(&cut);
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let address = listener.local_addr().expect("get the local address").to_string();
+        let loss = Arc::new(AtomicU8::new(Loss::Nothing as u8));
+        let state = Arc::clone(&loss);
         std::thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let Ok(member) = TcpStream::connect(&to) else { continue };
-                for (from, to, loses) in [
-                    (client.try_clone(), member.try_clone(), Cut::Before),
-                    (Ok(member), Ok(client), Cut::Behind),
+                for (from, to, direction) in [
+                    (client.try_clone(), member.try_clone(), Loss::Requests),
+                    (Ok(member), Ok(client), Loss::Responses),
                 ] {
                     let (Ok(from), Ok(to), state) = (from, to, Arc::clone(&state)) else { continue };
-                    std::thread::spawn(move || pass(from, to, &state, loses));
+                    std::thread::spawn(move || forward(from, to, &state, direction));
                 }
             }
         });
-        Self { address, cut }
+        Self { address, loss }
     }
 
     pub(super) fn address(&self) -> String {
         self.address.clone()
     }
 
-    pub(super) fn set(&self, cut: Cut) {
-        self.cut.store(cut as u8, Ordering::SeqCst);
+    pub(super) fn set(&self, loss: Loss) {
+        self.loss.store(loss as u8, Ordering::SeqCst);
     }
 }
 
-/// One way, until either end closes or something is lost.
-fn pass(mut from: TcpStream, mut to: TcpStream, state: &AtomicU8, loses: Cut) {
+/// Forwards one direction until either end closes or the relay is set to drop that direction.
+fn forward(mut from: TcpStream, mut to: TcpStream, state: &AtomicU8, direction: Loss) {
     let mut buffer = [0; 65536];
     while let Ok(n @ 1..) = from.read(&mut buffer) {
-        if state.load(Ordering::SeqCst) == loses as u8 || to.write_all(&buffer[..n]).is_err() {
+        if state.load(Ordering::SeqCst) == direction as u8 || to.write_all(&buffer[..n]).is_err() {
             break;
         }
     }

@@ -1,95 +1,94 @@
-//! An etcd that speaks TLS, and that has users.
+//! Tests against an etcd with TLS and user authentication.
 
 use super::*;
-use crate::trial::Certificates;
+use crate::test_cluster::Certificates;
 use std::path::{Path, PathBuf};
 
 const PASSWORD: &str = "not a secret";
 
-/// Runs a program in `folder`; its answer, if it ends well.
-fn run(folder: &Path, program: &str, words: &[&str]) -> String {
-    let output = Command::new(program).args(words).current_dir(folder).env("ETCDCTL_API", "3").output();
+/// Runs a program in `directory` and returns its output. Panics if it fails.
+fn run(directory: &Path, program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).current_dir(directory).env("ETCDCTL_API", "3").output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    let said = [&output.stdout[..], &output.stderr].concat();
-    assert!(output.status.success(), "{program} {words:?}: {}", String::from_utf8_lossy(&said));
-    String::from_utf8_lossy(&said).into_owned()
+    let combined = [&output.stdout[..], &output.stderr].concat();
+    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&combined));
+    String::from_utf8_lossy(&combined).into_owned()
 }
 
-/// A certificate for this machine's loopback, with its key; signed by `ca`, or by itself. `subject`: whose it is.
-fn certificate(folder: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
+/// Creates a certificate and key for the loopback address, signed by `ca` or self-signed.
+fn certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
     let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
-    let mut words = vec!["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
-    words.extend(["-days", "2", "-subj", subject, "-out", &certificate, "-keyout", &key]);
+    let mut args = vec!["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
+    args.extend(["-days", "2", "-subj", subject, "-out", &certificate, "-keyout", &key]);
     let signer = ca.map(|ca| [format!("{ca}.pem"), format!("{ca}.key")]);
     if let Some([pem, key]) = &signer {
-        let own = "subjectAltName=IP:127.0.0.1";
-        words.extend(["-CA", pem, "-CAkey", key, "-addext", own, "-addext", "basicConstraints=CA:FALSE"]);
+        let alt_name = "subjectAltName=IP:127.0.0.1";
+        args.extend(["-CA", pem, "-CAkey", key, "-addext", alt_name, "-addext", "basicConstraints=CA:FALSE"]);
     }
-    run(folder, "openssl", &words);
-    [certificate, key].map(|name| folder.join(name))
+    run(directory, "openssl", &args);
+    [certificate, key].map(|name| directory.join(name))
 }
 
 #[test]
 #[ignore = "needs etcd, etcdctl and openssl"]
-fn an_etcd_with_tls_and_users_is_like_every_other_and_lets_in_only_whom_it_knows() {
+fn secured_etcd_conforms_and_rejects_bad_credentials() {
     pollux_testing::require!("etcd", "etcdctl", "openssl");
-    let keep = tempfile::tempdir().expect("a folder");
-    let folder = keep.path();
-    let [[ca, _], [other, _]] =
-        ["ca", "other"].map(|name| certificate(folder, name, &format!("/CN={name}"), None));
-    let signed = |name, subject| certificate(folder, name, subject, Some("ca"));
-    let (member, own) = (signed("member", "/CN=member"), signed("own", "/O=Pollux"));
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let directory = temp.path();
+    let [[ca, _], [other, _]] = ["ca", "other"].map(|name| certificate(directory, name, &format!("/CN={name}"), None));
+    let signed = |name, subject| certificate(directory, name, subject, Some("ca"));
+    let (member, client) = (signed("member", "/CN=member"), signed("own", "/O=Pollux"));
     let [named, named_key] = signed("named", "/CN=pollux");
     let certificates = Certificates { ca: ca.clone(), member };
-    let etcd = EtcdTrial::start_with(folder, vec![Site::local()], Some(certificates)).expect("an etcd");
+    let etcd = EtcdCluster::start_with(directory, vec![MemberHost::local()], Some(certificates)).expect("start etcd");
     let endpoint = etcd.endpoint(0);
-    let order = |words: &[&str]| {
-        let who = ["--endpoints", &endpoint, "--cacert", "ca.pem", "--cert", "own.pem", "--key", "own.key"];
-        run(folder, "etcdctl", &[&who[..], words].concat())
+    let etcdctl = |args: &[&str]| {
+        let credentials = ["--endpoints", &endpoint, "--cacert", "ca.pem", "--cert", "own.pem", "--key", "own.key"];
+        run(directory, "etcdctl", &[&credentials[..], args].concat())
     };
-    order(&["user", "add", &format!("root:{PASSWORD}")]);
-    order(&["user", "add", &format!("pollux:{PASSWORD}")]);
-    order(&["role", "add", "vms"]);
-    order(&["role", "grant-permission", "vms", "readwrite", "--prefix", "pollux/"]);
-    order(&["user", "grant-role", "pollux", "vms"]);
-    order(&["user", "grant-role", "root", "root"]);
-    order(&["auth", "enable"]);
-    let [password, wrong] = [PASSWORD, "wrong"].map(|word| {
-        let file = folder.join(word.replace(' ', "-"));
-        std::fs::write(&file, word).expect("room");
+    etcdctl(&["user", "add", &format!("root:{PASSWORD}")]);
+    etcdctl(&["user", "add", &format!("pollux:{PASSWORD}")]);
+    etcdctl(&["role", "add", "vms"]);
+    etcdctl(&["role", "grant-permission", "vms", "readwrite", "--prefix", "pollux/"]);
+    etcdctl(&["user", "grant-role", "pollux", "vms"]);
+    etcdctl(&["user", "grant-role", "root", "root"]);
+    etcdctl(&["auth", "enable"]);
+    let [password, wrong] = [PASSWORD, "wrong"].map(|text| {
+        let file = directory.join(text.replace(' ', "-"));
+        std::fs::write(&file, text).expect("write the test file");
         file
     });
-    let [certificate, key] = own;
-    let place = |prefix: &str| EtcdPlace {
+    let [certificate, key] = client;
+    let url = |prefix: &str| EtcdUrl {
         ca: Some(ca.clone()),
         cert: Some((certificate.clone(), key.clone())),
         user: Some(("pollux".into(), password.clone())),
-        ..etcd.place(prefix)
+        ..etcd.url(prefix)
     };
     let count = AtomicU32::new(0);
     let fresh = || {
         let relay = Relay::start(endpoint.clone());
-        let mut place = place(&format!("pollux/lab{}", count.fetch_add(1, Ordering::Relaxed)));
-        place.endpoints = vec![relay.address()];
-        EtcdArbiter::init(&place).expect("reachable");
-        Lab { place, relay, cut: Cut::Behind }
+        let mut url = url(&format!("pollux/lab{}", count.fetch_add(1, Ordering::Relaxed)));
+        url.endpoints = vec![relay.address()];
+        EtcdStore::init(&url).expect("initialize the store");
+        Fixture { url, relay, loss: Loss::Responses }
     };
     conformance::check(fresh);
-    registry::conformance::check(fresh);
-    let good = place("pollux/lab0");
-    let strangers = [
-        ("UnknownIssuer", EtcdPlace { ca: Some(other), ..good.clone() }),
-        ("Certificate", EtcdPlace { cert: None, ..good.clone() }),
-        // etcd takes a common name for a user, and wants to hear of none in this way.
-        ("CommonName", EtcdPlace { cert: Some((named, named_key)), ..good.clone() }),
-        ("user name is empty", EtcdPlace { user: None, ..good.clone() }),
-        ("invalid user ID or password", EtcdPlace { user: Some(("pollux".into(), wrong)), ..good.clone() }),
-        ("permission denied", place("others")),
-        ("disconnected", etcd.place("pollux/lab0")),
+    kv::conformance::check(fresh);
+    let good = url("pollux/lab0");
+    let invalid_clients = [
+        ("UnknownIssuer", EtcdUrl { ca: Some(other), ..good.clone() }),
+        ("Certificate", EtcdUrl { cert: None, ..good.clone() }),
+        // etcd treats the common name as a user name, and rejects such certificates on the gateway.
+        ("CommonName", EtcdUrl { cert: Some((named, named_key)), ..good.clone() }),
+        ("user name is empty", EtcdUrl { user: None, ..good.clone() }),
+        ("invalid user ID or password", EtcdUrl { user: Some(("pollux".into(), wrong)), ..good.clone() }),
+        ("permission denied", url("others")),
+        ("disconnected", etcd.url("pollux/lab0")),
     ];
-    for (why, place) in strangers {
-        let refused = EtcdArbiter::open(&place).map(drop).expect_err(why).to_string();
-        assert!(refused.contains(why), "{why}: {refused}");
+    for (expected, url) in invalid_clients {
+        let error = EtcdStore::open(&url).map(drop).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{expected}: {error}");
     }
-    EtcdArbiter::open(&good).expect("as before");
+    EtcdStore::open(&good).expect("open the store");
 }

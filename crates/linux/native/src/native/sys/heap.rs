@@ -1,13 +1,13 @@
-//! The library OS's memory: a heap of its own at an address of its own, in the machine's file.
+//! The library OS heap, which lives in the memory file at a fixed address.
 //!
-//! So all that the library OS knows, its TCP connections and files too, can be copied as it is and be found again by another
-//! process of the same build: there is nothing to serialise, and nothing that could be forgotten. It is Rust's allocator
-//! while [`within`] runs. All else of this process, and every process that is no guest's, has the system's.
+//! All library OS state, including TCP connections and files, can thus be copied as raw bytes and used by
+//! another process of the same build. No serialization is needed. Rust allocates from this heap inside
+//! [`with_machine_heap`], and from the system allocator otherwise.
 //!
-//! Invariants: one thread uses it. Nothing in it points to what the system's allocator has given; what it has of this
-//! program's code and constants is where [`identity`](super::program::identity) says.
+//! Only one thread uses the heap. It never points into the system allocator's memory. Its pointers to code
+//! and constants are valid in any process with the same [`identity`](super::program::identity).
 
-use crate::file::{self, HEAP_BYTES};
+use crate::memory_file::{self, HEAP_BYTES};
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -16,45 +16,46 @@ use std::io;
 use std::ops::Range;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
 
-/// Where it is mapped: behind what is the guest's, before what the host's kernel chooses.
+/// The heap's address range: above guest memory and below the host kernel's mappings.
 const HEAP: Range<usize> = 0x6000_0000_0000..0x6000_0000_0000 + HEAP_BYTES as usize;
 
-/// Fresh blocks of one size come out of so many bytes.
-const SLAB: usize = 64 << 10;
-/// A block of this size or more gives its pages back when it is free. The buffer of a call is smaller, and would fault each time.
-const LARGE: usize = 2 << 20;
-/// Sizes: each sixteenth byte up to 128, then four for each doubling.
-const SIXTEENTHS: usize = 8;
-const CLASSES: usize = SIXTEENTHS + 4 * (HEAP_BYTES.ilog2() as usize - 7);
+/// Size of the slabs that new blocks are carved from.
+const SLAB_BYTES: usize = 64 << 10;
+/// Blocks of at least this size release their pages when freed. Syscall buffers are smaller, so they do not
+/// fault on each use.
+const LARGE_BLOCK_BYTES: usize = 2 << 20;
+/// Size classes are multiples of 16 up to 128 bytes, then four per power of two.
+const SMALL_CLASSES: usize = 8;
+const CLASSES: usize = SMALL_CLASSES + 4 * (HEAP_BYTES.ilog2() as usize - 7);
 
-/// What the heap begins with.
+/// Allocator state at the start of the heap.
 #[repr(C)]
-struct Head {
-    /// From here on nothing has ever been used; 0 if there is nothing in the heap yet.
+struct HeapHeader {
+    /// Start of the never-used space, or 0 before initialization.
     next: usize,
-    /// The first free block of each size; each names the next one.
+    /// Head of each size class's free list.
     free: [usize; CLASSES],
-    /// Fresh blocks of each size: where the next one is, and where they end.
-    fresh: [[usize; 2]; CLASSES],
-    /// See [`leave`].
-    left: [usize; 2],
+    /// The next block and the end of each size class's current slab.
+    slabs: [[usize; 2]; CLASSES],
+    /// See [`set_roots`].
+    roots: [usize; 2],
 }
 
 thread_local! {
-    static IS_WITHIN: Cell<bool> = const { Cell::new(false) };
+    static USE_MACHINE_HEAP: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What `work` allocates is in the heap.
-pub(crate) fn within<T>(work: impl FnOnce() -> T) -> T {
-    IS_WITHIN.set(true);
+/// Runs `work` with all its allocations in the machine's heap.
+pub(crate) fn with_machine_heap<T>(work: impl FnOnce() -> T) -> T {
+    USE_MACHINE_HEAP.set(true);
     let done = work();
-    IS_WITHIN.set(false);
+    USE_MACHINE_HEAP.set(false);
     done
 }
 
-/// Maps the heap, which may have something in it. Once in a process.
+/// Maps the heap, which may already hold data. Call it once per process.
 pub(crate) fn map(file: &File) -> io::Result<()> {
-    // SAFETY: nothing is there, or this fails; and nobody unmaps it.
+    // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.
     unsafe {
         rustix::mm::mmap(
             with_exposed_provenance_mut(HEAP.start),
@@ -62,65 +63,65 @@ pub(crate) fn map(file: &File) -> io::Result<()> {
             ProtFlags::READ | ProtFlags::WRITE,
             MapFlags::SHARED | MapFlags::FIXED_NOREPLACE | MapFlags::NORESERVE,
             file,
-            file::HEAP,
+            memory_file::HEAP,
         )?;
-        let head = &mut *head();
-        if head.next == 0 {
-            head.next = HEAP.start + size_of::<Head>().next_multiple_of(SLAB);
+        let header = &mut *header();
+        if header.next == 0 {
+            header.next = HEAP.start + size_of::<HeapHeader>().next_multiple_of(SLAB_BYTES);
         }
     }
     Ok(())
 }
 
-/// Where what was put there can be found again.
-pub(crate) fn leave(places: [usize; 2]) {
-    // SAFETY: whoever calls this has a heap, and this is the one thread that uses it.
-    unsafe { (*head()).left = places }
+/// Stores the addresses of the root objects, for a process that resumes the machine.
+pub(crate) fn set_roots(roots: [usize; 2]) {
+    // SAFETY: callers have mapped the heap, and only this thread uses it.
+    unsafe { (*header()).roots = roots }
 }
 
-/// What [`leave`] was told, here or in the process that the heap comes from.
-pub(crate) fn left() -> [usize; 2] {
-    // SAFETY: as for `leave`.
-    unsafe { (*head()).left }
+/// Returns the addresses stored by [`set_roots`], in this process or a predecessor.
+pub(crate) fn roots() -> [usize; 2] {
+    // SAFETY: as for `set_roots`.
+    unsafe { (*header()).roots }
 }
 
-/// Bytes that have ever been used.
-pub(crate) fn extent() -> u64 {
-    // SAFETY: as for `leave`.
-    unsafe { (*head()).next.saturating_sub(HEAP.start) as u64 }
+/// Returns the number of heap bytes ever used.
+pub(crate) fn high_water_mark() -> u64 {
+    // SAFETY: as for `set_roots`.
+    unsafe { (*header()).next.saturating_sub(HEAP.start) as u64 }
 }
 
-/// What [`leave`] has named, as what it is.
+/// Returns the root object at `addr`.
 ///
-/// Whoever calls has compared identities (`program`) and asks for what was left. A heap that says something false makes this process do
-/// what its guest could make it do as well, and the process may do no more than a guest's (`sandbox`).
-pub(crate) fn found<T>(place: usize) -> Option<&'static mut T> {
-    let is_there = HEAP.contains(&place)
-        && HEAP.contains(&place.saturating_add(size_of::<T>()))
-        && place.is_multiple_of(align_of::<T>());
-    // SAFETY: the same build has left it there, and it is asked for once in a process.
-    is_there.then(|| unsafe { &mut *with_exposed_provenance_mut::<T>(place) })
+/// The caller must have compared build identities (`program`) and must request the stored type. A forged heap
+/// gains no more than guest code already has, because the process is sandboxed (`sandbox`).
+pub(crate) fn object_at<T>(addr: usize) -> Option<&'static mut T> {
+    let is_present = HEAP.contains(&addr)
+        && HEAP.contains(&addr.saturating_add(size_of::<T>()))
+        && addr.is_multiple_of(align_of::<T>());
+    // SAFETY: the same build stored a `T` there, and each process takes the reference once.
+    is_present.then(|| unsafe { &mut *with_exposed_provenance_mut::<T>(addr) })
 }
 
-fn head() -> *mut Head {
+fn header() -> *mut HeapHeader {
     with_exposed_provenance_mut(HEAP.start)
 }
 
-/// Which size a block of so many bytes has.
+/// Returns the size class for `bytes`.
 const fn class_of(bytes: usize) -> usize {
-    if bytes <= 16 * SIXTEENTHS {
+    if bytes <= 16 * SMALL_CLASSES {
         return bytes.div_ceil(16).saturating_sub(1);
     }
     let top = (bytes - 1).ilog2() as usize;
-    SIXTEENTHS + (top - 7) * 4 + ((bytes - 1) >> (top - 2) & 3)
+    SMALL_CLASSES + (top - 7) * 4 + ((bytes - 1) >> (top - 2) & 3)
 }
 
-/// Bytes of a size. Each is a multiple of every alignment that divides what was asked for.
+/// Returns the block size of a class. It is a multiple of every alignment that divides the requested size.
 const fn bytes_of(class: usize) -> usize {
-    if class < SIXTEENTHS {
+    if class < SMALL_CLASSES {
         return (class + 1) * 16;
     }
-    let (top, quarter) = (7 + (class - SIXTEENTHS) / 4, (class - SIXTEENTHS) % 4);
+    let (top, quarter) = (7 + (class - SMALL_CLASSES) / 4, (class - SMALL_CLASSES) % 4);
     (5 + quarter) << (top - 2)
 }
 
@@ -128,114 +129,113 @@ fn class_for(layout: Layout) -> usize {
     class_of(layout.size().next_multiple_of(layout.align()))
 }
 
-/// A block, and whether it is all zero.
+/// Allocates a block, and returns whether it is zeroed.
 ///
 /// # Safety
-/// The heap is mapped, and this is the thread that uses it.
-unsafe fn take(layout: Layout) -> (*mut u8, bool) {
+/// The heap must be mapped, and only this thread may use it.
+unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
     let class = class_for(layout);
-    if class >= CLASSES || layout.align() > SLAB {
+    if class >= CLASSES || layout.align() > SLAB_BYTES {
         return (null_mut(), false);
     }
     let bytes = bytes_of(class);
-    // SAFETY: the head is the heap's own, and a free block has the next one's address in its first bytes.
+    // SAFETY: the header is mapped, and each free block starts with the address of the next.
     unsafe {
-        let head = &mut *head();
-        if head.free[class] != 0 {
-            let place = with_exposed_provenance_mut::<usize>(head.free[class]);
-            head.free[class] = place.read();
-            place.write(0);
-            return (place.cast(), bytes >= LARGE);
+        let header = &mut *header();
+        if header.free[class] != 0 {
+            let ptr = with_exposed_provenance_mut::<usize>(header.free[class]);
+            header.free[class] = ptr.read();
+            ptr.write(0);
+            return (ptr.cast(), bytes >= LARGE_BLOCK_BYTES);
         }
-        let [at, end] = head.fresh[class];
+        let [at, end] = header.slabs[class];
         if end - at < bytes {
-            let (start, len) = (head.next, bytes.next_multiple_of(SLAB));
+            let (start, len) = (header.next, bytes.next_multiple_of(SLAB_BYTES));
             if len > HEAP.end - start {
                 return (null_mut(), false);
             }
-            head.next = start + len;
-            head.fresh[class] = [start, start + len];
+            header.next = start + len;
+            header.slabs[class] = [start, start + len];
         }
-        let place = head.fresh[class][0];
-        head.fresh[class][0] += bytes;
-        (with_exposed_provenance_mut(place), true)
+        let ptr = header.slabs[class][0];
+        header.slabs[class][0] += bytes;
+        (with_exposed_provenance_mut(ptr), true)
     }
 }
 
-/// Takes a block back.
+/// Frees a block.
 ///
 /// # Safety
-/// It came from [`take`] with this layout, and nobody uses it any more.
-unsafe fn give(place: *mut u8, layout: Layout) {
+/// The block must come from [`allocate`] with this layout and must no longer be in use.
+unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     let class = class_for(layout);
     let bytes = bytes_of(class);
-    // SAFETY: the block is nobody's now, and large enough for an address.
+    // SAFETY: the block is unused and large enough to hold an address.
     unsafe {
-        // Whole pages of this file: nothing else is in them.
-        if bytes >= LARGE && rustix::mm::madvise(place.cast(), bytes, Advice::LinuxRemove).is_err() {
-            place.write_bytes(0, bytes);
+        // A large block covers whole pages, which hold nothing else.
+        if bytes >= LARGE_BLOCK_BYTES && rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_err() {
+            ptr.write_bytes(0, bytes);
         }
-        let head = &mut *head();
-        place.cast::<usize>().write(head.free[class]);
-        head.free[class] = place.expose_provenance();
+        let header = &mut *header();
+        ptr.cast::<usize>().write(header.free[class]);
+        header.free[class] = ptr.expose_provenance();
     }
 }
 
-/// Rust's allocator in this program.
+/// Dispatches between the machine's heap and the system allocator.
 struct Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-// SAFETY: blocks of the heap come from `take` and go back to `give`, whoever frees them; all others are the system's.
+// SAFETY: heap blocks come from `allocate` and always return to `deallocate`. All other blocks belong to the
+// system allocator.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: `within` is called on the thread that has mapped the heap.
-        unsafe { if IS_WITHIN.get() { take(layout).0 } else { System.alloc(layout) } }
+        // SAFETY: `with_machine_heap` runs only on the thread that mapped the heap.
+        unsafe { if USE_MACHINE_HEAP.get() { allocate(layout).0 } else { System.alloc(layout) } }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if !IS_WITHIN.get() {
-            // SAFETY: handed on.
+        if !USE_MACHINE_HEAP.get() {
+            // SAFETY: the caller's guarantees are forwarded.
             return unsafe { System.alloc_zeroed(layout) };
         }
-        // SAFETY: as for `alloc`; the block is as large as the layout says.
+        // SAFETY: as for `alloc`. The block has at least `layout.size()` bytes.
         unsafe {
-            let (place, is_zero) = take(layout);
-            if !is_zero && !place.is_null() {
-                place.write_bytes(0, layout.size());
+            let (ptr, is_zero) = allocate(layout);
+            if !is_zero && !ptr.is_null() {
+                ptr.write_bytes(0, layout.size());
             }
-            place
+            ptr
         }
     }
 
     #[inline]
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
-        // SAFETY: whose it is, is told by where it is.
-        unsafe {
-            if HEAP.contains(&place.addr()) { give(place, layout) } else { System.dealloc(place, layout) }
-        }
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
+        // SAFETY: the address determines which allocator owns the block.
+        unsafe { if HEAP.contains(&ptr.addr()) { deallocate(ptr, layout) } else { System.dealloc(ptr, layout) } }
     }
 
     #[inline]
-    unsafe fn realloc(&self, place: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if !HEAP.contains(&place.addr()) {
-            // SAFETY: handed on.
-            return unsafe { System.realloc(place, layout, size) };
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        if !HEAP.contains(&ptr.addr()) {
+            // SAFETY: the caller's guarantees are forwarded.
+            return unsafe { System.realloc(ptr, layout, size) };
         }
-        // SAFETY: whoever calls says that the new size is a size for this alignment; both blocks have the bytes that are
-        // copied.
+        // SAFETY: the caller guarantees that the new size is valid for this alignment. Both blocks cover the
+        // copied bytes.
         unsafe {
             let new = Layout::from_size_align_unchecked(size, layout.align());
             if class_for(new) == class_for(layout) {
-                return place;
+                return ptr;
             }
-            let (to, _) = take(new);
+            let (to, _) = allocate(new);
             if !to.is_null() {
-                to.copy_from_nonoverlapping(place, size.min(layout.size()));
-                give(place, layout);
+                to.copy_from_nonoverlapping(ptr, size.min(layout.size()));
+                deallocate(ptr, layout);
             }
             to
         }
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_has_room_for_what_was_asked_and_not_much_more() {
+    fn size_classes_are_ordered_and_aligned() {
         let mut before = 0;
         for class in 0..CLASSES {
             let bytes = bytes_of(class);
@@ -264,30 +264,30 @@ mod tests {
     }
 
     #[test]
-    fn blocks_overlap_nobody_and_are_zero_when_they_should_be() {
-        let file = file::new().expect("memory");
-        map(&file).expect("nothing is there");
+    fn blocks_are_disjoint_and_zeroed() {
+        let file = memory_file::create().expect("create the memory file");
+        map(&file).expect("map the heap");
         let mut state = 7u64;
-        let mut draw = |below: u64| {
+        let mut rng = |below: u64| {
             state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
             (state >> 33) % below
         };
         let mut blocks: Vec<(Vec<u8>, u8)> = Vec::new();
         for round in 0..5_000u32 {
-            let size = 1 << if round % 100 == 0 { 21 } else { draw(18) } | draw(64);
-            let mark = round as u8;
-            let block = within(|| {
+            let size = 1 << if round % 100 == 0 { 21 } else { rng(18) } | rng(64);
+            let pattern = round as u8;
+            let block = with_machine_heap(|| {
                 let mut block = vec![0u8; size as usize];
                 assert!(block.iter().all(|&byte| byte == 0));
-                block.fill(mark);
-                block.resize(block.len() + draw(100) as usize, mark);
+                block.fill(pattern);
+                block.resize(block.len() + rng(100) as usize, pattern);
                 block
             });
             assert!(HEAP.contains(&block.as_ptr().addr()));
-            blocks.push((block, mark));
+            blocks.push((block, pattern));
             if blocks.len() > 50 {
-                let (block, mark) = blocks.swap_remove(draw(50) as usize);
-                assert!(block.iter().all(|&byte| byte == mark));
+                let (block, pattern) = blocks.swap_remove(rng(50) as usize);
+                assert!(block.iter().all(|&byte| byte == pattern));
             }
         }
     }

@@ -1,9 +1,9 @@
-//! The guest's memory: a file without a name, of which parts are mapped where the guest has them.
+//! Guest memory: a memfd whose extents are mapped at guest addresses.
 //!
-//! Invariant: what is mapped, and what is read and written by address, lies in [`GUEST`], where nothing of this process's own
-//! is ([`is_free`]); so no call here can change what Rust knows of.
+//! All mappings and direct accesses lie in [`GUEST`] or the stub ranges, where this process has no memory of
+//! its own ([`is_guest_range_free`]). No function here can therefore modify Rust memory.
 
-use crate::file::{self, CHUNK, KEPT, MARKS, OBJECTS, PAGE};
+use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS};
 use pollux_libos::Protection;
 use rustix::fs::FallocateFlags;
 use rustix::mm::{MapFlags, MprotectFlags, ProtFlags};
@@ -14,49 +14,49 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-/// What programs may map (`libos`, `arch::ADDRESSES`).
+/// Addresses that the guest may map. It matches the range in the library OS.
 pub(crate) const GUEST: Range<u64> = 0x10_0000..0x5000_0000_0000;
-/// Where patched system calls jump to (`patch`): near to programs with fixed addresses, and near to libraries.
-pub(crate) const LOW: Range<u64> = 0x6_0000..0x10_0000;
-/// See [`LOW`].
-pub(crate) const HIGH: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
+/// Syscall stubs (`patch`) within jump range of fixed-address executables.
+pub(crate) const LOW_STUBS: Range<u64> = 0x6_0000..0x10_0000;
+/// Syscall stubs within jump range of shared libraries.
+pub(crate) const HIGH_STUBS: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
 
-/// Where the root image is mapped, in every process that has this machine: the library OS remembers it by its address.
+/// Address of the root image. It is fixed because the library OS heap points to it.
 const ROOT: usize = 0x6800_0000_0000;
 
-/// The file, what a snapshot still needs of it, and what has changed.
+/// The memory file, with snapshot and dirty tracking state.
 ///
-/// While there is an image, what it needs is kept before it changes: the guest's own stores fault for that ([`Ram::is_held`]),
-/// and whatever is changed from here goes through [`Ram::write`] and its kin.
-pub(crate) struct Ram {
+/// During a snapshot, data is preserved before it changes. Guest stores fault for this purpose
+/// ([`GuestMemory::is_write_protected`]), and the writing methods preserve data themselves.
+pub(crate) struct GuestMemory {
     file: File,
-    image: RefCell<Option<Image>>,
-    notes: RefCell<Option<Notes>>,
+    snapshot: RefCell<Option<SnapshotState>>,
+    tracker: RefCell<Option<DirtyTracker>>,
 }
 
-/// What has changed since some step. Nothing of it is kept.
-struct Notes {
-    /// As an image's.
-    next: u64,
-    /// Pages that have been written to, by their numbers.
+/// Tracks the pages written since some step, without preserving their content.
+struct DirtyTracker {
+    /// End of the allocated extents when tracking started.
+    allocated_end: u64,
+    /// Indices of the written pages.
     pages: BTreeSet<u64>,
-    /// Parts of which nobody knows.
-    unknown: Vec<Range<u64>>,
+    /// Extents whose writes are not tracked.
+    untracked: Vec<Range<u64>>,
 }
 
-/// Whether there was something at a place when what is from `next` on had not been used.
-fn was_there(offset: u64, next: u64) -> bool {
-    offset < next || offset >= OBJECTS
+/// Returns whether `offset` was in use when allocation had reached `allocated_end`.
+fn existed_at(offset: u64, allocated_end: u64) -> bool {
+    offset < allocated_end || offset >= OBJECTS
 }
 
-/// What memory was when a snapshot was begun.
-struct Image {
-    /// From here to [`OBJECTS`] nothing had been used.
-    next: u64,
-    /// Chunks that have been kept, by their numbers.
-    kept: BTreeSet<u64>,
-    /// What nobody maps any more, and is given back when the image is not needed.
-    gone: Vec<Range<u64>>,
+/// The state of a copy-on-write snapshot.
+struct SnapshotState {
+    /// The file was unused from here to [`OBJECTS`] when the snapshot started.
+    allocated_end: u64,
+    /// Indices of the preserved chunks.
+    preserved: BTreeSet<u64>,
+    /// Unmapped extents to free when the snapshot ends.
+    deferred_frees: Vec<Range<u64>>,
 }
 
 fn flags(protection: Protection) -> ProtFlags {
@@ -67,77 +67,78 @@ fn flags(protection: Protection) -> ProtFlags {
     flags
 }
 
-fn is_guests(range: &Range<u64>) -> bool {
+fn is_guest_range(range: &Range<u64>) -> bool {
     range.start <= range.end
-        && [GUEST, LOW, HIGH].iter().any(|all| all.start <= range.start && range.end <= all.end)
+        && [GUEST, LOW_STUBS, HIGH_STUBS].iter().any(|all| all.start <= range.start && range.end <= all.end)
 }
 
-/// Whether this process has nothing of its own where the guest's memory goes.
-pub(crate) fn is_free() -> io::Result<bool> {
+/// Returns whether this process has no mappings in the guest address range.
+pub(crate) fn is_guest_range_free() -> io::Result<bool> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
     let start = |line: &str| u64::from_str_radix(line.split('-').next().unwrap_or_default(), 16).ok();
-    Ok(maps.lines().all(|line| start(line).is_some_and(|start| start >= HIGH.end)))
+    Ok(maps.lines().all(|line| start(line).is_some_and(|start| start >= HIGH_STUBS.end)))
 }
 
-impl Ram {
+impl GuestMemory {
     pub(crate) fn new(file: File) -> Self {
-        Self { file, image: RefCell::new(None), notes: RefCell::new(None) }
+        Self { file, snapshot: RefCell::new(None), tracker: RefCell::new(None) }
     }
 
-    /// A snapshot begins: of what there is now it will read all below `next`, and all objects.
-    pub(crate) fn freeze(&self, next: u64) {
-        *self.image.borrow_mut() = Some(Image { next, kept: BTreeSet::new(), gone: Vec::new() });
+    /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects.
+    pub(crate) fn freeze(&self, allocated_end: u64) {
+        *self.snapshot.borrow_mut() =
+            Some(SnapshotState { allocated_end, preserved: BTreeSet::new(), deferred_frees: Vec::new() });
     }
 
-    /// Nobody needs the image any more. Whether there was one.
+    /// Ends the snapshot. Returns whether one was active.
     pub(crate) fn thaw(&self) -> io::Result<bool> {
-        let Some(image) = self.image.take() else { return Ok(false) };
-        self.clear(KEPT..MARKS + file::END / CHUNK)?;
-        image.gone.into_iter().try_for_each(|part| self.clear(part))?;
+        let Some(snapshot) = self.snapshot.take() else { return Ok(false) };
+        self.clear(PRESERVED..PRESERVED_FLAGS + memory_file::END / CHUNK)?;
+        snapshot.deferred_frees.into_iter().try_for_each(|extent| self.clear(extent))?;
         Ok(true)
     }
 
-    /// Notes from here on what changes: see [`Ram::changed`].
-    pub(crate) fn note(&self, next: u64) {
-        let (pages, unknown) = Default::default();
-        *self.notes.borrow_mut() = Some(Notes { next, pages, unknown });
+    /// Starts tracking writes for [`GuestMemory::dirty_ranges`].
+    pub(crate) fn start_dirty_tracking(&self, allocated_end: u64) {
+        let (pages, untracked) = Default::default();
+        *self.tracker.borrow_mut() = Some(DirtyTracker { allocated_end, pages, untracked });
     }
 
-    /// Notes nothing any more. Whether it did.
-    pub(crate) fn forget_notes(&self) -> bool {
-        self.notes.take().is_some()
+    /// Stops tracking writes. Returns whether tracking was on.
+    pub(crate) fn stop_dirty_tracking(&self) -> bool {
+        self.tracker.take().is_some()
     }
 
-    /// How many pages have changed since [`Ram::note`], if that is noted.
-    pub(crate) fn noted(&self) -> Option<u64> {
-        self.notes.borrow().as_ref().map(|notes| notes.pages.len() as u64)
+    /// Returns the number of dirty pages, if tracking is on.
+    pub(crate) fn dirty_pages(&self) -> Option<u64> {
+        self.tracker.borrow().as_ref().map(|tracker| tracker.pages.len() as u64)
     }
 
-    /// How much of memory the guest may write to at once when it has faulted.
-    pub(crate) fn grain(&self) -> u64 {
-        if self.notes.borrow().is_some() { PAGE } else { CHUNK }
+    /// Returns how many bytes one write fault unprotects.
+    pub(crate) fn fault_granularity(&self) -> u64 {
+        if self.tracker.borrow().is_some() { PAGE } else { CHUNK }
     }
 
-    /// Nobody will know what changes in a part.
-    pub(crate) fn lose_sight(&self, part: Range<u64>) {
-        if let Some(notes) = &mut *self.notes.borrow_mut() {
-            notes.unknown.push(part);
+    /// Gives up tracking an extent, so that all of it counts as dirty.
+    pub(crate) fn mark_untracked(&self, extent: Range<u64>) {
+        if let Some(tracker) = &mut *self.tracker.borrow_mut() {
+            tracker.untracked.push(extent);
         }
     }
 
-    /// What has been written to of a part since [`Ram::note`], or ever if nothing is noted: whole pages. What is now as it was
-    /// then counts, too, for it may have been otherwise in between.
-    pub(crate) fn changed(&self, part: Range<u64>) -> Vec<Range<u64>> {
-        let notes = self.notes.borrow();
-        let is_unknown = |notes: &&Notes| {
-            let overlaps = |lost: &Range<u64>| lost.start < part.end && part.start < lost.end;
-            !was_there(part.start, notes.next) || notes.unknown.iter().any(overlaps)
+    /// Returns the pages of an extent written since tracking started, or all allocated pages without
+    /// tracking. A page restored to its old content still counts, because it may have differed in between.
+    pub(crate) fn dirty_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
+        let tracker = self.tracker.borrow();
+        let is_unknown = |tracker: &&DirtyTracker| {
+            let overlaps = |range: &Range<u64>| range.start < extent.end && extent.start < range.end;
+            !existed_at(extent.start, tracker.allocated_end) || tracker.untracked.iter().any(overlaps)
         };
-        let Some(notes) = notes.as_ref().filter(|notes| !is_unknown(notes)) else {
-            return self.touched(part);
+        let Some(tracker) = tracker.as_ref().filter(|tracker| !is_unknown(tracker)) else {
+            return self.data_ranges(extent);
         };
         let mut all = Vec::<Range<u64>>::new();
-        for page in notes.pages.range(part.start / PAGE..part.end.div_ceil(PAGE)) {
+        for page in tracker.pages.range(extent.start / PAGE..extent.end.div_ceil(PAGE)) {
             let page = page * PAGE..(page + 1) * PAGE;
             match all.last_mut() {
                 Some(last) if last.end == page.start => last.end = page.end,
@@ -147,39 +148,40 @@ impl Ram {
         all
     }
 
-    /// Whether the guest may not write to what is there before [`Ram::keep`]: an image needs it, or its changes are noted.
-    pub(crate) fn is_held(&self, offset: u64) -> bool {
-        let image = self.image.borrow().as_ref().map(|image| image.next);
-        let notes = self.notes.borrow().as_ref().map(|notes| notes.next);
-        image.into_iter().chain(notes).any(|next| was_there(offset, next))
+    /// Returns whether writes at `offset` need [`GuestMemory::prepare_write`] first, for a snapshot or dirty
+    /// tracking.
+    pub(crate) fn is_write_protected(&self, offset: u64) -> bool {
+        let snapshot = self.snapshot.borrow().as_ref().map(|snapshot| snapshot.allocated_end);
+        let tracker = self.tracker.borrow().as_ref().map(|tracker| tracker.allocated_end);
+        snapshot.into_iter().chain(tracker).any(|allocated_end| existed_at(offset, allocated_end))
     }
 
-    /// Keeps what an image needs of a part that is about to change, and notes that.
-    pub(crate) fn keep(&self, part: Range<u64>) -> io::Result<()> {
-        if let Some(notes) = &mut *self.notes.borrow_mut() {
-            let pages = part.start / PAGE..part.end.div_ceil(PAGE);
-            notes.pages.extend(pages.filter(|page| was_there(page * PAGE, notes.next)));
+    /// Marks an extent dirty and preserves it for the snapshot.
+    pub(crate) fn prepare_write(&self, extent: Range<u64>) -> io::Result<()> {
+        if let Some(tracker) = &mut *self.tracker.borrow_mut() {
+            let pages = extent.start / PAGE..extent.end.div_ceil(PAGE);
+            tracker.pages.extend(pages.filter(|page| existed_at(page * PAGE, tracker.allocated_end)));
         }
-        let mut image = self.image.borrow_mut();
-        let Some(image) = &mut *image else { return Ok(()) };
-        for chunk in part.start / CHUNK..part.end.div_ceil(CHUNK) {
+        let mut snapshot = self.snapshot.borrow_mut();
+        let Some(snapshot) = &mut *snapshot else { return Ok(()) };
+        for chunk in extent.start / CHUNK..extent.end.div_ceil(CHUNK) {
             let offset = chunk * CHUNK;
-            if offset >= image.next && offset < OBJECTS || !image.kept.insert(chunk) {
+            if offset >= snapshot.allocated_end && offset < OBJECTS || !snapshot.preserved.insert(chunk) {
                 continue;
             }
             let mut bytes = [0; CHUNK as usize];
             self.file.read_exact_at(&mut bytes, offset)?;
-            self.write_sparse(KEPT + offset, &bytes)?;
-            // Before the original changes: see `file::read_kept`.
-            self.file.write_all_at(&[1], MARKS + chunk)?;
+            self.write_sparse(PRESERVED + offset, &bytes)?;
+            // Set the flag before the original changes. See `memory_file::read_preserved`.
+            self.file.write_all_at(&[1], PRESERVED_FLAGS + chunk)?;
         }
         Ok(())
     }
 
-    /// Maps what the file has from `offset` on, in place of what was there.
+    /// Maps the file at `offset` to `range`, replacing any existing mapping.
     pub(crate) fn map(&self, range: Range<u64>, offset: u64, protection: Protection) -> io::Result<()> {
-        assert!(is_guests(&range), "{range:x?} is not the guest's");
-        // SAFETY: nothing of Rust's is in that range, and nothing will be, for whatever is mapped otherwise is far away.
+        assert!(is_guest_range(&range), "{range:x?} is outside the guest address range");
+        // SAFETY: the range holds no Rust memory, and all other mappings are placed far from it.
         unsafe {
             rustix::mm::mmap(
                 std::ptr::with_exposed_provenance_mut(range.start as usize),
@@ -193,9 +195,8 @@ impl Ram {
         Ok(())
     }
 
-    /// Other protection for what is mapped.
     pub(crate) fn protect(range: Range<u64>, protection: Protection) -> io::Result<()> {
-        assert!(is_guests(&range), "{range:x?} is not the guest's");
+        assert!(is_guest_range(&range), "{range:x?} is outside the guest address range");
         let bits = MprotectFlags::from_bits_retain(flags(protection).bits());
         // SAFETY: as for `map`.
         unsafe {
@@ -208,9 +209,8 @@ impl Ram {
         Ok(())
     }
 
-    /// Nothing is mapped there any more.
     pub(crate) fn unmap(range: Range<u64>) -> io::Result<()> {
-        assert!(is_guests(&range), "{range:x?} is not the guest's");
+        assert!(is_guest_range(&range), "{range:x?} is outside the guest address range");
         // SAFETY: as for `map`.
         unsafe {
             rustix::mm::munmap(
@@ -221,18 +221,17 @@ impl Ram {
         Ok(())
     }
 
-    /// Copies out of the file.
     pub(crate) fn read(&self, offset: u64, to: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(to, offset)
     }
 
-    /// Copies into the file, and so to wherever that is mapped.
+    /// Writes to the file, and thus to all its mappings.
     pub(crate) fn write(&self, offset: u64, from: &[u8]) -> io::Result<()> {
-        self.keep(offset..offset + from.len() as u64)?;
+        self.prepare_write(offset..offset + from.len() as u64)?;
         self.file.write_all_at(from, offset)
     }
 
-    /// Writes whole pages to where nothing is. Those that are all zero take no memory.
+    /// Writes whole pages into a hole, skipping zero pages.
     fn write_sparse(&self, mut offset: u64, from: &[u8]) -> io::Result<()> {
         let (pages, _) = from.as_chunks::<{ PAGE as usize }>();
         for run in pages.split(|page| page == &[0; PAGE as usize]) {
@@ -242,89 +241,94 @@ impl Ram {
         Ok(())
     }
 
-    /// Gives back the memory of a part that nobody will look at again.
-    pub(crate) fn forget(&self, part: Range<u64>) -> io::Result<()> {
-        if let Some(image) = &mut *self.image.borrow_mut()
-            && was_there(part.start, image.next)
+    /// Frees an unused extent, or defers that until the snapshot ends.
+    pub(crate) fn free(&self, extent: Range<u64>) -> io::Result<()> {
+        if let Some(snapshot) = &mut *self.snapshot.borrow_mut()
+            && existed_at(extent.start, snapshot.allocated_end)
         {
-            image.gone.push(part);
+            snapshot.deferred_frees.push(extent);
             return Ok(());
         }
-        self.clear(part)
+        self.clear(extent)
     }
 
-    /// Makes zeros of a part, and gives its memory back.
-    pub(crate) fn clear(&self, part: Range<u64>) -> io::Result<()> {
-        if self.image.borrow().is_some() || self.notes.borrow().is_some() {
-            self.touched(part.clone()).into_iter().try_for_each(|touched| self.keep(touched))?;
+    /// Zeroes an extent and frees its memory.
+    pub(crate) fn clear(&self, extent: Range<u64>) -> io::Result<()> {
+        if self.snapshot.borrow().is_some() || self.tracker.borrow().is_some() {
+            self.data_ranges(extent.clone()).into_iter().try_for_each(|range| self.prepare_write(range))?;
         }
-        let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, how, part.start, part.end - part.start)?)
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(rustix::fs::fallocate(&self.file, mode, extent.start, extent.end - extent.start)?)
     }
 
-    /// The first byte of a part that has ever been touched.
-    pub(crate) fn next_data(&self, part: Range<u64>) -> Option<u64> {
-        file::next_data(&self.file, part)
+    /// Returns the first allocated offset in an extent.
+    pub(crate) fn next_data(&self, extent: Range<u64>) -> Option<u64> {
+        memory_file::next_data(&self.file, extent)
     }
 
-    /// The parts of a part that have ever been touched.
-    pub(crate) fn touched(&self, part: Range<u64>) -> Vec<Range<u64>> {
-        file::touched(&self.file, part)
+    /// Returns the allocated parts of an extent.
+    pub(crate) fn data_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
+        memory_file::data_ranges(&self.file, extent)
     }
 
-    /// Copies what has been touched of a part to another place, where nothing has.
-    pub(crate) fn copy(&self, part: Range<u64>, to: u64) -> io::Result<()> {
-        let (mut buffer, mut at) = ([0; CHUNK as usize], part.start);
-        // Not by `touched`: to find where data ends takes as long as there is data, however little of it is wanted.
-        while let Some(start) = self.next_data(at..part.end) {
-            let piece = &mut buffer[..CHUNK.min(part.end - start) as usize];
-            self.read(start, piece)?;
-            self.write_sparse(to + (start - part.start), piece)?;
-            at = start + piece.len() as u64;
+    /// Copies the allocated parts of an extent into a hole at `to`.
+    pub(crate) fn copy(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
+        let (mut buffer, mut at) = ([0; CHUNK as usize], extent.start);
+        // Avoid `data_ranges`: `SEEK_HOLE` scans all contiguous data, even beyond the range.
+        while let Some(start) = self.next_data(at..extent.end) {
+            let chunk = &mut buffer[..CHUNK.min(extent.end - start) as usize];
+            self.read(start, chunk)?;
+            self.write_sparse(to + (start - extent.start), chunk)?;
+            at = start + chunk.len() as u64;
         }
         Ok(())
     }
 }
 
-/// Copies from guest addresses. Whoever calls has looked at the map: an address that cannot be read ends the process.
+/// Reads guest memory directly. The caller must check the memory map, because an unreadable address kills the
+/// process.
 pub(crate) fn read(addr: u64, to: &mut [u8]) {
-    assert!(is_guests(&(addr..addr.saturating_add(to.len() as u64))), "{addr:#x} is not the guest's");
+    assert!(
+        is_guest_range(&(addr..addr.saturating_add(to.len() as u64))),
+        "{addr:#x} is outside the guest address range"
+    );
     let from: *const u8 = std::ptr::with_exposed_provenance(addr as usize);
-    // SAFETY: nothing of Rust's is there, and guest code stands still.
+    // SAFETY: the range holds no Rust memory, and guest code is not running.
     unsafe { from.copy_to_nonoverlapping(to.as_mut_ptr(), to.len()) };
 }
 
-/// Copies to guest addresses; see [`read`].
+/// Writes guest memory directly. See [`read`].
 pub(crate) fn write(addr: u64, from: &[u8]) {
-    assert!(is_guests(&(addr..addr.saturating_add(from.len() as u64))), "{addr:#x} is not the guest's");
+    assert!(
+        is_guest_range(&(addr..addr.saturating_add(from.len() as u64))),
+        "{addr:#x} is outside the guest address range"
+    );
     let to: *mut u8 = std::ptr::with_exposed_provenance_mut(addr as usize);
     // SAFETY: as for `read`.
     unsafe { to.copy_from_nonoverlapping(from.as_ptr(), from.len()) };
 }
 
-/// The root image, mapped.
-pub(crate) struct Root(&'static [u8]);
+pub(crate) struct MappedRootImage(&'static [u8]);
 
-impl Root {
-    /// Maps the root image of a machine's file. Once in a process.
+impl MappedRootImage {
+    /// Maps the root image from the memory file. Call it once per process.
     pub(crate) fn new(file: &File, bytes: u64) -> io::Result<Self> {
         let len = usize::try_from(bytes).map_err(io::Error::other)?;
         if len == 0 {
             return Ok(Self(&[]));
         }
-        let (place, how) =
-            (std::ptr::with_exposed_provenance_mut(ROOT), MapFlags::SHARED | MapFlags::FIXED_NOREPLACE);
-        // SAFETY: nothing is there, or this fails; nobody unmaps it, and nobody writes to that part of the file after the
-        // node has.
+        let (addr, mode) = (std::ptr::with_exposed_provenance_mut(ROOT), MapFlags::SHARED | MapFlags::FIXED_NOREPLACE);
+        // SAFETY: `FIXED_NOREPLACE` fails if the range is in use. The mapping is never removed, and the host
+        // process has finished writing this part of the file.
         let bytes = unsafe {
-            let place = rustix::mm::mmap(place, len, ProtFlags::READ, how, file, file::ROOT)?;
-            std::slice::from_raw_parts(place.cast::<u8>(), len)
+            let addr = rustix::mm::mmap(addr, len, ProtFlags::READ, mode, file, memory_file::ROOT)?;
+            std::slice::from_raw_parts(addr.cast::<u8>(), len)
         };
         Ok(Self(bytes))
     }
 }
 
-impl AsRef<[u8]> for Root {
+impl AsRef<[u8]> for MappedRootImage {
     fn as_ref(&self) -> &[u8] {
         self.0
     }

@@ -1,7 +1,7 @@
-//! All that the guest's process asks of the CPU and of the host's kernel, and the crate's only `unsafe`.
+//! Low-level CPU and host kernel interfaces of the guest process. All of the crate's `unsafe` code is here.
 //!
-//! Invariant: the functions here are safe to call whatever their arguments are; a guest address that is not mapped ends the
-//! process, by name, and touches nothing of Rust's.
+//! These functions are safe for any arguments. Accessing an unmapped guest address terminates the process
+//! with a diagnostic and never touches Rust memory.
 
 pub(crate) mod enter;
 pub(crate) mod heap;

@@ -1,48 +1,46 @@
-//! This program itself, as the guest's process runs it: which build it is, and where in memory.
+//! The build identity and load address of the running executable.
 //!
-//! What the library OS remembers has pointers to tables and texts of the program in it. So a machine moves between processes
-//! of one build that have it at one address.
+//! The library OS heap points to the executable's code and constants. A machine can therefore move only
+//! between processes of the same build at the same address.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// "Tell me", to `personality`.
-const ASK: libc::c_ulong = 0xffff_ffff;
+/// Makes `personality` return the current value without changing it.
+const QUERY_PERSONALITY: libc::c_ulong = 0xffff_ffff;
 
-/// Starts this program over, with these words and with addresses that are the same each time. Comes back if they are so already
-/// or if this host does not allow it; then the machine runs, and cannot be copied to where the program is elsewhere.
-pub(crate) fn start_over_without_chance(words: &[&str]) {
-    // SAFETY: it asks for, and then sets, a flag that counts from the next program on.
+/// Re-executes this program with `args` and ASLR disabled. Returns if ASLR is already off or the host forbids
+/// the change. In the latter case the machine runs, but cannot move to a process with another load address.
+pub(crate) fn reexec_without_aslr(args: &[&str]) {
+    // SAFETY: this reads and sets a flag that takes effect at the next `execve`.
     let is_set = unsafe {
-        let now = libc::personality(ASK);
-        now >= 0
-            && now & libc::ADDR_NO_RANDOMIZE == 0
-            && libc::personality((now | libc::ADDR_NO_RANDOMIZE) as libc::c_ulong) >= 0
+        let current = libc::personality(QUERY_PERSONALITY);
+        current >= 0
+            && current & libc::ADDR_NO_RANDOMIZE == 0
+            && libc::personality((current | libc::ADDR_NO_RANDOMIZE) as libc::c_ulong) >= 0
     };
     if is_set {
-        // It comes back only if it has failed, and then this process is as good as it can be.
-        let _failed = Command::new("/proc/self/exe").args(words).exec();
+        // `exec` returns only on failure, and the process then continues with ASLR.
+        let _failed = Command::new("/proc/self/exe").args(args).exec();
     }
 }
 
-/// A number for this program's code and constants, and where they are. With equal ones two processes can have each other's
-/// heap, pointers to tables and texts of the program included.
+/// Hashes the executable's read-only segments and load address. Processes with equal hashes can use each
+/// other's heap.
 pub(crate) fn identity() -> u64 {
-    // SAFETY: the kernel says where the program's own headers are, and those say which parts are mapped. Only what nobody
-    // writes is read.
+    // SAFETY: the kernel provides the address of the program headers, which describe the mapped segments.
+    // Only read-only segments are read.
     unsafe {
-        let table: *const libc::Elf64_Phdr =
-            std::ptr::with_exposed_provenance(libc::getauxval(libc::AT_PHDR) as usize);
+        let table: *const libc::Elf64_Phdr = std::ptr::with_exposed_provenance(libc::getauxval(libc::AT_PHDR) as usize);
         let headers = std::slice::from_raw_parts(table, libc::getauxval(libc::AT_PHNUM) as usize);
-        let own = headers.iter().find(|header| header.p_type == libc::PT_PHDR);
-        let base = table.addr() - own.map_or(0, |header| header.p_vaddr as usize);
-        let fixed = headers
-            .iter()
-            .filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0);
-        fixed.fold(base as u64, |sum, header| {
+        let phdr = headers.iter().find(|header| header.p_type == libc::PT_PHDR);
+        let base = table.addr() - phdr.map_or(0, |header| header.p_vaddr as usize);
+        let read_only =
+            headers.iter().filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0);
+        read_only.fold(base as u64, |hash, header| {
             let start = std::ptr::with_exposed_provenance::<u8>(base + header.p_vaddr as usize);
-            xxh3_64_with_seed(std::slice::from_raw_parts(start, header.p_filesz as usize), sum)
+            xxh3_64_with_seed(std::slice::from_raw_parts(start, header.p_filesz as usize), hash)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The CLINT as it is saved.
+//! Snapshot format of the CLINT.
 
 use super::Clint;
 use crate::state::state;

@@ -1,4 +1,4 @@
-//! The PLIC as it is saved.
+//! Snapshot format of the PLIC.
 
 use super::{Context, Plic, WORDS};
 use crate::state::state;

@@ -1,4 +1,4 @@
-//! The real-time clock as it is saved.
+//! Snapshot format of the real-time clock.
 
 use super::Rtc;
 use crate::state::state;

@@ -1,11 +1,11 @@
-//! The UART as it is saved.
+//! Snapshot format of the UART.
 
 use super::Uart;
 use crate::state::state;
 use alloc::collections::VecDeque;
 
 state!(
-    /// Version 2. (In version 1 the transmitter's interrupt was asked for until it was read.)
+    /// Version 2. In version 1 the transmitter interrupt stayed raised until its cause was read.
     UartV2 of Uart {
         ier: u8,
         lcr: u8,

@@ -1,11 +1,11 @@
-//! Add, multiply, divide, square root and fused multiply-add on integers: the reference.
+//! Reference implementation of add, multiply, divide, square root and fused multiply-add in integer
+//! arithmetic.
 //!
-//! Each operation computes an exact significand, or one whose lowest bit stands for "and a bit more", and
-//! leaves rounding to [`round_pack`]. Source: IEEE 754-2019, 5.4.1, 6.1 to 6.3, 7.2, 7.3.
+//! Each operation computes a significand that is exact or ends in a sticky bit, and leaves rounding to
+//! [`round_pack`]. Source: IEEE 754-2019, 5.4.1, 6.1 to 6.3, 7.2, 7.3.
 
 use super::format::{
-    Finite, Format, Value, infinity, invalid, nan_of, round_pack, shift_right_jam, shift_right_jam_wide,
-    unpack, zero,
+    Finite, Format, Value, infinity, invalid, nan_of, round_pack, shift_right_jam, shift_right_jam_wide, unpack, zero,
 };
 use super::{DZ, Rounding};
 
@@ -30,11 +30,11 @@ pub(super) fn add<F: Format>(a: u64, b: u64, rm: Rounding, flags: &mut u8) -> u6
     }
 }
 
-/// `a + b`; `None` is an exact zero.
+/// Returns `a + b`, or `None` for an exact zero.
 ///
-/// Both significands have at least eleven zero bits at the bottom. One goes to make room for the carry. What
-/// is shifted out of the smaller number is not zero only when it is shifted by two places or more; then at
-/// most one leading bit cancels, so the jammed bit stays well below the place where the sum is rounded.
+/// Both significands have at least eleven trailing zero bits, one of which is used for the carry. The smaller
+/// operand loses non-zero bits only if it is shifted by two or more places. In that case at most one leading
+/// bit cancels, so the sticky bit stays well below the rounding position.
 #[inline]
 fn add_finite(a: Finite, b: Finite) -> Option<Finite> {
     let (large, small) = if (a.exp, a.sig) >= (b.exp, b.sig) { (a, b) } else { (b, a) };
@@ -74,7 +74,7 @@ fn product(a: Finite, b: Finite) -> Wide {
     Wide { sign: a.sign != b.sign, exp: a.exp + b.exp + 1 - lead as i32, sig: sig << lead }
 }
 
-/// The upper half, the lower jammed into it.
+/// Returns the upper 64 bits, with the lower half folded into a sticky bit.
 #[inline]
 fn narrow(wide: Wide) -> Finite {
     let sig = (wide.sig >> 64) as u64 | u64::from(wide.sig as u64 != 0);
@@ -97,7 +97,7 @@ pub(super) fn div<F: Format>(a: u64, b: u64, rm: Rounding, flags: &mut u8) -> u6
     }
 }
 
-/// `a / b` to 64 bits, the remainder jammed.
+/// Returns `a / b` to 64 bits, with the remainder folded into a sticky bit.
 fn quotient(sign: bool, a: Finite, b: Finite) -> Finite {
     // The dividend is shifted so that the quotient has its top bit at 63: one place more if a.sig < b.sig.
     let less = a.sig < b.sig;
@@ -118,10 +118,10 @@ pub(super) fn sqrt<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     }
 }
 
-/// The square root to 64 bits, the remainder jammed.
+/// Returns the square root to 64 bits, with the remainder folded into a sticky bit.
 fn root(a: Finite) -> Finite {
-    // With an even exponent 2e, a = sig * 2^(2e - 63), so sqrt(a) = isqrt(sig << 63) / 2^63 * 2^e; an odd one
-    // lends the significand a factor of two. Either way the root's top bit is bit 63.
+    // With an even exponent 2e, a = sig * 2^(2e - 63), so sqrt(a) = isqrt(sig << 63) / 2^63 * 2^e. An odd
+    // exponent moves a factor of two into the significand. In both cases the root's top bit is bit 63.
     let odd = a.exp & 1;
     let radicand = u128::from(a.sig) << (63 + odd);
     let root = radicand.isqrt();
@@ -134,13 +134,9 @@ pub(super) fn fma<F: Format>(a: u64, b: u64, c: u64, rm: Rounding, flags: &mut u
     let sign = (a ^ b) & F::SIGN != 0;
     match (unpack::<F>(a), unpack::<F>(b), unpack::<F>(c)) {
         // RISC-V: invalid even if the addend is a quiet NaN.
-        (Value::Infinity(_), Value::Zero(_), _) | (Value::Zero(_), Value::Infinity(_), _) => {
-            invalid::<F>(flags)
-        }
+        (Value::Infinity(_), Value::Zero(_), _) | (Value::Zero(_), Value::Infinity(_), _) => invalid::<F>(flags),
         (Value::Nan, _, _) | (_, Value::Nan, _) | (_, _, Value::Nan) => nan_of::<F>(&[a, b, c], flags),
-        (Value::Infinity(_), _, Value::Infinity(z)) | (_, Value::Infinity(_), Value::Infinity(z))
-            if z != sign =>
-        {
+        (Value::Infinity(_), _, Value::Infinity(z)) | (_, Value::Infinity(_), Value::Infinity(z)) if z != sign => {
             invalid::<F>(flags)
         }
         (Value::Infinity(_), _, _) | (_, Value::Infinity(_), _) => infinity::<F>(sign),
@@ -149,9 +145,7 @@ pub(super) fn fma<F: Format>(a: u64, b: u64, c: u64, rm: Rounding, flags: &mut u
             zero::<F>(zero_sum_sign(sign, z, rm))
         }
         (Value::Zero(_), _, _) | (_, Value::Zero(_), _) => c,
-        (Value::Finite(x), Value::Finite(y), Value::Zero(_)) => {
-            round_pack::<F>(narrow(product(x, y)), rm, flags)
-        }
+        (Value::Finite(x), Value::Finite(y), Value::Zero(_)) => round_pack::<F>(narrow(product(x, y)), rm, flags),
         (Value::Finite(x), Value::Finite(y), Value::Finite(z)) => match add_wide(product(x, y), z) {
             Some(sum) => round_pack::<F>(narrow(sum), rm, flags),
             None => zero::<F>(rm == Rounding::Rdn),
@@ -159,8 +153,8 @@ pub(super) fn fma<F: Format>(a: u64, b: u64, c: u64, rm: Rounding, flags: &mut u
     }
 }
 
-/// `a + b`; `None` is an exact zero. The argument is that of [`add_finite`]: a product of two 53-bit
-/// significands leaves 22 zero bits at the bottom.
+/// Returns `a + b`, or `None` for an exact zero. The reasoning of [`add_finite`] applies, because a product
+/// of two 53-bit significands has 22 trailing zero bits.
 #[inline]
 fn add_wide(a: Wide, b: Finite) -> Option<Wide> {
     let b = Wide { sign: b.sign, exp: b.exp, sig: u128::from(b.sig) << 64 };

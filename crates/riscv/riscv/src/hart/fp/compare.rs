@@ -89,7 +89,7 @@ pub(super) fn max<F: Format>(a: u64, b: u64, flags: &mut u8) -> u64 {
     number_or::<F>(a, b, flags).unwrap_or(if order::<F>(a) >= order::<F>(b) { a } else { b })
 }
 
-/// The answer of `min` and `max` if there is a NaN among their operands.
+/// Returns the result of `min` or `max` if an operand is a NaN, and `None` otherwise.
 fn number_or<F: Format>(a: u64, b: u64, flags: &mut u8) -> Option<u64> {
     if is_signalling::<F>(a) || is_signalling::<F>(b) {
         *flags |= NV;

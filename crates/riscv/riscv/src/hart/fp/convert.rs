@@ -1,13 +1,13 @@
-//! Between formats, between them and integers, and to integers in a format.
+//! Conversions between floating-point formats and integers, and rounding to integral values.
 //!
-//! Source: Unprivileged ISA, F extension, "Single-Precision Floating-Point Conversion and Move Instructions":
-//! what does not fit saturates and raises NV alone; a NaN converts like plus infinity; 32-bit results are
-//! sign-extended, unsigned ones too.
+//! Source: Unprivileged ISA, F extension, "Single-Precision Floating-Point Conversion and Move Instructions".
+//! An out-of-range value saturates and raises only NV. A NaN converts like plus infinity. All 32-bit results
+//! are sign-extended, including unsigned ones.
 
 use super::format::{Finite, Format, Value, infinity, nan_of, round_pack, rounds_up, unpack, zero};
 use super::{NV, NX, Rounding};
 
-/// `a` in another format.
+/// Converts `a` to another format.
 pub(super) fn between<From: Format, To: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match unpack::<From>(a) {
         Value::Nan => {
@@ -78,11 +78,11 @@ fn to_integer<F: Format>(a: u64, above: u64, below: u64, rm: Rounding, flags: &m
     if sign { magnitude.wrapping_neg() } else { magnitude }
 }
 
-/// To an integer in the same format (`fround`; NX as `froundnx` has it).
+/// Rounds to an integral value in the same format (`fround`). Raises NX like `froundnx`.
 pub(super) fn round<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match unpack::<F>(a) {
         Value::Nan => nan_of::<F>(&[a], flags),
-        // Without a fraction.
+        // Values with a larger exponent are already integral.
         Value::Finite(x) if x.exp < F::FRACTION as i32 => match round_to_integer(x, rm) {
             Some((magnitude, inexact)) => {
                 if inexact {
@@ -96,7 +96,8 @@ pub(super) fn round<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     }
 }
 
-/// The low 32 bits of the integer that is left without the fraction, sign-extended; flags as if it had to fit.
+/// Truncates `a` and returns the low 32 bits, sign-extended. Raises the same flags as a saturating
+/// conversion.
 pub(super) fn to_i32_modular<F: Format>(a: u64, flags: &mut u8) -> u64 {
     to_i32::<F>(a, Rounding::Rtz, flags);
     let Value::Finite(x) = unpack::<F>(a) else { return 0 };

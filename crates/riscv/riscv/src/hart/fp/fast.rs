@@ -1,17 +1,16 @@
-//! The host's own add, multiply and divide, where they can only be right.
+//! Fast paths that use the host's add, multiply and divide where the result is fully determined.
 //!
-//! IEEE 754 leaves a host no freedom for these three when the operands are finite and rounding is to nearest
-//! even (which is how Rust defines `f32` and `f64` arithmetic): what is left open, NaN patterns and flags, is
-//! kept out. `None` means "ask the integers" ([`super::arith`]), and is always a correct answer. The idea is
-//! that of Cota and Carloni, "Cross-ISA Machine Instrumentation using Fast and Scalable Dynamic Binary
-//! Translation" (VEE 2019), where it is used for QEMU.
+//! IEEE 754 fully specifies these operations for finite operands and round to nearest even, which is how Rust
+//! defines `f32` and `f64` arithmetic. Cases that depend on NaN patterns or host flags return `None`, and the
+//! caller falls back to [`super::arith`]. The technique is from Cota and Carloni, "Cross-ISA Machine
+//! Instrumentation using Fast and Scalable Dynamic Binary Translation" (VEE 2019), which applies it to QEMU.
 //!
-//! - The sum: it is inexact exactly if the error term of Knuth's TwoSum is not zero; the error term of an
-//!   addition is always representable, and a tiny sum is always exact, so UF cannot arise.
-//! - The product and the quotient: safe if NX is set already and the result lies in the normal range, for then
-//!   nothing but NX can be raised; the product also if the significands are so short that it is exact.
+//! - A sum is inexact if and only if the error term of Knuth's TwoSum is non-zero. That term is always
+//!   representable and a tiny sum is always exact, so UF cannot occur.
+//! - A product or quotient is safe if NX is already set and the result is in the normal range, because only
+//!   NX could be raised. A product is also safe if the significands are short enough for it to be exact.
 //!
-//! Never `mul_add` here: it is a library call on some hosts, an instruction on others.
+//! Do not use `mul_add` here: it is a library call on some hosts and an instruction on others.
 
 use super::{NX, Rounding};
 
@@ -20,7 +19,7 @@ macro_rules! host_arithmetic {
         pub(super) mod $module {
             use super::*;
 
-            /// Twice the smallest normal number: no result from here on has been near underflow.
+            /// Twice the smallest normal number. Results of at least this magnitude cannot have underflowed.
             const SMALL: $float = <$float>::MIN_POSITIVE * 2.0;
 
             /// Results in the middle of the range: neither special nor near underflow.
@@ -44,7 +43,8 @@ macro_rules! host_arithmetic {
                 let b_part = sum - a;
                 let a_part = sum - b_part;
                 let error = (a - a_part) + (b - b_part);
-                // Not so if anything overflowed or was special: the error is then infinite or a NaN.
+                // False after an overflow or with special operands, because the error is then infinite or a
+                // NaN.
                 if error.abs() <= <$float>::MAX {
                     if error != 0.0 {
                         *flags |= NX;
@@ -65,7 +65,7 @@ macro_rules! host_arithmetic {
                 a + b >= $digits || a == $digits - 1 || b == $digits - 1
             }
 
-            /// `a * b`, if nothing but an NX that is set already can be raised.
+            /// Returns `a * b` if the operation cannot raise a new flag.
             #[inline]
             pub(crate) fn mul(a: $bits, b: $bits, rm: Rounding, flags: u8) -> Option<$bits> {
                 let product = <$float>::from_bits(a) * <$float>::from_bits(b);
@@ -73,7 +73,7 @@ macro_rules! host_arithmetic {
                 certain.then(|| product.to_bits())
             }
 
-            /// `a / b`, if nothing but an NX that is set already can be raised.
+            /// Returns `a / b` if the operation cannot raise a new flag.
             #[inline]
             pub(crate) fn div(a: $bits, b: $bits, rm: Rounding, flags: u8) -> Option<$bits> {
                 if rm != Rounding::Rne || flags & NX == 0 {

@@ -1,7 +1,7 @@
-//! The formats, taken apart and put together again: where every result is rounded, once.
+//! Unpacking, rounding and packing of floating-point formats.
 //!
-//! Source: IEEE 754-2019, 3.4 (encodings), 4.3 (rounding), 7.4 to 7.6 (overflow, underflow, inexact).
-//! Invariant: [`round_pack`] is the only place that rounds to a format and raises OF, UF and NX.
+//! Source: IEEE 754-2019, 3.4 (encodings), 4.3 (rounding), 7.4 to 7.6 (overflow, underflow, inexact). Only
+//! [`round_pack`] rounds to a format and raises OF, UF and NX.
 
 use super::{NV, NX, OF, Rounding, UF};
 
@@ -85,20 +85,20 @@ pub(super) struct Finite {
     pub(super) sig: u64,
 }
 
-/// What a pattern stands for.
+/// A decoded floating-point value.
 #[derive(Clone, Copy)]
 pub(super) enum Value {
-    /// A zero; its sign.
+    /// A zero, with its sign.
     Zero(bool),
     /// Any other finite number.
     Finite(Finite),
-    /// An infinity; its sign.
+    /// An infinity, with its sign.
     Infinity(bool),
     /// A NaN of either kind.
     Nan,
 }
 
-/// Takes `bits` apart.
+/// Decodes `bits`.
 #[inline]
 pub(super) fn unpack<F: Format>(bits: u64) -> Value {
     let sign = bits & F::SIGN != 0;
@@ -131,7 +131,8 @@ pub(super) fn infinity<F: Format>(sign: bool) -> u64 {
     zero::<F>(sign) | F::INFINITY
 }
 
-/// `x >> shift` with every bit that falls out "jammed" into the lowest: enough to round correctly later.
+/// Returns `x >> shift` with all discarded bits ORed ("jammed") into the lowest bit, which suffices for
+/// correct rounding.
 #[inline]
 pub(super) fn shift_right_jam(x: u64, shift: u32) -> u64 {
     if shift >= 64 {
@@ -149,8 +150,8 @@ pub(super) fn shift_right_jam_wide(x: u128, shift: u32) -> u128 {
     x >> shift | u128::from(x & ((1 << shift) - 1) != 0)
 }
 
-/// Whether a magnitude whose last kept bit is `odd` and whose discarded part is `rest`, against a unit in the
-/// last place of `2 * half`, rounds away from zero.
+/// Returns whether to round away from zero. `odd` is the last kept bit, `rest` is the discarded part, and
+/// `half` is half a unit in the last place.
 #[inline]
 pub(super) fn rounds_up(sign: bool, odd: bool, rest: u64, half: u64, rm: Rounding) -> bool {
     match rm {

@@ -1,13 +1,13 @@
-//! Three judges: tables of special values from the specifications, the host's arithmetic (to nearest even),
-//! and `rustc_apfloat` (every operation in every rounding mode, with flags).
+//! Tests against three references: special values from the specifications, host arithmetic (round to nearest
+//! even), and `rustc_apfloat` (every operation and rounding mode, with flags).
 //!
-//! `rustc_apfloat` finds tininess from the encoded result, and reports no overflow that rounds to the largest
-//! finite number; RISC-V wants both found after rounding with an unbounded exponent. So the judge is asked a
-//! second time, in a format of the same precision and a far wider exponent, for UF and OF.
+//! `rustc_apfloat` detects tininess from the encoded result, and does not report an overflow that rounds to
+//! the largest finite number. RISC-V detects both after rounding with an unbounded exponent. To derive UF and
+//! OF, each operation is therefore repeated in a format with the same precision and a much wider exponent.
 
 use super::format::is_nan;
 use super::*;
-use crate::tests::chance;
+use crate::tests::prng;
 use rustc_apfloat::ieee::{DoubleS, IeeeFloat, Semantics, SingleS};
 use rustc_apfloat::{Float, FloatConvert, Round, Status, StatusAnd};
 use std::vec::Vec;
@@ -15,26 +15,27 @@ use std::vec::Vec;
 const MODES: [Rounding; 5] = [Rounding::Rne, Rounding::Rtz, Rounding::Rdn, Rounding::Rup, Rounding::Rmm];
 const ROUNDS: usize = 200_000;
 
-/// binary64's precision with fifteen exponent bits: nothing double precision does under- or overflows here.
-struct RoomyDoubleS;
-impl Semantics for RoomyDoubleS {
+/// The precision of binary64 with 15 exponent bits, so that no double-precision operation underflows or
+/// overflows.
+struct WideDoubleS;
+impl Semantics for WideDoubleS {
     const BITS: usize = 68;
     const EXP_BITS: usize = 15;
 }
 
 /// The same for binary32.
-struct RoomySingleS;
-impl Semantics for RoomySingleS {
+struct WideSingleS;
+impl Semantics for WideSingleS {
     const BITS: usize = 39;
     const EXP_BITS: usize = 15;
 }
 
-/// Every failure is reproducible.
+/// A seeded generator, so that failures are reproducible.
 struct Random(u64);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        chance::splitmix(&mut self.0)
+        prng::splitmix(&mut self.0)
     }
 
     fn below(&mut self, n: u64) -> u64 {
@@ -45,8 +46,8 @@ impl Random {
         MODES[self.below(5) as usize]
     }
 
-    /// An operand with a taste for the edges: exponents in the middle, at the ends, special; significands
-    /// random, short, or nearly all ones.
+    /// Returns an operand biased towards edge cases: mid-range, extreme or special exponents, and random,
+    /// short or nearly all-ones significands.
     fn operand<F: Format>(&mut self) -> u64 {
         let field = match self.below(10) {
             0 => 0,
@@ -80,34 +81,31 @@ fn round_of(rm: Rounding) -> Round {
     }
 }
 
-/// The judge's flags as `fflags`.
+/// Converts a `rustc_apfloat` status to `fflags`.
 fn flags_of(status: Status) -> u8 {
     let has = |s: Status, bit: u8| if status.contains(s) { bit } else { 0 };
-    has(Status::INVALID_OP, NV)
-        | has(Status::DIV_BY_ZERO, DZ)
-        | has(Status::OVERFLOW, OF)
-        | has(Status::INEXACT, NX)
+    has(Status::INVALID_OP, NV) | has(Status::DIV_BY_ZERO, DZ) | has(Status::OVERFLOW, OF) | has(Status::INEXACT, NX)
 }
 
-/// The judge's verdict as a pattern and flags, given what the same operation gives in the roomy format.
-fn verdict<F: Format, S: Semantics, R: Semantics>(
-    answer: StatusAnd<IeeeFloat<S>>,
-    roomy: IeeeFloat<R>,
+/// Returns the expected bits and flags, given the result of the same operation in the wide-exponent format.
+fn reference_result<F: Format, S: Semantics, R: Semantics>(
+    result: StatusAnd<IeeeFloat<S>>,
+    wide_exponent: IeeeFloat<R>,
 ) -> (u64, u8) {
-    let mut flags = flags_of(answer.status);
-    let tiny = roomy.is_finite_non_zero() && roomy.ilogb() < F::EXP_MIN;
-    if roomy.is_finite_non_zero() && roomy.ilogb() > F::BIAS {
+    let mut flags = flags_of(result.status);
+    let tiny = wide_exponent.is_finite_non_zero() && wide_exponent.ilogb() < F::EXP_MIN;
+    if wide_exponent.is_finite_non_zero() && wide_exponent.ilogb() > F::BIAS {
         flags |= OF;
     }
     if tiny && flags & NX != 0 {
         flags |= UF;
     }
-    let bits = if answer.value.is_nan() { F::NAN } else { answer.value.to_bits() as u64 };
+    let bits = if result.value.is_nan() { F::NAN } else { result.value.to_bits() as u64 };
     (bits, flags)
 }
 
-/// One operation on up to three operands, as the judge does it.
-fn judge_operation<S: Semantics>(
+/// Evaluates an operation on up to three operands with `rustc_apfloat`.
+fn reference_operation<S: Semantics>(
     name: &str,
     [a, b, c]: [IeeeFloat<S>; 3],
     rm: Rounding,
@@ -122,18 +120,20 @@ fn judge_operation<S: Semantics>(
         "fmsub" => a.mul_add_r(b, -c, round),
         "fnmsub" => (-a).mul_add_r(b, c, round),
         "fnmadd" => (-a).mul_add_r(b, -c, round),
-        _ => unreachable!("the table below names no other"),
+        _ => unreachable!("unknown operation"),
     }
 }
 
-fn judge<F: Format, S: Semantics, R: Semantics>(name: &str, operands: [u64; 3], rm: Rounding) -> (u64, u8)
+fn reference<F: Format, S: Semantics, R: Semantics>(name: &str, operands: [u64; 3], rm: Rounding) -> (u64, u8)
 where
     IeeeFloat<S>: FloatConvert<IeeeFloat<R>>,
 {
     let narrow = operands.map(|bits| IeeeFloat::<S>::from_bits(bits.into()));
-    let roomy = narrow.map(|x| x.convert(&mut false).value);
-    let (mut bits, mut flags) =
-        verdict::<F, S, R>(judge_operation(name, narrow, rm), judge_operation(name, roomy, rm).value);
+    let wide_exponent = narrow.map(|x| x.convert(&mut false).value);
+    let (mut bits, mut flags) = reference_result::<F, S, R>(
+        reference_operation(name, narrow, rm),
+        reference_operation(name, wide_exponent, rm).value,
+    );
     let used = if name.starts_with('f') { 3 } else { 2 };
     if narrow[..used].iter().any(|x| x.is_nan()) {
         let signals = narrow[..used].iter().any(|x| x.is_signaling());
@@ -169,32 +169,32 @@ const SINGLES: [Operation<u32>; 8] = [
 ];
 
 #[test]
-fn arithmetic_agrees_with_the_judge_in_every_rounding_mode_flags_included() {
-    let mut seeded = Random(1);
+fn arithmetic_matches_apfloat_in_all_rounding_modes() {
+    let mut rng = Random(1);
     for _ in 0..ROUNDS {
-        let rm = if seeded.below(2) == 0 { Rounding::Rne } else { seeded.mode() };
-        let before = if seeded.below(2) == 0 { 0 } else { NX };
-        let operands = [0; 3].map(|_| seeded.operand::<Double>());
+        let rm = if rng.below(2) == 0 { Rounding::Rne } else { rng.mode() };
+        let before = if rng.below(2) == 0 { 0 } else { NX };
+        let operands = [0; 3].map(|_| rng.operand::<Double>());
         let [a, b, c] = operands;
         for (name, operation) in DOUBLES {
             let mut flags = before;
             let bits = operation(a, b, c, rm, &mut flags);
-            let (want, raised) = judge::<Double, DoubleS, RoomyDoubleS>(name, operands, rm);
+            let (want, raised) = reference::<Double, DoubleS, WideDoubleS>(name, operands, rm);
             assert_eq!((bits, flags), (want, before | raised), "{name}.d {a:#x} {b:#x} {c:#x} {rm:?}");
         }
-        let operands = [0; 3].map(|_| seeded.operand::<Single>());
+        let operands = [0; 3].map(|_| rng.operand::<Single>());
         let [a, b, c] = operands.map(|x| x as u32);
         for (name, operation) in SINGLES {
             let mut flags = before;
             let bits = operation(a, b, c, rm, &mut flags);
-            let (want, raised) = judge::<Single, SingleS, RoomySingleS>(name, operands, rm);
+            let (want, raised) = reference::<Single, SingleS, WideSingleS>(name, operands, rm);
             assert_eq!((bits.into(), flags), (want, before | raised), "{name}.s {a:#x} {b:#x} {c:#x} {rm:?}");
         }
     }
 }
 
-/// What the host has computed, with the one NaN that RISC-V has. To the compiler every NaN that comes of arithmetic may be
-/// that one already, so it must not see where these bits are from.
+/// Replaces any NaN in a host result with the canonical NaN. `black_box` stops the compiler from assuming
+/// that an arithmetic NaN is already canonical.
 fn canonical<F: Format>(bits: u64) -> u64 {
     let bits = core::hint::black_box(bits);
     if is_nan::<F>(bits) { F::NAN } else { bits }
@@ -202,14 +202,14 @@ fn canonical<F: Format>(bits: u64) -> u64 {
 
 #[test]
 fn arithmetic_agrees_with_the_host_to_nearest_even() {
-    let mut seeded = Random(2);
+    let mut rng = Random(2);
     for _ in 0..ROUNDS {
-        let [a, b, c] = [0; 3].map(|_| seeded.operand::<Double>());
+        let [a, b, c] = [0; 3].map(|_| rng.operand::<Double>());
         let [x, y, z] = [a, b, c].map(f64::from_bits);
         let host = [x + y, x - y, x * y, x / y, x.mul_add(y, z), x.sqrt()];
         let rm = Rounding::Rne;
-        let f = &mut seeded.below(2).try_into().unwrap();
-        let ours = [
+        let f = &mut rng.below(2).try_into().unwrap();
+        let actual = [
             add_d(a, b, rm, f),
             sub_d(a, b, rm, f),
             mul_d(a, b, rm, f),
@@ -218,23 +218,26 @@ fn arithmetic_agrees_with_the_host_to_nearest_even() {
             sqrt_d(a, rm, f),
         ];
         let host = host.map(|r| canonical::<Double>(r.to_bits()));
-        assert_eq!(ours, host, "{a:#x} {b:#x} {c:#x}");
-        let [a, b] = [0; 2].map(|_| seeded.operand::<Single>() as u32);
+        assert_eq!(actual, host, "{a:#x} {b:#x} {c:#x}");
+        let [a, b] = [0; 2].map(|_| rng.operand::<Single>() as u32);
         let (x, y) = (f32::from_bits(a), f32::from_bits(b));
-        let mut nothing = 0;
-        let nothing = &mut nothing;
-        assert_eq!((eq_s(a, b, nothing), lt_s(a, b, nothing), le_s(a, b, nothing)), (x == y, x < y, x <= y));
+        let mut ignored_flags = 0;
+        let ignored_flags = &mut ignored_flags;
+        assert_eq!(
+            (eq_s(a, b, ignored_flags), lt_s(a, b, ignored_flags), le_s(a, b, ignored_flags)),
+            (x == y, x < y, x <= y)
+        );
         let root = canonical::<Single>(x.sqrt().to_bits().into());
-        assert_eq!(u64::from(sqrt_s(a, rm, nothing)), root, "{a:#x}");
+        assert_eq!(u64::from(sqrt_s(a, rm, ignored_flags)), root, "{a:#x}");
     }
 }
 
 #[test]
-fn the_accrued_flags_change_no_result_and_are_never_lost() {
-    let mut seeded = Random(3);
+fn accrued_flags_are_kept_and_do_not_affect_results() {
+    let mut rng = Random(3);
     for _ in 0..ROUNDS {
-        let [a, b, c] = [0; 3].map(|_| seeded.operand::<Double>());
-        let (rm, before) = (seeded.mode(), seeded.below(32) as u8);
+        let [a, b, c] = [0; 3].map(|_| rng.operand::<Double>());
+        let (rm, before) = (rng.mode(), rng.below(32) as u8);
         for (name, operation) in DOUBLES {
             let (mut clear, mut accrued) = (0, before);
             let bits = operation(a, b, c, rm, &mut clear);
@@ -244,7 +247,7 @@ fn the_accrued_flags_change_no_result_and_are_never_lost() {
     }
 }
 
-/// binary64's exponent range twice over with room for the exact square of any double.
+/// A format wide enough to hold the exact square of any double.
 struct SquareS;
 impl Semantics for SquareS {
     const BITS: usize = 126;
@@ -252,13 +255,12 @@ impl Semantics for SquareS {
 }
 
 #[test]
-fn a_square_root_is_bracketed_by_its_neighbours_in_every_rounding_mode() {
-    let exact = |bits: u64| -> IeeeFloat<SquareS> {
-        IeeeFloat::<DoubleS>::from_bits(bits.into()).convert(&mut false).value
-    };
-    let mut seeded = Random(4);
+fn sqrt_rounds_correctly_in_all_modes() {
+    let exact =
+        |bits: u64| -> IeeeFloat<SquareS> { IeeeFloat::<DoubleS>::from_bits(bits.into()).convert(&mut false).value };
+    let mut rng = Random(4);
     for _ in 0..ROUNDS {
-        let a = seeded.operand::<Double>() & !Double::SIGN;
+        let a = rng.operand::<Double>() & !Double::SIGN;
         if a == 0 || a >= Double::INFINITY {
             continue;
         }
@@ -277,16 +279,16 @@ fn a_square_root_is_bracketed_by_its_neighbours_in_every_rounding_mode() {
     }
 }
 
-/// What a conversion to an integer of `width` bits should give, by the judge.
-fn judge_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Rounding) -> (u64, u8) {
+/// Returns the expected result of a conversion to an integer of `width` bits.
+fn reference_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Rounding) -> (u64, u8) {
     let x = IeeeFloat::<S>::from_bits(bits.into());
     let (mut exact, round) = (false, round_of(rm));
     let (value, status) = if signed {
-        let answer = x.to_i128_r(width, round, &mut exact);
-        (answer.value as u64, answer.status)
+        let result = x.to_i128_r(width, round, &mut exact);
+        (result.value as u64, result.status)
     } else {
-        let answer = x.to_u128_r(width, round, &mut exact);
-        (answer.value as u64, answer.status)
+        let result = x.to_u128_r(width, round, &mut exact);
+        (result.value as u64, result.status)
     };
     let sign_extend = |v: u64| if width == 32 { v as i32 as u64 } else { v };
     if status.contains(Status::INVALID_OP) {
@@ -303,14 +305,14 @@ fn judge_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Roundi
 }
 
 #[test]
-fn conversions_to_integers_agree_with_the_judge() {
-    let mut seeded = Random(5);
+fn float_to_int_matches_apfloat() {
+    let mut rng = Random(5);
     for round in 0..ROUNDS {
-        let rm = seeded.mode();
-        let mut a = seeded.operand::<Double>();
+        let rm = rng.mode();
+        let mut a = rng.operand::<Double>();
         if round % 2 == 0 {
             // Around the integers' sizes, where rounding and saturation are decided.
-            a = a & (Double::SIGN | Double::FRACTION_MASK) | (1020 + seeded.below(70)) << 52;
+            a = a & (Double::SIGN | Double::FRACTION_MASK) | (1020 + rng.below(70)) << 52;
         }
         let s = cvt_s_d(a, rm, &mut 0);
         type ToInteger<T> = fn(T, Rounding, &mut u8) -> u64;
@@ -321,7 +323,7 @@ fn conversions_to_integers_agree_with_the_judge() {
             let got = convert(a, rm, &mut flags);
             assert_eq!(
                 (got, flags),
-                judge_integer::<DoubleS>(a, width, signed, rm),
+                reference_integer::<DoubleS>(a, width, signed, rm),
                 "{a:#x} {width} {signed} {rm:?}"
             );
         }
@@ -330,18 +332,18 @@ fn conversions_to_integers_agree_with_the_judge() {
         for (convert, width, signed) in singles {
             let mut flags = 0;
             let got = convert(s, rm, &mut flags);
-            let want = judge_integer::<SingleS>(s.into(), width, signed, rm);
+            let want = reference_integer::<SingleS>(s.into(), width, signed, rm);
             assert_eq!((got, flags), want, "{s:#x} {width} {signed} {rm:?}");
         }
     }
 }
 
 #[test]
-fn conversions_from_integers_and_between_formats_agree_with_the_judge() {
-    let mut seeded = Random(6);
+fn int_to_float_and_format_conversions_match_apfloat() {
+    let mut rng = Random(6);
     for _ in 0..ROUNDS {
-        let rm = seeded.mode();
-        let x = seeded.next() >> seeded.below(64) << seeded.below(8);
+        let rm = rng.mode();
+        let x = rng.next() >> rng.below(64) << rng.below(8);
         let from = |value: i128| {
             let single = IeeeFloat::<SingleS>::from_i128_r(value, round_of(rm));
             let double = IeeeFloat::<DoubleS>::from_i128_r(value, round_of(rm));
@@ -360,11 +362,11 @@ fn conversions_from_integers_and_between_formats_agree_with_the_judge() {
             let single = (to_single(x, rm, &mut s).into(), s);
             assert_eq!((single, (to_double(x, rm, &mut d), d)), from(value), "{value} {rm:?}");
         }
-        let a = seeded.operand::<Double>();
+        let a = rng.operand::<Double>();
         let wide = IeeeFloat::<DoubleS>::from_bits(a.into());
-        let answer: StatusAnd<IeeeFloat<SingleS>> = wide.convert_r(round_of(rm), &mut false);
-        let roomy: StatusAnd<IeeeFloat<RoomySingleS>> = wide.convert_r(round_of(rm), &mut false);
-        let (bits, mut want) = verdict::<Single, SingleS, RoomySingleS>(answer, roomy.value);
+        let result: StatusAnd<IeeeFloat<SingleS>> = wide.convert_r(round_of(rm), &mut false);
+        let wide_exponent: StatusAnd<IeeeFloat<WideSingleS>> = wide.convert_r(round_of(rm), &mut false);
+        let (bits, mut want) = reference_result::<Single, SingleS, WideSingleS>(result, wide_exponent.value);
         if wide.is_nan() {
             want = if wide.is_signaling() { NV } else { 0 };
         }
@@ -391,7 +393,7 @@ fn with_flags<T>(operation: impl FnOnce(&mut u8) -> T) -> (T, u8) {
 }
 
 #[test]
-fn a_nan_result_is_the_canonical_one_and_only_a_signalling_operand_is_invalid() {
+fn nan_results_are_canonical() {
     let rm = Rounding::Rne;
     assert_eq!(with_flags(|f| add_d(QNAN, ONE, rm, f)), (CANONICAL_NAN_D, 0));
     assert_eq!(with_flags(|f| add_d(ONE, SNAN, rm, f)), (CANONICAL_NAN_D, NV));
@@ -431,26 +433,13 @@ fn comparisons_are_quiet_for_equality_and_signalling_for_order() {
     assert_eq!(with_flags(|f| eq_d(SNAN, ONE, f)), (false, NV));
     assert_eq!(with_flags(|f| lt_d(QNAN, ONE, f)), (false, NV));
     assert_eq!(with_flags(|f| le_d(ONE, QNAN, f)), (false, NV));
-    assert_eq!(
-        with_flags(|f| (eq_d(0, MINUS, f), lt_d(MINUS, 0, f), le_d(0, MINUS, f))),
-        ((true, false, true), 0)
-    );
+    assert_eq!(with_flags(|f| (eq_d(0, MINUS, f), lt_d(MINUS, 0, f), le_d(0, MINUS, f))), ((true, false, true), 0));
 }
 
 #[test]
 fn every_class_has_its_bit() {
-    let patterns = [
-        INF | MINUS,
-        ONE | MINUS,
-        1 | MINUS,
-        MINUS,
-        0,
-        MIN_NORMAL - 1,
-        MIN_NORMAL,
-        INF,
-        SNAN,
-        CANONICAL_NAN_D,
-    ];
+    let patterns =
+        [INF | MINUS, ONE | MINUS, 1 | MINUS, MINUS, 0, MIN_NORMAL - 1, MIN_NORMAL, INF, SNAN, CANONICAL_NAN_D];
     for (bit, pattern) in patterns.into_iter().enumerate() {
         assert_eq!(class_d(pattern), 1 << bit, "{pattern:#x}");
     }
@@ -471,14 +460,11 @@ fn tininess_is_detected_after_rounding() {
     assert_eq!(with_flags(|f| mul_d(MIN_NORMAL + 1, ONE - 2, Rounding::Rne, f)), (MIN_NORMAL, NX));
     assert_eq!(with_flags(|f| mul_d(MIN_NORMAL + 1, ONE - 2, Rounding::Rtz, f)), (MIN_NORMAL - 1, UF | NX));
     // An exact subnormal result is not an underflow.
-    assert_eq!(
-        with_flags(|f| div_d(MIN_NORMAL, 0x4000_0000_0000_0000, Rounding::Rne, f)),
-        (MIN_NORMAL / 2, 0)
-    );
+    assert_eq!(with_flags(|f| div_d(MIN_NORMAL, 0x4000_0000_0000_0000, Rounding::Rne, f)), (MIN_NORMAL / 2, 0));
 }
 
 #[test]
-fn overflow_saturates_as_the_rounding_mode_says() {
+fn overflow_follows_rounding_mode() {
     let sums = MODES.map(|rm| with_flags(|f| add_d(MAX, MAX, rm, f)));
     assert_eq!(sums, [INF, MAX, MAX, INF, INF].map(|bits| (bits, OF | NX)));
     let sums = MODES.map(|rm| with_flags(|f| add_d(MAX | MINUS, MAX | MINUS, rm, f).wrapping_sub(MINUS)));
@@ -509,23 +495,20 @@ fn integers_that_do_not_fit_saturate_with_nv_alone() {
 }
 
 #[test]
-fn a_single_that_is_not_boxed_reads_as_the_canonical_nan() {
+fn unboxed_single_reads_as_canonical_nan() {
     assert_eq!(unbox(boxed(0x3f80_0000)), 0x3f80_0000);
     assert_eq!(unbox(0x3f80_0000), CANONICAL_NAN_S);
     assert_eq!(unbox(0xffff_fffe_3f80_0000), CANONICAL_NAN_S);
 }
 
 #[test]
-fn reserved_and_dynamic_rounding_modes_are_no_modes() {
+fn reserved_and_dynamic_rounding_modes_are_rejected() {
     assert_eq!((0..8).filter_map(Rounding::from_bits).collect::<Vec<_>>(), MODES);
 }
 
 #[test]
 fn sign_injection_touches_nothing_but_the_sign() {
-    assert_eq!(
-        (sgnj_d(SNAN, MINUS), sgnjn_d(SNAN, MINUS), sgnjx_d(QNAN, MINUS)),
-        (SNAN | MINUS, SNAN, QNAN ^ MINUS)
-    );
+    assert_eq!((sgnj_d(SNAN, MINUS), sgnjn_d(SNAN, MINUS), sgnjx_d(QNAN, MINUS)), (SNAN | MINUS, SNAN, QNAN ^ MINUS));
     assert_eq!(
         (sgnj_s(1, 0x8000_0000), sgnjn_s(1, 0), sgnjx_s(0x8000_0001, 0x8000_0000)),
         (0x8000_0001, 0x8000_0001, 1)

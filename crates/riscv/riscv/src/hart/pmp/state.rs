@@ -1,4 +1,4 @@
-//! Physical memory protection as it is saved.
+//! Snapshot format of the PMP registers.
 
 use super::{ENTRIES, Pmp};
 use crate::state::state;

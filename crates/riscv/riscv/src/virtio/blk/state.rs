@@ -1,4 +1,4 @@
-//! The disk as it is saved.
+//! Snapshot format of the block device.
 
 use super::{Blk, InFlight};
 use crate::state::state;
@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use pollux_types::{DiskOp, RequestId};
 
 state!(
-    /// A request that has not been answered: version 1.
+    /// A request in flight, version 1.
     BlkInFlightV1 of InFlight { request: RequestId, head: u16, op: DiskOp, answer: Vec<Segment>, issued: bool }
 );
 

@@ -1,4 +1,4 @@
-//! The power button as it is saved.
+//! Snapshot format of the power button.
 
 use super::Button;
 use crate::state::state;

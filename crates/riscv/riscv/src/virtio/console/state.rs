@@ -1,4 +1,4 @@
-//! The console as it is saved.
+//! Snapshot format of the console.
 
 use super::Console;
 use crate::state::state;

@@ -1,4 +1,4 @@
-//! A slot of the board as it is saved.
+//! Snapshot format of a virtio-mmio slot.
 
 use super::Slot;
 use crate::state::state;
@@ -7,7 +7,7 @@ use crate::virtio::queue::Queue;
 use alloc::vec::Vec;
 
 state!(
-    /// Version 2. (In version 1 the board had one slot less, and no button.)
+    /// Version 2, which adds a slot for the power button.
     SlotV2 of Slot {
         chip: Chip,
         queues: Vec<Queue>,

@@ -1,4 +1,4 @@
-//! The network card as it is saved.
+//! Snapshot format of the NIC.
 
 use super::Net;
 use crate::state::state;

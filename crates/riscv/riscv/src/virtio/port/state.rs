@@ -1,4 +1,4 @@
-//! The named port as it is saved.
+//! Snapshot format of the named port.
 
 use super::{Console, Port};
 use crate::state::state;

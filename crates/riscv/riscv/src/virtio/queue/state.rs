@@ -1,11 +1,11 @@
-//! A virtqueue as it is saved.
+//! Snapshot format of a virtqueue.
 
 use super::{Queue, Segment};
 use crate::state::state;
 use pollux_types::GuestAddr;
 
 state!(
-    /// A piece of guest memory: version 1.
+    /// A guest buffer, version 1.
     SegmentV1 of Segment { addr: GuestAddr, len: u32 }
 );
 

@@ -1,4 +1,4 @@
-//! The source of entropy as it is saved.
+//! Snapshot format of the entropy device.
 
 use super::{InFlight, Rng};
 use crate::state::state;
@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use pollux_types::RequestId;
 
 state!(
-    /// A request that has not been answered: version 1.
+    /// A request in flight, version 1.
     RngInFlightV1 of InFlight { request: RequestId, head: u16, len: u32, answer: Vec<Segment> }
 );
 

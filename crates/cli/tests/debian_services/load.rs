@@ -1,0 +1,99 @@
+//! Puts a service under load, and injects a fault in the middle.
+//!
+//! One client counts over a single connection. Every response must be the previous one plus one, so none may
+//! be lost, repeated or contradicted.
+
+use super::connection::Connection;
+use super::services::Service;
+use crate::common::Process;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+/// The timeout of every wait. It allows for a busy host.
+pub const TIMEOUT: Duration = Duration::from_secs(600);
+/// The least number of responses before the fault, and after it.
+const MIN_RESPONSES: u64 = 200;
+/// The pause between requests after [`MIN_RESPONSES`], which leaves the CPU to the background clients.
+const IDLE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The state that the clients of a service share.
+pub struct LoadState {
+    pub address: SocketAddr,
+    /// The background clients are in the middle of their work.
+    is_ready_for_fault: AtomicBool,
+    fault_happened: AtomicBool,
+    last: AtomicU64,
+}
+
+impl LoadState {
+    /// Allows the fault, and returns whether it has happened.
+    pub fn allow_fault(&self) -> bool {
+        self.is_ready_for_fault.store(true, SeqCst);
+        self.fault_happened.load(SeqCst)
+    }
+
+    /// Returns the counter's last acknowledged value.
+    pub fn last(&self) -> u64 {
+        self.last.load(SeqCst)
+    }
+}
+
+pub fn wait_for<T>(description: &str, mut ready: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(value) = ready() {
+            return value;
+        }
+        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// The result of a load test.
+pub struct LoadResult {
+    /// The number of responses before and after the fault.
+    pub responses: [u64; 2],
+    /// The longest wait for a response after the fault.
+    pub gap: Duration,
+    pub background: String,
+}
+
+/// Loads the service that `process` runs, and calls `fault` once in the middle.
+pub fn load(service: &Service, at: SocketAddr, process: &mut Process, fault: fn(&Process)) -> LoadResult {
+    let (mut connection, first) = wait_for("the service responds", || {
+        assert!(process.is_running(), "the service has exited");
+        let mut connection = Connection::open(at)?;
+        (service.handshake)(&mut connection)?;
+        (service.count)(&mut connection).map(|first| (connection, first))
+    });
+    let state =
+        LoadState { address: at, is_ready_for_fault: false.into(), fault_happened: false.into(), last: first.into() };
+    let (state, background) = (std::sync::Arc::new(state), service.background);
+    let shared = state.clone();
+    let others = std::thread::spawn(move || background(&shared));
+    let mut count_until = |is_enough: &dyn Fn(u64) -> bool| {
+        let (mut counted, mut longest) = (0, Duration::ZERO);
+        while !is_enough(counted) {
+            let sent_at = Instant::now();
+            assert_eq!((service.count)(&mut connection), Some(state.last() + 1));
+            state.last.fetch_add(1, SeqCst);
+            (counted, longest) = (counted + 1, longest.max(sent_at.elapsed()));
+            if counted > MIN_RESPONSES {
+                std::thread::sleep(IDLE_INTERVAL);
+            }
+        }
+        (counted, longest)
+    };
+    let (before, _) =
+        count_until(&|n| n >= MIN_RESPONSES && (state.is_ready_for_fault.load(SeqCst) || others.is_finished()));
+    // The fault comes from another thread, so it can hit any phase of a request.
+    let (during, gap) = std::thread::scope(|scope| {
+        let fault = scope.spawn(|| fault(process));
+        count_until(&|_| fault.is_finished())
+    });
+    state.fault_happened.store(true, SeqCst);
+    let (after, longest) = count_until(&|n| n >= MIN_RESPONSES && others.is_finished());
+    let background = others.join().expect("the background clients succeed");
+    LoadResult { responses: [before, during + after], gap: gap.max(longest), background }
+}

@@ -1,0 +1,168 @@
+//! Unmodified Debian services as native workloads, under load from external clients. They are taken through a
+//! failover, recorded and replayed, and compared with the host's kernel.
+//!
+//! The packages are large, so the tests are ignored by default. CI takes three services through a failover,
+//! and `cargo xtask soak` runs the rest.
+//!
+//! Modules: `services` defines the services; `load`, `background` and `connection` are their clients;
+//! `strace` compares syscalls with the kernel.
+
+mod background;
+mod connection;
+mod load;
+mod services;
+mod strace;
+
+use crate::common::{Host, Process, Switch, spawn, strings, wait_paired};
+use load::{TIMEOUT, load};
+use pollux_image::BuildOptions;
+use rustix::process::Signal;
+use services::{SERVICES, Service};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+
+/// The port on which every service listens.
+const PORT: u16 = 8000;
+/// The size of the download in the failover test, and in the tests that trace every syscall.
+const LARGE_BYTES: u64 = 500_000_000;
+const SMALL_BYTES: u64 = 5_000_000;
+/// Steps between two digests of a recording.
+const DIGEST_STEPS: u64 = 100;
+
+/// One service in one test.
+struct ServiceTest<'a> {
+    service: &'a Service,
+    root: PathBuf,
+    dir: &'a Path,
+}
+
+impl ServiceTest<'_> {
+    fn path(&self, name: &str) -> String {
+        self.dir.join(name).display().to_string()
+    }
+
+    /// Starts a switch. Also returns the service's published address.
+    fn switch(&self) -> (Switch, SocketAddr) {
+        let switch = Switch::listening(self.dir, &format!("unix:{}", self.path("switch")), &[], &[PORT.to_string()]);
+        let at = switch.published[0];
+        (switch, at)
+    }
+
+    /// Returns the flags that connect an instance to the switch and save its console.
+    fn network_flags(&self, name: &str) -> Vec<String> {
+        let (net, console) = (self.path("switch"), self.path(name));
+        strings(&["--net", &format!("switch=unix:{net}"), "--console", &format!("file={console}.console")])
+    }
+
+    /// Returns the service's command line.
+    fn command(&self, address: &str, port: u16, bytes: u64) -> Vec<String> {
+        let first = format!("cd /tmp; export HOME=/tmp ADDRESS={address} PORT={port} BYTES={bytes}");
+        strings(&["/usr/bin/bash", "-ec", &format!("{first}\n{}", self.service.script)])
+    }
+
+    /// The flags of `pollux run` for the instance `name`.
+    fn flags(&self, name: &str, bytes: u64) -> Vec<String> {
+        let root = self.root.display().to_string();
+        let more = ["--name", "vm", "--memory", "2G", "--user", self.service.user, "--rootfs", &root, "--"];
+        [self.network_flags(name), strings(&more), self.command("0.0.0.0", PORT, bytes)].concat()
+    }
+
+    /// Starts the service with the `pollux` subcommand `first`.
+    fn start(&self, wrapper: &[String], first: &[&str], bytes: u64) -> Process {
+        spawn(self.dir, "vm", wrapper, &[strings(first), self.flags("vm", bytes)].concat())
+    }
+}
+
+/// Tests each service that `is_selected` accepts, and prints a table row for it. The logs of a failed service
+/// are kept.
+fn for_each_service(is_selected: impl Fn(&str) -> bool, test: fn(&ServiceTest<'_>) -> String) {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let services: Vec<_> = SERVICES.iter().filter(|service| is_selected(service.name)).collect();
+    assert!(!services.is_empty(), "no program is selected");
+    if is_selected("postgres") {
+        pollux_testing::require!("pgbench");
+    }
+    let mut failed = Vec::new();
+    for service in services {
+        let packages = service.packages.split(',').map(str::to_owned).collect();
+        let built = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
+        let root = built.unwrap_or_else(|error| panic!("cannot build the root of {}: {error}", service.name));
+        let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("a directory");
+        let test_case = ServiceTest { service, root, dir: dir.path() };
+        match std::panic::catch_unwind(|| test(&test_case)) {
+            Ok(row) => println!("| {} | {row} |", service.title),
+            Err(_) => failed.push(dir.keep()),
+        }
+    }
+    assert!(failed.is_empty(), "logs and consoles are in {failed:?}");
+}
+
+/// The programs that CI takes through a failover.
+const IN_CI: [&str; 3] = ["postgres", "redis", "nginx"];
+
+#[test]
+#[ignore = "needs Debian packages and pgbench"]
+fn postgresql_redis_and_nginx_survive_a_failover() {
+    for_each_service(|name| IN_CI.contains(&name), fail_over);
+}
+
+#[test]
+#[ignore = "needs Debian packages"]
+fn soak_other_services_survive_a_failover() {
+    for_each_service(|name| !IN_CI.contains(&name), fail_over);
+}
+
+/// Kills the primary under load, and returns the table row.
+fn fail_over(test_case: &ServiceTest<'_>) -> String {
+    let (_switch, at) = test_case.switch();
+    let (_backup, listen) = Host::default().backup(test_case.dir, "backup", &test_case.flags("backup", LARGE_BYTES));
+    let mut primary = Host::default().primary(test_case.dir, &listen, &test_case.flags("vm", LARGE_BYTES));
+    wait_paired(test_case.dir);
+    let result = load(test_case.service, at, &mut primary, |primary| primary.signal(Signal::KILL));
+    let [before, after] = result.responses;
+    format!("{before} + {after} | {:.2} s | {}", result.gap.as_secs_f64(), result.background)
+}
+
+/// Returns `taskset` prefixes for the first and the last CPU that this process may use.
+fn cores() -> [Vec<String>; 2] {
+    let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("Linux");
+    let cores: Vec<_> = list.trim().split([',', '-']).collect();
+    [cores[0], cores[cores.len() - 1]].map(|core| strings(&["taskset", "-c", core]))
+}
+
+#[test]
+#[ignore = "needs Debian packages and pgbench"]
+fn soak_services_replay_on_another_core() {
+    for_each_service(
+        |_| true,
+        |test_case| {
+            let ((_switch, at), [one, other], log) = (test_case.switch(), cores(), test_case.path("recording"));
+            let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
+            let mut recorder = test_case.start(&one, &args, SMALL_BYTES);
+            load(test_case.service, at, &mut recorder, |_| ());
+            recorder.signal(Signal::TERM);
+            recorder.wait(TIMEOUT).expect("it ends");
+            let busy_loop =
+                Command::new(&other[0]).args(&other[1..]).args(["nice", "-n", "5", "md5sum", "/dev/zero"]).spawn();
+            let _load = Process { child: busy_loop.expect("it starts"), log: PathBuf::new() };
+            let mut replay =
+                spawn(test_case.dir, "replay", &other, &strings(&["debug", "replay", "--quiet", "--json", &log]));
+            assert!(replay.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", replay.log());
+            let [steps, inputs, digests] = ["\"icount\"", "\"inputs\"", "\"digests_equal\""]
+                .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("a number"));
+            assert!(digests >= steps / DIGEST_STEPS, "{}", replay.log());
+            format!("{steps} | {inputs} | {digests}")
+        },
+    );
+}
+
+#[test]
+#[ignore = "needs Debian packages, pgbench, strace and root"]
+fn soak_syscall_results_match_the_host_kernel() {
+    pollux_testing::require!(root, "strace");
+    for_each_service(|_| true, strace::compare);
+}

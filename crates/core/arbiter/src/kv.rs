@@ -1,0 +1,254 @@
+//! The cluster's key-value store: small entries updated by compare-and-swap, and heartbeats.
+//!
+//! Invariant: an error means that the outcome is unknown. The write may have been committed, so the caller
+//! must read again. Only [`WriteOutcome::Conflict`] guarantees that nothing was written.
+//!
+//! A read may be stale, because a store such as a network file system has caches, and another host may write
+//! immediately afterwards. Only a committed write proves that a condition held, so callers pass the entry
+//! that they read to [`KvStore::compare_and_swap`].
+//!
+//! This store provides no mutual exclusion: claims decide which host may run a VM ([`crate::Arbiter`]).
+//! Heartbeats only indicate which hosts are up. They contain no timestamp; each reader uses its own clock to
+//! measure the time since a heartbeat last changed.
+//!
+//! `pollux-cluster` defines the content of the entries.
+
+#[cfg(any(test, feature = "conformance"))]
+pub mod conformance;
+mod version;
+
+pub use version::EntryVersion;
+
+use crate::{NameError, validate_name};
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+/// Maximum key length in bytes.
+pub const MAX_KEY_BYTES: usize = 200;
+/// Maximum length of an entry value or heartbeat payload in bytes.
+pub const MAX_VALUE_BYTES: usize = 256 * 1024;
+
+/// Revision of an entry, assigned by the store. A store restored from an old copy may reuse revisions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Revision(pub u64);
+
+/// Identifies the state of the store at the time of a listing. If two values differ, an entry may have
+/// changed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct StoreRevision(pub u64);
+
+/// An entry as it was read.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Entry {
+    /// Components joined by `/`. Each component follows the rules for VM names.
+    pub key: String,
+    pub value: Vec<u8>,
+    /// Revision of the write that produced this value.
+    pub revision: Revision,
+}
+
+/// The result of a compare-and-swap.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum WriteOutcome {
+    /// The write is durable across a power loss of the store. Contains the new revision.
+    Committed(Revision),
+    /// Nothing was written, because the entry changed after it was read. Read it again.
+    Conflict,
+}
+
+/// A store of entries and heartbeats. Implemented by a directory, a witness and a cluster store.
+pub trait KvStore {
+    /// A failure that leaves the outcome unknown.
+    type Error;
+
+    /// Returns the entry for `key`, if it exists.
+    fn get(&mut self, key: &str) -> Result<Option<Entry>, Self::Error>;
+
+    /// Returns the entries whose keys start with `prefix`, sorted by key, and the revision to pass to
+    /// [`KvStore::wait`]. Skips corrupt entries, for which [`KvStore::get`] returns an error.
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), Self::Error>;
+
+    /// Sets `key` to `new_value` if the entry still equals `expected`. An `expected` of `None` requires that
+    /// the entry does not exist. A `new_value` of `None` removes the entry.
+    fn compare_and_swap(
+        &mut self,
+        key: &str,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
+    ) -> Result<WriteOutcome, Self::Error>;
+
+    /// Waits up to `timeout` for a change under `prefix` since the listing that returned `seen`. May return
+    /// spuriously, so the caller must list again after every return.
+    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), Self::Error>;
+
+    /// Replaces the heartbeat of `sender` with `payload`. The store may drop a heartbeat at any time, and
+    /// drops it eventually if it is not renewed.
+    fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), Self::Error>;
+
+    /// Returns the latest heartbeat of each sender, sorted by name. A missing heartbeat does not imply that
+    /// the sender is down.
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, Self::Error>;
+
+    /// Creates an entry if it does not exist.
+    fn create(&mut self, key: &str, value: &[u8]) -> Result<WriteOutcome, Self::Error> {
+        self.compare_and_swap(key, None, Some(value))
+    }
+
+    /// Replaces an entry if it is unchanged since it was read.
+    fn replace(&mut self, expected: &Entry, value: &[u8]) -> Result<WriteOutcome, Self::Error> {
+        self.compare_and_swap(&expected.key, Some(expected), Some(value))
+    }
+
+    /// Removes an entry if it is unchanged since it was read.
+    fn remove(&mut self, expected: &Entry) -> Result<WriteOutcome, Self::Error> {
+        self.compare_and_swap(&expected.key, Some(expected), None)
+    }
+}
+
+/// Why an entry is invalid.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum EntryError {
+    /// The key is too long.
+    #[error("key is longer than {MAX_KEY_BYTES} bytes")]
+    KeyLength,
+    /// A component of the key is not a valid name.
+    #[error("invalid key component: {0}")]
+    Name(#[from] NameError),
+    /// The value is too long.
+    #[error("value has {0} bytes, but the maximum is {MAX_VALUE_BYTES}")]
+    ValueLength(usize),
+}
+
+/// Checks the length and the components of a key.
+pub fn validate_key(key: &str) -> Result<(), EntryError> {
+    if key.len() > MAX_KEY_BYTES {
+        return Err(EntryError::KeyLength);
+    }
+    Ok(key.split('/').try_for_each(validate_name)?)
+}
+
+/// Checks a key and the length of its value.
+pub fn validate_entry(key: &str, value: &[u8]) -> Result<(), EntryError> {
+    validate_key(key)?;
+    if value.len() > MAX_VALUE_BYTES { Err(EntryError::ValueLength(value.len())) } else { Ok(()) }
+}
+
+/// An in-memory key-value store, used by the witness and the simulator. Its `wait` returns immediately.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
+pub struct MemoryKvStore {
+    /// Number of committed writes, over all entries.
+    newest: Revision,
+    entries: BTreeMap<String, Entry>,
+    heartbeats: BTreeMap<String, Vec<u8>>,
+}
+
+impl MemoryKvStore {
+    /// Restores a store from its saved revision and entries.
+    #[must_use]
+    pub fn restore(newest: Revision, entries: Vec<Entry>) -> Self {
+        let newest = entries.iter().map(|entry| entry.revision).fold(newest, Ord::max);
+        let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
+        Self { newest, entries, heartbeats: BTreeMap::new() }
+    }
+
+    /// Returns the revision of the last write.
+    #[must_use]
+    pub fn newest(&self) -> Revision {
+        self.newest
+    }
+
+    /// Returns all entries, sorted by key.
+    pub fn iter(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.values()
+    }
+
+    /// Returns whether a compare-and-swap with `expected` would succeed.
+    #[must_use]
+    pub fn is_current(&self, key: &str, expected: Option<&Entry>) -> bool {
+        self.entries.get(key) == expected
+    }
+}
+
+impl KvStore for MemoryKvStore {
+    type Error = EntryError;
+
+    fn get(&mut self, key: &str) -> Result<Option<Entry>, EntryError> {
+        Ok(self.entries.get(key).cloned())
+    }
+
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), EntryError> {
+        let from = self.entries.range(prefix.to_string()..);
+        let found = from.take_while(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry.clone());
+        Ok((found.collect(), StoreRevision(self.newest.0)))
+    }
+
+    fn compare_and_swap(
+        &mut self,
+        key: &str,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
+    ) -> Result<WriteOutcome, EntryError> {
+        validate_entry(key, new_value.unwrap_or_default())?;
+        if !self.is_current(key, expected) {
+            return Ok(WriteOutcome::Conflict);
+        }
+        self.newest.0 += 1;
+        let revision = self.newest;
+        match new_value {
+            Some(value) => {
+                let entry = Entry { key: key.into(), value: value.into(), revision };
+                self.entries.insert(key.into(), entry);
+            }
+            None => drop(self.entries.remove(key)),
+        }
+        Ok(WriteOutcome::Committed(revision))
+    }
+
+    fn wait(&mut self, _: &str, _: StoreRevision, _: Duration) -> Result<(), EntryError> {
+        Ok(())
+    }
+
+    fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), EntryError> {
+        validate_name(sender)?;
+        validate_entry(sender, payload)?;
+        self.heartbeats.insert(sender.into(), payload.into());
+        Ok(())
+    }
+
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EntryError> {
+        Ok(self.heartbeats.iter().map(|(sender, payload)| (sender.clone(), payload.clone())).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_value_lengths_are_validated() {
+        for good in ["a", "vms/castor", "hosts/a.b/x_1"] {
+            assert_eq!(validate_key(good), Ok(()), "{good}");
+        }
+        for bad in ["", "/", "a/", "/a", "a//b", "a/../b", "a b", "a~b", "a@1", &"x/".repeat(120)] {
+            assert!(validate_key(bad).is_err(), "{bad}");
+        }
+        let long = alloc::vec![0; MAX_VALUE_BYTES + 1];
+        assert_eq!(validate_entry("a", &long), Err(EntryError::ValueLength(MAX_VALUE_BYTES + 1)));
+        assert_eq!(MemoryKvStore::default().create("a", &long[1..]), Ok(WriteOutcome::Committed(Revision(1))));
+    }
+
+    #[test]
+    fn restored_store_continues_revision_count() {
+        let mut entries = MemoryKvStore::default();
+        for key in ["a", "b"] {
+            assert!(matches!(entries.create(key, b"1"), Ok(WriteOutcome::Committed(_))));
+        }
+        let [a, b] = ["a", "b"].map(|key| entries.get(key).expect("read the entry").expect("the entry exists"));
+        assert!(matches!(entries.remove(&b), Ok(WriteOutcome::Committed(Revision(3)))));
+        let mut restored = MemoryKvStore::restore(entries.newest(), entries.iter().cloned().collect());
+        assert_eq!(restored, entries);
+        assert_eq!(restored.replace(&a, b"2"), Ok(WriteOutcome::Committed(Revision(4))));
+    }
+}

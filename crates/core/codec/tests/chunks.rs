@@ -1,0 +1,183 @@
+//! Tests for chunked frames: round trips, interleaving rules and reassembly limits.
+
+use crate::common::{
+    auto_strategy, checkpoint, controls, decode_all, disk_checksums, every_message, handover, joining, network, record,
+};
+use pollux_codec::chunk::MAX_CHUNK_BYTES;
+use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
+use pollux_codec::message::{WireMessage, kind};
+use pollux_types::*;
+
+const GENERATION: Generation = Generation(3);
+const CHANNEL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel");
+
+/// Returns incompressible bytes.
+fn noise(bytes: usize) -> Vec<u8> {
+    let mut seed = 1u64;
+    let mut next = || {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33) as u8
+    };
+    (0..bytes).map(|_| next()).collect()
+}
+
+fn long_records(bytes: usize) -> WireMessage {
+    let body = RecordBody::Input(Input::DiskDone { slot: 0, request: 9, status: DiskStatus::Ok, data: noise(bytes) });
+    let records = vec![record(1, 5, body), record(2, 6, RecordBody::Mark)];
+    WireMessage::Records { generation: GENERATION, released: Lsn(0), records }
+}
+
+fn frames(bytes: &[u8]) -> Vec<&[u8]> {
+    let mut rest = bytes;
+    std::iter::from_fn(|| {
+        let (frame, tail) = rest.split_at(frame::frame_len(rest)?);
+        rest = tail;
+        Some(frame)
+    })
+    .collect()
+}
+
+fn chunk_frame(generation: u64, payload: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    frame::encode(&mut out, kind::CHUNK, Generation(generation), payload, Compression::Uncompressed);
+    out
+}
+
+#[test]
+fn record_frames_are_split_into_chunks() {
+    for wire in [long_records(0), long_records(MAX_CHUNK_BYTES), long_records(300_000), long_records(3 << 20)] {
+        let bytes = wire.encode_chunked();
+        assert!(frames(&bytes).iter().all(|frame| frame.len() <= HEADER_BYTES + MAX_CHUNK_BYTES));
+        let cost = bytes.len() as f64 / wire.encode().len() as f64;
+        assert!(cost < 1.01, "{cost}");
+        assert!(decode_all(&bytes) == decode_all(&wire.encode()), "chunked and unchunked frames decode identically");
+        assert_eq!(decode_all(&bytes).1, None);
+    }
+    let small = WireMessage::Heartbeat { generation: GENERATION };
+    assert_eq!(small.encode_chunked(), small.encode());
+}
+
+#[test]
+fn only_heartbeats_and_acks_interleave_with_chunks() {
+    let bytes = long_records(100_000).encode_chunked();
+    let chunks = frames(&bytes);
+    let with = |between: &WireMessage| [chunks[0], &between.encode(), &chunks[1..].concat()].concat();
+    let heartbeat = WireMessage::Heartbeat { generation: GENERATION };
+    assert_eq!(decode_all(&with(&heartbeat)), (vec![heartbeat, long_records(100_000)], None));
+    for other in every_message().into_iter().chain([handover()]) {
+        let (read, error) = decode_all(&with(&other));
+        let may_interleave = matches!(other, WireMessage::Heartbeat { .. } | WireMessage::Ack(_));
+        assert_eq!(
+            (read.len(), error.is_none()),
+            if may_interleave { (2, true) } else { (0, false) },
+            "{}",
+            other.name()
+        );
+        let offset = chunks[0].len() as u64;
+        assert!(may_interleave || error.is_some_and(|error| error.offset() == offset), "{}", other.name());
+    }
+}
+
+#[test]
+fn invalid_chunks_are_rejected() {
+    let oversized = {
+        let mut head = Vec::new();
+        frame::encode(
+            &mut head,
+            kind::RECORDS,
+            GENERATION,
+            &vec![0; frame::MAX_PAYLOAD_BYTES + 1],
+            Compression::Uncompressed,
+        );
+        head.truncate(HEADER_BYTES);
+        head
+    };
+    assert!(matches!(decode_all(&chunk_frame(3, &oversized)).1, Some(FrameError::TooLong { offset: 0, .. })));
+    let encoded = long_records(100_000).encode();
+    let rejection_reason = |bytes: &[u8]| match decode_all(bytes) {
+        (read, Some(FrameError::Chunk { reason, .. })) if read.is_empty() => reason,
+        other => panic!("{other:?}"),
+    };
+    assert!(rejection_reason(&chunk_frame(3, &[])).contains("empty"));
+    assert!(rejection_reason(&chunk_frame(3, &encoded[..MAX_CHUNK_BYTES + 1])).contains("too long"));
+    assert!(rejection_reason(&chunk_frame(3, &encoded[..HEADER_BYTES - 1])).contains("header"));
+    assert!(rejection_reason(&chunk_frame(4, &encoded[..1000])).contains("generation"));
+    let state = WireMessage::State { offset: 0, bytes: noise(1000) }.encode();
+    assert!(rejection_reason(&chunk_frame(0, &state)).contains("records"), "only Records frames may be chunked");
+    let nested = chunk_frame(3, &chunk_frame(3, &encoded[..1000]));
+    assert!(rejection_reason(&nested).contains("records"));
+    let short = long_records(100).encode();
+    assert!(rejection_reason(&chunk_frame(3, &[&short[..], &[0]].concat())).contains("past the end"));
+    let mut corrupted = long_records(100_000).encode();
+    corrupted[70_000] ^= 1;
+    let chunks: Vec<u8> = corrupted.chunks(MAX_CHUNK_BYTES).flat_map(|bytes| chunk_frame(3, bytes)).collect();
+    assert_eq!(decode_all(&chunks).1, Some(FrameError::PayloadCorrupt { offset: 0 }));
+}
+
+#[test]
+fn file_decoder_rejects_chunks() {
+    let mut decoder = FrameDecoder::for_file(7);
+    decoder.push(&long_records(100_000).encode_chunked());
+    assert!(matches!(decoder.poll(), Err(FrameError::Chunk { offset: 7, .. })));
+}
+
+/// Fails if a message kind has no golden file, because a change to its encoding would go undetected.
+fn assert_every_kind_has_golden_file() {
+    let files = |dir: &str| -> Vec<_> {
+        let entries = std::fs::read_dir(dir).expect("read the directory");
+        entries.map(|entry| entry.expect("read the directory entry").path().display().to_string()).collect()
+    };
+    let read = |file: String| std::fs::read(file).expect("read the golden file");
+    let golden: Vec<_> = files(CHANNEL).iter().flat_map(|version| files(version)).map(read).collect();
+    let has_golden_frame = |kind| golden.iter().flat_map(|bytes| frames(bytes)).any(|frame| frame[4] == kind);
+    for kind in 0..=u8::MAX {
+        let mut empty = Vec::new();
+        frame::encode(&mut empty, kind, GENERATION, &[], Compression::Uncompressed);
+        let is_known = !matches!(decode_all(&empty).1, Some(FrameError::UnknownKind { .. }));
+        // End occurs only in log files, which have their own golden files.
+        let is_file_only = kind == pollux_codec::message::kind::END;
+        assert!(
+            !is_known || is_file_only || has_golden_frame(kind),
+            "kind {kind} has no golden file: add a row for it to this test"
+        );
+    }
+}
+
+/// Versions 2 and 3 differ only in Hello, and both must stay decodable. Set `POLLUX_WRITE_GOLDEN` to create
+/// missing files.
+#[test]
+fn golden_channel_v2_and_v3_decode() {
+    let all_messages = [every_message(), vec![handover()], network()].concat();
+    let encoded: Vec<u8> = all_messages.iter().flat_map(WireMessage::encode).collect();
+    let between = {
+        let bytes = long_records(40_000).encode_chunked();
+        let chunks = frames(&bytes);
+        let heartbeat = WireMessage::Heartbeat { generation: GENERATION }.encode();
+        [chunks[0], &heartbeat, &chunks[1..].concat()].concat()
+    };
+    let interleaved = vec![WireMessage::Heartbeat { generation: GENERATION }, long_records(40_000)];
+    let added = |name, messages: Vec<WireMessage>| {
+        let written = messages.iter().flat_map(WireMessage::encode).collect();
+        (3, name, messages, written)
+    };
+    for (version, name, messages, written) in [
+        (2, "every-message", all_messages.clone(), encoded.clone()),
+        (2, "pieces", interleaved, between),
+        (3, "every-message", all_messages, encoded),
+        added("joining", joining()),
+        added("checkpoint", checkpoint()),
+        added("disk-sums", disk_checksums()),
+        added("controls", controls()),
+        added("chosen", auto_strategy()),
+        added("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
+    ] {
+        let path = format!("{CHANNEL}/v{version}/{name}");
+        if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(&path).exists() {
+            std::fs::write(&path, &written).expect("write the golden file");
+        }
+        let bytes = std::fs::read(&path).expect("read the golden file");
+        assert_eq!(decode_all(&bytes), (messages, None), "{name}");
+        assert!(version < frame::VERSION || bytes == written, "the encoding of {name} has changed");
+    }
+    assert_every_kind_has_golden_file();
+}

@@ -1,0 +1,65 @@
+//! The backup's timers, status report and invariant checks.
+
+use super::{Backup, MAX_COMMANDS, State};
+use crate::timer::{Timer, TimerTable};
+use crate::types::{HostTime, ProtocolStatus, Role};
+
+impl Backup {
+    /// Returns when [`Backup::handle_tick`] must be called next if no other event occurs.
+    #[must_use]
+    pub fn next_timeout(&self) -> Option<HostTime> {
+        self.timers().next()
+    }
+
+    /// Returns the deadlines of the current state.
+    pub(super) fn timers(&self) -> TimerTable {
+        let table = TimerTable::default();
+        match &self.state {
+            State::Joining | State::Backup => {
+                table.with(Timer::Heartbeat, self.heartbeat_at()).with(Timer::Failure, self.detector.deadline())
+            }
+            State::Claiming(claim) => table.with(Timer::Claim, claim.next_attempt_at()),
+            State::Draining(_) if self.detector.ticked_at() < self.takeover_not_before => {
+                table.with(Timer::Lease, self.takeover_not_before)
+            }
+            State::Draining(_) | State::Ending | State::Active | State::Halted => table,
+        }
+    }
+
+    /// Returns this replica's status.
+    #[must_use]
+    pub fn status(&self) -> ProtocolStatus {
+        ProtocolStatus {
+            state: match self.state {
+                State::Joining => Role::Joining,
+                State::Backup => Role::Backup,
+                State::Claiming(_) => Role::Claiming,
+                State::Draining(_) | State::Ending => Role::Draining,
+                State::Active => Role::Solo,
+                State::Halted => Role::Halted,
+            },
+            generation: self.generation,
+            lsn: self.received,
+            acked: self.executed,
+            buffered_bytes: self.log_bytes,
+            share_permille: 1000,
+            ..ProtocolStatus::default()
+        }
+    }
+
+    /// Asserts the invariants that hold between public calls.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.executed <= self.received, "executed ≤ received");
+        assert!(
+            self.log.front().is_none_or(|first| first.lsn == self.executed.next()),
+            "the log starts right after the last executed record"
+        );
+        assert!(self.log.is_empty() == (self.log_bytes == 0), "the byte count matches the buffered records");
+        assert!(!self.ack_due || self.accepts_records(), "only a backup acknowledges");
+        assert!(
+            !matches!(self.state, State::Active) || self.log.is_empty(),
+            "an active replica has replayed its entire log"
+        );
+        assert!(self.commands.len() <= MAX_COMMANDS, "the command queue is bounded");
+    }
+}

@@ -1,0 +1,94 @@
+//! The primary's run mode, timers, status report and invariant checks.
+
+use super::{MAX_COMMANDS, MAX_HELD_BYTES, MAX_HELD_OUTPUTS, Primary, State};
+use crate::peer::{Peer, PeerId};
+use crate::timer::{Timer, TimerTable};
+use crate::types::{HostTime, ProtocolStatus, Role, RunMode};
+
+impl Primary {
+    /// Returns whether the VM may execute, and with what CPU share.
+    #[must_use]
+    pub fn run_mode(&self, _now: HostTime) -> RunMode {
+        match self.state {
+            State::HandingOver(_) | State::Halted => RunMode::Wait,
+            // Stay at the icount from which the backup may resume.
+            State::Claiming(_) if self.handed_over => RunMode::Wait,
+            _ if self.is_window_full() || self.is_gate_full() => RunMode::Wait,
+            _ => RunMode::Run { share_permille: self.lag.share_permille().min(self.join_share_permille()) },
+        }
+    }
+
+    /// Returns whether any backup's send window is full, which pauses the VM.
+    pub(super) fn is_window_full(&self) -> bool {
+        self.peers.iter().any(|peer| peer.is_window_full(self.settings.send_window_bytes))
+    }
+
+    /// Returns whether the output gate is over its limits, which pauses the VM.
+    fn is_gate_full(&self) -> bool {
+        self.gate.len() > MAX_HELD_OUTPUTS || self.held_bytes > MAX_HELD_BYTES
+    }
+
+    /// Returns when [`Primary::handle_tick`] must be called next if no other event occurs.
+    #[must_use]
+    pub fn next_timeout(&self) -> Option<HostTime> {
+        self.timers().next()
+    }
+
+    /// Returns the deadlines of the current state.
+    pub(super) fn timers(&self) -> TimerTable {
+        let table = self.join_timers(TimerTable::default());
+        match &self.state {
+            State::Primary => self.peers.iter().fold(table, |table, peer| peer.timers(table, &self.settings)),
+            State::HandingOver(until) => table.with(Timer::Handover, *until),
+            State::Claiming(claim) => table.with(Timer::Claim, claim.next_attempt_at()),
+            State::Solo | State::Halted => table,
+        }
+    }
+
+    /// Returns the backups, excluding one that is still joining.
+    pub fn backups(&self) -> impl Iterator<Item = PeerId> {
+        self.peers.iter().map(|peer| peer.id)
+    }
+
+    /// Returns this replica's status.
+    #[must_use]
+    pub fn status(&self) -> ProtocolStatus {
+        ProtocolStatus {
+            state: match self.state {
+                State::Solo => Role::Solo,
+                State::Primary => Role::Primary,
+                State::HandingOver(_) => Role::HandingOver,
+                State::Claiming(_) => Role::Claiming,
+                State::Halted => Role::Halted,
+            },
+            generation: self.generation,
+            lsn: self.lsn,
+            acked: self.acked,
+            held: self.gate.len(),
+            released: self.hold_stats.len(),
+            hold: self.hold_stats.summary(),
+            lag_ns: self.lag.lag_ns(),
+            lag_steps: self.lag_steps,
+            share_permille: self.lag.share_permille(),
+            buffered_bytes: self.peers.iter().map(Peer::in_flight_bytes).max().unwrap_or(0),
+        }
+    }
+
+    /// Asserts the invariants that hold between public calls.
+    pub(super) fn check_invariants(&self) {
+        self.peers.iter().for_each(|peer| peer.check_invariants(self.lsn));
+        assert!(self.acked <= self.lsn, "acknowledged ≤ written");
+        assert!(self.gate.released() <= self.lsn, "released ≤ written");
+        assert!(
+            matches!(self.state, State::Halted) || matches!(self.state, State::Solo) == self.peers.is_empty(),
+            "only an unprotected primary has no backup"
+        );
+        assert!(!self.gate.is_empty() || self.held_bytes == 0, "an empty gate holds no bytes");
+        assert!(
+            self.joining.is_none() || !matches!(self.state, State::HandingOver(_) | State::Halted),
+            "only a replica that runs the VM has a joining backup"
+        );
+        assert!(matches!(self.state, State::Primary) || self.unsent.is_empty(), "only a primary has records to send");
+        assert!(self.commands.len() <= MAX_COMMANDS, "the command queue is bounded");
+    }
+}

@@ -1,0 +1,59 @@
+//! Decides which replica retires a VM's generation at the arbiter when the VM exits.
+//!
+//! Invariant: an exit leaves either a VM that can be restarted or a known holder, and never takes the VM from
+//! its holder. Only the primary retires the generation, and only if the guest exited or an operator stopped
+//! it. A replica that the protocol halted does not, because the VM may be running elsewhere.
+//!
+//! [`crate::primary`] and [`crate::backup`] handle the goodbye message and the final replay. `pollux-arbiter`
+//! stores the tombstone.
+
+use pollux_types::Generation;
+
+/// How a replica exited.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum ExitKind {
+    /// The guest powered off or requested a reset, or an operator stopped it.
+    Clean,
+    /// The replica was forced to stop.
+    Halted,
+}
+
+/// The role of a replica when it exited.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum ReplicaRole {
+    /// The replica ran the VM.
+    Active,
+    /// The replica was a backup.
+    Standby,
+}
+
+/// Returns the generation to retire, or `None` if the VM may still be running elsewhere.
+#[must_use]
+pub fn generation_to_retire(role: ReplicaRole, exit: ExitKind, generation: Generation) -> Option<Generation> {
+    match (role, exit) {
+        (ReplicaRole::Active, ExitKind::Clean) => Some(generation),
+        (ReplicaRole::Active, ExitKind::Halted) | (ReplicaRole::Standby, _) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_cleanly_exited_primary_retires_generation() {
+        let generation = Generation(4);
+        assert_eq!(generation_to_retire(ReplicaRole::Active, ExitKind::Clean, generation), Some(generation));
+        for (role, exit) in [
+            (ReplicaRole::Active, ExitKind::Halted),
+            (ReplicaRole::Standby, ExitKind::Clean),
+            (ReplicaRole::Standby, ExitKind::Halted),
+        ] {
+            assert_eq!(
+                generation_to_retire(role, exit, generation),
+                None,
+                "{role:?} {exit:?}: the VM may be running elsewhere"
+            );
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! The replication loop of the primary, with or without a backup.
+//!
+//! Invariants: nondeterminism enters only through [`Primary::admit`], and each input is applied at the icount
+//! at which it is logged. Outputs leave only through the output gate, even without a backup. Writes to a
+//! *replicated* disk are not outputs, because both replicas perform them.
+//!
+//! This module contains the main loop. See `inbox` for pending input, `digests` for state digests, `shutdown`
+//! for VM exit, `handover` for planned handover and `pacer` for virtual time.
+
+use crate::checkpoints::CheckpointBuilder;
+use crate::digests::DigestSchedule;
+use crate::disks::{DiskMode, DiskModes};
+use crate::handover::HandoverState;
+use crate::host_io::{DiskCompletion, DiskFault, Event, HostIo, ReplicaEvent};
+use crate::inbox::Inbox;
+use crate::pacer::{Pacer, Pacing};
+use crate::shutdown::ShutdownState;
+use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use pollux_machine::{Replayable, StopReason};
+use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
+use pollux_types::{DiskAction, DiskStatus, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
+
+/// Host nanoseconds of execution between polls for events.
+const SLICE_NS: u64 = 200_000;
+/// The time slice for a native workload. It is longer because each run wakes two processes.
+const NATIVE_SLICE_NS: u64 = 1_000_000;
+/// Minimum steps per time slice, however slow the host is.
+const MIN_SLICE_STEPS: u64 = 1_000;
+/// Maximum run time charged for one time slice. A longer slice was delayed by the host, and must not lengthen
+/// the throttling pause.
+const MAX_COUNTED_SLICE_NS: u64 = 2_000_000;
+
+/// The state of the replication loop on the primary.
+#[derive(Debug)]
+pub struct Active<M> {
+    pub(crate) machine: M,
+    pub(crate) protocol: Primary,
+    pacer: Pacer,
+    pub(crate) disks: DiskModes,
+    pub(crate) settings: ReplicaConfig,
+    pub(crate) inbox: Inbox,
+    pub(crate) digests: DigestSchedule,
+    pub(crate) checkpoints: CheckpointBuilder,
+    pub(crate) shutdown: ShutdownState,
+    /// Number of guest reboots already reported to the host.
+    reboot_count: u64,
+    pub(crate) handover: HandoverState,
+    /// `Some` while the machine waits for an interrupt. Contains the time of its next timer, if any.
+    idle: Option<Option<VirtTime>>,
+    /// Whether an operator has paused the guest.
+    pub(crate) is_paused: bool,
+    /// See [`Event::AwaitBackup`].
+    awaits_backup: bool,
+    /// Icount at which the last idle wait ended.
+    woke_at: Option<Icount>,
+    /// End of the current throttling pause.
+    run_not_before: HostTime,
+    /// Limits the next run to one step, because a caller needs the machine at a step boundary.
+    pub(crate) wants_step_boundary: bool,
+    /// Also preempts a long computation to reach the step boundary.
+    pub(crate) force_step_boundary: bool,
+}
+
+impl<M: Replayable> Active<M> {
+    /// Creates the loop for a machine that has not run yet or has just been taken over. `adopted` contains
+    /// disk completions from this host that are not in the log yet.
+    pub fn new(
+        machine: M,
+        protocol: Primary,
+        settings: ReplicaConfig,
+        now: HostTime,
+        adopted: Vec<DiskCompletion>,
+    ) -> Self {
+        let pacer = Pacer::new(settings.pacing, now, machine.time());
+        // Log any strategy other than lockstep, so that it survives a takeover.
+        let logged_strategy = Some(protocol.strategy()).filter(Strategy::must_be_logged);
+        Self {
+            reboot_count: machine.reboot_count(),
+            disks: DiskModes::new(settings.disk_modes.clone()),
+            pacer,
+            protocol,
+            machine,
+            digests: DigestSchedule::new(settings.digest_interval_ns, now),
+            checkpoints: CheckpointBuilder::default(),
+            run_not_before: now,
+            wants_step_boundary: false,
+            force_step_boundary: false,
+            settings,
+            inbox: Inbox::new(adopted, logged_strategy),
+            shutdown: ShutdownState::default(),
+            handover: HandoverState::default(),
+            idle: None,
+            is_paused: false,
+            awaits_backup: false,
+            woke_at: None,
+        }
+    }
+
+    /// Reissues the machine's uncompleted requests after a restore or a takeover, except for those in
+    /// `in_flight`, which this host has already submitted.
+    pub fn reissue(&mut self, io: &mut impl HostIo, in_flight: &BTreeMap<(SlotId, RequestId), ()>) {
+        for output in self.machine.pending_requests() {
+            match &output {
+                Output::Disk(request) if in_flight.contains_key(&(request.slot, request.request)) => {}
+                _ => self.handle_output(io, output),
+            }
+        }
+    }
+
+    /// Runs one iteration: handles events, admits input, runs a time slice, then seals and releases outputs.
+    pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
+        let now = io.now();
+        // Tick first, so that a suspended process detects the pause before it handles queued messages.
+        self.protocol.handle_tick(now);
+        for _ in 0..MAX_EVENTS_PER_STEP {
+            let Some(event) = io.poll_event() else { break };
+            self.handle_event(now, event);
+        }
+        if let Some(outcome) = self.process_protocol_effects(io) {
+            return NextStep::Finished(outcome);
+        }
+        if self.shutdown.has_exited() {
+            return self.step_shutdown(io, now);
+        }
+        self.advance_checkpoint(io, now, false);
+        if let Some(next) = self.step_handover(io, now) {
+            return next;
+        }
+        let share = match self.protocol.run_mode(now) {
+            RunMode::Wait => return self.wait_until(now, [None, None]),
+            RunMode::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
+        };
+        // Pause only at a step boundary, where a snapshot or a takeover is possible.
+        if (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested() && !self.machine.is_mid_step() {
+            // Keep flushing, so that a new backup can join while the VM is paused.
+            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+            return self
+                .process_protocol_effects(io)
+                .map_or_else(|| self.wait_until(now, [None, None]), NextStep::Finished);
+        }
+        if self.protocol.is_waiting_for_ack() || self.is_waiting_for_checkpoint() {
+            return self.wait_until(now, [None, None]);
+        }
+        // Enforce the throttling pause even if an event woke the loop early, so that heavy traffic cannot
+        // bypass it.
+        if share < 1000 && now < self.run_not_before {
+            return self.wait_until(now, [Some(self.run_not_before), None]);
+        }
+        if let Some(next) = self.end_idle_wait(now, io) {
+            return next;
+        }
+        self.admit_pending(io);
+        let ran_ns = self.run_slice(io);
+        self.protocol.add_run_time(ran_ns.min(MAX_COUNTED_SLICE_NS));
+        let now = io.now();
+        if self.shutdown.has_exited() {
+            return self.step_shutdown(io, now);
+        }
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        if let Some(outcome) = self.process_protocol_effects(io) {
+            return NextStep::Finished(outcome);
+        }
+        // Hash after the release, so that outputs do not wait for it.
+        self.advance_digest(io, now);
+        if share < 1000 && ran_ns > 0 {
+            let counted_ns = ran_ns.min(MAX_COUNTED_SLICE_NS);
+            self.run_not_before = now.after(counted_ns * (1000 - share) / share);
+            return self.wait_until(now, [Some(self.run_not_before), None]);
+        }
+        NextStep::Continue
+    }
+
+    fn handle_event(&mut self, now: HostTime, event: Event) {
+        match event {
+            Event::Packet { slot, frame } => self.inbox.push_packet(slot, frame),
+            Event::DiskDone(completion) => {
+                self.handover.handle_completion(&completion);
+                if completion.status != DiskStatus::Ok {
+                    self.handle_disk_failure(now, completion.slot);
+                }
+                self.inbox.push_completion(completion);
+            }
+            Event::DiskFault { slot, fault: DiskFault::Hung } => self.handle_disk_failure(now, slot),
+            Event::Console { console, bytes } => self.inbox.push_console_input(console, bytes),
+            Event::Entropy { slot, request, bytes } => self.inbox.push_entropy(slot, request, bytes),
+            Event::Message(from, message) => self.protocol.handle_message(now, from, message),
+            Event::LinkBytes(from) => self.protocol.handle_bytes(now, from),
+            Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
+            Event::ClaimResult(generation, result) => self.protocol.handle_arbiter(now, generation, result),
+            Event::Stop => self.shutdown.request_stop(),
+            Event::HandOver(cause) => self.handover.request(now, cause),
+            Event::Network { reachable } => self.protocol.handle_network(now, reachable),
+            Event::Pause(is_paused) => self.is_paused = is_paused,
+            Event::AwaitBackup(awaits_backup) => self.awaits_backup = awaits_backup,
+            Event::PowerButton => {
+                // A paused guest could not shut down.
+                self.is_paused = false;
+                self.inbox.press_power_button();
+            }
+            Event::Unprotect => self.protocol.release_backup(now),
+            Event::ReplaceBackup => self.protocol.replace_backup(now),
+            Event::Wakeup => {}
+            Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
+            Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
+            Event::AutoSelect(selection) => self.inbox.push_auto_selection(self.protocol.strategy(), selection),
+        }
+    }
+
+    /// Releases outputs, sends messages and executes commands from the protocol. Returns the outcome if the
+    /// replica has finished.
+    pub(crate) fn process_protocol_effects(&mut self, io: &mut impl HostIo) -> Option<Outcome> {
+        let mut outcome = None;
+        while let Some(output) = self.protocol.poll_release(io.now()) {
+            match output {
+                Output::Disk(request) => {
+                    self.handover.handle_submitted(request.slot, request.request);
+                    io.submit_disk(request);
+                }
+                Output::PowerOff { status } => outcome = Some(Outcome::PoweredOff { status }),
+                Output::Reset => outcome = Some(Outcome::Reset),
+                other => io.release(other),
+            }
+        }
+        // Send messages after the outputs, because a message may report them as released.
+        self.send_messages(io);
+        while let Some(command) = self.protocol.poll_command() {
+            match command {
+                PrimaryCommand::Claim(generation) => {
+                    io.hold_fences();
+                    io.claim(generation);
+                }
+                PrimaryCommand::Joined(_) => {
+                    if self.protocol.strategy().must_be_logged() {
+                        self.inbox.resend_strategy(self.protocol.strategy());
+                    }
+                    io.finish_join(Ok(()));
+                }
+                PrimaryCommand::JoinFailed(reason) => io.finish_join(Err(reason)),
+                PrimaryCommand::BackupStalled => io.report_event(ReplicaEvent::BackupStalled),
+                // Hold the fences before claiming, because the backup may already have claimed.
+                PrimaryCommand::BackupLost => {
+                    self.stop_checkpointing();
+                    io.hold_fences();
+                    io.report_event(ReplicaEvent::BackupSuspected);
+                }
+                PrimaryCommand::BecameSolo { generation } => {
+                    self.handover.handle_became_solo();
+                    io.open_fences(generation);
+                    io.report_event(ReplicaEvent::BecameSolo(generation));
+                }
+                PrimaryCommand::Halt(reason) => return Some(Outcome::Halted(HaltCause::Protocol(reason))),
+            }
+        }
+        if outcome.is_some() {
+            self.protocol.queue_goodbye();
+            self.send_messages(io);
+        }
+        outcome
+    }
+
+    pub(crate) fn send_messages(&mut self, io: &mut impl HostIo) {
+        while let Some((to, message)) = self.protocol.poll_message() {
+            // Queued outputs must be subject to a lease before the new backup learns that it may take over.
+            if matches!(message, Message::Joined { .. }) {
+                io.set_lease(self.protocol.lease());
+            }
+            io.send_message(to, message);
+        }
+    }
+
+    /// If the machine is idle, either ends the wait with a clock record or returns how long to wait.
+    fn end_idle_wait(&mut self, now: HostTime, io: &mut impl HostIo) -> Option<NextStep> {
+        let wake = self.idle?;
+        let timer_expired = wake.is_some_and(|virt| self.pacer.should_wake(now, virt));
+        if !timer_expired && !self.has_pending_input() {
+            let at = wake.map(|virt| self.pacer.host_time_of(virt));
+            let has_more = self.advance_digest(io, now);
+            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+            return Some(match self.process_protocol_effects(io) {
+                Some(outcome) => NextStep::Finished(outcome),
+                None if has_more => NextStep::Continue,
+                None => self.wait_until(now, [at, self.next_digest_time()]),
+            });
+        }
+        let clock = self.pacer.end_idle_wait(now, self.machine.time(), if timer_expired { wake } else { None });
+        self.admit(io, RecordBody::Input(clock));
+        self.idle = None;
+        self.woke_at = Some(self.machine.icount());
+        None
+    }
+
+    /// Returns whether events may be delivered at the current icount. Delivery is always allowed where an
+    /// idle wait ended. It is also allowed mid-step, because a computing native workload takes no steps and
+    /// would never reach an epoch boundary.
+    pub(crate) fn may_deliver(&self) -> bool {
+        let at = self.machine.icount();
+        !self.machine.preemption().is_some_and(|preemption| preemption.is_busy())
+            && (self.protocol.strategy().can_deliver_at(at) || self.woke_at == Some(at) || self.machine.is_mid_step())
+    }
+
+    /// Logs a record and, if it is an input, applies it to the machine at the same icount.
+    pub(crate) fn admit(&mut self, io: &mut impl HostIo, body: RecordBody) {
+        let record = self.protocol.admit(self.machine.icount(), body);
+        io.record(&record, None);
+        if let RecordBody::Input(input) = &record.body {
+            self.machine.apply(input);
+        }
+    }
+
+    /// Runs about one time slice, or less after a latency-sensitive output. Returns the host nanoseconds
+    /// spent.
+    fn run_slice(&mut self, io: &mut impl HostIo) -> u64 {
+        if self.shutdown.has_exited() {
+            return 0;
+        }
+        let started_at = io.now();
+        if self.may_deliver()
+            && let Some(clock) =
+                self.pacer.poll_adjustment(started_at, self.machine.time(), self.machine.preemption().is_some())
+        {
+            self.admit(io, RecordBody::Input(clock));
+        }
+        let force_step_boundary = core::mem::take(&mut self.force_step_boundary);
+        if self.may_deliver() && self.preempt_step(io, force_step_boundary) && force_step_boundary {
+            // The machine is now at the requested step boundary.
+            return 0;
+        }
+        let from = self.machine.icount();
+        let slice_ns = if self.machine.preemption().is_some() { NATIVE_SLICE_NS } else { SLICE_NS };
+        let steps = self.pacer.steps_in(slice_ns).max(MIN_SLICE_STEPS);
+        let slice_end = from.after(if core::mem::take(&mut self.wants_step_boundary) { 1 } else { steps });
+        let slice_end = self.next_digest_icount().map_or(slice_end, |at| at.clamp(from.after(1), slice_end));
+        let until = self.protocol.strategy().run_limit(from, slice_end);
+        loop {
+            let stop = self.machine.run(until);
+            let mut urgent = false;
+            while let Some(output) = self.machine.take_output() {
+                urgent |= matches!(output, Output::Packet { .. } | Output::Disk(_) | Output::EntropyWanted { .. });
+                urgent |=
+                    matches!(&output, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
+                self.handle_output(io, output);
+            }
+            match stop {
+                // A few steps can produce many outputs, so a full gate ends the time slice.
+                StopReason::Output if !urgent && self.protocol.run_mode(started_at) != RunMode::Wait => continue,
+                StopReason::Idle { wake } => self.idle = Some(wake),
+                StopReason::Halted => self.shutdown.set_exited(),
+                StopReason::Output | StopReason::Limit => {}
+            }
+            break;
+        }
+        if self.machine.reboot_count() != self.reboot_count {
+            self.reboot_count = self.machine.reboot_count();
+            io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
+        }
+        let spent = io.now().0.saturating_sub(started_at.0);
+        self.pacer.handle_sample(self.machine.icount().since(from), spent);
+        spent
+    }
+
+    /// Preempts a long computation if the machine or `force_step_boundary` requires it, and admits the
+    /// resulting inputs. Large results take several iterations, during which the machine does not run.
+    /// Returns whether any input was admitted.
+    fn preempt_step(&mut self, io: &mut impl HostIo, force_step_boundary: bool) -> bool {
+        let mut was_preempted = false;
+        while let Some(input) =
+            self.machine.preemption_mut().and_then(|preemption| preemption.interrupt(force_step_boundary))
+        {
+            self.admit(io, RecordBody::Input(input));
+            was_preempted = true;
+        }
+        was_preempted
+    }
+
+    /// Puts an output into the gate, except for requests that each replica handles locally.
+    fn handle_output(&mut self, io: &mut impl HostIo, output: Output) {
+        match output {
+            Output::Disk(request) if self.disks.mode(request.slot) == DiskMode::Replicated => {
+                self.record_disk_action(|| DiskAction::Request(request.clone()));
+                io.submit_disk(request);
+            }
+            // An entropy request is not externally visible, and its response is logged.
+            Output::EntropyWanted { .. } => io.release(output),
+            Output::PowerOff { .. } | Output::Reset => {
+                self.shutdown.set_exited();
+                self.protocol.hold(io.now(), self.machine.icount(), output);
+            }
+            other => self.protocol.hold(io.now(), self.machine.icount(), other),
+        }
+    }
+
+    /// Returns a wait until the earliest of `deadlines` and the protocol's next timeout. Pass only deadlines
+    /// that the current state acts on; any other would stay expired and cause a busy loop.
+    pub(crate) fn wait_until(&self, now: HostTime, deadlines: [Option<HostTime>; 2]) -> NextStep {
+        let at = deadlines.into_iter().chain([self.protocol.next_timeout()]).flatten().min();
+        NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
+    }
+
+    /// Returns the guest's measured speed in steps per second.
+    #[must_use]
+    pub fn steps_per_s(&self) -> u64 {
+        self.pacer.steps_per_s()
+    }
+
+    /// Returns the machine's icount and virtual time.
+    #[must_use]
+    pub fn position(&self) -> (Icount, VirtTime) {
+        (self.machine.icount(), self.machine.time())
+    }
+
+    /// Returns how virtual time relates to host time.
+    #[must_use]
+    pub fn pacing(&self) -> Pacing {
+        self.settings.pacing
+    }
+}

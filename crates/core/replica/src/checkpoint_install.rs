@@ -1,0 +1,196 @@
+//! Checkpoint installation on the backup: updates the machine, and repeats the primary's disk requests in the
+//! same order.
+//!
+//! Invariants: the machine switches to the checkpoint's state before the first disk request is submitted, so
+//! it never reads data from its own future. Replay resumes only after the disks have completed the
+//! checkpoint's requests, so a failed request can be retried in order.
+//!
+//! `checkpoints` is the sending side. `pollux-protocol` decides when a checkpoint may be used.
+
+use crate::completions::{RETRY_INTERVAL_NS, retry_timeout_ns};
+use crate::divergence::compare;
+use crate::host_io::{DiskCompletion, HostIo};
+use crate::standby::Standby;
+use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, Outcome};
+use alloc::boxed::Box;
+use alloc::collections::{BTreeSet, VecDeque};
+use pollux_machine::Replayable;
+use pollux_protocol::{Checkpoint, HostTime};
+use pollux_types::{DiskAction, DiskOp, DiskRequest, DiskStatus, Lsn, Output, RecordBody};
+
+/// Maximum pages applied before events are polled again. Disk-backed pages must be read in first, which is
+/// slow.
+const MAX_APPLY_PAGES_PER_STEP: usize = 256;
+
+/// The remaining work of a checkpoint installation.
+#[derive(Debug)]
+pub(crate) struct CheckpointInstall {
+    lsn: Lsn,
+    /// Requests that the primary had completed, with their local results. The first entry has not succeeded
+    /// yet.
+    requests: VecDeque<(DiskRequest, Option<DiskStatus>)>,
+    /// When a request first failed, and when the next retry is due.
+    retry: Option<(HostTime, HostTime)>,
+}
+
+impl CheckpointInstall {
+    /// Records a local disk completion. Returns true if it belongs to this checkpoint.
+    pub(crate) fn handle_completion(&mut self, completion: &DiskCompletion) -> bool {
+        let matches_completion = |(request, _): &&mut (DiskRequest, _)| {
+            (request.slot, request.request) == (completion.slot, completion.request)
+        };
+        let found = self.requests.iter_mut().find(matches_completion);
+        let is_match = found.is_some();
+        if let Some((_, status)) = found {
+            *status = Some(completion.status);
+        }
+        self.drop_completed();
+        is_match
+    }
+
+    fn drop_completed(&mut self) {
+        while self.requests.front().is_some_and(|(_, status)| *status == Some(DiskStatus::Ok)) {
+            self.requests.pop_front();
+        }
+    }
+
+    /// Returns when the next retry is due.
+    pub(crate) fn retry_at(&self) -> Option<HostTime> {
+        self.retry.map(|(_, at)| at)
+    }
+}
+
+impl<M: Replayable> Standby<M> {
+    /// Starts or continues to install the newest checkpoint. Returns `Ok(false)` while replay must wait.
+    pub(crate) fn advance_install(&mut self, io: &mut impl HostIo) -> Result<bool, Box<Outcome>> {
+        if self.install.is_none()
+            && let Some(checkpoint) = self.protocol.poll_checkpoint()
+        {
+            self.begin_install(io, checkpoint)?;
+        }
+        let Some(install) = &self.install else { return Ok(true) };
+        let lsn = install.lsn;
+        if self.machine.change_tracker().is_some_and(|tracker| tracker.continue_apply_changes(MAX_APPLY_PAGES_PER_STEP))
+        {
+            // Yield between batches, so that heartbeats are sent.
+            self.has_more = true;
+            return Ok(false);
+        }
+        if !install.requests.is_empty() {
+            return self.retry_failed(io).map(|()| false);
+        }
+        if let Some(RecordBody::Digest(remote)) = self.protocol.record(lsn).map(|record| &record.body) {
+            if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
+                self.has_more = true;
+                return Ok(false);
+            }
+            let local = self.machine.digest();
+            let difference = compare(&local, remote);
+            io.on_digest(self.machine.icount(), &local);
+            if let Some(mismatch) = difference {
+                return Err(self.diverged(mismatch));
+            }
+        }
+        self.protocol.skip_to(lsn);
+        self.install = None;
+        Ok(true)
+    }
+
+    fn begin_install(&mut self, io: &mut impl HostIo, checkpoint: Checkpoint) -> Result<(), Box<Outcome>> {
+        let Checkpoint { lsn, disk_actions: actions, machine } = checkpoint;
+        let previously_pending = self.machine.pending_requests();
+        let result = match self.machine.change_tracker() {
+            Some(tracker) => tracker.begin_apply_changes(machine),
+            None => Err("this kind of machine does not track changes".into()),
+        };
+        if let Err(reason) = result {
+            return Err(self.diverged(alloc::format!("cannot apply the checkpoint at record {lsn}: {reason}").into()));
+        }
+        // The checkpoint skips records and their disk read data, which leaves a gap in the recording.
+        io.mark_recording_gap();
+        // The primary has released all outputs that the checkpoint covers.
+        self.clear_unconfirmed();
+        let disk_key = |output| match output {
+            Output::Disk(disk_key) => Some((disk_key.slot, disk_key.request)),
+            _ => None,
+        };
+        let pending: BTreeSet<_> = self.machine.pending_requests().into_iter().filter_map(disk_key).collect();
+        // Requests that have completed on the primary may still be in flight here, or need a retry.
+        let mut requests = VecDeque::new();
+        for output in previously_pending {
+            if let Output::Disk(request) = output
+                && let key = (request.slot, request.request)
+                && !pending.contains(&key)
+                && let Some(completion) = self.in_flight.remove(&key)
+                && !matches!(request.op, DiskOp::Read { .. })
+            {
+                requests.push_back((request, completion.map(|completion| completion.status)));
+            }
+        }
+        self.in_flight.retain(|key, _| pending.contains(key));
+        self.failures.cancel_retry();
+        let executed_count = self.count_executed_actions(&actions);
+        for (index, action) in actions.into_iter().enumerate() {
+            match action {
+                DiskAction::Request(request) if index < executed_count => {
+                    if !pending.contains(&(request.slot, request.request)) {
+                        self.failures.handle_written(request.slot, &request.op);
+                    }
+                }
+                DiskAction::Checksum(_) if index < executed_count => {}
+                DiskAction::Request(request) => {
+                    let key = (request.slot, request.request);
+                    if pending.contains(&key) {
+                        self.in_flight.insert(key, None);
+                    } else if matches!(request.op, DiskOp::Read { .. }) {
+                        continue;
+                    } else {
+                        requests.push_back((request.clone(), None));
+                        self.failures.handle_written(request.slot, &request.op);
+                    }
+                    io.submit_disk(request);
+                }
+                DiskAction::FailedWrite { slot, offset, len } => {
+                    self.failures.mark_undefined(slot, offset..offset.saturating_add(len));
+                }
+                DiskAction::Checksum(range) => io.checksum_disk(&range),
+            }
+        }
+        let mut install = CheckpointInstall { lsn, requests, retry: None };
+        install.drop_completed();
+        self.install = Some(install);
+        Ok(())
+    }
+
+    /// Returns how many of a checkpoint's disk actions this replica has already submitted by executing.
+    ///
+    /// These must not be repeated: an old write on top of a newer one would leave the disk in a state that
+    /// never existed.
+    fn count_executed_actions(&self, actions: &[DiskAction]) -> usize {
+        let is_last = |action: &DiskAction| matches!(action, DiskAction::Request(pending_request) if Some((pending_request.slot, pending_request.request)) == self.last_submitted);
+        actions.iter().position(is_last).map_or(0, |last| last + 1)
+    }
+
+    /// If the first request has failed and all others have finished, resubmits all of them in order.
+    fn retry_failed(&mut self, io: &mut impl HostIo) -> Result<(), Box<Outcome>> {
+        let (now, role) = (io.now(), self.protocol.status().state);
+        let all_completed = self.in_flight.values().all(Option::is_some);
+        let Some(CheckpointInstall { requests, retry, .. }) = &mut self.install else { return Ok(()) };
+        let Some((first, Some(local))) = requests.front() else { return Ok(()) };
+        let (slot, request, local) = (first.slot, first.request, *local);
+        let (since, at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL_NS)));
+        if now.since(since) >= retry_timeout_ns(role) {
+            let remote = DiskStatus::Ok;
+            return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
+        }
+        if now >= at && all_completed && requests.iter().all(|(_, status)| status.is_some()) {
+            *retry = Some((since, now.after(RETRY_INTERVAL_NS)));
+            for (request, status) in requests {
+                *status = None;
+                io.submit_disk(request.clone());
+            }
+            self.resubmit_all(io);
+        }
+        Ok(())
+    }
+}

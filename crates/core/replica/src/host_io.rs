@@ -1,0 +1,214 @@
+//! The interface between the replication loop and its host, implemented by the real host and by the
+//! simulator. Operations return no errors; failures arrive as an [`Event`], because the loop must continue
+//! either way.
+//!
+//! Invariant: every method that safety depends on has no default, so that no host can omit it. A
+//! [`ReplicaEvent`] is informational, and a host can safely drop it.
+
+use alloc::vec::Vec;
+use core::fmt;
+use pollux_machine::Difference;
+use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy};
+use pollux_types::{
+    CheckpointConfig, ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, Record,
+    RequestId, SlotId,
+};
+
+/// An input from the host to the replication loop. Events are delivered in the order in which they occurred,
+/// as far as it is known.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// A frame arrived for the network device in `slot`.
+    Packet {
+        slot: SlotId,
+        /// The frame, without FCS.
+        frame: Vec<u8>,
+    },
+    /// A local disk has completed a request.
+    DiskDone(DiskCompletion),
+    /// A local disk is faulty. A request that fails with an error is reported as `DiskDone` instead.
+    DiskFault { slot: SlotId, fault: DiskFault },
+    /// Console input.
+    Console { console: ConsoleId, bytes: Vec<u8> },
+    /// Random bytes that the guest requested.
+    Entropy {
+        slot: SlotId,
+        /// ID of the entropy request.
+        request: RequestId,
+        bytes: Vec<u8>,
+    },
+    /// A message from another replica.
+    Message(PeerId, Message),
+    /// Bytes of an incomplete message arrived from another replica.
+    LinkBytes(PeerId),
+    /// The link to another replica is permanently lost.
+    LinkLost(PeerId),
+    /// The result of a claim.
+    ClaimResult(Generation, ClaimResult),
+    /// An operator wants to stop the VM now.
+    Stop,
+    /// This host should hand the VM over to a healthy backup.
+    HandOver(HandoverCause),
+    /// Whether this host can reach the service network. It is initially assumed reachable.
+    Network { reachable: bool },
+    /// An operator pauses (true) or resumes (false) the guest. This is not logged, so the guest runs after a
+    /// takeover.
+    Pause(bool),
+    /// Keeps the guest from executing until its first backup has joined (`true`), or lets it start (`false`).
+    /// Independent of [`Self::Pause`].
+    AwaitBackup(bool),
+    /// An operator pressed the power button.
+    PowerButton,
+    /// An operator wants the VM to continue without its backup.
+    Unprotect,
+    /// Release the current backup if a replacement is ready ([`crate::Replicator::is_replacement_ready`]).
+    ReplaceBackup,
+    /// Wakes the loop so that the host can do its own work between two steps.
+    Wakeup,
+    /// An operator wants to compare this range of a replicated disk.
+    ChecksumDisk(DiskRange),
+    /// An operator sets the replication strategy.
+    Strategy(Strategy),
+    /// A new selection for a VM with the automatic strategy ([`Strategy::Auto`]).
+    AutoSelect(Option<CheckpointConfig>),
+}
+
+/// Why a host hands its VM over. The cause determines what happens if the handover fails.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HandoverCause {
+    /// This process must exit. If the handover fails, the VM stops.
+    Terminate,
+    /// An operator requested it. If the handover fails, the VM stays.
+    Operator,
+    /// This host has lost the service network. If the handover fails, the VM stays.
+    Network,
+    /// A local disk has failed or hung. If the handover fails, the VM stays.
+    Disk(SlotId),
+}
+
+impl fmt::Display for HandoverCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Terminate => f.write_str("this process is terminating"),
+            Self::Operator => f.write_str("an operator requested a switchover"),
+            Self::Network => f.write_str("this host has lost its service network"),
+            Self::Disk(slot) => write!(f, "disk {slot} of this host has failed or hung"),
+        }
+    }
+}
+
+/// A fault of a local disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskFault {
+    /// A request has exceeded its timeout. It may still complete.
+    Hung,
+}
+
+/// The result of a request to a local disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskCompletion {
+    pub slot: SlotId,
+    pub request: RequestId,
+    /// The result on this host.
+    pub status: DiskStatus,
+    /// The data of a successful read.
+    pub data: Vec<u8>,
+}
+
+/// An informational event. The host uses it only for logs and status reports.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReplicaEvent {
+    /// The backup timed out or the link broke. The primary claims the right to continue unprotected.
+    BackupSuspected,
+    /// The backup is alive, but has made no progress or kept the window full for too long.
+    BackupStalled,
+    /// The primary continues without a backup in this generation.
+    BecameSolo(Generation),
+    /// The primary has stopped executing and releasing outputs, and has asked its backup to take over.
+    HandingOver(HandoverCause),
+    /// No backup took over. The VM stays or stops on this host.
+    HandoverFailed(HandoverCause),
+    /// The primary has asked this replica to take over.
+    TakeoverRequested,
+    /// This replica has joined the running VM as its backup.
+    Joined,
+    /// The primary timed out or the link broke.
+    PrimarySuspected,
+    /// The arbiter granted this generation to this replica.
+    ClaimWon(Generation),
+    /// The entire log has been replayed.
+    Replayed(Icount),
+    /// This replica is now the primary.
+    TookOver(Generation),
+    /// The guest has rebooted in place. Contains the total number of reboots.
+    Rebooted(u64),
+    /// This kind of machine does not support the strategy, and uses lockstep instead.
+    StrategyUnsupported(Strategy),
+    /// The replicas have diverged.
+    Diverged(Divergence),
+    /// The state digests of both replicas matched.
+    DigestMatched(Icount),
+}
+
+/// A detected difference between two replicas, or between a recording and its replay.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Divergence {
+    /// Icount at which the difference was detected.
+    pub icount: Icount,
+    /// The first difference.
+    pub difference: Difference,
+}
+
+/// The host services that the replication loop uses.
+pub trait HostIo {
+    /// Returns the monotonic host time.
+    fn now(&mut self) -> HostTime;
+    /// Returns the next pending event, if any.
+    fn poll_event(&mut self) -> Option<Event>;
+    /// Sends a message to another replica without blocking for long. A failure is reported as
+    /// [`Event::LinkLost`].
+    fn send_message(&mut self, to: PeerId, message: Message);
+    /// Emits an output. The caller has already enforced the output rule.
+    fn release(&mut self, output: Output);
+    /// Submits a request to a local disk. The result arrives as [`Event::DiskDone`].
+    fn submit_disk(&mut self, request: DiskRequest);
+    /// Checksums a range of a local replicated disk after all earlier requests have completed. The host
+    /// compares the checksums.
+    fn checksum_disk(&mut self, _range: &DiskRange) {}
+    /// Claims a generation from the arbiter. The result arrives as [`Event::ClaimResult`]. The fences are
+    /// already held.
+    fn claim(&mut self, generation: Generation);
+    /// Holds every fence ([`crate::fence`]), because another replica may now win the right to run.
+    fn hold_fences(&mut self);
+    /// Opens every fence, because this replica exclusively owns the VM, its disks and its addresses in
+    /// `generation`.
+    fn open_fences(&mut self, generation: Generation);
+    /// Records that the local replicated disks belong to the VM in `generation`, after this replica has
+    /// joined as its backup.
+    fn adopt_disks(&mut self, generation: Generation);
+    /// Sets the lease expiry in host time. Released outputs that are still queued may leave only before it.
+    /// Called at the end of every iteration, and before a new backup learns that it may take over.
+    fn set_lease(&mut self, until: HostTime);
+    /// Reports that a join has completed or failed. The host's search for a backup waits for this call.
+    fn finish_join(&mut self, result: Result<(), JoinFailure>);
+    /// Announces on the network that the guest's addresses are now reachable through this host.
+    fn announce_addresses(&mut self);
+    /// Appends a record to the recording, if there is one. `read_data` is the data of a
+    /// [`pollux_types::RecordBody::DiskDoneLocal`].
+    fn record(&mut self, record: &Record, read_data: Option<&[u8]>);
+    /// Marks a gap in the recording, because records were skipped.
+    fn mark_recording_gap(&mut self) {}
+    /// Shows console output to the host before it is released. Return true to stop the machine at this step
+    /// for the rest of the iteration.
+    fn on_console_output(&mut self, _console: ConsoleId, _bytes: &[u8]) -> bool {
+        false
+    }
+    /// Returns whether a backup that receives checkpoints should execute its log in this iteration.
+    fn should_execute_warm(&mut self, _steps_behind: u64) -> bool {
+        false
+    }
+    /// Reports an informational event. Correctness must not depend on it.
+    fn report_event(&mut self, event: ReplicaEvent);
+    /// Called with each digest that this replica computes.
+    fn on_digest(&mut self, _icount: Icount, _digest: &Digest) {}
+}

@@ -1,0 +1,90 @@
+//! VM shutdown on the primary, initiated by the guest or by an operator.
+//!
+//! Invariants: the VM's final output is released last. The log extends to the icount of the exit, so that a
+//! replay stops exactly there.
+//!
+//! `standby` handles the backup's side, and `pollux-arbiter` decides whether the VM may restart.
+
+use crate::active::Active;
+use crate::host_io::HostIo;
+use crate::{MAX_DIGEST_PAGES_PER_STEP, NextStep};
+use pollux_machine::Replayable;
+use pollux_protocol::HostTime;
+use pollux_types::{Control, Output, RecordBody};
+
+/// Progress of the shutdown.
+#[derive(Debug, Default)]
+pub(crate) struct ShutdownState {
+    /// An operator has requested a stop.
+    stop_requested: bool,
+    /// The VM has exited, and its final output is in the gate.
+    exited: bool,
+    /// The log extends to the icount of the exit.
+    log_closed: bool,
+}
+
+impl ShutdownState {
+    /// Creates the state after a takeover, when the VM may have exited or a stop may be pending.
+    pub(crate) fn after_takeover(stop_requested: bool, exited: bool) -> Self {
+        Self { stop_requested, exited, log_closed: false }
+    }
+
+    /// Records an operator's stop request.
+    pub(crate) fn request_stop(&mut self) {
+        self.stop_requested = true;
+    }
+
+    /// Records that the machine has produced its final output.
+    pub(crate) fn set_exited(&mut self) {
+        self.exited = true;
+    }
+
+    pub(crate) fn is_stop_requested(&self) -> bool {
+        self.stop_requested
+    }
+
+    pub(crate) fn has_exited(&self) -> bool {
+        self.exited
+    }
+}
+
+impl<M: Replayable> Active<M> {
+    /// Logs a pending stop request. Returns true if this stopped the VM.
+    pub(crate) fn admit_stop(&mut self, io: &mut impl HostIo) -> bool {
+        let stop_requested = core::mem::take(&mut self.shutdown.stop_requested);
+        if stop_requested {
+            self.admit(io, RecordBody::Control(Control::Stop));
+            let icount = self.machine.icount();
+            self.protocol.hold(io.now(), icount, Output::PowerOff { status: 0 });
+            // A replay ends at the Stop record, so the log needs no closing record.
+            (self.shutdown.exited, self.shutdown.log_closed) = (true, true);
+        }
+        stop_requested
+    }
+
+    /// Runs one iteration after the VM has exited: closes the log and releases the remaining outputs.
+    pub(crate) fn step_shutdown(&mut self, io: &mut impl HostIo, now: HostTime) -> NextStep {
+        if !self.shutdown.log_closed && !self.close_log(io) {
+            return NextStep::Continue;
+        }
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        match self.process_protocol_effects(io) {
+            Some(outcome) => NextStep::Finished(outcome),
+            None => self.wait_until(now, [None, None]),
+        }
+    }
+
+    /// Writes a final record at the current icount, so that a replay reaches the exit. Returns false if the
+    /// final digest needs more hashing.
+    fn close_log(&mut self, io: &mut impl HostIo) -> bool {
+        if self.digests.interval_ns == 0 || self.machine.is_mid_step() {
+            self.admit(io, RecordBody::Progress);
+        } else if self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
+            self.take_digest(io);
+        } else {
+            return false;
+        }
+        self.shutdown.log_closed = true;
+        true
+    }
+}

@@ -1,0 +1,246 @@
+//! Tests for the primary's replication loop.
+
+use crate::common::*;
+use pollux_protocol::Message;
+use pollux_replica::replay::{Replay, ReplayProgress};
+use pollux_replica::{DiskCompletion, DiskMode, Event, HostTime, NextStep, Outcome, ReplicaConfig};
+use pollux_types::{ConsoleId, Icount, Input, Lsn, Output, Record, RecordBody, VirtTime};
+use std::collections::BTreeMap;
+
+const MS: u64 = 1_000_000;
+
+#[test]
+fn digest_hashing_does_not_delay_outputs() {
+    let machine = FakeMachine {
+        dirty_pages: 10_000,
+        outputs_at: (1..10_000_u64).map(|n| (n * 10_000, vec![console_byte(n as u8)])).collect(),
+        ..FakeMachine::default()
+    };
+    let settings = ReplicaConfig { digest_interval_ns: 1, ..settings() };
+    let (mut replicator, mut host) = (solo(machine, settings), FakeHost::default());
+    host.now = 100;
+    let mut released_before = 0;
+    while host.digests() == 0 {
+        assert_eq!(host.released.len(), released_before, "outputs are released before a batch is hashed");
+        replicator.step(&mut host);
+        released_before = (replicator.machine().icount / 10_000) as usize;
+    }
+    assert!(released_before >= 10, "the guest runs between batches");
+    assert!(max_hash_batch(&mut replicator) < 1000);
+}
+
+#[test]
+fn idle_guest_is_hashed_in_batches() {
+    let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
+    let settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
+    let (mut replicator, mut host) = (solo(machine, settings), FakeHost::default());
+    run_until_blocked(&mut replicator, &mut host);
+    host.now = 2 * MS;
+    run_until_blocked(&mut replicator, &mut host);
+    assert!(max_hash_batch(&mut replicator) < 1000);
+    assert_eq!((host.digests(), replicator.machine().dirty_pages), (1, 0));
+}
+
+#[test]
+fn digest_completes_despite_high_dirty_rate() {
+    let settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
+    let mut replicator = solo(FakeMachine { pages_dirtied_per_run: 5_000, ..FakeMachine::default() }, settings);
+    let mut host = FakeHost { clock_step_ns: MS / 20, ..FakeHost::default() };
+    while host.now < 10 * MS {
+        replicator.step(&mut host);
+    }
+    assert!(host.digests() >= 3);
+}
+
+#[test]
+fn full_gate_ends_time_slice() {
+    let outputs_at = (1..=300).map(|n| (n, vec![console_byte(b'x'); 1000])).collect();
+    let (mut replicator, mut host) =
+        (solo(FakeMachine { outputs_at, ..FakeMachine::default() }, settings()), FakeHost::default());
+    replicator.step(&mut host);
+    let held = host.released.len();
+    assert!((60_000..70_000).contains(&held), "{held} outputs were held at once");
+    (0..20).for_each(|_| _ = replicator.step(&mut host));
+    assert_eq!(host.released.len(), 300_000, "no output is lost");
+}
+
+/// Queues an acknowledgement that all sent records are received and none is executed.
+fn acknowledge(host: &mut FakeHost) {
+    let received = host.log().last().map_or(Lsn(0), |record| record.lsn);
+    let (icount, time) = (Icount(0), VirtTime(0));
+    let ack = Message::Ack { generation: G1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 };
+    host.events.push_back(Event::Message(PEER, ack));
+}
+
+#[test]
+fn events_do_not_bypass_throttling() {
+    let mut settings = settings();
+    settings.protocol.lag_target_ns = 1;
+    let mut replicator = primary(FakeMachine::default(), settings);
+    let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
+    let mut next = NextStep::Continue;
+    while replicator.status().share_permille > 100 || !matches!(next, NextStep::WaitUntil(_)) {
+        acknowledge(&mut host);
+        next = replicator.step(&mut host);
+    }
+    host.clock_step_ns = 1;
+    let paused_icount = replicator.machine().icount;
+    for _ in 0..10 {
+        host.events.push_back(Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] });
+        assert_eq!(replicator.step(&mut host), next, "the throttling pause continues");
+    }
+    assert_eq!(replicator.machine().icount, paused_icount);
+    let NextStep::WaitUntil(at) = next else { unreachable!("the loop above exits only on WaitUntil") };
+    host.now = at.0;
+    replicator.step(&mut host);
+    assert!(replicator.machine().icount > paused_icount, "the VM resumes after the pause");
+}
+
+#[test]
+fn host_delay_does_not_lengthen_throttling_pause() {
+    let mut settings = settings();
+    settings.protocol.lag_target_ns = 1;
+    let mut replicator = primary(FakeMachine::default(), settings);
+    let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
+    while replicator.status().share_permille > 100 {
+        acknowledge(&mut host);
+        replicator.step(&mut host);
+    }
+    host.now += 100 * MS;
+    host.clock_step_ns = 30 * MS;
+    acknowledge(&mut host);
+    replicator.step(&mut host);
+    let (paused_icount, pause_start) = (replicator.machine().icount, host.now);
+    host.clock_step_ns = 0;
+    while replicator.machine().icount == paused_icount {
+        acknowledge(&mut host);
+        let next = replicator.step(&mut host);
+        if let NextStep::WaitUntil(at) = next {
+            host.now = at.0;
+        }
+    }
+    assert!(host.now - pause_start < 50 * MS);
+}
+
+#[test]
+fn blocked_primary_does_not_wake_for_digest() {
+    let mut settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
+    settings.protocol.send_window_bytes = 1;
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings), FakeHost::default());
+    host.events.push_back(Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] });
+    let next = run_until_blocked(&mut replicator, &mut host);
+    let NextStep::WaitUntil(at) = next else { panic!("the window is full: {next:?}") };
+    assert!(at.0 > 10 * MS);
+    host.now = 5 * MS;
+    assert_eq!(replicator.step(&mut host), next);
+}
+
+#[test]
+fn maximum_wake_time_does_not_overflow() {
+    let machine = FakeMachine { idle: Some((5, Some(VirtTime(u64::MAX)))), ..FakeMachine::default() };
+    let mut host = FakeHost { now: MS, ..FakeHost::default() };
+    let mut replicator = solo(machine, settings());
+    let NextStep::WaitUntil(at) = run_until_blocked(&mut replicator, &mut host) else {
+        panic!("the guest must be idle")
+    };
+    assert_eq!(at, HostTime(u64::MAX));
+}
+
+/// Returns a guest that produces its final outputs and powers off at icount 30000, well within one time
+/// slice.
+fn short_lived() -> FakeMachine {
+    let frame = Output::Packet { slot: 2, frame: vec![1] };
+    let outputs = vec![frame, console_byte(b'!'), Output::PowerOff { status: 3 }];
+    FakeMachine { outputs_at: BTreeMap::from([(30_000, outputs)]), dirty_pages: 10_000, ..FakeMachine::default() }
+}
+
+#[test]
+fn recording_extends_to_power_off() {
+    for digest_every_ns in [0, MS] {
+        let mut replicator = solo(short_lived(), ReplicaConfig { digest_interval_ns: digest_every_ns, ..settings() });
+        let mut host = FakeHost { clock_step_ns: 1000, ..FakeHost::default() };
+        assert_eq!(
+            run_until_blocked(&mut replicator, &mut host),
+            NextStep::Finished(Outcome::PoweredOff { status: 3 })
+        );
+        assert!(max_hash_batch(&mut replicator) < 1000);
+        let (mut replay, mut outputs) = (Replay::new(short_lived()), Vec::new());
+        for record in &host.recorded {
+            while replay.step(record, &mut outputs).expect("the replay matches the recording")
+                == ReplayProgress::Running
+            {}
+        }
+        assert_eq!(replay.icount(), Icount(30_000));
+        assert_eq!(outputs.last(), Some(&Output::PowerOff { status: 3 }));
+        assert_eq!(
+            replay.counts().2,
+            u64::from(digest_every_ns > 0),
+            "the final digest is verified if digests are enabled"
+        );
+    }
+}
+
+#[test]
+fn replay_returns_outputs_of_last_record() {
+    let (mut replay, mut outputs) = (Replay::new(FakeMachine::default()), Vec::new());
+    let body = RecordBody::Input(Input::PowerButton);
+    let record = Record { lsn: Lsn(1), icount: Icount(10), body };
+    assert_eq!(replay.step(&record, &mut outputs), Ok(ReplayProgress::Applied));
+    assert_eq!(outputs, [Output::PowerOff { status: 0 }]);
+}
+
+#[test]
+fn exited_primary_does_not_wake_for_digest() {
+    let mut replicator = primary(short_lived(), ReplicaConfig { digest_interval_ns: MS, ..settings() });
+    let mut host = FakeHost::default();
+    let next = run_until_blocked(&mut replicator, &mut host);
+    assert!(host.log().iter().any(|record| matches!(record.body, RecordBody::Digest(_))));
+    host.now = 5 * MS;
+    assert_eq!(replicator.step(&mut host), next);
+    acknowledge(&mut host);
+    assert_eq!(run_until_blocked(&mut replicator, &mut host), NextStep::Finished(Outcome::PoweredOff { status: 3 }));
+}
+
+#[test]
+fn queued_input_does_not_overfill_window() {
+    let mut settings = settings();
+    settings.protocol.send_window_bytes = 10_000;
+    settings.disk_modes = vec![(1, DiskMode::Shared)];
+    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings), FakeHost::default());
+    for request in 1..=100 {
+        host.events.push_back(Event::DiskDone(DiskCompletion { data: vec![0; 1000], ..completion(request) }));
+        host.events.push_back(Event::Packet { slot: 2, frame: vec![0; 1000] });
+    }
+    for iteration in 0..1000 {
+        replicator.step(&mut host);
+        assert!(replicator.status().buffered_bytes <= 12_000, "the window is exceeded by at most one record");
+        if iteration % 10 == 9 {
+            acknowledge(&mut host);
+        }
+    }
+    let is_io_input = |input: &&(u64, Input)| matches!(input.1, Input::DiskDone { .. } | Input::Packet { .. });
+    assert_eq!(replicator.machine().applied.iter().filter(is_io_input).count(), 200, "every input is delivered");
+}
+
+#[test]
+fn event_flood_does_not_starve_loop() {
+    let key = Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] };
+    let mut host = FakeHost { flood: Some(key), ..FakeHost::default() };
+    for mut replicator in [solo(FakeMachine::default(), settings()), standby(FakeMachine::default())] {
+        assert!(!matches!(replicator.step(&mut host), NextStep::Finished(_)));
+    }
+}
+
+#[test]
+fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
+    let (mut replicator, mut host) = (solo(FakeMachine::default(), settings()), FakeHost::default());
+    let mut step = |event| {
+        host.events.push_back(event);
+        replicator.step(&mut host);
+        (replicator.is_paused(), replicator.machine().icount > 0)
+    };
+    assert_eq!(step(Event::AwaitBackup(true)), (false, false));
+    assert_eq!(step(Event::Pause(true)), (true, false));
+    assert_eq!(step(Event::AwaitBackup(false)), (true, false));
+    assert_eq!(step(Event::Pause(false)), (false, true));
+}

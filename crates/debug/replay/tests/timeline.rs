@@ -1,0 +1,206 @@
+//! Compares a timeline's hits and states with those of a single-stepped machine.
+
+use pollux_jit::Jit;
+use pollux_machine::{Inspect, Machine};
+use pollux_replay::{EngineFactory, Hit, RecordSource, StopReason, Timeline};
+use pollux_riscv::engine::Engine;
+use pollux_riscv::{Boot, Computer, Config, Stopped};
+use pollux_types::{ClockRate, GuestAddr, Icount, Input, Lsn, Record, RecordBody, VirtTime};
+use std::convert::Infallible;
+
+const BASE: u64 = 0x8000_0000;
+/// Repeatedly stores the sweep count to each page of about 1 MiB.
+const SWEEPER: [u32; 9] = [
+    0x0001_0297, // auipc t0, 0x10: start address
+    0x000f_0317, // auipc t1, 0xf0: end address
+    0x0000_1e37, // lui t3, 1: a page
+    0x0072_b023, // sd t2, 0(t0)
+    0x01c2_82b3, // add t0, t0, t3
+    0xfe62_ece3, // bltu t0, t1, -8
+    0x0013_8393, // addi t2, t2, 1
+    0x0000_0013, // nop
+    0xfe1f_f06f, // j -32: again
+];
+/// The instruction after each sweep.
+const SWEEP_END: u64 = BASE + 4 * 6;
+/// The last icount of the recording.
+const END: u64 = 60_000;
+
+fn machine() -> Computer {
+    let image: Vec<u8> = SWEEPER.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let config = Config { ram_bytes: 4 << 20, ..Config::default() };
+    let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
+    Computer::new(&config, boot).expect("a machine")
+}
+
+struct Log {
+    records: Vec<Record>,
+    next: usize,
+}
+
+impl Log {
+    /// A log with a few clock adjustments.
+    fn new() -> Self {
+        let clock = |at| Input::Clock { time: VirtTime(at * 20), rate: ClockRate::default() };
+        let set = (1..6).map(|i| (i * 10_000, RecordBody::Input(clock(i * 10_000))));
+        let all = set.chain([(END, RecordBody::Progress)]);
+        let record = |(lsn, (icount, body))| Record { lsn: Lsn(lsn), icount: Icount(icount), body };
+        Self { records: (1..).zip(all).map(record).collect(), next: 0 }
+    }
+}
+
+impl RecordSource for Log {
+    type Position = usize;
+    type Error = Infallible;
+
+    fn position(&self) -> usize {
+        self.next
+    }
+
+    fn seek(&mut self, position: &usize) -> Result<(), Infallible> {
+        self.next = *position;
+        Ok(())
+    }
+
+    fn next(&mut self) -> Result<Option<Record>, Infallible> {
+        self.next += 1;
+        Ok(self.records.get(self.next - 1).cloned())
+    }
+}
+
+fn timelines() -> Vec<Timeline<Log>> {
+    let jit = || Jit::eager(4 << 20).ok().map(|jit| Box::new(jit) as Box<dyn Engine>);
+    let engines: [EngineFactory; 2] = [Box::new(|| None), Box::new(jit)];
+    engines.map(|engines| Timeline::new(machine(), Log::new(), engines, 64 << 20).expect("a timeline")).into()
+}
+
+fn pc(machine: &mut Computer) -> u64 {
+    use pollux_machine::Freeze;
+    machine.freeze();
+    let pc = machine.inspect_harts()[0].iter().find(|(name, _)| name == "pc").map(|(_, pc)| *pc);
+    machine.thaw();
+    pc.expect("a hart has a pc")
+}
+
+/// Single-steps the machine. Returns the icounts at which a sweep ends, and those at which `word` changes.
+fn reference(word: GuestAddr) -> (Vec<u64>, Vec<u64>) {
+    let (mut machine, mut log) = (machine(), Log::new());
+    let (mut ends, mut changes) = (Vec::new(), Vec::new());
+    let mut next = log.next().expect("infallible");
+    while machine.icount() < Icount(END) {
+        while let Some(record) = next.take_if(|record| record.icount == machine.icount()) {
+            if let RecordBody::Input(input) = &record.body {
+                machine.apply(input);
+            }
+            next = log.next().expect("infallible");
+        }
+        let now = machine.icount();
+        if pc(&mut machine) == SWEEP_END {
+            ends.push(now.0);
+        }
+        let old = machine.ram().read_u64(word);
+        machine.run(now.after(1));
+        if machine.ram().read_u64(word) != old {
+            changes.push(now.0);
+        }
+    }
+    (ends, changes)
+}
+
+#[test]
+fn hits_match_single_stepping() {
+    // The last page of a sweep.
+    let word = GuestAddr(BASE + 0xf_0000);
+    let (ends, changes) = reference(word);
+    assert!(ends.len() > 20 && changes.len() > 20, "{ends:?} {changes:?}");
+    for mut timeline in timelines() {
+        let hit = |back: bool, timeline: &mut Timeline<Log>| {
+            let mut all = Vec::new();
+            loop {
+                let reason = match back {
+                    false => timeline.run_forward(Icount(u64::MAX), &mut || true),
+                    true => timeline.run_backward(&mut || true),
+                };
+                match reason.expect("replay") {
+                    // Running forwards stops after the write.
+                    StopReason::Hit(Hit { cause: Stopped::Changed(_), .. }) if !back => {
+                        all.push(timeline.icount().0 - 1)
+                    }
+                    StopReason::Hit(_) => all.push(timeline.icount().0),
+                    reason => {
+                        assert_eq!(reason, StopReason::EndOfRecording);
+                        return all;
+                    }
+                }
+            }
+        };
+        timeline.stops().watched.insert((word, 8));
+        assert_eq!(hit(false, &mut timeline), changes);
+        let backwards: Vec<u64> = changes.iter().rev().copied().collect();
+        assert_eq!(hit(true, &mut timeline), backwards);
+        timeline.stops().watched.clear();
+        timeline.stops().breakpoints.insert(SWEEP_END);
+        assert_eq!(hit(false, &mut timeline), ends);
+        let backwards: Vec<u64> = ends.iter().rev().copied().collect();
+        assert_eq!(hit(true, &mut timeline), backwards);
+    }
+}
+
+#[test]
+fn state_is_independent_of_seek_direction() {
+    let digests = |timeline: &mut Timeline<Log>, instants: &[u64]| -> Vec<(u64, u64)> {
+        let digest_at = |at: &u64| {
+            timeline.seek(Icount(*at)).expect("seek");
+            let machine = timeline.machine();
+            let mut page = [0; 4096];
+            assert!(machine.inspect_memory(GuestAddr(BASE + 0x8_0000), &mut page));
+            let sum = page.iter().fold(0, |sum: u64, byte| sum.rotate_left(9) ^ u64::from(*byte));
+            let harts = format!("{:?}", machine.inspect_harts());
+            (machine.time().0, harts.bytes().fold(sum, |sum, byte| sum.rotate_left(9) ^ u64::from(byte)))
+        };
+        instants.iter().map(digest_at).collect()
+    };
+    let instants = [100, 9_999, 10_000, 10_001, 33_333, 59_999];
+    let expected = digests(&mut timelines().remove(0), &instants);
+    for mut timeline in timelines() {
+        // Breakpoints and watchpoints must not affect the state.
+        timeline.stops().breakpoints.insert(SWEEP_END);
+        timeline.stops().watched.insert((GuestAddr(BASE + 0x8_0000), 4));
+        timeline.run_forward(Icount(u64::MAX), &mut || true).expect("replay");
+        let backwards: Vec<u64> = instants.iter().rev().copied().collect();
+        let mut back = digests(&mut timeline, &backwards);
+        back.reverse();
+        assert_eq!(back, expected);
+    }
+}
+
+#[test]
+fn reverse_search_finds_the_last_of_many_hits() {
+    // The store in the loop is hit about 20,000 times.
+    let store = BASE + 4 * 3;
+    for mut timeline in timelines() {
+        timeline.seek(Icount(END)).expect("seek");
+        timeline.stops().breakpoints.insert(store);
+        let mut last = END;
+        for _ in 0..3 {
+            let reason = timeline.run_backward(&mut || true).expect("run backwards");
+            assert_eq!(reason, StopReason::Hit(Hit { cause: Stopped::Breakpoint(store), hart: Some(0) }));
+            // Three steps a page; a few more between two sweeps.
+            let at = timeline.icount().0;
+            assert!((1..=8).contains(&(last - at)), "{at} before {last}");
+            last = at;
+        }
+    }
+}
+
+#[test]
+fn stops_at_both_ends_of_the_recording() {
+    for mut timeline in timelines() {
+        assert_eq!(timeline.seek(Icount(END + 5)).expect("seek"), StopReason::EndOfRecording);
+        assert_eq!(timeline.icount(), Icount(END));
+        assert_eq!(timeline.run_backward(&mut || true).expect("run backwards"), StopReason::EndOfRecording);
+        assert_eq!(timeline.icount(), timeline.start_icount());
+        assert_eq!(timeline.run_forward(Icount(500), &mut || true).expect("replay"), StopReason::Reached);
+        assert_eq!(timeline.icount(), Icount(500));
+    }
+}

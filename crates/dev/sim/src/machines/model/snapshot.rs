@@ -1,0 +1,182 @@
+//! Snapshot format of the model machine: all state except queued outputs. Requests and responses are stored
+//! as network frames.
+
+use super::{Model, Stage, Work};
+use crate::machines::frames::model::{Request, read, reply};
+use crate::service::Response;
+use pollux_machine::{Freeze, Inspect};
+use pollux_types::{Clock, ClockRate, Icount, VirtTime};
+
+/// Snapshot bytes that count as one page of the read budget.
+pub(super) const BYTES_PER_PAGE: usize = 64;
+
+impl Model {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let words = [
+            self.icount,
+            self.clock.base_icount.0,
+            self.clock.base.0,
+            self.clock.rate.0,
+            self.hash,
+            self.counter,
+            self.steps_left,
+            self.next_request,
+            self.next_tick,
+            u64::from(self.halted),
+            self.last_responses.len() as u64,
+            self.work.len() as u64,
+            self.waiting.len() as u64,
+        ];
+        words.iter().for_each(|word| out.extend(word.to_le_bytes()));
+        for (client, (seq, answer)) in &self.last_responses {
+            out.extend(reply(*client, *seq, *answer, 0));
+        }
+        for work in &self.work {
+            match work {
+                Work::Begin(request) => {
+                    out.push(0);
+                    out.extend(request.frame());
+                }
+                Work::Finish(request, answer) => {
+                    out.push(1);
+                    out.extend(request.frame());
+                    out.extend(reply(request.client, request.seq, *answer, 0));
+                }
+                Work::Tick => out.push(2),
+            }
+        }
+        for (id, (_, request, stage)) in &self.waiting {
+            out.extend(id.to_le_bytes());
+            out.push(*stage as u8);
+            out.extend(request.frame());
+        }
+        out
+    }
+
+    /// Restores a machine. Returns `None` if the snapshot is invalid.
+    pub(crate) fn restore(snapshot: &[u8]) -> Option<Self> {
+        let mut reader = Reader(snapshot);
+        let mut model = Self {
+            icount: reader.word()?,
+            clock: Clock {
+                base_icount: Icount(reader.word()?),
+                base: VirtTime(reader.word()?),
+                rate: ClockRate(reader.word()?),
+            },
+            hash: reader.word()?,
+            counter: reader.word()?,
+            steps_left: reader.word()?,
+            next_request: reader.word()?,
+            next_tick: reader.word()?,
+            halted: reader.word()? != 0,
+            ..Self::default()
+        };
+        let [answered, work, waiting] = [reader.word()?, reader.word()?, reader.word()?];
+        for _ in 0..answered {
+            let (client, seq, answer) = reader.answer()?;
+            model.last_responses.insert(client, (seq, answer));
+        }
+        for _ in 0..work {
+            model.work.push_back(match reader.byte()? {
+                0 => Work::Begin(reader.request()?),
+                1 => Work::Finish(reader.request()?, reader.answer()?.2),
+                _ => Work::Tick,
+            });
+        }
+        for _ in 0..waiting {
+            let (id, stage) = (reader.word()?, reader.byte()?);
+            let stage = [Stage::Writing, Stage::Flushing, Stage::Reading].get(usize::from(stage)).copied()?;
+            let request = reader.request()?;
+            model.waiting.insert(id, (stage.disk_request(id, &request), request, stage));
+        }
+        reader.0.is_empty().then_some(model)
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+        let (taken, reader) = self.0.split_at_checked(bytes)?;
+        self.0 = reader;
+        Some(taken)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.take(1).map(|bytes| bytes[0])
+    }
+
+    fn word(&mut self) -> Option<u64> {
+        Some(u64::from_le_bytes(*self.take(8)?.first_chunk()?))
+    }
+
+    fn request(&mut self) -> Option<Request> {
+        Request::parse(self.take(Request::FRAME_BYTES)?)
+    }
+
+    fn answer(&mut self) -> Option<(u64, u64, Response)> {
+        let reply = read(self.take(Request::REPLY_BYTES)?)?;
+        Some((reply.client, reply.seq, reply.answer))
+    }
+}
+
+impl Freeze for Model {
+    fn freeze(&mut self) {
+        self.snapshot = Some(self.encode());
+    }
+
+    fn measure_frozen(&mut self, _pages_max: usize) -> Option<u64> {
+        Some(self.snapshot.as_ref().map_or(0, |image| image.len() as u64))
+    }
+
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        let Some(image) = self.snapshot.as_mut().filter(|image| !image.is_empty()) else { return false };
+        let bytes = image.len().min(max_pages.saturating_mul(BYTES_PER_PAGE));
+        out.extend(image.drain(..bytes));
+        true
+    }
+
+    fn thaw(&mut self) {
+        self.snapshot = None;
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machines::NET;
+    use crate::service::Op;
+    use pollux_machine::{Machine, Replayable};
+    use pollux_types::Input;
+
+    #[test]
+    fn restored_model_behaves_like_original() {
+        let mut machine = Model::new();
+        for (client, op) in
+            [(1, Op::Write { key: 0, value: 7 }), (2, Op::Add), (3, Op::Read { key: 0 }), (4, Op::Total)]
+        {
+            let frame = Request { client, seq: 1, op }.frame();
+            machine.apply(&Input::Packet { slot: NET, frame });
+        }
+        for until in (10_000..1_500_000).step_by(10_000) {
+            machine.run(Icount(until));
+            while machine.take_output().is_some() {}
+            let mut snapshot = Vec::new();
+            machine.freeze();
+            while machine.read_frozen(1, &mut snapshot) {}
+            let mut copy = Model::restore(&snapshot).expect("restore the snapshot");
+            assert_eq!((copy.digest(), copy.pending_requests()), (machine.digest(), machine.pending_requests()));
+            assert!(Model::restore(&snapshot[1..]).is_none());
+            let ends = [&mut copy, &mut machine.clone()].map(|machine| {
+                let stop = machine.run(Icount(until + 300_000));
+                (stop, machine.take_output(), machine.digest())
+            });
+            assert_eq!(ends[0], ends[1]);
+        }
+    }
+}

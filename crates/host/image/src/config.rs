@@ -1,0 +1,53 @@
+//! The container configuration stored at the start of a root file system archive.
+
+use serde::{Deserialize, Serialize};
+use std::io::{Cursor, Read};
+use tar::Archive;
+
+/// If present, this is the archive's first entry.
+pub(crate) const CONFIG_FILE_NAME: &str = ".pollux-image.json";
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+
+/// An image's default process settings.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageConfig {
+    /// Arguments placed before the command.
+    pub entrypoint: Vec<String>,
+    /// The default command, or the arguments for the entry point.
+    pub command: Vec<String>,
+    /// Environment variables as `NAME=value`.
+    pub env: Vec<String>,
+    /// `USER[:GROUP]`. Empty means root.
+    pub user: String,
+    /// The working directory. Empty means `/`.
+    pub workdir: String,
+    /// Exposed ports, such as `6379/tcp`.
+    pub ports: Vec<String>,
+}
+
+impl ImageConfig {
+    /// Reads the configuration from `archive`, or returns the default if it has none.
+    #[must_use]
+    pub fn from_archive(archive: &[u8]) -> Self {
+        let read = || {
+            let mut archive = Archive::new(Cursor::new(archive));
+            let first = archive.entries_with_seek().ok()?.next()?.ok()?;
+            let is_config = *first.path_bytes() == *CONFIG_FILE_NAME.as_bytes();
+            let mut bytes = Vec::new();
+            first.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;
+            serde_json::from_slice(&bytes).ok().filter(|_| is_config)
+        };
+        read().unwrap_or_default()
+    }
+}
+
+/// Returns whether any directory in `archive` has a file called `name`.
+#[must_use]
+pub fn has_file(archive: &[u8], name: &str) -> bool {
+    let mut archive = Archive::new(Cursor::new(archive));
+    let Ok(mut entries) = archive.entries_with_seek() else { return false };
+    entries.any(|entry| {
+        entry.is_ok_and(|entry| entry.path_bytes().rsplit(|&byte| byte == b'/').next() == Some(name.as_bytes()))
+    })
+}

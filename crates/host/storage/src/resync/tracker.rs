@@ -1,0 +1,285 @@
+//! Tracks a disk's writes for resync and checksum jobs. The disk thread calls the tracker before and after
+//! each write.
+//!
+//! Before the freeze, a block is marked as pending *after* it is written, so that a concurrent read by the
+//! resync is repeated. The freeze is a marker in the disk's queue, so all earlier requests are complete.
+//! After it, the old content of a pending block is saved *before* the block is overwritten. The resync reads
+//! one extent at a time under the lock, which bounds the delay of a write.
+//!
+//! Invariants: a resync never makes a guest write fail. If the resync is too slow or the image is unreadable,
+//! the resync is aborted and the write proceeds. Saved content is limited to [`MAX_SAVED_BYTES`].
+
+use super::ResyncError;
+use super::blocks::BlockSet;
+use super::checksum::{ChecksumCallback, ChecksumJob};
+use super::priority_mutex::PriorityMutex;
+use crate::image::DiskImage;
+use pollux_codec::resync::{BLOCK_BYTES, EXTENT_BLOCKS, ResyncMessage, SyncPoint};
+use pollux_types::{DiskRange, SlotId};
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+/// Maximum amount of saved old content that waits to be sent.
+pub(crate) const MAX_SAVED_BYTES: u64 = 256 << 20;
+
+/// A handle through which a resync reads a served disk and follows its writes. It does not keep the image
+/// open.
+#[derive(Clone, Debug)]
+pub struct WriteTracker(Arc<TrackerState>);
+
+#[derive(Debug)]
+struct TrackerState {
+    slot: SlotId,
+    path: PathBuf,
+    bytes: u64,
+    image: Weak<DiskImage>,
+    /// Set during a resync, so that writes can skip the lock otherwise.
+    is_resyncing: AtomicBool,
+    resync: PriorityMutex<Option<ResyncState>>,
+    /// Set during a checksum job, for the same reason.
+    is_checksumming: AtomicBool,
+    checksum_job: PriorityMutex<Option<ChecksumJob>>,
+}
+
+/// The state of a resync in progress.
+#[derive(Debug)]
+struct ResyncState {
+    /// Blocks that need to be sent.
+    pending: BlockSet,
+    /// Where the search for the next pending block starts.
+    cursor: u64,
+    /// Number of completed passes over the disk.
+    rounds: u32,
+    /// The freeze marker has been processed.
+    frozen: bool,
+    /// The sync point that names the freeze.
+    point: SyncPoint,
+    /// Saved old content that needs to be sent, with the number of its first block.
+    saved: VecDeque<(u64, Vec<u8>)>,
+    saved_bytes: u64,
+    /// The error that aborted the resync.
+    error: Option<ResyncError>,
+}
+
+/// Returns the blocks that overlap a byte range.
+fn blocks(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
+}
+
+impl WriteTracker {
+    /// Opens or creates the dirty map, so that a returning host receives only the changes.
+    pub fn enable_dirty_map(&self) {
+        if let Ok(image) = self.image() {
+            image.enable_dirty_map();
+        }
+    }
+
+    pub(crate) fn new(slot: SlotId, image: &Arc<DiskImage>) -> Self {
+        Self(Arc::new(TrackerState {
+            slot,
+            path: image.path().into(),
+            bytes: image.bytes(),
+            image: Arc::downgrade(image),
+            is_resyncing: AtomicBool::new(false),
+            resync: PriorityMutex::default(),
+            is_checksumming: AtomicBool::new(false),
+            checksum_job: PriorityMutex::default(),
+        }))
+    }
+
+    #[must_use]
+    pub fn slot(&self) -> SlotId {
+        self.0.slot
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0.path
+    }
+
+    /// Returns the disk's size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+
+    pub(crate) fn image(&self) -> Result<Arc<DiskImage>, ResyncError> {
+        self.0.image.upgrade().ok_or(ResyncError::DiskClosed)
+    }
+
+    fn read_error(&self, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {
+        move |source| ResyncError::Read { path: self.0.path.clone(), offset, source: Arc::new(source) }
+    }
+
+    /// Starts tracking writes, with no block pending. `point` will name the freeze.
+    pub(crate) fn start_resync(&self, point: SyncPoint) {
+        *self.0.resync.lock_low() = Some(ResyncState {
+            pending: BlockSet::new(self.0.bytes.div_ceil(BLOCK_BYTES)),
+            cursor: 0,
+            rounds: 0,
+            frozen: false,
+            point,
+            saved: VecDeque::new(),
+            saved_bytes: 0,
+            error: None,
+        });
+        self.0.is_resyncing.store(true, Ordering::SeqCst);
+    }
+
+    /// Stops tracking writes and discards the resync state.
+    pub(crate) fn end_resync(&self) {
+        self.0.is_resyncing.store(false, Ordering::SeqCst);
+        *self.0.resync.lock_low() = None;
+    }
+
+    /// Marks a byte range as needing to be sent.
+    pub(crate) fn mark_pending(&self, bytes: &Range<u64>) {
+        if let Some(state) = &mut *self.0.resync.lock_low() {
+            state.pending.insert(blocks(bytes));
+        }
+    }
+
+    /// Returns the remaining bytes, the number of rounds, and whether the disk is frozen.
+    pub(crate) fn progress(&self) -> (u64, u32, bool) {
+        self.0.resync.lock_low().as_ref().map_or((0, 0, false), |state| {
+            let remaining = state.pending.count() * BLOCK_BYTES + state.saved_bytes;
+            (remaining.min(self.0.bytes), state.rounds, state.frozen)
+        })
+    }
+
+    /// Called by the disk thread when it reaches the freeze marker.
+    pub(crate) fn freeze(&self) {
+        if let Some(state) = &mut *self.0.resync.lock_high() {
+            state.frozen = true;
+            if let Ok(image) = self.image() {
+                image.with_dirty_map(|changes| changes.add_sync_point(state.point));
+            }
+        }
+    }
+
+    /// Called by the disk thread to start a checksum job on a background thread. A running job is dropped
+    /// without calling its callback.
+    pub(crate) fn start_checksum(&self, range: DiskRange, callback: ChecksumCallback) {
+        let Ok(image) = self.image() else { return };
+        *self.0.checksum_job.lock_high() = Some(ChecksumJob::new(range, &image, callback));
+        self.0.is_checksumming.store(true, Ordering::SeqCst);
+        drop(image);
+        let tracker = self.clone();
+        let spawned = std::thread::Builder::new().name("checksum".into()).spawn(move || {
+            while let Ok(image) = tracker.image() {
+                let mut guard = tracker.0.checksum_job.lock_low();
+                if !guard.as_mut().is_some_and(|job| job.step(&image)) {
+                    *guard = None;
+                    tracker.0.is_checksumming.store(false, Ordering::SeqCst);
+                    return;
+                }
+            }
+        });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "cannot spawn the checksum thread");
+        }
+    }
+
+    /// Called by the disk thread before a write.
+    pub(crate) fn before_write(&self, bytes: &Range<u64>) {
+        if self.0.is_checksumming.load(Ordering::SeqCst)
+            && let (Some(job), Ok(image)) = (&mut *self.0.checksum_job.lock_high(), self.image())
+        {
+            job.before_write(&image, bytes);
+        }
+        if !self.0.is_resyncing.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut guard = self.0.resync.lock_high();
+        let Some(state) = guard.as_mut().filter(|state| state.frozen && state.error.is_none()) else {
+            return;
+        };
+        if let Err(error) = self.save_old_content(state, blocks(bytes)) {
+            // The resync is aborted, so free the saved content.
+            (state.saved, state.saved_bytes, state.error) = (VecDeque::new(), 0, Some(error));
+        }
+    }
+
+    fn save_old_content(&self, state: &mut ResyncState, blocks: Range<u64>) -> Result<(), ResyncError> {
+        let mut position = blocks.start;
+        while let Some(run) = state.pending.first_run(position..blocks.end, EXTENT_BLOCKS as u64) {
+            let old = self.read(&run)?;
+            state.saved_bytes += old.len() as u64;
+            if state.saved_bytes > MAX_SAVED_BYTES {
+                return Err(ResyncError::TooSlow { path: self.0.path.clone() });
+            }
+            state.saved.push_back((run.start, old));
+            state.pending.remove(run.clone());
+            position = run.end;
+        }
+        Ok(())
+    }
+
+    /// Called by the disk thread after a write, even a failed one.
+    pub(crate) fn after_write(&self, bytes: &Range<u64>) {
+        if self.0.is_resyncing.load(Ordering::SeqCst)
+            && let Some(state) = self.0.resync.lock_high().as_mut().filter(|state| !state.frozen)
+        {
+            state.pending.insert(blocks(bytes));
+        }
+    }
+
+    fn read(&self, run: &Range<u64>) -> Result<Vec<u8>, ResyncError> {
+        let offset = run.start * BLOCK_BYTES;
+        let len = (run.end * BLOCK_BYTES).min(self.0.bytes) - offset;
+        self.image()?.read(offset, len as usize).map_err(self.read_error(offset))
+    }
+
+    /// Appends the frames for the next pending run, if there is one.
+    pub(crate) fn next_frames(&self, frames: &mut VecDeque<Vec<u8>>) -> Result<(), ResyncError> {
+        let mut guard = self.0.resync.lock_low();
+        let state = guard.as_mut().ok_or(ResyncError::DiskClosed)?;
+        if let Some(error) = &state.error {
+            return Err(error.clone());
+        }
+        let (first, content) = if let Some((first, old)) = state.saved.pop_front() {
+            state.saved_bytes -= old.len() as u64;
+            (first, old)
+        } else {
+            let max = EXTENT_BLOCKS as u64;
+            let mut run = state.pending.next_run(state.cursor, max);
+            if run.is_none() && state.cursor > 0 {
+                state.rounds += 1;
+                run = state.pending.next_run(0, max);
+            }
+            let Some(run) = run else {
+                state.cursor = 0;
+                return Ok(());
+            };
+            state.cursor = run.end;
+            // Remove before reading: a concurrent write marks the blocks again when it completes.
+            state.pending.remove(run.clone());
+            (run.start, self.read(&run)?)
+        };
+        drop(guard);
+        self.encode_frames(frames, first * BLOCK_BYTES, &content);
+        Ok(())
+    }
+
+    /// Encodes `content` as runs of data blocks and runs of zero blocks, so that holes stay holes.
+    fn encode_frames(&self, frames: &mut VecDeque<Vec<u8>>, mut offset: u64, content: &[u8]) {
+        let is_zero = |block: &&[u8]| block.iter().all(|byte| *byte == 0);
+        let blocks: Vec<_> = content.chunks(BLOCK_BYTES as usize).collect();
+        for run in blocks.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
+            let bytes = run.concat();
+            let (slot, len) = (self.0.slot, bytes.len() as u64);
+            let zero = run.first().is_some_and(is_zero);
+            let frame = if zero {
+                ResyncMessage::Zero { slot, offset, len }
+            } else {
+                ResyncMessage::Data { slot, offset, bytes }
+            };
+            frames.push_back(frame.encode());
+            offset += len;
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! The directory back end: a directory on shared storage with a marker file and one file per generation. The
+//! key-value store ([`kv`]) uses the same directory.
+//!
+//! The atomic test-and-set is a `link(2)` of a complete, synced temporary file to the generation's name. It
+//! fails with `EEXIST` if the name exists, on local file systems and on every NFS version (`O_EXCL` needs
+//! NFSv3, and `rename` would overwrite). A lost NFS reply can make a successful `link` report `EEXIST`, so
+//! the winner is always determined by *reading* the file. A running VM never removes a claim, so no
+//! generation is won twice.
+//!
+//! Invariants:
+//! - The directory is opened once and its path is never resolved again, so later mounts and unmounts cannot
+//!   redirect the store.
+//! - Only [`DirectoryStore::init`] creates the marker. A directory without a marker is not a store.
+//! - A claim is decided only if the marker is unchanged and the previous generation has the holder that the
+//!   claimant expects ([`pollux_arbiter::follows`]). Otherwise the store counts as unreachable.
+//!
+//! Any call may hang on a dead file server. Callers that must not block use a separate thread.
+
+mod kv;
+
+use crate::fault;
+use crate::random::random_bytes;
+use pollux_arbiter::kv::EntryError;
+use pollux_arbiter::{
+    Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
+    encode_marker, has_predecessor,
+};
+use pollux_types::Generation;
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The name of the file that identifies a directory as a store.
+pub const MARKER: &str = "pollux-arbiter";
+/// The name prefix of temporary files.
+const TEMP_PREFIX: &str = ".claiming.";
+/// A temporary file older than this, by this host's clock, was left by a dead process.
+const MAX_TEMP_AGE: Duration = Duration::from_secs(3600);
+/// Read limit for a claim or marker, far above their actual size.
+const MAX_FILE_BYTES: u64 = 4096;
+/// Claims contain a secret, so only the owner and group may read them.
+const FILE_MODE: Mode = Mode::from_raw_mode(0o640);
+/// The mode of a directory that `init` creates.
+const DIRECTORY_MODE: u32 = 0o770;
+
+/// An arbiter and key-value store in a directory.
+#[derive(Clone, Debug)]
+pub struct DirectoryStore {
+    /// The path at the time of opening, used only in messages.
+    path: PathBuf,
+    directory: Arc<OwnedFd>,
+    id: ArbiterId,
+    /// Entry versions from the last listing.
+    version_cache: kv::VersionCache,
+}
+
+/// An error of the directory back end.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryError {
+    /// An I/O error.
+    #[error(
+        "cannot access the store at {path}: {source}\n\
+         hint: both hosts need read and write access to the store directory"
+    )]
+    Io { path: PathBuf, source: io::Error },
+    /// A file has invalid content.
+    #[error(
+        "store file {path} is damaged ({reason}); workloads cannot run until it is repaired\n\
+         hint: remove the file if its VM is not running anywhere"
+    )]
+    Damaged { path: PathBuf, reason: String },
+    /// The store's marker is missing.
+    #[error(
+        "store {path} is not initialized\n\
+         hint: if the shared storage is mounted and the store is new, run `pollux cluster store init \
+         {path}` once, on one host"
+    )]
+    NotInitialized { path: PathBuf },
+    /// The store's ID has changed since it was opened.
+    #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
+    IdMismatch {
+        path: PathBuf,
+        /// The ID in the marker.
+        found: ArbiterId,
+        /// The ID when the store was opened.
+        expected: ArbiterId,
+    },
+    /// A concurrent update made the outcome of a write unknown.
+    #[error(
+        "{key} in {path} was updated concurrently, so the outcome of the write is unknown\n\
+         hint: read it again"
+    )]
+    ConcurrentUpdate { path: PathBuf, key: String },
+    /// The key or value to write is invalid.
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+    /// A witness client sent an invalid claim.
+    #[error("invalid claim in request: {0}")]
+    InvalidClaim(ClaimError),
+}
+
+fn claim_file_name(vm: &str, generation: Generation) -> String {
+    format!("{vm}.generation-{generation}")
+}
+
+/// Returns the generation if `name` is a claim file of `vm`. The match is exact, because another VM's name
+/// may have the same prefix.
+fn parse_generation(name: &str, vm: &str) -> Option<Generation> {
+    let digits = name.strip_prefix(vm)?.strip_prefix(".generation-")?;
+    let generation = Generation(digits.parse().ok()?);
+    (claim_file_name(vm, generation) == name).then_some(generation)
+}
+
+impl DirectoryStore {
+    /// Initializes `directory` as a store and returns its ID. An existing store keeps its ID.
+    pub fn init(directory: &Path) -> Result<ArbiterId, DirectoryError> {
+        use std::os::unix::fs::DirBuilderExt;
+        let io_error = |source| DirectoryError::Io { path: directory.into(), source };
+        std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory).map_err(io_error)?;
+        let id = ArbiterId(random_bytes().map_err(io_error)?);
+        let store = Self::open_directory(directory, id)?;
+        match store.create_file(MARKER, &encode_marker(id)) {
+            Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
+            result => result?,
+        }
+        store.sync_directory()?;
+        store.read_marker()
+    }
+
+    /// Opens a store that [`DirectoryStore::init`] has initialized.
+    pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
+        let mut store = Self::open_directory(directory, ArbiterId::default())?;
+        store.id = store.read_marker()?;
+        Ok(store)
+    }
+
+    fn open_directory(path: &Path, id: ArbiterId) -> Result<Self, DirectoryError> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = rustix::fs::openat(CWD, path, flags, Mode::empty())
+            .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
+        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache: kv::VersionCache::new() })
+    }
+
+    fn read_marker(&self) -> Result<ArbiterId, DirectoryError> {
+        let path = self.path.join(MARKER);
+        match fault::inject().and_then(|()| self.read_file(MARKER, MAX_FILE_BYTES)) {
+            Ok(bytes) => {
+                decode_marker(&bytes).map_err(|error| DirectoryError::Damaged { path, reason: error.to_string() })
+            }
+            Err(source) if source.kind() == io::ErrorKind::NotFound => {
+                Err(DirectoryError::NotInitialized { path: self.path.clone() })
+            }
+            Err(source) => Err(DirectoryError::Io { path, source }),
+        }
+    }
+
+    /// Fails if the store's ID has changed since it was opened.
+    fn check_marker(&self) -> Result<(), DirectoryError> {
+        let found = self.read_marker()?;
+        if found == self.id {
+            return Ok(());
+        }
+        let (path, expected) = (self.path.clone(), self.id);
+        Err(DirectoryError::IdMismatch { path, found, expected })
+    }
+
+    /// Lists the names and inode numbers of all files.
+    fn files(&self) -> Result<Vec<(String, u64)>, DirectoryError> {
+        let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
+        let mut files = Vec::new();
+        for entry in Dir::read_from(&*self.directory).map_err(io_error)? {
+            let entry = entry.map_err(io_error)?;
+            files.extend(entry.file_name().to_str().map(|name| (name.to_owned(), entry.ino())));
+        }
+        Ok(files)
+    }
+
+    fn names(&self) -> Result<Vec<String>, DirectoryError> {
+        Ok(self.files()?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// Returns the claim with the highest generation of `vm`, if any.
+    pub fn newest(&self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
+        match self.names()?.iter().filter_map(|name| parse_generation(name, vm)).max() {
+            None => Ok(None),
+            Some(generation) if generation > MAX_GENERATION => Err(DirectoryError::Damaged {
+                path: self.path.join(claim_file_name(vm, generation)),
+                reason: format!("generation {generation} is out of range"),
+            }),
+            Some(generation) => self.version_cache(vm, generation).map(Some),
+        }
+    }
+
+    /// Returns the claim on `generation`, if any. Opens the file by name, because a directory listing may be
+    /// stale.
+    pub fn get_claim(&self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
+        match self.version_cache(vm, generation) {
+            Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    fn version_cache(&self, vm: &str, generation: Generation) -> Result<Claim, DirectoryError> {
+        let name = claim_file_name(vm, generation);
+        let path = self.path.join(&name);
+        let bytes = self
+            .read_file(&name, MAX_FILE_BYTES)
+            .map_err(|source| DirectoryError::Io { path: path.clone(), source })?;
+        let claim =
+            decode(&bytes).map_err(|e| DirectoryError::Damaged { path: path.clone(), reason: e.to_string() })?;
+        if (claim.vm.as_str(), claim.generation) != (vm, generation) {
+            let reason = format!("it contains the claim on generation {} of {}", claim.generation, claim.vm);
+            return Err(DirectoryError::Damaged { path, reason });
+        }
+        Ok(claim)
+    }
+
+    fn read_file(&self, name: &str, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let file = File::from(rustix::fs::openat(&*self.directory, name, flags, Mode::empty())?);
+        let mut bytes = Vec::new();
+        file.take(max_bytes).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Creates the file `name` atomically, with its content synced. Fails if the file exists.
+    fn create_file(&self, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
+        self.write_via_temp_file(name, bytes, |file, directory, temp_name| {
+            file.sync_all()?;
+            Ok(rustix::fs::linkat(directory, temp_name, directory, name, AtFlags::empty())?)
+        })
+    }
+
+    /// Creates or replaces the file `name` atomically, without syncing. It may not survive a power loss.
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
+        self.write_via_temp_file(name, bytes, |_, directory, temp_name| {
+            Ok(rustix::fs::renameat(directory, temp_name, directory, name)?)
+        })
+    }
+
+    fn write_via_temp_file(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        publish: impl FnOnce(&File, &OwnedFd, &str) -> io::Result<()>,
+    ) -> Result<(), DirectoryError> {
+        let io_error = |source| DirectoryError::Io { path: self.path.join(name), source };
+        let salt = u64::from_le_bytes(random_bytes().map_err(io_error)?);
+        // The random suffix keeps two processes, even of the same holder, from writing to one temporary file.
+        let temp_name = format!("{TEMP_PREFIX}{name}.{salt:016x}");
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(&*self.directory, &temp_name, flags, FILE_MODE);
+        let mut file = File::from(file.map_err(|errno| io_error(errno.into()))?);
+        let written = file.write_all(bytes);
+        let result = written.and_then(|()| publish(&file, &self.directory, &temp_name));
+        let _ = rustix::fs::unlinkat(&*self.directory, &temp_name, AtFlags::empty());
+        result.map_err(io_error)
+    }
+
+    /// Claims a generation with an atomic test-and-set. Blocks for as long as the storage does.
+    pub fn claim(&self, requested: &Claim) -> Result<Decision, DirectoryError> {
+        self.check_marker()?;
+        let before = match requested.generation.0.checked_sub(1) {
+            Some(before) => self.get_claim(&requested.vm, Generation(before))?,
+            None => None,
+        };
+        if !has_predecessor(before.as_ref(), requested) {
+            let (path, Claim { vm, generation, .. }) = (self.path.display(), requested);
+            tracing::warn!(
+                "{path} lacks the claim that precedes generation {generation} of {vm}; the store \
+                 was replaced, restored or emptied"
+            );
+            return Ok(Decision::WrongStore);
+        }
+        match self.create_file(&claim_file_name(&requested.vm, requested.generation), &encode(requested)) {
+            Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
+            result => result?,
+        }
+        let decision = decide(&self.version_cache(&requested.vm, requested.generation)?, requested);
+        match &decision {
+            // Sync even if the file already existed: an earlier call by this holder may have failed before
+            // its sync.
+            Decision::Won => self.sync_directory()?,
+            Decision::Lost { holder } => {
+                tracing::info!(vm = requested.vm, generation = %requested.generation, %holder, "generation is already claimed");
+            }
+            Decision::WrongStore => {}
+        }
+        Ok(decision)
+    }
+
+    fn sync_directory(&self) -> Result<(), DirectoryError> {
+        let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
+        rustix::fs::fsync(&*self.directory).map_err(io_error)
+    }
+
+    fn unlink(&self, name: &str) -> Result<(), DirectoryError> {
+        match rustix::fs::unlinkat(&*self.directory, name, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            Err(errno) => Err(DirectoryError::Io { path: self.path.join(name), source: errno.into() }),
+        }
+    }
+
+    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
+    /// must get the operator's confirmation.
+    pub fn forget(&self, vm: &str) -> Result<usize, DirectoryError> {
+        let mut names = self.names()?;
+        names.retain(|name| parse_generation(name, vm).is_some());
+        names.iter().try_for_each(|name| self.unlink(name))?;
+        self.sync_directory()?;
+        Ok(names.len())
+    }
+
+    /// Removes the temporary files of crashed claimants, old tombstones and old heartbeats, and returns their
+    /// number.
+    ///
+    /// Safe to call at any time: a claimant whose temporary file is removed fails to link it, and retries.
+    pub fn sweep(&self) -> Result<usize, DirectoryError> {
+        let mut removed = 0;
+        for name in self.names()?.iter().filter(|name| name.starts_with(TEMP_PREFIX)) {
+            if self.is_expired(name)? {
+                self.unlink(name)?;
+                removed += 1;
+            }
+        }
+        Ok(removed + self.sweep_entries()?)
+    }
+
+    /// Returns whether a file was last modified more than [`MAX_TEMP_AGE`] ago, by this host's clock.
+    fn is_expired(&self, name: &str) -> Result<bool, DirectoryError> {
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec;
+        match rustix::fs::statat(&*self.directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(stat) => Ok(now.saturating_sub(stat.st_mtime) > MAX_TEMP_AGE.as_secs() as i64),
+            Err(Errno::NOENT) => Ok(false),
+            Err(errno) => Err(DirectoryError::Io { path: self.path.join(name), source: errno.into() }),
+        }
+    }
+}
+
+impl Arbiter for DirectoryStore {
+    type Error = DirectoryError;
+
+    fn id(&self) -> ArbiterId {
+        self.id
+    }
+
+    fn claim(&mut self, requested: &Claim) -> Result<Decision, DirectoryError> {
+        Self::claim(self, requested)
+    }
+
+    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
+        Self::newest(self, vm)
+    }
+
+    fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
+        Self::get_claim(self, vm, generation)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,319 @@
+//! The key-value store of the directory back end: one file per version of an entry, and one heartbeat file
+//! per host.
+//!
+//! An update uses the same test-and-set as a claim: a complete, synced file is linked to the name of the next
+//! version, which fails if that name exists. The writer then removes old versions, oldest first.
+//!
+//! Invariant: a linked version is valid only if its predecessor still exists or, for a first version, if
+//! fewer than [`KEPT_VERSIONS`] newer ones exist. A writer that stalled between reading and linking may reuse
+//! a pruned name. It fails this check, removes its file, and reports an unknown outcome.
+//!
+//! Heartbeat files are replaced without syncing. Writing to a directory invalidates the host's cache of that
+//! mount, so a host that writes heartbeats reads current heartbeats of the others.
+
+use super::{DirectoryError, DirectoryStore, TEMP_PREFIX};
+use crate::random::random_bytes;
+use pollux_arbiter::kv::{
+    Entry, EntryVersion, KvStore, MAX_VALUE_BYTES, Revision, StoreRevision, WriteOutcome, validate_entry, validate_key,
+};
+use pollux_arbiter::validate_name;
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+
+/// Number of versions kept per entry. A listing may miss an entry that is updated this many times while it
+/// runs.
+const KEPT_VERSIONS: u64 = 8;
+/// Takes the place of the version number in the name of a heartbeat file.
+const HEARTBEAT_SUFFIX: &str = "beat";
+/// How often `wait` lists the directory.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum size of a version file.
+const MAX_FILE_BYTES: u64 = MAX_VALUE_BYTES as u64 + 1024;
+/// A listing is retried when a listed file disappears, up to this many attempts.
+const MAX_LIST_ATTEMPTS: usize = 10;
+
+/// Decoded versions with their inode numbers, by key and revision. Versions are immutable, so they can be
+/// cached.
+pub(super) type VersionCache = BTreeMap<(String, Revision), (u64, EntryVersion)>;
+
+/// Returns the file name for a version of `key`. It is unambiguous, because keys contain neither `~` nor `@`.
+fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
+    format!("{}@{version}", key.replace('/', "~"))
+}
+
+/// Parses the name of a version file into its key and revision.
+fn parse_version_file_name(name: &str) -> Option<(String, Revision)> {
+    let (key, revision) = name.rsplit_once('@')?;
+    let (key, revision) = (key.replace('~', "/"), revision.parse().ok()?);
+    let is_valid = version_file_name(&key, revision) == name && validate_key(&key).is_ok();
+    is_valid.then_some((key, Revision(revision)))
+}
+
+/// The inode number of each version file, by key and revision.
+type Versions = BTreeMap<String, BTreeMap<Revision, u64>>;
+
+impl DirectoryStore {
+    fn versions(&self, prefix: &str) -> Result<Versions, DirectoryError> {
+        self.check_marker()?;
+        let mut versions = Versions::new();
+        for (name, inode) in self.files()? {
+            if let Some((key, revision)) = parse_version_file_name(&name).filter(|(key, _)| key.starts_with(prefix)) {
+                versions.entry(key).or_default().insert(revision, inode);
+            }
+        }
+        Ok(versions)
+    }
+
+    fn read_version(&self, key: &str, revision: Revision) -> Result<Option<EntryVersion>, DirectoryError> {
+        let name = version_file_name(key, revision.0);
+        match self.read_version_file(&name)? {
+            Some(version) if (version.key.as_str(), version.revision) != (key, revision) => {
+                let reason = format!("it contains version {} of {}", version.revision.0, version.key);
+                Err(DirectoryError::Damaged { path: self.path.join(name), reason })
+            }
+            found => Ok(found),
+        }
+    }
+
+    fn read_version_file(&self, name: &str) -> Result<Option<EntryVersion>, DirectoryError> {
+        let path = || self.path.join(name);
+        match self.read_file(name, MAX_FILE_BYTES) {
+            Ok(bytes) => match EntryVersion::decode(&bytes) {
+                Ok(version) => Ok(Some(version)),
+                Err(error) => Err(DirectoryError::Damaged { path: path(), reason: error.to_string() }),
+            },
+            Err(source) if source.kind() == ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(DirectoryError::Io { path: path(), source }),
+        }
+    }
+
+    /// Lists the directory and reads the newest version of `key`.
+    fn newest_version(&self, key: &str) -> Result<Option<EntryVersion>, DirectoryError> {
+        for _ in 0..MAX_LIST_ATTEMPTS {
+            let versions = self.versions(key)?;
+            let newest = versions.get(key).and_then(|versions| versions.keys().next_back());
+            let Some(newest) = newest else { return Ok(None) };
+            if let Some(version) = self.read_version(key, *newest)? {
+                return Ok(Some(version));
+            }
+        }
+        Err(self.contention_error())
+    }
+
+    fn contention_error(&self) -> DirectoryError {
+        let source = io::Error::new(ErrorKind::TimedOut, "files change faster than they can be read");
+        DirectoryError::Io { path: self.path.clone(), source }
+    }
+
+    /// Replaces `before` with `after`. `writer` identifies the request, so a retry after a lost response
+    /// returns the original result.
+    pub(crate) fn compare_and_swap_as(
+        &self,
+        writer: [u8; 8],
+        key: &str,
+        before: Option<&Entry>,
+        after: Option<&[u8]>,
+    ) -> Result<WriteOutcome, DirectoryError> {
+        validate_entry(key, after.unwrap_or_default())?;
+        let newest = self.newest_version(key)?;
+        if let Some(own) = newest.as_ref().filter(|newest| newest.writer == writer) {
+            self.sync_directory()?;
+            return Ok(WriteOutcome::Committed(own.revision));
+        }
+        if newest.as_ref().and_then(EntryVersion::entry).as_ref() != before {
+            return Ok(self
+                .find_own_revision(writer, key, before)?
+                .map_or(WriteOutcome::Conflict, WriteOutcome::Committed));
+        }
+        let revision = Revision(newest.as_ref().map_or(0, |newest| newest.revision.0) + 1);
+        let version = EntryVersion { key: key.into(), revision, writer, value: after.map(Into::into) };
+        let name = version_file_name(key, revision.0);
+        match self.create_file(&name, &version.encode()) {
+            Err(DirectoryError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
+                // The file may be this very version, if the mount lost the reply and retransmitted the
+                // `link`.
+                match self.read_version(key, revision)? {
+                    Some(found) if found == version => {}
+                    Some(_) => return Ok(WriteOutcome::Conflict),
+                    None => return Err(self.conflict_error(key)),
+                }
+            }
+            result => result?,
+        }
+        if !self.is_valid_successor(&version, newest.as_ref())? {
+            self.unlink(&name)?;
+            return Err(self.conflict_error(key));
+        }
+        self.sync_directory()?;
+        self.prune_versions(key, revision);
+        Ok(WriteOutcome::Committed(revision))
+    }
+
+    /// Returns the revision with which `writer` replaced `before`, in case later updates have already
+    /// followed it.
+    fn find_own_revision(
+        &self,
+        writer: [u8; 8],
+        key: &str,
+        before: Option<&Entry>,
+    ) -> Result<Option<Revision>, DirectoryError> {
+        let kept = self.versions(key)?.remove(key).unwrap_or_default();
+        let follows = |revision: &Revision| before.is_none_or(|before| revision.0 == before.revision.0 + 1);
+        for revision in kept.into_keys().filter(follows) {
+            if self.read_version(key, revision)?.is_some_and(|version| version.writer == writer) {
+                return Ok(Some(revision));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the newly linked `version` really follows `before`, and does not reuse the name of a
+    /// pruned version.
+    fn is_valid_successor(
+        &self,
+        version: &EntryVersion,
+        before: Option<&EntryVersion>,
+    ) -> Result<bool, DirectoryError> {
+        if let Some(before) = before {
+            return Ok(self.read_version(&before.key, before.revision)?.as_ref() == Some(before));
+        }
+        let versions = self.versions(&version.key)?;
+        let newest = versions.get(&version.key).and_then(|versions| versions.keys().next_back());
+        Ok(newest.is_some_and(|newest| newest.0 < version.revision.0 + KEPT_VERSIONS))
+    }
+
+    fn conflict_error(&self, key: &str) -> DirectoryError {
+        DirectoryError::ConcurrentUpdate { path: self.path.clone(), key: key.into() }
+    }
+
+    /// Removes all but the last [`KEPT_VERSIONS`] versions, oldest first. After a failure, the next update
+    /// tries again.
+    fn prune_versions(&self, key: &str, newest: Revision) {
+        let versions = self.versions(key).ok().and_then(|mut versions| versions.remove(key));
+        let mut old = versions.unwrap_or_default().into_keys().filter(|old| old.0 + KEPT_VERSIONS <= newest.0);
+        if let Err(error) = old.try_for_each(|old| self.unlink(&version_file_name(key, old.0))) {
+            tracing::debug!(%error, key, "cannot prune old versions of an entry");
+        }
+    }
+
+    /// Removes expired heartbeats, and all versions of entries whose deletion has expired.
+    pub(super) fn sweep_entries(&self) -> Result<usize, DirectoryError> {
+        let mut removed = 0;
+        for (name, _) in self.files()? {
+            if name.ends_with(&format!("@{HEARTBEAT_SUFFIX}")) && self.is_expired(&name)? {
+                self.unlink(&name)?;
+                removed += 1;
+            }
+        }
+        for (key, versions) in self.versions("")? {
+            let Some(newest) = versions.keys().next_back() else { continue };
+            let is_tombstone = self.read_version(&key, *newest)?.is_some_and(|version| version.value.is_none());
+            if is_tombstone && self.is_expired(&version_file_name(&key, newest.0))? {
+                versions.keys().try_for_each(|old| self.unlink(&version_file_name(&key, old.0)))?;
+                removed += versions.len();
+            }
+        }
+        Ok(removed)
+    }
+}
+
+fn listing_revision(versions: &Versions) -> StoreRevision {
+    let mut hasher = DefaultHasher::new();
+    for (key, versions) in versions {
+        (key, versions.iter().next_back()).hash(&mut hasher);
+    }
+    StoreRevision(hasher.finish())
+}
+
+impl KvStore for DirectoryStore {
+    type Error = DirectoryError;
+
+    fn get(&mut self, key: &str) -> Result<Option<Entry>, DirectoryError> {
+        Ok(self.newest_version(key)?.and_then(|version| version.entry()))
+    }
+
+    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), DirectoryError> {
+        'listing: for _ in 0..MAX_LIST_ATTEMPTS {
+            let versions = self.versions(prefix)?;
+            let mut listed = VersionCache::new();
+            for (key, versions) in &versions {
+                let Some((revision, inode)) = versions.iter().next_back() else { continue };
+                let cache_key = (key.clone(), *revision);
+                let cached = self.version_cache.remove(&cache_key).filter(|(cached, _)| cached == inode);
+                let version = match cached {
+                    Some((_, version)) => version,
+                    None => match self.read_version(key, *revision) {
+                        Ok(Some(version)) => version,
+                        Ok(None) => continue 'listing,
+                        // One damaged entry must not hide the others.
+                        Err(error @ DirectoryError::Damaged { .. }) => {
+                            tracing::warn!(%error, "skipping a damaged entry");
+                            continue;
+                        }
+                        Err(error) => return Err(error),
+                    },
+                };
+                listed.insert(cache_key, (*inode, version));
+            }
+            let entries = listed.values().filter_map(|(_, version)| version.entry()).collect();
+            // Keep the cached versions of other prefixes, because callers list several prefixes in turn.
+            self.version_cache.retain(|(key, _), _| !key.starts_with(prefix));
+            self.version_cache.append(&mut listed);
+            return Ok((entries, listing_revision(&versions)));
+        }
+        Err(self.contention_error())
+    }
+
+    fn compare_and_swap(
+        &mut self,
+        key: &str,
+        before: Option<&Entry>,
+        after: Option<&[u8]>,
+    ) -> Result<WriteOutcome, DirectoryError> {
+        let writer = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
+        self.compare_and_swap_as(writer, key, before, after)
+    }
+
+    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), DirectoryError> {
+        let started = Instant::now();
+        while listing_revision(&self.versions(prefix)?) == seen {
+            let Some(remaining) = timeout.checked_sub(started.elapsed()).filter(|remaining| !remaining.is_zero())
+            else {
+                break;
+            };
+            std::thread::sleep(remaining.min(POLL_INTERVAL));
+        }
+        Ok(())
+    }
+
+    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), DirectoryError> {
+        validate_name(host).map_err(pollux_arbiter::kv::EntryError::from)?;
+        validate_entry(host, payload)?;
+        self.check_marker()?;
+        let (revision, value) = (Revision::default(), Some(payload.to_vec()));
+        let version = EntryVersion { key: host.into(), revision, writer: [0; 8], value };
+        self.replace_file(&version_file_name(host, HEARTBEAT_SUFFIX), &version.encode())
+    }
+
+    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, DirectoryError> {
+        self.check_marker()?;
+        let mut names: Vec<_> = self.files()?.into_iter().map(|(name, _)| name).collect();
+        names.retain(|name| !name.starts_with(TEMP_PREFIX) && name.ends_with(&format!("@{HEARTBEAT_SUFFIX}")));
+        names.sort();
+        let mut beats = Vec::new();
+        for name in names {
+            match self.read_version_file(&name) {
+                Ok(beat) => beats.extend(beat.and_then(|beat| Some((beat.key, beat.value?)))),
+                // Heartbeats are not synced, so a power loss can corrupt one. The next heartbeat replaces it.
+                Err(DirectoryError::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(beats)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,243 @@
+//! Tests for claims in the directory back end.
+
+use super::*;
+use pollux_arbiter::Secret;
+
+/// Returns a claim whose previous generation has the same holder.
+fn claim(holder: &str, generation: u64) -> Claim {
+    claim_after(holder, generation, holder)
+}
+
+fn claim_after(holder: &str, generation: u64, before: &str) -> Claim {
+    let after = (generation > 1).then(|| before.into());
+    let (generation, secret) = (Generation(generation), Secret([1; 32]));
+    Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor: after, secret }
+}
+
+fn init_and_open(directory: &Path) -> DirectoryStore {
+    DirectoryStore::init(directory).expect("initialize the store");
+    DirectoryStore::open(directory).expect("open the store")
+}
+
+#[test]
+fn stalled_replica_cannot_win_after_vm_exit() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut arbiter = init_and_open(directory.path());
+    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    for _ in 0..2 {
+        arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
+    }
+    assert!(matches!(arbiter.claim(&claim_after("b", 2, "a")), Ok(Decision::Lost { .. })));
+    let newest = arbiter.newest("vm").expect("read the newest claim").expect("a claim exists");
+    assert_eq!(pollux_arbiter::first_generation(Some(&newest)), Ok(Generation(3)));
+}
+
+#[test]
+fn only_current_holder_retires_next_generation() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut arbiter = init_and_open(directory.path());
+    for claim in [claim("a", 1), claim_after("b", 2, "a")] {
+        assert_eq!(arbiter.claim(&claim).expect("claim the generation"), Decision::Won);
+    }
+    arbiter.retire("vm", Generation(2), "c").expect("retire the generation");
+    arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
+    let newest = arbiter.newest("vm").expect("read the newest claim");
+    assert_eq!(newest, Some(claim_after("b", 2, "a")), "b must still hold the VM");
+    arbiter.retire("vm", Generation(2), "b").expect("retire the generation");
+    let newest = arbiter.newest("vm").expect("read the newest claim");
+    assert_eq!(newest, Some(Claim::tombstone("vm", Generation(2), "b")));
+}
+
+#[test]
+fn end_follows_unacknowledged_claim_of_same_holder() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut arbiter = init_and_open(directory.path());
+    for generation in [1, 2] {
+        assert_eq!(arbiter.claim(&claim("a", generation)).expect("claim the generation"), Decision::Won);
+    }
+    arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
+    let newest = arbiter.newest("vm").expect("read the newest claim");
+    assert_eq!(newest, Some(Claim::tombstone("vm", Generation(2), "a")));
+}
+
+#[test]
+fn maximum_generation_is_reported_as_damage() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    let last = encode(&claim("a", u64::MAX));
+    std::fs::write(directory.path().join(format!("vm.generation-{}", u64::MAX)), last).expect("write the test file");
+    let error = arbiter.newest("vm").expect_err("an out-of-range generation must be rejected");
+    assert!(error.to_string().contains("damaged"), "{error}");
+}
+
+#[test]
+fn concurrent_claims_have_one_winner() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    for generation in 1..20 {
+        let before = arbiter.newest("vm").expect("read the newest claim").map(|claim| claim.holder);
+        let before = before.unwrap_or_default();
+        let decisions: Vec<_> = std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..8)
+                .map(|n| {
+                    let (arbiter, before) = (&arbiter, &before);
+                    scope.spawn(move || {
+                        let claim = claim_after(&format!("host{n}"), generation, before);
+                        arbiter.claim(&claim).expect("claim the generation")
+                    })
+                })
+                .collect();
+            threads.into_iter().map(|t| t.join().expect("join the thread")).collect()
+        });
+        assert_eq!(decisions.iter().filter(|v| **v == Decision::Won).count(), 1, "{decisions:?}");
+    }
+    let newest = arbiter.newest("vm").expect("read the newest claim").expect("a claim exists");
+    assert_eq!(newest.generation, Generation(19));
+}
+
+#[test]
+fn claim_is_idempotent() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    for _ in 0..2 {
+        assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    }
+    assert!(matches!(arbiter.claim(&claim("b", 1)), Ok(Decision::Lost { .. })));
+}
+
+#[test]
+fn damaged_claim_blocks_generation() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    std::fs::write(directory.path().join("vm.generation-1"), b"garbage").expect("write the test file");
+    let error = arbiter.claim(&claim("a", 1)).expect_err("a damaged claim must fail the request");
+    assert!(error.to_string().contains("damaged"), "{error}");
+}
+
+#[test]
+fn only_init_creates_store_and_id_is_stable() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("sub");
+    assert!(DirectoryStore::open(&path).is_err());
+    assert!(!path.exists(), "open must not create the directory");
+    std::fs::create_dir(&path).expect("create the directory");
+    let error =
+        DirectoryStore::open(&path).expect_err("an empty directory, such as a bare mount point, must be rejected");
+    assert!(error.to_string().contains("pollux cluster store init"), "{error}");
+    assert_eq!(std::fs::read_dir(&path).expect("list the directory").count(), 0);
+    let id = DirectoryStore::init(&path).expect("initialize the store");
+    assert_eq!(DirectoryStore::init(&path).expect("initialize the store"), id);
+    assert_eq!(DirectoryStore::open(&path).expect("open the store").id(), id);
+    let other = init_and_open(directory.path());
+    assert_ne!(other.id(), id);
+}
+
+#[test]
+fn open_store_follows_directory_not_path() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let [path, moved] = ["arbiter", "aside"].map(|name| directory.path().join(name));
+    let arbiter = init_and_open(&path);
+    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    // Simulate an unmount followed by another mount at the same path.
+    std::fs::rename(&path, &moved).expect("rename the path");
+    let other = init_and_open(&path);
+    assert_eq!(arbiter.claim(&claim_after("b", 2, "a")).expect("claim the generation"), Decision::Won);
+    assert_eq!(
+        other.newest("vm").expect("read the newest claim"),
+        None,
+        "the new directory at the old path must be untouched"
+    );
+    assert!(moved.join("vm.generation-2").exists());
+    std::fs::remove_dir_all(&moved).expect("remove the directory");
+    assert!(arbiter.claim(&claim_after("a", 3, "b")).is_err(), "a claim in a deleted directory must fail");
+    assert!(!moved.exists());
+}
+
+#[test]
+fn claim_requires_matching_predecessor() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    let assert_undecided = |claim: &Claim| {
+        assert_eq!(arbiter.claim(claim).expect("claim the generation"), Decision::WrongStore);
+    };
+    assert_undecided(&claim_after("b", 2, "a"));
+    assert_eq!(arbiter.claim(&claim("c", 1)).expect("claim the generation"), Decision::Won);
+    assert_undecided(&claim_after("b", 2, "a"));
+    assert_undecided(&claim("c", 3));
+    std::fs::remove_file(directory.path().join("vm.generation-1")).expect("remove the file");
+    assert_undecided(&claim("c", 2));
+    assert_eq!(arbiter.newest("vm").expect("read the newest claim"), None, "no claim may have been stored");
+}
+
+#[test]
+fn changed_marker_fails_claims() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    std::fs::remove_file(directory.path().join(MARKER)).expect("remove the file");
+    assert!(matches!(arbiter.claim(&claim("a", 1)), Err(DirectoryError::NotInitialized { .. })));
+    DirectoryStore::init(directory.path()).expect("initialize the store");
+    assert!(matches!(arbiter.claim(&claim("a", 1)), Err(DirectoryError::IdMismatch { .. })));
+}
+
+#[test]
+fn forget_keeps_vm_with_similar_name() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    let other = Claim { vm: "vm.generation-1".into(), ..claim("b", 1) };
+    for claim in [&claim("a", 1), &claim("a", 2), &other] {
+        assert_eq!(arbiter.claim(claim).expect("claim the generation"), Decision::Won);
+    }
+    std::fs::write(directory.path().join("vm.generation-+7"), b"no claim").expect("write the test file");
+    assert_eq!(arbiter.newest("vm").expect("read the newest claim"), Some(claim("a", 2)));
+    assert_eq!(arbiter.forget("vm").expect("forget the VM"), 2);
+    assert_eq!(arbiter.newest(&other.vm).expect("read the newest claim"), Some(other));
+}
+
+#[test]
+fn sweep_removes_only_old_temporary_files() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let arbiter = init_and_open(directory.path());
+    let [old, new] = ["1", "2"].map(|n| directory.path().join(format!("{TEMP_PREFIX}vm.generation-{n}")));
+    let age = MAX_TEMP_AGE + Duration::from_secs(60);
+    let past = std::time::SystemTime::now().checked_sub(age).expect("compute a past time");
+    File::create(&old).and_then(|file| file.set_modified(past)).expect("create the old temporary file");
+    File::create(&new).expect("create the file");
+    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    assert_eq!(arbiter.sweep().expect("sweep the store"), 1);
+    assert!(!old.exists() && new.exists() && directory.path().join("vm.generation-1").exists());
+}
+
+/// A store that is made unreachable by hiding its marker.
+struct Fixture(tempfile::TempDir);
+
+impl pollux_arbiter::conformance::TestStore for Fixture {
+    type Client = DirectoryStore;
+
+    fn connect(&mut self) -> DirectoryStore {
+        DirectoryStore::open(self.0.path()).expect("open the store")
+    }
+
+    fn set_reachable(&mut self, reachable: bool) {
+        let [present, moved] = [MARKER, "aside"].map(|name| self.0.path().join(name));
+        let (from, to) = if reachable { (moved, present) } else { (present, moved) };
+        std::fs::rename(from, to).expect("rename the path");
+    }
+}
+
+#[test]
+fn directory_passes_arbiter_conformance() {
+    pollux_arbiter::conformance::check(|| {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        DirectoryStore::init(directory.path()).expect("initialize the store");
+        Fixture(directory)
+    });
+}
+
+#[test]
+fn directory_passes_kv_conformance() {
+    pollux_arbiter::kv::conformance::check(|| {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        DirectoryStore::init(directory.path()).expect("initialize the store");
+        Fixture(directory)
+    });
+}

@@ -1,0 +1,218 @@
+//! Probes the guests behind TCP forwards, so that the switch accepts clients only while a guest responds.
+//!
+//! ```text
+//!  closed  ── probe (ARP, then SYN) gets SYN-ACK ──► open
+//!  open    ── the guest has no port for too long ──► closed
+//!  open    ── a client's connection fails ─────────► suspect
+//!  suspect ── probe gets SYN-ACK ──────────────────► open
+//!  suspect ── probe gets RST or times out ─────────► closed
+//! ```
+//!
+//! A probe never completes: smoltcp has no socket for the SYN-ACK and resets it, so the guest's `accept` does
+//! not return. A failover is shorter than the allowed absence and does not close a forward. Neither does one
+//! refused client, which can happen under load.
+//!
+//! `switch` opens and closes the host listeners according to [`ForwardProber::take_changes`].
+
+use super::packet::{self, SynResponse};
+use super::stack::Stack;
+use crate::config::MacAddr;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::{Duration, Instant};
+
+/// Source port of probes. Forwarded connections use higher ports.
+pub(crate) const PROBE_PORT: u16 = 9_999;
+/// Longest probe interval during [`FAST_PROBE_PERIOD`].
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Initial probe interval. A native workload listens within milliseconds.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
+/// Interval between ARP requests for an absent guest.
+const ARP_INTERVAL: Duration = Duration::from_millis(500);
+/// After this time without success, probing slows to [`SLOW_PROBE_INTERVAL`].
+const FAST_PROBE_PERIOD: Duration = Duration::from_secs(60);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a suspect guest has to answer a probe.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between checks that the guests of open forwards still have a port.
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The probe state of one TCP forward.
+#[derive(Debug)]
+struct ForwardState {
+    index: usize,
+    guest: SocketAddrV4,
+    open: bool,
+    /// When the forward closed or its guest appeared.
+    since: Instant,
+    next_probe_at: Instant,
+    /// Set while the forward is open but its guest has no port.
+    absent_since: Option<Instant>,
+    /// Set from a failed connection until the next successful probe.
+    suspect_since: Option<Instant>,
+}
+
+/// The probe state of all TCP forwards.
+#[derive(Debug)]
+pub(crate) struct ForwardProber {
+    forwards: Vec<ForwardState>,
+    changes: Vec<(usize, bool)>,
+    /// How long a guest may have no port before its forwards close.
+    max_absence: Duration,
+    next_check_at: Instant,
+    /// Whether any port is connected.
+    has_ports: bool,
+    /// The initial sequence number, incremented for each probe.
+    sequence: u32,
+}
+
+impl ForwardProber {
+    pub(crate) fn new(max_absence: Duration, seed: u64, now: Instant) -> Self {
+        let sequence = (seed >> 32) as u32;
+        Self { forwards: Vec::new(), changes: Vec::new(), max_absence, next_check_at: now, has_ports: false, sequence }
+    }
+
+    /// Adds forward `index` in the closed state.
+    pub(crate) fn add(&mut self, index: usize, guest: SocketAddrV4, now: Instant) {
+        let (open, absent_since, suspect_since) = (false, None, None);
+        self.forwards.push(ForwardState {
+            index,
+            guest,
+            open,
+            since: now,
+            next_probe_at: now,
+            absent_since,
+            suspect_since,
+        });
+    }
+
+    /// Returns the forwards that opened (`true`) or closed since the last call.
+    pub(crate) fn take_changes(&mut self) -> Vec<(usize, bool)> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Returns when the next probe or check is due.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        if !self.has_ports {
+            return None;
+        }
+        let next_deadline = |forward: &ForwardState| match (forward.open, forward.suspect_since) {
+            (true, None) => self.next_check_at,
+            (true, Some(_)) => self.next_check_at.min(forward.next_probe_at),
+            (false, _) => forward.next_probe_at,
+        };
+        self.forwards.iter().map(next_deadline).min()
+    }
+
+    /// Restarts fast probing after `guest` appears or changes its MAC.
+    pub(crate) fn guest_seen(&mut self, guest: Ipv4Addr, now: Instant) {
+        for forward in self.forwards.iter_mut().filter(|forward| !forward.open && *forward.guest.ip() == guest) {
+            (forward.since, forward.next_probe_at) = (now, now);
+        }
+    }
+
+    /// Schedules all probes immediately, for example after a MAC announcement.
+    pub(crate) fn probe_now(&mut self, now: Instant) {
+        self.forwards.iter_mut().for_each(|forward| forward.next_probe_at = now);
+    }
+
+    /// Handles a guest's response to a probe.
+    pub(crate) fn handle_response(&mut self, guest: SocketAddrV4, response: SynResponse, now: Instant) {
+        for forward in self.forwards.iter_mut().filter(|forward| forward.guest == guest) {
+            match (response, forward.open) {
+                (SynResponse::Accepted, true) => forward.suspect_since = None,
+                (SynResponse::Accepted, false) => {
+                    (forward.open, forward.since, forward.absent_since, forward.suspect_since) =
+                        (true, now, None, None);
+                    self.changes.push((forward.index, true));
+                }
+                (SynResponse::Refused, true) if forward.suspect_since.is_some() => {
+                    close(forward, &mut self.changes, now);
+                }
+                (SynResponse::Refused, _) => {}
+            }
+        }
+    }
+
+    /// Schedules a retry after the host failed to listen for forward `index`.
+    pub(crate) fn listen_failed(&mut self, index: usize, now: Instant) {
+        for forward in self.forwards.iter_mut().filter(|forward| forward.index == index) {
+            (forward.open, forward.next_probe_at) = (false, now + SLOW_PROBE_INTERVAL);
+        }
+    }
+
+    /// Marks the forwards to `guest` as suspect after a client's connection failed.
+    pub(crate) fn connect_failed(&mut self, guest: SocketAddrV4, now: Instant) {
+        for forward in self.forwards.iter_mut().filter(|forward| forward.open && forward.guest == guest) {
+            if forward.suspect_since.is_none() {
+                (forward.suspect_since, forward.next_probe_at) = (Some(now), now);
+            }
+        }
+    }
+
+    /// Sends the probes that are due. `is_connected` returns whether a MAC has a port.
+    pub(crate) fn poll(
+        &mut self,
+        stack: &mut Stack,
+        own: (MacAddr, Ipv4Addr),
+        neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
+        is_connected: impl Fn(MacAddr) -> bool,
+        has_ports: bool,
+        now: Instant,
+    ) {
+        if has_ports && !self.has_ports {
+            self.probe_now(now);
+        }
+        self.has_ports = has_ports;
+        let check_due = now >= self.next_check_at;
+        if check_due {
+            self.next_check_at = now + PRESENCE_CHECK_INTERVAL;
+        }
+        for forward in &mut self.forwards {
+            let mac = neighbors.get(forward.guest.ip()).copied();
+            let is_present = mac.is_some_and(&is_connected);
+            if forward.open {
+                if check_due {
+                    forward.absent_since = (!is_present).then(|| forward.absent_since.unwrap_or(now));
+                }
+                let exceeds =
+                    |since: Option<Instant>, max| since.is_some_and(|s| now.saturating_duration_since(s) >= max);
+                if exceeds(forward.absent_since, self.max_absence) || exceeds(forward.suspect_since, RECHECK_TIMEOUT) {
+                    close(forward, &mut self.changes, now);
+                    continue;
+                }
+                if forward.suspect_since.is_none() {
+                    continue;
+                }
+            }
+            if now < forward.next_probe_at || !has_ports || forward.guest.ip().is_unspecified() {
+                continue;
+            }
+            let waited = now.saturating_duration_since(forward.since);
+            let is_fast = waited < FAST_PROBE_PERIOD;
+            match mac.filter(|_| is_present) {
+                Some(mac) => {
+                    self.sequence = self.sequence.wrapping_add(1);
+                    let from = SocketAddrV4::new(own.1, PROBE_PORT);
+                    packet::emit_syn(&mut stack.queues, (mac, own.0), from, forward.guest, self.sequence);
+                    forward.next_probe_at = now
+                        + if is_fast {
+                            (waited / 8).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
+                        } else {
+                            SLOW_PROBE_INTERVAL
+                        };
+                }
+                None => {
+                    packet::emit_arp_request(&mut stack.queues, own.0, own.1, *forward.guest.ip());
+                    forward.next_probe_at = now + if is_fast { ARP_INTERVAL } else { SLOW_PROBE_INTERVAL };
+                }
+            }
+        }
+    }
+}
+
+fn close(forward: &mut ForwardState, changes: &mut Vec<(usize, bool)>, now: Instant) {
+    (forward.open, forward.since, forward.next_probe_at) = (false, now, now + MAX_PROBE_INTERVAL);
+    (forward.absent_since, forward.suspect_since) = (None, None);
+    changes.push((forward.index, false));
+}

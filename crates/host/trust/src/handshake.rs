@@ -1,0 +1,591 @@
+//! The application handshake after TLS: exchanges key rotations, authorises the peer and redeems join tokens.
+//!
+//! ```text
+//!  client                                    server
+//!    ── mutual TLS handshake ──
+//!    ◄── ServerHello {key rotations}
+//!  checks the server's key and role, or disconnects
+//!    ── ClientHello {key rotations, token secret if joining} ──►
+//!                                            checks the client's key and role, or its token
+//!    ◄── Welcome, or the reason the token was rejected
+//! ```
+//!
+//! Invariants: the client sends no message before it has verified the server. The server reveals only its
+//! public keys to an unauthenticated client. Messages have a bounded length and share one deadline.
+//!
+//! Wire format: a little-endian `u16` length, then a postcard-encoded message. ALPN names the service and its
+//! version.
+
+pub mod bytes;
+use crate::key::PublicKey;
+use crate::known::{KnownPeersError, MAX_ADDRESSES, Peer, Role, check_address, check_name};
+use crate::stream::Stream;
+use crate::tls::{self, DeadlineSocket};
+use crate::token::Token;
+use crate::trust::{KeyRotation, Trust, TrustError};
+use rustls::Connection;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+/// ALPN identifier that a joining client sends instead of a service.
+const JOIN_ALPN: &[u8] = b"pollux-join/1";
+const MAX_MESSAGE_BYTES: usize = 8192;
+
+/// The purpose of a connection, which determines the roles allowed at each end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Service {
+    /// The replication log between a primary and its backup.
+    Replication,
+    /// A NIC's port on a switch.
+    SwitchPort,
+    /// Requests to a host's daemon.
+    Daemon,
+    /// Claims at a witness, which decides who may run a VM.
+    Witness,
+}
+
+impl Service {
+    fn alpn(self) -> &'static [u8] {
+        match self {
+            Self::Replication => b"pollux-link/1",
+            Self::SwitchPort => b"pollux-port/1",
+            Self::Daemon => b"pollux-orders/1",
+            Self::Witness => b"pollux-claims/1",
+        }
+    }
+
+    /// Returns the roles that may connect to this service.
+    #[must_use]
+    pub fn client_roles(self) -> &'static [Role] {
+        match self {
+            Self::Replication | Self::SwitchPort | Self::Daemon => &[Role::Host],
+            Self::Witness => &[Role::Host, Role::Operator],
+        }
+    }
+
+    /// Returns the roles that may provide this service.
+    #[must_use]
+    pub fn server_roles(self) -> &'static [Role] {
+        match self {
+            Self::Replication | Self::Daemon => &[Role::Host],
+            Self::SwitchPort => &[Role::Switch],
+            Self::Witness => &[Role::Witness],
+        }
+    }
+}
+
+impl std::fmt::Display for Service {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Replication => "replication",
+            Self::SwitchPort => "a switch port",
+            Self::Daemon => "the daemon API",
+            Self::Witness => "witness claims",
+        })
+    }
+}
+
+/// The server's first message.
+#[derive(Serialize, Deserialize)]
+struct ServerHello {
+    rotations: Vec<KeyRotation>,
+}
+
+/// The client's reply to [`ServerHello`].
+#[derive(Serialize, Deserialize)]
+struct ClientHello {
+    rotations: Vec<KeyRotation>,
+    join: Option<JoinRequest>,
+}
+
+/// The token secret and identity of a joining client.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JoinRequest {
+    pub(crate) secret: [u8; 32],
+    pub(crate) name: String,
+    pub(crate) addresses: Vec<String>,
+    pub(crate) cluster: Option<String>,
+}
+
+/// The server's final handshake message.
+#[derive(Serialize, Deserialize)]
+enum HandshakeResponse {
+    Welcome,
+    Refused(TokenRejection),
+}
+
+/// The reason a server rejected a join token.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum TokenRejection {
+    /// The token has expired.
+    #[error("token expired {} min ago by the issuer's clock", .ago_s / 60)]
+    Expired {
+        /// Seconds since expiry.
+        ago_s: u64,
+    },
+    /// Another key has used the token.
+    #[error("token was already used by another key")]
+    Used,
+    /// The server did not issue the token.
+    #[error("no such token was issued, or the issuer's trust directory was recreated")]
+    Unknown,
+    /// The hosts belong to different clusters.
+    #[error("the issuer belongs to cluster {local}, but this host belongs to another cluster")]
+    ClusterMismatch {
+        /// The issuer's cluster.
+        local: String,
+    },
+    /// Another key has the requested name.
+    #[error(
+        "name {name} is already registered with another key\n\
+         hint: if that is this host's old key, run `pollux cluster trust forget {name}` on the \
+         issuer; otherwise rename this host with `pollux cluster trust name NEW`; the token is still \
+         valid"
+    )]
+    NameTaken {
+        /// The conflicting name.
+        name: String,
+    },
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
+
+/// An error from connecting to a peer.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The TCP connection failed.
+    #[error("{0}")]
+    Unreachable(io::Error),
+    /// The handshake failed.
+    #[error("cannot authenticate {address}: {reason}")]
+    Handshake {
+        /// The server's address.
+        address: SocketAddr,
+        /// The cause.
+        reason: String,
+    },
+    /// The server's key is unknown.
+    #[error(
+        "this host does not know the key of {address} ({key})\n\
+         hint: run `pollux cluster trust token` there and use the token once in place of the address"
+    )]
+    Unknown {
+        /// The server's address.
+        address: SocketAddr,
+        /// The key that the server presented.
+        key: PublicKey,
+    },
+    /// The address belongs to a known peer with a different key.
+    #[error(
+        "the key of {name} at {address} has changed (old: {old}, new: {new}); another host may be \
+         impersonating it\n\
+         hint: if {name} was reinstalled, run `pollux cluster trust forget {name}` and join with a \
+         new token"
+    )]
+    KeyChanged {
+        /// The server's address.
+        address: SocketAddr,
+        /// The peer expected at this address.
+        name: String,
+        /// The pinned key.
+        old: Box<PublicKey>,
+        /// The key that the server presented.
+        new: Box<PublicKey>,
+    },
+    /// The server's roles do not allow the service.
+    #[error("{name} at {address} is known as {roles}, which is not authorised for {service}")]
+    Role {
+        /// The server's address.
+        address: SocketAddr,
+        /// The server's name.
+        name: String,
+        /// The server's roles, comma-separated.
+        roles: String,
+        /// The requested service.
+        service: Service,
+    },
+    /// The server rejected this host.
+    #[error(
+        "{address} rejected this host: it does not know this host's key ({own}) in the required \
+         role\n\
+         hint: check its log, and join with a token issued there"
+    )]
+    Rejected {
+        /// The server's address.
+        address: SocketAddr,
+        /// This host's key.
+        own: PublicKey,
+    },
+    /// The local trust directory is unusable.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+}
+
+/// An error from joining with a token.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// No address in the token worked.
+    #[error("cannot reach {name}: {tried}")]
+    Unreachable {
+        /// The issuer's name.
+        name: String,
+        /// Each address tried, with its error.
+        tried: String,
+    },
+    /// The server's key differs from the token's.
+    #[error("the key of {address} does not match the token (expected: {expected}, found: {found})")]
+    KeyMismatch {
+        /// The server's address.
+        address: SocketAddr,
+        /// The key in the token.
+        expected: PublicKey,
+        /// The key that the server presented.
+        found: PublicKey,
+    },
+    /// The issuer rejected the token.
+    #[error("cannot join {name}: {reason}")]
+    Refused {
+        /// The issuer's name.
+        name: String,
+        /// The issuer's reason.
+        reason: TokenRejection,
+    },
+    /// The token is for another cluster.
+    #[error(
+        "cannot join cluster {remote}: this host belongs to cluster {local}\n\
+         hint: run `pollux cluster leave` first"
+    )]
+    ClusterMismatch {
+        /// This host's cluster.
+        local: String,
+        /// The token's cluster.
+        remote: String,
+    },
+    /// The connection failed.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The local trust directory is unusable.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    /// The issuer cannot be added to the known peers.
+    #[error(transparent)]
+    Known(#[from] KnownPeersError),
+}
+
+/// The reason a client was rejected. It is for the server's log; only token rejections are sent to the
+/// client.
+#[derive(Debug, thiserror::Error)]
+pub enum AcceptError {
+    /// The handshake failed.
+    #[error("handshake failed: {0}")]
+    Handshake(String),
+    /// The client's key is unknown.
+    #[error("unknown client key {0}\nhint: issue a join token with `pollux cluster trust token`")]
+    Unknown(PublicKey),
+    /// The client's roles do not allow the service.
+    #[error("{name} is known as {roles}, which is not authorised for {service}")]
+    Role {
+        /// The client's name.
+        name: String,
+        /// The client's roles, comma-separated.
+        roles: String,
+        /// The requested service.
+        service: Service,
+    },
+    /// The client's token was rejected.
+    #[error("invalid join token: {0}")]
+    Token(TokenRejection),
+    /// The local trust directory is unusable.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+}
+
+/// The result of a successful server handshake.
+#[derive(Debug)]
+pub enum Accepted {
+    /// The client is authenticated and authorised.
+    Stream(Stream),
+    /// The client redeemed a token and is now known. It must reconnect to get a stream.
+    Joined(Peer),
+}
+
+fn roles(peer: &Peer) -> String {
+    peer.roles.iter().map(Role::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// A TLS session that exchanges handshake messages under a deadline.
+struct Handshake<'a> {
+    tls: &'a mut Connection,
+    transport: DeadlineSocket<'a>,
+}
+
+impl Handshake<'_> {
+    fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let bytes = postcard::to_allocvec(message).map_err(io::Error::other)?;
+        let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+        while self.tls.is_handshaking() {
+            self.tls.complete_io(&mut self.transport)?;
+        }
+        self.tls.writer().write_all(&[&length.to_le_bytes(), &bytes[..]].concat())?;
+        while self.tls.wants_write() {
+            self.tls.complete_io(&mut self.transport)?;
+        }
+        Ok(())
+    }
+
+    fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let mut length = [0; 2];
+        self.read(&mut length)?;
+        let length = usize::from(u16::from_le_bytes(length));
+        if length > MAX_MESSAGE_BYTES {
+            return Err(io::Error::new(ErrorKind::InvalidData, "handshake message too long"));
+        }
+        let mut bytes = vec![0; length];
+        self.read(&mut bytes)?;
+        postcard::from_bytes(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+    }
+
+    /// Fills `buffer`. Further bytes stay in the TLS session.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            match self.tls.reader().read(&mut buffer[filled..]) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(n) => filled += n,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.tls.complete_io(&mut self.transport)?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Describes a handshake error for users.
+fn failure_reason(error: &io::Error) -> String {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match (tls, error.kind()) {
+        (Some(rustls::Error::InvalidMessage(_)), _) => {
+            "the peer does not use TLS (--insecure must be set on both sides or neither)".into()
+        }
+        (Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)), _)
+        | (Some(rustls::Error::NoApplicationProtocol), _) => {
+            "the peer offers a different service or protocol version".into()
+        }
+        (_, ErrorKind::TimedOut) => "timed out".into(),
+        (_, ErrorKind::UnexpectedEof) => "the peer closed the connection".into(),
+        _ => error.to_string(),
+    }
+}
+
+fn tcp_connect(address: SocketAddr, deadline: Instant) -> Result<TcpStream, ConnectError> {
+    let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+    TcpStream::connect_timeout(&address, remaining).map_err(ConnectError::Unreachable)
+}
+
+/// Returns the socket's read and write timeouts.
+fn timeouts(socket: &TcpStream) -> io::Result<[Option<Duration>; 2]> {
+    Ok([socket.read_timeout()?, socket.write_timeout()?])
+}
+
+impl Trust {
+    /// Connects to a peer for `service`. `timeout` covers both the connection and the handshake.
+    pub fn connect(&self, address: SocketAddr, service: Service, timeout: Duration) -> Result<Stream, ConnectError> {
+        let deadline = Instant::now() + timeout;
+        let socket = tcp_connect(address, deadline)?;
+        self.connect_on(socket, service, deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Like [`Trust::connect`], but on a connected socket. Keeps the socket's read and write timeouts.
+    pub fn connect_on(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Stream, ConnectError> {
+        let deadline = Instant::now() + timeout;
+        let address = socket.peer_addr().map_err(ConnectError::Unreachable)?;
+        let timeouts = timeouts(&socket).map_err(ConnectError::Unreachable)?;
+        let (mut tls, key, server_hello) = self.start_handshake(&socket, address, service.alpn(), deadline)?;
+        let peer = self.verify_server(address, service, key, &server_hello)?;
+        let own = self.key()?;
+        // In TLS 1.3, a client learns that its key was rejected only when a later read or write fails.
+        let rejected = |error: io::Error| match error.kind() {
+            ErrorKind::TimedOut => ConnectError::Handshake { address, reason: failure_reason(&error) },
+            _ => ConnectError::Rejected { address, own },
+        };
+        let client_hello = ClientHello { rotations: self.rotations()?, join: None };
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        let response = handshake.send(&client_hello).and_then(|()| handshake.receive());
+        match response.map_err(rejected)? {
+            HandshakeResponse::Welcome => Stream::new(socket, tls, peer, timeouts).map_err(ConnectError::Unreachable),
+            HandshakeResponse::Refused(_) => Err(ConnectError::Rejected { address, own }),
+        }
+    }
+
+    /// Performs the TLS handshake and returns the session, the server's key and its hello.
+    fn start_handshake(
+        &self,
+        socket: &TcpStream,
+        address: SocketAddr,
+        alpn: &[u8],
+        deadline: Instant,
+    ) -> Result<(Connection, PublicKey, ServerHello), ConnectError> {
+        let failed = |reason: String| ConnectError::Handshake { address, reason };
+        socket.set_nodelay(true).map_err(ConnectError::Unreachable)?;
+        let key = self.host_key()?;
+        let mut tls = tls::client(&key, alpn, address.ip()).map_err(|error| failed(error.to_string()))?;
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket, deadline } };
+        let server_hello = handshake.receive().map_err(|error| failed(failure_reason(&error)))?;
+        let key = tls::peer_key(&tls).ok_or_else(|| failed("the peer presented no key".into()))?;
+        Ok((tls, key, server_hello))
+    }
+
+    /// Returns the server's entry if its key is known in a role that may provide `service`.
+    fn verify_server(
+        &self,
+        address: SocketAddr,
+        service: Service,
+        key: PublicKey,
+        server_hello: &ServerHello,
+    ) -> Result<Peer, ConnectError> {
+        if let Some(peer) = self.recognise(key, &server_hello.rotations)? {
+            if peer.has_any_role(service.server_roles()) {
+                return Ok(peer);
+            }
+            let roles = roles(&peer);
+            return Err(ConnectError::Role { address, name: peer.name, roles, service });
+        }
+        let known = self.known()?;
+        let matches_address = |peer: &&Peer| peer.has_any_role(service.server_roles()) && peer.has_ip(address.ip());
+        Err(match known.peers().iter().find(matches_address) {
+            Some(Peer { name, key: old, .. }) => {
+                ConnectError::KeyChanged { address, name: name.clone(), old: (*old).into(), new: key.into() }
+            }
+            None => ConnectError::Unknown { address, key },
+        })
+    }
+
+    /// Redeems a token at its issuer, so that both hosts know each other. `own_addresses` are this host's
+    /// listening addresses. Repeating the join with the same key succeeds.
+    pub fn join(&self, token: &Token, own_addresses: &[String], timeout: Duration) -> Result<Peer, JoinError> {
+        let cluster = self.cluster()?;
+        if let (Some(local), Some(remote)) = (&cluster, &token.cluster)
+            && local != remote
+        {
+            return Err(JoinError::ClusterMismatch { local: local.clone(), remote: remote.clone() });
+        }
+        let (name, roles, addresses) = (token.name.clone(), vec![token.role], token.addresses.clone());
+        let mut peer = Peer { name: name.clone(), roles, key: token.key, addresses };
+        // Check first that the peer can be stored, so that a failure does not consume the token. Hosts at
+        // different addresses may have the same name.
+        let known = self.known()?;
+        if !known.by_name(&peer.name).is_some_and(|other| other.addresses.iter().any(|at| peer.addresses.contains(at)))
+        {
+            peer.name = known.unique_name(&peer.name, &peer.key);
+        }
+        known.clone().add(peer.clone())?;
+        let (mut tried, deadline) = (Vec::new(), Instant::now() + timeout);
+        for text in &token.addresses {
+            let addresses = text.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+            for address in addresses {
+                match self.present_token(token, address, own_addresses, deadline) {
+                    Ok(key) => {
+                        peer.key = key;
+                        // List the working address first.
+                        peer.addresses.sort_by_key(|other| other != text);
+                        let stored = self.update_known(|known| {
+                            known.add(peer)?;
+                            Ok(known.by_key(&key).cloned())
+                        })?;
+                        if let (None, Some(remote)) = (cluster, &token.cluster) {
+                            self.set_cluster(Some(remote))?;
+                        }
+                        return stored.ok_or(JoinError::Unreachable { name, tried: String::new() });
+                    }
+                    Err(JoinError::Connect(ConnectError::Unreachable(error))) => {
+                        tried.push(format!("{address}: {error}"));
+                    }
+                    Err(error @ JoinError::Refused { .. }) => return Err(error),
+                    // Another address may still reach the issuer.
+                    Err(error) => tried.push(error.to_string()),
+                }
+            }
+        }
+        let tried = if tried.is_empty() { "the token contains no address".into() } else { tried.join("; ") };
+        Err(JoinError::Unreachable { name, tried })
+    }
+
+    /// Presents a token at one address and returns the issuer's current key.
+    fn present_token(
+        &self,
+        token: &Token,
+        address: SocketAddr,
+        own_addresses: &[String],
+        deadline: Instant,
+    ) -> Result<PublicKey, JoinError> {
+        let socket = tcp_connect(address, deadline)?;
+        let (mut tls, key, server_hello) = self.start_handshake(&socket, address, JOIN_ALPN, deadline)?;
+        let follows = |step: &KeyRotation| step.starts_at(token.key);
+        if key != token.key && !KeyRotation::chain_to(&server_hello.rotations, key).any(follows) {
+            return Err(JoinError::KeyMismatch { address, expected: token.key, found: key });
+        }
+        let addresses = own_addresses.iter().take(MAX_ADDRESSES).cloned().collect();
+        let (secret, name, cluster) = (token.secret, self.name(), self.cluster()?);
+        let join = Some(JoinRequest { secret, name, addresses, cluster });
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        let response = handshake.send(&ClientHello { rotations: Vec::new(), join }).and_then(|()| handshake.receive());
+        match response.map_err(|error| ConnectError::Handshake { address, reason: failure_reason(&error) })? {
+            HandshakeResponse::Welcome => Ok(key),
+            HandshakeResponse::Refused(reason) => Err(JoinError::Refused { name: token.name.clone(), reason }),
+        }
+    }
+
+    /// Runs the server handshake for `service` or for a join. Returns within `timeout`, whatever the client
+    /// does.
+    pub fn accept(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Accepted, AcceptError> {
+        let deadline = Instant::now() + timeout;
+        let failed = |error: io::Error| AcceptError::Handshake(failure_reason(&error));
+        socket.set_nodelay(true).map_err(failed)?;
+        let timeouts = timeouts(&socket).map_err(failed)?;
+        let mut tls = tls::server(&self.host_key()?, &[service.alpn(), JOIN_ALPN])
+            .map_err(|error| AcceptError::Handshake(error.to_string()))?;
+        let server_hello = ServerHello { rotations: self.rotations()? };
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        let client_hello: ClientHello =
+            handshake.send(&server_hello).and_then(|()| handshake.receive()).map_err(failed)?;
+        let key = tls::peer_key(&tls).ok_or_else(|| AcceptError::Handshake("the peer presented no key".into()))?;
+        let is_join = tls.alpn_protocol() == Some(JOIN_ALPN);
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        if let Some(join) = client_hello.join.filter(|_| is_join) {
+            return match self.admit(key, join)? {
+                Ok(peer) => {
+                    handshake.send(&HandshakeResponse::Welcome).map_err(failed)?;
+                    Ok(Accepted::Joined(peer))
+                }
+                Err(reason) => {
+                    handshake.send(&HandshakeResponse::Refused(reason.clone())).map_err(failed)?;
+                    Err(AcceptError::Token(reason))
+                }
+            };
+        }
+        let peer = self.recognise(key, &client_hello.rotations)?.ok_or(AcceptError::Unknown(key))?;
+        if is_join || tls.alpn_protocol() != Some(service.alpn()) || !peer.has_any_role(service.client_roles()) {
+            let roles = roles(&peer);
+            return Err(AcceptError::Role { name: peer.name, roles, service });
+        }
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        handshake.send(&HandshakeResponse::Welcome).map_err(failed)?;
+        Stream::new(socket, tls, peer, timeouts).map(Accepted::Stream).map_err(failed)
+    }
+
+    fn admit(&self, key: PublicKey, join: JoinRequest) -> Result<Result<Peer, TokenRejection>, TrustError> {
+        let checked = check_name(&join.name)
+            .and_then(|()| join.addresses.iter().take(MAX_ADDRESSES).try_for_each(|address| check_address(address)));
+        match checked {
+            Ok(()) if join.addresses.len() <= MAX_ADDRESSES => self.redeem(key, join),
+            Ok(()) => Ok(Err(TokenRejection::Other("too many addresses".into()))),
+            Err(error) => Ok(Err(TokenRejection::Other(error.to_string()))),
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Fuzzing entry point for handshake messages. It bypasses TLS, which a fuzzer cannot complete.
+
+use super::{ClientHello, HandshakeResponse, ServerHello, Service, Trust};
+use crate::key::PublicKey;
+use crate::known::Peer;
+use crate::token::Token;
+use std::net::SocketAddr;
+
+/// Handles `bytes` as each kind of handshake message from a peer authenticated as `key`. If `token` is given,
+/// its secret replaces the one in a join request. Returns the peers that were accepted.
+#[doc(hidden)]
+#[must_use]
+pub fn fuzz_messages(trust: &Trust, key: PublicKey, token: Option<&Token>, bytes: &[u8]) -> Vec<Peer> {
+    let mut accepted = Vec::new();
+    if let Ok(ClientHello { rotations, join }) = postcard::from_bytes(bytes) {
+        accepted.extend(trust.recognise(key, &rotations).ok().flatten());
+        if let Some(mut join) = join {
+            join.secret = token.map_or(join.secret, |token| token.secret);
+            accepted.extend(trust.admit(key, join).ok().and_then(Result::ok));
+        }
+    }
+    if let Ok(server_hello) = postcard::from_bytes::<ServerHello>(bytes) {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        accepted.extend(trust.verify_server(address, Service::Replication, key, &server_hello));
+    }
+    if let Ok(HandshakeResponse::Refused(reason)) = postcard::from_bytes(bytes) {
+        let _ = reason.to_string();
+    }
+    accepted
+}

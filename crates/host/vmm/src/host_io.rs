@@ -1,0 +1,544 @@
+//! The host I/O of the replication loop, implemented with real sockets, files, threads and the host's clock.
+//!
+//! Every event source is a thread that blocks on its descriptor and sends into one channel. The replication
+//! loop's thread blocks only on that channel.
+
+mod reporting;
+#[cfg(test)]
+mod tests;
+
+use crate::arbiter::{ArbiterProbe, Claimant};
+use crate::compression::Compressor;
+use crate::join::JoinState;
+use crate::orbit_port::{Replies, RequestBuffer};
+use crate::recorder::{Recorder, Recorders};
+use crate::status::SharedStatus;
+use crate::sys::file_memory::FileMemory;
+use crate::warm::{self, WarmScheduler};
+use pollux_api::{ReplicaStatus, Role};
+use pollux_arbiter::Arbiter;
+use pollux_codec::message::WireMessage;
+use pollux_io::clock;
+use pollux_io::console::Console;
+use pollux_io::events::{EventSender, Inbox, inbox};
+use pollux_io::fence::Fence;
+use pollux_io::link::{LinkReader, LinkSender};
+use pollux_io::net::{NetPort, announcement};
+use pollux_io::queue::DRAIN_TIMEOUT;
+use pollux_io::rate::RateLimiter;
+use pollux_protocol::{JoinFailure, Message};
+use pollux_replica::wire::to_wire;
+use pollux_replica::{DiskFault, Event, HostIo, HostTime, PeerId, ReplicaEvent};
+use pollux_storage::disk::DiskServer;
+use pollux_storage::label::Labeler;
+use pollux_storage::resync::WriteTracker;
+use pollux_storage::verify::{ChecksumOrigin, Verifier};
+use pollux_switch::Claim;
+use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Lsn, Output, Record, SlotId};
+use std::fmt::Display;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+/// Number and spacing of the announcements of the guest's address after a takeover. They are repeated because
+/// one may be lost.
+const ANNOUNCEMENTS: u32 = 3;
+const ANNOUNCE_INTERVAL_NS: u64 = 30_000_000;
+/// How long a warm backup's memory stays resident after it has executed.
+const PAGE_OUT_DELAY_NS: u64 = 5_000_000_000;
+
+/// The host resources of a replica: links, NICs, disks, consoles and the arbiter.
+#[derive(Debug)]
+pub struct SystemIo {
+    events: Inbox,
+    sender: EventSender,
+    pending_event: Option<Event>,
+    links: Vec<(PeerId, LinkSender)>,
+    /// Compresses checkpoints. Started when the first checkpoint is sent.
+    compressor: Option<Compressor>,
+    nets: Vec<(SlotId, [u8; 6], NetPort)>,
+    /// Identifies this process to switches.
+    instance: [u8; 8],
+    disks: Vec<(SlotId, DiskServer)>,
+    consoles: Vec<(ConsoleId, Console)>,
+    arbiter: Option<Sender<Generation>>,
+    labeler: Option<Labeler>,
+    pub(crate) recorders: Recorders,
+    pub(crate) orbit_requests: RequestBuffer,
+    pub(crate) orbit_replies: Replies,
+    pub(crate) verifier: Verifier,
+    /// The machine's memory, if it is file-backed.
+    memory: Option<FileMemory>,
+    /// The LSN at which the memory was last paged out.
+    paged_out_at: Lsn,
+    /// Decides when a warm backup executes. Its memory is not paged out before `page_out_not_before`.
+    warm_scheduler: Option<WarmScheduler>,
+    page_out_not_before: HostTime,
+    /// The status that `pollux status` shows.
+    pub(crate) status: SharedStatus,
+    pub(crate) join: JoinState,
+    announcements_left: u32,
+    announce_at: HostTime,
+    packets_dropped: u64,
+    /// When a reboot was last logged; 0 if never.
+    reboot_logged_ns: u64,
+    /// Whether all connected NICs were up, as last reported to the replication loop.
+    net_up: bool,
+    net_event: Option<Event>,
+    entropy_log_limiter: RateLimiter,
+    /// Local disk checksums that wait to be sent to the peer.
+    checksum_results: (Sender<ChecksumResult>, Receiver<ChecksumResult>),
+}
+
+/// The ID of a checksum request, and its result.
+type ChecksumResult = (u64, Vec<u64>);
+
+impl Default for SystemIo {
+    fn default() -> Self {
+        let (sender, events) = inbox();
+        Self {
+            events,
+            sender,
+            pending_event: None,
+            links: Vec::new(),
+            compressor: None,
+            nets: Vec::new(),
+            instance: RandomState::new().hash_one(std::process::id()).to_le_bytes(),
+            disks: Vec::new(),
+            consoles: Vec::new(),
+            arbiter: None,
+            labeler: None,
+            recorders: Recorders::default(),
+            orbit_requests: RequestBuffer::default(),
+            orbit_replies: Replies::default(),
+            verifier: Verifier::default(),
+            memory: None,
+            paged_out_at: Lsn(0),
+            warm_scheduler: None,
+            page_out_not_before: HostTime(0),
+            status: SharedStatus::default(),
+            join: JoinState::default(),
+            announcements_left: 0,
+            announce_at: HostTime(0),
+            packets_dropped: 0,
+            reboot_logged_ns: 0,
+            net_up: true,
+            net_event: None,
+            entropy_log_limiter: RateLimiter::default(),
+            checksum_results: channel(),
+        }
+    }
+}
+
+impl SystemIo {
+    /// Sets the role at once, because a request may arrive before the next periodic update of the status.
+    fn set_role(&self, role: Role) {
+        self.status.lock().role = role;
+    }
+
+    /// Returns a sender for the event channel.
+    #[must_use]
+    pub fn sender(&self) -> EventSender {
+        self.sender.clone()
+    }
+
+    /// Attaches a NIC.
+    pub fn add_net(&mut self, slot: SlotId, mac: [u8; 6], port: NetPort) {
+        self.nets.push((slot, mac, port));
+    }
+
+    /// Makes each NIC claim its MAC address for `generation` at the switch, before its next frame.
+    pub fn claim_macs(&self, generation: Generation) {
+        let vm = self.status.lock().name.clone().into_bytes();
+        for (_, mac, port) in &self.nets {
+            let (generation, instance, vm) = (generation.0, self.instance, vm.clone());
+            port.claim(Claim { generation, instance, mac: *mac, vm });
+        }
+    }
+
+    /// Attaches a disk.
+    pub fn add_disk(&mut self, slot: SlotId, disk: DiskServer) {
+        if let Some(tracker) = disk.tracker() {
+            self.verifier.add_disk(slot, tracker.path().into(), tracker.bytes());
+        }
+        self.disks.push((slot, disk));
+    }
+
+    /// Returns the write trackers of the replicated disks, for [`pollux_storage::resync::ResyncSource`].
+    #[must_use]
+    pub fn disk_trackers(&self) -> Vec<WriteTracker> {
+        self.disks.iter().filter_map(|(_, disk)| disk.tracker()).cloned().collect()
+    }
+
+    /// Enables the dirty maps of the replicated disks, so that a returning host receives only the changes.
+    pub(crate) fn track_disk_changes(&self) {
+        self.disk_trackers().iter().for_each(WriteTracker::enable_dirty_map);
+    }
+
+    /// Freezes the disks for a resync: the copy includes exactly the requests submitted so far. Does not
+    /// block.
+    pub fn freeze_disks(&self) {
+        self.disks.iter().for_each(|(_, disk)| disk.freeze());
+    }
+
+    /// Attaches a console.
+    pub fn add_console(&mut self, id: ConsoleId, console: Console) {
+        self.consoles.push((id, console));
+    }
+
+    /// Attaches the link to `peer`, and closes all links to peers that are not in `needed`.
+    pub fn set_link(&mut self, peer: PeerId, mut link: LinkSender, needed: &[PeerId]) {
+        link.reset_sent_bytes();
+        if needed.is_empty() {
+            // Discard chunks that were compressed for the closed links.
+            self.compressor = None;
+        }
+        for (_, old) in self.links.extract_if(.., |(id, _)| !needed.contains(id)) {
+            // Dropping a link flushes it and may block, so do that on another thread.
+            let _ = std::thread::Builder::new().name("link-close".into()).spawn(move || drop(old));
+        }
+        self.links.push((peer, link));
+    }
+
+    /// Starts the thread that receives the messages of `peer`.
+    pub(crate) fn read_link(&self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
+        let (verifier, replies, events) = (self.verifier.clone(), self.orbit_replies.clone(), self.sender());
+        reader.spawn(peer, self.sender(), move |message| match message {
+            WireMessage::DiskChecksums { id, checksums, .. } => {
+                verifier.submit_checksums(ChecksumOrigin::Remote, id, checksums)
+            }
+            WireMessage::Orbit { lines } => replies.push(&lines, &events),
+            _ => {}
+        })
+    }
+
+    /// Starts the thread that claims generations at `arbiter` as `claimant`.
+    pub(crate) fn set_arbiter<A>(&mut self, arbiter: A, claimant: Claimant) -> std::io::Result<()>
+    where
+        A: Arbiter<Error: Display> + Clone + Send + 'static,
+    {
+        self.join.set_probe(ArbiterProbe::new(arbiter.clone(), claimant.vm.clone()));
+        self.arbiter = Some(claimant.spawn(arbiter, self.sender.unbounded())?);
+        Ok(())
+    }
+
+    /// Sets the labeler that updates the disk labels when the generation changes.
+    pub(crate) fn set_labeler(&mut self, labeler: Labeler) {
+        self.labeler = Some(labeler);
+    }
+
+    /// Sets the recorder that receives all admitted inputs.
+    pub(crate) fn set_recorder(&mut self, recorder: Recorder) {
+        self.recorders.current = Some(recorder);
+    }
+
+    /// Registers the machine's file-backed memory, so that it can be paged out.
+    pub(crate) fn set_memory(&mut self, memory: FileMemory) {
+        self.memory = Some(memory);
+    }
+
+    pub(crate) fn has_memory_in_file(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Makes a checkpoint-based backup execute its log whenever the host has spare CPU time.
+    pub fn keep_warm(&mut self) {
+        self.warm_scheduler = Some(WarmScheduler::for_host());
+    }
+
+    /// Pages out the memory of a backup that has reached LSN `at` and is idle until the next checkpoint.
+    pub(crate) fn page_out(&mut self, at: Lsn) {
+        let is_due = self.paged_out_at != at && clock::now() >= self.page_out_not_before;
+        if let Some(memory) = self.memory.as_ref().filter(|_| is_due) {
+            memory.page_out();
+            self.paged_out_at = at;
+        }
+    }
+
+    /// Finishes the recording, if there is one. Fails if it could not be written completely.
+    pub fn finish_recording(&mut self) -> std::io::Result<()> {
+        self.recorders.current.take().map_or(Ok(()), Recorder::finish)
+    }
+
+    /// Waits for an event, at the latest until `until`.
+    pub fn wait(&mut self, until: HostTime) {
+        if self.pending_event.is_some() {
+            return;
+        }
+        let mut remaining = until.0.saturating_sub(clock::now().0);
+        if self.pump() {
+            remaining = remaining.min(1_000_000);
+        }
+        if self.announcements_left > 0 {
+            remaining = remaining.min(self.announce_at.0.saturating_sub(clock::now().0));
+        }
+        self.pending_event = self.events.wait(Duration::from_nanos(remaining));
+    }
+
+    /// Shuts down the I/O after the replication loop has finished. Released output gets a short time to
+    /// drain, and disks complete their requests (a shared disk only the current one).
+    ///
+    /// `is_owner` means that the VM exited on this replica and no other replica may run it. Otherwise the
+    /// fences are closed.
+    pub fn close(&mut self, is_owner: bool) {
+        self.fences().for_each(if is_owner { Fence::set_lease_forever } else { Fence::close });
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        self.consoles.iter_mut().for_each(|(_, console)| console.close());
+        self.nets.iter_mut().for_each(|(.., port)| port.close());
+        self.consoles.iter().for_each(|(_, console)| console.wait_closed(deadline));
+        self.nets.iter().for_each(|(.., port)| port.wait_closed(deadline));
+        self.disks.clear();
+        if let Some(labeler) = self.labeler.take() {
+            labeler.finish(DRAIN_TIMEOUT);
+        }
+    }
+
+    /// Returns the slots of hung disks.
+    #[must_use]
+    pub fn disks_hung(&self) -> Vec<SlotId> {
+        let now = clock::now();
+        self.disks.iter().filter(|(_, disk)| disk.is_hung(now)).map(|(slot, _)| *slot).collect()
+    }
+
+    /// Returns the number of packets dropped on this host.
+    #[must_use]
+    pub fn packets_dropped(&self) -> u64 {
+        let unsent: u64 = self.nets.iter().map(|(.., port)| port.dropped()).sum();
+        self.packets_dropped + unsent + self.events.packets_dropped()
+    }
+
+    /// Returns the slots of NICs that have lost their switch or TAP device.
+    #[must_use]
+    pub fn nets_down(&self) -> Vec<SlotId> {
+        self.nets.iter().filter(|(.., port)| port.is_down()).map(|(slot, ..)| *slot).collect()
+    }
+
+    /// Returns the number of log bytes sent.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.links.iter().map(|(_, link)| link.sent_bytes()).sum()
+    }
+
+    /// Sends an out-of-band message, which is not part of the replication protocol, to all peers.
+    pub(crate) fn send_to_all(&mut self, wire: &WireMessage) {
+        self.links.iter_mut().for_each(|(_, link)| link.send(wire));
+    }
+
+    /// Writes the pending data of all links without blocking. Returns true if unsent data remains.
+    fn pump(&mut self) -> bool {
+        while let Some((to, bytes)) = self.compressor.as_ref().and_then(Compressor::poll) {
+            if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
+                link.send_bytes(&bytes);
+            }
+        }
+        self.links.iter_mut().fold(false, |remaining, (_, link)| link.pump() | remaining)
+    }
+
+    /// Performs the housekeeping that is due once per iteration. Call this before each step of the
+    /// replication loop. `is_primary` means that the guest's output leaves through this host.
+    pub fn begin_iteration(&mut self, is_primary: bool) {
+        self.pump();
+        while let Ok((id, checksums)) = self.checksum_results.1.try_recv() {
+            self.send_to_all(&WireMessage::DiskChecksums { generation: Generation(0), id, checksums });
+        }
+        let now = clock::now();
+        self.recorders.tick(now);
+        let reached = self.nets.iter().all(|(.., port)| !port.is_down());
+        if reached != self.net_up {
+            self.net_up = reached;
+            self.net_event = Some(Event::Network { reachable: reached });
+            tracing::warn!(slots = ?self.nets_down(), "the guest's network is {}", if reached { "up again" } else { "down" });
+        }
+        for (slot, disk) in &self.disks {
+            if disk.take_hang(now).is_some() {
+                let _ = self.sender.send(Event::DiskFault { slot: *slot, fault: DiskFault::Hung });
+            }
+        }
+        let reconnected = self.nets.iter().filter(|(.., port)| port.take_reconnected()).count();
+        if reconnected > 0 && is_primary {
+            self.announcements_left = ANNOUNCEMENTS;
+            self.announce_at = now;
+        }
+        if self.announcements_left > 0 && now >= self.announce_at {
+            self.announce_once();
+        }
+    }
+
+    /// Returns the fences of all shared disks and NICs.
+    fn fences(&self) -> impl Iterator<Item = &Fence> {
+        let disks = self.disks.iter().filter_map(|(_, disk)| disk.fence());
+        disks.chain(self.nets.iter().map(|(.., port)| port.fence()))
+    }
+
+    fn with_status(&self, change: impl FnOnce(&mut ReplicaStatus)) {
+        change(&mut self.status.lock());
+    }
+
+    fn announce_once(&mut self) {
+        for (_, mac, port) in &self.nets {
+            port.send(announcement(*mac));
+        }
+        self.announcements_left = self.announcements_left.saturating_sub(1);
+        self.announce_at = HostTime(clock::now().0 + ANNOUNCE_INTERVAL_NS);
+    }
+}
+
+impl HostIo for SystemIo {
+    fn now(&mut self) -> HostTime {
+        clock::now()
+    }
+
+    fn poll_event(&mut self) -> Option<Event> {
+        self.net_event.take().or_else(|| self.pending_event.take()).or_else(|| self.events.try_next())
+    }
+
+    fn send_message(&mut self, to: PeerId, message: Message) {
+        let wire = to_wire(message);
+        if matches!(wire, WireMessage::Checkpoint { .. }) {
+            if self.compressor.is_none() {
+                self.compressor = Compressor::start(self.sender.clone()).ok();
+            }
+            if let Some(compressor) = &self.compressor {
+                return compressor.push(to, wire);
+            }
+        }
+        if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
+            link.send(&wire);
+        }
+    }
+
+    fn release(&mut self, output: Output) {
+        match output {
+            Output::Packet { slot, frame } => {
+                let nic = self.nets.iter().find(|(s, ..)| *s == slot);
+                if nic.is_some_and(|(.., port)| !port.send(frame)) {
+                    self.packets_dropped += 1;
+                }
+            }
+            Output::Console { console, bytes } => {
+                if let Some((_, target)) = self.consoles.iter().find(|(id, _)| *id == console) {
+                    target.write(bytes);
+                }
+            }
+            Output::EntropyWanted { slot, request, len } => {
+                let mut bytes = vec![0; len as usize];
+                match rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()) {
+                    Ok(count) => bytes.truncate(count),
+                    Err(error) => {
+                        if let Some(suppressed) = self.entropy_log_limiter.try_acquire() {
+                            tracing::error!(%error, suppressed, "cannot read random bytes for the guest");
+                        }
+                        bytes.clear();
+                    }
+                }
+                let _ = self.sender.send(Event::Entropy { slot, request, bytes });
+            }
+            // Disk requests normally arrive through `submit_disk`. Power-off and reset are reported as the
+            // loop's outcome.
+            Output::Disk(request) => self.submit_disk(request),
+            Output::PowerOff { .. } | Output::Reset => {}
+        }
+    }
+
+    fn submit_disk(&mut self, request: DiskRequest) {
+        if let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == request.slot) {
+            disk.submit(request);
+        }
+    }
+
+    fn checksum_disk(&mut self, range: &DiskRange) {
+        let (sender, verifier, id) = (self.checksum_results.0.clone(), self.verifier.clone(), range.id);
+        let Some((_, disk)) = self.disks.iter().find(|(slot, _)| *slot == range.slot) else { return };
+        let callback = move |checksums: Vec<u64>| {
+            // The next iteration sends the result to the peer.
+            let _ = sender.send((id, checksums.clone()));
+            verifier.submit_checksums(ChecksumOrigin::Local, id, checksums);
+        };
+        disk.checksum(*range, Box::new(callback));
+    }
+
+    fn claim(&mut self, generation: Generation) {
+        if let Some(memory) = &self.memory {
+            memory.prefetch();
+        }
+        match &self.arbiter {
+            Some(claims) => {
+                let _ = claims.send(generation);
+            }
+            None => {
+                let _ = self.sender.send(Event::ClaimResult(generation, pollux_protocol::ClaimResult::Unreachable));
+            }
+        }
+    }
+
+    fn hold_fences(&mut self) {
+        self.fences().for_each(Fence::hold);
+    }
+
+    fn open_fences(&mut self, generation: Generation) {
+        self.claim_macs(generation);
+        self.fences().for_each(Fence::open);
+        // Set the generation before the role: the role triggers re-protection, whose handshake uses the
+        // generation.
+        self.with_status(|s| s.generation = generation.0);
+        self.set_role(Role::Solo);
+        if let Some(labeler) = &self.labeler {
+            labeler.set_generation(generation);
+        }
+    }
+
+    fn adopt_disks(&mut self, generation: Generation) {
+        self.set_role(Role::Backup);
+        if let Some(labeler) = &self.labeler {
+            labeler.set_generation(generation);
+        }
+    }
+
+    fn set_lease(&mut self, until: HostTime) {
+        self.fences().for_each(|fence| fence.set_lease(until));
+    }
+
+    fn finish_join(&mut self, outcome: Result<(), JoinFailure>) {
+        match outcome {
+            // The canceller knows the outcome, and may already have started the next join.
+            Err(JoinFailure::Cancelled) => return tracing::debug!("join cancelled"),
+            Ok(()) => {
+                self.set_role(Role::Primary);
+                self.report_joined(clock::now().0);
+            }
+            Err(reason) => tracing::warn!("the new backup failed to join: {reason}"),
+        }
+        *self.join.outcome() = Some(outcome);
+    }
+
+    fn announce_addresses(&mut self) {
+        self.announcements_left = ANNOUNCEMENTS;
+        self.announce_once();
+    }
+
+    fn record(&mut self, record: &Record, read: Option<&[u8]>) {
+        self.recorders.append(record, read);
+    }
+
+    fn mark_recording_gap(&mut self) {
+        self.recorders.interrupt();
+    }
+
+    fn on_console_output(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
+        self.orbit_requests.push(console, bytes)
+    }
+
+    fn should_execute_warm(&mut self, steps_behind: u64) -> bool {
+        let Some(warm_scheduler) = &mut self.warm_scheduler else { return false };
+        let now = clock::now();
+        let should_execute = warm_scheduler.should_execute(now, steps_behind, warm::runnable);
+        if should_execute {
+            self.page_out_not_before = now.after(PAGE_OUT_DELAY_NS);
+        }
+        should_execute
+    }
+
+    fn report_event(&mut self, notice: ReplicaEvent) {
+        self.report(&notice);
+    }
+}

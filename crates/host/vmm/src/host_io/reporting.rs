@@ -1,0 +1,92 @@
+//! Turns events of the replication loop into log lines and status updates.
+
+use super::SystemIo;
+use pollux_api::ProtectionState;
+use pollux_io::clock;
+use pollux_replica::{Event, ReplicaEvent};
+
+/// Minimum interval between log lines about reboots, in case the guest is in a reboot loop.
+const REBOOT_LOG_INTERVAL_NS: u64 = 1_000_000_000;
+
+impl SystemIo {
+    /// Logs a guest reboot, subject to [`REBOOT_LOG_INTERVAL_NS`].
+    fn log_reboot(&mut self, now_ns: u64, reboots: u64) {
+        if self.reboot_logged_ns == 0 || now_ns.saturating_sub(self.reboot_logged_ns) >= REBOOT_LOG_INTERVAL_NS {
+            self.reboot_logged_ns = now_ns;
+            tracing::info!(reboots, "the guest has rebooted");
+        }
+    }
+
+    pub(super) fn report_joined(&self, now_ns: u64) {
+        tracing::info!("protected: a backup has joined");
+        self.with_status(|s| {
+            if std::mem::replace(&mut s.protection, ProtectionState::Protected) == ProtectionState::AwaitingBackup {
+                let _ = self.sender.send(Event::AwaitBackup(false));
+            }
+            s.timeline.joined_ns = now_ns;
+            s.peer = s.join.take().map(|join| join.backup).or(s.peer.take());
+        });
+    }
+
+    /// Logs `event` and updates the status.
+    pub(super) fn report(&mut self, event: &ReplicaEvent) {
+        let now = clock::now().0;
+        match event {
+            ReplicaEvent::BackupStalled => {
+                tracing::error!("the backup responds but neither executes nor accepts the log; treating it as failed");
+            }
+            ReplicaEvent::BackupSuspected => {
+                tracing::warn!("lost the backup; claiming the next generation to continue unprotected");
+                self.with_status(|s| s.timeline.suspected_ns = now);
+            }
+            ReplicaEvent::HandingOver(cause) => {
+                tracing::warn!("{cause}: handing the VM over to the backup");
+                self.with_status(|s| s.timeline.suspected_ns = now);
+            }
+            ReplicaEvent::HandoverFailed(cause) => {
+                tracing::warn!("{cause}, but the VM was not handed over: no backup can take over");
+            }
+            ReplicaEvent::Joined => self.report_joined(now),
+            ReplicaEvent::TakeoverRequested => {
+                tracing::warn!("the primary is handing over; claiming the next generation");
+                self.with_status(|s| s.timeline.suspected_ns = now);
+            }
+            ReplicaEvent::PrimarySuspected => {
+                tracing::warn!("lost the primary; claiming the next generation to take over");
+                self.with_status(|s| s.timeline.suspected_ns = now);
+            }
+            ReplicaEvent::ClaimWon(_) => self.with_status(|s| s.timeline.won_ns = now),
+            ReplicaEvent::Replayed(icount) => {
+                tracing::info!(%icount, "replayed the log to its end");
+                self.with_status(|s| s.timeline.replayed_ns = now);
+            }
+            ReplicaEvent::TookOver(generation) => {
+                tracing::warn!(%generation, "took over; running without a backup");
+                self.with_status(|s| {
+                    s.timeline.live_ns = now;
+                    s.protection = ProtectionState::TookOver;
+                });
+            }
+            ReplicaEvent::BecameSolo(generation) => {
+                tracing::warn!(%generation, "continuing without a backup");
+                self.with_status(|s| {
+                    s.timeline.won_ns = now;
+                    s.protection = ProtectionState::BackupLost;
+                });
+            }
+            ReplicaEvent::Rebooted(reboots) => {
+                self.with_status(|s| s.machine.reboots = *reboots);
+                self.log_reboot(now, *reboots);
+            }
+            ReplicaEvent::StrategyUnsupported(strategy) => tracing::error!(
+                "native workloads do not track dirty pages and cannot use the strategy {strategy}; \
+                 using lockstep"
+            ),
+            ReplicaEvent::Diverged(d) => tracing::error!(icount = %d.icount, "the replicas differ: {}", d.difference),
+            ReplicaEvent::DigestMatched(icount) => {
+                tracing::debug!(%icount, "state digests agree");
+                self.with_status(|s| s.log.digests_agreed += 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Tests for fencing in the host I/O.
+
+use super::*;
+use pollux_storage::disk::DiskImage;
+use pollux_types::DiskOp;
+
+fn with_shared_disk() -> (SystemIo, tempfile::NamedTempFile) {
+    let file = tempfile::NamedTempFile::new().expect("create a temporary file");
+    file.as_file().set_len(4096).expect("set the file size");
+    let mut io = SystemIo::default();
+    let image = DiskImage::open(file.path(), false, false).expect("open the image");
+    io.add_disk(0, image.serve(0, io.sender()).expect("start the disk thread"));
+    (io, file)
+}
+
+fn write() -> DiskRequest {
+    DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset: 0, data: vec![9; 512] } }
+}
+
+#[test]
+fn shared_disk_writes_wait_for_won_claim() {
+    let (mut io, file) = with_shared_disk();
+    io.hold_fences();
+    io.claim(Generation(1));
+    io.submit_disk(write());
+    drop(io);
+    assert_eq!(
+        std::fs::read(file.path()).expect("read the file")[..512],
+        [0; 512],
+        "a write must be dropped if the claim is never won"
+    );
+
+    let (mut io, file) = with_shared_disk();
+    io.hold_fences();
+    io.claim(Generation(1));
+    io.submit_disk(write());
+    // An informational event must not open the fences.
+    io.report_event(ReplicaEvent::BecameSolo(Generation(1)));
+    io.wait(HostTime(clock::now().0 + 20_000_000));
+    while let Some(event) = io.poll_event() {
+        assert!(!matches!(event, Event::DiskDone(_)), "the write must wait for the claim");
+    }
+    io.open_fences(Generation(1));
+    while !matches!(io.poll_event(), Some(Event::DiskDone(_))) {
+        io.wait(HostTime(clock::now().0 + 1_000_000_000));
+    }
+    assert_eq!(
+        std::fs::read(file.path()).expect("read the file")[..512],
+        [9; 512],
+        "the write must complete after the claim is won"
+    );
+}

@@ -1,0 +1,108 @@
+//! The main loop of the guest's thread: one step of the replication loop, then a bounded amount of work for
+//! each background job.
+
+use crate::history::HistoryWriter;
+use crate::host_io::SystemIo;
+use crate::inspect::Inspector;
+use crate::machine::AnyMachine;
+use crate::machine_copy::MachineCopier;
+use crate::orbit::Orbits;
+use crate::settings;
+use pollux_api::{CheckpointStats, DeviceStats, Latency, OutputStats, ProtectionState};
+use pollux_io::clock;
+use pollux_io::rate::RateLimiter;
+use pollux_protocol::{HoldSummary, Role, Strategy};
+use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
+use pollux_types::CheckpointConfig;
+
+/// An iteration normally takes well under a millisecond. One that exceeds this threshold is logged.
+const STALL_NS: u64 = 100_000_000;
+/// How often the status is updated.
+const STATUS_INTERVAL_NS: u64 = 100_000_000;
+
+/// The jobs that run between two steps. A machine has only one copy-on-write snapshot; a machine copy has
+/// priority for it, then an inspection, then the history.
+pub(crate) struct RunLoop {
+    pub(crate) copier: MachineCopier,
+    pub(crate) inspector: Inspector,
+    pub(crate) history: Option<HistoryWriter>,
+    pub(crate) orbits: Option<Orbits<AnyMachine>>,
+}
+
+impl RunLoop {
+    /// Runs `replicator` until it finishes.
+    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
+        let Self { copier, inspector, history, orbits } = self;
+        let (mut status_at, mut stalls) = (0, RateLimiter::default());
+        loop {
+            let before = clock::now().0;
+            io.begin_iteration(matches!(replicator, Replicator::Active(_)));
+            let next = replicator.step(io);
+            if let Some(orbits) = orbits {
+                orbits.poll(replicator, io);
+            }
+            let copy_at = copier.poll(replicator, io);
+            let is_snapshot_busy = copier.is_active() || inspector.is_active();
+            let history_at = history.as_mut().map(|history| history.poll(replicator, io, is_snapshot_busy));
+            let is_snapshot_needed = copier.is_active() || history.as_ref().is_some_and(HistoryWriter::is_active);
+            let inspect_at = inspector.poll(replicator, is_snapshot_needed);
+            let now = clock::now().0;
+            if now - before > STALL_NS
+                && let Some(suppressed) = stalls.try_acquire()
+            {
+                let ms = (now - before) / 1_000_000;
+                tracing::warn!(ms, suppressed, "this host has stalled the guest; the peer may suspect a failure");
+            }
+            if now >= status_at {
+                status_at = now + STATUS_INTERVAL_NS;
+                update_status(replicator, io);
+            }
+            match next {
+                NextStep::Continue => {}
+                NextStep::WaitUntil(at) => {
+                    let deadlines = [copy_at, inspect_at, history_at, Some(HostTime(status_at))];
+                    io.wait(deadlines.into_iter().flatten().fold(at, HostTime::min));
+                }
+                NextStep::Finished(outcome) => {
+                    update_status(replicator, io);
+                    io.close(!matches!(outcome, Outcome::Halted(_)));
+                    if let Some(history) = history {
+                        history.close(replicator.machine().icount(), io);
+                    }
+                    return outcome;
+                }
+            }
+        }
+    }
+}
+
+fn latency(summary: HoldSummary) -> Latency {
+    Latency { p50_ns: summary.p50_ns, p99_ns: summary.p99_ns, max_ns: summary.max_ns }
+}
+
+fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
+    let (report, strategy, checkpoints) = (replicator.status(), replicator.strategy(), replicator.checkpoint_stats());
+    if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.state == Role::Backup {
+        io.page_out(report.acked);
+    }
+    let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
+    let (nets_down, disks_hung) = (io.nets_down(), io.disks_hung());
+    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, disks_hung };
+    let mut status = io.status.lock();
+    (status.role, status.generation) = (settings::role(report.state), report.generation.0);
+    if status.role.is_paired() {
+        status.protection = ProtectionState::Protected;
+    }
+    status.paused = replicator.is_paused();
+    (status.strategy, status.checkpointing) = (settings::from_protocol(strategy), !strategy.backup_executes());
+    let (count, bytes, pause) = (checkpoints.count, checkpoints.bytes, latency(checkpoints.pauses));
+    status.checkpoints = CheckpointStats { count, bytes, pause };
+    (status.machine.icount, status.machine.time_ns) = (icount.0, time.0);
+    status.machine.steps_per_s = replicator.steps_per_s();
+    let log = &mut status.log;
+    (log.lsn, log.acked, log.sent_bytes) = (report.lsn.0, report.acked.0, io.sent_bytes());
+    (log.lag_ns, log.lag_max_ns) = (report.lag_ns, log.lag_max_ns.max(report.lag_ns));
+    log.share_permille = report.share_permille;
+    status.outputs = OutputStats { held: report.held as u64, released: report.released, hold: latency(report.hold) };
+    status.devices = devices;
+}

@@ -1,0 +1,83 @@
+//! The fast path for syscalls that only return an ID or the time, comparable to Linux's vDSO.
+//!
+//! A syscall handled here leaves exactly the state that [`Libos::syscall`] would. This module never
+//! allocates.
+
+use crate::arch::{Regs, Sys};
+use crate::context::encode_timespec;
+use crate::kernel::Libos;
+use pollux_types::VirtTime;
+
+/// `CLOCK_REALTIME` and `CLOCK_MONOTONIC`, and their coarse forms.
+const WALL_CLOCKS: [u64; 2] = [0, 5];
+const MONOTONIC_CLOCKS: [u64; 2] = [1, 6];
+
+/// Cached task state, valid while the task makes only fast-path syscalls and no input arrives.
+#[derive(Clone, Copy, Debug)]
+pub struct FastPathState {
+    tid: u32,
+    pid: u32,
+    parent: u32,
+    next_alarm: VirtTime,
+}
+
+impl Libos {
+    /// Returns `None` if pending work requires the slow path.
+    fn fast_path_state(&self) -> Option<FastPathState> {
+        let task = self.tasks.get(&self.current?)?;
+        let process = self.processes.get(&task.process)?;
+        let has_signal = (task.pending.set | process.pending.set) & !task.mask != 0;
+        let is_eligible = !has_signal && self.trace.is_none() && self.disks_are_idle();
+        let next_alarm = self.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
+        is_eligible.then_some(FastPathState { tid: task.id.0, pid: task.process, parent: process.parent, next_alarm })
+    }
+
+    /// Handles the running task's syscall at time `now` if it qualifies. Returns `false`, with no effect,
+    /// otherwise.
+    ///
+    /// `state` must be `None` at the start of a sequence of fast-path syscalls. `store` writes to the task's
+    /// memory if the task has write access.
+    #[inline(always)]
+    pub fn try_fast_syscall(
+        &mut self,
+        state: &mut Option<FastPathState>,
+        regs: &mut Regs,
+        now: VirtTime,
+        store: impl FnOnce(u64, [u8; 16]) -> bool,
+    ) -> bool {
+        let Some(sys @ (Sys::Getpid | Sys::Gettid | Sys::Getppid | Sys::ClockGettime | Sys::Gettimeofday)) =
+            Sys::from_number(regs.syscall_number())
+        else {
+            return false;
+        };
+        if state.is_none() {
+            *state = self.fast_path_state();
+        }
+        let now = self.now.max(now);
+        let Some(state) = state.filter(|state| now < state.next_alarm) else { return false };
+        let result = match sys {
+            Sys::Getpid => state.pid,
+            Sys::Gettid => state.tid,
+            Sys::Getppid => state.parent,
+            _ if self.encode_time_result(sys, regs, now).is_some_and(|(to, bytes)| store(to, bytes)) => 0,
+            _ => return false,
+        };
+        (self.now, self.syscall_count) = (now, self.syscall_count + 1);
+        regs.set_result(u64::from(result));
+        true
+    }
+
+    /// Returns the destination address and the encoded time.
+    #[inline]
+    fn encode_time_result(&self, sys: Sys, regs: &Regs, now: VirtTime) -> Option<(u64, [u8; 16])> {
+        let [a, b, ..] = regs.arguments();
+        let wall = self.wall_clock().saturating_add(now.0 - self.now.0);
+        let in_us = wall - wall % 1_000_000_000 + wall % 1_000_000_000 / 1000;
+        match sys {
+            Sys::ClockGettime if WALL_CLOCKS.contains(&a) => Some((b, encode_timespec(wall))),
+            Sys::ClockGettime if MONOTONIC_CLOCKS.contains(&a) => Some((b, encode_timespec(now.0))),
+            Sys::Gettimeofday if b == 0 => Some((a, encode_timespec(in_us))),
+            _ => None,
+        }
+    }
+}

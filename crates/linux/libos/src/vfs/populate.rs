@@ -1,0 +1,174 @@
+//! Built-in files added to the root image: devices, `/proc`, and the commonly read parts of `/sys`.
+//!
+//! Hardware descriptions are identical on every host.
+
+use super::contents::FileContents;
+use super::image::create_directories;
+use super::proc::SystemFile;
+use super::{Device, InodeData, ROOT, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
+use crate::kernel::LibosConfig;
+use alloc::format;
+use alloc::vec::Vec;
+
+/// Paths and contents of constant files.
+const STATIC_FILES: [(&str, &str); 31] = [
+    ("/proc/cgroups", "#subsys_name\thierarchy\tnum_cgroups\tenabled\n"),
+    ("/proc/cmdline", "\n"),
+    ("/proc/filesystems", "nodev\tproc\nnodev\ttmpfs\nnodev\tsysfs\n"),
+    ("/proc/net/if_inet6", "00000000000000000000000000000001 01 80 10 80       lo\n"),
+    (
+        "/proc/net/tcp",
+        "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n",
+    ),
+    ("/proc/swaps", "Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority\n"),
+    ("/proc/sys/fs/file-max", "1048576\n"),
+    ("/proc/sys/fs/nr_open", "65536\n"),
+    ("/proc/sys/fs/pipe-max-size", "1048576\n"),
+    ("/proc/sys/kernel/cap_last_cap", "40\n"),
+    ("/proc/sys/kernel/ngroups_max", "65536\n"),
+    ("/proc/sys/kernel/osrelease", "6.1.0-pollux\n"),
+    ("/proc/sys/kernel/ostype", "Linux\n"),
+    ("/proc/sys/kernel/pid_max", "4194304\n"),
+    ("/proc/sys/kernel/random/boot_id", "8a1f7d5e-0000-4000-8000-000000000000\n"),
+    ("/proc/sys/kernel/random/entropy_avail", "256\n"),
+    ("/proc/sys/kernel/threads-max", "32768\n"),
+    ("/proc/sys/net/core/somaxconn", "4096\n"),
+    ("/proc/sys/net/ipv4/ip_local_port_range", "32768\t60999\n"),
+    ("/proc/sys/vm/max_map_count", "65530\n"),
+    ("/proc/sys/vm/overcommit_memory", "1\n"),
+    ("/proc/sys/vm/swappiness", "60\n"),
+    ("/proc/version", "Linux version 6.1.0-pollux (pollux) #1 SMP PREEMPT_DYNAMIC\n"),
+    ("/sys/devices/system/clocksource/clocksource0/current_clocksource", "pollux\n"),
+    ("/sys/devices/system/clocksource/clocksource0/available_clocksource", "pollux\n"),
+    ("/sys/devices/system/cpu/online", "0\n"),
+    ("/sys/devices/system/cpu/possible", "0\n"),
+    ("/sys/devices/system/cpu/present", "0\n"),
+    ("/sys/devices/system/node/online", "0\n"),
+    ("/sys/kernel/mm/transparent_hugepage/enabled", "always madvise [never]\n"),
+    ("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size", "2097152\n"),
+];
+
+const GENERATED_FILES: [(&str, SystemFile); 6] = [
+    ("/proc/cpuinfo", SystemFile::CpuInfo),
+    ("/proc/loadavg", SystemFile::LoadAverage),
+    ("/proc/meminfo", SystemFile::MemInfo),
+    ("/proc/stat", SystemFile::Stat),
+    ("/proc/sys/kernel/random/uuid", SystemFile::Uuid),
+    ("/proc/uptime", SystemFile::Uptime),
+];
+
+const DEVICES: [(&str, Device); 9] = [
+    ("/dev/null", Device::Null),
+    ("/dev/zero", Device::Zero),
+    ("/dev/full", Device::Full),
+    ("/dev/random", Device::Random),
+    ("/dev/urandom", Device::Random),
+    ("/dev/tty", Device::ControllingTerminal),
+    ("/dev/ptmx", Device::Ptmx),
+    ("/dev/console", Device::Console),
+    ("/dev/tty0", Device::Console),
+];
+
+const SYMLINKS: [(&str, &str); 6] = [
+    ("/dev/fd", "/proc/self/fd"),
+    ("/dev/stdin", "/proc/self/fd/0"),
+    ("/dev/stdout", "/proc/self/fd/1"),
+    ("/dev/stderr", "/proc/self/fd/2"),
+    ("/proc/mounts", "self/mounts"),
+    ("/sys/devices/system/cpu/cpu0/subsystem", "../../cpu"),
+];
+
+/// Directories that always exist, with their permissions.
+const DIRECTORIES: [(&str, u32); 8] = [
+    ("/dev", 0o755),
+    ("/dev/pts", 0o755),
+    ("/dev/shm", 0o1777),
+    ("/proc", 0o555),
+    ("/sys", 0o555),
+    ("/tmp", 0o1777),
+    ("/run", 0o755),
+    ("/var/tmp", 0o1777),
+];
+
+fn parts(path: &str) -> Vec<&[u8]> {
+    path.as_bytes().split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect()
+}
+
+/// Creates a file at `path`, replacing any entry from the image.
+fn install(vfs: &mut Vfs, path: &str, mode: u32, body: InodeData, now_ns: u64) {
+    let parts = parts(path);
+    let Some((name, ancestors)) = parts.split_last() else { return };
+    // If the image has a file where a directory is needed, keep that file.
+    let Ok(directory) = create_directories(vfs, ancestors, now_ns) else { return };
+    let _ = vfs.unlink(directory, name, now_ns);
+    let ino = vfs.add(mode, body, now_ns);
+    let _ = vfs.link(directory, name, ino, now_ns);
+}
+
+/// Adds the machine's own names to `/etc/hosts`, as container engines do: programs look them up when they start.
+fn add_hosts_entries(vfs: &mut Vfs, setup: &LibosConfig) -> Option<()> {
+    let find = |directory, name: &[u8]| Some(vfs.directory(directory).ok()?.entries.get(name)?.ino);
+    let before = match find(find(ROOT, b"etc")?, b"hosts") {
+        None => &[][..],
+        Some(ino) => match &vfs.get(ino).ok()?.data {
+            InodeData::File(contents) => (*setup.root).as_ref().get(contents.image.clone())?,
+            _ => return None,
+        },
+    };
+    let mut text = before.to_vec();
+    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &setup.hostname)] {
+        if !before.split(u8::is_ascii_whitespace).any(|word| word == name) {
+            text.extend([&b"\n"[..], address, name, b"\n"].concat());
+        }
+    }
+    install(vfs, "/etc/hosts", S_IFREG | 0o644, InodeData::File(FileContents::from_bytes(&text)), setup.epoch_ns);
+    Some(())
+}
+
+pub(super) fn add_builtin_files(vfs: &mut Vfs, setup: &LibosConfig) {
+    let now = setup.epoch_ns;
+    if let Ok(root) = vfs.get_mut(ROOT) {
+        root.nlink += 1;
+    }
+    for (path, mode) in DIRECTORIES {
+        if let Ok(directory) = create_directories(vfs, &parts(path), now)
+            && let Ok(inode) = vfs.get_mut(directory)
+        {
+            inode.mode = super::S_IFDIR | mode;
+        }
+    }
+    for (path, device) in DEVICES {
+        install(vfs, path, S_IFCHR | 0o666, InodeData::Device(device), now);
+    }
+    for (path, text) in STATIC_FILES {
+        install(vfs, path, S_IFREG | 0o444, InodeData::File(FileContents::from_bytes(text.as_bytes())), now);
+    }
+    let hostname = [&setup.hostname[..], b"\n"].concat();
+    install(
+        vfs,
+        "/proc/sys/kernel/hostname",
+        S_IFREG | 0o444,
+        InodeData::File(FileContents::from_bytes(&hostname)),
+        now,
+    );
+    add_hosts_entries(vfs, setup);
+    for (path, text) in GENERATED_FILES {
+        install(vfs, path, S_IFREG | 0o444, InodeData::Synthetic(text), now);
+    }
+    for (path, target) in SYMLINKS {
+        install(vfs, path, S_IFLNK | 0o777, InodeData::Symlink(target.into()), now);
+    }
+    if let Ok(proc) = create_directories(vfs, &[b"proc"], now)
+        && let Ok(directory) = vfs.directory_mut(proc)
+    {
+        directory.is_proc_root = true;
+    }
+    let version = format!("#1 SMP {}\n", crate::arch::MACHINE);
+    install(
+        vfs,
+        "/proc/sys/kernel/version",
+        S_IFREG | 0o444,
+        InodeData::File(FileContents::from_bytes(version.as_bytes())),
+        now,
+    );
+}

@@ -1,0 +1,158 @@
+//! Wait queues and alarms.
+//!
+//! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were
+//! set.
+
+use crate::backend::{ObjectId, SpaceId, TaskId};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use pollux_types::VirtTime;
+
+/// An event that tasks can wait for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum WaitKey {
+    PrivateFutex(SpaceId, u64),
+    SharedFutex(ObjectId, u64),
+    /// A child of this process changed state.
+    Child(u32),
+    /// This child called `execve` or exited, which releases its `vfork` parent.
+    VforkDone(u32),
+    /// A signal arrived for this task.
+    Signal(TaskId),
+    Pipe(u32),
+    Event(u32),
+    Timer(u32),
+    Epoll(u32),
+    Socket(u32),
+    Inotify(u32),
+    Terminal(u32),
+    Exited(u32),
+    /// A System V semaphore set changed.
+    Semaphores(u32),
+    /// DHCP assigned an address.
+    Network,
+    Lock,
+    /// A commit finished on this volume.
+    Disk(usize),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Waiter {
+    task: TaskId,
+    /// A futex's bitset.
+    bits: u32,
+}
+
+/// A waiter's key and sequence number.
+pub(crate) type WaitEntry = (WaitKey, u64);
+
+#[derive(Default)]
+pub(crate) struct WaitQueues {
+    queue: BTreeMap<WaitEntry, Waiter>,
+    next: u64,
+}
+
+impl WaitQueues {
+    pub(crate) fn enqueue(&mut self, key: WaitKey, task: TaskId, bits: u32) -> WaitEntry {
+        self.next += 1;
+        self.queue.insert((key, self.next), Waiter { task, bits });
+        (key, self.next)
+    }
+
+    pub(crate) fn remove(&mut self, entry: WaitEntry) {
+        self.queue.remove(&entry);
+    }
+
+    /// Dequeues up to `count` waiters of `key` that match `bits`.
+    pub(crate) fn take(&mut self, key: WaitKey, bits: u32, count: usize) -> Vec<TaskId> {
+        let range = (key, 0)..=(key, u64::MAX);
+        let waiting = self.queue.range(range).filter(|(_, waiter)| waiter.bits & bits != 0);
+        let taken: Vec<_> = waiting.take(count).map(|(&entry, waiter)| (entry, waiter.task)).collect();
+        taken
+            .into_iter()
+            .map(|(entry, task)| {
+                self.queue.remove(&entry);
+                task
+            })
+            .collect()
+    }
+
+    /// Moves up to `count` waiters to another key. Returns each task with its old and new entry.
+    pub(crate) fn requeue(&mut self, from: WaitKey, to: WaitKey, count: usize) -> Vec<(TaskId, WaitEntry, WaitEntry)> {
+        let waiting = self.queue.range((from, 0)..=(from, u64::MAX)).take(count);
+        let moved: Vec<_> = waiting.map(|(&entry, &waiter)| (entry, waiter)).collect();
+        moved
+            .into_iter()
+            .map(|(entry, waiter)| {
+                self.queue.remove(&entry);
+                (waiter.task, entry, self.enqueue(to, waiter.task, waiter.bits))
+            })
+            .collect()
+    }
+}
+
+/// The action to take when an alarm fires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Alarm {
+    /// A blocked syscall times out.
+    Task(TaskId),
+    /// `ITIMER_REAL` of a process.
+    RealTimer(u32),
+    /// `ITIMER_VIRTUAL` or `ITIMER_PROF` of a process.
+    Cpu(u32, usize),
+    /// A POSIX timer, by PID and timer ID.
+    Posix(u32, u32),
+    TimerFd(u32),
+    /// Poll the network stack.
+    Net,
+    /// Poll a TCP connection.
+    Tcp(u32),
+    /// Commit dirty volumes.
+    Writeback,
+}
+
+/// Deadline and sequence number.
+pub(crate) type AlarmId = (VirtTime, u64);
+
+#[derive(Default)]
+pub(crate) struct AlarmQueue {
+    queue: BTreeMap<AlarmId, Alarm>,
+    next: u64,
+}
+
+impl AlarmQueue {
+    pub(crate) fn set(&mut self, time: VirtTime, alarm: Alarm) -> AlarmId {
+        self.next += 1;
+        self.queue.insert((time, self.next), alarm);
+        (time, self.next)
+    }
+
+    pub(crate) fn cancel(&mut self, id: AlarmId) {
+        self.queue.remove(&id);
+    }
+
+    /// Returns the earliest deadline. `u64::MAX` never fires, because a periodic timer would then fire
+    /// forever.
+    pub(crate) fn next_deadline(&self) -> Option<VirtTime> {
+        self.queue.first_key_value().map(|((time, _), _)| *time).filter(|time| time.0 < u64::MAX)
+    }
+
+    pub(crate) fn take_due(&mut self, now: VirtTime) -> Option<Alarm> {
+        if self.next_deadline()? > now {
+            return None;
+        }
+        self.queue.pop_first().map(|(_, alarm)| alarm)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarm_at_max_time_never_fires() {
+        let mut alarms = AlarmQueue::default();
+        alarms.set(VirtTime(u64::MAX), Alarm::RealTimer(1));
+        assert_eq!(alarms.take_due(VirtTime(u64::MAX)), None);
+    }
+}

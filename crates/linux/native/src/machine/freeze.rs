@@ -1,0 +1,68 @@
+//! Snapshots of a running native machine, and the restore from one.
+
+use super::*;
+
+impl Freeze for NativeMachine {
+    fn freeze(&mut self) {
+        self.thaw();
+        if self.is_new {
+            let config = MachineConfig::new(&self.libos_config, &self.hardware);
+            self.initial = Some(InitialSnapshot::new(&config, self.libos_config.root.clone()));
+            return;
+        }
+        let inputs = self.take_inputs();
+        let GuestResponse::Frozen { identity } = self.round_trip(&GuestRequest::Freeze { inputs }) else {
+            self.process.abort("unexpected response")
+        };
+        self.release_snapshot = false;
+        let config = MachineConfig::new(&self.libos_config, &self.hardware);
+        let metadata = SnapshotMetadata { config, identity, pending_requests: self.pending_requests.clone() };
+        let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root));
+        self.snapshot = Some(Box::new(snapshot));
+    }
+
+    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
+        match &mut self.snapshot {
+            Some(snapshot) => {
+                let measured = snapshot.measure(max_pages);
+                if matches!(measured, Ok(Some(_))) && self.root.checksum.is_none() {
+                    self.root = snapshot.root();
+                }
+                self.unwrap_io(measured)
+            }
+            None => self.initial.as_ref().map(|initial| initial.bytes),
+        }
+    }
+
+    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        match &mut self.snapshot {
+            Some(snapshot) => {
+                let read = snapshot.read(max_pages, out);
+                self.unwrap_io(read)
+            }
+            None => self.initial.as_mut().is_some_and(|initial| initial.read(max_pages, out)),
+        }
+    }
+
+    fn thaw(&mut self) {
+        self.initial = None;
+        self.release_snapshot |= self.snapshot.take().is_some();
+    }
+
+    fn inspector(&self) -> Option<&dyn Inspect> {
+        None
+    }
+}
+
+impl Restore for NativeMachine {
+    const KIND: &'static str = "x86-64-native";
+    type Builder = NativeBuilder;
+
+    fn builder(_memory: Box<dyn MemorySource>) -> NativeBuilder {
+        NativeBuilder::new()
+    }
+
+    fn layout(&self) -> MachineLayout {
+        MachineLayout { harts: 1, memory_bytes: self.hardware.ram_bytes, disks: disks(&self.libos_config) }
+    }
+}

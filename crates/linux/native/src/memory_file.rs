@@ -1,0 +1,70 @@
+//! Layout of the memfd that holds all machine memory. The host process creates it and the guest process maps
+//! it.
+//!
+//! ```text
+//! 0                private pages, and the stubs of patched syscalls
+//! OBJECTS          shared memory objects
+//! HEAP             all library OS state
+//! ROOT             the root image
+//! PRESERVED        original data overwritten during a snapshot, at PRESERVED + its offset
+//! PRESERVED_FLAGS  one byte per chunk, set once the chunk is preserved
+//! ```
+//!
+//! The host process uses only file I/O and never maps it, so the guest process cannot make the host process
+//! fault.
+
+use rustix::fs::{MemfdFlags, SeekFrom};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+pub(crate) const OBJECTS: u64 = 1 << 60;
+pub(crate) const HEAP: u64 = 1 << 61;
+/// Maximum size of the library OS heap.
+pub(crate) const HEAP_BYTES: u64 = 64 << 30;
+pub(crate) const ROOT: u64 = HEAP + (1 << 40);
+/// End of the machine's state.
+pub(crate) const END: u64 = HEAP + (1 << 41);
+pub(crate) const PRESERVED: u64 = 1 << 62;
+pub(crate) const PRESERVED_FLAGS: u64 = PRESERVED + END;
+const FILE_BYTES: u64 = PRESERVED_FLAGS + END / CHUNK;
+
+pub(crate) const PAGE: u64 = 4096;
+/// Granularity of copy-on-write during a snapshot.
+pub(crate) const CHUNK: u64 = 64 << 10;
+
+/// Creates a zeroed, sparse memory file.
+pub(crate) fn create() -> io::Result<File> {
+    let file = File::from(rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC)?);
+    file.set_len(FILE_BYTES)?;
+    Ok(file)
+}
+
+/// Returns the first allocated offset in `range`.
+pub(crate) fn next_data(file: &File, range: Range<u64>) -> Option<u64> {
+    if range.is_empty() {
+        return None;
+    }
+    rustix::fs::seek(file, SeekFrom::Data(range.start)).ok().filter(|start| range.contains(start))
+}
+
+/// Returns the allocated parts of `range`.
+pub(crate) fn data_ranges(file: &File, range: Range<u64>) -> Vec<Range<u64>> {
+    let (mut at, mut ranges) = (range.start, Vec::new());
+    while let Some(start) = next_data(file, at..range.end) {
+        at = rustix::fs::seek(file, SeekFrom::Hole(start)).map_or(range.end, |end| end.min(range.end));
+        ranges.push(start..at);
+    }
+    ranges
+}
+
+/// Reads data as it was when the snapshot started. The range must lie within one chunk.
+pub(crate) fn read_preserved(file: &File, offset: u64, to: &mut [u8]) -> io::Result<()> {
+    file.read_exact_at(to, offset)?;
+    // The guest process preserves a chunk, sets its flag and only then modifies it. Reading the flag after
+    // the data therefore shows whether the data was still the original.
+    let mut flag = [0];
+    file.read_exact_at(&mut flag, PRESERVED_FLAGS + offset / CHUNK)?;
+    if flag[0] == 0 { Ok(()) } else { file.read_exact_at(to, PRESERVED + offset) }
+}

@@ -1,0 +1,230 @@
+//! The library OS's [`Backend`] implementation.
+
+use super::{OBJECT_BYTES, Object, Platform, Region, to_oom};
+use crate::memory_file::OBJECTS;
+use crate::native::sys::enter::VectorState;
+use crate::native::sys::memory::{self, GuestMemory};
+use pollux_libos::{Backend, MapChange, ObjectId, OutOfMemory, Protection, RangeMap, SpaceId, Split, TaskId};
+use pollux_types::VirtTime;
+use std::ops::Range;
+
+impl Platform {
+    fn protect(&mut self, space: SpaceId, range: Range<u64>, protection: Protection) -> Result<(), OutOfMemory> {
+        if protection.execute {
+            // Code is patched in place, and other processes may use these pages as data.
+            self.unshare(space, range.clone())?;
+        }
+        let regions = self.regions(space)?;
+        regions.update(range.clone(), |region| region.protection = protection);
+        let changed: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
+        // Code is scanned per region, and copy-on-write may have split regions differently on another
+        // replica.
+        let should_merge = protection.execute && self.has_forked;
+        let runs = changed.chunk_by(|a, b| should_merge && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
+        runs.into_iter().try_for_each(|run| match run {
+            [(range, region)] => self.refresh_protection(space, range, region),
+            _ => self.merge(space, run),
+        })
+    }
+
+    fn zero(&mut self, space: SpaceId, all: Range<u64>) -> Result<(), OutOfMemory> {
+        let private = self.regions(space)?.overlapping(all.clone()).filter(|(_, region)| region.object.is_none());
+        let clip = |(range, region): (Range<u64>, &Region)| {
+            let from = range.start.max(all.start);
+            (from..range.end.min(all.end), region.skip_bytes(from - range.start))
+        };
+        for (range, region) in private.map(clip).collect::<Vec<_>>() {
+            if self.is_shared(region.file_range(&range)) {
+                let offset = self.allocate(range.end - range.start)?;
+                self.insert_region(space, range, Region { offset, is_cow: false, ..region })?;
+            } else {
+                self.ram.clear(region.file_range(&range)).map_err(to_oom)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Backend for Platform {
+    fn now(&self) -> VirtTime {
+        self.clock.at(self.steps)
+    }
+
+    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+        self.for_each_chunk(space, (addr, to.len()), false, |location, range| match location {
+            Ok(addr) => {
+                memory::read(addr, &mut to[range]);
+                Ok(())
+            }
+            Err(offset) => self.ram.read(offset, &mut to[range]),
+        })
+    }
+
+    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        if self.has_forked {
+            self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
+        }
+        self.for_each_chunk(space, (addr, from.len()), true, |location, range| match location {
+            Ok(addr) => {
+                memory::write(addr, &from[range]);
+                Ok(())
+            }
+            Err(offset) => self.ram.write(offset, &from[range]),
+        })
+    }
+
+    fn load(&mut self, space: SpaceId, addr: u64, at: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        self.load_shared(space, addr, at, from)
+    }
+
+    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory> {
+        let (is_scanned, is_cow) = (false, false);
+        match change {
+            MapChange::Anonymous { start, len, protection } => {
+                let offset = self.allocate(len)?;
+                self.insert_region(
+                    space,
+                    start..start + len,
+                    Region { offset, protection, object: None, is_scanned, is_cow },
+                )
+            }
+            MapChange::Shared { start, len, protection, object, offset } => {
+                let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
+                let region = Region { offset, protection, object: Some(object), is_scanned, is_cow };
+                self.insert_region(space, start..start + len, region)
+            }
+            MapChange::Protect { start, len, protection } => self.protect(space, start..start + len, protection),
+            MapChange::Unmap { start, len } => {
+                let removed = self.regions(space)?.remove(start..start + len);
+                if space == self.space && !removed.is_empty() {
+                    GuestMemory::unmap(start..start + len).map_err(to_oom)?;
+                }
+                self.free_regions(&removed)
+            }
+            MapChange::Zero { start, len } => self.zero(space, start..start + len),
+            MapChange::Move { from, to, len } => {
+                if self.regions(space)?.overlapping(from..from + len).any(|(_, region)| region.protection.execute) {
+                    // A patch is valid at only one address.
+                    self.unshare(space, from..from + len)?;
+                }
+                let moved = self.regions(space)?.remove(from..from + len);
+                if space == self.space && !moved.is_empty() {
+                    GuestMemory::unmap(from..from + len).map_err(to_oom)?;
+                }
+                for (range, region) in moved {
+                    let range = range.start - from + to..range.end - from + to;
+                    self.regions(space)?.insert(range.clone(), region);
+                    self.map_region(space, &range, &region)?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn create_space(&mut self, id: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory> {
+        self.has_forked |= !self.spaces.is_empty();
+        let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
+        self.spaces.insert(id, regions);
+        Ok(())
+    }
+
+    fn drop_space(&mut self, id: SpaceId) {
+        self.preempted_spaces.remove(&id);
+        let regions = self.spaces.remove(&id).unwrap_or_default();
+        let removed: Vec<_> = regions.iter().map(|(range, region)| (range, *region)).collect();
+        // Memory that cannot be freed stays allocated until the machine exits.
+        let _ = self.free_regions(&removed);
+        if id == self.space {
+            self.stale_mappings = regions;
+        }
+    }
+
+    fn resize_object(&mut self, id: ObjectId, len: u64) -> Result<(), OutOfMemory> {
+        let offset = match self.objects.get(&id) {
+            Some(object) => object.offset,
+            None => match self.free_objects.pop() {
+                Some(offset) => offset,
+                None => {
+                    self.object_slots_used += 1;
+                    let offset = OBJECTS + (self.object_slots_used - 1) * OBJECT_BYTES;
+                    if offset + OBJECT_BYTES > OBJECTS * 2 {
+                        return Err(OutOfMemory);
+                    }
+                    offset
+                }
+            },
+        };
+        let before = self.objects.insert(id, Object { offset, len }).map_or(0, |object| object.len);
+        if len < before {
+            self.ram.clear(offset + len..offset + before).map_err(to_oom)?;
+        }
+        let is_mapped = |(_, region): &(Range<u64>, &Region)| region.object == Some(id);
+        let mapped: Vec<_> = self
+            .spaces
+            .get(&self.space)
+            .map(|regions| regions.iter().filter(is_mapped).map(|(r, v)| (r, *v)).collect())
+            .unwrap_or_default();
+        for (range, region) in mapped {
+            GuestMemory::unmap(range.clone()).map_err(to_oom)?;
+            self.map_region(self.space, &range, &region)?;
+        }
+        Ok(())
+    }
+
+    fn read_object(&mut self, id: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        self.ram.read(object.offset + offset, to).map_err(to_oom)
+    }
+
+    fn write_object(&mut self, id: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        self.ram.write(object.offset + offset, from).map_err(to_oom)
+    }
+
+    fn drop_object(&mut self, id: ObjectId) {
+        if let Some(object) = self.objects.remove(&id)
+            && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
+        {
+            self.free_objects.push(object.offset);
+        }
+    }
+
+    fn switch(&mut self, task: TaskId, space: SpaceId) {
+        if self.task != Some(task) {
+            if let Some(before) = self.task.take() {
+                self.vectors.insert(before, VectorState::save(self.low));
+            }
+            self.vectors.remove(&task).unwrap_or_else(VectorState::initial).load(self.low);
+            self.task = Some(task);
+        }
+        if self.space != space {
+            // Dirty tracking costs one fault per page per quantum, so enable it only for preempted address
+            // spaces.
+            self.stop_dirty_tracking();
+            self.coalesce(space).and_then(|()| self.switch_mappings(space)).expect("remap the address space");
+            if self.preempted_spaces.remove(&space) {
+                self.start_dirty_tracking();
+            }
+        }
+    }
+
+    fn copy_task(&mut self, child: TaskId) {
+        self.vectors.insert(child, VectorState::save(self.low));
+    }
+
+    fn drop_task(&mut self, task: TaskId) {
+        self.vectors.remove(&task);
+        if self.task == Some(task) {
+            self.task = None;
+        }
+    }
+
+    fn vectors(&mut self) -> Vec<u8> {
+        VectorState::save(self.low).frame().to_vec()
+    }
+
+    fn set_vectors(&mut self, vectors: &[u8]) -> bool {
+        let vectors = if vectors.is_empty() { Some(VectorState::initial()) } else { VectorState::from_frame(vectors) };
+        vectors.inspect(|vectors| vectors.load(self.low)).is_some()
+    }
+}
