@@ -5,6 +5,7 @@ mod follow;
 mod guests;
 mod mutants;
 mod pure;
+mod screencast;
 mod soak;
 mod tidy;
 
@@ -23,6 +24,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   pure    compile the pure crates without the standard library
   book    build the documentation in target/book, and check its links
   tables  regenerate the limits and the tables of measurements in docs/
+  screencast
+          record the demo as the picture in the README
   follow [PAGE]...
           run the commands of the tutorial and the how-to guides
   mutants [NAME]...
@@ -60,6 +63,7 @@ fn run() -> Result<()> {
         ["pure"] => pure::run(&root),
         ["book"] => ci::book(&root),
         ["tables"] => tidy::write_tables(&root),
+        ["screencast"] => screencast::run(&root),
         ["follow", ref pages @ ..] => follow::run(&root, pages),
         ["mutants", ref names @ ..] => mutants::run(&root, names),
         ["help" | "--help" | "-h"] => {

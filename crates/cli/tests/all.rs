@@ -18,6 +18,7 @@ mod faults;
 mod history;
 mod hostile;
 mod image_build;
+mod logging;
 #[cfg(target_arch = "x86_64")]
 mod matrix;
 #[cfg(target_arch = "x86_64")]

@@ -215,7 +215,10 @@ impl<S: Store> Handler<S> {
         };
         let (replica, io_failed) = (self.dir.replica(&state.name), |error: std::io::Error| failed(error.to_string()));
         let staged = self.dir.staging_dir().map_err(io_failed)?;
-        let spec = pollux_vmm::bundle(spec, staged.path()).map_err(|error| failed(pollux_api::describe(&error)))?;
+        let spec = pollux_vmm::bundle(spec, staged.path()).map_err(|error| {
+            let error = Error::from_chain(error.as_ref());
+            Error { message: failed(error.message).message, ..error }
+        })?;
         let record = Record::new(state, spec, staged.path()).map_err(io_failed)?;
         // Otherwise a second request would take the directory of the first for that of an earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());

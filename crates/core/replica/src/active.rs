@@ -19,7 +19,7 @@ use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use pollux_machine::{Replayable, StopReason};
-use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
+use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, Role, RunMode, Strategy};
 use pollux_types::{DiskAction, DiskStatus, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
 
 /// Host nanoseconds of execution between polls for events.
@@ -53,6 +53,8 @@ pub struct Active<M> {
     pub(crate) is_paused: bool,
     /// See [`Event::AwaitBackup`].
     awaits_backup: bool,
+    /// Whether the next loss of the backup was requested, and so is not a failure.
+    is_releasing_backup: bool,
     /// Icount at which the last idle wait ended.
     woke_at: Option<Icount>,
     /// End of the current throttling pause.
@@ -91,6 +93,7 @@ impl<M: Replayable> Active<M> {
             inbox: Inbox::new(adopted, logged_strategy),
             shutdown: ShutdownState::default(),
             handover: HandoverState::default(),
+            is_releasing_backup: false,
             idle: None,
             is_paused: false,
             awaits_backup: false,
@@ -199,8 +202,14 @@ impl<M: Replayable> Active<M> {
                 self.is_paused = false;
                 self.inbox.press_power_button();
             }
-            Event::Unprotect => self.protocol.release_backup(now),
-            Event::ReplaceBackup => self.protocol.replace_backup(now),
+            Event::Unprotect => {
+                self.is_releasing_backup |= self.protocol.status().state == Role::Primary;
+                self.protocol.release_backup(now);
+            }
+            Event::ReplaceBackup => {
+                self.is_releasing_backup |= self.protocol.is_replacement_ready();
+                self.protocol.replace_backup(now);
+            }
             Event::Wakeup => {}
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
             Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
@@ -243,7 +252,12 @@ impl<M: Replayable> Active<M> {
                 PrimaryCommand::BackupLost => {
                     self.stop_checkpointing();
                     io.hold_fences();
-                    io.report_event(ReplicaEvent::BackupSuspected);
+                    let was_released = core::mem::take(&mut self.is_releasing_backup);
+                    io.report_event(if was_released {
+                        ReplicaEvent::BackupReleased
+                    } else {
+                        ReplicaEvent::BackupSuspected
+                    });
                 }
                 PrimaryCommand::BecameSolo { generation } => {
                     self.handover.handle_became_solo();

@@ -120,6 +120,8 @@ pub struct DiskCompletion {
 pub enum ReplicaEvent {
     /// The backup timed out or the link broke. The primary claims the right to continue unprotected.
     BackupSuspected,
+    /// The primary has dismissed its backup on request, and claims the right to continue without it.
+    BackupReleased,
     /// The backup is alive, but has made no progress or kept the window full for too long.
     BackupStalled,
     /// The primary continues without a backup in this generation.

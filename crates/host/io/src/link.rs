@@ -225,7 +225,8 @@ impl LinkReader {
                         }
                     },
                     Err(error) => {
-                        tracing::warn!(%error, "link lost");
+                        // A link also closes after a handover. The replication loop warns if the loss is a failure.
+                        tracing::info!(%error, "link lost");
                         Event::LinkLost(peer)
                     }
                 };

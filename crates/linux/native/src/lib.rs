@@ -76,5 +76,5 @@ fn reexec_without_aslr(_words: &[&str]) {}
 #[cfg(not(target_arch = "x86_64"))]
 fn serve(link: &mut ipc::IpcChannel<std::fs::File>) -> std::io::Result<()> {
     let (ipc::GuestRequest::Create { .. } | ipc::GuestRequest::Resume { .. }) = link.receive()? else { return Ok(()) };
-    link.send(&ipc::GuestResponse::Rejected { why: "native workloads require an x86-64 host".into() })
+    link.send(&ipc::GuestResponse::Rejected { reason: "native workloads require an x86-64 host".into() })
 }

@@ -2,7 +2,9 @@
 
 use super::SystemIo;
 use pollux_api::ProtectionState;
+use pollux_api::Role;
 use pollux_io::clock;
+use pollux_replica::HandoverCause;
 use pollux_replica::{Event, ReplicaEvent};
 
 /// Minimum interval between log lines about reboots, in case the guest is in a reboot loop.
@@ -39,16 +41,27 @@ impl SystemIo {
                 tracing::warn!("lost the backup; claiming the next generation to continue unprotected");
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
-            ReplicaEvent::HandingOver(cause) => {
-                tracing::warn!("{cause}: handing the VM over to the backup");
+            ReplicaEvent::BackupReleased => {
+                tracing::info!("released the backup; claiming the next generation to continue without it");
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
+            ReplicaEvent::HandingOver(cause) => {
+                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator) {
+                    tracing::info!("{cause}: handing the workload over to the backup");
+                } else {
+                    tracing::warn!("{cause}: handing the workload over to the backup");
+                }
+                self.with_status(|s| s.timeline.suspected_ns = now);
+            }
+            ReplicaEvent::HandoverFailed(HandoverCause::Terminate) if self.status.lock().role != Role::Primary => {
+                tracing::info!("this process is terminating, and has no backup; stopping the workload");
+            }
             ReplicaEvent::HandoverFailed(cause) => {
-                tracing::warn!("{cause}, but the VM was not handed over: no backup can take over");
+                tracing::warn!("{cause}, but the workload was not handed over: no backup can take over");
             }
             ReplicaEvent::Joined => self.report_joined(now),
             ReplicaEvent::TakeoverRequested => {
-                tracing::warn!("the primary is handing over; claiming the next generation");
+                tracing::info!("the primary is handing over; claiming the next generation");
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::PrimarySuspected => {
@@ -61,14 +74,14 @@ impl SystemIo {
                 self.with_status(|s| s.timeline.replayed_ns = now);
             }
             ReplicaEvent::TookOver(generation) => {
-                tracing::warn!(%generation, "took over; running without a backup");
+                tracing::info!(%generation, "took over; running without a backup");
                 self.with_status(|s| {
                     s.timeline.live_ns = now;
                     s.protection = ProtectionState::TookOver;
                 });
             }
             ReplicaEvent::BecameSolo(generation) => {
-                tracing::warn!(%generation, "continuing without a backup");
+                tracing::info!(%generation, "continuing without a backup");
                 self.with_status(|s| {
                     s.timeline.won_ns = now;
                     s.protection = ProtectionState::BackupLost;
