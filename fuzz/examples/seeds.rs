@@ -32,14 +32,14 @@ fn write_seed(target: &str, name: &str, bytes: &[u8]) {
 
 /// Empties the RAM section, so that the seed is small and mutations hit device and CPU state.
 fn without_ram(bytes: &[u8]) -> Vec<u8> {
-    let sections = snapshot::decode(bytes).expect("a snapshot");
+    let sections = snapshot::decode(bytes).expect("decode the snapshot");
     let empty = |(kind, version, content)| (kind, version, if kind == 0xff03 { &[][..] } else { content });
     snapshot::encode(sections.into_iter().map(empty))
 }
 
 /// Runs the tiny guest, and responds to at most `responses` of its requests.
 fn run(machine: &mut Computer, steps: u64, responses: usize) {
-    let mut left = responses;
+    let mut remaining_responses = responses;
     loop {
         match machine.run(Icount(steps)) {
             StopReason::Output => {
@@ -58,18 +58,18 @@ fn run(machine: &mut Computer, steps: u64, responses: usize) {
                         }
                         _ => continue,
                     };
-                    if left > 0 {
-                        left -= 1;
+                    if remaining_responses > 0 {
+                        remaining_responses -= 1;
                         machine.apply(&input);
                     }
                 }
             }
             StopReason::Idle { wake: Some(time) } => {
                 machine.apply(&Input::Clock { time, rate: ClockRate::default() });
-                if machine.icount().0 >= steps || left == 0 {
+                if machine.icount().0 >= steps || remaining_responses == 0 {
                     return;
                 }
-                left -= 1;
+                remaining_responses -= 1;
             }
             _ => return,
         }
@@ -89,24 +89,32 @@ fn virtio_seeds() {
     let broken_rings = [4, 6, 0, 1, 0, 0x40, 0, 1, 0, 0, 2, 0x10, 0, 7, 0, 0, 8, 2, 0, 0, 12, 13, 2];
     // Descriptor chains on both queues, packets, console input, entropy and a reset.
     let chain = |ring: u8, readable: u8| [0, ring, 1, readable, 0x40, 1, 0x40, 1];
-    let both = [&[LARGE][..], &chain(0, 0), &[3, 60, 0, 7], &chain(1, 2), &[4, 9, 0, 12], &chain(0, 0), &[13, 4]];
-    write_seed("virtio_net", "chains", &both.concat());
-    write_seed("virtio_console", "chains", &both.concat());
-    let one = |readable: u8| [0, 1, readable, 0x40, 0, 0x40, 0];
-    let rng = [&[LARGE][..], &one(0), &[2, 0, 0], &one(0), &[12, 5, 1, 2, 3, 4], &one(1)];
+    let two_queue_actions =
+        [&[LARGE][..], &chain(0, 0), &[3, 60, 0, 7], &chain(1, 2), &[4, 9, 0, 12], &chain(0, 0), &[13, 4]];
+    write_seed("virtio_net", "chains", &two_queue_actions.concat());
+    write_seed("virtio_console", "chains", &two_queue_actions.concat());
+    let single_queue_chain = |readable: u8| [0, 1, readable, 0x40, 0, 0x40, 0];
+    let rng = [
+        &[LARGE][..],
+        &single_queue_chain(0),
+        &[2, 0, 0],
+        &single_queue_chain(0),
+        &[12, 5, 1, 2, 3, 4],
+        &single_queue_chain(1),
+    ];
     write_seed("virtio_rng", "chains", &rng.concat());
     for target in ["virtio_blk", "virtio_net", "virtio_console", "virtio_rng"] {
         write_seed(target, "tangle", &broken_rings);
     }
     // Write, read and save every device.
-    let touch = |chip: u8| [chip << 5, 4, 0, 0, 0x83, chip << 5 | 4, 4, 0, 0, chip << 5 | 7, 0, 0];
-    let chips: Vec<u8> = (0..8).flat_map(touch).collect();
-    write_seed("devices", "all", &[&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &chips].concat());
+    let access_device = |device: u8| [device << 5, 4, 0, 0, 0x83, device << 5 | 4, 4, 0, 0, device << 5 | 7, 0, 0];
+    let device_actions: Vec<u8> = (0..8).flat_map(access_device).collect();
+    write_seed("devices", "all", &[&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &device_actions].concat());
 }
 
 /// Writes inputs for the target `switch`: actions of two guests, with frames as `packet` builds them.
 fn switch_seeds() {
-    const MORE: u8 = 15;
+    const REGISTER_MAC: u8 = 15;
     const CONNECT: u8 = 11;
     let arp = [0, 4, 0, 0, 0];
     // A segment of the observed connection. Values below 0x60 select ACK, and values below 0x80 SYN-ACK.
@@ -117,7 +125,7 @@ fn switch_seeds() {
     let forward = [
         &[0][..],
         &arp,
-        &[CONNECT, MORE],
+        &[CONNECT, REGISTER_MAC],
         &segment(0x60),
         &client(0),
         &segment(0),
@@ -126,26 +134,26 @@ fn switch_seeds() {
         &client(0x80),
         &segment(0),
         &fin,
-        &[MORE],
+        &[REGISTER_MAC],
         &segment(0),
     ];
     write_seed("switch", "forward", &forward.concat());
     // An outgoing connection: the guest's SYN, the handshake, data in both directions, and a close.
     let syn = [0, 0, 0x40, 0, 0, 0, 0, 0];
-    let outward = [
+    let outbound = [
         &[0][..],
         &arp,
         &syn,
-        &[MORE, MORE],
+        &[REGISTER_MAC, REGISTER_MAC],
         &segment(0),
         &data,
         &client(0),
-        &[MORE],
+        &[REGISTER_MAC],
         &segment(0),
         &fin,
         &client(0xc0),
     ];
-    write_seed("switch", "outward", &outward.concat());
+    write_seed("switch", "outward", &outbound.concat());
     let udp = |selector: u8| [0, 2, selector, 40, 0, 0, 0];
     let actions = [&[0][..], &arp, &udp(0), &[14, 60, 0], &udp(2), &[14, 9, 0], &[13, 0xff, 0xff], &udp(4)];
     write_seed("switch", "udp", &actions.concat());
@@ -155,8 +163,9 @@ fn switch_seeds() {
         [&[0][..], &dhcp(0, &[55, 3, 1, 3, 6]), &dhcp(0x10, &[50, 4, 10, 0, 2, 15]), &dhcp(0x30, &[1, 12, 2, 65, 66])];
     write_seed("switch", "dhcp", &actions.concat());
     let ping = [0, 5, 0, 56, 0, 0, 0];
-    let moved = [&[0][..], &arp, &ping, &[0x80, 0x84, 0, 0, 0], &[0x80, 5, 0, 56, 0, 0, 0], &[10, 2, 9, 9, 0], &ping];
-    write_seed("switch", "ping-and-move", &moved.concat());
+    let mac_move_actions =
+        [&[0][..], &arp, &ping, &[0x80, 0x84, 0, 0, 0], &[0x80, 5, 0, 56, 0, 0, 0], &[10, 2, 9, 9, 0], &ping];
+    write_seed("switch", "ping-and-move", &mac_move_actions.concat());
 }
 
 /// Writes enough random bytes for a complete program in each privilege mode.
@@ -176,21 +185,21 @@ fn main() {
     jit_seeds();
     switch_seeds();
     let idle = Boot::Kernel { image: IDLE, initrd: None, command_line: "" };
-    let machine = Computer::new(&config(1), idle).expect("a machine");
+    let machine = Computer::new(&config(1), idle).expect("create the machine");
     write_seed("snapshot", "idle", &machine.snapshot());
     let firmware = Boot::Firmware { image: IDLE, kernel: None, initrd: None, command_line: "" };
-    let mut machine = Computer::new(&config(2), firmware).expect("a machine");
+    let mut machine = Computer::new(&config(2), firmware).expect("create the machine");
     machine.run(Icount(20));
     write_seed("snapshot", "firmware-two-harts", &without_ram(&machine.snapshot()));
     for (name, steps, responses) in
         [("tiny-starting", 40_000, 0), ("tiny-asking", 3_000_000, 1), ("tiny-ready", 9_000_000, 64)]
     {
         let tiny = Boot::Kernel { image: TINY, initrd: None, command_line: "" };
-        let mut machine = Computer::new(&config(1), tiny).expect("a machine");
+        let mut machine = Computer::new(&config(1), tiny).expect("create the machine");
         run(&mut machine, steps, responses);
         machine.apply(&Input::Packet { slot: 1, frame: vec![9; 60] });
         machine.apply(&Input::Console { console: ConsoleId::Uart, bytes: b"help".to_vec() });
-        println!("{name}: {:?}, waits for {}", machine.icount(), machine.pending_requests().len());
+        println!("{name}: {:?}, {} pending requests", machine.icount(), machine.pending_requests().len());
         write_seed("snapshot", name, &without_ram(&machine.snapshot()));
     }
     for (name, selector, program) in [("tiny-kernel", 0, TINY), ("flat-kernel", 1, IDLE), ("tiny-firmware", 4, TINY)] {

@@ -1,6 +1,6 @@
-//! The messages on the sockets of daemons, replicas and switches, and between daemons.
+//! Fuzzes decoding the messages on the sockets of daemons, replicas and switches, and between daemons.
 //!
-//! Invariants for any bytes: no panic; a message that is accepted, and its payload, survive being sent again.
+//! Invariants for any bytes: no panic; an accepted message and its payload round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,8 +13,8 @@ use std::fmt::Debug;
 fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug>(mut bytes: &[u8]) -> Vec<T> {
     let messages = std::iter::from_fn(|| wire::receive::<T>(&mut bytes).ok());
     let round_trip = |message: (T, Vec<u8>)| {
-        let sent = wire::encode(&message.0, &message.1).expect("JSON has only UTF-8 paths");
-        assert_eq!(wire::receive(&mut &sent[..]).expect("it was accepted before"), message);
+        let sent = wire::encode(&message.0, &message.1).expect("encode a message that was decoded from JSON");
+        assert_eq!(wire::receive(&mut &sent[..]).expect("decode the re-encoded message"), message);
         message.0
     };
     messages.map(round_trip).collect()

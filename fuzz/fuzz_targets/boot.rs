@@ -1,7 +1,7 @@
-//! Boot files: kernels, firmware, initial RAM disks and command lines.
+//! Fuzzes loading a VM's boot files: kernels, firmware, initial RAM disks and command lines.
 //!
-//! The input is one byte that selects the file's role, followed by the file. Invariants: no panic; a machine
-//! that was created can run its first steps.
+//! The input is one byte that selects the file's role, followed by the file. Invariants: no panic; a machine that was
+//! created can run its first instructions.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -9,7 +9,7 @@ use pollux_fuzz::Choices;
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable};
 use pollux_types::Icount;
 
-/// How many steps each machine runs.
+/// How many instructions each machine runs.
 const STEPS: u64 = 200;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -1,8 +1,8 @@
-//! A checkpoint's changes, as a backup receives them from its peer.
+//! Fuzzes applying an incremental checkpoint on a backup.
 //!
-//! The input is used twice: as the changes themselves, and as edits of valid changes (a 16-bit offset and a
-//! byte each). Invariants: no panic while the changes are applied or the machine runs; invalid changes leave
-//! the machine unchanged; the resulting machine survives a snapshot round trip.
+//! The input is used twice: as the checkpoint itself, and as edits of a valid checkpoint (a 16-bit offset and a byte
+//! each). Invariants: no panic while the checkpoint is applied or the machine runs; an invalid checkpoint leaves the
+//! machine unchanged; the resulting machine survives a snapshot round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +10,7 @@ use pollux_fuzz::exercise::{run_briefly, small_machine};
 use pollux_riscv::{Computer, Machine, TrackChanges};
 use std::sync::LazyLock;
 
-/// A machine's snapshot, and valid changes since that snapshot.
+/// A machine's snapshot, and a valid incremental checkpoint on top of it.
 static SAMPLE: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
     let mut machine = small_machine();
     let snapshot = machine.snapshot();
@@ -23,17 +23,17 @@ static SAMPLE: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
 });
 
 fn apply_changes(changes: Vec<u8>) {
-    let mut machine = Computer::restore(&SAMPLE.0).expect("its own snapshot");
+    let mut machine = Computer::restore(&SAMPLE.0).expect("restore the sample snapshot");
     if machine.begin_apply_changes(changes).is_err() {
         assert!(!machine.is_mid_step() && machine.snapshot() == SAMPLE.0, "invalid changes were partly applied");
         return;
     }
     while machine.continue_apply_changes(3) {}
     let saved = machine.snapshot();
-    let again = Computer::restore(&saved).expect("its own snapshot");
-    assert!(saved == again.snapshot(), "the snapshot does not round-trip");
+    let restored = Computer::restore(&saved).expect("restore the machine's own snapshot");
+    assert!(saved == restored.snapshot(), "the snapshot does not round-trip");
     run_briefly(&mut machine);
-    Computer::restore(&machine.snapshot()).expect("its own snapshot");
+    Computer::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
 }
 
 fuzz_target!(|bytes: &[u8]| {

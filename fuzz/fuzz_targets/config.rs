@@ -1,10 +1,11 @@
-//! Text that a user writes: a specification, the values of flags, a switch's configuration. Also an arbiter's claim, which
-//! any process with access to the store may have written.
+//! Fuzzes parsing text that a user writes: a workload specification, the values of flags, and a switch's configuration.
+//! Also fuzzes decoding a claim (a replica's primary-election record), which any process with access to the store may
+//! have written.
 //!
-//! Invariants for any text: no panic; a valid specification is within the machine's limits; a printed value parses as the
-//! same value. The switch's source is compiled here as it is.
+//! Invariants for any text: no panic; a valid specification is within the machine's limits; a printed value parses as
+//! the same value. The switch's source file is included unchanged.
 #![no_main]
-#![allow(dead_code, unreachable_pub, reason = "the source has more than is fuzzed")]
+#![allow(dead_code, unreachable_pub, reason = "only part of the included source is fuzzed")]
 
 #[path = "../../crates/host/switch/src/config.rs"]
 mod switch_config;
@@ -45,7 +46,7 @@ fn round_trip<T: FromStr + Display + PartialEq + Debug>(text: &str) -> Option<T>
     Some(value)
 }
 
-/// The text as the value of each kind of flag.
+/// Parses the text as the value of each kind of flag.
 fn flag(text: &str) {
     let _ = (text.parse::<Disk>(), text.parse::<Net>(), pollux_arbiter::validate_name(text));
     let _ = text.parse::<Volume>().map(|volume| volume.mount_point());
@@ -78,8 +79,8 @@ fn switch(text: &str) {
 /// Decodes a claim, with and without a repaired checksum.
 fn claim(text: &str) {
     let body = text.rsplit_once("check ").map_or(text, |(body, _)| body);
-    let sealed = format!("{body}check {:08x}\n", crc32c(body.as_bytes()));
-    for bytes in [text.as_bytes(), sealed.as_bytes()] {
+    let with_checksum = format!("{body}check {:08x}\n", crc32c(body.as_bytes()));
+    for bytes in [text.as_bytes(), with_checksum.as_bytes()] {
         if let Ok(claim) = pollux_arbiter::decode(bytes) {
             assert_eq!(pollux_arbiter::encode(&claim), bytes);
             let _ = (claim.is_tombstone(), pollux_arbiter::first_generation(Some(&claim)));

@@ -1,7 +1,8 @@
-//! The contents of the cluster's store, all of which any host can write.
+//! Fuzzes the daemon's handling of the records in the cluster's shared store, all of which any host can write.
 //!
-//! The input is a sequence of parts, each after a 16-bit length: an event, then a host, its report and a workload in turn.
-//! Invariants: no panic; the daemon reads and writes no file outside a workload's directory.
+//! The input is a sequence of records, each after a 16-bit length: first an event, then repeatedly a host, its
+//! heartbeat report and a workload. Invariants: no panic; the daemon reads and writes no file outside a workload's
+//! directory.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -38,7 +39,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         (rest, number) = (remainder, number + 1);
     }
-    let files = fuzz::records(&mut store, &host, &HostName("a".into())).expect("readable");
+    let files = fuzz::records(&mut store, &host, &HostName("a".into())).expect("read the store");
     for file in files {
         assert!(is_workload_file(&file, &host), "{}", file.display());
     }

@@ -1,7 +1,7 @@
-//! The devices without virtqueues under a hostile guest: UART, PLIC, CLINT, RTC, test finisher and reset ROM.
+//! Fuzzes guest accesses to the devices without virtqueues: UART, PLIC, CLINT, RTC, test finisher and reset ROM.
 //!
-//! Invariants: no access of any width panics; one access produces at most one output; the board can be
-//! restored from its saved state.
+//! Invariants: no access of any width panics; one access produces at most one output; the board can be restored from
+//! its saved state.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +10,7 @@ use pollux_riscv::board::{Board, CLINT_BASE, FINISHER_BASE, PLIC_BASE, ROM_BASE,
 use pollux_riscv::{Config, DeviceConfig, Ram};
 use pollux_types::{ConsoleId, Input, VirtTime};
 
-/// The most accesses per input.
+/// The maximum number of accesses per input.
 const MAX_ACTIONS: usize = 400;
 /// The base of each device, and the size of the range that has registers. Other addresses are accessed less
 /// often.
@@ -54,7 +54,7 @@ fuzz_target!(|bytes: &[u8]| {
                 assert!(board.console_room(ConsoleId::Uart) <= 1 << 16);
             }
             6 => now = VirtTime(now.0.saturating_add(choices.u64() >> choices.below(64))),
-            _ => board = Board::restore(&config, board.save()).expect("its own state"),
+            _ => board = Board::restore(&config, board.save()).expect("restore the board's own state"),
         }
         for hart in 0..=harts as usize {
             let _ = (board.interrupts(hart), board.mtimecmp(hart));

@@ -1,7 +1,7 @@
-//! The messages after the TLS handshake, from a peer that has authenticated with some key.
+//! Fuzzes the messages after the TLS handshake, from a peer that has authenticated with a known or an unknown key.
 //!
-//! Invariants for any bytes: no panic; an unknown key is admitted only with a token, in the token's role and
-//! under a valid name; known peers remain known.
+//! Invariants for any bytes: no panic; an unknown key is admitted only with a token, in the token's role and under a
+//! valid name; known peers remain known.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -22,8 +22,9 @@ fn host() -> (Trust, Token) {
     let known_peer =
         Peer { name: "friend".into(), roles: vec![Role::Host], key: KNOWN_KEY, addresses: vec!["127.0.0.1:1".into()] };
     trust.update_known(|known| known.add(known_peer)).unwrap();
-    let (own, joiner, addresses) = (Role::Host, Role::Switch, vec!["127.0.0.1:2".into()]);
-    let invitation = Invitation { name: None, joiner, issuer: own, addresses, valid: Invitation::DEFAULT_VALIDITY };
+    let (issuer_role, joiner, addresses) = (Role::Host, Role::Switch, vec!["127.0.0.1:2".into()]);
+    let invitation =
+        Invitation { name: None, joiner, issuer: issuer_role, addresses, valid: Invitation::DEFAULT_VALIDITY };
     let token = trust.invite(&invitation).unwrap();
     (trust, token)
 }
@@ -36,7 +37,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!((&*peer.name, peer.key), ("friend", KNOWN_KEY));
     }
     let joined = fuzz_messages(trust, UNKNOWN_KEY, Some(token), bytes);
-    let known = trust.known().expect("readable");
+    let known = trust.known().expect("read the known peers");
     assert_eq!(known.by_name("friend").map(|known_peer| known_peer.key), Some(KNOWN_KEY));
     assert_eq!(known.peers().len(), if joined.is_empty() { 1 } else { 2 });
     for peer in &joined {

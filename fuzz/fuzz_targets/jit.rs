@@ -3,7 +3,7 @@
 //!
 //! Invariants: no panic; both machines have identical state and step counts at every stop.
 #![no_main]
-#![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
+#![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
 #[path = "../../crates/riscv/jit/tests/fuzz/asm.rs"]
 mod asm;
@@ -62,7 +62,7 @@ mod rng {
             u64::from_le_bytes(value)
         }
 
-        /// Small numbers cost one byte.
+        /// Returns a number below `end`. A bound of up to 256 consumes only one input byte.
         pub fn below(&mut self, end: u64) -> u64 {
             match self.bytes.next() {
                 Some(byte) if end <= 256 => u64::from(byte) % end.max(1),
@@ -77,7 +77,7 @@ use boot::World;
 use duel::{Plan, duel};
 use libfuzzer_sys::fuzz_target;
 
-/// The steps per comparison.
+/// The number of instructions per comparison.
 const STEPS: u64 = 2000;
 
 fuzz_target!(|bytes: &[u8]| {

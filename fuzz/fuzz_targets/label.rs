@@ -1,7 +1,7 @@
-//! The label file beside a disk image, which may have been edited.
+//! Fuzzes parsing and checking a disk label, the file beside a disk image that records which workload last wrote it.
 //!
-//! Invariants for any bytes: no panic; a label round-trips; a label that the operator overrides by name never
-//! blocks a start; the image and its directory are unchanged.
+//! Invariants for any bytes: no panic; a label round-trips; a label that the operator overrides by name never blocks a
+//! start; the image and its directory are unchanged.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Syscalls, root images and ELF files in the library OS. The included file lists the invariants.
+//! Fuzzes the library OS's syscalls, root image loading and ELF loading. The included file lists the invariants.
 #![no_main]
 
 #[path = "../../crates/linux/libos/tests/hostile/drive.rs"]

@@ -1,19 +1,19 @@
-//! Recording files from an untrusted source.
+//! Fuzzes reading a recording file from an untrusted source.
 //!
-//! Invariants for any bytes, with and without repaired checksums: no panic; the result does not depend on how
-//! the file is split; LSNs increase; the valid prefix lies within the file.
+//! Invariants for any bytes, with and without repaired checksums: no panic; the result does not depend on how the file
+//! is split; log sequence numbers increase; the valid prefix lies within the file.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use pollux_codec::logfile::{LogEnd, LogError, LogHeader, LogItem, LogReader};
-use pollux_fuzz::seal;
+use pollux_fuzz::fix_checksums;
 use pollux_types::Record;
 
-type Read = (Option<LogHeader>, Vec<u8>, Vec<Record>, Result<LogEnd, LogError>);
+type ReadResult = (Option<LogHeader>, Vec<u8>, Vec<Record>, Result<LogEnd, LogError>);
 
-fn read(bytes: &[u8], chunk_len: usize) -> Read {
+fn read(bytes: &[u8], chunk_len: usize) -> ReadResult {
     let mut reader = LogReader::new();
-    let (mut header, mut snapshot, mut all) = (None, Vec::new(), Vec::new());
+    let (mut header, mut snapshot, mut all_records) = (None, Vec::new(), Vec::new());
     'file: for chunk_len in bytes.chunks(chunk_len) {
         reader.push(chunk_len);
         loop {
@@ -23,13 +23,13 @@ fn read(bytes: &[u8], chunk_len: usize) -> Read {
                     assert_eq!(offset, snapshot.len() as u64);
                     snapshot.extend_from_slice(&bytes);
                 }
-                Ok(Some(LogItem::Records(records))) => all.extend(records),
+                Ok(Some(LogItem::Records(records))) => all_records.extend(records),
                 Ok(None) => break,
                 Err(_) => break 'file,
             }
         }
     }
-    (header, snapshot, all, reader.finish())
+    (header, snapshot, all_records, reader.finish())
 }
 
 fn check(bytes: &[u8]) {
@@ -43,8 +43,11 @@ fn check(bytes: &[u8]) {
     if let Ok(LogEnd::Truncated { valid_bytes, torn_bytes }) = unchunked.3 {
         assert_eq!(valid_bytes + torn_bytes, bytes.len() as u64);
         if torn_bytes > 0 {
-            let good = read(&bytes[..valid_bytes as usize], valid_bytes as usize);
-            assert_eq!((good.2, good.3), (unchunked.2, Ok(LogEnd::Truncated { valid_bytes, torn_bytes: 0 })));
+            let valid_prefix = read(&bytes[..valid_bytes as usize], valid_bytes as usize);
+            assert_eq!(
+                (valid_prefix.2, valid_prefix.3),
+                (unchunked.2, Ok(LogEnd::Truncated { valid_bytes, torn_bytes: 0 }))
+            );
         }
     }
 }
@@ -52,6 +55,6 @@ fn check(bytes: &[u8]) {
 fuzz_target!(|bytes: &[u8]| {
     check(bytes);
     let mut sealed = bytes.to_vec();
-    seal::log(&mut sealed);
+    fix_checksums::log(&mut sealed);
     check(&sealed);
 });

@@ -1,4 +1,5 @@
-//! Messages from a native runner to its host process, and the machine code that is scanned for `cpuid`.
+//! Fuzzes decoding the responses of a native workload's sandboxed process, and scanning machine code for `cpuid` and
+//! other non-deterministic instructions.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| pollux_native::fuzz_decoders(bytes));

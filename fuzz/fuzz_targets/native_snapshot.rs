@@ -1,13 +1,13 @@
-//! Snapshots of a native workload from a file or a peer. Only the part that the host process parses is
-//! covered; the rest goes to the runner, which is sandboxed.
+//! Fuzzes parsing a native workload's snapshot from a file or a peer. Only the part that the host process parses is
+//! covered; the rest goes to the sandboxed guest process.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_fuzz::seal;
+use pollux_fuzz::fix_checksums;
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = pollux_native::fuzz_snapshot(bytes);
     let mut sealed = bytes.to_vec();
-    seal::snapshot(&mut sealed);
+    fix_checksums::snapshot(&mut sealed);
     let _ = pollux_native::fuzz_snapshot(&sealed);
 });

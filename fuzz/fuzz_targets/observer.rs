@@ -1,7 +1,7 @@
-//! The observer on corrupt or malicious kernel memory.
+//! Fuzzes guest kernel introspection with corrupt or malicious memory.
 //!
-//! The input is a list of edits, each an address in the test kernel's memory and a 64-bit value. Invariants:
-//! every view terminates in bounded memory, without a panic.
+//! The input is a list of edits, each an address in the fake kernel's memory and a 64-bit value. Invariants: every
+//! query terminates in bounded memory, without a panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,12 +13,12 @@ use pollux_observer::detect::watch::Watch;
 #[path = "../../crates/debug/observer/tests/toy/mod.rs"]
 mod toy;
 
-/// The most edits per input.
+/// The maximum number of edits per input.
 const MAX_EDITS: usize = 64;
 
 fuzz_target!(|bytes: &[u8]| {
     let mut choices = Choices(bytes);
-    let mut toy = toy::ToyKernel::guest();
+    let mut toy = toy::FakeKernel::sample();
     let words: Vec<usize> = (0..toy.ram.len()).step_by(8).filter(|at| toy.ram[*at..at + 8] != [0; 8]).collect();
     for _ in 0..MAX_EDITS {
         if choices.0.is_empty() {
@@ -44,10 +44,10 @@ fuzz_target!(|bytes: &[u8]| {
         kernel.sockets(),
         kernel.system(),
     );
-    for task in kernel.leaders().iter().take(8) {
+    for task in kernel.thread_group_leaders().iter().take(8) {
         let _ = (kernel.files(task), kernel.threads(task), kernel.stack(task), kernel.mappings(task));
     }
-    let _ = (kernel.check(&Thresholds::default()), kernel.warnings());
+    let _ = (kernel.run_all_detectors(&Thresholds::default()), kernel.warnings());
     let mut watch = Watch::new(Thresholds::default(), None);
     let _ = (watch.check(&toy), watch.check(&toy));
 });

@@ -1,7 +1,7 @@
-//! Container images: Docker archives, OCI layouts and stacked layers.
+//! Fuzzes importing container images: Docker archives, OCI layouts and stacked layers.
 //!
-//! The input describes damage to a valid image, whose checksums are then repaired. Invariant: the root file
-//! system that an import produces can be read.
+//! The input describes corruptions of a valid image, whose checksums are then repaired. Invariant: the root file system
+//! that an import produces can be read.
 #![no_main]
 
 #[path = "../../tests/tar.rs"]
@@ -14,17 +14,20 @@ fn image(layer: &[u8], is_docker_archive: bool) -> Vec<u8> {
     let file = |name: &str, text: &str| tar::entry(name, b'0', "", text.as_bytes());
     let (id, [config, manifest]) = (format!("{:x}", Sha256::digest(layer)), ["c", "d"].map(|digit| digit.repeat(64)));
     let blob = |id: &str| format!("blobs/sha256/{id}");
-    let [of_layer, of_config, of_manifest] = [&id, &config, &manifest]
+    let [layer_descriptor, config_descriptor, manifest_descriptor] = [&id, &config, &manifest]
         .map(|id| format!(r#"{{"digest":"sha256:{id}","platform":{{"os":"linux","architecture":"amd64"}}}}"#));
-    let run = r#""config":{"User":"a","Env":["A=b"],"Cmd":["c"],"ExposedPorts":{"80/tcp":{}}}"#;
+    let run_config = r#""config":{"User":"a","Env":["A=b"],"Cmd":["c"],"ExposedPorts":{"80/tcp":{}}}"#;
     let layers = format!(r#""rootfs":{{"diff_ids":["sha256:{id}","sha256:{id}"]}}"#);
     let entries = [
         match is_docker_archive {
             true => file("manifest.json", &format!(r#"[{{"Config":"{}","Layers":["l","l"]}}]"#, blob(&config))),
-            false => file("index.json", &format!(r#"{{"manifests":[{of_manifest}]}}"#)),
+            false => file("index.json", &format!(r#"{{"manifests":[{manifest_descriptor}]}}"#)),
         },
-        file(&blob(&manifest), &format!(r#"{{"config":{of_config},"layers":[{of_layer},{of_layer}]}}"#)),
-        file(&blob(&config), &format!(r#"{{"architecture":"amd64",{run},{layers}}}"#)),
+        file(
+            &blob(&manifest),
+            &format!(r#"{{"config":{config_descriptor},"layers":[{layer_descriptor},{layer_descriptor}]}}"#),
+        ),
+        file(&blob(&config), &format!(r#"{{"architecture":"amd64",{run_config},{layers}}}"#)),
         tar::entry("l", b'2', &blob(&id), &[]),
         tar::entry(&blob(&id), b'0', "", layer),
     ];
@@ -40,5 +43,5 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         2 => pollux_image::fuzz_image(&image(&tar::sealed(rest.to_vec()), is_docker_archive)),
         _ => return pollux_image::fuzz_layer(&damaged(tar::all_kinds().repeat(2))),
     };
-    assert!(is_accepted || !rest.is_empty(), "an undamaged image is accepted");
+    assert!(is_accepted || !rest.is_empty(), "an unmodified image must be accepted");
 });

@@ -1,7 +1,8 @@
-//! Messages from a guest on the Orbit port, and task outcomes from the process that runs a copy.
+//! Fuzzes decoding a guest's messages on the Orbit port (a virtio port for running guest functions in a forked VM), and
+//! the task outcomes that the forked VM's process reports.
 //!
-//! Invariants: no panic; the messages do not depend on how the input is split; an outcome round-trips; the
-//! response to the guest contains neither of the two control bytes.
+//! Invariants: no panic; the messages do not depend on how the input is split; an outcome round-trips; the response to
+//! the guest contains neither of the control bytes `COPY` and `LOST`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,7 +1,7 @@
-//! The messages of a disk resync, and the dirty map beside an image.
+//! Fuzzes decoding the messages that resynchronize a backup's disk, and the dirty map file beside a disk image.
 //!
-//! Invariants for any bytes, with and without a repaired checksum: no panic; frames and headers have exactly
-//! one encoding; the extents in a frame increase.
+//! Invariants for any bytes, with and without a repaired checksum: no panic; frames and headers have exactly one
+//! encoding; the extents in a frame increase.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -15,10 +15,10 @@ fn is_increasing(mut extents: impl Iterator<Item = u64>) -> bool {
 
 fn check_header(bytes: &[u8]) {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return };
-    let mut sealed = *header;
-    let checksum = crc32c(&sealed[..HEADER_BYTES - 4]);
-    sealed[HEADER_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
-    for header in [header, &sealed] {
+    let mut with_checksum = *header;
+    let checksum = crc32c(&with_checksum[..HEADER_BYTES - 4]);
+    with_checksum[HEADER_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
+    for header in [header, &with_checksum] {
         if let Some(found) = DirtyMapHeader::decode(header) {
             assert_eq!(&found.encode(), header);
             for point in &found.sync_points {

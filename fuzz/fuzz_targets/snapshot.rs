@@ -1,13 +1,13 @@
-//! VM snapshots from a file or a peer: the container format, and the restored machine.
+//! Fuzzes restoring a VM snapshot from a file or a peer, and running the restored machine.
 //!
-//! Invariants for any bytes, with and without repaired checksums: no panic while the machine is restored or
-//! runs; a restored machine survives a snapshot round trip.
+//! Invariants for any bytes, with and without repaired checksums: no panic while the machine is restored or runs; a
+//! restored machine survives a snapshot round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use pollux_codec::snapshot;
 use pollux_fuzz::exercise::run_briefly;
-use pollux_fuzz::seal;
+use pollux_fuzz::fix_checksums;
 use pollux_riscv::Computer;
 
 /// Larger machines are skipped, because their allocation slows the fuzzer.
@@ -26,15 +26,15 @@ fn check(bytes: &[u8]) {
     }
     let Ok(mut machine) = Computer::restore(bytes) else { return };
     let saved = machine.snapshot();
-    let again = Computer::restore(&saved).expect("its own snapshot");
-    assert!(saved == again.snapshot(), "the snapshot does not round-trip");
+    let restored = Computer::restore(&saved).expect("restore the machine's own snapshot");
+    assert!(saved == restored.snapshot(), "the snapshot does not round-trip");
     run_briefly(&mut machine);
-    Computer::restore(&machine.snapshot()).expect("its own snapshot");
+    Computer::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
 }
 
 fuzz_target!(|bytes: &[u8]| {
     check(bytes);
     let mut sealed = bytes.to_vec();
-    seal::snapshot(&mut sealed);
+    fix_checksums::snapshot(&mut sealed);
     check(&sealed);
 });

@@ -1,11 +1,11 @@
-//! The switch's packet path under hostile guests: the port protocol, frame forwarding, and the gateway's
-//! DHCP, UDP and TCP. The real switch runs on real sockets with two ports, and the input decides what they
-//! send. Most frames have valid lengths and checksums.
+//! Fuzzes the virtual switch's packet path with hostile guests: the port protocol, frame forwarding, and the gateway's
+//! DHCP, UDP and TCP. The real switch runs on real sockets with two ports, and the input decides what they send. Most
+//! frames have valid lengths and checksums.
 //!
-//! Invariants: no panic; every emitted frame is complete and within the size limits. No traffic leaves the
-//! host: frames to any external address other than the target's own sockets are filtered out.
+//! Invariants: no panic; every emitted frame is complete and within the size limits. No traffic leaves the host: frames
+//! to any external address other than the target's own sockets are filtered out.
 #![no_main]
-#![allow(dead_code, unreachable_pub, reason = "the sources have more than is fuzzed")]
+#![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
 #[path = "../../crates/host/switch/src/auth.rs"]
 mod auth;
@@ -40,7 +40,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use switch::Switch;
 
-/// The most actions per input.
+/// The maximum number of actions per input.
 const MAX_ACTIONS: usize = 120;
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 const GATEWAY_MAC: [u8; 6] = [0x52, 0x55, 10, 0, 2, 2];
@@ -55,7 +55,7 @@ struct HostSockets {
 
 impl HostSockets {
     fn ports(&self) -> [u16; 2] {
-        let port = |address: std::io::Result<SocketAddr>| address.expect("bound").port();
+        let port = |address: std::io::Result<SocketAddr>| address.expect("get the socket's address").port();
         [port(self.listener.local_addr()), port(self.sink.local_addr())]
     }
 }
@@ -63,18 +63,18 @@ impl HostSockets {
 fn host_sockets() -> &'static HostSockets {
     static SOCKETS: OnceLock<HostSockets> = OnceLock::new();
     SOCKETS.get_or_init(|| {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let sink = UdpSocket::bind("127.0.0.1:0").expect("a port");
-        listener.set_nonblocking(true).expect("a listener");
-        sink.set_nonblocking(true).expect("a socket");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a TCP port");
+        let sink = UdpSocket::bind("127.0.0.1:0").expect("bind a UDP port");
+        listener.set_nonblocking(true).expect("make the listener non-blocking");
+        sink.set_nonblocking(true).expect("make the socket non-blocking");
         HostSockets { listener, sink }
     })
 }
 
 /// Avoids TIME-WAIT, because thousands of connections are made per second.
 fn abort_on_close(stream: TcpStream) -> TcpStream {
-    rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).expect("an option");
-    stream.set_nonblocking(true).expect("a stream");
+    rustix::net::sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).expect("set SO_LINGER");
+    stream.set_nonblocking(true).expect("make the stream non-blocking");
     stream
 }
 
@@ -82,7 +82,7 @@ fn abort_on_close(stream: TcpStream) -> TcpStream {
 struct Guest {
     stream: UnixStream,
     received: Vec<u8>,
-    hostile: bool,
+    is_stream_corrupt: bool,
 }
 
 struct Scenario<'a> {
@@ -108,12 +108,12 @@ impl<'a> Scenario<'a> {
         config.forwards = vec![config::Forward::loopback(config::Proto::Tcp, GUEST_PORT)];
         (config.max_tcp_flows, config.max_udp_flows, config.tcp_buffer_bytes) = (4, 4, 4096);
         config.port_queue_bytes = if selector & 2 == 0 { 1 << 20 } else { 3000 };
-        let switch = Switch::bind(config).expect("a switch");
+        let switch = Switch::bind(config).expect("start the switch");
         let connect = |_| {
-            let mut stream = UnixStream::connect(&path).expect("the switch listens");
-            stream.set_nonblocking(true).expect("a stream");
+            let mut stream = UnixStream::connect(&path).expect("connect to the switch");
+            stream.set_nonblocking(true).expect("make the stream non-blocking");
             stream.write_all(&wire::HELLO).unwrap();
-            Guest { stream, received: Vec::new(), hostile: false }
+            Guest { stream, received: Vec::new(), is_stream_corrupt: false }
         };
         let guests = (0..2).map(connect).collect();
         Self {
@@ -143,7 +143,7 @@ impl<'a> Scenario<'a> {
                 12 => self.client_action(),
                 13 => self.now += Duration::from_millis(u64::from(self.choices.u16())),
                 14 => self.reply_from_sink(),
-                _ => self.claim(guest_index),
+                _ => self.register_mac(guest_index),
             }
             if action & 0x40 == 0 {
                 self.step();
@@ -157,12 +157,13 @@ impl<'a> Scenario<'a> {
         self.now += Duration::from_millis(1);
         for guest in &mut self.guests {
             // The switch closes a port that sends no heartbeats.
-            if !guest.hostile && guest.stream.write(&wire::HEARTBEAT).is_ok_and(|n| n < wire::HEARTBEAT.len()) {
-                guest.hostile = true;
+            if !guest.is_stream_corrupt && guest.stream.write(&wire::HEARTBEAT).is_ok_and(|n| n < wire::HEARTBEAT.len())
+            {
+                guest.is_stream_corrupt = true;
             }
         }
         let mut events = Vec::new();
-        self.switch.wait(Some(Duration::ZERO), &mut events).expect("epoll");
+        self.switch.wait(Some(Duration::ZERO), &mut events).expect("poll the switch");
         assert!(self.switch.run_iteration(&events, self.now));
         for index in 0..self.guests.len() {
             self.receive(index);
@@ -201,14 +202,15 @@ impl<'a> Scenario<'a> {
 
     /// Builds a frame from the input. Returns `None` if it must not be sent.
     fn frame(&mut self, guest_index: usize) -> Option<Vec<u8>> {
-        let plan = packet::Topology {
+        let topology = packet::Topology {
             gateway: (GATEWAY_MAC, GATEWAY),
             host_ports: host_sockets().ports(),
             guest_port: GUEST_PORT,
         };
-        let frame = packet::frame(&mut self.choices, guest_index as u8, &plan, &self.connections);
+        let frame = packet::frame(&mut self.choices, guest_index as u8, &topology, &self.connections);
         let is_frame = (14..=wire::MAX_FRAME_BYTES).contains(&frame.len());
-        (is_frame && packet::stays_inside(&frame, &plan) && !self.guests[guest_index].hostile).then_some(frame)
+        (is_frame && packet::stays_on_host(&frame, &topology) && !self.guests[guest_index].is_stream_corrupt)
+            .then_some(frame)
     }
 
     fn send_frame(&mut self, guest_index: usize) {
@@ -242,7 +244,7 @@ impl<'a> Scenario<'a> {
         }
         let mut bytes = Vec::new();
         for (offset, fragment) in fragments {
-            let more = offset + fragment.len() < body.len();
+            let more_fragments = offset + fragment.len() < body.len();
             let (offsets, count) = match self.choices.u8() {
                 0..0xc0 => ([offset; 2], 1),
                 0xc0..0xd8 => ([offset; 2], 0),
@@ -250,30 +252,31 @@ impl<'a> Scenario<'a> {
                 _ => ([offset, offset + 8], 2),
             };
             for &offset in &offsets[..count] {
-                wire::push_frame(&mut bytes, &fragment_frame(header, selector >> 6, offset, more, fragment));
+                wire::push_frame(&mut bytes, &fragment_frame(header, selector >> 6, offset, more_fragments, fragment));
             }
         }
         self.write(guest_index, &bytes);
     }
 
-    /// Sends a claim for a MAC address, which may move it to this port.
-    fn claim(&mut self, guest_index: usize) {
+    /// Registers a MAC address, which may move the address to this port.
+    fn register_mac(&mut self, guest_index: usize) {
         let selector = self.choices.u8();
-        if self.guests[guest_index].hostile {
+        if self.guests[guest_index].is_stream_corrupt {
             return;
         }
         let mac = [0x52, 0x54, 0, 0, 0, 1 + (selector >> 7)];
         let vm = vec![b'v'; usize::from(selector >> 6 & 1)];
-        let claim = wire::Claim { generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, vm };
+        let registration =
+            wire::Claim { generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, vm };
         let mut bytes = Vec::new();
-        claim.encode(&mut bytes);
+        registration.encode(&mut bytes);
         self.write(guest_index, &bytes);
     }
 
     fn write(&mut self, guest_index: usize, bytes: &[u8]) {
         // A closed or full port drops the data.
         if self.guests[guest_index].stream.write(bytes).is_ok_and(|n| n < bytes.len()) {
-            self.guests[guest_index].hostile = true;
+            self.guests[guest_index].is_stream_corrupt = true;
         }
     }
 
@@ -281,10 +284,10 @@ impl<'a> Scenario<'a> {
     fn send_bytes(&mut self, guest_index: usize) {
         let bytes = self.choices.bytes();
         // The bytes must not form a frame that bypasses the filter: a length of 1 closes the connection.
-        let mut ended = vec![1, 0, 0, 0];
-        ended.extend_from_slice(bytes);
-        let bytes = if self.choices.one_in(2) { &ended[..] } else { &bytes[..bytes.len().min(3)] };
-        self.guests[guest_index].hostile = true;
+        let mut bad_length_prefixed = vec![1, 0, 0, 0];
+        bad_length_prefixed.extend_from_slice(bytes);
+        let bytes = if self.choices.one_in(2) { &bad_length_prefixed[..] } else { &bytes[..bytes.len().min(3)] };
+        self.guests[guest_index].is_stream_corrupt = true;
         self.write(guest_index, bytes);
     }
 
@@ -325,10 +328,10 @@ impl<'a> Scenario<'a> {
 }
 
 /// Builds a frame with one fragment of the packet whose headers are `header`.
-fn fragment_frame(header: &[u8], ident: u8, offset: usize, more: bool, chunk: &[u8]) -> Vec<u8> {
+fn fragment_frame(header: &[u8], ident: u8, offset: usize, more_fragments: bool, chunk: &[u8]) -> Vec<u8> {
     let mut frame = [header, chunk].concat();
     let total = (frame.len() - 14) as u16;
-    let word = (offset / 8) as u16 & 0x1fff | u16::from(more) << 13;
+    let word = (offset / 8) as u16 & 0x1fff | u16::from(more_fragments) << 13;
     frame[16..18].copy_from_slice(&total.to_be_bytes());
     frame[18..20].copy_from_slice(&[0, ident]);
     frame[20..22].copy_from_slice(&word.to_be_bytes());

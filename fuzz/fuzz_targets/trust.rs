@@ -1,7 +1,7 @@
-//! Text that a user pastes or edits: tokens, public keys and the file of known peers.
+//! Fuzzes parsing text that a user pastes or edits: tokens, public keys and the file of known peers.
 //!
-//! Invariants for any text: no panic; accepted values round-trip; each name and each key identifies one peer.
-//! A token is also tried with a repaired checksum, to reach the parser behind it.
+//! Invariants for any text: no panic; accepted values round-trip; each name and each key identifies one peer. A token
+//! is also tried with a repaired checksum, to reach the parser behind it.
 #![no_main]
 
 use base64::Engine;

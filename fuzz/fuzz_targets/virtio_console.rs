@@ -1,4 +1,4 @@
-//! virtio-console under a hostile guest. `pollux_fuzz::guest` lists the invariants.
+//! Fuzzes virtio-console with a hostile guest driver. `pollux_fuzz::guest` lists the invariants.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

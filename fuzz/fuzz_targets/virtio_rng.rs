@@ -1,4 +1,4 @@
-//! virtio-rng under a hostile guest. `pollux_fuzz::guest` lists the invariants.
+//! Fuzzes virtio-rng with a hostile guest driver. `pollux_fuzz::guest` lists the invariants.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Volume images of native workloads. The included file lists the invariants.
+//! Fuzzes reading and writing the volume images of native workloads. The included file lists the invariants.
 #![no_main]
 
 #[path = "../../crates/linux/volume/tests/anything/drive.rs"]

@@ -1,7 +1,7 @@
-//! Requests to a witness, executed on a real directory.
+//! Fuzzes the requests to a witness (the tie-breaker server), which are executed on a real directory.
 //!
-//! Invariants for any requests: no panic; nothing is written outside the directory; an existing claim is
-//! neither lost nor granted again; every listed entry can be read.
+//! Invariants for any requests: no panic; nothing is written outside the directory; an existing claim (a won primary
+//! election) is neither lost nor granted again; every listed entry can be read.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -27,7 +27,7 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = std::fs::remove_dir_all(&parent);
     DirectoryStore::init(&work_dir).unwrap();
     let mut arbiter = DirectoryStore::open(&work_dir).unwrap();
-    assert_eq!(arbiter.claim(&claim("a")).expect("reachable"), Decision::Won);
+    assert_eq!(arbiter.claim(&claim("a")).expect("make the first claim"), Decision::Won);
     // The input is a sequence of requests, each after a 16-bit length.
     let mut rest = bytes;
     while let Some((length, remainder)) = rest.split_first_chunk::<2>() {
@@ -37,11 +37,11 @@ fuzz_target!(|bytes: &[u8]| {
         let _ = handle_request_bytes(&mut arbiter, &frame);
         rest = remainder;
     }
-    assert_eq!(arbiter.claim(&claim("a")).expect("reachable"), Decision::Won);
-    assert_eq!(arbiter.claim(&claim("b")).expect("reachable"), Decision::Lost { holder: "a".into() });
-    let (entries, _) = arbiter.list("").expect("readable");
+    assert_eq!(arbiter.claim(&claim("a")).expect("repeat the winning claim"), Decision::Won);
+    assert_eq!(arbiter.claim(&claim("b")).expect("make a competing claim"), Decision::Lost { holder: "a".into() });
+    let (entries, _) = arbiter.list("").expect("list the store");
     for entry in entries {
-        assert_eq!(arbiter.get(&entry.key).expect("readable"), Some(entry));
+        assert_eq!(arbiter.get(&entry.key).expect("read a listed entry"), Some(entry));
     }
     let names: Vec<_> = std::fs::read_dir(&parent).unwrap().flatten().collect();
     assert_eq!(names.len(), 1, "a file was created outside the directory");

@@ -1,9 +1,9 @@
-//! Runs a machine whose state came from untrusted input for a few steps, and responds to its requests.
+//! Runs a machine whose state came from untrusted input for a few instructions, and responds to its requests.
 
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, ConsoleId, DiskStatus, Input, Output};
 
-/// How many steps it runs.
+/// How many instructions the machine runs.
 const STEPS: u64 = 2000;
 
 /// Completes the machine's pending requests, as the host does after a takeover, and sends input to every
@@ -60,5 +60,5 @@ pub fn small_machine() -> Computer {
     ];
     let config = Config { ram_bytes: 4 << 20, harts: 2, devices, rtc_base_ns: 1, ..Config::default() };
     let boot = Boot::Firmware { image: IDLE, kernel: None, initrd: None, command_line: "" };
-    Computer::new(&config, boot).expect("a machine")
+    Computer::new(&config, boot).expect("create the machine")
 }

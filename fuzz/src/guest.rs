@@ -17,14 +17,14 @@ use pollux_types::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Inp
 
 /// The size of the disk.
 pub const DISK_BYTES: u64 = 1 << 20;
-/// The most actions per input. Longer inputs are slow and find nothing more.
+/// The maximum number of actions per input. Longer inputs are slow and find nothing more.
 const MAX_ACTIONS: usize = 200;
 /// The address of the buffers of valid chains.
 const BUFFER_BASE: u64 = RAM_BASE + 0x20_0000;
 
-struct Guest<'a> {
+struct HostileDriver<'a> {
     choices: Choices<'a>,
-    bench: Bench,
+    test_board: Bench,
     queues: u32,
     rings: Vec<Ring>,
     host: bounds::Host,
@@ -32,9 +32,9 @@ struct Guest<'a> {
 
 /// Runs the actions in `bytes` against a board with `device`, which has `queues` virtqueues, in slot 0.
 pub fn run(bytes: &[u8], device: DeviceConfig, queues: u32) {
-    let mut guest = Guest {
+    let mut guest = HostileDriver {
         choices: Choices(bytes),
-        bench: Bench::new(vec![device]),
+        test_board: Bench::new(vec![device]),
         queues,
         rings: Vec::new(),
         host: bounds::Host::default(),
@@ -50,24 +50,24 @@ pub fn run(bytes: &[u8], device: DeviceConfig, queues: u32) {
     guest.check_restored();
 }
 
-impl Guest<'_> {
+impl HostileDriver<'_> {
     fn step(&mut self) {
         match self.choices.below(16) {
-            0 => self.valid_chain(),
-            1 => self.block_request(),
+            0 => self.offer_valid_chain(),
+            1 => self.offer_block_request(),
             2 => self.complete_request(),
-            3 => self.packet(),
-            4 => self.console_input(),
-            5 => self.entropy(),
-            6 => self.descriptor(),
+            3 => self.inject_packet(),
+            4 => self.inject_console_input(),
+            5 => self.inject_entropy(),
+            6 => self.write_descriptor(),
             7 => self.offer(),
             8 => self.kick(),
             9 => self.write_register(),
             10 => self.read_register(),
             11 => self.write_memory(),
-            12 => self.bench.save_and_restore(),
+            12 => self.test_board.save_and_restore(),
             13 => self.restart(),
-            14 => self.disk_done(),
+            14 => self.inject_disk_completion(),
             _ => self.poll_board(),
         }
     }
@@ -75,15 +75,15 @@ impl Guest<'_> {
     /// Resets the device and negotiates correctly, with a ring size from the input.
     fn restart(&mut self) {
         let size = 1 << self.choices.below(9);
-        self.rings = self.bench.start(0, self.queues, size);
+        self.rings = self.test_board.start(0, self.queues, size);
     }
 
-    fn ring(&mut self) -> usize {
+    fn choose_ring(&mut self) -> usize {
         self.choices.below(u64::from(self.queues)) as usize
     }
 
     /// Returns an address near a buffer, near a ring, at an edge of RAM, or anywhere.
-    fn addr(&mut self) -> u64 {
+    fn choose_addr(&mut self) -> u64 {
         match self.choices.below(8) {
             0..3 => BUFFER_BASE + self.choices.below(0x1_0000),
             3 | 4 => RAM_BASE + self.choices.below(0x1_0000),
@@ -93,7 +93,7 @@ impl Guest<'_> {
         }
     }
 
-    fn len(&mut self) -> u32 {
+    fn choose_len(&mut self) -> u32 {
         match self.choices.below(6) {
             0 => self.choices.u32(),
             1 => 512 * u32::from(self.choices.u8()),
@@ -103,8 +103,8 @@ impl Guest<'_> {
     }
 
     /// Offers a valid descriptor chain with arbitrary contents, and notifies the device.
-    fn valid_chain(&mut self) {
-        let ring = self.ring();
+    fn offer_valid_chain(&mut self) {
+        let ring = self.choose_ring();
         let count = 1 + self.choices.below(4).min(u64::from(self.rings[ring].size) - 1);
         let readable = self.choices.below(count + 1);
         let buf = |i: u64, choices: &mut Choices<'_>| {
@@ -112,11 +112,11 @@ impl Guest<'_> {
             Buf { addr: BUFFER_BASE + 0x1_0000 * i, len, writable: i >= readable }
         };
         let bufs: Vec<Buf> = (0..count).map(|i| buf(i, &mut self.choices)).collect();
-        self.rings[ring].offer_and_kick(&mut self.bench, &bufs);
+        self.rings[ring].offer_and_kick(&mut self.test_board, &bufs);
     }
 
     /// Offers a block request, whose type and sector may be invalid.
-    fn block_request(&mut self) {
+    fn offer_block_request(&mut self) {
         let kind = self.choices.u8();
         let kind = if kind < 0x40 { [0u32, 1, 4, 8, 11, 13][usize::from(kind) % 6] } else { u32::from(kind) };
         let sector = match self.choices.below(8) {
@@ -127,7 +127,7 @@ impl Guest<'_> {
         let at = BUFFER_BASE + 0x8_0000 + 16 * self.choices.below(16);
         self.write(at, &header);
         let head = Buf { addr: at, len: 16, writable: false };
-        let (addr, len) = (BUFFER_BASE + self.choices.below(0x1_0000), self.len());
+        let (addr, len) = (BUFFER_BASE + self.choices.below(0x1_0000), self.choose_len());
         let mut data = Buf { addr, len, writable: kind != 1 };
         if matches!(kind, 11 | 13) {
             // The range of a discard or write-zeroes request.
@@ -137,19 +137,19 @@ impl Guest<'_> {
             self.write(data.addr, &range);
         }
         let status = Buf { addr: BUFFER_BASE + 0x9_0000, len: 1 + self.choices.below(2) as u32, writable: true };
-        let ring = self.ring();
+        let ring = self.choose_ring();
         if self.rings[ring].size >= 4 {
             let bufs = if len == 0 { vec![head, status] } else { vec![head, data, status] };
-            self.rings[ring].offer_and_kick(&mut self.bench, &bufs);
+            self.rings[ring].offer_and_kick(&mut self.test_board, &bufs);
         }
     }
 
-    fn descriptor(&mut self) {
-        let ring = self.ring();
+    fn write_descriptor(&mut self) {
+        let ring = self.choose_ring();
         let size = u64::from(self.rings[ring].size);
         let index = self.choices.below(size) as u16;
         let flags = u16::from(self.choices.u8() & 15);
-        let buf = Buf { addr: self.addr(), len: self.len(), writable: false };
+        let buf = Buf { addr: self.choose_addr(), len: self.choose_len(), writable: false };
         let next = if self.choices.one_in(8) { self.choices.u16() } else { self.choices.below(size) as u16 };
         // Sometimes write the descriptor to the buffer area, where it can serve as an indirect table.
         let at = if self.choices.one_in(3) { BUFFER_BASE } else { self.rings[ring].desc } + 16 * u64::from(index);
@@ -158,31 +158,31 @@ impl Guest<'_> {
     }
 
     fn offer(&mut self) {
-        let ring = self.ring();
+        let ring = self.choose_ring();
         let head = if self.choices.one_in(8) {
             self.choices.u16()
         } else {
             self.choices.below(u64::from(self.rings[ring].size)) as u16
         };
-        self.rings[ring].offer_head(&mut self.bench.ram, head);
+        self.rings[ring].offer_head(&mut self.test_board.ram, head);
     }
 
     fn kick(&mut self) {
-        let ring = self.ring();
-        self.rings[ring].kick(&mut self.bench);
+        let ring = self.choose_ring();
+        self.rings[ring].kick(&mut self.test_board);
     }
 
     /// A write outside RAM is dropped, as a hart's store would fault.
     fn write(&mut self, addr: u64, bytes: &[u8]) {
-        let _ = self.bench.ram.write(GuestAddr(addr), bytes);
+        let _ = self.test_board.ram.write(GuestAddr(addr), bytes);
     }
 
     fn write_memory(&mut self) {
-        let (addr, bytes) = (self.addr(), self.choices.bytes());
+        let (addr, bytes) = (self.choose_addr(), self.choices.bytes());
         self.write(addr, bytes);
     }
 
-    fn register(&mut self) -> (u64, u8) {
+    fn choose_register(&mut self) -> (u64, u8) {
         if self.choices.one_in(4) {
             (VIRTIO_BASE + self.choices.below(0x1000), 1 << self.choices.below(4))
         } else {
@@ -191,46 +191,47 @@ impl Guest<'_> {
     }
 
     fn write_register(&mut self) {
-        let (addr, bytes) = self.register();
+        let (addr, bytes) = self.choose_register();
         let value = match self.choices.below(3) {
             0 => u64::from(self.choices.u8()),
-            1 => self.addr(),
+            1 => self.choose_addr(),
             _ => self.choices.u64(),
         };
-        self.bench.store(addr, bytes, value);
+        self.test_board.store(addr, bytes, value);
     }
 
     fn read_register(&mut self) {
-        let (addr, bytes) = self.register();
-        self.bench.load(addr, bytes);
+        let (addr, bytes) = self.choose_register();
+        self.test_board.load(addr, bytes);
     }
 
     fn poll_board(&mut self) {
-        self.bench.now = VirtTime(self.bench.now.0.saturating_add(u64::from(self.choices.u32())));
-        let board = &self.bench.board;
-        let _ = (board.packet_room(&self.bench.ram, 0), board.console_room(ConsoleId::Virtio(0)), board.interrupts(0));
+        self.test_board.now = VirtTime(self.test_board.now.0.saturating_add(u64::from(self.choices.u32())));
+        let board = &self.test_board.board;
+        let _ =
+            (board.packet_room(&self.test_board.ram, 0), board.console_room(ConsoleId::Virtio(0)), board.interrupts(0));
         let rate = ClockRate(self.choices.u64());
-        self.bench.apply(&Input::Clock { time: self.bench.now, rate });
+        self.test_board.apply(&Input::Clock { time: self.test_board.now, rate });
     }
 
-    fn packet(&mut self) {
+    fn inject_packet(&mut self) {
         let len = usize::from(self.choices.u16()) % 2000;
         let frame = vec![self.choices.u8(); len];
-        self.bench.apply(&Input::Packet { slot: 0, frame });
+        self.test_board.apply(&Input::Packet { slot: 0, frame });
     }
 
-    fn console_input(&mut self) {
+    fn inject_console_input(&mut self) {
         let bytes = vec![b'x'; usize::from(self.choices.u16()) % 5000];
-        self.bench.apply(&Input::Console { console: ConsoleId::Virtio(0), bytes });
+        self.test_board.apply(&Input::Console { console: ConsoleId::Virtio(0), bytes });
     }
 
-    fn entropy(&mut self) {
+    fn inject_entropy(&mut self) {
         let (request, bytes) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
         self.unsolicited_input(&Input::Entropy { slot: 0, request, bytes });
     }
 
     /// Completes a request that may not exist.
-    fn disk_done(&mut self) {
+    fn inject_disk_completion(&mut self) {
         let (request, data) = (u64::from(self.choices.u8()), self.choices.bytes().to_vec());
         let status = if self.choices.one_in(3) { DiskStatus::IoError } else { DiskStatus::Ok };
         self.unsolicited_input(&Input::DiskDone { slot: 0, request, status, data });
@@ -238,7 +239,7 @@ impl Guest<'_> {
 
     fn unsolicited_input(&mut self, input: &Input) {
         self.host.complete(input);
-        self.bench.apply(input);
+        self.test_board.apply(input);
     }
 
     /// Completes a pending or an earlier request, possibly with the wrong length.
@@ -248,13 +249,13 @@ impl Guest<'_> {
         let status = if selector & 6 == 6 { DiskStatus::IoError } else { DiskStatus::Ok };
         let len = |requested: u32| if selector & 0xc0 == 0xc0 { requested / 2 + 1 } else { requested };
         if let Some(input) = self.host.answer(nth, selector & 1 != 0, status, selector, len) {
-            self.bench.apply(&input);
+            self.test_board.apply(&input);
         }
     }
 
     /// Checks that the device's outputs are valid and bounded.
     fn check_outputs(&mut self) {
-        for output in bounds::listen(&mut self.bench, DISK_BYTES) {
+        for output in bounds::listen(&mut self.test_board, DISK_BYTES) {
             match &output {
                 Output::Packet { slot: 0, .. }
                 | Output::Disk(DiskRequest { slot: 0, .. })
@@ -264,12 +265,12 @@ impl Guest<'_> {
             }
             self.host.hear(&output);
         }
-        self.host.check(&self.bench);
+        self.host.check(&self.test_board);
     }
 
     fn check_restored(&mut self) {
-        let before = self.bench.board.save();
-        self.bench.save_and_restore();
-        assert!(before == Board::save(&self.bench.board), "the restored board differs");
+        let before = self.test_board.board.save();
+        self.test_board.save_and_restore();
+        assert!(before == Board::save(&self.test_board.board), "the restored board differs");
     }
 }

@@ -1,6 +1,5 @@
-//! Helpers for the fuzz targets: checksum repair ([`seal`]), input bytes as decisions ([`Choices`]), a
-//! hostile virtio driver ([`guest`]), a short run of a restored machine ([`exercise`]), and Ethernet frames
-//! ([`packet`]).
+//! Helpers for the fuzz targets: checksum repair ([`fix_checksums`]), input bytes as decisions ([`Choices`]), a hostile
+//! virtio driver ([`guest`]), a short run of a restored machine ([`exercise`]), and Ethernet frames ([`packet`]).
 //!
 //! Each target lists its invariants in its own header.
 
@@ -11,9 +10,9 @@ pub mod choices;
 #[allow(dead_code)]
 mod driver;
 pub mod exercise;
+pub mod fix_checksums;
 pub mod guest;
 pub mod packet;
-pub mod seal;
 
 pub use choices::Choices;
 use std::path::PathBuf;

@@ -48,7 +48,7 @@ pub fn track_tcp(frame: &[u8], connections: &mut Vec<TcpState>) {
 }
 
 /// Returns whether a frame can reach only the guests, the gateway and the target's own sockets.
-pub fn stays_inside(frame: &[u8], topology: &Topology) -> bool {
+pub fn stays_on_host(frame: &[u8], topology: &Topology) -> bool {
     if be16(frame, 12) != 0x800 {
         return true;
     }
@@ -69,9 +69,9 @@ pub fn stays_inside(frame: &[u8], topology: &Topology) -> bool {
 /// Builds a frame from the guest `guest_index`.
 pub fn frame(choices: &mut Choices<'_>, guest_index: u8, topology: &Topology, connections: &[TcpState]) -> Vec<u8> {
     let frame_kind = choices.u8();
-    let own: Mac = [0x52, 0x54, 0, 0, 0, if frame_kind & 0x80 == 0 { guest_index + 1 } else { 1 }];
+    let source_mac: Mac = [0x52, 0x54, 0, 0, 0, if frame_kind & 0x80 == 0 { guest_index + 1 } else { 1 }];
     let address = Ipv4Addr::new(10, 0, 2, if frame_kind & 0x40 == 0 { 15 } else { choices.u8() });
-    let from = (own, address);
+    let from = (source_mac, address);
     let mut frame = match frame_kind & 7 {
         0 | 1 => tcp(choices, from, topology, connections),
         2 => udp(choices, from, topology),
@@ -82,10 +82,10 @@ pub fn frame(choices: &mut Choices<'_>, guest_index: u8, topology: &Topology, co
         _ => return [&header(choices, from.0, topology, ether_type(frame_kind)), choices.bytes()].concat(),
     };
     if frame_kind & 0x38 == 0x38 {
-        return damaged(choices, frame);
+        return corrupt_frame(choices, frame);
     }
     if frame_kind & 8 != 0 {
-        frame = damaged(choices, frame);
+        frame = corrupt_frame(choices, frame);
         repair_checksums(&mut frame);
     }
     frame
@@ -96,7 +96,7 @@ fn ether_type(frame_kind: u8) -> u16 {
 }
 
 /// Changes up to three bytes, and may truncate or extend the frame.
-fn damaged(choices: &mut Choices<'_>, mut frame: Vec<u8>) -> Vec<u8> {
+fn corrupt_frame(choices: &mut Choices<'_>, mut frame: Vec<u8>) -> Vec<u8> {
     let selector = choices.u8();
     for _ in 0..selector & 3 {
         let at = choices.below(frame.len().min(256) as u64) as usize;
@@ -110,17 +110,17 @@ fn damaged(choices: &mut Choices<'_>, mut frame: Vec<u8>) -> Vec<u8> {
     frame
 }
 
-fn header(choices: &mut Choices<'_>, own: Mac, topology: &Topology, kind: u16) -> [u8; 14] {
+fn header(choices: &mut Choices<'_>, source_mac: Mac, topology: &Topology, kind: u16) -> [u8; 14] {
     let to = match choices.below(8) {
         0..5 => topology.gateway.0,
         5 => [0xff; 6],
         6 => [0x52, 0x54, 0, 0, 0, choices.u8()],
         _ => [choices.u8(), 0, 0, 0, 0, 9],
     };
-    let own = if choices.one_in(16) { topology.gateway.0 } else { own };
+    let source_mac = if choices.one_in(16) { topology.gateway.0 } else { source_mac };
     let mut header = [0; 14];
     header[..6].copy_from_slice(&to);
-    header[6..12].copy_from_slice(&own);
+    header[6..12].copy_from_slice(&source_mac);
     header[12..].copy_from_slice(&kind.to_be_bytes());
     header
 }
@@ -148,13 +148,13 @@ fn ipv4(
 /// Builds a segment of a known or a new connection, with nearly correct values in every field.
 fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology, connections: &[TcpState]) -> Vec<u8> {
     let selector = choices.u8();
-    let known = connections.get(usize::from(selector & 7)).copied().filter(|_| selector & 0x40 == 0);
+    let connection = connections.get(usize::from(selector & 7)).copied().filter(|_| selector & 0x40 == 0);
     let (to_port, own_port, ack, seq) =
-        known.unwrap_or((topology.host_ports[0], 1000 + u16::from(selector & 7), 0, 77));
-    let near = |choices: &mut Choices<'_>| {
+        connection.unwrap_or((topology.host_ports[0], 1000 + u16::from(selector & 7), 0, 77));
+    let random_delta = |choices: &mut Choices<'_>| {
         if choices.one_in(4) { u32::from(choices.u16()).wrapping_sub(4000) } else { 0 }
     };
-    let flags = match (known, choices.u8()) {
+    let flags = match (connection, choices.u8()) {
         (None, flags) if flags & 0x80 == 0 => 2,
         (Some(_), 0..0x60) => 0x10,
         (Some(_), 0x60..0x80) => 0x12,
@@ -165,8 +165,8 @@ fn tcp(choices: &mut Choices<'_>, from: (Mac, Ipv4Addr), topology: &Topology, co
     let mut body = Vec::new();
     body.extend_from_slice(&own_port.to_be_bytes());
     body.extend_from_slice(&to_port.to_be_bytes());
-    body.extend_from_slice(&seq.wrapping_add(near(choices)).to_be_bytes());
-    body.extend_from_slice(&ack.wrapping_add(near(choices)).to_be_bytes());
+    body.extend_from_slice(&seq.wrapping_add(random_delta(choices)).to_be_bytes());
+    body.extend_from_slice(&ack.wrapping_add(random_delta(choices)).to_be_bytes());
     let words = 5 + options.len().div_ceil(4);
     body.extend_from_slice(&[(words << 4) as u8, flags]);
     body.extend_from_slice(&if selector & 0x80 == 0 { 8192 } else { choices.u16() }.to_be_bytes());

@@ -23,7 +23,7 @@ const REGISTERS: [&str; 32] = [
 ];
 
 /// Creates a file, and fails if it exists.
-fn create(path: &Path) -> Result<File> {
+fn create_new_file(path: &Path) -> Result<File> {
     let file = OpenOptions::new().write(true).create_new(true).open(path);
     file.with_context(|| format!("cannot write {}", path.display()))
 }
@@ -97,11 +97,11 @@ pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     writer.write_symtab_section_header(1);
     writer.write_strtab_section_header();
     writer.write_shstrtab_section_header();
-    create(path)?.write_all(&bytes).with_context(|| format!("cannot write {}", path.display()))
+    create_new_file(path)?.write_all(&bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Appends an ELF note.
-fn note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
+fn append_note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
     let name = [name.as_bytes(), &[0]].concat();
     for word in [name.len() as u32, content.len() as u32, kind] {
         notes.extend_from_slice(&word.to_le_bytes());
@@ -113,10 +113,10 @@ fn note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
 }
 
 fn prstatus(hart: usize, registers: &Registers) -> Vec<u8> {
-    let (len, pid, first) = PRSTATUS_LAYOUT;
+    let (len, pid_offset, registers_offset) = PRSTATUS_LAYOUT;
     let mut prstatus = vec![0; len];
-    prstatus[pid..pid + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
-    for (name, to) in REGISTERS.iter().zip(prstatus[first..].chunks_exact_mut(8)) {
+    prstatus[pid_offset..pid_offset + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
+    for (name, to) in REGISTERS.iter().zip(prstatus[registers_offset..].chunks_exact_mut(8)) {
         to.copy_from_slice(&registers.get(name).unwrap_or(0).to_le_bytes());
     }
     prstatus
@@ -128,13 +128,13 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     let memory = view.memory();
     let mut notes = Vec::new();
     for (hart, registers) in view.harts().iter().enumerate() {
-        note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(hart, registers));
+        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(hart, registers));
     }
-    note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
+    append_note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
     // Each segment is a virtual address, a physical address and a length.
     let linear_map = kernel.linear_address(memory.start).map(|addr| (addr, memory.start, memory.end - memory.start));
     let bounds = kernel.find_symbol("_start").zip(kernel.find_symbol("_end"));
-    let image = bounds.and_then(|(start, end)| Some((start, kernel.physical(start)?, end.checked_sub(start)?)));
+    let image = bounds.and_then(|(start, end)| Some((start, kernel.physical_address(start)?, end.checked_sub(start)?)));
     let segments: Vec<(u64, u64, u64)> = linear_map.into_iter().chain(image).collect();
     ensure!(!segments.is_empty(), "the kernel's VMCOREINFO does not describe its memory layout");
     let mut headers = Vec::new();
@@ -162,7 +162,7 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     }
     writer.write_align(4);
     writer.write(&notes);
-    let mut file = create(path)?;
+    let mut file = create_new_file(path)?;
     let written = write_memory(view, &mut file, &headers, data_offset);
     if written.is_err() {
         // The sandbox does not allow the syscall that `std::fs::remove_file` uses.

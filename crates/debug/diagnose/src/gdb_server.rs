@@ -13,7 +13,7 @@ use pollux_api::describe;
 use pollux_api::spec::{Engine, MachineKind};
 use pollux_machine::Machine;
 use pollux_observer::hart::TaskLayout;
-use pollux_observer::{FrozenView, Kernel, KernelInfo, MemoryView, Record, Registers};
+use pollux_observer::{Kernel, KernelInfo, MemoryView, Record, Registers, SnapshotView};
 use pollux_replay::gdb::{GdbTarget, GuestInfo};
 use pollux_replay::{SeekError, Timeline};
 use pollux_types::Icount;
@@ -51,17 +51,17 @@ pub struct GdbArgs {
 }
 
 pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
-    let refuse = |cause: &str| unsupported(format!("cannot debug {}: {cause}", args.target.display()));
+    let unsupported_error = |cause: &str| unsupported(format!("cannot debug {}: {cause}", args.target.display()));
     let workload = options.target(&args.target, false)?;
     let status = workload.as_ref().map(|workload| workload.status()).transpose()?;
     if let Some(status) = status.filter(|status| status.kind == MachineKind::Native) {
         ensure!(
             args.at.is_none() && args.listen.is_none() && args.engine.is_none(),
-            refuse("--at, --listen and --engine do not apply to a native workload")
+            unsupported_error("--at, --listen and --engine do not apply to a native workload")
         );
         return gdb_native::attach(&status, &args.gdb_args, &options.client);
     }
-    ensure!(args.gdb_args.is_empty(), refuse("arguments for gdb need a running native workload"));
+    ensure!(args.gdb_args.is_empty(), unsupported_error("arguments for gdb need a running native workload"));
     let listen = args.listen.as_deref().unwrap_or("127.0.0.1:1234");
     let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
     let address = listener.local_addr()?;
@@ -80,7 +80,7 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
     let mut target = GdbTarget::new(timeline, Box::new(LinuxGuest::default()));
     loop {
         let icount = target.timeline().icount();
-        // The reader may have closed the pipe.
+        // Ignore write errors, because the reader may have closed the pipe.
         let _ = writeln!(io::stderr(), "at icount {icount}; waiting for: gdb-multiarch -ex 'target remote {address}'");
         let (stream, _) = listener.accept()?;
         let result = GdbStub::new(stream).run_blocking::<EventLoop>(&mut target);
@@ -147,15 +147,15 @@ enum Monitor {
 /// Caches the kernel's symbols and types, once the guest has booted.
 #[derive(Default)]
 struct LinuxGuest {
-    facts: Option<Rc<KernelInfo>>,
+    kernel_info: Option<Rc<KernelInfo>>,
 }
 
 impl LinuxGuest {
     fn kernel<'a>(&mut self, memory_view: &'a dyn MemoryView) -> Option<Kernel<'a>> {
-        if self.facts.is_none() {
-            self.facts = Kernel::open(memory_view).ok().map(|kernel| kernel.info());
+        if self.kernel_info.is_none() {
+            self.kernel_info = Kernel::open(memory_view).ok().map(|kernel| kernel.info());
         }
-        self.facts.as_ref().map(|facts| facts.at(memory_view))
+        self.kernel_info.as_ref().map(|kernel_info| kernel_info.open_at(memory_view))
     }
 
     fn run_monitor_command(
@@ -183,13 +183,13 @@ impl LinuxGuest {
                     describe_instant(timeline)
                 ))
             }
-            // Clients of the port are not authenticated.
+            // gdb clients are not authenticated, so they must not write files on the host.
             Ok(Monitor::View(View::Core { .. } | View::Symbols { .. })) => {
                 Ok("use `pollux observe` to write files\n".into())
             }
             Ok(Monitor::View(view)) => {
                 let mut text = Vec::new();
-                let memory_view = FrozenView::new(timeline.machine());
+                let memory_view = SnapshotView::new(timeline.machine());
                 views::write(&Kernel::open(&memory_view)?, &view, false, &mut text)?;
                 Ok(String::from_utf8_lossy(&text).into_owned())
             }
@@ -211,31 +211,32 @@ impl GuestInfo<RecordingReader> for LinuxGuest {
     }
 
     fn harts(&mut self, timeline: &mut Timeline<RecordingReader>) -> Vec<String> {
-        let memory_view = FrozenView::new(timeline.machine());
+        let memory_view = SnapshotView::new(timeline.machine());
         let tasks = self.kernel(&memory_view).and_then(|kernel| kernel.task_layout());
         memory_view.harts().iter().map(|hart| describe_hart(tasks, &memory_view, hart)).collect()
     }
 
     fn tasks(&mut self, timeline: &mut Timeline<RecordingReader>) -> Vec<(usize, String)> {
-        let memory_view = FrozenView::new(timeline.machine());
+        let memory_view = SnapshotView::new(timeline.machine());
         let Some(kernel) = self.kernel(&memory_view) else { return Vec::new() };
-        let threads = kernel.leaders().into_iter().flat_map(|leader| kernel.threads(&leader));
+        let threads = kernel.thread_group_leaders().into_iter().flat_map(|leader| kernel.threads(&leader));
         let describe_task = |task: Record<'_>| {
             kernel.saved_registers(&task)?;
-            let comm = views::sanitize(&task.text("comm").unwrap_or_default());
-            let at = kernel.stack(&task).into_iter().next().map_or_else(String::new, |frame| format!(", {frame}"));
-            let number = task.num("pid")? as usize;
-            Some((number, format!("{comm} ({number}){at}")))
+            let comm = views::sanitize(&task.read_string("comm").unwrap_or_default());
+            let top_frame =
+                kernel.stack(&task).into_iter().next().map_or_else(String::new, |frame| format!(", {frame}"));
+            let tid = task.read_u64("pid")? as usize;
+            Some((tid, format!("{comm} ({tid}){top_frame}")))
         };
         threads.filter_map(describe_task).collect()
     }
 
-    fn task(&mut self, timeline: &mut Timeline<RecordingReader>, number: usize) -> Option<Registers> {
-        let memory_view = FrozenView::new(timeline.machine());
+    fn task(&mut self, timeline: &mut Timeline<RecordingReader>, tid: usize) -> Option<Registers> {
+        let memory_view = SnapshotView::new(timeline.machine());
         let kernel = self.kernel(&memory_view)?;
-        let leaders = kernel.leaders();
+        let leaders = kernel.thread_group_leaders();
         let mut threads = leaders.iter().flat_map(|leader| kernel.threads(leader));
-        let task = threads.find(|task| task.num("pid") == Some(number as u64))?;
+        let task = threads.find(|task| task.read_u64("pid") == Some(tid as u64))?;
         kernel.saved_registers(&task)
     }
 }
@@ -247,7 +248,7 @@ pub(crate) fn describe_hart(tasks: Option<TaskLayout>, memory_view: &dyn MemoryV
         Some(1) => "kernel",
         _ => "firmware",
     };
-    match tasks.and_then(|tasks| tasks.current(memory_view, hart)) {
+    match tasks.and_then(|tasks| tasks.current_task(memory_view, hart)) {
         Some(task) if task.pid == 0 => format!("idle, {mode}"),
         Some(task) => format!("{} ({}), {mode}", views::sanitize(&task.comm), task.tid),
         None => mode.into(),

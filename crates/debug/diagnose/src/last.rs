@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_machine::{Inspect, Machine};
 use pollux_observer::hart::HartMemory;
-use pollux_observer::{FrozenView, Kernel, MemoryView, Registers};
+use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline};
 use pollux_riscv::Stopped;
 use pollux_types::GuestAddr;
@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]
-struct Search {
+struct SearchArgs {
     #[command(flatten)]
     recording: RecordingArgs,
     /// Search backwards from this instant [default: the end of the recording]
@@ -32,7 +32,7 @@ struct Search {
 #[derive(Args, Debug)]
 pub struct WriteArgs {
     #[command(flatten)]
-    search: Search,
+    search: SearchArgs,
     /// A virtual address or a kernel symbol
     address: String,
     /// The length of the watched range, which must be within one page
@@ -46,7 +46,7 @@ pub struct WriteArgs {
 #[derive(Args, Debug)]
 pub struct CallArgs {
     #[command(flatten)]
-    search: Search,
+    search: SearchArgs,
     /// A kernel symbol, such as do_exit, or an address
     function: String,
 }
@@ -54,7 +54,7 @@ pub struct CallArgs {
 #[derive(Args, Debug)]
 pub struct ExecArgs {
     #[command(flatten)]
-    search: Search,
+    search: SearchArgs,
     /// The program's path, or its last components
     program: PathBuf,
 }
@@ -62,7 +62,7 @@ pub struct ExecArgs {
 #[derive(Args, Debug)]
 pub struct ExitArgs {
     #[command(flatten)]
-    search: Search,
+    search: SearchArgs,
     /// The process or thread ID in the guest
     pid: u32,
 }
@@ -86,22 +86,22 @@ struct Event {
     new: Option<String>,
 }
 
-pub(crate) fn write(args: &WriteArgs, json: bool) -> Result<u8> {
+pub(crate) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
     let mut timeline = args.search.recording.open_at(args.search.before)?;
     let range = physical_range(&mut timeline, args)?;
     timeline.stops().watched.insert(range);
     print_hits(timeline, Some(range), args.search.count, json)
 }
 
-pub(crate) fn call(args: &CallArgs, json: bool) -> Result<u8> {
+pub(crate) fn last_call(args: &CallArgs, json: bool) -> Result<u8> {
     let mut timeline = args.search.recording.open_at(args.search.before)?;
-    let address = resolve(&FrozenView::new(timeline.machine()), &args.function)?;
+    let address = resolve_address(&SnapshotView::new(timeline.machine()), &args.function)?;
     timeline.stops().breakpoints.insert(address);
     print_hits(timeline, None, args.search.count, json)
 }
 
-pub(crate) fn exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> Result<u8> {
-    scan(search, json, |event| {
+pub(crate) fn last_exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> Result<u8> {
+    print_last_matching(search, json, |event| {
         let EventKind::Exec { program: Some(path) } = &event.kind else { return false };
         // The directory of a program that was started by a relative path is unknown.
         let path = Path::new(path);
@@ -109,8 +109,8 @@ pub(crate) fn exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> Resul
     })
 }
 
-pub(crate) fn exit(ExitArgs { search, pid }: &ExitArgs, json: bool) -> Result<u8> {
-    scan(search, json, |event| {
+pub(crate) fn last_exit(ExitArgs { search, pid }: &ExitArgs, json: bool) -> Result<u8> {
+    print_last_matching(search, json, |event| {
         matches!(event.kind, EventKind::Exit { .. }) && event.task.as_ref().is_some_and(|task| task.tid == *pid)
     })
 }
@@ -122,20 +122,20 @@ fn print_hits(
     count: usize,
     json: bool,
 ) -> Result<u8> {
-    let mut new = watched.map(|location| bytes_at(&mut timeline, location));
+    let mut new = watched.map(|location| format_memory(&mut timeline, location));
     for found in 0..count {
         let StopReason::Hit(hit) = timeline.run_backward(&mut || true)? else {
             return Ok(exit_status(found, &timeline));
         };
-        let old = watched.map(|location| bytes_at(&mut timeline, location));
-        let event = describe(&mut timeline, hit, old.clone().zip(new.take()));
+        let old = watched.map(|location| format_memory(&mut timeline, location));
+        let event = describe_hit(&mut timeline, hit, old.clone().zip(new.take()));
         new = old;
         if json {
             println!("{}", serde_json::to_string(&event)?);
         } else {
-            let Event { icount, seconds, hart, task: running, location, .. } = &event;
+            let Event { icount, seconds, hart, task, location, .. } = &event;
             let change = event.old.iter().zip(&event.new).map(|(old, new)| format!(": {old} became {new}"));
-            let source = hart.map_or_else(|| running.clone(), |hart| format!("hart {hart}, {running}, at {location}"));
+            let source = hart.map_or_else(|| task.clone(), |hart| format!("hart {hart}, {task}, at {location}"));
             println!("icount {icount} ({seconds:.6} s), {source}{}", change.collect::<String>());
         }
     }
@@ -150,11 +150,12 @@ fn exit_status(found: usize, timeline: &Timeline<RecordingReader>) -> u8 {
     u8::from(found == 0)
 }
 
-/// Most starts and exits do not match, so one forward pass is faster than going back to each.
-fn scan(search: &Search, json: bool, matches: impl Fn(&timeline::Event) -> bool) -> Result<u8> {
+/// Prints the last events that match. Most program starts and exits do not match, so one forward pass is faster than
+/// going back to each.
+fn print_last_matching(search: &SearchArgs, json: bool, matches: impl Fn(&timeline::Event) -> bool) -> Result<u8> {
     let mut timeline = search.recording.open_at(search.before)?;
     let mut newest = VecDeque::new();
-    timeline::walk(&mut timeline, None, |event| {
+    timeline::for_each_event(&mut timeline, None, |event| {
         if matches(&event) && search.before.is_none_or(|before| event.icount < before) {
             newest.push_front(event);
             newest.truncate(search.count);
@@ -165,10 +166,10 @@ fn scan(search: &Search, json: bool, matches: impl Fn(&timeline::Event) -> bool)
     Ok(exit_status(newest.len(), &timeline))
 }
 
-/// The guest physical address and the length of the range to watch.
+/// Returns the guest physical address and the length of the range to watch.
 fn physical_range(timeline: &mut Timeline<RecordingReader>, args: &WriteArgs) -> Result<(GuestAddr, u64)> {
-    let view = FrozenView::new(timeline.machine());
-    let (address, bytes) = (resolve(&view, &args.address)?, args.bytes);
+    let view = SnapshotView::new(timeline.machine());
+    let (address, bytes) = (resolve_address(&view, &args.address)?, args.bytes);
     let context = format!("cannot watch {address:#x}");
     ensure!((1..=4096 - address % 4096).contains(&bytes), "{context}: {bytes} bytes are not within one page");
     let physical = match args.pid {
@@ -180,8 +181,8 @@ fn physical_range(timeline: &mut Timeline<RecordingReader>, args: &WriteArgs) ->
     Ok((GuestAddr(physical), bytes))
 }
 
-/// A decimal or hexadecimal address, or a kernel symbol.
-fn resolve(view: &dyn MemoryView, text: &str) -> Result<u64> {
+/// Parses a decimal or hexadecimal address, or looks up a kernel symbol.
+fn resolve_address(view: &dyn MemoryView, text: &str) -> Result<u64> {
     let address = match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),
         None => text.parse().ok(),
@@ -193,7 +194,7 @@ fn resolve(view: &dyn MemoryView, text: &str) -> Result<u64> {
 }
 
 /// Formats memory as a number if it has at most 8 bytes, and otherwise as hexadecimal bytes.
-fn bytes_at(timeline: &mut Timeline<RecordingReader>, (location, len): (GuestAddr, u64)) -> String {
+fn format_memory(timeline: &mut Timeline<RecordingReader>, (location, len): (GuestAddr, u64)) -> String {
     let mut bytes = vec![0; len as usize];
     if !timeline.machine().inspect_memory(location, &mut bytes) {
         return "?".into();
@@ -205,16 +206,16 @@ fn bytes_at(timeline: &mut Timeline<RecordingReader>, (location, len): (GuestAdd
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Describes a hit. The machine is at the instant directly before it.
-fn describe(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Option<(String, String)>) -> Event {
+/// Describes a hit. The machine must be at the instant directly before the hit.
+fn describe_hit(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Option<(String, String)>) -> Event {
     let machine = timeline.machine();
     let (icount, seconds) = (machine.icount().0, machine.time().0 as f64 / 1e9);
-    let view = FrozenView::new(machine);
+    let view = SnapshotView::new(machine);
     let kernel = Kernel::open(&view).ok();
     let (old, new) = change.unzip();
     let Some(hart) = hit.hart else {
-        let (running, location) = ("a device".into(), "none".into());
-        return Event { icount, seconds, hart: None, task: running, pc: None, location, old, new };
+        let (task, location) = ("a device".into(), "none".into());
+        return Event { icount, seconds, hart: None, task: task, pc: None, location, old, new };
     };
     let registers = view.harts().into_iter().nth(hart).unwrap_or_default();
     let pc = match hit.cause {

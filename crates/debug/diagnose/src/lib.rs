@@ -36,7 +36,7 @@ pub struct Options {
     pub client: Client,
     /// Prints JSON instead of text.
     pub json: bool,
-    /// For the commands that copy a running VM.
+    /// Snapshot settings for the commands that copy a running VM.
     pub snapshot: SnapshotOptions,
 }
 
@@ -87,10 +87,10 @@ pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
     match command {
         DebugCommand::Replay(args) => replay::run(args, json),
         DebugCommand::Gdb(args) => gdb_server::run(&args, options),
-        DebugCommand::LastWrite(args) => last::write(&args, json),
-        DebugCommand::LastCall(args) => last::call(&args, json),
-        DebugCommand::LastExec(args) => last::exec(&args, json),
-        DebugCommand::LastExit(args) => last::exit(&args, json),
+        DebugCommand::LastWrite(args) => last::last_write(&args, json),
+        DebugCommand::LastCall(args) => last::last_call(&args, json),
+        DebugCommand::LastExec(args) => last::last_exec(&args, json),
+        DebugCommand::LastExit(args) => last::last_exit(&args, json),
         DebugCommand::Timeline(args) => timeline::run(&args, json),
         DebugCommand::Profile(args) => profile::run(&args, json),
         DebugCommand::WhatIf(args) => what_if::run(&args, options),
@@ -111,7 +111,7 @@ struct RecordingArgs {
 }
 
 impl RecordingArgs {
-    /// Replays the recording up to the icount `at`, or to its end.
+    /// Replays the recording up to the icount (instruction count) `at`, or to its end.
     fn open_at(&self, at: Option<u64>) -> Result<Timeline<RecordingReader>> {
         let mut timeline = recording::timeline(&self.recording, self.memory.0, self.engine)?;
         recording::go_to(&mut timeline, at)?;

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
 use pollux_api::{ReplicaStatus, Workload, paths};
 use pollux_machine::Freeze;
-use pollux_observer::{CachedKernelInfo, FrozenView, Kernel, KernelInfo, MemoryView};
+use pollux_observer::{CachedKernelInfo, Kernel, KernelInfo, MemoryView, SnapshotView};
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::recording;
 use pollux_vmm::sandbox::{self, SandboxScope};
@@ -52,56 +52,59 @@ enum Command {
 /// Runs `pollux observe`.
 pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let (path, json) = (&args.target, options.json);
-    let refuse = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
+    let unsupported_error = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
     let workload = options.target(path, args.backup)?;
-    ensure!(workload.is_some() || !args.backup, refuse("--backup needs a running VM"));
+    ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running VM"));
     let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
-    ensure!(is_recording || args.at.is_none() && args.engine.is_none(), refuse("--at and --engine need a recording"));
+    ensure!(
+        is_recording || args.at.is_none() && args.engine.is_none(),
+        unsupported_error("--at and --engine need a recording")
+    );
     match (args.command, workload) {
         (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
-        (Command::Watch(_), None) => Err(refuse("`watch` needs a running VM").into()),
+        (Command::Watch(_), None) => Err(unsupported_error("`watch` needs a running VM").into()),
         (Command::View(view), Some(workload)) => {
-            let (session, mut cache) = Cache::open_with_session(&workload)?;
+            let (session, mut cache) = KernelInfoCache::open_with_session(&workload)?;
             let remote = RemoteView::new(session);
             sandbox::enter(SandboxScope::Process, view.file())?;
-            let shown = show(&view, json, &remote, &mut cache);
-            remote.check().and(shown)
+            let result = show(&view, json, &remote, &mut cache);
+            remote.take_error().and(result)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
             recording::go_to(&mut timeline, args.at)?;
-            show(&view, json, &FrozenView::new(timeline.machine()), &mut Cache::default())
+            show(&view, json, &SnapshotView::new(timeline.machine()), &mut KernelInfoCache::default())
         }
         (Command::View(view), None) => {
             let mut machine = recording::load_snapshot(path)?;
             machine.freeze();
             sandbox::enter(SandboxScope::Process, view.file())?;
-            show(&view, json, &FrozenView::new(&machine), &mut Cache::default())
+            show(&view, json, &SnapshotView::new(&machine), &mut KernelInfoCache::default())
         }
     }
 }
 
-/// The process ID and start time of a replica, and the reboots of its guest.
+/// Identifies one boot of a guest: the replica's process ID and start time, and the guest's reboot count.
 type BootId = (u32, u64, u64);
 
 fn boot_id(status: &ReplicaStatus) -> BootId {
     (status.pid, status.timeline.started_ns, status.machine.reboots)
 }
 
-/// The kernel's symbols and types from an earlier inspection, in `NAME.kernel` in the runtime directory. The
-/// guest controls them, so they are used only for the boot that they were read from.
+/// The kernel's symbols and types from an earlier inspection, stored in `NAME.kernel` in the runtime directory. The
+/// guest controls this data, so it is used only for the boot that it was read from.
 #[derive(Default)]
-struct Cache {
+struct KernelInfoCache {
     file: Option<(File, BootId)>,
-    known: Option<CachedKernelInfo>,
+    cached_info: Option<CachedKernelInfo>,
 }
 
-impl Cache {
-    /// The cache is optional: without it an inspection is slower.
+impl KernelInfoCache {
+    /// Opens an inspection session and the cache. The cache is optional: without it an inspection is slower.
     fn open_with_session(workload: &Workload) -> Result<(InspectClient, Self)> {
         let boot = boot_id(&workload.status()?);
         let session = InspectClient::open(workload)?;
-        // A failover or reboot in between would attribute the image to the wrong boot.
+        // A failover or reboot between the two status queries would attribute the memory snapshot to the wrong boot.
         let is_same_boot = boot_id(&workload.status()?) == boot;
         let cache = is_same_boot.then(|| Self::open(&workload.name, boot)).flatten();
         Ok((session, cache.unwrap_or_default()))
@@ -116,28 +119,28 @@ impl Cache {
         // The sandbox forbids truncation, so the tail of a longer entry may follow.
         let entry: Option<(BootId, CachedKernelInfo)> =
             serde_json::Deserializer::from_slice(&text).into_iter().next().and_then(Result::ok);
-        let known = entry.filter(|(cached, _)| *cached == boot).map(|(_, known)| known);
-        Some(Self { file: Some((file, boot)), known })
+        let cached_info = entry.filter(|(cached, _)| *cached == boot).map(|(_, cached_info)| cached_info);
+        Some(Self { file: Some((file, boot)), cached_info })
     }
 
-    fn store(&mut self, known: &CachedKernelInfo) {
+    fn store(&mut self, cached_info: &CachedKernelInfo) {
         if let Some((file, boot)) = &mut self.file
-            && let Ok(text) = serde_json::to_vec(&(boot, known))
+            && let Ok(text) = serde_json::to_vec(&(boot, cached_info))
         {
             let _ = file.seek(SeekFrom::Start(0)).and_then(|_| file.write_all(&text));
         }
     }
 }
 
-fn show(view: &View, json: bool, memory: &dyn MemoryView, cache: &mut Cache) -> Result<u8> {
-    let facts = cache.known.as_ref().and_then(|known| KernelInfo::from_cache(known, memory));
-    let kernel = match &facts {
-        Some(facts) => facts.at(memory),
+fn show(view: &View, json: bool, memory: &dyn MemoryView, cache: &mut KernelInfoCache) -> Result<u8> {
+    let kernel_info = cache.cached_info.as_ref().and_then(|cached_info| KernelInfo::from_cache(cached_info, memory));
+    let kernel = match &kernel_info {
+        Some(kernel_info) => kernel_info.open_at(memory),
         None => Kernel::open(memory)?,
     };
     views::show(&kernel, view, json)?;
     if kernel.is_complete() {
-        kernel.info().take_update().iter().for_each(|known| cache.store(known));
+        kernel.info().take_update().iter().for_each(|cached_info| cache.store(cached_info));
     }
     for warning in kernel.warnings() {
         tracing::warn!("{warning}");

@@ -1,11 +1,11 @@
-//! `pollux debug profile`: a sampling profiler for recordings. The samples are evenly spaced in icount, so
-//! results are repeatable.
+//! `pollux debug profile`: a sampling profiler for recordings. The samples are evenly spaced in icount (instructions
+//! executed), so results are repeatable.
 
 use crate::RecordingArgs;
 use crate::views::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_observer::{FrozenView, Kernel, MemoryView};
+use pollux_observer::{Kernel, MemoryView, SnapshotView};
 use pollux_types::Icount;
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
     // The symbols are readable only after the kernel has booted, so they are read at the end.
     let mut timeline = args.recording.open_at(None)?;
     let end = args.until.unwrap_or(u64::MAX).min(timeline.icount().0);
-    let view = FrozenView::new(timeline.machine());
+    let view = SnapshotView::new(timeline.machine());
     let kernel = Kernel::open(&view)?;
     let tasks = kernel.task_layout().context("the guest kernel's BTF has no task_struct")?;
     let symbols: BTreeMap<u64, String> = kernel
@@ -56,24 +56,27 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
         .filter(|(kind, ..)| matches!(kind, 't' | 'T' | 'w' | 'W'))
         .map(|(_, name, addr)| (addr, name))
         .collect();
-    let (facts, first) = (kernel.info(), timeline.start_icount().0);
-    let (mut at, mut profile) = (args.from.unwrap_or(first).max(first), Profile::default());
+    let (kernel_info, start_icount) = (kernel.info(), timeline.start_icount().0);
+    let (mut at, mut profile) = (args.from.unwrap_or(start_icount).max(start_icount), Profile::default());
     let mut names: HashMap<u64, String> = HashMap::new();
-    ensure!(at < end, "cannot profile from icount {at} to {end}: the range is empty (the recording starts at {first})");
+    ensure!(
+        at < end,
+        "cannot profile from icount {at} to {end}: the range is empty (the recording starts at {start_icount})"
+    );
     while at < end {
         timeline.seek(Icount(at))?;
         let hart = timeline.current_hart();
-        let view = FrozenView::new(timeline.machine());
+        let view = SnapshotView::new(timeline.machine());
         let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
         let pc = hart.get("pc").unwrap_or(0);
-        let task = tasks.current(&view, &hart);
+        let task = tasks.current_task(&view, &hart);
         let program = task.as_ref().map_or_else(|| "?".into(), |task| sanitize(&task.comm));
         let counts = profile.programs.entry(program).or_default();
         // Kernel addresses are in the upper half.
         if pc >> 63 == 0 {
             counts.user += 1;
-            let kernel = facts.at(&view);
-            let task = task.and_then(|task| kernel.record("task_struct", task.addr));
+            let kernel = kernel_info.open_at(&view);
+            let task = task.and_then(|task| kernel.read_record("task_struct", task.addr));
             let mapping = task.and_then(|task| kernel.mapping_at(&task, pc));
             let file = mapping.map(|mapping| sanitize(&mapping.name)).filter(|name| !name.is_empty());
             *profile.files.entry(file.unwrap_or_else(|| "?".into())).or_default() += 1;
@@ -91,7 +94,7 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
     let written = if json {
         writeln!(out, "{}", serde_json::to_string(&profile)?)
     } else {
-        write!(out, "{}", tables(&profile, args.lines))
+        write!(out, "{}", format_tables(&profile, args.lines))
     };
     match written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
@@ -99,7 +102,7 @@ pub(crate) fn run(args: &ProfileArgs, json: bool) -> Result<u8> {
     }
 }
 
-fn tables(profile: &Profile, lines: usize) -> String {
+fn format_tables(profile: &Profile, lines: usize) -> String {
     let percent = |samples: u64| samples as f64 * 100.0 / profile.samples.max(1) as f64;
     let mut text = format!("{:>7} {:>7} {:>7}  program\n", "all %", "user", "kernel");
     let mut programs: Vec<_> = profile.programs.iter().collect();

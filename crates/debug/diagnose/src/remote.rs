@@ -1,4 +1,4 @@
-//! A view of a machine in another process. All reads are from one snapshot, so they are cached.
+//! Reads the memory of a VM that runs in another process. All reads come from one snapshot, so they can be cached.
 
 use anyhow::{Context, Result};
 use pollux_api::Error;
@@ -25,7 +25,7 @@ pub(crate) struct RemoteView {
     chunks: RefCell<BTreeMap<u64, Vec<u8>>>,
     fragments: RefCell<BTreeMap<u64, [u8; GATHER_BYTES]>>,
     /// The end of the last read, and the length of the sequential run up to there.
-    sequential: Cell<(u64, u64)>,
+    sequential_run: Cell<(u64, u64)>,
     error: Cell<Option<Error>>,
 }
 
@@ -35,17 +35,17 @@ impl RemoteView {
             session: RefCell::new(session),
             chunks: RefCell::default(),
             fragments: RefCell::default(),
-            sequential: Cell::default(),
+            sequential_run: Cell::default(),
             error: Cell::default(),
         }
     }
 
     /// Returns the error that made the inspection incomplete, if any.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn take_error(&self) -> Result<()> {
         self.error.take().map_or(Ok(()), Err).context("cannot finish the inspection")
     }
 
-    /// Stores an error. The session is unusable afterwards, because responses could be out of step.
+    /// Stores an error. The session is unusable afterwards, because responses might no longer match their requests.
     fn record_error<T>(&self, response: Result<T, Error>) -> Option<T> {
         response.map_err(|error| self.error.set(Some(error))).ok()
     }
@@ -62,7 +62,7 @@ impl RemoteView {
         if self.chunks.borrow().contains_key(&start) {
             return Some(());
         }
-        let is_sequential = self.sequential.get().1 >= CHUNK_BYTES;
+        let is_sequential = self.sequential_run.get().1 >= CHUNK_BYTES;
         let end =
             self.memory().end.min(start + if is_sequential { READAHEAD_CHUNKS * CHUNK_BYTES } else { CHUNK_BYTES });
         let mut bytes = vec![0; end.checked_sub(start)? as usize];
@@ -93,8 +93,8 @@ impl MemoryView for RemoteView {
         if addr < memory.start || addr.checked_add(len).is_none_or(|end| end > memory.end) {
             return false;
         }
-        let (end, sequential) = self.sequential.get();
-        self.sequential.set((addr + len, len + if end == addr { sequential } else { 0 }));
+        let (end, sequential) = self.sequential_run.get();
+        self.sequential_run.set((addr + len, len + if end == addr { sequential } else { 0 }));
         if let Some((start, fragment)) = self.fragments.borrow().range(..=addr).next_back()
             && let Some(bytes) = fragment.get((addr - start) as usize..(addr - start + len) as usize)
         {
@@ -143,8 +143,8 @@ impl MemoryView for RemoteView {
         !self.has_failed()
     }
 
-    fn find_page(&self, from: u64, first: &[u8]) -> Option<u64> {
-        let text = str::from_utf8(first).ok().filter(|_| !self.has_failed())?;
+    fn find_page(&self, from: u64, prefix: &[u8]) -> Option<u64> {
+        let text = str::from_utf8(prefix).ok().filter(|_| !self.has_failed())?;
         self.record_error(self.session.borrow_mut().find(from, text))?
     }
 }

@@ -1,4 +1,5 @@
-//! `pollux debug replay`: replays a recording in this process, and verifies its digests.
+//! `pollux debug replay`: replays a recording in this process, and verifies its state digests. Positions in a recording
+//! are given as an icount, the workload's logical clock.
 
 use crate::unsupported;
 use anyhow::{Context, Result, ensure};
@@ -55,39 +56,40 @@ pub struct ReplayArgs {
 /// What a replay needs from a machine.
 trait ReplayTarget: Restore + Freeze {
     /// Returns the RISC-V machine, which supports `--engine`, `--cold` and `--flip`.
-    fn computer(&mut self) -> Option<&mut Computer>;
+    fn as_riscv(&mut self) -> Option<&mut Computer>;
 }
 
 impl ReplayTarget for Computer {
-    fn computer(&mut self) -> Option<&mut Computer> {
+    fn as_riscv(&mut self) -> Option<&mut Computer> {
         Some(self)
     }
 }
 
 impl ReplayTarget for NativeMachine {
-    fn computer(&mut self) -> Option<&mut Computer> {
+    fn as_riscv(&mut self) -> Option<&mut Computer> {
         None
     }
 }
 
 pub(crate) fn run(args: ReplayArgs, json: bool) -> Result<u8> {
     let args = &ReplayArgs { json, ..args };
-    // The replay itself reports an unreadable file.
-    let first = snapshot_prefix(&args.log).unwrap_or_default();
-    if pollux_native::is_native(&first) { run_as::<NativeMachine>(args) } else { run_as::<Computer>(args) }
+    // Ignore errors here, because the replay itself reports an unreadable file.
+    let prefix = snapshot_prefix(&args.log).unwrap_or_default();
+    if pollux_native::is_native(&prefix) { run_as::<NativeMachine>(args) } else { run_as::<Computer>(args) }
 }
 
 fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     let started = Instant::now();
     let mut builder = M::builder(Box::new(HeapMemory));
-    let mut take = |chunk: &[u8]| builder.push(chunk).context(RESTORE_CONTEXT);
-    let mut log = RecordingReader::open(&args.log, |chunk| if args.from.is_none() { take(chunk) } else { Ok(()) })?;
+    let mut push_chunk = |chunk: &[u8]| builder.push(chunk).context(RESTORE_CONTEXT);
+    let mut log =
+        RecordingReader::open(&args.log, |chunk| if args.from.is_none() { push_chunk(chunk) } else { Ok(()) })?;
     if let Some(path) = &args.from {
-        read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, take)?;
+        read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, push_chunk)?;
     }
     let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
-    match machine.computer() {
-        Some(computer) => computer.set_engine(engine::choose(args.engine)?),
+    match machine.as_riscv() {
+        Some(riscv_machine) => riscv_machine.set_engine(engine::choose(args.engine)?),
         None => ensure!(
             args.engine.is_none() && args.flip.is_none() && args.cold.is_none(),
             unsupported(format!(
@@ -98,8 +100,8 @@ fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     }
     let start = machine.icount();
     let mut replay = Replay::new(machine).with_slice_steps(args.chain.unwrap_or(DEFAULT_SLICE_STEPS));
-    let mut chain = DigestChain::default();
-    match play(args, &mut log, &mut replay, start, &mut chain)? {
+    let mut chain = DigestHasher::default();
+    match replay_records(args, &mut log, &mut replay, start, &mut chain)? {
         Some(divergence) => {
             tracing::error!(
                 "the replay differs from the recording at icount {}: {}",
@@ -119,16 +121,16 @@ fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     Ok(0)
 }
 
-fn play<M: ReplayTarget>(
+fn replay_records<M: ReplayTarget>(
     args: &ReplayArgs,
     log: &mut RecordingReader,
     replay: &mut Replay<M>,
     start: Icount,
-    chain: &mut DigestChain,
+    chain: &mut DigestHasher,
 ) -> Result<Option<Divergence>> {
     let mut flip = args.flip.as_deref().map(parse_flip).transpose()?;
     let mut outputs = Vec::new();
-    let mut count = 0;
+    let mut record_count = 0;
     let mut skipped_to_start = args.from.is_none();
     while let Some(record) = log.next_record()? {
         // A snapshot from `--snapshot` already includes all records of its instant.
@@ -142,16 +144,16 @@ fn play<M: ReplayTarget>(
             return Ok(run_to(args, replay, until, &record).err());
         }
         if let Some((_, addr)) = flip.take_if(|(at, _)| record.icount.0 >= *at)
-            && let Some(computer) = replay.machine().computer()
+            && let Some(riscv_machine) = replay.machine().as_riscv()
         {
-            computer.flip_ram_bit(pollux_types::GuestAddr(addr), 0);
+            riscv_machine.flip_ram_bit(pollux_types::GuestAddr(addr), 0);
         }
-        count += 1;
+        record_count += 1;
         tracing::trace!(lsn = %record.lsn, icount = %record.icount, body = ?WithoutPayload(&record.body), "record");
-        if args.cold.is_some_and(|every| count % every.max(1) == 0)
-            && let Some(computer) = replay.machine().computer()
+        if args.cold.is_some_and(|every| record_count % every.max(1) == 0)
+            && let Some(riscv_machine) = replay.machine().as_riscv()
         {
-            computer.clear_caches();
+            riscv_machine.clear_caches();
         }
         loop {
             let replayed = replay.step(&record, &mut outputs);
@@ -185,12 +187,12 @@ fn run_to<M: ReplayTarget>(
 
 /// A running hash over a sequence of state digests.
 #[derive(Default)]
-struct DigestChain {
+struct DigestHasher {
     count: u64,
     hash: u64,
 }
 
-impl DigestChain {
+impl DigestHasher {
     fn add(&mut self, digest: &Digest) {
         self.count += 1;
         self.hash = (self.hash ^ fold_digest(digest)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31);
@@ -233,7 +235,7 @@ fn finish<M: ReplayTarget>(
     args: &ReplayArgs,
     log: &mut RecordingReader,
     replay: &mut Replay<M>,
-    chain: &DigestChain,
+    chain: &DigestHasher,
     started: Instant,
 ) -> Result<()> {
     if args.until.is_none() {

@@ -1,5 +1,5 @@
-//! `pollux debug timeline`: lists a recording's program starts, exits and kernel faults, and the I/O and
-//! findings of each second.
+//! `pollux debug timeline`: lists a recording's program starts, exits and kernel faults. For each second it also lists
+//! the I/O, and the problems (findings) that the detectors report.
 
 use crate::RecordingArgs;
 use crate::views::sanitize;
@@ -9,7 +9,7 @@ use pollux_machine::Machine;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::hart::{Task, TaskLayout};
-use pollux_observer::{FrozenView, Kernel, MemoryView, Registers};
+use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline, Traffic};
 use pollux_riscv::Stopped;
 use pollux_types::VirtTime;
@@ -71,7 +71,7 @@ pub(super) struct Event {
 pub(crate) fn run(args: &TimelineArgs, json: bool) -> Result<u8> {
     let mut timeline = args.recording.open_at(None)?;
     let mut written = Ok(());
-    walk(&mut timeline, Some(Watch::new(Thresholds::default(), None)), |event| {
+    for_each_event(&mut timeline, Some(Watch::new(Thresholds::default(), None)), |event| {
         written = event.print(json);
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
@@ -84,13 +84,13 @@ pub(crate) fn run(args: &TimelineArgs, json: bool) -> Result<u8> {
 
 /// Reports the events from the start of the recording to the current instant. The kernel must have booted by
 /// that instant, so that its symbols can be read.
-pub(super) fn walk(
+pub(super) fn for_each_event(
     timeline: &mut Timeline<RecordingReader>,
     mut watch: Option<Watch>,
     mut on_event: impl FnMut(Event) -> ControlFlow<()>,
 ) -> Result<()> {
     let end = timeline.icount();
-    let view = FrozenView::new(timeline.machine());
+    let view = SnapshotView::new(timeline.machine());
     let kernel = Kernel::open(&view)?;
     let tasks = kernel.task_layout().context("the guest kernel's BTF has no task_struct")?;
     let breakpoints: BTreeMap<u64, &str> =
@@ -101,19 +101,20 @@ pub(super) fn walk(
     loop {
         let reason = timeline.run_until_time(until, last_hit == Some(timeline.icount()), &mut traffic)?;
         let machine = timeline.machine();
-        let (at, time, view) = (machine.icount(), machine.time(), FrozenView::new(machine));
-        let (all, task) = if let StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), hart: Some(hart) }) = reason {
-            last_hit = Some(at);
-            let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
-            let kind = breakpoints.get(&pc).map(|function| event_for_call(function, &view, &hart, &tasks));
-            (Vec::from_iter(kind), tasks.current(&view, &hart))
-        } else {
-            until = VirtTime((time.0 / SECOND_NS + 1).saturating_mul(SECOND_NS));
-            (periodic_events(std::mem::take(&mut traffic), watch.as_mut(), &view), None)
-        };
+        let (at, time, view) = (machine.icount(), machine.time(), SnapshotView::new(machine));
+        let (event_kinds, task) =
+            if let StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), hart: Some(hart) }) = reason {
+                last_hit = Some(at);
+                let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
+                let kind = breakpoints.get(&pc).map(|function| event_for_call(function, &view, &hart, &tasks));
+                (Vec::from_iter(kind), tasks.current_task(&view, &hart))
+            } else {
+                until = VirtTime((time.0 / SECOND_NS + 1).saturating_mul(SECOND_NS));
+                (periodic_events(std::mem::take(&mut traffic), watch.as_mut(), &view), None)
+            };
         let event = |kind| Event { icount: at.0, seconds: time.0 as f64 / 1e9, kind, task: task.clone() };
         if at > end
-            || all.into_iter().map(event).try_for_each(&mut on_event).is_break()
+            || event_kinds.into_iter().map(event).try_for_each(&mut on_event).is_break()
             || reason == StopReason::EndOfRecording
         {
             return Ok(());
@@ -149,12 +150,12 @@ fn periodic_events(traffic: Traffic, watch: Option<&mut Watch>, view: &dyn Memor
 
 impl Event {
     pub(super) fn print(&self, json: bool) -> io::Result<()> {
-        writeln!(io::stdout(), "{}", if json { serde_json::to_string(self)? } else { sanitize(&self.line()) })
+        writeln!(io::stdout(), "{}", if json { serde_json::to_string(self)? } else { sanitize(&self.format_line()) })
     }
 
-    fn line(&self) -> String {
+    fn format_line(&self) -> String {
         let task = self.task.as_ref().map_or_else(|| "?".into(), |task| format!("{} ({})", task.comm, task.tid));
-        let both = |[input, output]: &[u64; 2]| format!("{input}/{output}");
+        let format_in_out = |[input, output]: &[u64; 2]| format!("{input}/{output}");
         let kind = match &self.kind {
             EventKind::Exec { program } => format!("{task} executes {}", program.as_deref().unwrap_or("?")),
             EventKind::Exit { signal: Some(signal), .. } => format!("{task} is killed by signal {signal}"),
@@ -162,7 +163,7 @@ impl Event {
             EventKind::Oops => format!("{task} causes a kernel oops"),
             EventKind::Panic => format!("{task} causes a kernel panic"),
             EventKind::Traffic { packets, disk_bytes, console_bytes } => {
-                let [packets, disks, consoles] = [packets, disk_bytes, console_bytes].map(both);
+                let [packets, disks, consoles] = [packets, disk_bytes, console_bytes].map(format_in_out);
                 format!("in/out: {packets} packets, {disks} disk bytes, {consoles} console bytes")
             }
             EventKind::Found { finding } => format!("{}: {}", finding.detector, finding.message),

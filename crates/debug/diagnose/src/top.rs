@@ -3,7 +3,7 @@
 //! One thread samples and another draws and reads keys, so the screen stays responsive when the VM hangs.
 
 use crate::remote::RemoteView;
-use crate::top_view::{Guest, Sample, Screen, SortOrder};
+use crate::top_view::{GuestSummary, Sample, Screen, SortOrder};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -80,24 +80,24 @@ fn sample(workload: &Workload) -> Result<Sample> {
 }
 
 /// Parses guest memory in a separate, sandboxed thread.
-fn inspect_guest(workload: &Workload) -> Result<Guest> {
+fn inspect_guest(workload: &Workload) -> Result<GuestSummary> {
     let session = InspectClient::open(workload)?;
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name(INSPECT_THREAD.into());
         let thread = builder.spawn_scoped(scope, move || {
             sandbox::enter(SandboxScope::Thread, None)?;
-            read(&RemoteView::new(session))
+            read_guest_info(&RemoteView::new(session))
         })?;
         thread.join().unwrap_or_else(|_| bail!("cannot inspect the guest: the parser panicked"))
     })
 }
 
-fn read(remote: &RemoteView) -> Result<Guest> {
+fn read_guest_info(remote: &RemoteView) -> Result<GuestSummary> {
     let kernel = Kernel::open(remote)?;
     let (system, processes) = (kernel.system(), kernel.processes());
-    let findings = kernel.check(&Thresholds::default());
-    remote.check()?;
-    Ok(Guest { system, processes, findings })
+    let findings = kernel.run_all_detectors(&Thresholds::default());
+    remote.take_error()?;
+    Ok(GuestSummary { system, processes, findings })
 }
 
 /// Draws until the user quits.

@@ -1,4 +1,5 @@
-//! The screen of `pollux top`: the replica, its guest, the findings and the processes.
+//! Draws the screen of `pollux top`: the replica's status, the guest's load, detected problems (findings) and the
+//! process list.
 
 use crate::views::{format_time, sanitize};
 use pollux_api::ReplicaStatus;
@@ -18,7 +19,7 @@ use std::time::Instant;
 const MAX_FINDING_LINES: usize = 4;
 
 /// The guest at one instant.
-pub(crate) struct Guest {
+pub(crate) struct GuestSummary {
     pub system: System,
     pub processes: Vec<Process>,
     pub findings: Vec<Finding>,
@@ -29,7 +30,7 @@ pub(crate) struct Sample {
     pub at: Instant,
     pub status: ReplicaStatus,
     /// The error says why the guest cannot be inspected, for example because it is a native workload.
-    pub guest: Result<Guest, String>,
+    pub guest: Result<GuestSummary, String>,
 }
 
 /// The sort order of the process list.
@@ -46,7 +47,7 @@ pub(crate) struct Screen {
     /// The guest's uptime at the previous sample, and each process's CPU time then.
     previous_cpu: (u64, BTreeMap<(u32, u64), u64>),
     /// The time of the last sample, and the bytes of log that had been sent by then.
-    log: (Instant, u64),
+    last_log_sample: (Instant, u64),
     log_rate: f64,
     /// The error of the last refresh, if it failed.
     refresh_error: Option<String>,
@@ -58,24 +59,24 @@ pub(crate) struct Screen {
 }
 
 /// Identifies a process even if its PID is reused.
-const fn key(process: &Process) -> (u32, u64) {
+const fn process_key(process: &Process) -> (u32, u64) {
     (process.pid, process.started_ns)
 }
 
 impl Screen {
-    pub(crate) fn new(name: &str, now: Sample) -> Self {
-        let log = (now.at, now.status.log.sent_bytes);
-        let before = (0, BTreeMap::new());
-        let (order, first, paused, log_rate, refresh_error) = (SortOrder::Cpu, 0, false, 0.0, None);
+    pub(crate) fn new(name: &str, first_sample: Sample) -> Self {
+        let log = (first_sample.at, first_sample.status.log.sent_bytes);
+        let previous_cpu = (0, BTreeMap::new());
+        let (order, scroll, paused, log_rate, refresh_error) = (SortOrder::Cpu, 0, false, 0.0, None);
         Self {
             name: name.into(),
-            sample: now,
-            previous_cpu: before,
-            log,
+            sample: first_sample,
+            previous_cpu: previous_cpu,
+            last_log_sample: log,
             log_rate,
             refresh_error,
             order,
-            scroll: first,
+            scroll: scroll,
             paused,
         }
     }
@@ -86,21 +87,21 @@ impl Screen {
             Ok(sample) => sample,
             Err(refresh_error) => return self.refresh_error = Some(refresh_error),
         };
-        if let Ok(Guest { system, processes, .. }) = &self.sample.guest {
-            let cpu_times = processes.iter().map(|process| (key(process), process.cpu_ns));
+        if let Ok(GuestSummary { system, processes, .. }) = &self.sample.guest {
+            let cpu_times = processes.iter().map(|process| (process_key(process), process.cpu_ns));
             self.previous_cpu = (system.up_ns, cpu_times.collect());
         }
-        let bytes = sample.status.log.sent_bytes.saturating_sub(self.log.1);
-        self.log_rate = bytes as f64 / sample.at.duration_since(self.log.0).as_secs_f64().max(1e-3);
-        self.log = (sample.at, sample.status.log.sent_bytes);
+        let bytes = sample.status.log.sent_bytes.saturating_sub(self.last_log_sample.1);
+        self.log_rate = bytes as f64 / sample.at.duration_since(self.last_log_sample.0).as_secs_f64().max(1e-3);
+        self.last_log_sample = (sample.at, sample.status.log.sent_bytes);
         (self.sample, self.refresh_error) = (sample, None);
     }
 
     /// Returns the CPU usage in percent since the previous sample, or since the process started if it is new.
-    fn cpu(&self, process: &Process, up_ns: u64) -> f64 {
+    fn cpu_percent(&self, process: &Process, up_ns: u64) -> f64 {
         let (previous_ns, cpu_times) = &self.previous_cpu;
         let (since_ns, used_ns) =
-            cpu_times.get(&key(process)).map_or((process.started_ns, 0), |used_ns| (*previous_ns, *used_ns));
+            cpu_times.get(&process_key(process)).map_or((process.started_ns, 0), |used_ns| (*previous_ns, *used_ns));
         let used_ns = process.cpu_ns.saturating_sub(used_ns);
         100.0 * used_ns as f64 / up_ns.saturating_sub(since_ns).max(1) as f64
     }
@@ -119,23 +120,23 @@ impl Screen {
         let [top, middle, bottom] = rows.areas(frame.area());
         frame.render_widget(Paragraph::new(header), top);
         if let Ok(guest) = &self.sample.guest {
-            frame.render_widget(self.processes(guest), middle);
+            frame.render_widget(self.process_table(guest), middle);
         }
         let paused = if self.paused { "  PAUSED" } else { "" };
         let keys = format!("q quit   c m p: by CPU, memory, PID   up down   space: pause{paused}");
         frame.render_widget(Paragraph::new(keys).dim(), bottom);
     }
 
-    fn processes(&self, guest: &Guest) -> Table<'_> {
+    fn process_table(&self, guest: &GuestSummary) -> Table<'_> {
         let up_ns = guest.system.up_ns;
-        let mut all: Vec<(f64, &Process)> =
-            guest.processes.iter().map(|process| (self.cpu(process, up_ns), process)).collect();
+        let mut sorted: Vec<(f64, &Process)> =
+            guest.processes.iter().map(|process| (self.cpu_percent(process, up_ns), process)).collect();
         match self.order {
-            SortOrder::Cpu => all.sort_by(|a, b| b.0.total_cmp(&a.0)),
-            SortOrder::Memory => all.sort_by_key(|(_, process)| Reverse(process.rss_kib)),
-            SortOrder::Pid => all.sort_by_key(|(_, process)| process.pid),
+            SortOrder::Cpu => sorted.sort_by(|a, b| b.0.total_cmp(&a.0)),
+            SortOrder::Memory => sorted.sort_by_key(|(_, process)| Reverse(process.rss_kib)),
+            SortOrder::Pid => sorted.sort_by_key(|(_, process)| process.pid),
         }
-        let first = self.scroll.min(all.len().saturating_sub(1));
+        let first = self.scroll.min(sorted.len().saturating_sub(1));
         let row = |(cpu, process): &(f64, &Process)| {
             let Process { pid, uid, stat, rss_kib, cpu_ns, args, .. } = process;
             let (cpu, rss) = (format!("{cpu:>5.1}"), format!("{:>8.1}", *rss_kib as f64 / 1024.0));
@@ -151,7 +152,7 @@ impl Screen {
         };
         let widths = [7, 6, 4, 5, 8, 9].map(Constraint::Length).into_iter().chain([Constraint::Fill(1)]);
         let names = ["    PID", "   UID", "STAT", " CPU%", " RSS MiB", "     TIME", "COMMAND"];
-        Table::new(all[first..].iter().map(row), widths)
+        Table::new(sorted[first..].iter().map(row), widths)
             .header(Row::new(names).style(Style::new().add_modifier(Modifier::REVERSED)))
     }
 }
@@ -177,10 +178,12 @@ fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<
 }
 
 /// Describes the guest's load and findings.
-fn guest_lines(guest: &Guest) -> Vec<Line<'static>> {
+fn guest_lines(guest: &GuestSummary) -> Vec<Line<'static>> {
     let System { hostname, release, load, memory_kib, free_kib, files_kib, up_ns, .. } = &guest.system;
     let mib = |kib: &u64| kib / 1024;
-    let pressure = |of: Option<pollux_observer::system::Pressure>| of.map_or(0.0, |of| of.some[0]);
+    let pressure = |pressure_info: Option<pollux_observer::system::Pressure>| {
+        pressure_info.map_or(0.0, |pressure_info| pressure_info.some[0])
+    };
     let [cpu, memory, io] = [guest.system.cpu, guest.system.memory, guest.system.io].map(pressure);
     let mut lines = vec![
         Line::from(sanitize(&format!(
@@ -198,11 +201,13 @@ fn guest_lines(guest: &Guest) -> Vec<Line<'static>> {
             mib(files_kib)
         )),
     ];
-    let found = guest.findings.iter().take(MAX_FINDING_LINES);
-    lines.extend(found.map(|found| Line::from(sanitize(&format!("{}: {}", found.detector, found.message))).red()));
-    let more = guest.findings.len().saturating_sub(MAX_FINDING_LINES);
-    if more > 0 {
-        lines.push(Line::from(format!("and {more} more; `pollux observe NAME check` lists all")).red());
+    let finding = guest.findings.iter().take(MAX_FINDING_LINES);
+    lines.extend(
+        finding.map(|finding| Line::from(sanitize(&format!("{}: {}", finding.detector, finding.message))).red()),
+    );
+    let hidden_count = guest.findings.len().saturating_sub(MAX_FINDING_LINES);
+    if hidden_count > 0 {
+        lines.push(Line::from(format!("and {hidden_count} more; `pollux observe NAME check` lists all")).red());
     }
     lines
 }
@@ -231,12 +236,12 @@ mod tests {
             pid: Some(1),
             ..Finding::default()
         }];
-        Sample { at: Instant::now(), status, guest: Ok(Guest { system, processes, findings }) }
+        Sample { at: Instant::now(), status, guest: Ok(GuestSummary { system, processes, findings }) }
     }
 
     fn render(screen: &Screen) -> Vec<String> {
         let mut terminal = Terminal::new(TestBackend::new(100, 16)).expect("create the terminal");
-        let buffer = terminal.draw(|frame| screen.draw(frame)).expect("draw").buffer.clone();
+        let buffer = terminal.draw(|frame| screen.draw(frame)).expect("draw the screen").buffer.clone();
         buffer.content.chunks(100).map(|line| line.iter().map(|cell| cell.symbol()).collect()).collect()
     }
 
@@ -264,9 +269,12 @@ mod tests {
         assert!(!lines[line_index(&lines, "hung")].contains('\u{1b}'));
         screen.order = SortOrder::Pid;
         assert!(line_index(&render(&screen), "init") < line_index(&render(&screen), "redis"));
-        screen.update(Err("it has ended".into()));
+        screen.update(Err("the workload has exited".into()));
         let lines = render(&screen);
-        assert!(line_index(&lines, "it has ended") < line_index(&lines, "redis"), "the last sample remains visible");
+        assert!(
+            line_index(&lines, "the workload has exited") < line_index(&lines, "redis"),
+            "the last sample remains visible"
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use pollux_api::Interval;
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::file::File;
-use pollux_observer::log::Line;
+use pollux_observer::log::LogRecord;
 use pollux_observer::mapping::Mapping;
 use pollux_observer::module::Module;
 use pollux_observer::mount::Mount;
@@ -99,44 +99,48 @@ pub(crate) fn show(kernel: &Kernel<'_>, view: &View, json: bool) -> Result<()> {
 /// Writes a view.
 pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write) -> Result<()> {
     let written = match view {
-        View::Ps => list(out, json, &kernel.processes(), PS_HEADER, ps_line),
-        View::Top => top(out, json, kernel),
-        View::Dmesg => list(out, json, &kernel.log(), "", log_line),
-        View::Modules => list(out, json, &kernel.modules(), MODULES_HEADER, module_line),
-        View::Sockets => list(out, json, &kernel.sockets(), SOCKETS_HEADER, socket_line),
-        View::Mounts => list(out, json, &kernel.mounts(), "", mount_line),
+        View::Ps => write_list(out, json, &kernel.processes(), PS_HEADER, ps_line),
+        View::Top => write_top(out, json, kernel),
+        View::Dmesg => write_list(out, json, &kernel.log(), "", log_line),
+        View::Modules => write_list(out, json, &kernel.modules(), MODULES_HEADER, module_line),
+        View::Sockets => write_list(out, json, &kernel.sockets(), SOCKETS_HEADER, socket_line),
+        View::Mounts => write_list(out, json, &kernel.mounts(), "", mount_line),
         View::CatProc { file } => {
             let file = file.trim_start_matches("/proc/");
             if let Some(Ok(pid)) = file.split('/').next().map(str::parse) {
-                process(kernel, pid)?;
+                find_process(kernel, pid)?;
             }
             let text = kernel.proc_file(file);
             let text = text.with_context(|| format!("cannot read /proc/{file}; supported are {}", proc::FILES))?;
-            list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
+            write_list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
         }
         View::Check { hung } => {
             let thresholds = Thresholds { hung_ns: hung.nanos(), ..Thresholds::default() };
-            let found = kernel.check(&thresholds);
-            if found.is_empty() && !json {
+            let findings = kernel.run_all_detectors(&thresholds);
+            if findings.is_empty() && !json {
                 eprintln!("no findings at icount {}", kernel.icount());
             }
-            list(out, json, &found, "", finding_lines)
+            write_list(out, json, &findings, "", finding_lines)
         }
         View::Symbols { file } => return core::write_symbols(kernel, file),
         View::Core { file } => return core::write_core(kernel, file),
-        View::Files { pid } => {
-            list(out, json, &kernel.files(&process(kernel, *pid)?), "   FD MODE     POSITION NAME", file_line)
-        }
-        View::Maps { pid } => list(out, json, &kernel.mappings(&process(kernel, *pid)?), "", mapping_line),
+        View::Files { pid } => write_list(
+            out,
+            json,
+            &kernel.files(&find_process(kernel, *pid)?),
+            "   FD MODE     POSITION NAME",
+            file_line,
+        ),
+        View::Maps { pid } => write_list(out, json, &kernel.mappings(&find_process(kernel, *pid)?), "", mapping_line),
         View::Stack { pid } => {
-            let threads = kernel.threads(&process(kernel, *pid)?);
+            let threads = kernel.threads(&find_process(kernel, *pid)?);
             let thread_stack = |task: &Record<'_>| ThreadStack {
-                tid: task.num("pid").unwrap_or(0),
-                name: task.text("comm").unwrap_or_default(),
+                tid: task.read_u64("pid").unwrap_or(0),
+                name: task.read_string("comm").unwrap_or_default(),
                 stack: kernel.stack(task),
             };
             let threads: Vec<ThreadStack> = threads.iter().map(thread_stack).collect();
-            list(out, json, &threads, "", stack_lines)
+            write_list(out, json, &threads, "", stack_lines)
         }
     };
     match written.and_then(|()| out.flush()) {
@@ -146,14 +150,14 @@ pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl
     }
 }
 
-fn process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
+fn find_process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
     kernel
-        .leader(pid)
+        .thread_group_leader(pid)
         .with_context(|| format!("cannot find process {pid} in the guest\nhint: the view `ps` lists the processes"))
 }
 
 /// Writes one line per item, or a JSON array.
-fn list<T: Serialize>(
+fn write_list<T: Serialize>(
     out: &mut impl Write,
     json: bool,
     items: &[T],
@@ -191,7 +195,7 @@ pub(crate) fn format_time(ns: u64) -> String {
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
 
-fn top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> {
+fn write_top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> {
     let system = kernel.system();
     let mut processes = kernel.processes();
     let count = processes.len();
@@ -217,10 +221,10 @@ fn top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> 
         }
     }
     writeln!(out)?;
-    list(out, false, &processes, PS_HEADER, ps_line)
+    write_list(out, false, &processes, PS_HEADER, ps_line)
 }
 
-fn log_line(line: &Line) -> String {
+fn log_line(line: &LogRecord) -> String {
     let (seconds, micros) = (line.time_ns / 1_000_000_000, line.time_ns / 1000 % 1_000_000);
     let stamp = format!("[{seconds:>5}.{micros:06}] ");
     line.text.lines().map(|text| format!("{stamp}{text}")).collect::<Vec<_>>().join("\n")

@@ -1,7 +1,9 @@
-//! `pollux observe watch`: checks a guest repeatedly, reports findings as they appear and disappear, and reacts to them.
+//! `pollux observe watch`: checks a guest repeatedly, reports problems (findings) as they appear and disappear, and
+//! reacts to them.
 //!
 //! The main thread opens one inspection session per interval, a sandboxed thread parses the guest's memory, and a third
-//! thread runs the actions. A replica that disappears is waited for. The detectors are in `pollux_observer::detect`.
+//! thread runs the actions. If the replica disappears, the command waits for it to return. The detectors are in
+//! `pollux_observer::detect`.
 
 use crate::remote::RemoteView;
 use crate::views::{finding_lines, sanitize};
@@ -10,7 +12,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use pollux_api::{Interval, ReplicaRequest, Request, Side, Workload, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
-use pollux_observer::detect::{Finding, NAMES, Thresholds};
+use pollux_observer::detect::{FINDING_NAMES, Finding, Thresholds};
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::sandbox::{self, SandboxScope};
 use pollux_vmm::snapshot::{self, SnapshotOptions};
@@ -25,7 +27,8 @@ use std::time::{Duration, Instant};
 
 /// How long an `exec:` command may run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The queue length for actions, and how soon one repeats for the same kind. The guest controls the rate of findings.
+/// The length of the action queue, and the minimum time before an action repeats for the same kind of finding. Both are
+/// bounded because the guest controls the rate of findings.
 const MAX_QUEUED_ACTIONS: usize = 16;
 const ACTION_COOLDOWN: Duration = Duration::from_secs(60);
 /// The largest finding that fits into a pipe, so that a command which does not read cannot block the write.
@@ -34,7 +37,7 @@ const MAX_JSON_BYTES: usize = 60_000;
 const WEBHOOK_ATTEMPTS: u32 = 4;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Limits for the findings in the replica's status: characters of one, and bytes of all.
+/// Limits for the findings in the replica's status: characters per finding, and total bytes.
 const MAX_STATUS_CHARS: usize = 200;
 const MAX_STATUS_BYTES: usize = 3000;
 /// The kind that matches every finding.
@@ -82,8 +85,8 @@ impl FromStr for Reaction {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (kind, action) = text.split_once('=').ok_or("expected KIND=ACTION")?;
-        if kind != ANY && !NAMES.split(' ').any(|name| name == kind) {
-            return Err(format!("unknown kind {kind}; expected one of: {ANY} {NAMES}"));
+        if kind != ANY && !FINDING_NAMES.split(' ').any(|name| name == kind) {
+            return Err(format!("unknown kind {kind}; expected one of: {ANY} {FINDING_NAMES}"));
         }
         let (verb, rest) = action.split_once(':').unwrap_or((action, ""));
         let action = match verb {
@@ -138,7 +141,7 @@ pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -
             .hint("start it with --history-dir")
     );
     let cancel = &Cancellation::on_signals()?;
-    let (work, queue) = sync_channel::<(Action, &'static str, String)>(MAX_QUEUED_ACTIONS);
+    let (action_sender, queue) = sync_channel::<(Action, &'static str, String)>(MAX_QUEUED_ACTIONS);
     // The scope lets queued actions finish, and lets an interrupted snapshot remove its directory.
     std::thread::scope(|scope| {
         std::thread::Builder::new().name("actions".into()).spawn_scoped(scope, move || {
@@ -149,7 +152,7 @@ pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -
                 }
             }
         })?;
-        let mut actions = ActionQueue { sender: work, last_run: BTreeMap::new() };
+        let mut actions = ActionQueue { sender: action_sender, last_run: BTreeMap::new() };
         let report = |change: &Change| report_change(&args, (&workload.name, options.json), &mut actions, change);
         check_repeatedly(workload, settings, args.count, cancel, report)
     })
@@ -162,17 +165,17 @@ fn check_repeatedly(
     cancel: &Cancellation,
     mut report: impl FnMut(&Change) -> Result<()>,
 ) -> Result<u8> {
-    // Only the first failure is fatal.
-    let first = InspectClient::open(workload)?;
+    // Failing to open the first session is fatal. Later failures are retried.
+    let first_session = InspectClient::open(workload)?;
     let (sessions, session_receiver) = channel();
     let (result_sender, results) = channel();
     std::thread::Builder::new()
         .name("inspect".into())
         .spawn(move || check_sessions(thresholds, &session_receiver, &result_sender))?;
-    let (mut next, mut count, mut last_error) = (Some(first), 0, None);
+    let (mut next_session, mut count, mut last_error) = (Some(first_session), 0, None);
     while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
         let start = Instant::now();
-        let result = match next.take().map_or_else(|| InspectClient::open(workload), Ok) {
+        let result = match next_session.take().map_or_else(|| InspectClient::open(workload), Ok) {
             Err(error) => Err(error.message),
             Ok(session) => {
                 sessions.send(session).ok().context("the observer has failed")?;
@@ -182,11 +185,11 @@ fn check_repeatedly(
         match result {
             Ok((changes, active_findings)) => {
                 last_error = None;
-                // The replica shows them in `pollux status`.
+                // The replica shows the findings in `pollux status`.
                 let _ = workload.call(ReplicaRequest::Findings { findings: active_findings });
                 changes.iter().try_for_each(&mut report)?;
             }
-            // Logged once, because the replica may be gone for long.
+            // Log each cause only once, because the replica may be unavailable for a long time.
             Err(cause) => {
                 if last_error.as_ref() != Some(&cause) {
                     tracing::warn!(workload = workload.name, "{cause}; retrying");
@@ -204,14 +207,14 @@ fn check_repeatedly(
 
 /// Checks each session that it receives. The thread is sandboxed, because it parses guest memory.
 fn check_sessions(thresholds: Thresholds, sessions: &Receiver<InspectClient>, result_sender: &Sender<CheckResult>) {
-    let sandboxed = sandbox::enter(SandboxScope::Thread, None);
+    let sandbox_result = sandbox::enter(SandboxScope::Thread, None);
     let mut watch = Watch::new(thresholds, None);
     while let Ok(session) = sessions.recv() {
-        let result = sandboxed.as_ref().map_err(|error| describe(&error)).and_then(|()| {
+        let result = sandbox_result.as_ref().map_err(|error| describe(&error)).and_then(|()| {
             let view = RemoteView::new(session);
             let changes = watch.check(&view);
-            // The session's error is the cause of the detector's.
-            view.check().map_err(|error| describe(&error))?;
+            // Report a session error first, because it would be the cause of any detector error.
+            view.take_error().map_err(|error| describe(&error))?;
             Ok((changes.map_err(|error| error.to_string())?, active_findings(&watch)))
         });
         if result_sender.send(result).is_err() {
@@ -222,12 +225,12 @@ fn check_sessions(thresholds: Thresholds, sessions: &Receiver<InspectClient>, re
 
 /// Returns the messages of the current findings, truncated to the limits of a status.
 fn active_findings(watch: &Watch) -> Vec<String> {
-    let mut left = MAX_STATUS_BYTES;
+    let mut remaining_bytes = MAX_STATUS_BYTES;
     let messages =
         watch.active().map(|finding| sanitize(&finding.message).chars().take(MAX_STATUS_CHARS).collect::<String>());
     let fits = |text: &String| {
         let bytes = serde_json::to_string(text).map_or(usize::MAX, |json| json.len() + 1);
-        left.checked_sub(bytes).map(|rest| left = rest).is_some()
+        remaining_bytes.checked_sub(bytes).map(|rest| remaining_bytes = rest).is_some()
     };
     messages.take_while(fits).collect()
 }
@@ -301,24 +304,24 @@ fn run_action(
     // These actions apply to the workload, also when its backup is watched.
     let primary = Workload { side: Side::Primary, ..workload.clone() };
     match action {
-        Action::Exec(command) => exec(command, name, kind, json),
-        Action::Webhook(url) => post(url, json),
-        Action::Record(directory) => record(workload, &path_in(directory)?, json),
+        Action::Exec(command) => run_command(command, name, kind, json),
+        Action::Webhook(url) => post_webhook(url, json),
+        Action::Record(directory) => preserve_recordings(workload, &path_in(directory)?, json),
         Action::Snapshot(directory) => snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop),
         Action::Pause => Ok(primary.call(ReplicaRequest::Pause { paused: true }).map(drop)?),
         Action::Stop => {
-            // A backup that is reached without a daemon would only stop itself.
+            // Without a daemon, the request may reach a backup, which would stop only itself.
             let role = primary.status()?.role;
             ensure!(role.is_running(), "cannot stop {name}: this replica is {role}, not the primary");
-            // A crashed or hung guest would not react to the power button.
+            // Use a zero timeout, because a crashed or hung guest would not react to the power button.
             primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Interval::millis(0) })?;
             Ok(())
         }
     }
 }
 
-/// Saves the current recording and the one before from being pruned.
-fn record(workload: &Workload, to: &Path, json: &str) -> Result<()> {
+/// Links or copies the current and the previous recording to `to`, so that pruning does not remove them.
+fn preserve_recordings(workload: &Workload, to: &Path, json: &str) -> Result<()> {
     let spec = workload.spec()?;
     let history = spec.history.with_context(|| format!("{} keeps no history", spec.name))?.dir;
     let names = pollux_vmm::history::recordings(&history, &spec.name);
@@ -326,21 +329,21 @@ fn record(workload: &Workload, to: &Path, json: &str) -> Result<()> {
     std::fs::create_dir(to)?;
     for name in names.iter().rev().take(2) {
         let (from, to) = (history.join(name), to.join(name));
-        // A hard link also gets what is recorded later.
-        let kept = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
-        kept.with_context(|| format!("cannot keep {} as {}", from.display(), to.display()))?;
+        // A hard link also receives data that is recorded later.
+        let result = std::fs::hard_link(&from, &to).or_else(|_| std::fs::copy(&from, &to).map(drop));
+        result.with_context(|| format!("cannot keep {} as {}", from.display(), to.display()))?;
     }
     Ok(std::fs::write(to.join("finding.json"), json)?)
 }
 
 /// Runs a shell command with the finding on its standard input, for at most [`COMMAND_TIMEOUT`].
-fn exec(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
+fn run_command(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).env("POLLUX_WORKLOAD", name).env("POLLUX_KIND", kind);
     let mut child = shell.stdin(Stdio::piped()).spawn().context("cannot start sh")?;
-    if let Some(mut to) = child.stdin.take() {
+    if let Some(mut stdin) = child.stdin.take() {
         // The command need not read its input.
-        let _ = to.write_all(format!("{input}\n").as_bytes());
+        let _ = stdin.write_all(format!("{input}\n").as_bytes());
     }
     let start = Instant::now();
     while start.elapsed() < COMMAND_TIMEOUT {
@@ -355,20 +358,21 @@ fn exec(command: &str, name: &str, kind: &str, input: &str) -> Result<()> {
     bail!("the command was killed after {} s", COMMAND_TIMEOUT.as_secs())
 }
 
-fn post(url: &str, json: &str) -> Result<()> {
+fn post_webhook(url: &str, json: &str) -> Result<()> {
     let agent = ureq::Agent::config_builder().timeout_global(Some(WEBHOOK_TIMEOUT)).proxy(None).build();
     let agent = ureq::Agent::from(agent);
     let mut delay = Duration::from_secs(1);
-    let mut last = None;
+    let mut last_error = None;
     for _ in 0..WEBHOOK_ATTEMPTS {
         match agent.post(url).header("content-type", "application/json").send(json) {
             Ok(_) => return Ok(()),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
         std::thread::sleep(delay);
         delay *= 2;
     }
-    Err(last.context("it was not tried")?).with_context(|| format!("{url} was tried {WEBHOOK_ATTEMPTS} times"))
+    Err(last_error.context("no attempt was made")?)
+        .with_context(|| format!("cannot post to {url} after {WEBHOOK_ATTEMPTS} attempts"))
 }
 
 #[cfg(test)]
@@ -394,28 +398,28 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a directory");
         let path = directory.path().join("heard");
         let command = format!("cat > {}; test $POLLUX_KIND = panic", path.display());
-        exec(&command, "vm", "panic", "{\"a\":1}").expect("run the command");
+        run_command(&command, "vm", "panic", "{\"a\":1}").expect("run the command");
         assert_eq!(std::fs::read_to_string(path).expect("read the output"), "{\"a\":1}\n");
-        assert!(exec(&command, "vm", "oops", "").is_err());
+        assert!(run_command(&command, "vm", "oops", "").is_err());
     }
 
     #[test]
     fn webhook_posts_json() {
-        let server = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+        let server = std::net::TcpListener::bind("127.0.0.1:0").expect("bind the test server");
         let url = format!("http://{}/found", server.local_addr().expect("get the address"));
         let request = std::thread::spawn(move || {
             use std::io::Read;
-            let (mut stream, _) = server.accept().expect("accept");
+            let (mut stream, _) = server.accept().expect("accept the connection");
             let mut text = Vec::new();
             while !text.ends_with(b"{\"a\":1}") {
                 let mut byte = [0];
-                stream.read_exact(&mut byte).expect("read");
+                stream.read_exact(&mut byte).expect("read the request");
                 text.extend(byte);
             }
-            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").expect("write");
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").expect("write the response");
             String::from_utf8(text).expect("decode UTF-8")
         });
-        post(&url, "{\"a\":1}").expect("post");
+        post_webhook(&url, "{\"a\":1}").expect("post to the webhook");
         let request = request.join().expect("join the thread");
         assert!(request.starts_with("POST /found") && request.contains("application/json"), "{request}");
     }

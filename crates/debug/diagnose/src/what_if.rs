@@ -1,6 +1,7 @@
-//! `pollux debug what-if`: runs two isolated copies of a VM, types a line at the console of one, and compares their findings.
+//! `pollux debug what-if`: runs two isolated copies of a VM, types a line at the console of one, and compares the
+//! problems (findings) that the detectors report in each.
 //!
-//! The copies run on virtual time, so an idle guest's minutes cost nothing. `pollux_replay::trial` runs them.
+//! The copies run on virtual time, so time that the guest spends idle is skipped. `pollux_replay::isolated` runs them.
 
 use crate::Options;
 use crate::views::sanitize;
@@ -9,7 +10,7 @@ use clap::Args;
 use pollux_api::Interval;
 use pollux_api::spec::Engine;
 use pollux_machine::{Freeze, Restore};
-use pollux_observer::FrozenView;
+use pollux_observer::SnapshotView;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_replay::isolated::{IsolatedVm, RunResult, SavedVm};
@@ -70,20 +71,20 @@ type FindingHistory = BTreeMap<(&'static str, u64), (Finding, u64, Option<u64>)>
 
 pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
     // An interrupted command removes its copy.
-    let stop = Cancellation::on_signals()?;
+    let cancel = Cancellation::on_signals()?;
     let temporary;
     let saved = match options.target(&args.target, false)? {
-        None => open(&args.target)?,
+        None => open_snapshot(&args.target)?,
         Some(workload) => {
             let parent = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
             let created = tempfile::Builder::new().prefix("pollux-what-if").tempdir_in(&parent);
             temporary = created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
             let copy = temporary.path().join("copy");
-            snapshot::create(&workload, &copy, &options.snapshot, &stop)?;
-            open(&copy)?
+            snapshot::create(&workload, &copy, &options.snapshot, &cancel)?;
+            open_snapshot(&copy)?
         }
     };
-    let [without, with] = [None, Some(args.text.as_str())].map(|text| run_copy(args, &saved, text, &stop));
+    let [without, with] = [None, Some(args.text.as_str())].map(|text| run_copy(args, &saved, text, &cancel));
     let ((without, _), (with, console)) = (without?, with?);
     let comparisons = compare(&without, &with);
     let helps = helps(&comparisons);
@@ -108,7 +109,7 @@ fn helps(comparisons: &[Comparison]) -> bool {
         && comparisons.iter().all(|comparison| comparison.resolved_after_s != [Some(0), None])
 }
 
-fn open(directory: &Path) -> Result<SavedVm<ReadOnlyDisks>> {
+fn open_snapshot(directory: &Path) -> Result<SavedVm<ReadOnlyDisks>> {
     let machine = load_snapshot(&directory.join(MACHINE))?;
     let paths = machine.layout().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot))));
     Ok(IsolatedVm::new(machine, ReadOnlyDisks::open(paths)?, 1).save())
@@ -119,13 +120,13 @@ fn run_copy(
     args: &WhatIfArgs,
     saved: &SavedVm<ReadOnlyDisks>,
     text: Option<&str>,
-    stop: &Cancellation,
+    cancel: &Cancellation,
 ) -> Result<(FindingHistory, String)> {
     let mut vm = saved.resume(engine::choose(args.engine)?)?;
     let mut watch = Watch::new(Thresholds::default(), None);
     let mut history = FindingHistory::new();
     for second in 0..WARMUP_SECONDS + args.seconds() {
-        stop.check()?;
+        cancel.check()?;
         if let Some(text) = text.filter(|_| second == WARMUP_SECONDS) {
             vm.take_console_output();
             vm.write_console(format!("{text}\n").as_bytes());
@@ -138,7 +139,7 @@ fn run_copy(
         );
         let machine = vm.machine();
         machine.freeze();
-        let changes = watch.check(&FrozenView::new(&*machine)).context("cannot inspect the guest")?;
+        let changes = watch.check(&SnapshotView::new(&*machine)).context("cannot inspect the guest")?;
         machine.thaw();
         for change in changes {
             match change {
@@ -209,10 +210,10 @@ mod tests {
         };
         let comparisons =
             compare(&history(&[(1, 1, None), (2, 1, Some(9))]), &history(&[(1, 1, Some(3)), (3, 7, None)]));
-        let describe: Vec<_> =
+        let outcomes: Vec<_> =
             comparisons.iter().map(|comparison| (comparison.resolved_after_s, comparison.preexisting)).collect();
         assert_eq!(
-            describe,
+            outcomes,
             [([None, Some(3)], true), ([Some(9), Some(0)], true), ([Some(0), None], false)],
             "resolved, prevented, and caused by the command"
         );

@@ -64,7 +64,7 @@ pub struct Field {
 impl Field {
     /// Returns the element at `index`, or `None` if it is out of bounds.
     #[must_use]
-    pub fn nth(self, index: u32) -> Option<Self> {
+    pub fn element(self, index: u32) -> Option<Self> {
         let offset = index.checked_mul(self.stride)?;
         let is_inside = self.stride > 0 && offset.checked_add(self.stride)? <= self.size;
         let offset = self.offset.checked_add(offset)?;
@@ -73,7 +73,7 @@ impl Field {
 
     /// Reads the field from `structure` as an integer of at most 8 bytes.
     #[must_use]
-    pub fn number(self, structure: &[u8]) -> Option<u64> {
+    pub fn read_u64(self, structure: &[u8]) -> Option<u64> {
         let from = self.offset as usize;
         let bytes = structure.get(from..from.checked_add(self.size as usize)?)?;
         if bytes.is_empty() || bytes.len() > 8 {
@@ -101,7 +101,7 @@ struct Type<'a> {
     /// The size or the referenced type, depending on the kind.
     size_or_type: u32,
     /// The data after the type header.
-    rest: &'a [u8],
+    extra_data: &'a [u8],
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
@@ -109,7 +109,7 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 /// Returns the length of the data after a type's 12-byte header.
-fn rest_bytes(kind: u32, count: usize) -> Option<usize> {
+fn extra_data_bytes(kind: u32, count: usize) -> Option<usize> {
     Some(match kind {
         kind::INT | kind::VAR | kind::DECL_TAG => 4,
         kind::ARRAY => 12,
@@ -133,7 +133,7 @@ pub struct Btf {
     types: Vec<u8>,
     strings: Vec<u8>,
     /// The offset of each type. Type IDs start at 1.
-    starts: Vec<u32>,
+    type_offsets: Vec<u32>,
     /// The name hash and ID of each named structure, union and enum, sorted.
     named: Vec<(u64, u32)>,
 }
@@ -159,7 +159,7 @@ impl Btf {
         }
         let types = part(field(8)? as usize, field(12)? as usize).ok_or(BtfError::Truncated)?;
         let strings = part(field(16)? as usize, field(20)? as usize).ok_or(BtfError::Truncated)?;
-        let mut btf = Self { types, strings, starts: Vec::new(), named: Vec::new() };
+        let mut btf = Self { types, strings, type_offsets: Vec::new(), named: Vec::new() };
         btf.index()?;
         Ok(btf)
     }
@@ -167,14 +167,14 @@ impl Btf {
     fn index(&mut self) -> Result<(), BtfError> {
         let mut at = 0;
         while at < self.types.len() {
-            let number = self.starts.len() as u32 + 1;
+            let type_id = self.type_offsets.len() as u32 + 1;
             let found = self.read_at(at).ok_or(BtfError::Truncated)?;
-            let rest = rest_bytes(found.kind, found.count).ok_or(BtfError::UnknownKind(number))?;
+            let rest = extra_data_bytes(found.kind, found.count).ok_or(BtfError::UnknownKind(type_id))?;
             let is_definition = matches!(found.kind, kind::STRUCT | kind::UNION | kind::ENUM | kind::ENUM64);
             let name = self.string_at(found.name);
             let hash = (is_definition && !name.is_empty()).then(|| hash(name));
-            self.named.extend(hash.map(|hash| (hash, number)));
-            self.starts.push(at as u32);
+            self.named.extend(hash.map(|hash| (hash, type_id)));
+            self.type_offsets.push(at as u32);
             at += TYPE_BYTES + rest;
         }
         if at > self.types.len() {
@@ -192,12 +192,12 @@ impl Btf {
             count: (info & 0xffff) as usize,
             has_bit_fields: info >> 31 != 0,
             size_or_type: word(&self.types, at + 8)?,
-            rest: self.types.get(at + TYPE_BYTES..)?,
+            extra_data: self.types.get(at + TYPE_BYTES..)?,
         })
     }
 
-    fn get(&self, number: u32) -> Option<Type<'_>> {
-        let at = *self.starts.get(number.checked_sub(1)? as usize)?;
+    fn get(&self, type_id: u32) -> Option<Type<'_>> {
+        let at = *self.type_offsets.get(type_id.checked_sub(1)? as usize)?;
         self.read_at(at as usize)
     }
 
@@ -212,7 +212,7 @@ impl Btf {
         let target = hash(name.as_bytes());
         let first = self.named.partition_point(|(known, _)| *known < target);
         let same = self.named[first..].iter().take_while(move |(known, _)| *known == target);
-        same.filter_map(|(_, number)| Some((*number, self.get(*number)?)))
+        same.filter_map(|(_, type_id)| Some((*type_id, self.get(*type_id)?)))
             .filter(move |(_, found)| self.string_at(found.name) == name.as_bytes())
     }
 
@@ -223,34 +223,34 @@ impl Btf {
     }
 
     /// Resolves typedefs, and removes qualifiers such as `const`.
-    fn strip_qualifiers(&self, mut number: u32, steps: &mut u32) -> Option<(u32, Type<'_>)> {
+    fn strip_qualifiers(&self, mut type_id: u32, steps: &mut u32) -> Option<(u32, Type<'_>)> {
         loop {
             *steps = steps.checked_sub(1)?;
-            let found = self.get(number)?;
+            let found = self.get(type_id)?;
             match found.kind {
                 kind::TYPEDEF | kind::VOLATILE | kind::CONST | kind::RESTRICT | kind::TYPE_TAG => {
-                    number = found.size_or_type;
+                    type_id = found.size_or_type;
                 }
-                _ => return Some((number, found)),
+                _ => return Some((type_id, found)),
             }
         }
     }
 
     /// Returns the size of a type, and its element size if it is an array.
-    fn sizes(&self, mut number: u32, steps: &mut u32) -> Option<(u32, u32)> {
+    fn sizes(&self, mut type_id: u32, steps: &mut u32) -> Option<(u32, u32)> {
         // Nested arrays are flattened into the outer length and the total inner length.
         let (mut outer, mut inner) = (None, 1u32);
         let size = loop {
-            let (_, found) = self.strip_qualifiers(number, steps)?;
+            let (_, found) = self.strip_qualifiers(type_id, steps)?;
             match found.kind {
                 kind::PTR => break 8,
                 kind::ARRAY => {
-                    let count = word(found.rest, 8)?;
+                    let count = word(found.extra_data, 8)?;
                     match outer {
                         None => outer = Some(count),
                         Some(_) => inner = inner.checked_mul(count)?,
                     }
-                    number = word(found.rest, 0)?;
+                    type_id = word(found.extra_data, 0)?;
                 }
                 kind::INT | kind::STRUCT | kind::UNION | kind::ENUM | kind::ENUM64 | kind::FLOAT => {
                     break found.size_or_type;
@@ -263,25 +263,25 @@ impl Btf {
     }
 
     /// Finds a member, also in anonymous members. Returns its type, bit offset and bit-field width.
-    fn member(&self, of: u32, name: &[u8], depth: u32, steps: &mut u32) -> Option<(u32, u32, u8)> {
+    fn member(&self, parent_type_id: u32, name: &[u8], depth: u32, steps: &mut u32) -> Option<(u32, u32, u8)> {
         let depth = depth.checked_sub(1)?;
-        let (_, found) = self.strip_qualifiers(of, steps)?;
+        let (_, found) = self.strip_qualifiers(parent_type_id, steps)?;
         if !matches!(found.kind, kind::STRUCT | kind::UNION) {
             return None;
         }
-        for member in found.rest.chunks_exact(12).take(found.count) {
+        for member in found.extra_data.chunks_exact(12).take(found.count) {
             *steps = steps.checked_sub(1)?;
-            let (label, number, offset) = (word(member, 0)?, word(member, 4)?, word(member, 8)?);
+            let (label, type_id, offset) = (word(member, 0)?, word(member, 4)?, word(member, 8)?);
             let (offset, bits) =
                 if found.has_bit_fields { (offset & 0x00ff_ffff, (offset >> 24) as u8) } else { (offset, 0) };
             let label = self.string_at(label);
             if label == name {
-                return Some((number, offset, bits));
+                return Some((type_id, offset, bits));
             }
             if label.is_empty()
-                && let Some((number, inner, bits)) = self.member(number, name, depth, steps)
+                && let Some((type_id, inner, bits)) = self.member(type_id, name, depth, steps)
             {
-                return Some((number, offset.checked_add(inner)?, bits));
+                return Some((type_id, offset.checked_add(inner)?, bits));
             }
         }
         None
@@ -290,17 +290,17 @@ impl Btf {
     /// Finds a field. `path` may be nested, such as `se.sum_exec_runtime`.
     #[must_use]
     pub fn field(&self, structure: &str, path: &str) -> Option<Field> {
-        self.named(structure).find_map(|(number, _)| self.field_in(number, path))
+        self.named(structure).find_map(|(type_id, _)| self.field_in(type_id, path))
     }
 
-    fn field_in(&self, mut number: u32, path: &str) -> Option<Field> {
+    fn field_in(&self, mut type_id: u32, path: &str) -> Option<Field> {
         let (mut steps, mut bit, mut bits) = (MAX_STEPS, 0u32, 0);
         for name in path.split('.') {
             let offset;
-            (number, offset, bits) = self.member(number, name.as_bytes(), MAX_DEPTH, &mut steps)?;
+            (type_id, offset, bits) = self.member(type_id, name.as_bytes(), MAX_DEPTH, &mut steps)?;
             bit = bit.checked_add(offset)?;
         }
-        let (size, stride) = self.sizes(number, &mut steps)?;
+        let (size, stride) = self.sizes(type_id, &mut steps)?;
         if bits == 0 {
             return Some(Field { offset: bit / 8, size, stride, bits: None });
         }
@@ -310,14 +310,14 @@ impl Btf {
         Some(Field { offset: bit / 8, size, stride: 0, bits: Some((first as u8, bits)) })
     }
 
-    /// Returns the value of an enumerator. An empty `of` searches all anonymous enums.
+    /// Returns the value of an enumerator. An empty `enum_name` searches all anonymous enums.
     #[must_use]
-    pub fn enumerator(&self, of: &str, name: &str) -> Option<u32> {
-        if of.is_empty() {
-            let all = self.starts.iter().filter_map(|at| self.read_at(*at as usize));
+    pub fn enumerator(&self, enum_name: &str, name: &str) -> Option<u32> {
+        if enum_name.is_empty() {
+            let all = self.type_offsets.iter().filter_map(|at| self.read_at(*at as usize));
             return all.filter(|found| found.name == 0).find_map(|found| self.value_in(found, name));
         }
-        self.value_in(self.named(of).next()?.1, name)
+        self.value_in(self.named(enum_name).next()?.1, name)
     }
 
     fn value_in(&self, found: Type<'_>, name: &str) -> Option<u32> {
@@ -326,7 +326,7 @@ impl Btf {
             kind::ENUM64 => 12,
             _ => return None,
         };
-        let mut all = found.rest.chunks_exact(bytes).take(found.count);
+        let mut all = found.extra_data.chunks_exact(bytes).take(found.count);
         let entry = all.find(|entry| word(entry, 0).is_some_and(|at| self.string_at(at) == name.as_bytes()))?;
         word(entry, 4)
     }
@@ -346,37 +346,47 @@ mod tests {
 
     const STRINGS: &str = "\0int\0pair\0a\0b\0outer\0in\0flag\0e\0ONE\0";
 
-    fn at(name: &str) -> u32 {
-        STRINGS.find(&alloc::format!("\0{name}\0")).expect("a known string") as u32 + 1
+    fn string_offset(name: &str) -> u32 {
+        STRINGS.find(&alloc::format!("\0{name}\0")).expect("find the string in STRINGS") as u32 + 1
     }
 
     fn types() -> Vec<u32> {
         let info = |kind: u32, count: u32| kind << 24 | count;
         [
             // 1: int. 2: int[4]. 3: pair { a: int, b: int[4] }.
-            &[at("int"), info(kind::INT, 0), 4, 32][..],
+            &[string_offset("int"), info(kind::INT, 0), 4, 32][..],
             &[0, info(kind::ARRAY, 0), 0, 1, 1, 4],
-            &[at("pair"), info(kind::STRUCT, 2), 20, at("a"), 1, 0, at("b"), 2, 32],
+            &[string_offset("pair"), info(kind::STRUCT, 2), 20, string_offset("a"), 1, 0, string_offset("b"), 2, 32],
             // 4: anonymous { in: pair }. 5: outer { 4; flag: 3 bits of int }.
-            &[0, info(kind::STRUCT, 1), 20, at("in"), 3, 0],
-            &[at("outer"), info(kind::STRUCT, 2) | 1 << 31, 28, 0, 4, 32, at("flag"), 1, 3 << 24 | 194],
+            &[0, info(kind::STRUCT, 1), 20, string_offset("in"), 3, 0],
+            &[
+                string_offset("outer"),
+                info(kind::STRUCT, 2) | 1 << 31,
+                28,
+                0,
+                4,
+                32,
+                string_offset("flag"),
+                1,
+                3 << 24 | 194,
+            ],
             // 6: enum e { ONE = 7 }.
-            &[at("e"), info(kind::ENUM, 1), 4, at("ONE"), 7],
+            &[string_offset("e"), info(kind::ENUM, 1), 4, string_offset("ONE"), 7],
         ]
         .concat()
     }
 
     #[test]
     fn finds_fields_in_anonymous_members() {
-        let btf = Btf::parse(&blob(&types(), STRINGS)).expect("BTF");
+        let btf = Btf::parse(&blob(&types(), STRINGS)).expect("parse the BTF");
         assert_eq!(btf.size_of("outer"), Some(28));
-        let b = btf.field("outer", "in.b").expect("a known field");
+        let b = btf.field("outer", "in.b").expect("find the field");
         assert_eq!((b.offset, b.size, b.stride), (8, 16, 4));
-        assert_eq!((b.nth(3).map(|field| field.offset), b.nth(4)), (Some(20), None));
-        let flag = btf.field("outer", "flag").expect("a known field");
+        assert_eq!((b.element(3).map(|field| field.offset), b.element(4)), (Some(20), None));
+        let flag = btf.field("outer", "flag").expect("find the bit field");
         let mut outer = [0; 28];
         outer[24] = 0b10100;
-        assert_eq!(flag.number(&outer), Some(0b101));
+        assert_eq!(flag.read_u64(&outer), Some(0b101));
         assert_eq!(btf.field("outer", "in.c"), None);
         assert_eq!(btf.enumerator("e", "ONE"), Some(7));
     }
@@ -384,8 +394,9 @@ mod tests {
     #[test]
     fn rejects_recursive_and_truncated_types() {
         // 1: a structure that contains itself. 2: a typedef of itself.
-        let recursive = [at("pair"), kind::STRUCT << 24 | 3, 4, 0, 1, 0, 0, 1, 0, 0, 2, 0, 0, kind::TYPEDEF << 24, 2];
-        let btf = Btf::parse(&blob(&recursive, STRINGS)).expect("BTF");
+        let recursive =
+            [string_offset("pair"), kind::STRUCT << 24 | 3, 4, 0, 1, 0, 0, 1, 0, 0, 2, 0, 0, kind::TYPEDEF << 24, 2];
+        let btf = Btf::parse(&blob(&recursive, STRINGS)).expect("parse the BTF");
         assert_eq!(btf.field("pair", "a"), None);
         let full = blob(&types(), STRINGS);
         for len in 0..full.len() {

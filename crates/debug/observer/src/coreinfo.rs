@@ -18,11 +18,11 @@ impl CoreInfo {
         Self(String::from_utf8_lossy(&page[..end]).into_owned())
     }
 
-    fn find<'a>(&'a self, what: &str, name: &str) -> Option<&'a str> {
+    fn find<'a>(&'a self, entry_kind: &str, name: &str) -> Option<&'a str> {
         self.0.lines().find_map(|line| {
             let (key, value) = line.split_once('=')?;
-            let known = key.strip_prefix(what)?.strip_prefix('(')?.strip_suffix(')')?;
-            (known == name).then_some(value)
+            let entry_name = key.strip_prefix(entry_kind)?.strip_prefix('(')?.strip_suffix(')')?;
+            (entry_name == name).then_some(value)
         })
     }
 

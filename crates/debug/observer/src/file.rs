@@ -36,8 +36,8 @@ impl Kernel<'_> {
     pub(crate) fn file_records(&self, task: &Record<'_>) -> Vec<(u32, Record<'_>)> {
         let table = task.follow("files", "files_struct").and_then(|files| files.follow("fdt", "fdtable"));
         let Some(table) = table else { return Vec::new() };
-        let count = table.num("max_fds").unwrap_or(0).min(MAX_FILES);
-        let Some(first) = table.num("fd") else { return Vec::new() };
+        let count = table.read_u64("max_fds").unwrap_or(0).min(MAX_FILES);
+        let Some(first) = table.read_u64("fd") else { return Vec::new() };
         let mut pointers = alloc::vec![0; count as usize * 8];
         if !self.read(first, &mut pointers) {
             return Vec::new();
@@ -45,34 +45,36 @@ impl Kernel<'_> {
         let pointers =
             pointers.chunks_exact(8).map(|word| word.first_chunk().map_or(0, |word| u64::from_le_bytes(*word)));
         let open = (0..).zip(pointers).filter(|(_, file)| *file != 0);
-        open.filter_map(|(fd, file)| Some((fd, self.record("file", file)?))).collect()
+        open.filter_map(|(fd, file)| Some((fd, self.read_record("file", file)?))).collect()
     }
 
     fn file(&self, fd: u32, file: &Record<'_>) -> File {
-        let mode = file.num("f_mode").unwrap_or(0);
+        let mode = file.read_u64("f_mode").unwrap_or(0);
         let letters = [(FMODE_READ, 'r'), (FMODE_WRITE, 'w')];
         File {
             fd,
             mode: letters.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, letter)| *letter).collect(),
             name: self.file_name(file).unwrap_or_else(|| "?".into()),
-            position: file.int("f_pos").unwrap_or(0),
+            position: file.read_i64("f_pos").unwrap_or(0),
         }
     }
 
     pub(crate) fn file_name(&self, file: &Record<'_>) -> Option<String> {
-        let entry = file.num("f_path.dentry")?;
-        let dentry = self.record("dentry", entry)?;
-        let inode = file.num("f_inode").and_then(|inode| self.num_at("inode", inode, "i_ino")).unwrap_or(0);
+        let entry = file.read_u64("f_path.dentry")?;
+        let dentry = self.read_record("dentry", entry)?;
+        let inode =
+            file.read_u64("f_inode").and_then(|inode| self.read_field_u64("inode", inode, "i_ino")).unwrap_or(0);
         let kind = dentry.follow("d_sb", "super_block").and_then(|block| self.fs_type(&block));
-        let own_name = || self.text(dentry.num("d_name.name")?);
+        let dentry_name = || self.read_string(dentry.read_u64("d_name.name")?);
         Some(match kind.as_deref() {
             Some("pipefs") => format!("pipe:[{inode}]"),
             Some("sockfs") => format!("socket:[{inode}]"),
-            Some("anon_inodefs") => format!("anon_inode:{}", own_name()?),
+            Some("anon_inodefs") => format!("anon_inode:{}", dentry_name()?),
             _ => {
-                let path = self.path(file.num("f_path.mnt")?, entry)?;
+                let path = self.path(file.read_u64("f_path.mnt")?, entry)?;
                 // An unhashed dentry has been unlinked.
-                let is_unlinked = dentry.num("d_hash.pprev") == Some(0) && dentry.num("d_parent") != Some(entry);
+                let is_unlinked =
+                    dentry.read_u64("d_hash.pprev") == Some(0) && dentry.read_u64("d_parent") != Some(entry);
                 if is_unlinked { path + " (deleted)" } else { path }
             }
         })

@@ -1,7 +1,7 @@
-//! Reads memory through a hart's page tables, and identifies the task that the hart runs.
+//! Reads memory through the page tables of a hart (a RISC-V CPU), and identifies the task that the hart runs.
 //!
-//! Source: Linux, `arch/riscv/include/asm/current.h` and `kernel/entry.S`. In the kernel, `tp` points to the
-//! task; in user mode, `sscratch` does.
+//! Source: Linux, `arch/riscv/include/asm/current.h` and `kernel/entry.S`. In the kernel, `tp` points to the task; in
+//! user mode, `sscratch` does.
 
 use crate::btf::Field;
 use crate::kernel::Kernel;
@@ -49,11 +49,11 @@ impl<'a> HartMemory<'a> {
         }
     }
 
-    fn number(&self, of: u64, field: Field) -> Option<u64> {
+    fn read_field(&self, base: u64, field: Field) -> Option<u64> {
         let mut bytes = [0; 8];
         let bytes = bytes.get_mut(..field.size as usize)?;
-        let is_read = self.read(of.checked_add(field.offset.into())?, bytes) == bytes.len();
-        is_read.then(|| Field { offset: 0, ..field }.number(bytes)).flatten()
+        let is_read = self.read(base.checked_add(field.offset.into())?, bytes) == bytes.len();
+        is_read.then(|| Field { offset: 0, ..field }.read_u64(bytes)).flatten()
     }
 }
 
@@ -98,7 +98,7 @@ impl TaskLayout {
     #[must_use]
     pub fn program(&self, view: &dyn MemoryView, hart: &Registers) -> Option<String> {
         let memory = HartMemory::new(view, hart);
-        let name = memory.number(hart.get("a0")?, self.program?)?;
+        let name = memory.read_field(hart.get("a0")?, self.program?)?;
         let mut text = [0; MAX_PATH_BYTES];
         let count = memory.read(name, &mut text);
         Some(until_nul(&text[..count]))
@@ -106,14 +106,14 @@ impl TaskLayout {
 
     /// The task that a hart runs.
     #[must_use]
-    pub fn current(&self, view: &dyn MemoryView, hart: &Registers) -> Option<Task> {
+    pub fn current_task(&self, view: &dyn MemoryView, hart: &Registers) -> Option<Task> {
         let scratch = hart.get("sscratch").filter(|scratch| *scratch != 0);
         let task = scratch.or_else(|| hart.get("tp"))?;
         let memory = HartMemory::new(view, hart);
         let mut comm = [0; MAX_COMM_BYTES];
         let comm = comm.get_mut(..self.comm.size as usize)?;
         let is_read = memory.read(task.checked_add(self.comm.offset.into())?, comm) == comm.len();
-        let number = |field| Some(memory.number(task, field)? as u32);
+        let number = |field| Some(memory.read_field(task, field)? as u32);
         let (pid, tid) = (number(self.pid)?, number(self.tid)?);
         is_read.then(|| Task { pid, tid, comm: until_nul(comm), addr: task })
     }

@@ -7,7 +7,7 @@
 use crate::btf::{Btf, BtfError, Field};
 use crate::constants::KERNEL_IMAGE;
 use crate::coreinfo::{CoreInfo, PREFIX};
-use crate::kernel_info::{KernelInfo, has_handler};
+use crate::kernel_info::{KernelInfo, has_trap_handler_in_text};
 use crate::paging::AddressSpace;
 use crate::record::{Record, until_nul};
 use crate::symbols::Symbols;
@@ -78,7 +78,7 @@ pub(crate) const SYMBOLS: &[&str] = &[
     "vm_zone_stat",
 ];
 
-/// The reason why a guest's kernel cannot be inspected.
+/// The error returned when a guest's kernel cannot be inspected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InspectError {
     #[error("no CPU has paging enabled: the guest is still booting, or does not run Linux")]
@@ -101,7 +101,7 @@ pub enum InspectError {
 impl KernelInfo {
     /// Opens the same kernel at another instant, without searching for it again.
     #[must_use]
-    pub fn at<'a>(self: &Rc<Self>, view: &'a dyn MemoryView) -> Kernel<'a> {
+    pub fn open_at<'a>(self: &Rc<Self>, view: &'a dyn MemoryView) -> Kernel<'a> {
         let (space, warnings) = (self.space.without_cache(), RefCell::default());
         Kernel { memory: MeteredReader::new(view), space, info: self.clone(), warnings, module_ranges: OnceCell::new() }
     }
@@ -132,20 +132,20 @@ impl<'a> Kernel<'a> {
                 continue;
             }
             let info = CoreInfo::parse(&text);
-            let Some((symbols, known)) = verify(&info, &space, &memory) else { continue };
-            let btf = read_btf(&known, &space, &memory)
+            let Some((symbols, symbol_addresses)) = verify(&info, &space, &memory) else { continue };
+            let btf = read_btf(&symbol_addresses, &space, &memory)
                 .map_err(|cause| InspectError::NoTypes { release: info.release().into(), cause })?;
             // Use the kernel's own page table, because a process's table is freed when it exits.
-            let root = known.get("swapper_pg_dir").and_then(|addr| space.translate(&memory, *addr));
+            let root = symbol_addresses.get("swapper_pg_dir").and_then(|addr| space.translate(&memory, *addr));
             let space = root.map_or(space.with_root(0), |root| space.with_root(root));
-            let info = Rc::new(KernelInfo::new(space, info, (symbols, known), btf, &memory));
+            let info = Rc::new(KernelInfo::new(space, info, (symbols, symbol_addresses), btf, &memory));
             let (warnings, module_ranges) = (RefCell::default(), OnceCell::new());
             return Ok(Self { memory, space: info.space.without_cache(), info, warnings, module_ranges });
         }
         Err(InspectError::NoKernel)
     }
 
-    /// Returns the information that is valid at other instants; see [`KernelInfo::at`].
+    /// Returns the information that is valid at other instants; see [`KernelInfo::open_at`].
     #[must_use]
     pub fn info(&self) -> Rc<KernelInfo> {
         self.info.clone()
@@ -165,25 +165,25 @@ impl<'a> Kernel<'a> {
     /// `uname -r`.
     #[must_use]
     pub fn release(&self) -> &str {
-        self.info.info.release()
+        self.info.core_info.release()
     }
 
     /// Returns the address of one of the symbols that are resolved in advance.
     #[must_use]
     pub fn symbol(&self, name: &'static str) -> Option<u64> {
-        self.info.known.get(name).copied()
+        self.info.symbol_addresses.get(name).copied()
     }
 
     /// Returns the text of VMCOREINFO.
     #[must_use]
     pub fn core_info(&self) -> &str {
-        self.info.info.text()
+        self.info.core_info.text()
     }
 
     /// Returns the address of `physical` in the kernel's linear mapping.
     #[must_use]
     pub fn linear_address(&self, physical: u64) -> Option<u64> {
-        let (offset, base) = (self.info.info.number("PAGE_OFFSET")?, self.info.info.number("phys_ram_base")?);
+        let (offset, base) = (self.info.core_info.number("PAGE_OFFSET")?, self.info.core_info.number("phys_ram_base")?);
         Some(offset.wrapping_add(physical.checked_sub(base)?))
     }
 
@@ -220,10 +220,10 @@ impl<'a> Kernel<'a> {
     pub(crate) fn module_of(&self, addr: u64) -> Option<u64> {
         let module_ranges = self.module_ranges.get_or_init(|| {
             let modules = self.module_records();
-            let of = |module: &Record<'_>| {
+            let ranges_of = |module: &Record<'_>| {
                 crate::module::memory_ranges(module).into_iter().map(|part| (part, module.addr)).collect::<Vec<_>>()
             };
-            modules.iter().flat_map(of).collect()
+            modules.iter().flat_map(ranges_of).collect()
         });
         module_ranges.iter().find(|(part, _)| part.contains(&addr)).map(|(_, module)| *module)
     }
@@ -239,10 +239,10 @@ impl<'a> Kernel<'a> {
         warnings
     }
 
-    pub(crate) fn warn(&self, what: String) {
+    pub(crate) fn warn(&self, message: String) {
         let mut warnings = self.warnings.borrow_mut();
-        if warnings.len() < MAX_WARNINGS && !warnings.contains(&what) {
-            warnings.push(what);
+        if warnings.len() < MAX_WARNINGS && !warnings.contains(&message) {
+            warnings.push(message);
         }
     }
 
@@ -252,14 +252,14 @@ impl<'a> Kernel<'a> {
             // A uniprocessor kernel has no offsets.
             return alloc::vec![0];
         }
-        let count = self.symbol("nr_cpu_ids").and_then(|at| self.word(at)).unwrap_or(0) & 0xffff_ffff;
-        let offset = |cpu| self.word(self.symbol("__per_cpu_offset")?.checked_add(cpu * 8)?);
+        let count = self.symbol("nr_cpu_ids").and_then(|at| self.read_u64(at)).unwrap_or(0) & 0xffff_ffff;
+        let offset = |cpu| self.read_u64(self.symbol("__per_cpu_offset")?.checked_add(cpu * 8)?);
         (0..count.min(MAX_CPUS)).map_while(offset).collect()
     }
 
     /// Translates a kernel address to a guest physical address.
     #[must_use]
-    pub fn physical(&self, addr: u64) -> Option<u64> {
+    pub fn physical_address(&self, addr: u64) -> Option<u64> {
         self.space.translate(&self.memory, addr)
     }
 
@@ -271,14 +271,14 @@ impl<'a> Kernel<'a> {
 
     /// Reads a 64-bit word.
     #[must_use]
-    pub fn word(&self, addr: u64) -> Option<u64> {
+    pub fn read_u64(&self, addr: u64) -> Option<u64> {
         let mut word = [0; 8];
         self.read(addr, &mut word).then_some(u64::from_le_bytes(word))
     }
 
     /// Reads a NUL-terminated string.
     #[must_use]
-    pub fn text(&self, addr: u64) -> Option<String> {
+    pub fn read_string(&self, addr: u64) -> Option<String> {
         let mut bytes = Vec::new();
         while bytes.len() < MAX_TEXT_BYTES && !bytes.contains(&0) {
             // Read aligned chunks, because the next page may be unmapped.
@@ -293,84 +293,84 @@ impl<'a> Kernel<'a> {
         Some(until_nul(&bytes))
     }
 
-    /// Returns the position of a field in the structure `of`.
-    pub(crate) fn field(&self, of: &'static str, path: &'static str) -> Option<Field> {
-        self.info.field(of, path, &self.memory)
+    /// Returns the position of a field in the structure `type_name`.
+    pub(crate) fn field(&self, type_name: &'static str, path: &'static str) -> Option<Field> {
+        self.info.field(type_name, path, &self.memory)
     }
 
     /// The size of a structure.
-    pub(crate) fn size_of(&self, of: &'static str) -> Option<u64> {
-        self.info.size_of(of, &self.memory).map(u64::from)
+    pub(crate) fn size_of(&self, type_name: &'static str) -> Option<u64> {
+        self.info.size_of(type_name, &self.memory).map(u64::from)
     }
 
     /// Returns the value of an enumerator.
-    pub(crate) fn enumerator(&self, of: &'static str, name: &'static str) -> Option<u32> {
-        self.info.enumerator(of, name, &self.memory)
+    pub(crate) fn enumerator(&self, type_name: &'static str, name: &'static str) -> Option<u32> {
+        self.info.enumerator(type_name, name, &self.memory)
     }
 
-    /// Reads the structure of type `of` at `addr`.
+    /// Reads the structure of type `type_name` at `addr`.
     #[must_use]
-    pub fn record(&self, of: &'static str, addr: u64) -> Option<Record<'_>> {
+    pub fn read_record(&self, type_name: &'static str, addr: u64) -> Option<Record<'_>> {
         // A hostile kernel could declare a huge structure.
-        let size = self.size_of(of).filter(|size| *size <= 1 << 20)?;
+        let size = self.size_of(type_name).filter(|size| *size <= 1 << 20)?;
         let mut bytes = alloc::vec![0; size as usize];
         if !self.read(addr, &mut bytes) {
-            self.warn(format!("a pointer to {of} refers to the unmapped address {addr:#x}"));
+            self.warn(format!("a pointer to {type_name} refers to the unmapped address {addr:#x}"));
             return None;
         }
-        Some(Record::new(self, of, addr, bytes))
+        Some(Record::new(self, type_name, addr, bytes))
     }
 
     /// Reads one integer field of the structure at `addr`.
-    pub(crate) fn num_at(&self, of: &'static str, addr: u64, path: &'static str) -> Option<u64> {
-        let field = self.field(of, path)?;
+    pub(crate) fn read_field_u64(&self, type_name: &'static str, addr: u64, path: &'static str) -> Option<u64> {
+        let field = self.field(type_name, path)?;
         let mut bytes = [0; 8];
         let bytes = bytes.get_mut(..field.size as usize)?;
         let at = addr.checked_add(field.offset.into())?;
-        self.read(at, bytes).then(|| Field { offset: 0, ..field }.number(bytes)).flatten()
+        self.read(at, bytes).then(|| Field { offset: 0, ..field }.read_u64(bytes)).flatten()
     }
 
     /// Returns the addresses of the structures on a `struct list_head` list. Stops at a cycle that does not
     /// include `head`.
-    pub(crate) fn list(&self, head: u64, of: &'static str, link: &'static str) -> Vec<u64> {
-        let Some(offset) = self.field(of, link).map(|field| u64::from(field.offset)) else {
+    pub(crate) fn list(&self, head: u64, type_name: &'static str, link: &'static str) -> Vec<u64> {
+        let Some(offset) = self.field(type_name, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
-        let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
-        let mut next = self.word(head);
+        let (mut visited, mut entries) = (BTreeSet::new(), Vec::new());
+        let mut next = self.read_u64(head);
         while let Some(node) = next {
             if node == head {
-                return found;
+                return entries;
             }
-            if !seen.insert(node) || found.len() >= MAX_LIST_LENGTH {
+            if !visited.insert(node) || entries.len() >= MAX_LIST_LENGTH {
                 break;
             }
-            next = self.word(node);
+            next = self.read_u64(node);
             if next.is_some() {
-                found.push(node.wrapping_sub(offset));
+                entries.push(node.wrapping_sub(offset));
             }
         }
-        self.warn(format!("a list of {of} is broken after {} entries", found.len()));
-        found
+        self.warn(format!("a list of {type_name} is broken after {} entries", entries.len()));
+        entries
     }
 
     /// Returns the addresses of the structures on an `hlist` or `hlist_nulls` list that starts at `node`.
-    pub(crate) fn hlist(&self, mut node: u64, of: &'static str, link: &'static str) -> Vec<u64> {
-        let Some(offset) = self.field(of, link).map(|field| u64::from(field.offset)) else {
+    pub(crate) fn hlist(&self, mut node: u64, type_name: &'static str, link: &'static str) -> Vec<u64> {
+        let Some(offset) = self.field(type_name, link).map(|field| u64::from(field.offset)) else {
             return Vec::new();
         };
-        let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+        let (mut visited, mut entries) = (BTreeSet::new(), Vec::new());
         // An odd pointer terminates an `hlist_nulls` list.
         while node != 0 && node & 1 == 0 {
-            let next = self.word(node);
-            if !seen.insert(node) || found.len() >= MAX_LIST_LENGTH || next.is_none() {
-                self.warn(format!("a hash list of {of} is broken after {} entries", found.len()));
+            let next = self.read_u64(node);
+            if !visited.insert(node) || entries.len() >= MAX_LIST_LENGTH || next.is_none() {
+                self.warn(format!("a hash list of {type_name} is broken after {} entries", entries.len()));
                 break;
             }
-            found.push(node.wrapping_sub(offset));
+            entries.push(node.wrapping_sub(offset));
             node = next.unwrap_or(0);
         }
-        found
+        entries
     }
 }
 
@@ -392,16 +392,16 @@ fn verify(
         return None;
     }
     let symbols = Symbols::read(info, space, memory)?;
-    let known = symbols.find(SYMBOLS).into_iter().map(|(name, at)| (Cow::Borrowed(name), at)).collect();
-    has_handler(&known, memory.view).then_some((symbols, known))
+    let symbol_addresses = symbols.find(SYMBOLS).into_iter().map(|(name, at)| (Cow::Borrowed(name), at)).collect();
+    has_trap_handler_in_text(&symbol_addresses, memory.view).then_some((symbols, symbol_addresses))
 }
 
 pub(crate) fn read_btf(
-    known: &BTreeMap<Cow<'static, str>, u64>,
+    symbol_addresses: &BTreeMap<Cow<'static, str>, u64>,
     space: &AddressSpace,
     memory: &MeteredReader<'_>,
 ) -> Result<Btf, BtfError> {
-    let bound = |name: &str| known.get(name).copied().ok_or(BtfError::BadHeader);
+    let bound = |name: &str| symbol_addresses.get(name).copied().ok_or(BtfError::BadHeader);
     let (start, end) = (bound("__start_BTF")?, bound("__stop_BTF")?);
     let len = end.checked_sub(start).filter(|len| *len <= MAX_BTF_BYTES).ok_or(BtfError::Truncated)?;
     let mut blob = alloc::vec![0; len as usize];

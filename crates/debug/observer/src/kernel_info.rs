@@ -28,13 +28,14 @@ type Name = Cow<'static, str>;
 /// The results of earlier BTF lookups.
 #[derive(Clone, Default)]
 struct TypeCache {
-    places: BTreeMap<(Name, Name), Option<Field>>,
+    fields: BTreeMap<(Name, Name), Option<Field>>,
     sizes: BTreeMap<Name, Option<u32>>,
     /// Keyed by enum and enumerator.
-    values: BTreeMap<(Name, Name), Option<u32>>,
+    enumerators: BTreeMap<(Name, Name), Option<u32>>,
 }
 
-/// The serialisable form of [`KernelInfo`], for later inspections.
+/// The serializable form of [`KernelInfo`], for later inspections. `places` holds field positions, and `values` holds
+/// enumerator values.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CachedKernelInfo {
     /// `linux_banner`: release, builder and build time.
@@ -51,8 +52,8 @@ pub struct CachedKernelInfo {
 /// The symbols and types of a kernel, loaded on demand.
 pub struct KernelInfo {
     pub(crate) space: AddressSpace,
-    pub(crate) info: CoreInfo,
-    pub(crate) known: BTreeMap<Name, u64>,
+    pub(crate) core_info: CoreInfo,
+    pub(crate) symbol_addresses: BTreeMap<Name, u64>,
     symbols: OnceCell<Symbols>,
     btf: OnceCell<Btf>,
     type_cache: RefCell<TypeCache>,
@@ -60,16 +61,16 @@ pub struct KernelInfo {
     is_updated: Cell<bool>,
 }
 
-fn banner(known: &BTreeMap<Name, u64>, space: &AddressSpace, memory: &MeteredReader<'_>) -> Option<String> {
+fn banner(symbol_addresses: &BTreeMap<Name, u64>, space: &AddressSpace, memory: &MeteredReader<'_>) -> Option<String> {
     let mut text = [0; BANNER_BYTES];
-    let at = *known.get("linux_banner")?;
-    let got = space.read_partial(memory, at, &mut text);
-    Some(crate::record::until_nul(&text[..got])).filter(|text| !text.is_empty())
+    let at = *symbol_addresses.get("linux_banner")?;
+    let bytes_read = space.read_partial(memory, at, &mut text);
+    Some(crate::record::until_nul(&text[..bytes_read])).filter(|text| !text.is_empty())
 }
 
 /// Whether a hart's trap handler is in this kernel's text.
-pub(crate) fn has_handler(known: &BTreeMap<Name, u64>, view: &dyn MemoryView) -> bool {
-    let bound = |name| known.get(name).copied().unwrap_or(0);
+pub(crate) fn has_trap_handler_in_text(symbol_addresses: &BTreeMap<Name, u64>, view: &dyn MemoryView) -> bool {
+    let bound = |name| symbol_addresses.get(name).copied().unwrap_or(0);
     let text = bound("_stext")..bound("_etext");
     view.harts().iter().filter_map(|hart| hart.get("stvec")).any(|handler| text.contains(&(handler & !3)))
 }
@@ -78,38 +79,52 @@ impl KernelInfo {
     pub(crate) fn new(
         space: AddressSpace,
         info: CoreInfo,
-        (symbols, known): (Symbols, BTreeMap<Name, u64>),
+        (symbols, symbol_addresses): (Symbols, BTreeMap<Name, u64>),
         btf: Btf,
         memory: &MeteredReader<'_>,
     ) -> Self {
-        let banner = banner(&known, &space, memory).unwrap_or_default();
+        let banner = banner(&symbol_addresses, &space, memory).unwrap_or_default();
         let (symbols, btf) = (OnceCell::from(symbols), OnceCell::from(btf));
-        Self { space, info, known, symbols, btf, type_cache: RefCell::default(), banner, is_updated: Cell::new(true) }
+        Self {
+            space,
+            core_info: info,
+            symbol_addresses,
+            symbols,
+            btf,
+            type_cache: RefCell::default(),
+            banner,
+            is_updated: Cell::new(true),
+        }
     }
 
     /// Restores cached information, or returns `None` if the machine runs another kernel.
     #[must_use]
-    pub fn from_cache(known: &CachedKernelInfo, view: &dyn MemoryView) -> Option<Rc<Self>> {
-        let symbols = known.symbols.iter().filter_map(|(name, at)| {
+    pub fn from_cache(cached_info: &CachedKernelInfo, view: &dyn MemoryView) -> Option<Rc<Self>> {
+        let symbols = cached_info.symbols.iter().filter_map(|(name, at)| {
             let name = SYMBOLS.iter().find(|target| *target == name)?;
             Some((Cow::Borrowed(*name), *at))
         });
         let type_cache = TypeCache {
-            places: known.places.iter().map(|(of, path, at)| (key(of, path), *at)).collect(),
-            sizes: known.sizes.iter().map(|(of, size)| (Cow::Owned(of.clone()), *size)).collect(),
-            values: known.values.iter().map(|(of, name, value)| (key(of, name), *value)).collect(),
+            fields: cached_info.places.iter().map(|(type_name, path, at)| (key(type_name, path), *at)).collect(),
+            sizes: cached_info.sizes.iter().map(|(type_name, size)| (Cow::Owned(type_name.clone()), *size)).collect(),
+            enumerators: cached_info
+                .values
+                .iter()
+                .map(|(type_name, name, value)| (key(type_name, name), *value))
+                .collect(),
         };
-        let facts = Self {
-            space: AddressSpace::from_satp(known.satp)?,
-            info: CoreInfo::parse(known.core_info.as_bytes()),
-            known: symbols.collect(),
+        let kernel_info = Self {
+            space: AddressSpace::from_satp(cached_info.satp)?,
+            core_info: CoreInfo::parse(cached_info.core_info.as_bytes()),
+            symbol_addresses: symbols.collect(),
             symbols: OnceCell::new(),
             btf: OnceCell::new(),
             type_cache: RefCell::new(type_cache),
-            banner: known.banner.clone(),
+            banner: cached_info.banner.clone(),
             is_updated: Cell::new(false),
         };
-        (facts.known.len() == known.symbols.len() && facts.matches(view)).then(|| Rc::new(facts))
+        (kernel_info.symbol_addresses.len() == cached_info.symbols.len() && kernel_info.matches(view))
+            .then(|| Rc::new(kernel_info))
     }
 
     /// Whether the machine still runs this kernel. A reboot may have changed it.
@@ -117,8 +132,8 @@ impl KernelInfo {
     pub fn matches(&self, view: &dyn MemoryView) -> bool {
         let memory = MeteredReader::new(view);
         !self.banner.is_empty()
-            && has_handler(&self.known, view)
-            && banner(&self.known, &self.space.without_cache(), &memory).as_ref() == Some(&self.banner)
+            && has_trap_handler_in_text(&self.symbol_addresses, view)
+            && banner(&self.symbol_addresses, &self.space.without_cache(), &memory).as_ref() == Some(&self.banner)
     }
 
     /// Returns the cacheable information if it has grown since the last call.
@@ -127,12 +142,20 @@ impl KernelInfo {
         let type_cache = self.type_cache.borrow();
         self.is_updated.replace(false).then(|| CachedKernelInfo {
             banner: self.banner.clone(),
-            core_info: self.info.text().into(),
+            core_info: self.core_info.text().into(),
             satp: self.space.satp(),
-            symbols: self.known.iter().map(|(name, at)| (name.clone().into_owned(), *at)).collect(),
-            places: type_cache.places.iter().map(|((of, path), at)| (owned(of), owned(path), *at)).collect(),
-            sizes: type_cache.sizes.iter().map(|(of, size)| (owned(of), *size)).collect(),
-            values: type_cache.values.iter().map(|((of, name), at)| (owned(of), owned(name), *at)).collect(),
+            symbols: self.symbol_addresses.iter().map(|(name, at)| (name.clone().into_owned(), *at)).collect(),
+            places: type_cache
+                .fields
+                .iter()
+                .map(|((type_name, path), at)| (owned(type_name), owned(path), *at))
+                .collect(),
+            sizes: type_cache.sizes.iter().map(|(type_name, size)| (owned(type_name), *size)).collect(),
+            values: type_cache
+                .enumerators
+                .iter()
+                .map(|((type_name, name), at)| (owned(type_name), owned(name), *at))
+                .collect(),
         })
     }
 
@@ -140,14 +163,14 @@ impl KernelInfo {
     pub(crate) fn symbols(&self, memory: &MeteredReader<'_>) -> Option<&Symbols> {
         // A failure is not cached, because a later inspection may succeed.
         if self.symbols.get().is_none() {
-            let _ = self.symbols.set(Symbols::read(&self.info, &self.space, memory)?);
+            let _ = self.symbols.set(Symbols::read(&self.core_info, &self.space, memory)?);
         }
         self.symbols.get()
     }
 
     fn btf(&self, memory: &MeteredReader<'_>) -> Option<&Btf> {
         if self.btf.get().is_none() {
-            let _ = self.btf.set(read_btf(&self.known, &self.space, memory).ok()?);
+            let _ = self.btf.set(read_btf(&self.symbol_addresses, &self.space, memory).ok()?);
         }
         self.btf.get()
     }
@@ -170,19 +193,29 @@ impl KernelInfo {
         })
     }
 
-    pub(crate) fn field(&self, of: &'static str, path: &'static str, memory: &MeteredReader<'_>) -> Option<Field> {
-        let key = (Cow::Borrowed(of), Cow::Borrowed(path));
-        self.cached(memory, |type_cache| &mut type_cache.places, key, |btf| btf.field(of, path))
+    pub(crate) fn field(
+        &self,
+        type_name: &'static str,
+        path: &'static str,
+        memory: &MeteredReader<'_>,
+    ) -> Option<Field> {
+        let key = (Cow::Borrowed(type_name), Cow::Borrowed(path));
+        self.cached(memory, |type_cache| &mut type_cache.fields, key, |btf| btf.field(type_name, path))
     }
 
-    pub(crate) fn size_of(&self, of: &'static str, memory: &MeteredReader<'_>) -> Option<u32> {
-        self.cached(memory, |type_cache| &mut type_cache.sizes, Cow::Borrowed(of), |btf| btf.size_of(of))
+    pub(crate) fn size_of(&self, type_name: &'static str, memory: &MeteredReader<'_>) -> Option<u32> {
+        self.cached(memory, |type_cache| &mut type_cache.sizes, Cow::Borrowed(type_name), |btf| btf.size_of(type_name))
     }
 
-    /// Returns the value of an enumerator. An empty `of` searches all anonymous enums.
-    pub(crate) fn enumerator(&self, of: &'static str, name: &'static str, memory: &MeteredReader<'_>) -> Option<u32> {
-        let key = (Cow::Borrowed(of), Cow::Borrowed(name));
-        self.cached(memory, |type_cache| &mut type_cache.values, key, |btf| btf.enumerator(of, name))
+    /// Returns the value of an enumerator. An empty `type_name` searches all anonymous enums.
+    pub(crate) fn enumerator(
+        &self,
+        type_name: &'static str,
+        name: &'static str,
+        memory: &MeteredReader<'_>,
+    ) -> Option<u32> {
+        let key = (Cow::Borrowed(type_name), Cow::Borrowed(name));
+        self.cached(memory, |type_cache| &mut type_cache.enumerators, key, |btf| btf.enumerator(type_name, name))
     }
 }
 
@@ -190,6 +223,6 @@ fn owned(name: &Name) -> String {
     name.clone().into_owned()
 }
 
-fn key(of: &str, path: &str) -> (Name, Name) {
-    (Cow::Owned(of.into()), Cow::Owned(path.into()))
+fn key(type_name: &str, path: &str) -> (Name, Name) {
+    (Cow::Owned(type_name.into()), Cow::Owned(path.into()))
 }

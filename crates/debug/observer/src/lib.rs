@@ -7,9 +7,8 @@
 //!             └► processes, modules, mounts, files, sockets, stacks, log, pressure
 //! ```
 //!
-//! Invariants: every field offset comes from the kernel's BTF. No guest data causes a panic, an endless loop
-//! or unbounded allocation: all reads share one budget ([`view::READ_BUDGET_BYTES`]), and each list node is
-//! visited once.
+//! Invariants: every field offset comes from the kernel's BTF. No guest data causes a panic, an endless loop or
+//! unbounded allocation: all reads share one budget ([`view::READ_BUDGET_BYTES`]), and each list node is visited once.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -39,4 +38,4 @@ pub mod view;
 pub use kernel::{InspectError, Kernel};
 pub use kernel_info::{CachedKernelInfo, KernelInfo};
 pub use record::Record;
-pub use view::{FrozenView, MemoryView, Registers};
+pub use view::{MemoryView, Registers, SnapshotView};

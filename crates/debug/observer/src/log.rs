@@ -9,13 +9,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::Serialize;
 
-/// The base-2 logarithm of more records than any kernel keeps.
+/// The maximum base-2 logarithm of the record count. No kernel keeps that many records.
 const MAX_RECORD_COUNT_BITS: u64 = 22;
 const MAX_TEXT_BYTES: u64 = 1 << 16;
 
 /// A log record. Its text may have several lines.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Line {
+pub struct LogRecord {
     /// The sequence number.
     pub seq: u64,
     /// The timestamp on the kernel's clock.
@@ -50,38 +50,38 @@ impl TextRing {
 impl Kernel<'_> {
     /// Returns all records in the log, oldest first.
     #[must_use]
-    pub fn log(&self) -> Vec<Line> {
+    pub fn log(&self) -> Vec<LogRecord> {
         self.log_lines().unwrap_or_default()
     }
 
-    fn log_lines(&self) -> Option<Vec<Line>> {
-        let ring = self.record("printk_ringbuffer", self.word(self.symbol("prb")?)?)?;
-        let bits = ring.num("desc_ring.count_bits").filter(|bits| *bits <= MAX_RECORD_COUNT_BITS)?;
+    fn log_lines(&self) -> Option<Vec<LogRecord>> {
+        let ring = self.read_record("printk_ringbuffer", self.read_u64(self.symbol("prb")?)?)?;
+        let bits = ring.read_u64("desc_ring.count_bits").filter(|bits| *bits <= MAX_RECORD_COUNT_BITS)?;
         let texts = TextRing {
-            bits: ring.num("text_data_ring.size_bits").filter(|bits| *bits < 40)?,
-            data: ring.num("text_data_ring.data")?,
+            bits: ring.read_u64("text_data_ring.size_bits").filter(|bits| *bits < 40)?,
+            data: ring.read_u64("text_data_ring.data")?,
         };
-        let (descs, infos) = (ring.num("desc_ring.descs")?, ring.num("desc_ring.infos")?);
+        let (descs, infos) = (ring.read_u64("desc_ring.descs")?, ring.read_u64("desc_ring.infos")?);
         let sizes = [self.size_of("prb_desc")?, self.size_of("printk_info")?];
-        let ids = (1u64 << DESC_ID_BITS) - 1;
-        let (first, last) = (ring.num("desc_ring.tail_id")?, ring.num("desc_ring.head_id")?);
-        let count = (last.wrapping_sub(first) & ids).min((1 << bits) - 1);
+        let id_mask = (1u64 << DESC_ID_BITS) - 1;
+        let (first, last) = (ring.read_u64("desc_ring.tail_id")?, ring.read_u64("desc_ring.head_id")?);
+        let count = (last.wrapping_sub(first) & id_mask).min((1 << bits) - 1);
         let mut lines = Vec::new();
-        for id in (0..=count).map(|index| first.wrapping_add(index) & ids) {
+        for id in (0..=count).map(|index| first.wrapping_add(index) & id_mask) {
             let index = id & ((1 << bits) - 1);
-            let desc = self.record("prb_desc", descs.checked_add(index * sizes[0])?)?;
-            let state = desc.num("state_var")?;
+            let desc = self.read_record("prb_desc", descs.checked_add(index * sizes[0])?)?;
+            let state = desc.read_u64("state_var")?;
             let is_readable = matches!(state >> DESC_ID_BITS, DESC_COMMITTED | DESC_FINALIZED);
-            if !is_readable || state & ids != id {
+            if !is_readable || state & id_mask != id {
                 continue;
             }
-            let info = self.record("printk_info", infos.checked_add(index * sizes[1])?)?;
-            let block = texts.block(desc.num("text_blk_lpos.begin")?, desc.num("text_blk_lpos.next")?);
-            lines.push(Line {
-                seq: info.num("seq")?,
-                time_ns: info.num("ts_nsec")?,
-                level: info.num("level")? as u8,
-                text: block.and_then(|block| self.log_text(block, info.num("text_len")?)).unwrap_or_default(),
+            let info = self.read_record("printk_info", infos.checked_add(index * sizes[1])?)?;
+            let block = texts.block(desc.read_u64("text_blk_lpos.begin")?, desc.read_u64("text_blk_lpos.next")?);
+            lines.push(LogRecord {
+                seq: info.read_u64("seq")?,
+                time_ns: info.read_u64("ts_nsec")?,
+                level: info.read_u64("level")? as u8,
+                text: block.and_then(|block| self.log_text(block, info.read_u64("text_len")?)).unwrap_or_default(),
             });
         }
         Some(lines)

@@ -43,7 +43,7 @@ impl Kernel<'_> {
         let Some(mm) = task.follow("mm", "mm_struct") else { return Vec::new() };
         self.vmas(&mm, None)
             .iter()
-            .filter_map(|vma| self.record("vm_area_struct", *vma))
+            .filter_map(|vma| self.read_record("vm_area_struct", *vma))
             .map(|vma| self.mapping(&mm, &vma))
             .collect()
     }
@@ -52,46 +52,46 @@ impl Kernel<'_> {
     #[must_use]
     pub fn mapping_at(&self, task: &Record<'_>, addr: u64) -> Option<Mapping> {
         let mm = task.follow("mm", "mm_struct")?;
-        let vma = self.vmas(&mm, Some(addr)).into_iter().filter_map(|vma| self.record("vm_area_struct", vma));
-        let mut vma = vma.filter(|vma| vma.num("vm_start") <= Some(addr) && Some(addr) < vma.num("vm_end"));
+        let vma = self.vmas(&mm, Some(addr)).into_iter().filter_map(|vma| self.read_record("vm_area_struct", vma));
+        let mut vma = vma.filter(|vma| vma.read_u64("vm_start") <= Some(addr) && Some(addr) < vma.read_u64("vm_end"));
         Some(self.mapping(&mm, &vma.next()?))
     }
 
     /// Returns the addresses of all `vm_area_struct`s, or with `target` only the one that may contain that
     /// address.
     pub(crate) fn vmas(&self, mm: &Record<'_>, target: Option<u64>) -> Vec<u64> {
-        let mut found = Vec::new();
+        let mut vma_addresses = Vec::new();
         // A root that is a node has the tag 2.
-        let root = mm.num("mm_mt.ma_root").filter(|root| root & 3 == 2 && *root > PAGE_BYTES);
+        let root = mm.read_u64("mm_mt.ma_root").filter(|root| root & 3 == 2 && *root > PAGE_BYTES);
         if let Some(root) = root {
-            self.descend(root, u64::MAX, target, MAX_DEPTH, &mut found);
+            self.descend(root, u64::MAX, target, MAX_DEPTH, &mut vma_addresses);
         }
         // A corrupt tree may contain duplicates.
         let mut seen = BTreeSet::new();
-        found.retain(|vma| seen.insert(*vma));
-        found
+        vma_addresses.retain(|vma| seen.insert(*vma));
+        vma_addresses
     }
 
     /// Collects the entries under a node that covers addresses up to `end`.
-    fn descend(&self, entry: u64, end: u64, target: Option<u64>, depth: u32, found: &mut Vec<u64>) {
+    fn descend(&self, entry: u64, end: u64, target: Option<u64>, depth: u32, vma_addresses: &mut Vec<u64>) {
         let Some(depth) = depth.checked_sub(1) else { return };
         let kind = entry >> 3 & 0xf;
-        let of = match kind {
+        let type_name = match kind {
             LEAF | RANGE => "maple_range_64",
             ARANGE => "maple_arange_64",
             _ => return,
         };
-        let Some(node) = self.record(of, entry & !NODE_MASK) else { return };
-        for index in 0..node.count("slot") {
+        let Some(node) = self.read_record(type_name, entry & !NODE_MASK) else { return };
+        for index in 0..node.array_len("slot") {
             // The last slot has no pivot in a full node, and otherwise a pivot of 0 or the node's end.
-            let pivot = node.nth("pivot", index).filter(|pivot| *pivot != 0 || index == 0);
+            let pivot = node.read_element_u64("pivot", index).filter(|pivot| *pivot != 0 || index == 0);
             let last = pivot.unwrap_or(end);
-            let slot = node.nth("slot", index).unwrap_or(0);
-            if slot != 0 && found.len() < MAX_MAPPINGS && target.is_none_or(|target| target <= last) {
+            let slot = node.read_element_u64("slot", index).unwrap_or(0);
+            if slot != 0 && vma_addresses.len() < MAX_MAPPINGS && target.is_none_or(|target| target <= last) {
                 if kind == LEAF {
-                    found.push(slot);
+                    vma_addresses.push(slot);
                 } else {
-                    self.descend(slot, last, target, depth, found);
+                    self.descend(slot, last, target, depth, vma_addresses);
                 }
             }
             if last >= end || target.is_some_and(|target| target <= last) {
@@ -101,25 +101,25 @@ impl Kernel<'_> {
     }
 
     fn mapping(&self, mm: &Record<'_>, vma: &Record<'_>) -> Mapping {
-        let number = |path| vma.num(path).unwrap_or(0);
-        let (start, end, flags) = (number("vm_start"), number("vm_end"), number("vm_flags"));
+        let read_vma_field = |path| vma.read_u64(path).unwrap_or(0);
+        let (start, end, flags) = (read_vma_field("vm_start"), read_vma_field("vm_end"), read_vma_field("vm_flags"));
         let letter = |bit, letter| if flags & bit != 0 { letter } else { '-' };
         let mode = [letter(VM_READ, 'r'), letter(VM_WRITE, 'w'), letter(VM_EXEC, 'x')];
         let shared = if flags & VM_MAYSHARE != 0 { 's' } else { 'p' };
         let file = vma.follow("vm_file", "file");
-        let mm_field = |path| mm.num(path).unwrap_or(0);
+        let mm_field = |path| mm.read_u64(path).unwrap_or(0);
         let name = match &file {
             Some(file) => self.file_name(file).unwrap_or_else(|| "?".into()),
-            None if number("vm_ops") != 0 && vma.num("vm_ops") == self.symbol("special_mapping_vmops") => {
+            None if read_vma_field("vm_ops") != 0 && vma.read_u64("vm_ops") == self.symbol("special_mapping_vmops") => {
                 // `[vdso]`, `[vvar]`.
                 let special = vma.follow("vm_private_data", "vm_special_mapping");
-                special.and_then(|special| self.text(special.num("name")?)).unwrap_or_else(|| "?".into())
+                special.and_then(|special| self.read_string(special.read_u64("name")?)).unwrap_or_else(|| "?".into())
             }
             None if start <= mm_field("brk") && end >= mm_field("start_brk") => "[heap]".into(),
             None if (start..=end).contains(&mm_field("start_stack")) => "[stack]".into(),
             None => String::new(),
         };
-        let offset = if file.is_some() { number("vm_pgoff").wrapping_mul(PAGE_BYTES) } else { 0 };
+        let offset = if file.is_some() { read_vma_field("vm_pgoff").wrapping_mul(PAGE_BYTES) } else { 0 };
         Mapping { start, end, mode: mode.into_iter().chain([shared]).collect(), offset, name }
     }
 }

@@ -32,26 +32,27 @@ impl Kernel<'_> {
     /// Returns the `struct module` of each listed module.
     pub(crate) fn module_records(&self) -> Vec<Record<'_>> {
         let listed = self.symbol("modules").map(|head| self.list(head, "module", "list")).unwrap_or_default();
-        listed.into_iter().filter_map(|module| self.record("module", module)).collect()
+        listed.into_iter().filter_map(|module| self.read_record("module", module)).collect()
     }
 
     pub(crate) fn module(&self, module: &Record<'_>) -> Module {
         let ranges = memory_ranges(module);
         let users = module.addr_of("source_list").map(|head| self.list(head, "module_use", "source_list"));
-        let user = |usage: u64| self.text_in("module", self.num_at("module_use", usage, "source")?, "name");
+        let user =
+            |usage: u64| self.read_string_field("module", self.read_field_u64("module_use", usage, "source")?, "name");
         Module {
-            name: module.text("name").unwrap_or_default(),
+            name: module.read_string("name").unwrap_or_default(),
             size: ranges.iter().map(|part| part.end - part.start).fold(0, u64::saturating_add),
             // The kernel holds one base reference.
-            uses: module.int("refcnt").unwrap_or(1).saturating_sub(1),
+            uses: module.read_i64("refcnt").unwrap_or(1).saturating_sub(1),
             used_by: users.unwrap_or_default().into_iter().filter_map(user).collect(),
             base: ranges.first().map_or(0, |part| part.start),
         }
     }
 
     /// Reads a character array field of the structure at `addr`.
-    pub(crate) fn text_in(&self, of: &'static str, addr: u64, path: &'static str) -> Option<String> {
-        self.text(addr.checked_add(self.field(of, path)?.offset.into())?)
+    pub(crate) fn read_string_field(&self, type_name: &'static str, addr: u64, path: &'static str) -> Option<String> {
+        self.read_string(addr.checked_add(self.field(type_name, path)?.offset.into())?)
     }
 }
 
@@ -59,8 +60,8 @@ impl Kernel<'_> {
 pub(crate) fn memory_ranges(module: &Record<'_>) -> Vec<Range<u64>> {
     let part = |index| {
         let part = module.element("mem", index, "module_memory")?;
-        let base = part.num("base")?;
-        Some(base..base.checked_add(part.num("size")?)?)
+        let base = part.read_u64("base")?;
+        Some(base..base.checked_add(part.read_u64("size")?)?)
     };
-    (0..module.count("mem")).filter_map(part).collect()
+    (0..module.array_len("mem")).filter_map(part).collect()
 }

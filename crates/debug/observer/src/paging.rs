@@ -54,8 +54,8 @@ impl AddressSpace {
 
     pub(crate) fn translate(&self, memory: &MeteredReader<'_>, addr: u64) -> Option<u64> {
         let page = addr / PAGE_BYTES;
-        let known = self.pages.borrow().get(&page).copied();
-        let found = known.unwrap_or_else(|| {
+        let cached = self.pages.borrow().get(&page).copied();
+        let found = cached.unwrap_or_else(|| {
             let found = walk(self.root, self.levels, addr, |at| memory.word(at));
             let mut pages = self.pages.borrow_mut();
             if pages.len() >= MAX_CACHED_PAGES {
@@ -90,18 +90,18 @@ impl AddressSpace {
 }
 
 /// Prefetches the page table entries for these addresses, level by level, and then the addresses themselves.
-pub(crate) fn prefetch(memory: &MeteredReader<'_>, all: &[(AddressSpace, u64)]) {
-    for known in 0..=all.first().map_or(0, |(space, _)| space.levels) {
+pub(crate) fn prefetch(memory: &MeteredReader<'_>, requests: &[(AddressSpace, u64)]) {
+    for fetched_levels in 0..=requests.first().map_or(0, |(space, _)| space.levels) {
         let next = |(space, addr): &(AddressSpace, u64)| {
-            let (left, target) = (Cell::new(known), Cell::new(None));
+            let (remaining_levels, target) = (Cell::new(fetched_levels), Cell::new(None));
             let entry = |at| {
                 target.set(Some(at));
-                left.set(left.get().checked_sub(1)?);
+                remaining_levels.set(remaining_levels.get().checked_sub(1)?);
                 memory.word(at)
             };
             walk(space.root, space.levels, *addr, entry).or(target.get())
         };
-        memory.view.prefetch(&mut all.iter().filter_map(next));
+        memory.view.prefetch(&mut requests.iter().filter_map(next));
     }
 }
 

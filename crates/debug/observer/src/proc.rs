@@ -14,9 +14,9 @@ pub const FILES: &str = "version, cmdline, meminfo, pressure/{cpu,memory,io}, PI
 /// The limit for a process's arguments or environment.
 const MAX_STRINGS_BYTES: u64 = 128 << 10;
 
-fn pressure(stats: Pressure) -> String {
-    let line = |name, [ten, sixty, all]: [f64; 3], total| {
-        format!("{name} avg10={ten:.2} avg60={sixty:.2} avg300={all:.2} total={total}\n")
+fn format_pressure(stats: Pressure) -> String {
+    let line = |name, [avg10, avg60, avg300]: [f64; 3], total| {
+        format!("{name} avg10={avg10:.2} avg60={avg60:.2} avg300={avg300:.2} total={total}\n")
     };
     line("some", stats.some, stats.some_total_us) + &line("full", stats.full, stats.full_total_us)
 }
@@ -27,17 +27,19 @@ impl Kernel<'_> {
     #[must_use]
     pub fn proc_file(&self, path: &str) -> Option<String> {
         match path.split_once('/').unwrap_or(("", path)) {
-            ("", "version") => self.text(self.symbol("linux_banner")?),
-            ("", "cmdline") => Some(self.text(self.word(self.find_symbol("saved_command_line")?)?)? + "\n"),
+            ("", "version") => self.read_string(self.symbol("linux_banner")?),
+            ("", "cmdline") => Some(self.read_string(self.read_u64(self.find_symbol("saved_command_line")?)?)? + "\n"),
             ("", "meminfo") => {
                 let system = self.system();
                 Some(format!("MemTotal:       {:8} kB\nMemFree:        {:8} kB\n", system.memory_kib, system.free_kib))
             }
             // Linux shows `full` CPU pressure only for control groups.
-            ("pressure", "cpu") => Some(pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? })),
-            ("pressure", "memory") => self.system().memory.map(pressure),
-            ("pressure", "io") => self.system().io.map(pressure),
-            (pid, name) => self.process_file(&self.leader(pid.parse().ok()?)?, name),
+            ("pressure", "cpu") => {
+                Some(format_pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? }))
+            }
+            ("pressure", "memory") => self.system().memory.map(format_pressure),
+            ("pressure", "io") => self.system().io.map(format_pressure),
+            (pid, name) => self.process_file(&self.thread_group_leader(pid.parse().ok()?)?, name),
         }
     }
 
@@ -54,7 +56,7 @@ impl Kernel<'_> {
                 let Process { comm, pid, ppid, vsz_kib, rss_kib, threads, .. } = self.process(task);
                 let cred = task.follow("real_cred", "cred")?;
                 let ids = |all: [_; 4]| {
-                    all.into_iter().map(|id| Some(format!("\t{}", cred.num(id)?))).collect::<Option<String>>()
+                    all.into_iter().map(|id| Some(format!("\t{}", cred.read_u64(id)?))).collect::<Option<String>>()
                 };
                 let (uids, gids) = (ids(["uid", "euid", "suid", "fsuid"])?, ids(["gid", "egid", "sgid", "fsgid"])?);
                 Some(format!(

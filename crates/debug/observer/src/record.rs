@@ -26,22 +26,22 @@ impl<'k> Record<'k> {
 
     /// Reads an unsigned integer or pointer, or a wrapper such as `atomic_t`.
     #[must_use]
-    pub fn num(&self, path: &'static str) -> Option<u64> {
-        self.field(path)?.number(&self.bytes)
+    pub fn read_u64(&self, path: &'static str) -> Option<u64> {
+        self.field(path)?.read_u64(&self.bytes)
     }
 
     /// Reads a signed integer.
     #[must_use]
-    pub fn int(&self, path: &'static str) -> Option<i64> {
+    pub fn read_i64(&self, path: &'static str) -> Option<i64> {
         let field = self.field(path)?;
         let unused = 64u32.checked_sub(field.size.checked_mul(8)?)?;
-        Some((field.number(&self.bytes)? << unused).cast_signed() >> unused)
+        Some((field.read_u64(&self.bytes)? << unused).cast_signed() >> unused)
     }
 
     /// Reads an element of an integer array.
     #[must_use]
-    pub fn nth(&self, path: &'static str, index: u32) -> Option<u64> {
-        self.field(path)?.nth(index)?.number(&self.bytes)
+    pub fn read_element_u64(&self, path: &'static str, index: u32) -> Option<u64> {
+        self.field(path)?.element(index)?.read_u64(&self.bytes)
     }
 
     /// Returns the virtual address of a field.
@@ -52,7 +52,7 @@ impl<'k> Record<'k> {
 
     /// Reads a NUL-terminated character array.
     #[must_use]
-    pub fn text(&self, path: &'static str) -> Option<String> {
+    pub fn read_string(&self, path: &'static str) -> Option<String> {
         let field = self.field(path)?;
         let bytes = self.bytes.get(field.offset as usize..)?.get(..field.size as usize)?;
         Some(until_nul(bytes))
@@ -61,13 +61,13 @@ impl<'k> Record<'k> {
     /// Dereferences a pointer field.
     #[must_use]
     pub fn follow(&self, path: &'static str, type_name: &'static str) -> Option<Self> {
-        self.kernel.record(type_name, self.num(path).filter(|addr| *addr != 0)?)
+        self.kernel.read_record(type_name, self.read_u64(path).filter(|addr| *addr != 0)?)
     }
 
     /// Returns an element of an array of structures.
     #[must_use]
     pub fn element(&self, path: &'static str, index: u32, type_name: &'static str) -> Option<Self> {
-        let field = self.field(path)?.nth(index)?;
+        let field = self.field(path)?.element(index)?;
         let bytes = self.bytes.get(field.offset as usize..)?.get(..field.size as usize)?;
         let addr = self.addr.checked_add(field.offset.into())?;
         Some(Self { kernel: self.kernel, type_name, addr, bytes: bytes.to_vec() })
@@ -76,13 +76,13 @@ impl<'k> Record<'k> {
     /// Reads the 64-bit word at `index` within a field.
     pub(crate) fn array_word(&self, path: &'static str, index: u32) -> Option<u64> {
         let field = self.field(path)?;
-        Field { stride: 8, ..field }.nth(index)?.number(&self.bytes)
+        Field { stride: 8, ..field }.element(index)?.read_u64(&self.bytes)
     }
 
     /// Returns the length of an array, limited to what fits in the structure, because the guest's BTF is
     /// untrusted.
     #[must_use]
-    pub fn count(&self, path: &'static str) -> u32 {
+    pub fn array_len(&self, path: &'static str) -> u32 {
         let fits = |field: Field| {
             let available = u32::try_from(self.bytes.len()).ok()?.saturating_sub(field.offset);
             field.size.min(available).checked_div(field.stride)

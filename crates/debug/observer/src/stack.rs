@@ -24,10 +24,10 @@ impl Kernel<'_> {
     /// exited.
     #[must_use]
     pub fn stack(&self, task: &Record<'_>) -> Vec<String> {
-        let (frames, is_running) = if task.num("on_cpu").is_some_and(|on| on != 0) {
+        let (frames, is_running) = if task.read_u64("on_cpu").is_some_and(|on| on != 0) {
             (self.running_frame(task), true)
         } else {
-            (task.num("thread.ra").zip(task.nth("thread.s", 0)), false)
+            (task.read_u64("thread.ra").zip(task.read_element_u64("thread.s", 0)), false)
         };
         let Some((pc, fp)) = frames else { return Vec::new() };
         // Omit the scheduler's frames, which every sleeping task has.
@@ -45,35 +45,36 @@ impl Kernel<'_> {
     #[must_use]
     pub fn saved_registers(&self, task: &Record<'_>) -> Option<Registers> {
         const SAVED: [&str; 12] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11"];
-        if task.num("on_cpu").is_some_and(|on| on != 0) {
+        if task.read_u64("on_cpu").is_some_and(|on| on != 0) {
             return None;
         }
         let space = task.follow("mm", "mm_struct").and_then(|mm| self.space_of(&mm));
         let satp = space.as_ref().unwrap_or(&self.space).satp();
-        let (ra, sp) = (task.num("thread.ra")?, task.num("thread.sp")?);
+        let (ra, sp) = (task.read_u64("thread.ra")?, task.read_u64("thread.sp")?);
         let known = [("pc", ra), ("ra", ra), ("sp", sp), ("tp", task.addr), ("satp", satp), ("mode", SUPERVISOR)];
-        let saved = (0..).zip(SAVED).filter_map(|(index, name)| Some((name, task.nth("thread.s", index)?)));
+        let saved =
+            (0..).zip(SAVED).filter_map(|(index, name)| Some((name, task.read_element_u64("thread.s", index)?)));
         Some(Registers(known.into_iter().chain(saved).map(|(name, value)| (name.into(), value)).collect()))
     }
 
     /// Returns the top of a task's kernel stack.
     pub(crate) fn stack_top(&self, task: &Record<'_>) -> Option<u64> {
-        let top = task.num("thread_info.kernel_sp").filter(|top| *top != 0);
+        let top = task.read_u64("thread_info.kernel_sp").filter(|top| *top != 0);
         // A kernel thread has no `kernel_sp`.
-        top.or_else(|| task.num("stack")?.checked_add(STACK_BYTES))
+        top.or_else(|| task.read_u64("stack")?.checked_add(STACK_BYTES))
     }
 
     /// Returns the `pt_regs` saved when the task entered the kernel.
     pub(crate) fn user_registers(&self, task: &Record<'_>) -> Option<Record<'_>> {
-        let top = task.num("thread_info.kernel_sp").filter(|top| *top != 0)?;
+        let top = task.read_u64("thread_info.kernel_sp").filter(|top| *top != 0)?;
         let size = self.size_of("pt_regs")?.next_multiple_of(16);
-        self.record("pt_regs", top.checked_sub(size)?)
+        self.read_record("pt_regs", top.checked_sub(size)?)
     }
 
     /// Returns the task that is running on a CPU.
     pub(crate) fn running_on(&self, cpu: usize) -> Option<Record<'_>> {
         let queue = self.symbol("runqueues")?.wrapping_add(*self.per_cpu_offsets().get(cpu)?);
-        self.record("task_struct", self.num_at("rq", queue, "curr").filter(|task| *task != 0)?)
+        self.read_record("task_struct", self.read_field_u64("rq", queue, "curr").filter(|task| *task != 0)?)
     }
 
     /// Returns `pc` and the frame pointer of the hart that runs this task in the kernel.
@@ -92,7 +93,9 @@ impl Kernel<'_> {
             return_addresses.push(pc);
             // The caller's frame pointer and the return address are directly below the frame.
             let saved = fp.checked_sub(16).filter(|at| at % 8 == 0);
-            let Some((next, return_address)) = saved.and_then(|at| self.word(at).zip(self.word(at + 8))) else { break };
+            let Some((next, return_address)) = saved.and_then(|at| self.read_u64(at).zip(self.read_u64(at + 8))) else {
+                break;
+            };
             // The stack grows down, so a lower frame pointer belongs to user space and ends the trace.
             (pc, fp) = (return_address, if next > fp { next } else { 0 });
         }
@@ -108,14 +111,14 @@ impl Kernel<'_> {
         if addr >> 63 == 0 || self.is_text(addr) {
             return None;
         }
-        self.record("module", self.module_of(addr)?)
+        self.read_record("module", self.module_of(addr)?)
     }
 
     /// Formats an address, such as `do_wait+0x64/0xea` or `ext4_sync_file+0x12/0x90 [ext4]`.
     #[must_use]
     pub fn symbolize(&self, addr: u64) -> String {
         if let Some(module) = self.module_at(addr) {
-            let name = module.text("name").unwrap_or_default();
+            let name = module.read_string("name").unwrap_or_default();
             return match self.module_symbol(&module, addr) {
                 Some((symbol, distance, size)) => format!("{symbol}+{distance:#x}/{size:#x} [{name}]"),
                 None => format!("{addr:#x} [{name}]"),
@@ -129,9 +132,9 @@ impl Kernel<'_> {
 
     fn module_symbol(&self, module: &Record<'_>, addr: u64) -> Option<(String, u64, u64)> {
         let table = module.follow("kallsyms", "mod_kallsyms")?;
-        let count = table.num("num_symtab")?.min(MAX_MODULE_SYMBOLS) as usize;
+        let count = table.read_u64("num_symtab")?.min(MAX_MODULE_SYMBOLS) as usize;
         let mut symbols = alloc::vec![0; count * SYMBOL_BYTES];
-        if !self.read(table.num("symtab")?, &mut symbols) {
+        if !self.read(table.read_u64("symtab")?, &mut symbols) {
             return None;
         }
         let field = |entry: &[u8], at: usize| entry[at..].first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
@@ -139,7 +142,7 @@ impl Kernel<'_> {
         // Skip unnamed symbols and assembler labels.
         let name = |entry: &[u8]| {
             let at = u64::from(field(entry, 0) as u32);
-            let name = self.text(table.num("strtab")?.checked_add(at)?)?;
+            let name = self.read_string(table.read_u64("strtab")?.checked_add(at)?)?;
             (!name.is_empty() && !name.starts_with(['.', '$'])).then_some(name)
         };
         let mut before: Vec<_> = values().filter(|(value, _)| *value <= addr && *value != 0).collect();

@@ -30,9 +30,9 @@ impl LazyTable<'_> {
             let old = self.bytes.len();
             self.bytes.resize(old + CHUNK_BYTES, 0);
             let at = self.base.checked_add(old as u64)?;
-            let got = self.space.read_partial(self.memory, at, &mut self.bytes[old..]);
-            self.is_at_end = got < CHUNK_BYTES;
-            self.bytes.truncate(old + got);
+            let bytes_read = self.space.read_partial(self.memory, at, &mut self.bytes[old..]);
+            self.is_at_end = bytes_read < CHUNK_BYTES;
+            self.bytes.truncate(old + bytes_read);
         }
         self.bytes.get(from..from + len)
     }

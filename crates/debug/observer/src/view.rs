@@ -62,16 +62,17 @@ pub trait MemoryView {
 
 /// A view of the copy-on-write snapshot of a machine in this process.
 #[derive(Debug)]
-pub struct FrozenView<'a, M>(&'a M);
+pub struct SnapshotView<'a, M>(&'a M);
 
-impl<'a, M: Inspect> FrozenView<'a, M> {
-    /// Creates a view of a machine on which `Freeze::freeze` has been called. The machine may have run since.
+impl<'a, M: Inspect> SnapshotView<'a, M> {
+    /// Creates a view of a machine on which `CowSnapshot::begin_snapshot` has been called. The machine may have run
+    /// since.
     pub fn new(machine: &'a M) -> Self {
         Self(machine)
     }
 }
 
-impl<M: Inspect> MemoryView for FrozenView<'_, M> {
+impl<M: Inspect> MemoryView for SnapshotView<'_, M> {
     fn icount(&self) -> Icount {
         self.0.frozen_at().unwrap_or_default()
     }

@@ -1,7 +1,8 @@
-//! A copy of a VM that runs without external I/O, for `pollux debug what-if`, Orbit tasks and `pollux-lab`.
+//! A copy of a VM that runs without external I/O. It is used by `pollux debug what-if`, by Orbit tasks (guest functions
+//! that run in a forked VM) and by `pollux-lab`.
 //!
-//! Invariants: packets are dropped, and disk writes go to an in-memory overlay. The clock advances with the
-//! step count, so a run gives the same result on every host.
+//! Invariants: packets are dropped, and disk writes go to an in-memory overlay. The clock advances with the number of
+//! steps (instructions), so a run gives the same result on every host.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -17,9 +18,9 @@ use pollux_types::{ClockRate, ConsoleId, DiskOp, DiskRequest, DiskStatus, Icount
 const BLOCK_BYTES: usize = 4096;
 /// The number of steps between deliveries of console input.
 const SLICE_STEPS: u64 = 5_000_000;
-/// Older unread console output is dropped.
+/// Limit on unread console output. Older output is dropped.
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
-/// Further writes fail with an I/O error.
+/// Limit on the blocks in the write overlay. Further writes fail with an I/O error.
 const MAX_WRITTEN_BLOCKS: usize = 1 << 22;
 /// The guest time per step: 100 million steps a second.
 pub const STEP_NS: u64 = 10;
@@ -37,7 +38,7 @@ impl BaseDisks for () {
     }
 }
 
-type Written = BTreeMap<(SlotId, u64), Arc<[u8; BLOCK_BYTES]>>;
+type WriteOverlay = BTreeMap<(SlotId, u64), Arc<[u8; BLOCK_BYTES]>>;
 
 /// Why [`IsolatedVm::run_for`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,23 +56,23 @@ pub enum RunResult {
 pub struct SavedVm<D> {
     machine: Arc<Vec<Vec<u8>>>,
     disks: D,
-    written: Written,
-    random: u64,
+    block_data: WriteOverlay,
+    rng_state: u64,
 }
 
 /// A running copy of a VM.
 pub struct IsolatedVm<D> {
     machine: Computer,
     disks: D,
-    written: Written,
+    block_data: WriteOverlay,
     /// The latency of each disk request.
-    disk_ns: u64,
+    disk_latency_ns: u64,
     completions: VecDeque<(VirtTime, Input)>,
     /// The console for input and output.
     console: ConsoleId,
     console_input: VecDeque<u8>,
     console_output: Vec<u8>,
-    random: u64,
+    rng_state: u64,
     rate: ClockRate,
     /// The icount at which the copy was created.
     start_icount: Icount,
@@ -82,25 +83,25 @@ impl<D: BaseDisks> IsolatedVm<D> {
     pub fn new(machine: Computer, disks: D, seed: u64) -> Self {
         let rate = ClockRate(STEP_NS << 32);
         let start_icount = machine.icount();
-        let mut idle_vm = Self {
+        let mut vm = Self {
             machine,
             disks,
-            written: Written::new(),
-            disk_ns: 0,
+            block_data: WriteOverlay::new(),
+            disk_latency_ns: 0,
             completions: VecDeque::new(),
             console: ConsoleId::Uart,
             console_input: VecDeque::new(),
             console_output: Vec::new(),
-            random: seed | 1,
+            rng_state: seed | 1,
             rate,
             start_icount,
         };
-        let now = idle_vm.machine.time();
-        idle_vm.machine.apply(&Input::Clock { time: now, rate });
-        for output in idle_vm.machine.pending_requests() {
-            idle_vm.handle_output(output);
+        let now = vm.machine.time();
+        vm.machine.apply(&Input::Clock { time: now, rate });
+        for output in vm.machine.pending_requests() {
+            vm.handle_output(output);
         }
-        idle_vm
+        vm
     }
 
     pub fn machine(&mut self) -> &mut Computer {
@@ -125,7 +126,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
 
     /// Returns the number of 4 KiB blocks in the write overlay.
     pub(crate) fn written_blocks(&self) -> usize {
-        self.written.len()
+        self.block_data.len()
     }
 
     /// Queues console input.
@@ -135,7 +136,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
 
     /// Sets the latency of later disk requests, in nanoseconds.
     pub fn set_disk_latency(&mut self, ns: u64) {
-        self.disk_ns = ns;
+        self.disk_latency_ns = ns;
     }
 
     /// Returns the console output since the last call.
@@ -156,8 +157,8 @@ impl<D: BaseDisks> IsolatedVm<D> {
                 self.completions.pop_front().iter().for_each(|(_, done)| self.machine.apply(done));
             }
             let next = self.completions.front().map_or(until, |(at, _)| (*at).min(until));
-            let left_ns = next.0.saturating_sub(self.time().0);
-            let steps = (left_ns / STEP_NS + 1).min(SLICE_STEPS);
+            let remaining_ns = next.0.saturating_sub(self.time().0);
+            let steps = (remaining_ns / STEP_NS + 1).min(SLICE_STEPS);
             match self.machine.run(self.machine.icount().after(steps).min(last)) {
                 StopReason::Limit => {}
                 StopReason::Output => self.take_outputs(),
@@ -165,8 +166,8 @@ impl<D: BaseDisks> IsolatedVm<D> {
                     self.take_outputs();
                     let next = wake.map_or(next, |wake| wake.min(next));
                     // Deliver pending console input before advancing the clock.
-                    let has_room = self.machine.console_capacity(self.console) > 0;
-                    let time = if self.console_input.is_empty() || !has_room { next } else { self.time() };
+                    let has_space = self.machine.console_capacity(self.console) > 0;
+                    let time = if self.console_input.is_empty() || !has_space { next } else { self.time() };
                     self.machine.apply(&Input::Clock { time, rate: self.rate });
                 }
                 StopReason::Halted => {
@@ -179,9 +180,9 @@ impl<D: BaseDisks> IsolatedVm<D> {
     }
 
     fn feed_console(&mut self) {
-        let room = self.machine.console_capacity(self.console).min(self.console_input.len());
-        if room > 0 {
-            let bytes = self.console_input.drain(..room).collect();
+        let capacity = self.machine.console_capacity(self.console).min(self.console_input.len());
+        if capacity > 0 {
+            let bytes = self.console_input.drain(..capacity).collect();
             self.machine.apply(&Input::Console { console: self.console, bytes });
         }
     }
@@ -196,10 +197,10 @@ impl<D: BaseDisks> IsolatedVm<D> {
         match output {
             Output::Disk(request) => {
                 let done = self.serve_disk(request);
-                if self.disk_ns == 0 {
+                if self.disk_latency_ns == 0 {
                     self.machine.apply(&done);
                 } else {
-                    let at = VirtTime(self.time().0.saturating_add(self.disk_ns));
+                    let at = VirtTime(self.time().0.saturating_add(self.disk_latency_ns));
                     self.completions.push_back((at, done));
                 }
             }
@@ -209,8 +210,8 @@ impl<D: BaseDisks> IsolatedVm<D> {
             }
             Output::Console { console, bytes } if console == self.console => {
                 self.console_output.extend(bytes);
-                let old = self.console_output.len().saturating_sub(MAX_OUTPUT_BYTES);
-                self.console_output.drain(..old);
+                let excess = self.console_output.len().saturating_sub(MAX_OUTPUT_BYTES);
+                self.console_output.drain(..excess);
             }
             // Other outputs are dropped.
             Output::Console { .. } | Output::Packet { .. } | Output::PowerOff { .. } | Output::Reset => {}
@@ -219,10 +220,10 @@ impl<D: BaseDisks> IsolatedVm<D> {
 
     /// Xorshift; the entropy need not be secure.
     fn random_byte(&mut self) -> u8 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        (self.random >> 32) as u8
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        (self.rng_state >> 32) as u8
     }
 
     fn serve_disk(&mut self, DiskRequest { slot, request, op }: DiskRequest) -> Input {
@@ -240,7 +241,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
                 while at < end && succeeded {
                     let count = (end - at).min(BLOCK_BYTES as u64 - at % BLOCK_BYTES as u64);
                     if count == BLOCK_BYTES as u64 {
-                        succeeded = self.put((slot, at / BLOCK_BYTES as u64), zeros.clone());
+                        succeeded = self.insert_block((slot, at / BLOCK_BYTES as u64), zeros.clone());
                     } else {
                         succeeded = self.write(slot, at, &zeros[..count as usize]);
                     }
@@ -257,11 +258,11 @@ impl<D: BaseDisks> IsolatedVm<D> {
     fn read(&self, slot: SlotId, offset: u64, to: &mut [u8]) -> bool {
         let is_readable = self.disks.read(slot, offset, to);
         let (first, last) = (offset / BLOCK_BYTES as u64, (offset + to.len() as u64).div_ceil(BLOCK_BYTES as u64));
-        for ((_, block), written) in self.written.range((slot, first)..(slot, last)) {
+        for ((_, block), block_data) in self.block_data.range((slot, first)..(slot, last)) {
             let start = block * BLOCK_BYTES as u64;
             let (from, to_at) = (offset.saturating_sub(start), start.saturating_sub(offset) as usize);
             let count = (BLOCK_BYTES - from as usize).min(to.len() - to_at);
-            to[to_at..to_at + count].copy_from_slice(&written[from as usize..from as usize + count]);
+            to[to_at..to_at + count].copy_from_slice(&block_data[from as usize..from as usize + count]);
         }
         is_readable
     }
@@ -276,17 +277,17 @@ impl<D: BaseDisks> IsolatedVm<D> {
             // The disk may end inside a block.
             let is_partial = count < BLOCK_BYTES;
             if is_partial {
-                let known = self.written.get(&(slot, block));
-                let is_readable = known.map(|known| buffer = **known).is_some();
+                let overlay_block = self.block_data.get(&(slot, block));
+                let is_in_overlay = overlay_block.map(|overlay_block| buffer = **overlay_block).is_some();
                 let first = block * BLOCK_BYTES as u64;
-                if !is_readable && !self.disks.read(slot, first, &mut buffer) {
+                if !is_in_overlay && !self.disks.read(slot, first, &mut buffer) {
                     for (index, sector) in (0u64..).zip(buffer.chunks_mut(512)) {
                         let _ = self.disks.read(slot, first + index * 512, sector);
                     }
                 }
             }
             buffer[from..from + count].copy_from_slice(&data[done..done + count]);
-            if !self.put((slot, block), Arc::new(buffer)) {
+            if !self.insert_block((slot, block), Arc::new(buffer)) {
                 return false;
             }
             done += count;
@@ -295,12 +296,12 @@ impl<D: BaseDisks> IsolatedVm<D> {
     }
 
     /// Returns false if the overlay is full.
-    fn put(&mut self, at: (SlotId, u64), block: Arc<[u8; BLOCK_BYTES]>) -> bool {
-        let has_room = self.written.len() < MAX_WRITTEN_BLOCKS;
-        if has_room {
-            self.written.insert(at, block);
+    fn insert_block(&mut self, at: (SlotId, u64), block: Arc<[u8; BLOCK_BYTES]>) -> bool {
+        let has_space = self.block_data.len() < MAX_WRITTEN_BLOCKS;
+        if has_space {
+            self.block_data.insert(at, block);
         }
-        has_room
+        has_space
     }
 }
 
@@ -308,7 +309,7 @@ impl<D: BaseDisks + Clone> IsolatedVm<D> {
     /// Saves the current state.
     pub fn save(&mut self) -> SavedVm<D> {
         let machine = Arc::new(SnapshotChunks::new(&mut self.machine).collect());
-        SavedVm { machine, disks: self.disks.clone(), written: self.written.clone(), random: self.random }
+        SavedVm { machine, disks: self.disks.clone(), block_data: self.block_data.clone(), rng_state: self.rng_state }
     }
 }
 
@@ -320,9 +321,9 @@ impl<D: BaseDisks + Clone> SavedVm<D> {
         let mut machine = builder.finish()?;
         machine.set_engine(engine);
         machine.thaw();
-        let mut idle_vm = IsolatedVm::new(machine, self.disks.clone(), self.random);
-        idle_vm.written = self.written.clone();
-        Ok(idle_vm)
+        let mut vm = IsolatedVm::new(machine, self.disks.clone(), self.rng_state);
+        vm.block_data = self.block_data.clone();
+        Ok(vm)
     }
 }
 
@@ -351,41 +352,41 @@ mod tests {
         let image: Vec<u8> = [0x1050_0073u32, 0xffdf_f06f].iter().flat_map(|word| word.to_le_bytes()).collect();
         let config = Config { ram_bytes: 4 << 20, ..Config::default() };
         let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-        IsolatedVm::new(Computer::new(&config, boot).expect("a machine"), Disk, 7)
+        IsolatedVm::new(Computer::new(&config, boot).expect("create the machine"), Disk, 7)
     }
 
     #[test]
     fn writes_are_private_to_a_copy() {
-        let mut one = idle_vm();
-        let saved = one.save();
-        let mut other = saved.resume(None).expect("a copy");
-        assert!(one.write(3, 4000, &[9; 200]) && one.write(3, BYTES as u64 - 512, &[8; 512]));
-        let mut seen = [0; 1024];
-        assert!(one.read(3, 3584, &mut seen));
+        let mut first = idle_vm();
+        let saved = first.save();
+        let mut second = saved.resume(None).expect("resume a copy");
+        assert!(first.write(3, 4000, &[9; 200]) && first.write(3, BYTES as u64 - 512, &[8; 512]));
+        let mut data = [0; 1024];
+        assert!(first.read(3, 3584, &mut data));
         let expected = [[3; 416].as_slice(), &[9; 200], &[3; 408]].concat();
-        assert_eq!(seen.as_slice(), expected);
-        assert!(one.read(3, BYTES as u64 - 1024, &mut seen));
-        assert_eq!(seen.as_slice(), [[3; 512], [8; 512]].concat());
-        assert!(other.read(3, 3584, &mut seen) && seen == [3; 1024]);
-        let further = one.save().resume(None).expect("a copy");
+        assert_eq!(data.as_slice(), expected);
+        assert!(first.read(3, BYTES as u64 - 1024, &mut data));
+        assert_eq!(data.as_slice(), [[3; 512], [8; 512]].concat());
+        assert!(second.read(3, 3584, &mut data) && data == [3; 1024]);
+        let nested_copy = first.save().resume(None).expect("resume a copy of the copy");
         assert!(
-            further.read(3, 4000, &mut seen[..200]) && seen[..200] == [9; 200],
+            nested_copy.read(3, 4000, &mut data[..200]) && data[..200] == [9; 200],
             "a copy of a copy inherits its writes"
         );
-        assert!(!one.read(3, BYTES as u64, &mut seen), "beyond the end of the disk");
-        other.serve_disk(DiskRequest { slot: 3, request: 1, op: DiskOp::Zero { offset: 0, len: 5000, unmap: true } });
-        assert!(other.read(3, 4608, &mut seen) && seen[..392] == [0; 392] && seen[392..] == [3; 632]);
+        assert!(!first.read(3, BYTES as u64, &mut data), "a read beyond the end of the disk must fail");
+        second.serve_disk(DiskRequest { slot: 3, request: 1, op: DiskOp::Zero { offset: 0, len: 5000, unmap: true } });
+        assert!(second.read(3, 4608, &mut data) && data[..392] == [0; 392] && data[392..] == [3; 632]);
     }
 
     #[test]
     fn idle_time_is_skipped_deterministically() {
         let saved = idle_vm().save();
-        let [one, other] = [(); 2].map(|()| {
-            let mut idle_vm = saved.resume(None).expect("a copy");
+        let [first, second] = [(); 2].map(|()| {
+            let mut idle_vm = saved.resume(None).expect("resume a copy");
             assert_eq!(idle_vm.run_for(3_600_000_000_000, 1000), RunResult::Reached);
             (idle_vm.time(), idle_vm.steps(), idle_vm.machine().digest())
         });
-        assert_eq!(one, other);
-        assert!(one.0.0 >= 3_600_000_000_000 && one.1 < 10);
+        assert_eq!(first, second);
+        assert!(first.0.0 >= 3_600_000_000_000 && first.1 < 10);
     }
 }

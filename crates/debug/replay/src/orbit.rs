@@ -1,7 +1,7 @@
-//! Runs an Orbit task in a copy of the machine until it returns or exceeds a limit (Jing and Huang, OSDI
-//! 2022).
+//! Runs an Orbit task, a guest function executed in a copy of the VM, until it returns or exceeds a limit (Jing and
+//! Huang, OSDI 2022).
 //!
-//! Invariant: only data that the task sends through the port leaves the copy, and only if the task returns.
+//! Invariant: only data that the task sends through its virtio port leaves the copy, and only if the task returns.
 //!
 //! `pollux-vmm` creates the copy and enforces the time limit. The guest's library is in `guests/orbit`.
 
@@ -14,7 +14,7 @@ use pollux_types::ConsoleId;
 /// The number of steps between checks of the task's output and limits.
 const SLICE_STEPS: u64 = 50_000;
 
-/// Runs the task in a copy whose last step made the call on `port`.
+/// Runs the task in a VM copy whose last instruction requested the task on `port`.
 pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLimits) -> TaskOutcome {
     // The guest reads the port only once, directly after its call.
     if vm.machine().console_capacity(port) == 0 {
@@ -23,20 +23,20 @@ pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLi
     vm.select_console(port);
     vm.write_console(&[COPY]);
     vm.machine().start_tracking();
-    let restarts = vm.machine().reboot_count();
-    let (mut reader, mut data, mut end) = (LineReader::default(), Vec::new(), None);
+    let reboots_before = vm.machine().reboot_count();
+    let (mut reader, mut data, mut task_result) = (LineReader::default(), Vec::new(), None);
     loop {
         let result = vm.run_for(SLICE_STEPS * STEP_NS, limits.steps.saturating_sub(vm.steps()));
         reader.push(&vm.take_console_output(), |message| match message {
-            _ if end.is_some() => {}
-            GuestMessage::Data(more) => data.extend(more),
-            GuestMessage::Returned(value) => end = Some(Ok(value)),
-            GuestMessage::Crashed(status) => end = Some(Err(status)),
+            _ if task_result.is_some() => {}
+            GuestMessage::Data(chunk) => data.extend(chunk),
+            GuestMessage::Returned(value) => task_result = Some(Ok(value)),
+            GuestMessage::Crashed(status) => task_result = Some(Err(status)),
             GuestMessage::Open | GuestMessage::Call { .. } | GuestMessage::Cancel(_) | GuestMessage::Fetch(_) => {}
         });
         let pages = vm.machine().ram().changed_pages() + vm.written_blocks();
-        return match end {
-            None if result == RunResult::Halted || vm.machine().reboot_count() != restarts => {
+        return match task_result {
+            None if result == RunResult::Halted || vm.machine().reboot_count() != reboots_before => {
                 TaskStatus::Crashed.into()
             }
             _ if pages as u64 > limits.pages || data.len() > MAX_RESULT_BYTES => TaskStatus::Pages.into(),

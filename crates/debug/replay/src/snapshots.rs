@@ -26,7 +26,7 @@ pub(crate) struct Snapshot<P> {
 
 /// All snapshots, in icount order.
 pub(crate) struct Snapshots<P> {
-    all: Vec<Snapshot<P>>,
+    snapshots: Vec<Snapshot<P>>,
     chunks: BTreeMap<u128, Chunk>,
     bytes: usize,
     max_bytes: usize,
@@ -34,20 +34,20 @@ pub(crate) struct Snapshots<P> {
 
 impl<P> Snapshots<P> {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self { all: Vec::new(), chunks: BTreeMap::new(), bytes: 0, max_bytes }
+        Self { snapshots: Vec::new(), chunks: BTreeMap::new(), bytes: 0, max_bytes }
     }
 
     /// Returns the latest snapshot at or before `at`.
     pub(crate) fn latest(&self, at: Icount) -> Option<&Snapshot<P>> {
-        let next = self.all.partition_point(|snapshot| snapshot.at <= at);
-        self.all.get(next.checked_sub(1)?)
+        let next = self.snapshots.partition_point(|snapshot| snapshot.at <= at);
+        self.snapshots.get(next.checked_sub(1)?)
     }
 
     /// Takes a snapshot of the machine's current state.
     pub(crate) fn take(&mut self, machine: &mut Computer, position: P) {
         let at = machine.icount();
-        let index = self.all.partition_point(|snapshot| snapshot.at < at);
-        if self.all.get(index).is_some_and(|known| known.at == at) {
+        let index = self.snapshots.partition_point(|snapshot| snapshot.at < at);
+        if self.snapshots.get(index).is_some_and(|existing| existing.at == at) {
             return;
         }
         machine.freeze();
@@ -60,36 +60,36 @@ impl<P> Snapshots<P> {
             }
         }
         machine.thaw();
-        self.all.insert(index, Snapshot { at, position, chunks });
-        while self.bytes() > self.max_bytes && self.thin() {}
+        self.snapshots.insert(index, Snapshot { at, position, chunks });
+        while self.bytes() > self.max_bytes && self.drop_every_second() {}
     }
 
     fn intern(&mut self, chunk: &[u8]) -> Chunk {
-        let known = self.chunks.entry(xxh3_128(chunk)).or_insert_with(|| {
+        let existing = self.chunks.entry(xxh3_128(chunk)).or_insert_with(|| {
             self.bytes += chunk.len();
             Arc::from(chunk)
         });
         // The hash is not cryptographic, so a guest could construct a collision.
-        if **known == *chunk { Arc::clone(known) } else { Arc::from(chunk) }
+        if **existing == *chunk { Arc::clone(existing) } else { Arc::from(chunk) }
     }
 
     /// Returns the total memory use.
     fn bytes(&self) -> usize {
-        let lists = self.all.iter().map(|snapshot| snapshot.chunks.len() * size_of::<Chunk>() + POSITION_BYTES);
+        let lists = self.snapshots.iter().map(|snapshot| snapshot.chunks.len() * size_of::<Chunk>() + POSITION_BYTES);
         self.bytes + lists.sum::<usize>()
     }
 
     /// Drops every second snapshot, keeping the first. Returns false if none was dropped.
-    fn thin(&mut self) -> bool {
-        let count = self.all.len();
+    fn drop_every_second(&mut self) -> bool {
+        let count = self.snapshots.len();
         let mut index = 0;
-        self.all.retain(|_| {
+        self.snapshots.retain(|_| {
             index += 1;
             index % 2 == 1
         });
         self.chunks.retain(|_, chunk| Arc::strong_count(chunk) > 1);
         self.bytes = self.chunks.values().map(|chunk| chunk.len()).sum();
-        self.all.len() < count
+        self.snapshots.len() < count
     }
 }
 

@@ -1,8 +1,9 @@
-//! Moves through a recording in both directions, to an instant, a breakpoint or a watchpoint.
+//! Moves through a recording in both directions, to an instant (an icount, or number of executed instructions), a
+//! breakpoint or a watchpoint.
 //!
-//! A machine cannot execute backwards. To find the previous hit, the timeline restores the latest earlier
-//! snapshot, replays to the current instant, and takes the last hit. If there is none, it repeats this for
-//! the interval before that snapshot.
+//! A machine cannot execute backwards. To find the previous hit, the timeline restores the latest earlier snapshot,
+//! replays to the current instant, and takes the last hit. If there is none, it repeats this for the interval before
+//! that snapshot.
 
 use crate::snapshots::Snapshots;
 use crate::traffic::Traffic;
@@ -23,7 +24,7 @@ const SLICE_STEPS: u64 = 10_000_000;
 const SNAPSHOT_INTERVAL_STEPS: u64 = 500_000_000;
 /// A long seek takes a snapshot this many steps before its target, which makes stepping backwards from there
 /// fast.
-const NEAR_STEPS: u64 = 30_000_000;
+const NEAR_SNAPSHOT_STEPS: u64 = 30_000_000;
 
 /// After this many hits in one interval, the search bisects instead of visiting each.
 const MAX_HITS: u32 = 1000;
@@ -66,21 +67,21 @@ pub struct Hit {
 /// Why the timeline stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopReason {
-    /// It reached the requested instant.
+    /// The requested instant was reached.
     Reached,
-    /// It hit a breakpoint or watchpoint.
+    /// A breakpoint or watchpoint was hit.
     Hit(Hit),
-    /// It reached the start or the end of the recording.
+    /// The start or the end of the recording was reached.
     EndOfRecording,
-    /// The caller interrupted it.
+    /// The caller interrupted the run.
     Interrupted,
 }
 
 /// The result of a search for the last hit in an interval.
 enum SearchResult {
-    Nothing,
+    NotFound,
     /// The instant of the breakpoint, or the one before the watched write.
-    At(Icount, Hit),
+    Found(Icount, Hit),
     Interrupted,
 }
 
@@ -90,16 +91,16 @@ type Position<R> = (<R as RecordSource>::Position, Option<Record>);
 pub struct Timeline<R: RecordSource> {
     records: R,
     /// The first record that has not been applied.
-    next: Option<Record>,
+    next_record: Option<Record>,
     replay: Replay<Computer>,
-    engines: EngineFactory,
+    engine_factory: EngineFactory,
     snapshots: Snapshots<Position<R>>,
     stops: Stops,
     start_icount: Icount,
     /// The icount of the last snapshot, even if it was dropped.
     last_snapshot_attempt: Icount,
     /// The guest time at which [`Timeline::run_until_time`] stops.
-    until: Option<VirtTime>,
+    stop_time: Option<VirtTime>,
     traffic: Traffic,
 }
 
@@ -108,24 +109,24 @@ impl<R: RecordSource> Timeline<R> {
     pub fn new(
         mut machine: Computer,
         mut records: R,
-        mut engines: EngineFactory,
+        mut engine_factory: EngineFactory,
         max_bytes: usize,
     ) -> Result<Self, SeekError<R::Error>> {
-        machine.set_engine(engines());
+        machine.set_engine(engine_factory());
         let next = records.next().map_err(SeekError::RecordSource)?;
         let start_icount = machine.icount();
         let snapshots = Snapshots::new(max_bytes);
         let replay = Replay::new(machine);
         let mut timeline = Self {
             records,
-            next,
+            next_record: next,
             replay,
-            engines,
+            engine_factory,
             snapshots,
             stops: Stops::default(),
             start_icount,
             last_snapshot_attempt: start_icount,
-            until: None,
+            stop_time: None,
             traffic: Traffic::default(),
         };
         // Apply the inputs of the first instant.
@@ -145,7 +146,7 @@ impl<R: RecordSource> Timeline<R> {
         self.start_icount
     }
 
-    /// Returns the machine, frozen at the current instant for inspection.
+    /// Returns the machine, with a snapshot of the current instant active for inspection.
     pub fn machine(&mut self) -> &Computer {
         let machine = self.replay.machine();
         if machine.frozen_at() != Some(machine.icount()) {
@@ -184,9 +185,9 @@ impl<R: RecordSource> Timeline<R> {
         traffic: &mut Traffic,
     ) -> Result<StopReason, SeekError<R::Error>> {
         self.arm_stops(skip_current);
-        (self.until, self.traffic) = (Some(until), *traffic);
+        (self.stop_time, self.traffic) = (Some(until), *traffic);
         let reason = self.run_to(Icount(u64::MAX), &mut || true);
-        (self.until, *traffic) = (None, self.traffic);
+        (self.stop_time, *traffic) = (None, self.traffic);
         reason
     }
 
@@ -202,13 +203,13 @@ impl<R: RecordSource> Timeline<R> {
         should_continue: &mut dyn FnMut() -> bool,
     ) -> Result<StopReason, SeekError<R::Error>> {
         let target = at.max(self.start_icount);
-        let near = Icount(target.0.saturating_sub(NEAR_STEPS)).max(self.start_icount);
+        let near = Icount(target.0.saturating_sub(NEAR_SNAPSHOT_STEPS)).max(self.start_icount);
         let start = self.snapshots.latest(target).map_or(self.start_icount, |snapshot| snapshot.at);
         if target < self.icount() || start > self.icount() {
             self.restore(start)?;
         }
         self.replay.machine().set_stops(&Stops::default(), false);
-        if near.0 > self.icount().0.saturating_add(NEAR_STEPS)
+        if near.0 > self.icount().0.saturating_add(NEAR_SNAPSHOT_STEPS)
             && self.run_to(near, should_continue)? == StopReason::Reached
         {
             self.take_snapshot();
@@ -227,12 +228,12 @@ impl<R: RecordSource> Timeline<R> {
         while end > self.start_icount {
             let start = self.snapshots.latest(Icount(end.0 - 1)).map_or(self.start_icount, |snapshot| snapshot.at);
             match self.last_hit(start, end, should_continue)? {
-                SearchResult::Nothing => end = start,
+                SearchResult::NotFound => end = start,
                 SearchResult::Interrupted => {
                     self.seek(origin)?;
                     return Ok(StopReason::Interrupted);
                 }
-                SearchResult::At(at, hit) => {
+                SearchResult::Found(at, hit) => {
                     self.seek(at)?;
                     if matches!(hit.cause, Stopped::Breakpoint(_)) {
                         // The breakpoint may be in an interrupt handler, so let the hart take a pending
@@ -255,7 +256,7 @@ impl<R: RecordSource> Timeline<R> {
         end: Icount,
         should_continue: &mut dyn FnMut() -> bool,
     ) -> Result<SearchResult, SeekError<R::Error>> {
-        let (mut start, mut until, mut last) = (start, end, SearchResult::Nothing);
+        let (mut start, mut until, mut last) = (start, end, SearchResult::NotFound);
         // The earlier half, which is searched if the later one has no hit.
         let mut earlier = None;
         loop {
@@ -267,8 +268,8 @@ impl<R: RecordSource> Timeline<R> {
                     StopReason::Hit(hit) => {
                         let now = self.icount();
                         last = match hit.cause {
-                            Stopped::Breakpoint(_) => SearchResult::At(now, hit),
-                            Stopped::Changed(_) => SearchResult::At(Icount(now.0.saturating_sub(1)).max(start), hit),
+                            Stopped::Breakpoint(_) => SearchResult::Found(now, hit),
+                            Stopped::Changed(_) => SearchResult::Found(Icount(now.0.saturating_sub(1)).max(start), hit),
                         };
                         count += 1;
                         if count == MAX_HITS {
@@ -315,12 +316,13 @@ impl<R: RecordSource> Timeline<R> {
                 StopReason::Reached => {}
                 other => return Ok(other),
             }
-            let known = self.snapshots.latest(self.icount()).map_or(self.start_icount, |snapshot| snapshot.at);
-            // Do not retry at once a snapshot that was dropped for lack of memory.
+            let latest_snapshot =
+                self.snapshots.latest(self.icount()).map_or(self.start_icount, |snapshot| snapshot.at);
+            // If the last snapshot was dropped for lack of memory, wait a full interval before the next attempt.
             let last_snapshot_attempt = Some(self.last_snapshot_attempt)
                 .filter(|last_snapshot_attempt| *last_snapshot_attempt <= self.icount())
                 .unwrap_or_default();
-            if self.icount().since(known.max(last_snapshot_attempt)) >= SNAPSHOT_INTERVAL_STEPS {
+            if self.icount().since(latest_snapshot.max(last_snapshot_attempt)) >= SNAPSHOT_INTERVAL_STEPS {
                 self.take_snapshot();
             }
             if !should_continue() {
@@ -333,16 +335,16 @@ impl<R: RecordSource> Timeline<R> {
     fn advance(&mut self, until: Icount) -> Result<StopReason, SeekError<R::Error>> {
         let mut outputs = Vec::new();
         loop {
-            let Some(next) = &self.next else { return Ok(StopReason::EndOfRecording) };
+            let Some(next) = &self.next_record else { return Ok(StopReason::EndOfRecording) };
             let now = self.replay.icount();
-            let is_event = next.icount <= now;
-            if is_event {
+            let is_record_due = next.icount <= now;
+            if is_record_due {
                 let replayed = self.replay.step(next, &mut outputs).map_err(SeekError::Diverged)?;
                 if replayed == ReplayProgress::Ended {
                     return Ok(StopReason::EndOfRecording);
                 }
                 self.traffic.count_record(next);
-                self.next = self.records.next().map_err(SeekError::RecordSource)?;
+                self.next_record = self.records.next().map_err(SeekError::RecordSource)?;
             } else if now >= until {
                 return Ok(StopReason::Reached);
             } else {
@@ -351,10 +353,10 @@ impl<R: RecordSource> Timeline<R> {
             }
             outputs.drain(..).for_each(|output| self.traffic.count_output(&output));
             if let Some(cause) = self.replay.machine().take_stopped() {
-                let hart = (!is_event).then(|| self.replay.machine().current_hart());
+                let hart = (!is_record_due).then(|| self.replay.machine().current_hart());
                 return Ok(StopReason::Hit(Hit { cause, hart }));
             }
-            if self.until.is_some_and(|until| self.replay.machine().time() >= until) {
+            if self.stop_time.is_some_and(|until| self.replay.machine().time() >= until) {
                 return Ok(StopReason::Interrupted);
             }
         }
@@ -362,7 +364,7 @@ impl<R: RecordSource> Timeline<R> {
 
     fn take_snapshot(&mut self) {
         self.last_snapshot_attempt = self.icount();
-        let position = (self.records.position(), self.next.clone());
+        let position = (self.records.position(), self.next_record.clone());
         self.snapshots.take(self.replay.machine(), position);
     }
 
@@ -370,10 +372,10 @@ impl<R: RecordSource> Timeline<R> {
     fn restore(&mut self, at: Icount) -> Result<(), SeekError<R::Error>> {
         let Some(snapshot) = self.snapshots.latest(at) else { return Ok(()) };
         let mut machine = snapshot.restore(Box::new(HeapMemory)).map_err(SeekError::Snapshot)?;
-        machine.set_engine((self.engines)());
+        machine.set_engine((self.engine_factory)());
         let (position, next) = &snapshot.position;
         self.records.seek(position).map_err(SeekError::RecordSource)?;
-        self.next.clone_from(next);
+        self.next_record.clone_from(next);
         self.replay = Replay::new(machine);
         Ok(())
     }

@@ -9,8 +9,8 @@ use pollux_types::{ClockRate, GuestAddr, Icount, Input, Lsn, Record, RecordBody,
 use std::convert::Infallible;
 
 const BASE: u64 = 0x8000_0000;
-/// Repeatedly stores the sweep count to each page of about 1 MiB.
-const SWEEPER: [u32; 9] = [
+/// A program that repeatedly passes over about 1 MiB and stores the pass count in each page.
+const PAGE_WRITER: [u32; 9] = [
     0x0001_0297, // auipc t0, 0x10: start address
     0x000f_0317, // auipc t1, 0xf0: end address
     0x0000_1e37, // lui t3, 1: a page
@@ -21,16 +21,16 @@ const SWEEPER: [u32; 9] = [
     0x0000_0013, // nop
     0xfe1f_f06f, // j -32: again
 ];
-/// The instruction after each sweep.
-const SWEEP_END: u64 = BASE + 4 * 6;
+/// The address of the instruction after each pass.
+const PASS_END: u64 = BASE + 4 * 6;
 /// The last icount of the recording.
 const END: u64 = 60_000;
 
 fn machine() -> Computer {
-    let image: Vec<u8> = SWEEPER.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let image: Vec<u8> = PAGE_WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
     let config = Config { ram_bytes: 4 << 20, ..Config::default() };
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-    Computer::new(&config, boot).expect("a machine")
+    Computer::new(&config, boot).expect("create the machine")
 }
 
 struct Log {
@@ -42,8 +42,8 @@ impl Log {
     /// A log with a few clock adjustments.
     fn new() -> Self {
         let clock = |at| Input::Clock { time: VirtTime(at * 20), rate: ClockRate::default() };
-        let set = (1..6).map(|i| (i * 10_000, RecordBody::Input(clock(i * 10_000))));
-        let all = set.chain([(END, RecordBody::Progress)]);
+        let clock_records = (1..6).map(|i| (i * 10_000, RecordBody::Input(clock(i * 10_000))));
+        let all = clock_records.chain([(END, RecordBody::Progress)]);
         let record = |(lsn, (icount, body))| Record { lsn: Lsn(lsn), icount: Icount(icount), body };
         Self { records: (1..).zip(all).map(record).collect(), next: 0 }
     }
@@ -71,7 +71,7 @@ impl RecordSource for Log {
 fn timelines() -> Vec<Timeline<Log>> {
     let jit = || Jit::eager(4 << 20).ok().map(|jit| Box::new(jit) as Box<dyn Engine>);
     let engines: [EngineFactory; 2] = [Box::new(|| None), Box::new(jit)];
-    engines.map(|engines| Timeline::new(machine(), Log::new(), engines, 64 << 20).expect("a timeline")).into()
+    engines.map(|engines| Timeline::new(machine(), Log::new(), engines, 64 << 20).expect("create the timeline")).into()
 }
 
 fn pc(machine: &mut Computer) -> u64 {
@@ -82,20 +82,20 @@ fn pc(machine: &mut Computer) -> u64 {
     pc.expect("a hart has a pc")
 }
 
-/// Single-steps the machine. Returns the icounts at which a sweep ends, and those at which `word` changes.
-fn reference(word: GuestAddr) -> (Vec<u64>, Vec<u64>) {
+/// Single-steps the machine. Returns the icounts at which a pass ends, and those at which `word` changes.
+fn single_step_reference(word: GuestAddr) -> (Vec<u64>, Vec<u64>) {
     let (mut machine, mut log) = (machine(), Log::new());
     let (mut ends, mut changes) = (Vec::new(), Vec::new());
-    let mut next = log.next().expect("infallible");
+    let mut next = log.next().expect("read the next record");
     while machine.icount() < Icount(END) {
         while let Some(record) = next.take_if(|record| record.icount == machine.icount()) {
             if let RecordBody::Input(input) = &record.body {
                 machine.apply(input);
             }
-            next = log.next().expect("infallible");
+            next = log.next().expect("read the next record");
         }
         let now = machine.icount();
-        if pc(&mut machine) == SWEEP_END {
+        if pc(&mut machine) == PASS_END {
             ends.push(now.0);
         }
         let old = machine.ram().read_u64(word);
@@ -109,40 +109,40 @@ fn reference(word: GuestAddr) -> (Vec<u64>, Vec<u64>) {
 
 #[test]
 fn hits_match_single_stepping() {
-    // The last page of a sweep.
+    // The last page of a pass.
     let word = GuestAddr(BASE + 0xf_0000);
-    let (ends, changes) = reference(word);
+    let (ends, changes) = single_step_reference(word);
     assert!(ends.len() > 20 && changes.len() > 20, "{ends:?} {changes:?}");
     for mut timeline in timelines() {
-        let hit = |back: bool, timeline: &mut Timeline<Log>| {
-            let mut all = Vec::new();
+        let collect_hits = |backwards_search: bool, timeline: &mut Timeline<Log>| {
+            let mut icounts = Vec::new();
             loop {
-                let reason = match back {
+                let reason = match backwards_search {
                     false => timeline.run_forward(Icount(u64::MAX), &mut || true),
                     true => timeline.run_backward(&mut || true),
                 };
-                match reason.expect("replay") {
+                match reason.expect("run to the next hit") {
                     // Running forwards stops after the write.
-                    StopReason::Hit(Hit { cause: Stopped::Changed(_), .. }) if !back => {
-                        all.push(timeline.icount().0 - 1)
+                    StopReason::Hit(Hit { cause: Stopped::Changed(_), .. }) if !backwards_search => {
+                        icounts.push(timeline.icount().0 - 1)
                     }
-                    StopReason::Hit(_) => all.push(timeline.icount().0),
+                    StopReason::Hit(_) => icounts.push(timeline.icount().0),
                     reason => {
                         assert_eq!(reason, StopReason::EndOfRecording);
-                        return all;
+                        return icounts;
                     }
                 }
             }
         };
         timeline.stops().watched.insert((word, 8));
-        assert_eq!(hit(false, &mut timeline), changes);
+        assert_eq!(collect_hits(false, &mut timeline), changes);
         let backwards: Vec<u64> = changes.iter().rev().copied().collect();
-        assert_eq!(hit(true, &mut timeline), backwards);
+        assert_eq!(collect_hits(true, &mut timeline), backwards);
         timeline.stops().watched.clear();
-        timeline.stops().breakpoints.insert(SWEEP_END);
-        assert_eq!(hit(false, &mut timeline), ends);
+        timeline.stops().breakpoints.insert(PASS_END);
+        assert_eq!(collect_hits(false, &mut timeline), ends);
         let backwards: Vec<u64> = ends.iter().rev().copied().collect();
-        assert_eq!(hit(true, &mut timeline), backwards);
+        assert_eq!(collect_hits(true, &mut timeline), backwards);
     }
 }
 
@@ -150,7 +150,7 @@ fn hits_match_single_stepping() {
 fn state_is_independent_of_seek_direction() {
     let digests = |timeline: &mut Timeline<Log>, instants: &[u64]| -> Vec<(u64, u64)> {
         let digest_at = |at: &u64| {
-            timeline.seek(Icount(*at)).expect("seek");
+            timeline.seek(Icount(*at)).expect("seek to the instant");
             let machine = timeline.machine();
             let mut page = [0; 4096];
             assert!(machine.inspect_memory(GuestAddr(BASE + 0x8_0000), &mut page));
@@ -164,13 +164,13 @@ fn state_is_independent_of_seek_direction() {
     let expected = digests(&mut timelines().remove(0), &instants);
     for mut timeline in timelines() {
         // Breakpoints and watchpoints must not affect the state.
-        timeline.stops().breakpoints.insert(SWEEP_END);
+        timeline.stops().breakpoints.insert(PASS_END);
         timeline.stops().watched.insert((GuestAddr(BASE + 0x8_0000), 4));
-        timeline.run_forward(Icount(u64::MAX), &mut || true).expect("replay");
+        timeline.run_forward(Icount(u64::MAX), &mut || true).expect("run forwards");
         let backwards: Vec<u64> = instants.iter().rev().copied().collect();
-        let mut back = digests(&mut timeline, &backwards);
-        back.reverse();
-        assert_eq!(back, expected);
+        let mut backward_digests = digests(&mut timeline, &backwards);
+        backward_digests.reverse();
+        assert_eq!(backward_digests, expected);
     }
 }
 
@@ -179,13 +179,13 @@ fn reverse_search_finds_the_last_of_many_hits() {
     // The store in the loop is hit about 20,000 times.
     let store = BASE + 4 * 3;
     for mut timeline in timelines() {
-        timeline.seek(Icount(END)).expect("seek");
+        timeline.seek(Icount(END)).expect("seek to the end");
         timeline.stops().breakpoints.insert(store);
         let mut last = END;
         for _ in 0..3 {
             let reason = timeline.run_backward(&mut || true).expect("run backwards");
             assert_eq!(reason, StopReason::Hit(Hit { cause: Stopped::Breakpoint(store), hart: Some(0) }));
-            // Three steps a page; a few more between two sweeps.
+            // The loop takes three instructions per page, and a few more between two passes.
             let at = timeline.icount().0;
             assert!((1..=8).contains(&(last - at)), "{at} before {last}");
             last = at;
@@ -196,11 +196,11 @@ fn reverse_search_finds_the_last_of_many_hits() {
 #[test]
 fn stops_at_both_ends_of_the_recording() {
     for mut timeline in timelines() {
-        assert_eq!(timeline.seek(Icount(END + 5)).expect("seek"), StopReason::EndOfRecording);
+        assert_eq!(timeline.seek(Icount(END + 5)).expect("seek beyond the end"), StopReason::EndOfRecording);
         assert_eq!(timeline.icount(), Icount(END));
         assert_eq!(timeline.run_backward(&mut || true).expect("run backwards"), StopReason::EndOfRecording);
         assert_eq!(timeline.icount(), timeline.start_icount());
-        assert_eq!(timeline.run_forward(Icount(500), &mut || true).expect("replay"), StopReason::Reached);
+        assert_eq!(timeline.run_forward(Icount(500), &mut || true).expect("run forwards"), StopReason::Reached);
         assert_eq!(timeline.icount(), Icount(500));
     }
 }

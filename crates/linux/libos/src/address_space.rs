@@ -3,7 +3,7 @@
 //! Every change is forwarded to the backend, so both memory maps stay identical. The pages of a `MAP_SHARED`
 //! file mapping are the file's contents (`vfs::contents`). A private file mapping is copied eagerly.
 
-use crate::backend::{MapChange, ObjectId, Protection};
+use crate::backend::{MapChange, Protection, SharedMemoryId};
 use crate::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
 use crate::file::{O_PATH, is_readable, is_writable};
@@ -45,7 +45,7 @@ pub(crate) enum Backing {
     /// Private memory.
     Private,
     /// A shared object and the byte offset in it.
-    Shared(ObjectId, u64),
+    Shared(SharedMemoryId, u64),
     /// The part of a private file mapping beyond the end of the file.
     BeyondEof,
 }
@@ -61,7 +61,7 @@ pub(crate) struct SharedObject {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Vma {
     pub(crate) protection: Protection,
-    pub(crate) kind: Backing,
+    pub(crate) backing: Backing,
     /// The mapped file and the offset in it.
     pub(crate) file: Option<(Ino, u64)>,
     /// Label in `/proc/self/maps`, such as `[heap]`.
@@ -72,17 +72,17 @@ pub(crate) struct Vma {
 
 impl Vma {
     pub(crate) fn private(protection: Protection, name: &'static str) -> Self {
-        Self { protection, kind: Backing::Private, file: None, name, deny_write: false }
+        Self { protection, backing: Backing::Private, file: None, name, deny_write: false }
     }
 }
 
 impl Split for Vma {
     fn skip_bytes(&self, bytes: u64) -> Self {
-        let kind = match self.kind {
+        let kind = match self.backing {
             Backing::Shared(object, offset) => Backing::Shared(object, offset + bytes),
             kind => kind,
         };
-        Self { kind, file: self.file.map(|(file, offset)| (file, offset + bytes)), ..*self }
+        Self { backing: kind, file: self.file.map(|(file, offset)| (file, offset + bytes)), ..*self }
     }
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct AddressSpace {
     /// All valid guest addresses.
     pub(crate) user_range: Range<u64>,
     /// Number of processes that share this address space.
-    pub(crate) users: u32,
+    pub(crate) ref_count: u32,
 }
 
 pub(crate) fn protection(prot: u64) -> Protection {
@@ -115,11 +115,11 @@ pub(crate) fn page_align_up(len: u64) -> u64 {
 
 impl AddressSpace {
     pub(crate) fn new() -> Self {
-        let all = crate::arch::USER_ADDRESSES;
+        let user_addresses = crate::arch::USER_ADDRESSES;
         // The stack lies at the top, with a guard gap on each side.
-        let stack_end = all.end - 16 * PAGE;
-        let free = all.start..stack_end - STACK_BYTES - 256 * PAGE;
-        Self { vmas: RangeMap::default(), heap: 0..0, mmap_range: free, user_range: all, users: 1 }
+        let stack_end = user_addresses.end - 16 * PAGE;
+        let mmap_area = user_addresses.start..stack_end - STACK_BYTES - 256 * PAGE;
+        Self { vmas: RangeMap::default(), heap: 0..0, mmap_range: mmap_area, user_range: user_addresses, ref_count: 1 }
     }
 
     pub(crate) fn stack_end(&self) -> u64 {
@@ -127,9 +127,9 @@ impl AddressSpace {
     }
 
     /// Returns how many bytes at `addr` are accessible, up to `len`.
-    pub(crate) fn accessible(
+    pub(crate) fn accessible_len(
         &self,
-        objects: &BTreeMap<ObjectId, SharedObject>,
+        objects: &BTreeMap<SharedMemoryId, SharedObject>,
         addr: u64,
         len: u64,
         is_write: bool,
@@ -138,7 +138,7 @@ impl AddressSpace {
         let mut at = addr;
         while at < end {
             let Some((range, vma)) = self.vmas.get(at) else { break };
-            let limit = match vma.kind {
+            let limit = match vma.backing {
                 Backing::Private => range.end,
                 Backing::BeyondEof => range.start,
                 Backing::Shared(object, offset) => {
@@ -167,7 +167,7 @@ impl AddressSpace {
     }
 
     fn merge_adjacent(&mut self, range: Range<u64>) {
-        self.vmas.merge(range, |remaining, a, b| a.skip_bytes(remaining.end - remaining.start) == *b);
+        self.vmas.merge(range, |first_range, a, b| a.skip_bytes(first_range.end - first_range.start) == *b);
     }
 
     pub(crate) fn is_user_range(&self, addr: u64, len: u64) -> bool {
@@ -189,27 +189,27 @@ impl SyscallContext<'_> {
     /// Installs a mapping, replacing any that overlap.
     pub(crate) fn install_vma(&mut self, start: u64, len: u64, vma: Vma) -> Result<(), Errno> {
         let protection = vma.protection;
-        let change = match vma.kind {
+        let change = match vma.backing {
             Backing::Private => MapChange::Anonymous { start, len, protection },
             Backing::Shared(object, offset) => MapChange::Shared { start, len, protection, object, offset },
             Backing::BeyondEof => MapChange::Unmap { start, len },
         };
         self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
-        if let (Backing::Shared(..), Some((ino, _)), true) = (vma.kind, vma.file, protection.write) {
+        if let (Backing::Shared(..), Some((ino, _)), true) = (vma.backing, vma.file, protection.write) {
             self.os.track_mapped_file(ino, self.backend);
         }
         let map = self.address_space();
-        let before = map.vmas.remove(start..start + len);
+        let replaced = map.vmas.remove(start..start + len);
         map.vmas.insert(start..start + len, vma);
         map.merge_adjacent(start..start + len);
-        self.release_objects(&before);
+        self.release_objects(&replaced);
         Ok(())
     }
 
     /// Frees shared objects that are no longer mapped.
-    fn release_objects(&mut self, before: &[(Range<u64>, Vma)]) {
-        for (_, vma) in before {
-            if let Backing::Shared(object, _) = vma.kind {
+    fn release_objects(&mut self, removed: &[(Range<u64>, Vma)]) {
+        for (_, vma) in removed {
+            if let Backing::Shared(object, _) = vma.backing {
                 self.os.release_object(object, self.backend);
             }
         }
@@ -256,8 +256,8 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOMEM.into());
         }
         let start = if is_fixed { addr } else { self.find_free_range(addr & !(PAGE - 1), len)? };
-        let requested = MmapRequest { len, protection: protection(prot), file, deny_write, is_shared };
-        self.map_at(start, &requested)?;
+        let request = MmapRequest { len, protection: protection(prot), file, deny_write, is_shared };
+        self.map_at(start, &request)?;
         Ok(start)
     }
 
@@ -270,7 +270,7 @@ impl SyscallContext<'_> {
         prot: u64,
         is_shared: bool,
     ) -> Result<(Option<(Ino, u64)>, bool), Errno> {
-        let flags = self.description(fd)?.flags;
+        let flags = self.file_description(fd)?.flags;
         if flags & O_PATH != 0 {
             return Err(Errno::EBADF);
         }
@@ -292,18 +292,18 @@ impl SyscallContext<'_> {
         if hint != 0 && map.is_user_range(hint, len) && map.vmas.overlapping(hint..hint + len).next().is_none() {
             return Ok(hint);
         }
-        let inner_offset = map.mmap_range.clone();
-        map.vmas.highest_gap(inner_offset, len).ok_or(Errno::ENOMEM)
+        let bounds = map.mmap_range.clone();
+        map.vmas.highest_gap(bounds, len).ok_or(Errno::ENOMEM)
     }
 
-    fn map_at(&mut self, start: u64, requested: &MmapRequest) -> Result<(), SyscallExit> {
-        let &MmapRequest { len, protection, file, deny_write, is_shared } = requested;
+    fn map_at(&mut self, start: u64, request: &MmapRequest) -> Result<(), SyscallExit> {
+        let &MmapRequest { len, protection, file, deny_write, is_shared } = request;
         let kind = match (is_shared, file) {
             (false, _) => Backing::Private,
             (true, Some((ino, offset))) => Backing::Shared(self.file_object(ino)?, offset),
             (true, None) => Backing::Shared(self.new_object(len)?, 0),
         };
-        let vma = Vma { protection, kind, file, name: "", deny_write };
+        let vma = Vma { protection, backing: kind, file, name: "", deny_write };
         let (Backing::Private, Some((ino, offset))) = (kind, file) else {
             return Ok(self.install_vma(start, len, vma)?);
         };
@@ -316,7 +316,7 @@ impl SyscallContext<'_> {
             self.install_vma(
                 start + available,
                 len - available,
-                Vma { kind: Backing::BeyondEof, ..vma.skip_bytes(available) },
+                Vma { backing: Backing::BeyondEof, ..vma.skip_bytes(available) },
             )?;
         }
         Ok(())
@@ -334,8 +334,8 @@ impl SyscallContext<'_> {
     pub(crate) fn unmap(&mut self, start: u64, len: u64) -> Result<(), Errno> {
         if self.address_space().vmas.overlapping(start..start + len).next().is_some() {
             self.backend.change_map(self.space, MapChange::Unmap { start, len }).map_err(|_| Errno::ENOMEM)?;
-            let before = self.address_space().vmas.remove(start..start + len);
-            self.release_objects(&before);
+            let removed = self.address_space().vmas.remove(start..start + len);
+            self.release_objects(&removed);
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl SyscallContext<'_> {
         }
         let change = MapChange::Protect { start: addr, len: end - addr, protection };
         self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
-        let is_shared = |vma: &&Vma| matches!(vma.kind, Backing::Shared(..)) && protection.write;
+        let is_shared = |vma: &&Vma| matches!(vma.backing, Backing::Shared(..)) && protection.write;
         let shared = self.address_space().vmas.overlapping(addr..end).map(|(_, vma)| vma).filter(is_shared);
         let files: Vec<Ino> = shared.filter_map(|vma| Some(vma.file?.0)).collect();
         files.into_iter().for_each(|ino| self.os.track_mapped_file(ino, self.backend));
@@ -412,7 +412,7 @@ impl SyscallContext<'_> {
                 for (range, vma) in vmas {
                     let start = range.start.max(addr);
                     let len = range.end.min(end) - start;
-                    if vma.kind == Backing::Private {
+                    if vma.backing == Backing::Private {
                         let change = MapChange::Zero { start, len };
                         self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
                         if let Some((ino, offset)) = vma.file {
@@ -483,25 +483,25 @@ impl SyscallContext<'_> {
         if new_len < old_len {
             self.unmap(addr + new_len, old_len - new_len)?;
         }
-        let kept = old_len.min(new_len);
-        let change = MapChange::Move { from: addr, to, len: kept };
+        let moved_len = old_len.min(new_len);
+        let change = MapChange::Move { from: addr, to, len: moved_len };
         self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
         let map = self.address_space();
-        for (range, vma) in map.vmas.remove(addr..addr + kept) {
+        for (range, vma) in map.vmas.remove(addr..addr + moved_len) {
             map.vmas.insert(range.start - addr + to..range.end - addr + to, vma);
         }
-        if new_len > kept {
-            self.extend(to + kept, new_len - kept, vma.skip_bytes(kept))?;
+        if new_len > moved_len {
+            self.extend(to + moved_len, new_len - moved_len, vma.skip_bytes(moved_len))?;
         }
         Ok(to)
     }
 
     /// Extends a mapping at its end.
     fn extend(&mut self, start: u64, len: u64, vma: Vma) -> Result<(), SyscallExit> {
-        if vma.kind == Backing::BeyondEof {
+        if vma.backing == Backing::BeyondEof {
             return Ok(self.install_vma(start, len, vma)?);
         }
-        let Backing::Shared(object, offset) = vma.kind else {
+        let Backing::Shared(object, offset) = vma.backing else {
             self.install_vma(start, len, vma)?;
             if let Some((ino, offset)) = vma.file {
                 self.load_file(ino, offset, start, len)?;
@@ -528,8 +528,11 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOMEM.into());
         }
         const SYNC: u64 = 4;
-        let shared =
-            self.address_space().vmas.overlapping(addr..end).filter(|(_, vma)| matches!(vma.kind, Backing::Shared(..)));
+        let shared = self
+            .address_space()
+            .vmas
+            .overlapping(addr..end)
+            .filter(|(_, vma)| matches!(vma.backing, Backing::Shared(..)));
         let file = shared.filter_map(|(_, vma)| Some(vma.file?.0)).find(|&ino| volume_of(ino).is_some());
         match file {
             Some(ino) if flags & SYNC != 0 => self.sync_volume(ino, 0),

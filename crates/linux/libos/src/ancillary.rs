@@ -49,8 +49,8 @@ impl SyscallContext<'_> {
         if len > MAX_CONTROL_BYTES {
             return Err(Errno::ENOBUFS);
         }
-        let all = if len == 0 { Vec::new() } else { self.read(user_addr, len as usize)? };
-        let mut rest = &all[..];
+        let control_bytes = if len == 0 { Vec::new() } else { self.read(user_addr, len as usize)? };
+        let mut rest = &control_bytes[..];
         while rest.len() >= CMSG_HEADER_BYTES {
             let len = get_u64(rest, 0) as usize;
             let data = rest.get(CMSG_HEADER_BYTES..len).ok_or(Errno::EINVAL)?;
@@ -72,7 +72,8 @@ impl SyscallContext<'_> {
                         return Err(Errno::EPERM);
                     }
                 }
-                // `UDP_SEGMENT` would require sending several datagrams.
+                // Level 17 is `SOL_UDP`. Its `UDP_SEGMENT` message is rejected, because it would require sending
+                // several datagrams.
                 (SOL_SOCKET | 17, _) => return Err(Errno::EINVAL),
                 _ => {}
             }
@@ -107,14 +108,15 @@ impl SyscallContext<'_> {
             let to = if bound.is_any() { self.os.source_for(from).unwrap_or(bound) } else { bound };
             let interface = [if to.is_loopback() { 1 } else { 2 }, 0, 0, 0];
             let v4 = Ip::as_v4(&to).unwrap_or_default();
-            // By level and option: `IP_PKTINFO`, `IPV6_PKTINFO`, `IPV6_HOPLIMIT`, `IPV6_TCLASS`.
-            let all: [(_, _, &[&[u8]]); 4] = [
+            // Each entry holds the enabling socket option, the message type and the payload. The messages are
+            // `IP_PKTINFO`, `IPV6_PKTINFO`, `IPV6_HOPLIMIT` and `IPV6_TCLASS`.
+            let candidates: [(_, _, &[&[u8]]); 4] = [
                 ((0, 8), 8, &[&interface, &v4, &v4]),
                 ((41, 49), 50, &[&to.0, &interface]),
                 ((41, 51), 52, &[&[64, 0, 0, 0]]),
                 ((41, 66), 67, &[&[0; 4]]),
             ];
-            for ((level, _), kind, parts) in all.into_iter().filter(|record| is_enabled(record.0)) {
+            for ((level, _), kind, parts) in candidates.into_iter().filter(|record| is_enabled(record.0)) {
                 control.add(level, kind, &parts.concat());
             }
         }

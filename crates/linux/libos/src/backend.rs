@@ -12,11 +12,11 @@ pub struct TaskId(pub u32);
 
 /// Identifies an address space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct SpaceId(pub u32);
+pub struct AddressSpaceId(pub u32);
 
 /// Identifies a shared memory object: a file's pages, or `MAP_SHARED | MAP_ANONYMOUS` memory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ObjectId(pub u32);
+pub struct SharedMemoryId(pub u32);
 
 /// Page permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -50,7 +50,7 @@ pub enum MapChange {
         /// Page permissions.
         protection: Protection,
         /// Backing object.
-        object: ObjectId,
+        object: SharedMemoryId,
         /// Byte offset in the object.
         offset: u64,
     },
@@ -137,53 +137,59 @@ pub trait Backend {
     fn now(&self) -> VirtTime;
 
     /// Reads guest memory, ignoring page protection.
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
+    fn read(&mut self, space: AddressSpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
     /// Writes guest memory, ignoring page protection. Written code takes effect immediately.
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory>;
+    fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
-    /// Writes bytes from offset `_at` of the root image into zeroed pages. These bytes never change, so a
+    /// Writes bytes from offset `_image_offset` of the root image into zeroed pages. These bytes never change, so a
     /// backend may share them between address spaces.
-    fn load(&mut self, space: SpaceId, addr: u64, _at: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    fn load_from_image(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        _image_offset: u64,
+        from: &[u8],
+    ) -> Result<(), OutOfMemory> {
         self.write(space, addr, from)
     }
 
     /// Applies a change to a memory map.
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory>;
+    fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory>;
 
     /// Creates an address space, either empty or as a copy of `parent` in which shared objects stay shared. A
     /// backend with a single address space returns [`OutOfMemory`], and `fork` then fails with `ENOSYS`.
-    fn create_space(&mut self, space: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory>;
+    fn create_space(&mut self, space: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory>;
 
     /// Destroys an address space and its mappings.
-    fn drop_space(&mut self, space: SpaceId);
+    fn drop_space(&mut self, space: AddressSpaceId);
 
     /// Creates a zeroed object or resizes an existing one. `len` is a multiple of 4096.
-    fn resize_object(&mut self, object: ObjectId, len: u64) -> Result<(), OutOfMemory>;
+    fn resize_object(&mut self, object: SharedMemoryId, len: u64) -> Result<(), OutOfMemory>;
 
     /// Reads from a shared object.
-    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
+    fn read_object(&mut self, object: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory>;
 
     /// Writes to a shared object.
-    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
+    fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
     /// Destroys an object that is no longer mapped.
-    fn drop_object(&mut self, object: ObjectId);
+    fn drop_object(&mut self, object: SharedMemoryId);
 
-    /// Switches to `task` in `space`, saving and restoring vector registers. A task that has never run gets
-    /// the registers from [`Backend::copy_task`], or else the initial state.
-    fn switch(&mut self, task: TaskId, space: SpaceId);
+    /// Switches to `task` in `space`, saving and restoring vector registers. A task that has never run gets the
+    /// registers from [`Backend::copy_fpstate_to`], or else the initial state.
+    fn switch(&mut self, task: TaskId, space: AddressSpaceId);
 
     /// Gives `child` a copy of the running task's vector registers.
-    fn copy_task(&mut self, child: TaskId);
+    fn copy_fpstate_to(&mut self, child: TaskId);
 
     /// Releases the state of an exited task, which may be the running one.
     fn drop_task(&mut self, task: TaskId);
 
     /// Returns the running task's vector and floating-point registers in `xsave` format.
-    fn vectors(&mut self) -> Vec<u8>;
+    fn fpstate(&mut self) -> Vec<u8>;
 
-    /// Sets the vector registers, or resets them if `vectors` is empty. Returns `false` if the data is
-    /// invalid.
-    fn set_vectors(&mut self, vectors: &[u8]) -> bool;
+    /// Sets the floating-point and vector registers, or resets them if `fpstate` is empty. Returns `false` if the data
+    /// is invalid.
+    fn set_fpstate(&mut self, fpstate: &[u8]) -> bool;
 }

@@ -19,9 +19,9 @@ pub(crate) fn initial_terminals(is_terminal: bool) -> Table<Terminal> {
     if is_terminal {
         (console.session, console.foreground_group, console.winsize) = (1, 1, [24, 0, 80, 0, 0, 0, 0, 0]);
     }
-    let mut initial_terminals = Table::default();
-    initial_terminals.insert(console);
-    initial_terminals
+    let mut terminals = Table::default();
+    terminals.insert(console);
+    terminals
 }
 
 impl Libos {

@@ -5,7 +5,7 @@
 
 use crate::address_space::AddressSpace;
 use crate::arch::{FrameMemory, Regs, get_u32, get_u64};
-use crate::backend::{Backend, SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::errno::Errno;
 use crate::kernel::Libos;
 use crate::process::Process;
@@ -24,7 +24,7 @@ pub(crate) enum SyscallExit {
     NoReturn,
     /// Return 0 after other runnable tasks have run.
     Yield,
-    /// Block. See [`SyscallContext::wait_for`] and [`SyscallContext::wait_until`].
+    /// Block. See [`SyscallContext::enqueue_waiter`] and [`SyscallContext::set_wait_deadline`].
     Block(Restart),
 }
 
@@ -32,7 +32,7 @@ pub(crate) enum SyscallExit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Restart {
     /// Restart if the handler was installed with `SA_RESTART`.
-    IfRequested,
+    IfSaRestart,
     /// Always restart.
     Always,
     /// Fail with `EINTR`.
@@ -60,9 +60,9 @@ pub(crate) struct SyscallContext<'a> {
     pub(crate) os: &'a mut Libos,
     pub(crate) regs: &'a mut Regs,
     pub(crate) backend: &'a mut dyn Backend,
-    pub(crate) id: TaskId,
+    pub(crate) tid: TaskId,
     pub(crate) pid: u32,
-    pub(crate) space: SpaceId,
+    pub(crate) space: AddressSpaceId,
 }
 
 impl<'a> SyscallContext<'a> {
@@ -71,11 +71,11 @@ impl<'a> SyscallContext<'a> {
         let id = os.current?;
         let pid = os.tasks.get(&id)?.process;
         let space = os.processes.get(&pid)?.space;
-        Some(Self { os, regs, backend, id, pid, space })
+        Some(Self { os, regs, backend, tid: id, pid, space })
     }
 
     pub(crate) fn task(&mut self) -> &mut Task {
-        self.os.tasks.get_mut(&self.id).expect("the calling task exists")
+        self.os.tasks.get_mut(&self.tid).expect("the calling task exists")
     }
 
     pub(crate) fn process(&mut self) -> &mut Process {
@@ -93,36 +93,36 @@ impl<'a> SyscallContext<'a> {
     }
 
     /// Adds the task to the wait queue of `key`.
-    pub(crate) fn wait_for(&mut self, key: WaitKey) {
-        self.wait_for_bits(key, u32::MAX);
+    pub(crate) fn enqueue_waiter(&mut self, key: WaitKey) {
+        self.enqueue_waiter_with_bits(key, u32::MAX);
     }
 
-    pub(crate) fn wait_for_bits(&mut self, key: WaitKey, bits: u32) {
-        let entry = self.os.wait_queues.enqueue(key, self.id, bits);
+    pub(crate) fn enqueue_waiter_with_bits(&mut self, key: WaitKey, bits: u32) {
+        let entry = self.os.wait_queues.enqueue(key, self.tid, bits);
         self.task().wait_entries.push(entry);
     }
 
     /// Sets the syscall's timeout. Retries keep the first deadline.
-    pub(crate) fn wait_until(&mut self, deadline: VirtTime) {
+    pub(crate) fn set_wait_deadline(&mut self, deadline: VirtTime) {
         let deadline = *self.task().progress.deadline.get_or_insert(deadline);
-        let alarm = self.os.alarms.set(deadline, Alarm::Task(self.id));
+        let alarm = self.os.alarms.set(deadline, Alarm::Task(self.tid));
         self.task().alarm = Some(alarm);
     }
 
     /// Blocks on `key`, restarting under `SA_RESTART`.
     pub(crate) fn block_on(&mut self, key: WaitKey) -> SyscallExit {
-        self.wait_for(key);
-        SyscallExit::Block(Restart::IfRequested)
+        self.enqueue_waiter(key);
+        SyscallExit::Block(Restart::IfSaRestart)
     }
 
     /// Returns how many bytes at `addr` are accessible, up to `len`.
-    pub(crate) fn accessible(&mut self, addr: u64, len: u64, is_write: bool) -> u64 {
+    pub(crate) fn accessible_len(&mut self, addr: u64, len: u64, is_write: bool) -> u64 {
         let space = self.os.spaces.get(&self.space);
-        space.map_or(0, |space| space.accessible(&self.os.objects, addr, len, is_write))
+        space.map_or(0, |space| space.accessible_len(&self.os.objects, addr, len, is_write))
     }
 
     fn check_range(&mut self, addr: u64, len: usize, is_write: bool) -> Result<(), Errno> {
-        match self.accessible(addr, len as u64, is_write) {
+        match self.accessible_len(addr, len as u64, is_write) {
             available if available == len as u64 => Ok(()),
             _ => Err(Errno::EFAULT),
         }
@@ -211,7 +211,7 @@ impl<'a> SyscallContext<'a> {
     }
 
     /// Reads a `timespec` as nanoseconds.
-    pub(crate) fn read_time(&mut self, addr: u64) -> Result<u64, Errno> {
+    pub(crate) fn read_timespec(&mut self, addr: u64) -> Result<u64, Errno> {
         let bytes = self.read(addr, 16)?;
         let (seconds, ns) = (get_u64(&bytes, 0), get_u64(&bytes, 8));
         if seconds > i64::MAX as u64 || ns >= 1_000_000_000 {
@@ -225,16 +225,16 @@ impl<'a> SyscallContext<'a> {
         if addr == 0 {
             return Ok(None);
         }
-        let ns = self.read_time(addr)?;
+        let ns = self.read_timespec(addr)?;
         Ok(Some(VirtTime(self.os.now.0.saturating_add(ns))))
     }
 
-    pub(crate) fn write_time(&mut self, addr: u64, ns: u64) -> Result<(), Errno> {
+    pub(crate) fn write_timespec(&mut self, addr: u64, ns: u64) -> Result<(), Errno> {
         self.write(addr, &encode_timespec(ns))
     }
 
     /// Reads a `sigset_t` after checking its size.
-    pub(crate) fn read_mask(&mut self, addr: u64, bytes: u64) -> Result<u64, Errno> {
+    pub(crate) fn read_sigset(&mut self, addr: u64, bytes: u64) -> Result<u64, Errno> {
         if bytes != 8 {
             return Err(Errno::EINVAL);
         }

@@ -1,7 +1,7 @@
 //! `ITIMER_VIRTUAL` and `ITIMER_PROF`: timers that count the CPU time of a process.
 //!
-//! An alarm fires at the earliest possible expiry and then checks the CPU time. Kernel time counts as user
-//! time, so both timers advance equally.
+//! An alarm (an entry in the library OS's deadline queue) fires at the earliest possible expiry, and its handler checks
+//! the CPU time. Kernel time counts as user time, so both timers advance equally.
 
 use crate::context::SyscallContext;
 use crate::kernel::Libos;
@@ -36,7 +36,7 @@ impl Libos {
     }
 
     /// Handles the alarm of a CPU timer, which may not have expired yet.
-    pub(crate) fn cpu_timer_due(&mut self, pid: u32, which: usize) {
+    pub(crate) fn handle_cpu_timer_alarm(&mut self, pid: u32, which: usize) {
         let cpu_time_ns = self.process_cpu_time_ns(pid);
         let Some(timer) = self.processes.get_mut(&pid).and_then(|process| process.cpu_timers.get_mut(which)) else {
             return;

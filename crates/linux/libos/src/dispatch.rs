@@ -1,7 +1,7 @@
-//! Syscall dispatch.
+//! Syscall dispatch. Each `dispatch_*` function handles one group of syscalls and passes the rest to the next function.
 //!
-//! Legacy syscalls (`open`, `pipe`, `dup2`, ...) are expressed through their newer equivalents. An unlisted
-//! syscall returns `ENOSYS` and is reported as unsupported.
+//! Legacy syscalls (`open`, `pipe`, `dup2`, ...) are expressed through their newer equivalents. An unlisted syscall
+//! returns `ENOSYS` and is reported as unsupported.
 
 use crate::arch::{Sys, get_u64};
 use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -31,7 +31,7 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOSYS.into());
         };
         let task = self.task();
-        let (sync_wait, pinned) = (task.progress.sync_wait.take(), core::mem::take(&mut task.pinned));
+        let (sync_wait, pinned) = (task.progress.sync_wait.take(), core::mem::take(&mut task.pinned_files));
         self.os.files.pinned = pinned;
         self.os.files.resolved.clear();
         let result = match sync_wait {
@@ -49,16 +49,16 @@ impl SyscallContext<'_> {
         }
         // A syscall that did not block must leave all wait queues.
         let is_queued = |task: &crate::task::Task| !task.wait_entries.is_empty() || task.alarm.is_some();
-        if !matches!(result, Err(SyscallExit::Block(_))) && self.os.tasks.get(&self.id).is_some_and(is_queued) {
+        if !matches!(result, Err(SyscallExit::Block(_))) && self.os.tasks.get(&self.tid).is_some_and(is_queued) {
             self.leave_wait_queues();
         }
         // Restore the signal mask after the wait. If a signal interrupts the wait, signal delivery restores
         // it.
         if matches!(sys, Sys::EpollPwait | Sys::EpollPwait2 | Sys::Ppoll | Sys::Pselect6)
             && !matches!(result, Err(SyscallExit::Block(_)))
-            && let Some(mask) = self.task().old_mask.take()
+            && let Some(mask) = self.task().saved_signal_mask.take()
         {
-            self.task().mask = mask;
+            self.task().signal_mask = mask;
         }
         if self.os.trace.is_some() {
             self.trace_syscall(sys, args, result);
@@ -67,7 +67,7 @@ impl SyscallContext<'_> {
     }
 
     fn trace_syscall(&mut self, sys: Sys, args: [u64; 6], result: SyscallResult) {
-        let mut line = format!("{} {}(", self.id.0, sys.name());
+        let mut line = format!("{} {}(", self.tid.0, sys.name());
         for (i, arg) in args.iter().enumerate() {
             let _ = write!(line, "{}{arg:#x}", if i > 0 { ", " } else { "" });
         }
@@ -258,7 +258,7 @@ impl SyscallContext<'_> {
             Sys::GetRobustList => self.get_robust_list(a, b, c),
             Sys::SetTidAddress => {
                 self.task().clear_child_tid = a;
-                Ok(u64::from(self.id.0))
+                Ok(u64::from(self.tid.0))
             }
             Sys::Membarrier => self.membarrier(a),
             Sys::Semget => self.semget(a as u32, b as u32, c),
@@ -282,18 +282,18 @@ impl SyscallContext<'_> {
             Sys::EpollCtl => self.epoll_ctl(a, b, c, d),
             Sys::EpollWait => self.epoll_wait(a, b, c, self.deadline_after_ms(d)),
             Sys::EpollPwait => {
-                self.wait_with_mask(e, f)?;
+                self.install_wait_mask(e, f)?;
                 self.epoll_wait(a, b, c, self.deadline_after_ms(d))
             }
             Sys::EpollPwait2 => {
                 let deadline = self.read_timeout(d)?;
-                self.wait_with_mask(e, f)?;
+                self.install_wait_mask(e, f)?;
                 self.epoll_wait(a, b, c, deadline)
             }
             Sys::Poll => self.poll(a, b, self.deadline_after_ms(c)),
             Sys::Ppoll => {
                 let deadline = self.read_timeout(c)?;
-                self.wait_with_mask(d, e)?;
+                self.install_wait_mask(d, e)?;
                 self.poll(a, b, deadline)
             }
             Sys::Select => {
@@ -312,7 +312,7 @@ impl SyscallContext<'_> {
                 let deadline = self.read_timeout(e)?;
                 if f != 0 {
                     let bytes = self.read(f, 16)?;
-                    self.wait_with_mask(get_u64(&bytes, 0), get_u64(&bytes, 8))?;
+                    self.install_wait_mask(get_u64(&bytes, 0), get_u64(&bytes, 8))?;
                 }
                 let result = self.select(a, [b, c, d], deadline);
                 self.write_remaining_timeout(result, e, 1)
@@ -403,11 +403,11 @@ impl SyscallContext<'_> {
             Sys::RtSigreturn => self.sigreturn(),
             Sys::Sigaltstack => self.sigaltstack(a, b),
             Sys::Getpid => Ok(u64::from(self.pid)),
-            Sys::Gettid => Ok(u64::from(self.id.0)),
+            Sys::Gettid => Ok(u64::from(self.tid.0)),
             Sys::Getppid => Ok(u64::from(self.process().parent)),
-            Sys::Getpgid => self.group_of(a, false),
-            Sys::Getpgrp => self.group_of(0, false),
-            Sys::Getsid => self.group_of(a, true),
+            Sys::Getpgid => self.group_or_session_of(a, false),
+            Sys::Getpgrp => self.group_or_session_of(0, false),
+            Sys::Getsid => self.group_or_session_of(a, true),
             Sys::Setpgid => self.setpgid(a, b),
             Sys::Setsid => self.setsid(),
             _ => self.dispatch_system(sys, args),
@@ -416,7 +416,7 @@ impl SyscallContext<'_> {
 
     fn dispatch_system(&mut self, sys: Sys, args: [u64; 6]) -> SyscallResult {
         let [a, b, c, d, ..] = args;
-        let none = u64::from(u32::MAX);
+        let unchanged_id = u64::from(u32::MAX);
         match sys {
             Sys::Getuid => Ok(u64::from(self.process().uid[0])),
             Sys::Geteuid => Ok(u64::from(self.process().uid[1])),
@@ -426,8 +426,8 @@ impl SyscallContext<'_> {
             Sys::Getresgid => self.get_ids(true, [a, b, c]),
             Sys::Setuid => self.set_id(false, a),
             Sys::Setgid => self.set_id(true, a),
-            Sys::Setreuid => self.set_ids(false, [a, b, if a == none { none } else { b }]),
-            Sys::Setregid => self.set_ids(true, [a, b, if a == none { none } else { b }]),
+            Sys::Setreuid => self.set_ids(false, [a, b, if a == unchanged_id { unchanged_id } else { b }]),
+            Sys::Setregid => self.set_ids(true, [a, b, if a == unchanged_id { unchanged_id } else { b }]),
             Sys::Setresuid => self.set_ids(false, [a, b, c]),
             Sys::Setresgid => self.set_ids(true, [a, b, c]),
             Sys::Setfsuid => Ok(u64::from(self.process().uid[1])),
@@ -463,7 +463,7 @@ impl SyscallContext<'_> {
             Sys::SchedGetPriorityMax => Ok(if matches!(a, 1 | 2) { 99 } else { 0 }),
             Sys::SchedGetPriorityMin => Ok(u64::from(matches!(a, 1 | 2))),
             Sys::SchedRrGetInterval => {
-                self.write_time(b, 4_000_000)?;
+                self.write_timespec(b, 4_000_000)?;
                 Ok(0)
             }
             Sys::Getpriority => self.getpriority(a, b),

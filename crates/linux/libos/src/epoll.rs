@@ -40,8 +40,8 @@ struct Watch {
     /// Includes [`ALWAYS_REPORTED`], except after a one-shot watch has fired.
     events: u32,
     data: u64,
-    key: Option<WaitKey>,
-    is_listed: bool,
+    wait_key: Option<WaitKey>,
+    is_on_ready_list: bool,
 }
 
 #[derive(Default)]
@@ -61,8 +61,8 @@ pub(crate) struct Epolls {
 
 impl Epoll {
     fn mark_ready(&mut self, watch_key: WatchKey) {
-        if let Some(watch) = self.watches.get_mut(&watch_key).filter(|watch| !watch.is_listed) {
-            watch.is_listed = true;
+        if let Some(watch) = self.watches.get_mut(&watch_key).filter(|watch| !watch.is_on_ready_list) {
+            watch.is_on_ready_list = true;
             self.ready_list.push_back(watch_key);
         }
     }
@@ -78,7 +78,7 @@ impl Epolls {
         for (id, watch_key) in watching {
             let Some(epoll) = self.table.get_mut(id) else { continue };
             let events = epoll.watches.get(&watch_key).map_or(0, |watch| watch.events);
-            if ready.with_bands().0 & events & !MODE_FLAGS != 0 {
+            if ready.with_norm_flags().0 & events & !MODE_FLAGS != 0 {
                 epoll.mark_ready(watch_key);
                 if notified.last() != Some(&id) {
                     notified.push(id);
@@ -91,12 +91,12 @@ impl Epolls {
     fn remove(&mut self, id: u32, watch_key: WatchKey) -> Option<Watch> {
         let epoll = self.table.get_mut(id)?;
         let watch = epoll.watches.remove(&watch_key)?;
-        if watch.is_listed
+        if watch.is_on_ready_list
             && let Some(at) = epoll.ready_list.iter().position(|listed| *listed == watch_key)
         {
             epoll.ready_list.remove(at);
         }
-        if let Some(key) = watch.key {
+        if let Some(key) = watch.wait_key {
             self.by_key.remove(&(key, id, watch_key));
         }
         self.by_file.remove(&(watch_key.1, id, watch_key.0));
@@ -113,9 +113,9 @@ impl Epolls {
     }
 
     pub(crate) fn close(&mut self, id: u32) {
-        let watch_key: Vec<WatchKey> =
+        let watch_keys: Vec<WatchKey> =
             self.table.get(id).map_or(Vec::new(), |epoll| epoll.watches.keys().copied().collect());
-        watch_key.into_iter().for_each(|watch_key| {
+        watch_keys.into_iter().for_each(|watch_key| {
             self.remove(id, watch_key);
         });
         self.table.remove(id);
@@ -130,18 +130,18 @@ impl Libos {
             FileKind::PipeReader(id) => (self.pipe_ready(id, true, false), Some(WaitKey::Pipe(id))),
             FileKind::PipeWriter(id) => (self.pipe_ready(id, false, true), Some(WaitKey::Pipe(id))),
             FileKind::PipeReadWrite(id) => (self.pipe_ready(id, true, true), Some(WaitKey::Pipe(id))),
-            FileKind::EventFd(id) => (self.event_ready(id), Some(WaitKey::Event(id))),
-            FileKind::TimerFd(id) => (self.timer_ready(id), Some(WaitKey::Timer(id))),
+            FileKind::EventFd(id) => (self.eventfd_ready(id), Some(WaitKey::Event(id))),
+            FileKind::TimerFd(id) => (self.timerfd_ready(id), Some(WaitKey::Timer(id))),
             FileKind::Socket(id) => (self.socket_ready(id), Some(WaitKey::Socket(id))),
             FileKind::Epoll(id) => (Readiness::IN.when(self.has_ready(id, 0)), Some(WaitKey::Epoll(id))),
             FileKind::Terminal(end) => (self.terminal_ready(end), Some(WaitKey::Terminal(end.id))),
             FileKind::PidFd(handle) => (self.process_ready(handle), Some(WaitKey::Exited(handle.pid))),
             FileKind::SignalFd(mask) => {
                 let id = self.current.unwrap_or_default();
-                let epoll_file = self.tasks.get(&id).map_or(0, |task| task.pending.set);
+                let task_pending = self.tasks.get(&id).map_or(0, |task| task.pending_signals.set);
                 let process = self.tasks.get(&id).and_then(|task| self.processes.get(&task.process));
-                let available = epoll_file | process.map_or(0, |process| process.pending.set);
-                (Readiness::IN.when(available & mask != 0), Some(WaitKey::Signal(id)))
+                let pending_signals = task_pending | process.map_or(0, |process| process.pending.set);
+                (Readiness::IN.when(pending_signals & mask != 0), Some(WaitKey::Signal(id)))
             }
             FileKind::Inotify(id) => {
                 (Readiness::IN.when(self.inotify.queued_bytes(id) > 0), Some(WaitKey::Inotify(id)))
@@ -154,7 +154,7 @@ impl Libos {
     pub(crate) fn has_data(&self, file: u32) -> bool {
         match self.files.get(file).map(|file| &file.kind) {
             Some(FileKind::PipeReader(id) | FileKind::PipeReadWrite(id)) => self.pipe_len(*id) > 0,
-            Some(FileKind::Socket(id)) => self.socket_len(*id) > 0,
+            Some(FileKind::Socket(id)) => self.socket_readable_bytes(*id) > 0,
             Some(FileKind::File(ino)) => {
                 let offset = self.files.get(file).map_or(0, |file| file.offset);
                 self.vfs.stat(*ino).is_ok_and(|stat| stat.size > offset)
@@ -170,7 +170,7 @@ impl Libos {
             let Some(watch) = epoll.watches.get(watch_key) else { return false };
             match self.files.get(watch_key.1).map(|file| &file.kind) {
                 Some(FileKind::Epoll(inner)) => self.has_ready(*inner, depth + 1),
-                _ => self.poll_file(watch_key.1).0.with_bands().0 & watch.events & !MODE_FLAGS != 0,
+                _ => self.poll_file(watch_key.1).0.with_norm_flags().0 & watch.events & !MODE_FLAGS != 0,
             }
         })
     }
@@ -194,10 +194,10 @@ impl Libos {
             let Some(watch_key) = self.epolls.table.get_mut(id).and_then(|epoll| epoll.ready_list.pop_front()) else {
                 break;
             };
-            let ready = self.poll_file(watch_key.1).0.with_bands();
+            let ready = self.poll_file(watch_key.1).0.with_norm_flags();
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };
             let Some(watch) = epoll.watches.get_mut(&watch_key) else { continue };
-            watch.is_listed = false;
+            watch.is_on_ready_list = false;
             let revents = ready.0 & watch.events & !MODE_FLAGS;
             if revents == 0 {
                 continue;
@@ -226,7 +226,7 @@ impl SyscallContext<'_> {
     }
 
     fn epoll_of(&mut self, fd: u64) -> Result<u32, Errno> {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::Epoll(epoll) => Ok(epoll),
             _ => Err(Errno::EINVAL),
         }
@@ -243,7 +243,7 @@ impl SyscallContext<'_> {
         let epoll_file = self.file(epoll)?;
         let file = self.file(fd)?;
         let id = self.epoll_of(epoll)?;
-        let kind = self.description(fd)?.kind.clone();
+        let kind = self.file_description(fd)?.kind.clone();
         if epoll_file == file {
             return Err(Errno::EINVAL.into());
         }
@@ -255,8 +255,8 @@ impl SyscallContext<'_> {
         }
         let watch_key = (fd as u32, file);
         let epoll = self.os.epolls.table.get(id).ok_or(Errno::EBADF)?;
-        let before = epoll.watches.get(&watch_key).copied();
-        match (op, before) {
+        let existing = epoll.watches.get(&watch_key).copied();
+        match (op, existing) {
             (EPOLL_CTL_ADD, _) if events & EPOLLEXCLUSIVE != 0 && matches!(kind, FileKind::Epoll(_)) => {
                 return Err(Errno::EINVAL.into());
             }
@@ -275,20 +275,20 @@ impl SyscallContext<'_> {
         }
         // Both ends of a pipe share a wait key. Events of the other end must not count as an edge.
         let events = match kind {
-            FileKind::PipeReader(_) => events & !Readiness::OUT.with_bands().0,
-            FileKind::PipeWriter(_) => events & !Readiness::IN.with_bands().0,
+            FileKind::PipeReader(_) => events & !Readiness::OUT.with_norm_flags().0,
+            FileKind::PipeWriter(_) => events & !Readiness::IN.with_norm_flags().0,
             _ => events,
         };
         let (ready, key) = self.os.poll_file(file);
-        let is_listed = before.is_some_and(|watch| watch.is_listed);
+        let is_on_ready_list = existing.is_some_and(|watch| watch.is_on_ready_list);
         let epolls = &mut self.os.epolls;
         if let Some(key) = key {
             epolls.by_key.insert((key, id, watch_key));
         }
         epolls.by_file.insert((file, id, fd as u32));
         let Some(epoll) = epolls.table.get_mut(id) else { return Err(Errno::EBADF.into()) };
-        epoll.watches.insert(watch_key, Watch { events, data, key, is_listed });
-        if ready.with_bands().0 & events & !MODE_FLAGS != 0 {
+        epoll.watches.insert(watch_key, Watch { events, data, wait_key: key, is_on_ready_list });
+        if ready.with_norm_flags().0 & events & !MODE_FLAGS != 0 {
             epoll.mark_ready(watch_key);
             self.os.notify(WaitKey::Epoll(id), Readiness::IN);
         }
@@ -303,11 +303,11 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let size = EVENT_BYTES as u64;
-        let space_left = self.accessible(to, max as u64 * size, true) / size;
-        if space_left == 0 {
+        let max_events = self.accessible_len(to, max as u64 * size, true) / size;
+        if max_events == 0 {
             return Err(Errno::EFAULT.into());
         }
-        let events = self.os.take_events(id, space_left.min(4096) as usize);
+        let events = self.os.take_events(id, max_events.min(4096) as usize);
         if !events.is_empty() {
             let mut bytes = Vec::with_capacity(events.len() * size as usize);
             for (revents, data) in &events {
@@ -325,9 +325,9 @@ impl SyscallContext<'_> {
         if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Ok(0);
         }
-        keys.iter().for_each(|&key| self.wait_for(key));
+        keys.iter().for_each(|&key| self.enqueue_waiter(key));
         if let Some(deadline) = deadline {
-            self.wait_until(deadline);
+            self.set_wait_deadline(deadline);
         }
         Err(SyscallExit::Block(Restart::Eintr))
     }
@@ -338,9 +338,9 @@ impl SyscallContext<'_> {
     }
 
     /// Installs the temporary signal mask of `epoll_pwait`, `ppoll` or `pselect`, if given.
-    pub(crate) fn wait_with_mask(&mut self, mask: u64, size: u64) -> Result<(), Errno> {
+    pub(crate) fn install_wait_mask(&mut self, mask: u64, size: u64) -> Result<(), Errno> {
         if mask != 0 {
-            let mask = self.read_mask(mask, size)?;
+            let mask = self.read_sigset(mask, size)?;
             self.set_temporary_mask(mask);
         }
         Ok(())
@@ -352,7 +352,7 @@ impl SyscallContext<'_> {
         }
         let mut bytes = self.read(fds, count as usize * 8)?;
         let mut keys = Vec::new();
-        let mut found = 0;
+        let mut ready_count = 0;
         for entry in bytes.chunks_exact_mut(8) {
             let (fd, events) = (get_u32(entry, 0), get_u32(entry, 4) & 0xffff);
             let revents = match self.file(u64::from(fd)) {
@@ -361,19 +361,19 @@ impl SyscallContext<'_> {
                 Ok(file) => {
                     let (ready, key) = self.os.poll_file(file);
                     keys.extend(key);
-                    ready.with_bands().0 & (events | ALWAYS_REPORTED) & 0xffff
+                    ready.with_norm_flags().0 & (events | ALWAYS_REPORTED) & 0xffff
                 }
             };
             entry[6..8].copy_from_slice(&(revents as u16).to_le_bytes());
-            found += u64::from(revents != 0);
+            ready_count += u64::from(revents != 0);
         }
-        if found == 0 {
+        if ready_count == 0 {
             let timeout_result = self.block_or_time_out(&keys, deadline)?;
             self.write(fds, &bytes)?;
             return Ok(timeout_result);
         }
         self.write(fds, &bytes)?;
-        Ok(found)
+        Ok(ready_count)
     }
 
     /// Implements `select` and `pselect6`.
@@ -392,8 +392,8 @@ impl SyscallContext<'_> {
         }
         // `POLLIN_SET`, `POLLOUT_SET` and `POLLEX_SET`.
         const SET_EVENTS: [u32; 3] = [0x1 | 0x8 | 0x10, 0x4 | 0x8, 0x2];
-        let mut found = [vec![0u8; len], vec![0; len], vec![0; len]];
-        let (mut keys, mut number) = (Vec::new(), 0);
+        let mut ready_sets = [vec![0u8; len], vec![0; len], vec![0; len]];
+        let (mut keys, mut ready_count) = (Vec::new(), 0);
         for fd in 0..count {
             let (byte, bit) = (fd / 8, 1u8 << (fd % 8));
             if requested.iter().all(|set| set[byte] & bit == 0) {
@@ -404,13 +404,13 @@ impl SyscallContext<'_> {
             keys.extend(key);
             for i in 0..3 {
                 if requested[i][byte] & bit != 0 && ready.0 & SET_EVENTS[i] != 0 {
-                    found[i][byte] |= bit;
-                    number += 1;
+                    ready_sets[i][byte] |= bit;
+                    ready_count += 1;
                 }
             }
         }
-        let result = if number > 0 { number } else { self.block_or_time_out(&keys, deadline)? };
-        for (set, user_addr) in found.iter().zip(sets) {
+        let result = if ready_count > 0 { ready_count } else { self.block_or_time_out(&keys, deadline)? };
+        for (set, user_addr) in ready_sets.iter().zip(sets) {
             self.write_optional(user_addr, set)?;
         }
         Ok(result)

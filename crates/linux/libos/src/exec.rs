@@ -7,7 +7,7 @@
 
 use crate::address_space::{AddressSpace, PAGE, STACK_BYTES, Vma, page_align_up};
 use crate::arch::{Regs, put_u64};
-use crate::backend::{Backend, Protection, SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, Backend, Protection, TaskId};
 use crate::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
 use crate::file::{Fd, FileKind, O_RDWR};
@@ -39,7 +39,7 @@ const MAX_SCRIPT_DEPTH: usize = 4;
 /// How long the initial process waits for a network address.
 const DHCP_TIMEOUT_NS: u64 = 5_000_000_000;
 
-/// The reason why a program cannot be started.
+/// The error returned when a program cannot be started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StartError {
     /// The program name as given.
@@ -80,7 +80,7 @@ pub(crate) struct Elf {
     is_fixed: bool,
     entry: u64,
     /// Virtual address of the program headers.
-    headers: u64,
+    headers_addr: u64,
     header_count: u64,
     segments: Vec<Segment>,
     interpreter: Option<Vec<u8>>,
@@ -127,35 +127,43 @@ impl SyscallContext<'_> {
             ino,
             is_fixed: kind == ET_EXEC,
             entry: header.e_entry(LE),
-            headers: 0,
+            headers_addr: 0,
             header_count: count as u64,
             segments: Vec::new(),
             interpreter: None,
         };
         let entries: &[ProgramHeader64<LE>] = object::pod::slice_from_all_bytes(&table).map_err(|()| Errno::ENOEXEC)?;
         for entry in entries {
-            let ((offset, file), addr, memory) = (entry.file_range(LE), entry.p_vaddr(LE), entry.p_memsz(LE));
+            let ((offset, segment_file_size), addr, segment_memory_size) =
+                (entry.file_range(LE), entry.p_vaddr(LE), entry.p_memsz(LE));
             match entry.p_type(LE) {
-                PT_LOAD if memory == 0 => {}
+                PT_LOAD if segment_memory_size == 0 => {}
                 PT_LOAD => {
-                    let fits = addr.checked_add(memory).is_some_and(|last| last < end) && file <= memory;
-                    let after = elf.segments.last().is_none_or(|last| last.addr + last.memory_size <= addr);
-                    if !fits || !after || offset % PAGE != addr % PAGE || offset > i64::MAX as u64 {
+                    let fits = addr.checked_add(segment_memory_size).is_some_and(|last| last < end)
+                        && segment_file_size <= segment_memory_size;
+                    let is_ascending = elf.segments.last().is_none_or(|last| last.addr + last.memory_size <= addr);
+                    if !fits || !is_ascending || offset % PAGE != addr % PAGE || offset > i64::MAX as u64 {
                         return Err(Errno::ENOEXEC);
                     }
                     let [read, write, execute] = [PF_R, PF_W, PF_X].map(|flag| entry.p_flags(LE).contains(flag));
                     let protection = Protection { read, write, execute };
-                    if (offset..offset + file).contains(&table_offset) && elf.headers == 0 {
-                        elf.headers = addr + (table_offset - offset);
+                    if (offset..offset + segment_file_size).contains(&table_offset) && elf.headers_addr == 0 {
+                        elf.headers_addr = addr + (table_offset - offset);
                     }
-                    elf.segments.push(Segment { addr, memory_size: memory, offset, file_size: file, protection });
+                    elf.segments.push(Segment {
+                        addr,
+                        memory_size: segment_memory_size,
+                        offset,
+                        file_size: segment_file_size,
+                        protection,
+                    });
                 }
-                PT_PHDR => elf.headers = addr,
+                PT_PHDR => elf.headers_addr = addr,
                 PT_INTERP => {
-                    if !(2..=4096).contains(&file) {
+                    if !(2..=4096).contains(&segment_file_size) {
                         return Err(Errno::ENOEXEC);
                     }
-                    let mut path = vec![0; file as usize];
+                    let mut path = vec![0; segment_file_size as usize];
                     self.os.read_file(ino, offset, &mut path, self.backend)?;
                     path.truncate(path.iter().position(|&byte| byte == 0).unwrap_or(path.len()));
                     elf.interpreter = Some(path);
@@ -168,7 +176,7 @@ impl SyscallContext<'_> {
 
     /// Resolves `path` to a file that the process may execute.
     fn resolve_executable(&mut self, start: Node, path: &[u8]) -> Result<Ino, Errno> {
-        let node = self.os.walk(self.pid, start, path, true)?.found()?;
+        let node = self.os.walk(self.pid, start, path, true)?.existing_node()?;
         self.check_executable(node)
     }
 
@@ -194,9 +202,9 @@ impl SyscallContext<'_> {
         env: Vec<Vec<u8>>,
     ) -> Result<Program, Errno> {
         for _ in 0..=MAX_SCRIPT_DEPTH {
-            let mut first = [0; 256];
-            let read = self.os.read_file(ino, 0, &mut first, self.backend)?;
-            let Some(line) = first[..read].strip_prefix(b"#!") else {
+            let mut file_start = [0; 256];
+            let read = self.os.read_file(ino, 0, &mut file_start, self.backend)?;
+            let Some(line) = file_start[..read].strip_prefix(b"#!") else {
                 let elf = self.read_elf(ino)?;
                 let interpreter = match &elf.interpreter {
                     None => None,
@@ -270,10 +278,10 @@ impl SyscallContext<'_> {
         let alarms: Vec<_> = process.timers.values().filter_map(|timer| timer.alarm).collect();
         process.timers.clear();
         (process.keep_caps, process.has_kept_caps) = (false, false);
-        let closing: Vec<usize> =
+        let cloexec_fds: Vec<usize> =
             (0..process.fds.len()).filter(|&fd| process.fds[fd].is_some_and(|fd| fd.close_on_exec)).collect();
         alarms.into_iter().for_each(|alarm| self.os.alarms.cancel(alarm));
-        closing.into_iter().for_each(|fd| {
+        cloexec_fds.into_iter().for_each(|fd| {
             let _ = self.close(fd as u64);
         });
         self.reset_task_for_exec();
@@ -281,7 +289,7 @@ impl SyscallContext<'_> {
         match self.load(&program) {
             Ok(regs) => {
                 *self.regs = regs;
-                self.backend.set_vectors(&[]);
+                self.backend.set_fpstate(&[]);
                 Ok(())
             }
             Err(_) => {
@@ -293,15 +301,15 @@ impl SyscallContext<'_> {
 
     /// Empties the address space, or creates a new one if it is shared with another process.
     fn clear_space(&mut self) -> Result<(), Errno> {
-        if self.address_space().users > 1 {
-            let space = SpaceId(self.os.next_space);
+        if self.address_space().ref_count > 1 {
+            let space = AddressSpaceId(self.os.next_space);
             self.backend.create_space(space, None).map_err(|_| Errno::ENOMEM)?;
             self.os.next_space += 1;
-            self.address_space().users -= 1;
+            self.address_space().ref_count -= 1;
             self.os.spaces.insert(space, AddressSpace::new());
             self.process().space = space;
             self.space = space;
-            self.backend.switch(self.id, space);
+            self.backend.switch(self.tid, space);
             return Ok(());
         }
         let ranges: Vec<_> = self.address_space().vmas.iter().map(|(range, _)| range).collect();
@@ -332,10 +340,10 @@ impl SyscallContext<'_> {
             entry = interpreter.entry.wrapping_add(base);
         }
         let top = self.address_space().stack_end();
-        let write = Protection { read: true, write: true, execute: false };
-        self.install_vma(top - STACK_BYTES, STACK_BYTES, Vma::private(write, "[stack]"))?;
+        let read_write = Protection { read: true, write: true, execute: false };
+        self.install_vma(top - STACK_BYTES, STACK_BYTES, Vma::private(read_write, "[stack]"))?;
         let aux_entries = [
-            (3, elf.headers.wrapping_add(bias)),
+            (3, elf.headers_addr.wrapping_add(bias)),
             (4, HEADER_BYTES as u64),
             (5, elf.header_count),
             (6, PAGE),
@@ -360,18 +368,19 @@ impl SyscallContext<'_> {
             if !self.address_space().is_user_range(start, end - start) {
                 return Err(Errno::ENOMEM);
             }
-            let inner_offset = addr - start;
-            let from_file = if segment.file_size == 0 { 0 } else { page_align_up(inner_offset + segment.file_size) };
-            let offset = segment.offset - inner_offset;
-            if from_file > 0 {
+            let page_offset = addr - start;
+            let file_backed_len =
+                if segment.file_size == 0 { 0 } else { page_align_up(page_offset + segment.file_size) };
+            let offset = segment.offset - page_offset;
+            if file_backed_len > 0 {
                 let file = Some((elf.ino, offset));
                 let vma = Vma { file, ..Vma::private(segment.protection, "") };
-                self.install_vma(start, from_file, vma)?;
-                self.load_file(elf.ino, offset, start, inner_offset + segment.file_size)?;
+                self.install_vma(start, file_backed_len, vma)?;
+                self.load_file(elf.ino, offset, start, page_offset + segment.file_size)?;
             }
-            if start + from_file < end {
+            if start + file_backed_len < end {
                 let vma = Vma::private(segment.protection, "");
-                self.install_vma(start + from_file, end - start - from_file, vma)?;
+                self.install_vma(start + file_backed_len, end - start - file_backed_len, vma)?;
             }
         }
         Ok(())
@@ -392,10 +401,10 @@ impl SyscallContext<'_> {
         let platform = [crate::arch::MACHINE.as_bytes(), b"\0"].concat();
         let random = self.os.random_bytes(16);
         let parts = [&random[..], &platform, path, b"\0", &arg_bytes, &env_bytes];
-        let all = parts.concat();
-        let strings = (top - 8 - all.len() as u64) & !15;
-        self.backend.write(self.space, strings, &all).map_err(|_| Errno::ENOMEM)?;
-        let platform_at = strings + 16;
+        let string_area = parts.concat();
+        let strings_addr = (top - 8 - string_area.len() as u64) & !15;
+        self.backend.write(self.space, strings_addr, &string_area).map_err(|_| Errno::ENOMEM)?;
+        let platform_at = strings_addr + 16;
         let path_at = platform_at + platform.len() as u64;
         let mut at = path_at + path.len() as u64 + 1;
         let mut words = vec![args.len() as u64];
@@ -410,10 +419,10 @@ impl SyscallContext<'_> {
         let ids = [(11, process.uid[0]), (12, process.uid[1]), (13, process.gid[0]), (14, process.gid[1])];
         let mut auxv: Vec<(u64, u64)> = aux_entries.to_vec();
         auxv.extend(ids.map(|(name, id)| (name, u64::from(id))));
-        auxv.extend([(15, platform_at), (23, 0), (25, strings), (31, path_at), (0, 0)]);
+        auxv.extend([(15, platform_at), (23, 0), (25, strings_addr), (31, path_at), (0, 0)]);
         let auxv: Vec<u64> = auxv.into_iter().flat_map(|(name, value)| [name, value]).collect();
         words.extend(&auxv);
-        let stack = (strings - words.len() as u64 * 8) & !15;
+        let stack = (strings_addr - words.len() as u64 * 8) & !15;
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         self.backend.write(self.space, stack, &bytes).map_err(|_| Errno::ENOMEM)?;
         let process = self.process();
@@ -431,10 +440,10 @@ impl Libos {
     pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
         let program = self.config.args.first().cloned().unwrap_or_default();
         let error = |errno| StartError { program: String::from_utf8_lossy(&program).into_owned(), errno };
-        let (id, space) = (TaskId(1), SpaceId(self.next_space));
+        let (id, space) = (TaskId(1), AddressSpaceId(self.next_space));
         backend.create_space(space, None).map_err(|_| error(Errno::ENOMEM))?;
         self.next_space += 1;
-        self.next_id = 2;
+        self.next_pid = 2;
         self.spaces.insert(space, AddressSpace::new());
         let mut process = Process::new_init(space, Node::File(ROOT));
         process.tasks.insert(id);
@@ -470,7 +479,7 @@ impl Libos {
             self.wait_for_network(id, regs);
             return Ok(NextAction::Blocked);
         }
-        if self.disks.is_reading() {
+        if self.disks.is_loading() {
             self.deschedule(regs);
             self.run_queue.push_back(id);
             return Ok(NextAction::Blocked);
@@ -481,7 +490,7 @@ impl Libos {
     /// Resolves a directory relative to the machine's root. An empty path is the root.
     pub(crate) fn resolve_directory(&self, path: &[u8]) -> Result<Node, Errno> {
         let path = &[b"./", path].concat();
-        let node = self.walk(1, Node::File(ROOT), path, true)?.found()?;
+        let node = self.walk(1, Node::File(ROOT), path, true)?.existing_node()?;
         if let Node::File(ino) = node {
             self.vfs.directory(ino)?;
         }
@@ -495,12 +504,12 @@ impl Libos {
 
     /// Blocks the initial task until DHCP assigns an address or times out.
     fn wait_for_network(&mut self, id: TaskId, regs: &Regs) {
-        let ticket = self.wait_queues.enqueue(WaitKey::Network, id, u32::MAX);
+        let wait_entry = self.wait_queues.enqueue(WaitKey::Network, id, u32::MAX);
         let alarm = self.alarms.set(VirtTime(self.now.0 + DHCP_TIMEOUT_NS), Alarm::Task(id));
         if let Some(task) = self.tasks.get_mut(&id) {
             task.regs = *regs;
             task.state = TaskState::Blocked;
-            task.wait_entries.push(ticket);
+            task.wait_entries.push(wait_entry);
             task.alarm = Some(alarm);
         }
         self.current = None;
@@ -511,14 +520,14 @@ impl Libos {
     pub(crate) fn release_space(&mut self, pid: u32, backend: &mut dyn Backend) {
         let Some(id) = self.processes.get(&pid).map(|process| process.space) else { return };
         let Some(space) = self.spaces.get_mut(&id) else { return };
-        space.users = space.users.saturating_sub(1);
-        if space.users > 0 {
+        space.ref_count = space.ref_count.saturating_sub(1);
+        if space.ref_count > 0 {
             return;
         }
         let Some(space) = self.spaces.remove(&id) else { return };
         backend.drop_space(id);
         for (_, vma) in space.vmas.iter() {
-            if let crate::address_space::Backing::Shared(object, _) = vma.kind {
+            if let crate::address_space::Backing::Shared(object, _) = vma.backing {
                 self.release_object(object, backend);
             }
         }

@@ -1,14 +1,13 @@
-//! The exec agent: starts programs in a running machine (`pollux exec`) and serves its console log (`pollux
-//! logs`).
+//! The exec agent: starts programs in a running workload (`pollux exec`) and serves its console log (`pollux logs`).
 //!
-//! The agent uses a dedicated console, [`AGENT_CONSOLE`]. Requests are ordinary inputs, so every replica
-//! processes them identically, and responses are outputs. Each client has a session with a unique ID.
+//! The agent uses a dedicated console, [`AGENT_CONSOLE`]. Requests are logged and replayed like any other input, so
+//! every replica processes them identically. Responses are console output. Each client has a session with a unique ID.
 //!
-//! A session has at most [`OUTPUT_WINDOW`] unacknowledged output bytes. Malformed requests are dropped. The
-//! number of sessions and their buffers are bounded. The host is responsible for access control.
+//! A session has at most [`OUTPUT_WINDOW`] unacknowledged output bytes. Malformed requests are dropped. The number of
+//! sessions and their buffers are bounded. The host is responsible for access control.
 
 use crate::address_space::AddressSpace;
-use crate::backend::{Backend, SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::errno::Errno;
 use crate::exec::StartError;
@@ -135,10 +134,10 @@ impl MessageDecoder {
                 self.bytes.clear();
                 return None;
             }
-            let read = postcard::from_bytes(rest.get(..len)?).ok();
+            let message = postcard::from_bytes(rest.get(..len)?).ok();
             self.bytes.drain(..4 + len);
-            if read.is_some() {
-                return read;
+            if message.is_some() {
+                return message;
             }
         }
     }
@@ -215,8 +214,8 @@ impl Libos {
                 self.stream_log(id);
             }
             AgentRequest::Unsupported => {
-                let missing = self.report.features();
-                self.send_response(id, &AgentResponse::Unsupported(missing));
+                let features = self.report.features();
+                self.send_response(id, &AgentResponse::Unsupported(features));
             }
             AgentRequest::Detach => self.detach_session(id),
             AgentRequest::CloseConsoleInput => self.close_console_input(),
@@ -246,7 +245,7 @@ impl Libos {
 
     /// Closes the session of a disconnected client and sends `SIGHUP` to its program.
     fn detach_session(&mut self, id: u64) {
-        self.exec_agent.pending_execs.retain(|(pending_execs, _)| *pending_execs != id);
+        self.exec_agent.pending_execs.retain(|(session_id, _)| *session_id != id);
         let pid = self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid);
         self.close_session(id);
         if pid != 0 {
@@ -256,9 +255,9 @@ impl Libos {
 
     fn close_session(&mut self, id: u64) {
         let Some(session) = self.exec_agent.sessions.remove(&id) else { return };
-        for (number, pipe) in session.pipes.into_iter().enumerate() {
+        for (fd_number, pipe) in session.pipes.into_iter().enumerate() {
             if let Some(pipe) = pipe {
-                self.close_pipe(pipe, number != 0, number == 0);
+                self.close_pipe(pipe, fd_number != 0, fd_number == 0);
             }
         }
     }
@@ -268,19 +267,19 @@ impl Libos {
         let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
         let Some(pipe) = session.pipes[0] else { return };
         let input: Vec<u8> = session.input.iter().copied().collect();
-        let taken = match input.len() {
+        let written = match input.len() {
             0 => 0,
             // Discard the input if the program has closed its stdin.
             len => self.write_pipe(pipe, &input).unwrap_or(len),
         };
         let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
-        session.input.drain(..taken);
+        session.input.drain(..written);
         if session.stdin_closed && session.input.is_empty() {
             session.pipes[0] = None;
             self.close_pipe(pipe, false, true);
         }
-        if taken > 0 {
-            self.send_response(id, &AgentResponse::Ack(taken as u64));
+        if written > 0 {
+            self.send_response(id, &AgentResponse::Ack(written as u64));
         }
     }
 
@@ -290,7 +289,7 @@ impl Libos {
             let Some(session) = self.exec_agent.sessions.get(&id) else { return };
             let (pipes, output_credit, exit_status) =
                 (session.pipes, session.output_credit.min(OUTPUT_CHUNK_BYTES), session.exit_status);
-            let has_output = |number: &usize| pipes[*number].is_some_and(|pipe| self.pipe_len(pipe) > 0);
+            let has_output = |fd_number: &usize| pipes[*fd_number].is_some_and(|pipe| self.pipe_len(pipe) > 0);
             match [1, 2].into_iter().find(has_output) {
                 None => {
                     if let Some(status) = exit_status {
@@ -300,13 +299,13 @@ impl Libos {
                     return;
                 }
                 Some(_) if output_credit == 0 => return,
-                Some(number) => {
-                    let read = pipes[number].map(|pipe| self.read_pipe(pipe, output_credit as usize));
+                Some(fd_number) => {
+                    let read = pipes[fd_number].map(|pipe| self.read_pipe(pipe, output_credit as usize));
                     let Some(Ok(Some(bytes))) = read else { return };
                     if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
                         session.output_credit -= bytes.len() as u64;
                     }
-                    self.send_response(id, &AgentResponse::Output { is_stderr: number == 2, bytes });
+                    self.send_response(id, &AgentResponse::Output { is_stderr: fd_number == 2, bytes });
                 }
             }
         }
@@ -375,7 +374,7 @@ impl Libos {
         env.retain(|old| !spec.env.iter().any(|new| name(new) == name(old)));
         env.extend(spec.env);
         user.add_default_home(&mut env);
-        let space = SpaceId(self.next_space);
+        let space = AddressSpaceId(self.next_space);
         backend.create_space(space, None).map_err(|_| Errno::ENOMEM)?;
         self.next_space += 1;
         self.spaces.insert(space, AddressSpace::new());
@@ -387,29 +386,29 @@ impl Libos {
         process.tasks.insert(task);
         self.vfs.acquire(directory);
         self.processes.insert(pid, process);
-        let started = self.create_session_pipes(id, pid);
+        let result = self.create_session_pipes(id, pid);
         self.exec_agent.programs.insert(task, (spec.args, env));
         let call = Some((EXEC_PSEUDO_SYSCALL, [0; 6]));
         self.tasks.insert(task, Task { blocked_syscall: call, ..Task::new(task, pid, crate::arch::Regs::default()) });
         self.run_queue.push_back(task);
-        started
+        result
     }
 
     /// Creates the stdin, stdout and stderr pipes of a session.
     fn create_session_pipes(&mut self, id: u64, pid: u32) -> Result<(), Errno> {
-        for number in 0..3 {
+        for fd_number in 0..3 {
             let pipe = self.new_pipe()?;
             if let Some(pipe) = self.pipes.get_mut(pipe) {
-                (pipe.readers, pipe.writers, pipe.exec_session) = (1, 1, Some((id, number == 0)));
+                (pipe.readers, pipe.writers, pipe.exec_session) = (1, 1, Some((id, fd_number == 0)));
             }
             let path = format!("pipe:[{pipe}]").into_bytes();
-            let (kind, flags) = match number {
+            let (kind, flags) = match fd_number {
                 0 => (FileKind::PipeReader(pipe), 0),
                 _ => (FileKind::PipeWriter(pipe), O_WRONLY),
             };
             let file = self.open_file(kind, flags, None, path)?;
             if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
-                (session.pid, session.pipes[number]) = (pid, Some(pipe));
+                (session.pid, session.pipes[fd_number]) = (pid, Some(pipe));
             }
             if let Some(process) = self.processes.get_mut(&pid) {
                 process.fds.push(Some(Fd { file, close_on_exec: false }));
@@ -423,7 +422,7 @@ impl Libos {
 impl SyscallContext<'_> {
     /// Loads the program of an exec session when its task first runs. Returns `None` for any other task.
     pub(crate) fn run_pending_exec(&mut self) -> Option<SyscallResult> {
-        let (args, env) = self.os.exec_agent.programs.remove(&self.id)?;
+        let (args, env) = self.os.exec_agent.programs.remove(&self.tid)?;
         let name = args.first().cloned().unwrap_or_default();
         let found = self.search_path(&name, &env);
         let found = found.and_then(|(ino, path)| self.prepare_program(ino, path, args, env));
@@ -433,8 +432,8 @@ impl SyscallContext<'_> {
         };
         let program = String::from_utf8_lossy(&name).into_owned();
         let reason = format!("{}\n", StartError { program, errno });
-        let out = self.process().fds.get(2).copied().flatten().and_then(|fd| self.os.files.get(fd.file));
-        if let Some(FileKind::PipeWriter(pipe)) = out.map(|file| file.kind.clone()) {
+        let stderr_file = self.process().fds.get(2).copied().flatten().and_then(|fd| self.os.files.get(fd.file));
+        if let Some(FileKind::PipeWriter(pipe)) = stderr_file.map(|file| file.kind.clone()) {
             let _ = self.os.write_pipe(pipe, reason.as_bytes());
         }
         // Use the shell's exit codes.

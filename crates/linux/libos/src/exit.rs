@@ -1,7 +1,7 @@
 //! Task and process exit, `wait4` and `waitid`.
 //!
-//! The machine exits when the initial process does. Orphans are reparented to the nearest subreaper, or else
-//! to the initial process.
+//! The workload stops when its initial process exits. Orphans are reparented to the nearest subreaper, or else to the
+//! initial process.
 
 use crate::arch::put_u64;
 use crate::backend::TaskId;
@@ -24,7 +24,7 @@ const WEXITED: u64 = 4;
 const WCONTINUED: u64 = 8;
 const WNOWAIT: u64 = 0x100_0000;
 /// `__WALL`, `__WCLONE`, `__WNOTHREAD`.
-const WAIT_OTHER: u64 = 0xe000_0000;
+const IGNORED_WAIT_FLAGS: u64 = 0xe000_0000;
 
 /// A child's state change, as reported to its parent.
 #[derive(Clone, Copy)]
@@ -41,12 +41,12 @@ struct ChildStatus {
 impl SyscallContext<'_> {
     /// Exits the calling task. If it is the last one, the process exits with `status`.
     pub(crate) fn exit_task(&mut self, status: i32) -> SyscallExit {
-        self.release_robust_list(self.id);
+        self.release_robust_list(self.tid);
         let user_addr = self.task().clear_child_tid;
         if user_addr != 0 && self.write_u32(user_addr, 0).is_ok() {
             self.futex_wake(user_addr, 1);
         }
-        let (id, pid) = (self.id, self.pid);
+        let (id, pid) = (self.tid, self.pid);
         self.os.remove_task(id, self.backend);
         self.os.current = None;
         let is_last = self.os.processes.get(&pid).is_some_and(|process| process.tasks.is_empty());
@@ -66,7 +66,7 @@ impl SyscallContext<'_> {
 
     /// Terminates all other tasks of the process, for `exit_group` and `execve`.
     pub(crate) fn kill_other_threads(&mut self) {
-        let id = self.id;
+        let id = self.tid;
         let others: Vec<TaskId> = self.process().tasks.iter().copied().filter(|&other| other != id).collect();
         for other in others {
             self.release_robust_list(other);
@@ -150,7 +150,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn wait4(&mut self, target: u64, status: u64, flags: u64, usage: u64) -> SyscallResult {
-        if flags & !(WNOHANG | WUNTRACED | WCONTINUED | WAIT_OTHER) & 0xffff_ffff != 0 {
+        if flags & !(WNOHANG | WUNTRACED | WCONTINUED | IGNORED_WAIT_FLAGS) & 0xffff_ffff != 0 {
             return Err(Errno::EINVAL.into());
         }
         let (target, own_group) = (target as i32, self.process().group);
@@ -170,11 +170,11 @@ impl SyscallContext<'_> {
 
     pub(crate) fn waitid(&mut self, kind: u64, target: u64, info: u64, flags: u64, usage: u64) -> SyscallResult {
         let state_flags = WEXITED | WUNTRACED | WCONTINUED;
-        if flags & !(state_flags | WNOHANG | WNOWAIT | WAIT_OTHER) != 0 || flags & state_flags == 0 {
+        if flags & !(state_flags | WNOHANG | WNOWAIT | IGNORED_WAIT_FLAGS) != 0 || flags & state_flags == 0 {
             return Err(Errno::EINVAL.into());
         }
         const P_PIDFD: u64 = 3;
-        let nonblocking = kind == P_PIDFD && self.description(target)?.flags & crate::file::O_NONBLOCK != 0;
+        let nonblocking = kind == P_PIDFD && self.file_description(target)?.flags & crate::file::O_NONBLOCK != 0;
         let target = if kind == P_PIDFD { self.pid_of(target)?.ok_or(Errno::ECHILD)? } else { target as u32 };
         let own_group = self.process().group;
         let matches_target = move |pid: u32, group: u32| match kind {
@@ -211,7 +211,7 @@ pub(crate) fn encode_rusage(cpu_time_ns: u64) -> Vec<u8> {
 impl Libos {
     fn remove_task(&mut self, id: TaskId, backend: &mut dyn crate::backend::Backend) {
         let Some(task) = self.tasks.remove(&id) else { return };
-        task.wait_entries.into_iter().for_each(|ticket| self.wait_queues.remove(ticket));
+        task.wait_entries.into_iter().for_each(|wait_entry| self.wait_queues.remove(wait_entry));
         if let Some(alarm) = task.alarm {
             self.alarms.cancel(alarm);
         }
@@ -221,8 +221,8 @@ impl Libos {
             process.cpu_time_ns[0] += task.cpu_time_ns + quantum_ns;
         }
         task.opening_fifo.into_iter().for_each(|file| self.close_file(file));
-        self.unpin(task.pinned, backend);
-        signal::retarget_shared_signals(self, task.process, !task.mask);
+        self.unpin(task.pinned_files, backend);
+        signal::retarget_shared_signals(self, task.process, !task.signal_mask);
         backend.drop_task(id);
     }
 

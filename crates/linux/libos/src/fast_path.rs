@@ -26,7 +26,7 @@ impl Libos {
     fn fast_path_state(&self) -> Option<FastPathState> {
         let task = self.tasks.get(&self.current?)?;
         let process = self.processes.get(&task.process)?;
-        let has_signal = (task.pending.set | process.pending.set) & !task.mask != 0;
+        let has_signal = (task.pending_signals.set | process.pending.set) & !task.signal_mask != 0;
         let is_eligible = !has_signal && self.trace.is_none() && self.disks_are_idle();
         let next_alarm = self.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
         is_eligible.then_some(FastPathState { tid: task.id.0, pid: task.process, parent: process.parent, next_alarm })
@@ -71,12 +71,12 @@ impl Libos {
     #[inline]
     fn encode_time_result(&self, sys: Sys, regs: &Regs, now: VirtTime) -> Option<(u64, [u8; 16])> {
         let [a, b, ..] = regs.arguments();
-        let wall = self.wall_clock().saturating_add(now.0 - self.now.0);
-        let in_us = wall - wall % 1_000_000_000 + wall % 1_000_000_000 / 1000;
+        let wall_ns = self.wall_clock().saturating_add(now.0 - self.now.0);
+        let timeval_encoded = wall_ns - wall_ns % 1_000_000_000 + wall_ns % 1_000_000_000 / 1000;
         match sys {
-            Sys::ClockGettime if WALL_CLOCKS.contains(&a) => Some((b, encode_timespec(wall))),
+            Sys::ClockGettime if WALL_CLOCKS.contains(&a) => Some((b, encode_timespec(wall_ns))),
             Sys::ClockGettime if MONOTONIC_CLOCKS.contains(&a) => Some((b, encode_timespec(now.0))),
-            Sys::Gettimeofday if b == 0 => Some((a, encode_timespec(in_us))),
+            Sys::Gettimeofday if b == 0 => Some((a, encode_timespec(timeval_encoded))),
             _ => None,
         }
     }

@@ -68,7 +68,7 @@ impl Readiness {
 
     /// Adds `POLLRDNORM` to `POLLIN`, and `POLLWRNORM` to `POLLOUT`.
     #[must_use]
-    pub(crate) fn with_bands(self) -> Self {
+    pub(crate) fn with_norm_flags(self) -> Self {
         let read = if self.0 & 1 != 0 { 0x40 } else { 0 };
         let write = if self.0 & 4 != 0 { 0x100 } else { 0 };
         Self(self.0 | read | write)
@@ -193,10 +193,10 @@ impl Libos {
             FileKind::PipeWriter(pipe) => self.close_pipe(pipe, false, true),
             FileKind::PipeReadWrite(pipe) => self.close_pipe(pipe, true, true),
             FileKind::EventFd(event) => {
-                self.timer_tables.events.remove(event);
+                self.timer_tables.eventfds.remove(event);
             }
             FileKind::Terminal(end) => self.close_terminal(end),
-            FileKind::TimerFd(timer) => self.close_timer(timer),
+            FileKind::TimerFd(timer) => self.close_timerfd(timer),
             FileKind::Epoll(epoll) => self.epolls.close(epoll),
             FileKind::Socket(socket) => self.close_socket(socket),
             FileKind::Inotify(id) => self.inotify.close(id),
@@ -266,10 +266,10 @@ impl SyscallContext<'_> {
                 pinned.push(entry);
             }
         }
-        self.task().pinned = pinned;
+        self.task().pinned_files = pinned;
     }
 
-    pub(crate) fn description(&mut self, fd: u64) -> Result<&mut OpenFile, Errno> {
+    pub(crate) fn file_description(&mut self, fd: u64) -> Result<&mut OpenFile, Errno> {
         let file = self.file(fd)?;
         self.os.files.get_mut(file).ok_or(Errno::EBADF)
     }
@@ -302,8 +302,8 @@ impl SyscallContext<'_> {
     pub(crate) fn close(&mut self, fd: u64) -> SyscallResult {
         let file = self.installed_file(fd)?;
         self.process().fds[fd as u32 as usize] = None;
-        let (pid, inode) = (self.pid, self.os.files.get(file).and_then(|file| file.node));
-        if let Some(Node::File(ino)) = inode {
+        let (pid, node) = (self.pid, self.os.files.get(file).and_then(|file| file.node));
+        if let Some(Node::File(ino)) = node {
             self.os.drop_record_locks(pid, ino);
         }
         self.os.close_file(file);

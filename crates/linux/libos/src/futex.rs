@@ -39,7 +39,7 @@ impl SyscallContext<'_> {
         }
         let space = self.space;
         match self.address_space().vmas.get(addr) {
-            Some((range, vma)) => Ok(match vma.kind {
+            Some((range, vma)) => Ok(match vma.backing {
                 Backing::Shared(object, offset) => WaitKey::SharedFutex(object, offset + (addr - range.start)),
                 Backing::Private | Backing::BeyondEof => WaitKey::PrivateFutex(space, addr),
             }),
@@ -87,7 +87,10 @@ impl SyscallContext<'_> {
                 let moved = self.os.wait_queues.requeue(from, to, count(time));
                 for (id, old, new) in &moved {
                     if let Some(task) = self.os.tasks.get_mut(id) {
-                        task.wait_entries.iter_mut().filter(|ticket| *ticket == old).for_each(|ticket| *ticket = *new);
+                        task.wait_entries
+                            .iter_mut()
+                            .filter(|wait_entry| *wait_entry == old)
+                            .for_each(|wait_entry| *wait_entry = *new);
                     }
                 }
                 Ok(if op == CMP_REQUEUE { woken + moved.len() as u64 } else { woken })
@@ -98,7 +101,7 @@ impl SyscallContext<'_> {
                 self.futex_lock_pi(addr, true, deadline)
             }
             TRYLOCK_PI => self.futex_lock_pi(addr, false, None),
-            UNLOCK_PI if self.read_u32(addr)? & FUTEX_TID_MASK != self.id.0 => Err(Errno::EPERM.into()),
+            UNLOCK_PI if self.read_u32(addr)? & FUTEX_TID_MASK != self.tid.0 => Err(Errno::EPERM.into()),
             UNLOCK_PI => {
                 self.write_u32(addr, 0)?;
                 self.futex_wake(addr, usize::MAX);
@@ -114,21 +117,21 @@ impl SyscallContext<'_> {
     /// Reads an absolute `timespec`. A null pointer means no deadline.
     fn read_deadline(&mut self, addr: u64, is_realtime: bool) -> Result<Option<VirtTime>, Errno> {
         let epoch = if is_realtime { self.os.config.epoch_ns } else { 0 };
-        Ok(if addr == 0 { None } else { Some(VirtTime(self.read_time(addr)?.saturating_sub(epoch))) })
+        Ok(if addr == 0 { None } else { Some(VirtTime(self.read_timespec(addr)?.saturating_sub(epoch))) })
     }
 
     /// Acquires a PI futex, whose word holds the owner's thread ID.
     fn futex_lock_pi(&mut self, addr: u64, blocking: bool, deadline: Option<VirtTime>) -> SyscallResult {
         let (key, value) = (self.futex_key(addr)?, self.read_u32(addr)?);
         match value & FUTEX_TID_MASK {
-            0 => Ok(self.write_u32(addr, value | self.id.0).map(|()| 0)?),
-            owner if owner == self.id.0 => Err(Errno::EDEADLK.into()),
+            0 => Ok(self.write_u32(addr, value | self.tid.0).map(|()| 0)?),
+            owner if owner == self.tid.0 => Err(Errno::EDEADLK.into()),
             _ if !blocking => Err(Errno::EAGAIN.into()),
             _ if self.task().progress.timed_out => Err(Errno::ETIMEDOUT.into()),
             _ => {
                 self.write_u32(addr, value | FUTEX_WAITERS)?;
-                deadline.into_iter().for_each(|deadline| self.wait_until(deadline));
-                self.wait_for(key);
+                deadline.into_iter().for_each(|deadline| self.set_wait_deadline(deadline));
+                self.enqueue_waiter(key);
                 Err(SyscallExit::Block(Restart::Always))
             }
         }
@@ -153,18 +156,18 @@ impl SyscallContext<'_> {
             if deadline <= self.os.now {
                 return Err(Errno::ETIMEDOUT.into());
             }
-            self.wait_until(deadline);
+            self.set_wait_deadline(deadline);
         }
-        self.wait_for_bits(key, bits);
+        self.enqueue_waiter_with_bits(key, bits);
         // Linux resumes a timed wait through `restart_syscall`, which a signal handler turns into `EINTR`.
-        Err(SyscallExit::Block(if deadline.is_some() { Restart::Eintr } else { Restart::IfRequested }))
+        Err(SyscallExit::Block(if deadline.is_some() { Restart::Eintr } else { Restart::IfSaRestart }))
     }
 
     /// Implements `FUTEX_WAKE_OP`.
     fn wake_op(&mut self, addr: u64, count: usize, addr2: u64, count2: usize, op: u32) -> SyscallResult {
         let (first, second) = (self.futex_key(addr)?, self.futex_key(addr2)?);
-        let extend = |value: u32| ((value << 20) as i32) >> 20;
-        let (mut operand, comparand) = (extend(op >> 12 & 0xfff), extend(op & 0xfff));
+        let sign_extend = |value: u32| ((value << 20) as i32) >> 20;
+        let (mut operand, comparand) = (sign_extend(op >> 12 & 0xfff), sign_extend(op & 0xfff));
         if op >> 28 & 8 != 0 {
             operand = 1i32.wrapping_shl(operand as u32);
         }

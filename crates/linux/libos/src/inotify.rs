@@ -84,15 +84,15 @@ impl Inotify {
 
     /// Dequeues as many complete events as fit in `max` bytes.
     pub(crate) fn read(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let (instance, mut taken) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
-        while instance.queue.front().is_some_and(|next| taken.len() + next.len() <= max) {
-            taken.extend(instance.queue.pop_front().into_iter().flatten());
+        let (instance, mut events) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
+        while instance.queue.front().is_some_and(|next| events.len() + next.len() <= max) {
+            events.extend(instance.queue.pop_front().into_iter().flatten());
         }
-        instance.bytes -= taken.len();
-        match (taken.len(), instance.bytes) {
+        instance.bytes -= events.len();
+        match (events.len(), instance.bytes) {
             (0, 0) => Ok(None),
             (0, _) => Err(Errno::EINVAL),
-            _ => Ok(Some(taken)),
+            _ => Ok(Some(events)),
         }
     }
 
@@ -104,12 +104,12 @@ impl Inotify {
 }
 
 impl Libos {
-    fn queue_event(&mut self, id: u32, new: Vec<u8>) {
+    fn queue_event(&mut self, id: u32, event: Vec<u8>) {
         let Some(instance) = self.inotify.instances.get_mut(id) else { return };
-        let new = if instance.bytes < MAX_QUEUED_BYTES { new } else { encode_event(u32::MAX, Q_OVERFLOW, 0, b"") };
-        if instance.queue.back() != Some(&new) {
-            instance.bytes += new.len();
-            instance.queue.push_back(new);
+        let event = if instance.bytes < MAX_QUEUED_BYTES { event } else { encode_event(u32::MAX, Q_OVERFLOW, 0, b"") };
+        if instance.queue.back() != Some(&event) {
+            instance.bytes += event.len();
+            instance.queue.push_back(event);
             self.notify(WaitKey::Inotify(id), Readiness::IN);
         }
     }
@@ -190,7 +190,7 @@ impl SyscallContext<'_> {
     }
 
     fn instance_of(&mut self, fd: u64) -> Result<u32, Errno> {
-        if let FileKind::Inotify(id) = self.description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
+        if let FileKind::Inotify(id) = self.file_description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
     }
 
     pub(crate) fn inotify_add(&mut self, fd: u64, path: u64, mask: u32) -> SyscallResult {
@@ -199,14 +199,14 @@ impl SyscallContext<'_> {
         if mask == 0 || mask & (MASK_ADD | MASK_CREATE) == MASK_ADD | MASK_CREATE {
             return Err(Errno::EINVAL.into());
         }
-        let node = self.resolve(AT_FDCWD, path, mask & DONT_FOLLOW == 0)?.found()?;
+        let node = self.resolve(AT_FDCWD, path, mask & DONT_FOLLOW == 0)?.existing_node()?;
         if mask & ONLYDIR != 0 && !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR.into());
         }
-        let named =
+        let target_node =
             if let Node::Open(file) = node { self.os.files.get(file).and_then(|file| file.node) } else { Some(node) };
         // As on Linux, files outside the tree produce no events. Inode 0 matches no file.
-        let ino = if let Some(Node::File(ino)) = named {
+        let ino = if let Some(Node::File(ino)) = target_node {
             self.os.check_permission(self.pid, ino, 4).map(|()| ino)?
         } else {
             0

@@ -35,8 +35,8 @@ fn transfer_flags(mut flags: u32, rwf: u32) -> Result<u32, Errno> {
     if rwf & RWF_APPEND != 0 && rwf & RWF_NOAPPEND != 0 {
         return Err(Errno::EINVAL);
     }
-    for (given, flag) in [(RWF_DSYNC | RWF_SYNC, O_DSYNC), (RWF_NOWAIT, O_NONBLOCK), (RWF_APPEND, O_APPEND)] {
-        if rwf & given != 0 {
+    for (rwf_bits, flag) in [(RWF_DSYNC | RWF_SYNC, O_DSYNC), (RWF_NOWAIT, O_NONBLOCK), (RWF_APPEND, O_APPEND)] {
+        if rwf & rwf_bits != 0 {
             flags |= flag;
         }
     }
@@ -74,7 +74,7 @@ impl SyscallContext<'_> {
     pub(crate) fn accessible_prefix(&mut self, iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
         let mut usable = Vec::with_capacity(iovecs.len());
         for (addr, len) in iovecs {
-            let available = self.accessible(addr, len, is_write);
+            let available = self.accessible_len(addr, len, is_write);
             if available > 0 {
                 usable.push((addr, available));
             }
@@ -148,7 +148,7 @@ impl SyscallContext<'_> {
 
     /// Implements `fadvise64` and `readahead` as no-ops, since all files are in memory.
     pub(crate) fn advise(&mut self, fd: u64, is_readahead: bool) -> SyscallResult {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::File(_) => Ok(0),
             _ if is_readahead => Err(Errno::EINVAL.into()),
             FileKind::PipeReader(_) | FileKind::PipeWriter(_) | FileKind::PipeReadWrite(_) => Err(Errno::ESPIPE.into()),
@@ -158,7 +158,7 @@ impl SyscallContext<'_> {
 
     /// Fails with `EBADF` unless the descriptor is open for this direction.
     pub(crate) fn check_access_mode(&mut self, fd: u64, writes: bool) -> Result<(), Errno> {
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let allowed = if writes { is_writable(description.flags) } else { is_readable(description.flags) };
         if allowed && !is_path(description) { Ok(()) } else { Err(Errno::EBADF) }
     }
@@ -169,7 +169,7 @@ impl SyscallContext<'_> {
         if at > i64::MAX as u64 {
             return Err(Errno::EINVAL);
         }
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::File(_)
             | FileKind::Synthetic(_)
             | FileKind::Device(_)
@@ -183,7 +183,7 @@ impl SyscallContext<'_> {
         self.check_offset(fd, at)?;
         self.check_access_mode(fd, false)?;
         let file = self.file(fd)?;
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (kind, offset) = (description.kind.clone(), description.offset);
         let flags = transfer_flags(description.flags, rwf)?;
         if total_len(&iovecs) == 0
@@ -279,29 +279,29 @@ impl SyscallContext<'_> {
     /// Reads up to `max` bytes from a file that can block.
     pub(crate) fn read_stream(&mut self, kind: &FileKind, flags: u32, max: usize) -> Result<Vec<u8>, SyscallExit> {
         let blocking = flags & O_NONBLOCK == 0;
-        let (taken, key) = match *kind {
+        let (data, key) = match *kind {
             FileKind::PipeReader(pipe) | FileKind::PipeReadWrite(pipe) => {
                 (self.os.read_pipe(pipe, max)?, WaitKey::Pipe(pipe))
             }
             FileKind::Terminal(end) => (self.read_terminal(end, max)?, WaitKey::Terminal(end.id)),
-            FileKind::EventFd(event) => (self.os.read_event(event, max)?, WaitKey::Event(event)),
-            FileKind::TimerFd(timer) => (self.os.read_timer(timer, max)?, WaitKey::Timer(timer)),
-            FileKind::SignalFd(mask) => (self.take_signals(mask, max)?, WaitKey::Signal(self.id)),
+            FileKind::EventFd(event) => (self.os.read_eventfd(event, max)?, WaitKey::Event(event)),
+            FileKind::TimerFd(timer) => (self.os.read_timerfd(timer, max)?, WaitKey::Timer(timer)),
+            FileKind::SignalFd(mask) => (self.take_signals(mask, max)?, WaitKey::Signal(self.tid)),
             FileKind::Socket(socket) => {
                 let timed_out = self.task().progress.timed_out;
-                let taken = self.os.receive_bytes(socket, max, false)?;
-                if taken.is_none() && (timed_out || !blocking) {
+                let data = self.os.receive_bytes(socket, max, false)?;
+                if data.is_none() && (timed_out || !blocking) {
                     return Err(Errno::EAGAIN.into());
                 }
-                if let Some(limit) = self.os.socket_timeout(socket, true).filter(|_| taken.is_none()) {
-                    self.wait_until(limit);
+                if let Some(deadline) = self.os.socket_deadline(socket, true).filter(|_| data.is_none()) {
+                    self.set_wait_deadline(deadline);
                 }
-                (taken, WaitKey::Socket(socket))
+                (data, WaitKey::Socket(socket))
             }
             FileKind::Inotify(id) => (self.os.inotify.read(id, max)?, WaitKey::Inotify(id)),
             _ => return Err(Errno::EINVAL.into()),
         };
-        match taken {
+        match data {
             Some(bytes) => Ok(bytes),
             None if blocking => Err(self.block_on(key)),
             None => Err(Errno::EAGAIN.into()),
@@ -312,7 +312,7 @@ impl SyscallContext<'_> {
         self.check_offset(fd, at)?;
         self.check_access_mode(fd, true)?;
         let file = self.file(fd)?;
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (kind, offset) = (description.kind.clone(), description.offset);
         let flags = transfer_flags(description.flags, rwf)?;
         if total_len(&iovecs) == 0
@@ -331,7 +331,7 @@ impl SyscallContext<'_> {
                 return self.complete_stream_write(Err(Errno::EPIPE), 0, 1, false, WaitKey::Pipe(*pipe));
             }
             (Err(_), FileKind::Socket(id)) => {
-                let error = self.os.send_error(*id).unwrap_or(Errno::EFAULT);
+                let error = self.os.take_send_error(*id).unwrap_or(Errno::EFAULT);
                 return self.complete_stream_write(Err(error), 0, 1, false, WaitKey::Socket(*id));
             }
             (Err(_), FileKind::EventFd(_)) if len != 8 => return Err(Errno::EINVAL.into()),
@@ -383,7 +383,7 @@ impl SyscallContext<'_> {
 
     /// Completes a copy into `fd`. With `O_SYNC`, waits until the data is durable.
     pub(crate) fn finish_write(&mut self, fd: u64, written: u64) -> SyscallResult {
-        match *self.description(fd)? {
+        match *self.file_description(fd)? {
             OpenFile { kind: FileKind::File(ino), flags, .. } if flags & O_DSYNC != 0 => self.sync_volume(ino, written),
             _ => Ok(written),
         }
@@ -398,7 +398,7 @@ impl SyscallContext<'_> {
             MAX_STREAM_TRANSFER
         };
         let bytes = self.gather(&slice_iovecs(iovecs, done, max))?;
-        let (taken, key) = match *kind {
+        let (accepted, key) = match *kind {
             FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) => {
                 (self.os.write_pipe(pipe, &bytes), WaitKey::Pipe(pipe))
             }
@@ -406,38 +406,41 @@ impl SyscallContext<'_> {
             FileKind::EventFd(event) => {
                 // An eventfd treats each buffer as a separate write.
                 let first = iovecs.first().map_or(0, |chunk| chunk.1 as usize);
-                return match self.os.write_event(event, bytes.get(..first).unwrap_or(&bytes)) {
+                return match self.os.write_eventfd(event, bytes.get(..first).unwrap_or(&bytes)) {
                     Ok(0) if flags & O_NONBLOCK == 0 => Err(self.block_on(WaitKey::Event(event))),
                     Ok(0) => Err(Errno::EAGAIN.into()),
-                    taken => Ok(taken? as u64),
+                    accepted => Ok(accepted? as u64),
                 };
             }
             FileKind::Socket(socket) => {
-                self.os.socket_timeout(socket, false).into_iter().for_each(|limit| self.wait_until(limit));
+                self.os
+                    .socket_deadline(socket, false)
+                    .into_iter()
+                    .for_each(|deadline| self.set_wait_deadline(deadline));
                 (self.os.send_bytes(socket, &bytes), WaitKey::Socket(socket))
             }
             _ => return Err(Errno::EINVAL.into()),
         };
-        self.complete_stream_write(taken, done, total_len(iovecs), flags & O_NONBLOCK == 0, key)
+        self.complete_stream_write(accepted, done, total_len(iovecs), flags & O_NONBLOCK == 0, key)
     }
 
-    /// Returns or blocks after a partial write. `done` bytes were written earlier and `taken` now, out of
-    /// `len`.
+    /// Returns or blocks after a partial write of `len` bytes in total. Earlier attempts wrote `done` bytes, and this
+    /// attempt wrote `accepted` bytes.
     pub(crate) fn complete_stream_write(
         &mut self,
-        taken: Result<usize, Errno>,
+        accepted: Result<usize, Errno>,
         done: u64,
         len: u64,
         blocking: bool,
         key: WaitKey,
     ) -> SyscallResult {
-        let done = match taken {
-            Ok(taken) => done + taken as u64,
+        let done = match accepted {
+            Ok(accepted) => done + accepted as u64,
             Err(_) if done > 0 => return Ok(done),
             Err(errno) => {
                 let is_message = matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.kind != SOCK_STREAM);
                 if errno == Errno::EPIPE && !is_message {
-                    signal::send_to_task(self.os, self.id, SigInfo::kernel(SIGPIPE));
+                    signal::send_to_task(self.os, self.tid, SigInfo::kernel(SIGPIPE));
                 }
                 return Err(errno.into());
             }
@@ -456,14 +459,14 @@ impl SyscallContext<'_> {
     pub(crate) fn sendfile(&mut self, to: u64, from: u64, user_addr: u64, count: u64) -> SyscallResult {
         self.check_access_mode(from, false)?;
         self.check_access_mode(to, true)?;
-        let target = self.description(to)?;
-        let (into, target_flags) = (target.kind.clone(), target.flags);
+        let target = self.file_description(to)?;
+        let (target_kind, target_flags) = (target.kind.clone(), target.flags);
         // As on Linux, check the target even if there is nothing to send.
-        if let FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) = into {
+        if let FileKind::PipeWriter(pipe) | FileKind::PipeReadWrite(pipe) = target_kind {
             let ready = self.os.pipe_ready(pipe, false, true);
             if ready.0 != Readiness::OUT.0 {
-                let taken = if ready.0 & Readiness::ERR.0 != 0 { Err(Errno::EPIPE) } else { Ok(0) };
-                return self.complete_stream_write(taken, 0, 1, target_flags & O_NONBLOCK == 0, WaitKey::Pipe(pipe));
+                let accepted = if ready.0 & Readiness::ERR.0 != 0 { Err(Errno::EPIPE) } else { Ok(0) };
+                return self.complete_stream_write(accepted, 0, 1, target_flags & O_NONBLOCK == 0, WaitKey::Pipe(pipe));
             }
         } else if target_flags & O_APPEND != 0 {
             return Err(Errno::EINVAL.into());
@@ -471,7 +474,7 @@ impl SyscallContext<'_> {
         if count == 0 {
             return Ok(0);
         }
-        let description = self.description(from)?;
+        let description = self.file_description(from)?;
         let (FileKind::File(ino), offset) = (description.kind.clone(), description.offset) else {
             return Err(Errno::EINVAL.into());
         };
@@ -495,11 +498,11 @@ impl SyscallContext<'_> {
                     self.leave_wait_queues();
                     break;
                 }
-                Err(halt) => return Err(halt),
+                Err(exit) => return Err(exit),
             }
         }
         if user_addr == 0 {
-            self.description(from)?.offset = start + done;
+            self.file_description(from)?.offset = start + done;
         } else {
             self.write_u64(user_addr, start + done)?;
         }
@@ -507,11 +510,11 @@ impl SyscallContext<'_> {
     }
 
     /// Writes as much of a kernel buffer as possible to a descriptor.
-    pub(crate) fn write_kernel_buffer(&mut self, to: u64, bytes: &[u8], more_flags: u32) -> SyscallResult {
+    pub(crate) fn write_kernel_buffer(&mut self, to: u64, bytes: &[u8], extra_flags: u32) -> SyscallResult {
         let file = self.file(to)?;
-        let description = self.description(to)?;
+        let description = self.file_description(to)?;
         let (kind, flags, offset) = (description.kind.clone(), description.flags, description.offset);
-        let (taken, key) = match kind {
+        let (accepted, key) = match kind {
             FileKind::File(ino) => {
                 self.os.write_file(ino, offset, bytes, self.backend)?;
                 if let Some(description) = self.os.files.get_mut(file) {
@@ -527,10 +530,10 @@ impl SyscallContext<'_> {
             FileKind::Socket(socket) => (self.os.send_bytes(socket, bytes), WaitKey::Socket(socket)),
             _ => return Err(Errno::EINVAL.into()),
         };
-        match taken {
-            Ok(0) if (flags | more_flags) & O_NONBLOCK == 0 => Err(self.block_on(key)),
+        match accepted {
+            Ok(0) if (flags | extra_flags) & O_NONBLOCK == 0 => Err(self.block_on(key)),
             Ok(0) => Err(Errno::EAGAIN.into()),
-            Ok(taken) => Ok(taken as u64),
+            Ok(accepted) => Ok(accepted as u64),
             Err(errno) => self.complete_stream_write(Err(errno), 0, 1, false, key),
         }
     }
@@ -540,11 +543,11 @@ impl SyscallContext<'_> {
         if flags != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let (source, target) = (self.description(from)?.clone(), self.description(to)?.clone());
+        let (source, target) = (self.file_description(from)?.clone(), self.file_description(to)?.clone());
         if matches!(source.kind, FileKind::Directory(_)) || matches!(target.kind, FileKind::Directory(_)) {
             return Err(Errno::EISDIR.into());
         }
-        let (FileKind::File(ino), FileKind::File(into)) = (source.kind, target.kind) else {
+        let (FileKind::File(ino), FileKind::File(target_ino)) = (source.kind, target.kind) else {
             return Err(Errno::EINVAL.into());
         };
         if target.flags & O_APPEND != 0 || !is_writable(target.flags) || !is_readable(source.flags) {
@@ -554,7 +557,8 @@ impl SyscallContext<'_> {
         let target_start = if to_offset_addr == 0 { target.offset } else { self.read_u64(to_offset_addr)? };
         let remaining = self.os.vfs.stat(ino)?.size.saturating_sub(start);
         let count = count.min(MAX_RW_COUNT).min(remaining);
-        if ino == into && start < target_start.saturating_add(count) && target_start < start.saturating_add(count) {
+        if ino == target_ino && start < target_start.saturating_add(count) && target_start < start.saturating_add(count)
+        {
             return Err(Errno::EINVAL.into());
         }
         let mut done = 0;
@@ -565,13 +569,13 @@ impl SyscallContext<'_> {
             if read == 0 {
                 break;
             }
-            self.os.write_file(into, target_start + done, &buffer[..read], self.backend)?;
+            self.os.write_file(target_ino, target_start + done, &buffer[..read], self.backend)?;
             done += read as u64;
         }
         for (fd, user_addr, end) in [(from, from_offset_addr, start + done), (to, to_offset_addr, target_start + done)]
         {
             if user_addr == 0 {
-                self.description(fd)?.offset = end;
+                self.file_description(fd)?.offset = end;
             } else {
                 self.write_u64(user_addr, end)?;
             }

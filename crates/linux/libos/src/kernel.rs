@@ -6,7 +6,7 @@
 
 use crate::address_space::{AddressSpace, Backing, SharedObject};
 use crate::arch::Regs;
-use crate::backend::{Backend, Fault, FaultKind, ObjectId, SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
 use crate::context::{Restart, SyscallContext, SyscallExit};
 use crate::epoll::Epolls;
 use crate::exec_agent::{AGENT_CONSOLE, ExecAgent};
@@ -106,16 +106,16 @@ pub struct Libos {
     pub(crate) now: VirtTime,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) processes: BTreeMap<u32, Process>,
-    pub(crate) spaces: BTreeMap<SpaceId, AddressSpace>,
+    pub(crate) spaces: BTreeMap<AddressSpaceId, AddressSpace>,
     /// Runnable tasks in FIFO order.
     pub(crate) run_queue: VecDeque<TaskId>,
     pub(crate) current: Option<TaskId>,
     pub(crate) quantum_start: VirtTime,
-    pub(crate) next_id: u32,
+    pub(crate) next_pid: u32,
     pub(crate) next_space: u32,
     pub(crate) next_object: u32,
     /// Shared memory objects.
-    pub(crate) objects: BTreeMap<ObjectId, SharedObject>,
+    pub(crate) objects: BTreeMap<SharedMemoryId, SharedObject>,
     pub(crate) wait_queues: WaitQueues,
     pub(crate) alarms: AlarmQueue,
     pub(crate) vfs: Vfs,
@@ -130,7 +130,7 @@ pub struct Libos {
     pub(crate) terminals: Table<Terminal>,
     pub(crate) semaphores: Semaphores,
     pub(crate) exec_agent: ExecAgent,
-    pub(crate) segments: Segments,
+    pub(crate) shm_segments: Segments,
     pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) report: UnsupportedReport,
@@ -157,7 +157,7 @@ impl Libos {
             run_queue: VecDeque::new(),
             current: None,
             quantum_start: VirtTime(0),
-            next_id: 1,
+            next_pid: 1,
             next_space: 1,
             next_object: 1,
             objects: BTreeMap::new(),
@@ -175,7 +175,7 @@ impl Libos {
             terminals: crate::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),
             exec_agent: ExecAgent::default(),
-            segments: Segments::default(),
+            shm_segments: Segments::default(),
             random: ChaChaRng::new(&config.seed),
             outputs: VecDeque::new(),
             report: UnsupportedReport::default(),
@@ -190,7 +190,7 @@ impl Libos {
     /// Executes the running task's syscall.
     pub fn syscall(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         self.syscall_count += 1;
-        self.advance(backend);
+        self.advance_time(backend);
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return self.schedule(regs, backend) };
         let (number, args) = (ctx.regs.syscall_number(), ctx.regs.arguments());
         ctx.task().progress = Default::default();
@@ -207,13 +207,13 @@ impl Libos {
 
     /// Delivers a fault of the running task as a signal.
     pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
-        self.advance(backend);
+        self.advance_time(backend);
         let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
         if mapped == Some(Backing::BeyondEof) {
             fault.kind = FaultKind::BeyondEof;
         }
         if let Some(id) = self.current {
-            signal::force(self, id, SigInfo::fault(fault, mapped.is_some()));
+            signal::force_signal(self, id, SigInfo::fault(fault, mapped.is_some()));
         }
         self.schedule(regs, backend)
     }
@@ -222,14 +222,14 @@ impl Libos {
     fn mapped_at(&self, addr: u64) -> Option<Backing> {
         let process = self.current.and_then(|id| self.tasks.get(&id)).map(|task| task.process);
         let space = process.and_then(|pid| self.processes.get(&pid)).and_then(|p| self.spaces.get(&p.space));
-        space.and_then(|space| space.vmas.get(addr)).map(|(_, vma)| vma.kind)
+        space.and_then(|space| space.vmas.get(addr)).map(|(_, vma)| vma.backing)
     }
 
     /// Fires due alarms and reschedules. Call it when a quantum ends, an alarm is due, or an input may have
     /// woken a task.
     pub fn tick(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
-        self.advance(backend);
-        if self.exit_status.is_none() && !self.disks.is_reading() {
+        self.advance_time(backend);
+        if self.exit_status.is_none() && !self.disks.is_loading() {
             self.spawn_pending_execs(backend);
         }
         if let Some(id) = self.current.filter(|_| !self.run_queue.is_empty()) {
@@ -245,16 +245,16 @@ impl Libos {
         self.alarms.next_deadline().filter(|_| self.exit_status.is_none())
     }
 
-    /// Returns whether another task is runnable, or an exec request or disk completion awaits the next step.
+    /// Returns whether another task is runnable, or an exec request or disk completion awaits the next syscall or tick.
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
-        let may_run = self.exit_status.is_none() && !self.disks.is_reading();
+        let may_run = self.exit_status.is_none() && !self.disks.is_loading();
         self.disks.needs_poll() || may_run && (!self.run_queue.is_empty() || self.exec_agent.has_pending_exec())
     }
 
     /// Returns the outstanding disk requests, oldest first.
     #[must_use]
-    pub fn pending(&self) -> Vec<Output> {
+    pub fn pending_disk_requests(&self) -> Vec<Output> {
         self.disks.pending()
     }
 
@@ -288,7 +288,7 @@ impl Libos {
             hash.wrapping_mul(0x100_0000_01b3) ^ state ^ task.regs.pc ^ task.regs.general[10] << 1
         });
         let counts =
-            [self.syscall_count, self.now.0, self.vfs.pages, self.run_queue.len() as u64, self.random.position()];
+            [self.syscall_count, self.now.0, self.vfs.used_pages, self.run_queue.len() as u64, self.random.position()];
         let tasks = tasks ^ self.disks.state_hash();
         counts.iter().fold(tasks, |hash, count| hash.wrapping_mul(0x100_0000_01b3) ^ count)
     }
@@ -302,7 +302,7 @@ impl Libos {
     /// Returns the total size of the files whose pages the backend holds.
     #[must_use]
     pub fn mapped_file_bytes(&self) -> u64 {
-        self.objects.values().filter(|object| object.is_file).fold(0, |hash, object| hash.saturating_add(object.len))
+        self.objects.values().filter(|object| object.is_file).fold(0, |total, object| total.saturating_add(object.len))
     }
 
     /// Returns the machine config.
@@ -361,7 +361,7 @@ impl Libos {
     }
 
     /// Updates the time, fires due alarms and runs pending disk work.
-    fn advance(&mut self, backend: &mut dyn Backend) {
+    fn advance_time(&mut self, backend: &mut dyn Backend) {
         self.now = self.now.max(backend.now());
         while let Some(alarm) = self.alarms.take_due(self.now) {
             self.fire_alarm(alarm);
@@ -384,7 +384,7 @@ impl Libos {
                 self.wake_task(id);
             }
             Alarm::RealTimer(process) => self.fire_real_timer(process),
-            Alarm::Cpu(process, which) => self.cpu_timer_due(process, which),
+            Alarm::Cpu(process, which) => self.handle_cpu_timer_alarm(process, which),
             Alarm::Posix(process, number) => self.fire_posix_timer(process, number),
             Alarm::TimerFd(timer) => self.fire_timerfd(timer),
             Alarm::Net => self.poll_net(None),
@@ -400,8 +400,8 @@ impl Libos {
             return;
         }
         task.state = TaskState::Ready;
-        let (tickets, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
-        tickets.into_iter().for_each(|ticket| self.wait_queues.remove(ticket));
+        let (wait_entries, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
+        wait_entries.into_iter().for_each(|wait_entry| self.wait_queues.remove(wait_entry));
         if let Some(alarm) = alarm {
             self.alarms.cancel(alarm);
         }
@@ -411,14 +411,14 @@ impl Libos {
     /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
     pub(crate) fn wake(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
         let woken = self.wait_queues.take(key, bits, count);
-        let number = woken.len() as u64;
+        let woken_count = woken.len() as u64;
         for id in woken {
             if let Some(task) = self.tasks.get_mut(&id) {
                 task.progress.is_woken = true;
             }
             self.wake_task(id);
         }
-        number
+        woken_count
     }
 
     pub(crate) fn wake_all(&mut self, key: WaitKey) {
@@ -435,7 +435,8 @@ impl Libos {
         }
     }
 
-    /// Applies a syscall's outcome: sets the result, yields, interrupts or blocks.
+    /// Applies a syscall's outcome: sets the result register, yields the CPU, interrupts the syscall for a signal, or
+    /// blocks the task.
     fn finish_syscall(
         &mut self,
         result: Result<u64, SyscallExit>,
@@ -444,7 +445,7 @@ impl Libos {
         backend: &mut dyn Backend,
     ) {
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return };
-        let id = ctx.id;
+        let id = ctx.tid;
         match result {
             Ok(value) => regs.set_result(value),
             Err(SyscallExit::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
@@ -494,7 +495,7 @@ impl Libos {
                 }
                 continue;
             }
-            if self.disks.is_reading() {
+            if self.disks.is_loading() {
                 return NextAction::Blocked;
             }
             let Some(id) = self.run_queue.pop_front() else { return NextAction::Blocked };
@@ -509,7 +510,7 @@ impl Libos {
             task.state = TaskState::Running;
             *regs = task.regs;
             let call = task.blocked_syscall.take();
-            let space = self.processes.get(&task.process).map_or(SpaceId(0), |process| process.space);
+            let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
             self.current = Some(id);
             self.quantum_start = self.now;
             backend.switch(id, space);

@@ -50,7 +50,7 @@ impl Lock {
 }
 
 impl Libos {
-    fn drop_locks_of(&mut self, should_drop: impl Fn(&Lock) -> bool) {
+    fn drop_locks_where(&mut self, should_drop: impl Fn(&Lock) -> bool) {
         let before = self.locks.len();
         self.locks.retain(|lock| !should_drop(lock));
         if self.locks.len() < before {
@@ -60,20 +60,20 @@ impl Libos {
 
     /// Releases the locks owned by an open file.
     pub(crate) fn drop_locks(&mut self, file: u32) {
-        self.drop_locks_of(|lock| lock.owner == LockOwner::OpenFile(file) || lock.owner == LockOwner::Flock(file));
+        self.drop_locks_where(|lock| lock.owner == LockOwner::OpenFile(file) || lock.owner == LockOwner::Flock(file));
     }
 
     /// Releases a process's record locks on a file, when it closes any descriptor of that file.
     pub(crate) fn drop_record_locks(&mut self, pid: u32, ino: Ino) {
-        self.drop_locks_of(|lock| lock.owner == LockOwner::Process(pid) && lock.ino == ino);
+        self.drop_locks_where(|lock| lock.owner == LockOwner::Process(pid) && lock.ino == ino);
     }
 
     pub(crate) fn drop_process_locks(&mut self, pid: u32) {
-        self.drop_locks_of(|lock| lock.owner == LockOwner::Process(pid));
+        self.drop_locks_where(|lock| lock.owner == LockOwner::Process(pid));
     }
 
-    /// Replaces the owner's locks in a range, or only unlocks the range if `is_lock` is false.
-    fn set_lock(&mut self, requested: Lock, is_lock: bool) -> Result<(), Errno> {
+    /// Replaces the owner's locks in a range, or only unlocks the range if `acquire` is false.
+    fn set_lock(&mut self, requested: Lock, acquire: bool) -> Result<(), Errno> {
         let (own, others): (Vec<Lock>, Vec<Lock>) = core::mem::take(&mut self.locks)
             .into_iter()
             .partition(|l| l.owner == requested.owner && l.ino == requested.ino);
@@ -87,7 +87,7 @@ impl Libos {
             let rest = [before, after].into_iter().filter(|range| !range.is_empty());
             self.locks.extend(rest.map(|range| Lock { range, ..lock.clone() }));
         }
-        if is_lock {
+        if acquire {
             if self.locks.len() >= MAX_LOCKS {
                 return Err(Errno::ENOBUFS);
             }
@@ -115,7 +115,7 @@ impl SyscallContext<'_> {
         let file = self.file(fd)?;
         // Anonymous files can be locked too. Both ends of a pipe share an inode, as do all anonymous files
         // other than pipes and sockets.
-        let ino = match (self.locked_ino(file), &self.description(fd)?.kind) {
+        let ino = match (self.locked_ino(file), &self.file_description(fd)?.kind) {
             (Ok(ino), _) => ino,
             (_, FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id)) => {
                 ANONYMOUS_INO_BASE + 1 + u64::from(*id)
@@ -138,7 +138,7 @@ impl SyscallContext<'_> {
 
     /// Implements `F_GETLK`, `F_SETLK`, `F_SETLKW` and their `F_OFD_*` variants.
     pub(crate) fn record_lock(&mut self, fd: u64, file: u32, command: u64, user_addr: u64) -> SyscallResult {
-        let (is_ofd, which) = (command >= 36, if command >= 36 { command - 36 } else { command - 5 });
+        let (is_ofd, operation) = (command >= 36, if command >= 36 { command - 36 } else { command - 5 });
         let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
         let (kind, offset, flags) = (description.kind.clone(), description.offset, description.flags);
         let ino = self.locked_ino(file)?;
@@ -164,7 +164,7 @@ impl SyscallContext<'_> {
         let range = start as u64..if len == 0 { u64::MAX } else { end as u64 };
         let requested = Lock { ino, owner, is_write: lock_kind == F_WRLCK, range, pid: self.pid };
         let conflict = self.os.locks.iter().find(|lock| lock.conflicts_with(&requested)).cloned();
-        if which == 0 {
+        if operation == 0 {
             let mut reply = vec![0; 32];
             reply.copy_from_slice(&bytes);
             match conflict {
@@ -190,13 +190,14 @@ impl SyscallContext<'_> {
             return Err(Errno::EBADF.into());
         }
         if lock_kind != F_UNLCK && conflict.is_some() {
-            if which == 1 {
+            if operation == 1 {
                 return Err(Errno::EAGAIN.into());
             }
-            self.wait_for(WaitKey::Lock);
-            return Err(SyscallExit::Block(Restart::IfRequested));
+            self.enqueue_waiter(WaitKey::Lock);
+            return Err(SyscallExit::Block(Restart::IfSaRestart));
         }
-        // Closing the descriptor has dropped the process's locks; one granted now would never be dropped.
+        // Another thread may have closed the descriptor, which drops the process's locks. A lock granted after that
+        // would never be released.
         if !is_ofd && self.installed_file(fd) != Ok(file) {
             return Err(Errno::EBADF.into());
         }

@@ -109,8 +109,8 @@ impl SyscallContext<'_> {
         if sent == Err(Errno::EPIPE) && flags & MSG_NOSIGNAL != 0 {
             return if done > 0 { Ok(done) } else { Err(Errno::EPIPE.into()) };
         }
-        if blocking && let Some(limit) = self.os.socket_timeout(id, false) {
-            self.wait_until(limit);
+        if blocking && let Some(deadline) = self.os.socket_deadline(id, false) {
+            self.set_wait_deadline(deadline);
         }
         self.complete_stream_write(sent, done, total_len(&iovecs), blocking, WaitKey::Socket(target.unwrap_or(id)))
     }
@@ -125,15 +125,15 @@ impl SyscallContext<'_> {
         creds: [u32; 3],
     ) -> Result<usize, Errno> {
         let from = self.os.socket(id)?.local.clone();
-        let other = self.os.socket_mut(target)?;
-        if other.kind != SOCK_DGRAM {
+        let receiver = self.os.socket_mut(target)?;
+        if receiver.kind != SOCK_DGRAM {
             return Err(Errno::EPROTOTYPE);
         }
-        if !other.has_space(bytes.len()) {
+        if !receiver.has_space(bytes.len()) {
             return if bytes.is_empty() { Err(Errno::EAGAIN) } else { Ok(0) };
         }
-        other.recv_queue.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, creds });
-        other.recv_queue_bytes += bytes.len();
+        receiver.recv_queue.push_back(Message { bytes: bytes.iter().copied().collect(), files, from, creds });
+        receiver.recv_queue_bytes += bytes.len();
         self.os.notify(WaitKey::Socket(target), Readiness::IN);
         Ok(bytes.len())
     }
@@ -156,8 +156,8 @@ impl SyscallContext<'_> {
         } else if user_addr != 0 {
             self.write_u32(len_addr, 0)?;
         }
-        let taken = message.bytes.len() as u64;
-        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { taken })
+        let received_len = message.bytes.len() as u64;
+        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { received_len })
     }
 
     fn close_files(&mut self, files: Vec<u32>) {
@@ -191,11 +191,11 @@ impl SyscallContext<'_> {
             if !blocking || timed_out {
                 return Err(Errno::EAGAIN.into());
             }
-            if self.os.socket(id)?.shut[0] {
+            if self.os.socket(id)?.shutdown_flags[0] {
                 return Ok((Message::default(), 0));
             }
-            if let Some(limit) = self.os.socket_timeout(id, true) {
-                self.wait_until(limit);
+            if let Some(limit) = self.os.socket_deadline(id, true) {
+                self.set_wait_deadline(limit);
             }
             return Err(self.block_on(WaitKey::Socket(id)));
         };
@@ -229,8 +229,8 @@ impl SyscallContext<'_> {
         let socket = self.os.socket(id)?;
         let (family, kind) = (socket.family, socket.kind);
         let (message, full_len) = self.receive(fd, &header.iovecs, flags as u32)?;
-        let taken = message.bytes.len() as u64;
-        let mut out_flags = if kind != SOCK_STREAM && full_len > taken { MSG_TRUNC } else { 0 };
+        let received_len = message.bytes.len() as u64;
+        let mut out_flags = if kind != SOCK_STREAM && full_len > received_len { MSG_TRUNC } else { 0 };
         let space_left = if header.control == 0 { 0 } else { header.control_len as usize };
         let control = self.build_ancillary(id, &message, space_left, flags as u32 & MSG_CMSG_CLOEXEC != 0)?;
         if control.is_truncated {
@@ -247,7 +247,7 @@ impl SyscallContext<'_> {
         self.write(header.control, &control.bytes)?;
         self.write_u64(user_addr + 40, control.bytes.len() as u64)?;
         self.write_u32(user_addr + 48, out_flags | flags as u32 & MSG_CMSG_CLOEXEC)?;
-        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { taken })
+        Ok(if flags as u32 & MSG_TRUNC != 0 { full_len } else { received_len })
     }
 
     /// Implements `sendmmsg` and `recvmmsg`. Only the first message may block.
@@ -266,7 +266,7 @@ impl SyscallContext<'_> {
             let result = if is_send { self.sendmsg(fd, at, flags) } else { self.recvmsg(fd, at, flags) };
             match result {
                 Ok(len) => self.write_u32(at.wrapping_add(56), len as u32)?,
-                Err(halt) if done == 0 => return Err(halt),
+                Err(exit) if done == 0 => return Err(exit),
                 Err(_) => break,
             }
             done += 1;

@@ -100,7 +100,7 @@ pub(crate) struct NetStack {
     slot: SlotId,
     pub(crate) interface: Interface,
     /// DHCP and UDP sockets.
-    set: SocketSet<'static>,
+    socket_set: SocketSet<'static>,
     dhcp: Option<SocketHandle>,
     alarm: Option<AlarmId>,
 }
@@ -114,7 +114,7 @@ pub(crate) fn endpoint(ip: Ip, port: u16) -> Result<IpEndpoint, Errno> {
     Ok(IpEndpoint::new(IpAddress::v4(a, b, c, d), port))
 }
 
-pub(crate) fn address(endpoint: IpEndpoint) -> Address {
+pub(crate) fn address_from_endpoint(endpoint: IpEndpoint) -> Address {
     let IpAddress::Ipv4(ip) = endpoint.addr;
     Address::Inet(Ip::v4(ip.octets()), endpoint.port)
 }
@@ -131,10 +131,10 @@ fn is_arp_reply(frame: &[u8]) -> bool {
 
 impl NetStack {
     pub(crate) fn new(nic: &NicConfig, seed: &[u8; 32]) -> Self {
-        let mut frames = NicDevice { incoming: None, slot: nic.slot, outputs: &mut VecDeque::new() };
+        let mut device = NicDevice { incoming: None, slot: nic.slot, outputs: &mut VecDeque::new() };
         let mut config = Config::new(EthernetAddress(nic.mac).into());
         config.random_seed = seed.iter().fold(0, |word: u64, &byte| word.rotate_left(7) ^ u64::from(byte));
-        let mut interface = Interface::new(config, &mut frames, Instant::ZERO);
+        let mut interface = Interface::new(config, &mut device, Instant::ZERO);
         let mut set = SocketSet::new(Vec::new());
         let dhcp = match nic.address {
             None => Some(set.add(dhcpv4::Socket::new())),
@@ -143,10 +143,10 @@ impl NetStack {
                 None
             }
         };
-        Self { slot: nic.slot, interface, set, dhcp, alarm: None }
+        Self { slot: nic.slot, interface, socket_set: set, dhcp, alarm: None }
     }
 
-    /// Delivers an optional frame to `set` and transmits pending frames.
+    /// Delivers an optional frame to the sockets in `set`, and transmits pending frames.
     pub(crate) fn poll(
         &mut self,
         now: VirtTime,
@@ -191,7 +191,7 @@ impl NetStack {
 
     /// Applies DHCP events. Returns the DNS servers when a lease is acquired.
     fn poll_dhcp(&mut self) -> Option<Vec<Ipv4Address>> {
-        let event = self.set.get_mut::<dhcpv4::Socket<'_>>(self.dhcp?).poll()?;
+        let event = self.socket_set.get_mut::<dhcpv4::Socket<'_>>(self.dhcp?).poll()?;
         match event {
             dhcpv4::Event::Configured(lease) => {
                 let (address, router) = (lease.address, lease.router);
@@ -239,16 +239,16 @@ impl Libos {
     pub(crate) fn poll_net(&mut self, incoming: Option<&[u8]>) {
         let now = self.now;
         let Some(net) = &mut self.sockets.net else { return };
-        let mut frames = NicDevice { incoming, slot: net.slot, outputs: &mut self.outputs };
-        net.interface.poll(instant(now), &mut frames, &mut net.set);
+        let mut device = NicDevice { incoming, slot: net.slot, outputs: &mut self.outputs };
+        net.interface.poll(instant(now), &mut device, &mut net.socket_set);
         let resolvers = net.poll_dhcp();
         if resolvers.is_some() {
-            net.interface.poll(instant(now), &mut frames, &mut net.set);
+            net.interface.poll(instant(now), &mut device, &mut net.socket_set);
         }
         if let Some(alarm) = net.alarm.take() {
             self.alarms.cancel(alarm);
         }
-        let next = net.interface.poll_at(instant(now), &net.set);
+        let next = net.interface.poll_at(instant(now), &net.socket_set);
         net.alarm = next.map(|at| self.alarms.set(poll_deadline(at, now), Alarm::Net));
         if let Some(resolvers) = resolvers {
             self.handle_network_up(&resolvers);
@@ -266,7 +266,7 @@ impl Libos {
             let file = InodeData::File(FileContents::from_bytes(text.as_bytes()));
             let ino = self.vfs.add(S_IFREG | 0o644, file, now);
             let _ = self.vfs.link(etc, b"resolv.conf", ino, now);
-            old.into_iter().for_each(|old| self.vfs.check_orphaned(old));
+            old.into_iter().for_each(|old| self.vfs.queue_if_orphaned(old));
         }
         self.wake_all(WaitKey::Network);
     }
@@ -281,7 +281,7 @@ impl Libos {
         if socket.bind(port).is_err() {
             return;
         }
-        let handle = net.set.add(socket);
+        let handle = net.socket_set.add(socket);
         if let Some(socket) = self.sockets.table.get_mut(id) {
             socket.transport = Transport::Udp(handle);
         }
@@ -289,7 +289,7 @@ impl Libos {
 
     pub(crate) fn close_udp(&mut self, handle: SocketHandle) {
         if let Some(net) = &mut self.sockets.net {
-            net.set.remove(handle);
+            net.socket_set.remove(handle);
         }
     }
 
@@ -306,7 +306,7 @@ impl Libos {
         if bytes.len() > MTU - 28 {
             return Err(Errno::EMSGSIZE);
         }
-        let sent = net.set.get_mut::<udp::Socket<'_>>(handle).send_slice(bytes, remote);
+        let sent = net.socket_set.get_mut::<udp::Socket<'_>>(handle).send_slice(bytes, remote);
         self.poll_net(None);
         match sent {
             Ok(()) => Ok(bytes.len()),
@@ -323,15 +323,15 @@ impl Libos {
             let Some(Transport::Udp(handle)) = self.sockets.table.get(id).map(|socket| socket.transport) else {
                 continue;
             };
-            while let Ok((bytes, meta)) = net.set.get_mut::<udp::Socket<'_>>(handle).recv() {
+            while let Ok((bytes, meta)) = net.socket_set.get_mut::<udp::Socket<'_>>(handle).recv() {
                 let Some(IpAddress::Ipv4(to)) = meta.local_address else { continue };
-                let (bytes, from) = (bytes.iter().copied().collect(), address(meta.endpoint));
+                let (bytes, from) = (bytes.iter().copied().collect(), address_from_endpoint(meta.endpoint));
                 received.push(((Ip::v4(to.octets()), port), Message { bytes, from, ..Message::default() }));
             }
         }
         for (to, message) in received {
             let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == message.from;
-            let Some(id) = self.sockets.receiver(SOCK_DGRAM, to, accepts) else { continue };
+            let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, to, accepts) else { continue };
             if let Some(socket) = self.sockets.table.get_mut(id).filter(|s| s.has_space(message.bytes.len())) {
                 socket.recv_queue_bytes += message.bytes.len();
                 socket.recv_queue.push_back(message);

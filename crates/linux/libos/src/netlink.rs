@@ -41,7 +41,7 @@ struct Interface {
     /// NUL-terminated.
     name: &'static [u8],
     /// `ARPHRD_…` and `IFF_…`.
-    hardware: u16,
+    hardware_type: u16,
     flags: u32,
     mtu: u32,
     mac: [u8; 6],
@@ -54,7 +54,7 @@ struct Interface {
 const LOOPBACK: Interface = Interface {
     index: 1,
     name: b"lo\0",
-    hardware: 772,
+    hardware_type: 772,
     flags: 0x1_0049,
     mtu: 65536,
     mac: [0; 6],
@@ -72,22 +72,22 @@ fn encode_body(fixed: &[&[u8]], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     bytes
 }
 
-fn find_attribute(mut all: &[u8], requested: u16) -> Option<&[u8]> {
+fn find_attribute(mut attributes: &[u8], requested: u16) -> Option<&[u8]> {
     loop {
-        let head = u32::from_le_bytes(*all.first_chunk()?);
+        let head = u32::from_le_bytes(*attributes.first_chunk()?);
         let (len, kind) = (usize::from(head as u16), (head >> 16) as u16);
-        let value = all.get(4..len)?;
+        let value = attributes.get(4..len)?;
         if kind == requested {
             return Some(value);
         }
-        all = all.get(len.next_multiple_of(4)..)?;
+        attributes = attributes.get(len.next_multiple_of(4)..)?;
     }
 }
 
 /// Returns the netmask, network address and broadcast address.
 fn subnet((ip, prefix): ([u8; 4], u8)) -> [[u8; 4]; 3] {
-    let (ip, hosts) = (u32::from_be_bytes(ip), u32::MAX.checked_shr(prefix.into()).unwrap_or(0));
-    [!hosts, ip & !hosts, ip | hosts].map(u32::to_be_bytes)
+    let (ip, host_mask) = (u32::from_be_bytes(ip), u32::MAX.checked_shr(prefix.into()).unwrap_or(0));
+    [!host_mask, ip & !host_mask, ip | host_mask].map(u32::to_be_bytes)
 }
 
 fn socket_address(ip: [u8; 4]) -> Vec<u8> {
@@ -99,18 +99,27 @@ impl Interface {
         self.index == LOOPBACK.index
     }
 
-    /// `struct ifinfomsg`; name, queue, state, MTU, address, broadcast address.
+    /// Encodes a `struct ifinfomsg` with these attributes: name, queue length, operational state, MTU, MAC address and
+    /// broadcast address.
     fn encode_link(&self) -> Vec<u8> {
-        let (state, all) = if self.is_loopback() { (0, 0) } else { (6, 0xff) };
+        let (state, broadcast_byte) = if self.is_loopback() { (0, 0) } else { (6, 0xff) };
         let [index, flags, mtu, queue] = [self.index, self.flags, self.mtu, QUEUE_LENGTH].map(u32::to_le_bytes);
         encode_body(
-            &[&[0; 2], &self.hardware.to_le_bytes(), &index, &flags, &[0; 4]],
-            &[(IFLA_IFNAME, self.name), (13, &queue), (16, &[state]), (4, &mtu), (1, &self.mac), (2, &[all; 6])],
+            &[&[0; 2], &self.hardware_type.to_le_bytes(), &index, &flags, &[0; 4]],
+            &[
+                (IFLA_IFNAME, self.name),
+                (13, &queue),
+                (16, &[state]),
+                (4, &mtu),
+                (1, &self.mac),
+                (2, &[broadcast_byte; 6]),
+            ],
         )
     }
 
-    /// `struct ifaddrmsg`, permanent; address, local address, label, broadcast address.
-    fn addresses(&self) -> Vec<Vec<u8>> {
+    /// Encodes one `struct ifaddrmsg` per address, flagged as permanent. The attributes are address (1), local address
+    /// (2), label (3) and broadcast address (4).
+    fn encode_addresses(&self) -> Vec<Vec<u8>> {
         let Some(address @ (ip, prefix)) = self.address else { return Vec::new() };
         let scope = if self.is_loopback() { SCOPE_HOST } else { 0 };
         let encode = |family: u16, prefix, attributes: &[(u16, &[u8])]| {
@@ -126,8 +135,9 @@ impl Interface {
         }
     }
 
-    /// `struct rtmsg`, unicast, of the main table; gateway (5) or destination (1), source (7), interface (4).
-    fn routes(&self) -> Vec<Vec<u8>> {
+    /// Encodes one `struct rtmsg` per unicast route of the main table. The attributes are gateway (5) or destination
+    /// (1), source (7) and interface (4).
+    fn encode_routes(&self) -> Vec<Vec<u8>> {
         let Some(address @ (ip, prefix)) = self.address.filter(|_| !self.is_loopback()) else {
             return Vec::new();
         };
@@ -160,7 +170,7 @@ impl Libos {
             Interface {
                 index: 2,
                 name: b"eth0\0",
-                hardware: 1,
+                hardware_type: 1,
                 flags: 0x1_1043,
                 mtu: MTU as u32,
                 mac,
@@ -185,16 +195,21 @@ impl Libos {
 
     fn route_responses(&self, kind: u16, is_dump: bool, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
         let family = request.first().copied().unwrap_or(0);
-        let matches_target = |response: &Vec<u8>| family == 0 || response[0] == family;
-        let mut all = self.interfaces();
+        let matches_family = |response: &Vec<u8>| family == 0 || response[0] == family;
+        let mut interfaces = self.interfaces();
         Ok(match (kind, is_dump) {
-            (RTM_GETLINK, true) => all.map(|interface| interface.encode_link()).collect(),
-            (RTM_GETADDR, true) => all.flat_map(|interface| interface.addresses()).filter(matches_target).collect(),
-            (RTM_GETROUTE, true) => all.flat_map(|interface| interface.routes()).filter(matches_target).collect(),
+            (RTM_GETLINK, true) => interfaces.map(|interface| interface.encode_link()).collect(),
+            (RTM_GETADDR, true) => {
+                interfaces.flat_map(|interface| interface.encode_addresses()).filter(matches_family).collect()
+            }
+            (RTM_GETROUTE, true) => {
+                interfaces.flat_map(|interface| interface.encode_routes()).filter(matches_family).collect()
+            }
             (RTM_GETLINK, false) => {
                 let name = find_attribute(request.get(16..).ok_or(Errno::EINVAL)?, IFLA_IFNAME);
                 vec![
-                    all.find(|interface| interface.index == get_u32(request, 4) || Some(interface.name) == name)
+                    interfaces
+                        .find(|interface| interface.index == get_u32(request, 4) || Some(interface.name) == name)
                         .ok_or(Errno::ENODEV)?
                         .encode_link(),
                 ]
@@ -214,25 +229,25 @@ impl Libos {
             let is_dump = flags & NLM_F_DUMP != 0;
             let ack = |code: i32| (NLMSG_ERROR, 0, [&code.to_le_bytes()[..], head].concat());
             let responses = match self.route_responses(kind, is_dump, request) {
-                Ok(all) => {
+                Ok(bodies) => {
                     let multi = if is_dump { NLM_F_MULTI } else { 0 };
                     let end = if is_dump {
                         Some((NLMSG_DONE, multi, vec![0; 4]))
                     } else {
                         (flags & NLM_F_ACK != 0).then(|| ack(0))
                     };
-                    all.into_iter().map(|encode_body| (kind - 2, multi, encode_body)).chain(end).collect()
+                    bodies.into_iter().map(|body| (kind - 2, multi, body)).chain(end).collect()
                 }
                 Err(errno) => vec![ack(-i32::from(errno.0))],
             };
-            for (kind, flags, encode_body) in responses {
+            for (kind, flags, body) in responses {
                 let words = [
-                    (HEADER_BYTES + encode_body.len()) as u32,
+                    (HEADER_BYTES + body.len()) as u32,
                     u32::from(kind) | u32::from(flags) << 16,
                     get_u32(head, 8),
                     port_id,
                 ];
-                self.queue_netlink_response(id, [words.map(u32::to_le_bytes).as_flattened(), &encode_body].concat())?;
+                self.queue_netlink_response(id, [words.map(u32::to_le_bytes).as_flattened(), &body].concat())?;
             }
             rest = rest.get((HEADER_BYTES + request.len()).next_multiple_of(4)..).unwrap_or_default();
         }
@@ -288,7 +303,7 @@ impl SyscallContext<'_> {
             })),
             NETMASK => interface.encode_ifreq(&socket_address(subnet(address?)[0])),
             MTU => interface.encode_ifreq(&interface.mtu.to_le_bytes()),
-            HWADDR => interface.encode_ifreq(&[&interface.hardware.to_le_bytes()[..], &interface.mac].concat()),
+            HWADDR => interface.encode_ifreq(&[&interface.hardware_type.to_le_bytes()[..], &interface.mac].concat()),
             TXQLEN => interface.encode_ifreq(&QUEUE_LENGTH.to_le_bytes()),
             _ => {
                 self.report_unsupported(format!("ioctl({request:#x})"), [0, request, user_addr, 0, 0, 0]);
@@ -301,18 +316,18 @@ impl SyscallContext<'_> {
 
     /// Implements `SIOCGIFCONF`. With a null buffer, reports only the required size.
     fn list_interfaces(&mut self, user_addr: u64) -> SyscallResult {
-        let ifreq = self.read(user_addr, 16)?;
-        let (space_left, to) = ((get_u32(&ifreq, 0) as i32).max(0) as usize, get_u64(&ifreq, 8));
-        let mut all: Vec<_> = self
+        let ifconf = self.read(user_addr, 16)?;
+        let (space_left, to) = ((get_u32(&ifconf, 0) as i32).max(0) as usize, get_u64(&ifconf, 8));
+        let mut entries: Vec<_> = self
             .os
             .interfaces()
             .filter_map(|interface| Some(interface.encode_ifreq(&socket_address(interface.address?.0))))
             .collect();
         if to != 0 {
-            all.truncate(space_left / IFREQ_BYTES);
-            self.write(to, all.as_flattened())?;
+            entries.truncate(space_left / IFREQ_BYTES);
+            self.write(to, entries.as_flattened())?;
         }
-        self.write_u32(user_addr, (all.len() * IFREQ_BYTES) as u32)?;
+        self.write_u32(user_addr, (entries.len() * IFREQ_BYTES) as u32)?;
         Ok(0)
     }
 }

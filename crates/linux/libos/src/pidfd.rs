@@ -44,7 +44,7 @@ impl SyscallContext<'_> {
 
     /// Returns the PID behind a pidfd, or `None` if the process has been reaped.
     pub(crate) fn pid_of(&mut self, fd: u64) -> Result<Option<u32>, Errno> {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::PidFd(handle) => Ok(self.os.process_for_handle(handle).map(|process| process.id)),
             FileKind::Directory(Node::Proc(ProcNode::Process(pid))) => Ok(Some(pid)),
             _ => Err(Errno::EBADF),
@@ -64,11 +64,11 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let uid = self.process().uid;
-        let other = self.pid_of(fd)?.and_then(|pid| self.os.processes.get(&pid)).ok_or(Errno::ESRCH)?;
-        if uid[1] != 0 && other.uid != [uid[0]; 3] {
+        let target = self.pid_of(fd)?.and_then(|pid| self.os.processes.get(&pid)).ok_or(Errno::ESRCH)?;
+        if uid[1] != 0 && target.uid != [uid[0]; 3] {
             return Err(Errno::EPERM.into());
         }
-        let file = other.fds.get(target_fd as usize).copied().flatten().ok_or(Errno::EBADF)?.file;
+        let file = target.fds.get(target_fd as usize).copied().flatten().ok_or(Errno::EBADF)?.file;
         self.os.files.add_ref(file);
         Ok(self.install_fd(file, true, 0)?)
     }

@@ -32,7 +32,7 @@ pub(crate) struct Pipe {
     pub(crate) ino: Option<Ino>,
     /// Permissions, used only by `fstat`.
     pub(crate) mode: u32,
-    /// The exec session at the other end, and whether the session is the writer.
+    /// The `pollux exec` session at the other end, and whether the session is the writer.
     pub(crate) exec_session: Option<(u64, bool)>,
 }
 

@@ -5,7 +5,7 @@
 //! are reported as unsupported.
 
 use crate::arch::{get_u64, put_u64};
-use crate::backend::{SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, TaskId};
 use crate::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::cpu_timer::CpuTimer;
 use crate::errno::Errno;
@@ -59,13 +59,13 @@ pub(crate) struct Process {
     pub(crate) session: u32,
     /// Empty for a zombie.
     pub(crate) tasks: BTreeSet<TaskId>,
-    pub(crate) space: SpaceId,
+    pub(crate) space: AddressSpaceId,
     pub(crate) fds: Vec<Option<Fd>>,
     pub(crate) cwd: Node,
     /// Root directory (`chroot`).
     pub(crate) root: Ino,
     pub(crate) umask: u32,
-    /// Real, effective and saved.
+    /// Real, effective and saved user IDs.
     pub(crate) uid: [u32; 3],
     pub(crate) gid: [u32; 3],
     pub(crate) groups: Vec<u32>,
@@ -94,8 +94,8 @@ pub(crate) struct Process {
     pub(crate) timers: BTreeMap<u32, PosixTimer>,
     /// Stored but has no effect.
     pub(crate) nice: i32,
-    /// `oom_score_adj`. Stored but has no effect.
-    pub(crate) oom_score: i16,
+    /// Stored but has no effect.
+    pub(crate) oom_score_adj: i16,
     /// CPU time of exited threads, and of reaped children.
     pub(crate) cpu_time_ns: [u64; 2],
     pub(crate) started_ns: u64,
@@ -117,7 +117,7 @@ pub(crate) const MAX_FDS: u64 = 1 << 16;
 
 impl Process {
     /// Creates the initial process.
-    pub(crate) fn new_init(space: SpaceId, directory: Node) -> Self {
+    pub(crate) fn new_init(space: AddressSpaceId, directory: Node) -> Self {
         let mut limits = [[RLIM_INFINITY; 2]; 16];
         limits[RLIMIT_STACK] = [crate::address_space::STACK_BYTES, RLIM_INFINITY];
         limits[RLIMIT_NOFILE] = [1024, MAX_FDS];
@@ -158,7 +158,7 @@ impl Process {
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
             nice: 0,
-            oom_score: 0,
+            oom_score_adj: 0,
             command_line_at: 0,
             cpu_time_ns: [0; 2],
             started_ns: 0,
@@ -186,7 +186,7 @@ impl Process {
     }
 
     /// Returns a child process, as `fork` creates it.
-    fn fork(&self, id: u32, space: SpaceId) -> Self {
+    fn fork(&self, id: u32, space: AddressSpaceId) -> Self {
         Self {
             id,
             parent: self.id,
@@ -216,7 +216,7 @@ impl Process {
             cpu_timers: Default::default(),
             timers: BTreeMap::new(),
             nice: self.nice,
-            oom_score: self.oom_score,
+            oom_score_adj: self.oom_score_adj,
             command_line_at: self.command_line_at,
             cpu_time_ns: [0; 2],
             started_ns: 0,
@@ -246,8 +246,8 @@ struct CloneArgs {
 impl Libos {
     pub(crate) fn allocate_pid(&mut self) -> u32 {
         loop {
-            let id = self.next_id;
-            self.next_id = if id >= 4 << 20 { 300 } else { id + 1 };
+            let id = self.next_pid;
+            self.next_pid = if id >= 4 << 20 { 300 } else { id + 1 };
             if !self.tasks.contains_key(&TaskId(id)) && !self.processes.contains_key(&id) {
                 return id;
             }
@@ -403,38 +403,44 @@ impl SyscallContext<'_> {
         if self.os.processes.get(&child).is_none_or(|child| child.has_execed || child.exit_status.is_some()) {
             return Ok(u64::from(child));
         }
-        self.wait_for(WaitKey::VforkDone(child));
+        self.enqueue_waiter(WaitKey::VforkDone(child));
         // Signals must wait too, because the child uses the parent's stack.
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 
-    fn create_task(&mut self, id: TaskId, pid: u32, space: SpaceId, clone_args: &CloneArgs) -> Result<(), Errno> {
+    fn create_task(
+        &mut self,
+        id: TaskId,
+        pid: u32,
+        space: AddressSpaceId,
+        clone_args: &CloneArgs,
+    ) -> Result<(), Errno> {
         let mut regs = *self.regs;
         regs.set_result(0);
         if clone_args.stack != 0 {
-            regs.set_stack(clone_args.stack);
+            regs.set_stack_pointer(clone_args.stack);
         }
         if clone_args.flags & CLONE_SETTLS != 0 {
             regs.set_thread_pointer(clone_args.thread_pointer);
         }
         let mut task = Task::new(id, pid, regs);
         let parent = self.task();
-        (task.mask, task.name, task.policy) = (parent.mask, parent.name, parent.policy);
+        (task.signal_mask, task.name, task.policy) = (parent.signal_mask, parent.name, parent.policy);
         if clone_args.flags & (CLONE_VM | CLONE_VFORK) != CLONE_VM {
             task.alt_stack = parent.alt_stack;
         }
         if clone_args.flags & CLONE_CHILD_CLEARTID != 0 {
             task.clear_child_tid = clone_args.child_tid_addr;
         }
-        let number = id.0.to_le_bytes();
+        let tid_bytes = id.0.to_le_bytes();
         if clone_args.flags & CLONE_PARENT_SETTID != 0 {
             // As on Linux, a bad pointer does not undo the clone.
-            let _ = self.write(clone_args.parent_tid_addr, &number);
+            let _ = self.write(clone_args.parent_tid_addr, &tid_bytes);
         }
-        if clone_args.flags & CLONE_CHILD_SETTID != 0 && self.accessible(clone_args.child_tid_addr, 4, true) == 4 {
-            let _ = self.backend.write(space, clone_args.child_tid_addr, &number);
+        if clone_args.flags & CLONE_CHILD_SETTID != 0 && self.accessible_len(clone_args.child_tid_addr, 4, true) == 4 {
+            let _ = self.backend.write(space, clone_args.child_tid_addr, &tid_bytes);
         }
-        self.backend.copy_task(id);
+        self.backend.copy_fpstate_to(id);
         self.os.tasks.insert(id, task);
         if let Some(process) = self.os.processes.get_mut(&pid) {
             process.tasks.insert(id);
@@ -444,35 +450,35 @@ impl SyscallContext<'_> {
     }
 
     /// Creates a process and, if requested, its pidfd. Either both succeed or neither does.
-    fn create_process_with_pidfd(&mut self, pid: u32, clone_args: &CloneArgs) -> Result<SpaceId, Errno> {
+    fn create_process_with_pidfd(&mut self, pid: u32, clone_args: &CloneArgs) -> Result<AddressSpaceId, Errno> {
         if clone_args.flags & CLONE_PIDFD == 0 {
             return self.create_process(pid, clone_args);
         }
         let fd = self.open_pidfd(crate::pidfd::ProcessHandle { pid, started_ns: self.os.now.0 }, 0)?;
         // The child must not inherit the pidfd.
-        let kept = self.process().fds[fd as usize].take();
-        let started =
+        let pidfd_entry = self.process().fds[fd as usize].take();
+        let result =
             self.write_u32(clone_args.pidfd_addr, fd as u32).and_then(|()| self.create_process(pid, clone_args));
-        self.process().fds[fd as usize] = kept;
-        if started.is_err() {
+        self.process().fds[fd as usize] = pidfd_entry;
+        if result.is_err() {
             let _ = self.close(fd);
         }
-        started
+        result
     }
 
-    fn create_process(&mut self, id: u32, clone_args: &CloneArgs) -> Result<SpaceId, Errno> {
+    fn create_process(&mut self, id: u32, clone_args: &CloneArgs) -> Result<AddressSpaceId, Errno> {
         let space = if clone_args.flags & CLONE_VM != 0 {
-            self.address_space().users += 1;
+            self.address_space().ref_count += 1;
             self.space
         } else {
-            let space = SpaceId(self.os.next_space);
+            let space = AddressSpaceId(self.os.next_space);
             if self.backend.create_space(space, Some(self.space)).is_err() {
                 self.report_unsupported("fork".into(), [0; 6]);
                 return Err(Errno::ENOSYS);
             }
             self.os.next_space += 1;
             let mut map = self.address_space().clone();
-            map.users = 1;
+            map.ref_count = 1;
             self.os.spaces.insert(space, map);
             space
         };
@@ -504,7 +510,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn get_robust_list(&mut self, id: u64, list: u64, size: u64) -> SyscallResult {
-        let id = if id == 0 { self.id } else { TaskId(id as u32) };
+        let id = if id == 0 { self.tid } else { TaskId(id as u32) };
         let head = self.os.tasks.get(&id).ok_or(Errno::ESRCH)?.robust_list;
         self.write_u64(size, 24)?;
         self.write_u64(list, head)?;
@@ -518,24 +524,24 @@ impl SyscallContext<'_> {
         (task.clear_child_tid, task.robust_list) = (0, 0);
         self.process().has_execed = true;
         // The thread that calls `execve` becomes the thread group leader.
-        let (before, first) = (self.id, TaskId(self.pid));
-        if before != first
-            && let Some(task) = self.os.tasks.remove(&before)
+        let (old_tid, leader) = (self.tid, TaskId(self.pid));
+        if old_tid != leader
+            && let Some(task) = self.os.tasks.remove(&old_tid)
         {
-            self.os.tasks.insert(first, Task { id: first, ..task });
-            self.process().tasks = BTreeSet::from([first]);
-            self.os.run_queue.retain(|&id| id != first);
-            (self.id, self.os.current) = (first, Some(first));
-            self.backend.copy_task(first);
-            self.backend.switch(first, self.space);
-            self.backend.drop_task(before);
+            self.os.tasks.insert(leader, Task { id: leader, ..task });
+            self.process().tasks = BTreeSet::from([leader]);
+            self.os.run_queue.retain(|&id| id != leader);
+            (self.tid, self.os.current) = (leader, Some(leader));
+            self.backend.copy_fpstate_to(leader);
+            self.backend.switch(leader, self.space);
+            self.backend.drop_task(old_tid);
         }
     }
 }
 
 /// Encodes the `siginfo_t` for `waitid`.
 pub(crate) fn child_info(pid: u32, uid: u32, code: i32, status: i32) -> [u8; 128] {
-    let mut bytes = SigInfo { signal: SIGCHLD, code, words: [0; 4], fault: [0; 3] }.bytes();
+    let mut bytes = SigInfo { signal: SIGCHLD, code, words: [0; 4], fault: [0; 3] }.encode();
     put_u64(&mut bytes, 16, u64::from(pid) | u64::from(uid) << 32);
     put_u64(&mut bytes, 24, u64::from(status as u32));
     bytes

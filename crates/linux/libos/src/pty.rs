@@ -44,7 +44,7 @@ impl Libos {
             terminal.is_hung_up = true;
             terminal.flush_input();
         } else {
-            terminal.open_count = terminal.open_count.map(|opened| opened.saturating_sub(1));
+            terminal.open_count = terminal.open_count.map(|count| count.saturating_sub(1));
         }
         let (ino, leader) = (terminal.ino, terminal.session);
         if terminal.is_hung_up && terminal.open_count.unwrap_or(0) == 0 {
@@ -88,11 +88,11 @@ impl SyscallContext<'_> {
     /// Makes a terminal the controlling terminal. The caller must be a session leader.
     pub(crate) fn set_controlling_terminal(&mut self, id: u32, force: bool) -> Result<(), Errno> {
         let (session, group) = (self.process().session, self.process().group);
-        let before = self.os.controlling_terminal(session);
+        let existing = self.os.controlling_terminal(session);
         let terminal = self.os.terminal(id)?;
-        match before {
+        match existing {
             _ if session != self.pid => return Err(Errno::EPERM),
-            Some(before) if before == id => {}
+            Some(existing) if existing == id => {}
             None if terminal.session == 0 || force => (terminal.session, terminal.foreground_group) = (session, group),
             _ => return Err(Errno::EPERM),
         }
@@ -113,7 +113,7 @@ impl SyscallContext<'_> {
         (inode.uid, inode.gid) = (uid, TTY_GID);
         // If a program has created another file at the path, the terminal gets no name.
         if let Some(lookup) = lookup.ok().filter(|lookup| lookup.node.is_none())
-            && let Ok((directory, name)) = lookup.entry()
+            && let Ok((directory, name)) = lookup.parent_and_name()
             && crate::vfs::writeback::volume_of(directory).is_none()
         {
             vfs.link(directory, name, ino, now)?;

@@ -1,7 +1,7 @@
 //! Guest randomness: ChaCha20 keyed with the machine's seed, so it is identical on every replica.
 //!
-//! Existing crates select vector instructions by CPU, and would clobber the guest's live vector registers in
-//! `pollux-native`.
+//! ChaCha20 is implemented here because existing crates use SIMD instructions, which would clobber the guest's live
+//! vector registers in `pollux-native`.
 //!
 //! Source: D. J. Bernstein, "ChaCha, a variant of Salsa20", with a 64-bit counter and a zero nonce.
 

@@ -45,8 +45,8 @@ pub(crate) struct Semaphores {
 }
 
 /// Encodes what a blocked task waits for, so that `GETNCNT` and `GETZCNT` can count it.
-fn wait_token(number: usize, is_zero: bool) -> u64 {
-    1 + number as u64 * 2 + u64::from(is_zero)
+fn wait_token(index: usize, is_zero: bool) -> u64 {
+    1 + index as u64 * 2 + u64::from(is_zero)
 }
 
 impl Libos {
@@ -54,9 +54,9 @@ impl Libos {
     pub(crate) fn undo_semaphores(&mut self, pid: u32) {
         while let Some((&key, &delta)) = self.semaphores.undo.range((pid, 0, 0)..(pid + 1, 0, 0)).next() {
             self.semaphores.undo.remove(&key);
-            let (_, id, number) = key;
+            let (_, id, index) = key;
             let set = self.semaphores.sets.by_id.get_mut(&id);
-            if let Some(value) = set.and_then(|set| set.body.values.get_mut(number)) {
+            if let Some(value) = set.and_then(|set| set.body.values.get_mut(index)) {
                 *value = (value.0.saturating_add(delta).max(0), pid);
                 self.wake_all(WaitKey::Semaphores(id));
             }
@@ -106,32 +106,32 @@ impl SyscallContext<'_> {
         if operations.clone().any(|op| op.0 >= set.values.len()) {
             return Err(Errno::EFBIG.into());
         }
-        let mut new = BTreeMap::new();
-        for (number, delta, flags) in operations {
-            let value = new.entry(number).or_insert(set.values[number].0);
+        let mut new_values = BTreeMap::new();
+        for (index, delta, flags) in operations {
+            let value = new_values.entry(index).or_insert(set.values[index].0);
             *value = value.checked_add(delta).ok_or(Errno::ERANGE)?;
             if *value < 0 || delta == 0 && *value != 0 {
                 if flags & IPC_NOWAIT != 0 || progress.timed_out {
                     return Err(Errno::EAGAIN.into());
                 }
-                self.task().progress.done = wait_token(number, delta == 0);
-                deadline.into_iter().for_each(|deadline| self.wait_until(deadline));
-                self.wait_for(WaitKey::Semaphores(id));
+                self.task().progress.done = wait_token(index, delta == 0);
+                deadline.into_iter().for_each(|deadline| self.set_wait_deadline(deadline));
+                self.enqueue_waiter(WaitKey::Semaphores(id));
                 return Err(SyscallExit::Block(Restart::Eintr));
             }
         }
-        new.into_iter().for_each(|(number, value)| set.values[number] = (value, pid));
+        new_values.into_iter().for_each(|(index, value)| set.values[index] = (value, pid));
         set.times[0] = now;
-        for (number, delta, _) in undo_ops {
-            let sum = self.os.semaphores.undo.entry((pid, id, number)).or_default();
+        for (index, delta, _) in undo_ops {
+            let sum = self.os.semaphores.undo.entry((pid, id, index)).or_default();
             *sum = sum.saturating_sub(delta);
         }
         self.os.wake_all(WaitKey::Semaphores(id));
         Ok(0)
     }
 
-    pub(crate) fn semctl(&mut self, id: u32, number: u32, command: u32, arg: u64) -> SyscallResult {
-        let number = number as usize;
+    pub(crate) fn semctl(&mut self, id: u32, index: u32, command: u32, arg: u64) -> SyscallResult {
+        let index = index as usize;
         match command {
             IPC_RMID => {
                 self.semaphores(id, IpcAccess::Control)?;
@@ -145,26 +145,27 @@ impl SyscallContext<'_> {
             }
             IPC_STAT | SEM_STAT => {
                 // x86-64 pads each timestamp with an unused word.
-                let step = 16;
+                let time_stride = 16;
                 let set = self.semaphores(id, IpcAccess::Read)?;
-                let mut bytes = set.encode_perm(72 + 2 * step);
+                let mut bytes = set.encode_perm(72 + 2 * time_stride);
                 let words = [set.body.times[0], set.body.times[1], set.body.values.len() as u64];
-                words.iter().enumerate().for_each(|(i, &word)| put_u64(&mut bytes, 48 + i * step, word));
+                words.iter().enumerate().for_each(|(i, &word)| put_u64(&mut bytes, 48 + i * time_stride, word));
                 self.write(arg, &bytes)?;
                 return Ok(if command == SEM_STAT { u64::from(id) } else { 0 });
             }
             IPC_INFO | SEM_INFO => {
-                let (all, each) = (MAX_SEMAPHORES as u32, SEMOPM);
-                let limits = [all, all, all, all, all, each, each, 0, i16::MAX as u32, 0];
+                let (max_total, max_ops) = (MAX_SEMAPHORES as u32, SEMOPM);
+                let limits =
+                    [max_total, max_total, max_total, max_total, max_total, max_ops, max_ops, 0, i16::MAX as u32, 0];
                 self.write(arg, limits.map(u32::to_le_bytes).as_flattened())?;
                 return Ok(self.os.semaphores.sets.by_id.last_key_value().map_or(0, |last| u64::from(*last.0)));
             }
             GETPID | GETVAL | GETNCNT | GETZCNT => {
                 let (value, pid) =
-                    *self.semaphores(id, IpcAccess::Read)?.body.values.get(number).ok_or(Errno::EINVAL)?;
+                    *self.semaphores(id, IpcAccess::Read)?.body.values.get(index).ok_or(Errno::EINVAL)?;
                 let waiting = self.os.tasks.values().filter(|task| {
-                    task.progress.done == wait_token(number, command == GETZCNT)
-                        && task.wait_entries.iter().any(|ticket| ticket.0 == WaitKey::Semaphores(id))
+                    task.progress.done == wait_token(index, command == GETZCNT)
+                        && task.wait_entries.iter().any(|wait_entry| wait_entry.0 == WaitKey::Semaphores(id))
                 });
                 return Ok(match command {
                     GETPID => u64::from(pid),
@@ -177,7 +178,7 @@ impl SyscallContext<'_> {
                 let bytes: Vec<u8> = values.iter().flat_map(|value| value.0.to_le_bytes()).collect();
                 self.write(arg, &bytes)?;
             }
-            SETVAL => self.set_semaphores(id, number, &[i16::try_from(arg as i32).unwrap_or(-1)])?,
+            SETVAL => self.set_semaphores(id, index, &[i16::try_from(arg as i32).unwrap_or(-1)])?,
             SETALL => {
                 let count = self.semaphores(id, IpcAccess::Write)?.body.values.len();
                 let bytes = self.read(arg, count * 2)?;
@@ -199,12 +200,12 @@ impl SyscallContext<'_> {
         if values.iter().any(|&value| value < 0) {
             return Err(Errno::ERANGE);
         }
-        let (numbers, pid, now) = (first..first + values.len(), self.pid, self.os.wall_clock() / 1_000_000_000);
+        let (indices, pid, now) = (first..first + values.len(), self.pid, self.os.wall_clock() / 1_000_000_000);
         let set = &mut self.semaphores(id, IpcAccess::Write)?.body;
-        let slots = set.values.get_mut(numbers.clone()).ok_or(Errno::EINVAL)?;
+        let slots = set.values.get_mut(indices.clone()).ok_or(Errno::EINVAL)?;
         slots.iter_mut().zip(values).for_each(|(slot, &value)| *slot = (value, pid));
         set.times[1] = now;
-        self.os.semaphores.undo.retain(|key, _| key.1 != id || !numbers.contains(&key.2));
+        self.os.semaphores.undo.retain(|key, _| key.1 != id || !indices.contains(&key.2));
         self.os.wake_all(WaitKey::Semaphores(id));
         Ok(())
     }

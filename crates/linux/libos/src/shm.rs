@@ -7,7 +7,7 @@
 
 use crate::address_space::{Backing, PAGE, Vma, page_align_up};
 use crate::arch::{put_u32, put_u64};
-use crate::backend::{ObjectId, Protection};
+use crate::backend::{Protection, SharedMemoryId};
 use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
 use crate::ipc::{IPC_INFO, IPC_RMID, IPC_SET, IPC_STAT, IpcAccess, IpcObject, IpcTable};
@@ -31,11 +31,11 @@ const SHM_INFO: u32 = 14;
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
     size: u64,
-    object: ObjectId,
+    object: SharedMemoryId,
 
     /// Attach, detach and change times, in seconds since the Unix epoch.
     times: [u64; 3],
-    /// Creator and last user.
+    /// PIDs of the creator and of the last process to attach or detach.
     pids: [u32; 2],
 }
 
@@ -43,12 +43,12 @@ pub(crate) type Segments = IpcTable<Segment>;
 
 impl SyscallContext<'_> {
     fn segment(&mut self, id: u64, access: IpcAccess) -> Result<&mut IpcObject<Segment>, Errno> {
-        self.os.segments.get(id as u32, self.os.processes.get(&self.pid), access)
+        self.os.shm_segments.get(id as u32, self.os.processes.get(&self.pid), access)
     }
 
     pub(crate) fn shmget(&mut self, key: u64, size: u64, flags: u64) -> SyscallResult {
         let key = key as u32;
-        if let Some((id, segment)) = self.os.segments.find(key, flags)? {
+        if let Some((id, segment)) = self.os.shm_segments.find(key, flags)? {
             return if size > segment.size { Err(Errno::EINVAL.into()) } else { Ok(u64::from(id)) };
         }
         let len = page_align_up(size);
@@ -58,19 +58,20 @@ impl SyscallContext<'_> {
         if flags & SHM_HUGETLB != 0 {
             return Err(Errno::ENOMEM.into());
         }
-        if self.os.segments.by_id.len() >= SHMMNI || len > self.os.config.max_memory {
+        if self.os.shm_segments.by_id.len() >= SHMMNI || len > self.os.config.max_memory {
             return Err(Errno::ENOSPC.into());
         }
         let object = self.new_object(len)?;
         self.set_object_persistent(object, true);
         let (now, pid) = (self.os.wall_clock() / 1_000_000_000, self.pid);
         let creds = self.credentials();
-        let id = self.os.segments.add(key, flags, creds, Segment { size, object, times: [0, 0, now], pids: [pid, 0] });
+        let id =
+            self.os.shm_segments.add(key, flags, creds, Segment { size, object, times: [0, 0, now], pids: [pid, 0] });
         Ok(u64::from(id))
     }
 
     /// Sets whether an object survives without a mapping.
-    fn set_object_persistent(&mut self, object: ObjectId, persistent: bool) {
+    fn set_object_persistent(&mut self, object: SharedMemoryId, persistent: bool) {
         if let Some(object) = self.os.objects.get_mut(&object) {
             object.is_file = persistent;
         }
@@ -95,31 +96,33 @@ impl SyscallContext<'_> {
         let is_read_only = flags & SHM_RDONLY != 0;
         let protection = Protection { read: true, write: !is_read_only, execute: false };
         let kind = Backing::Shared(object, 0);
-        self.install_vma(start, len, Vma { kind, deny_write: is_read_only, ..Vma::private(protection, "") })?;
+        self.install_vma(start, len, Vma { backing: kind, deny_write: is_read_only, ..Vma::private(protection, "") })?;
         self.record_access(id, 0);
         Ok(start)
     }
 
-    fn record_access(&mut self, id: u64, time: usize) {
+    fn record_access(&mut self, id: u64, time_index: usize) {
         let (now, pid) = (self.os.wall_clock() / 1_000_000_000, self.pid);
-        if let Some(IpcObject { body: segment, .. }) = self.os.segments.by_id.get_mut(&(id as u32)) {
-            (segment.times[time], segment.pids[1]) = (now, pid);
+        if let Some(IpcObject { body: segment, .. }) = self.os.shm_segments.by_id.get_mut(&(id as u32)) {
+            (segment.times[time_index], segment.pids[1]) = (now, pid);
         }
     }
 
     pub(crate) fn shmdt(&mut self, addr: u64) -> SyscallResult {
-        let Some((range, Backing::Shared(object, 0))) = self.address_space().vmas.get(addr).map(|(r, a)| (r, a.kind))
+        let Some((range, Backing::Shared(object, 0))) =
+            self.address_space().vmas.get(addr).map(|(r, a)| (r, a.backing))
         else {
             return Err(Errno::EINVAL.into());
         };
-        let id = self.os.segments.by_id.iter().find(|(_, segment)| segment.body.object == object).map(|(&id, _)| id);
+        let id =
+            self.os.shm_segments.by_id.iter().find(|(_, segment)| segment.body.object == object).map(|(&id, _)| id);
         let len = self.os.objects.get(&object).map_or(0, |object| object.len);
         if range.start != addr || len == 0 {
             return Err(Errno::EINVAL.into());
         }
         // `mprotect` may have split the mapping.
         let is_match = |(range, vma): (Range<u64>, &Vma)| {
-            (vma.kind == Backing::Shared(object, range.start.wrapping_sub(addr))).then_some(range)
+            (vma.backing == Backing::Shared(object, range.start.wrapping_sub(addr))).then_some(range)
         };
         let ranges: Vec<_> = self.address_space().vmas.overlapping(addr..addr + len).filter_map(is_match).collect();
         for part in ranges {
@@ -133,14 +136,14 @@ impl SyscallContext<'_> {
 
     /// Implements `IPC_INFO` (limits) and `SHM_INFO` (usage). Returns the highest ID.
     fn segments_info(&mut self, is_limits: bool, user_addr: u64) -> SyscallResult {
-        let (all, bytes, max_segments) = (&self.os.segments.by_id, self.os.config.max_memory, SHMMNI as u64);
-        let pages = all.values().map(|segment| segment.body.size.div_ceil(PAGE)).sum();
+        let (segments, bytes, max_segments) = (&self.os.shm_segments.by_id, self.os.config.max_memory, SHMMNI as u64);
+        let pages = segments.values().map(|segment| segment.body.size.div_ceil(PAGE)).sum();
         let words = if is_limits {
             [bytes, 1, max_segments, max_segments, bytes / PAGE, 0]
         } else {
-            [all.len() as u64, pages, pages, 0, 0, 0]
+            [segments.len() as u64, pages, pages, 0, 0, 0]
         };
-        let highest = all.last_key_value().map_or(0, |last| u64::from(*last.0));
+        let highest = segments.last_key_value().map_or(0, |last| u64::from(*last.0));
         self.write(user_addr, words.map(u64::to_le_bytes).as_flattened())?;
         Ok(highest)
     }
@@ -156,7 +159,7 @@ impl SyscallContext<'_> {
         let (segment, mut bytes) = (found.body.clone(), found.encode_perm(112));
         match command as u32 {
             IPC_RMID => {
-                self.os.segments.by_id.remove(&(id as u32));
+                self.os.shm_segments.by_id.remove(&(id as u32));
                 self.set_object_persistent(segment.object, false);
                 self.os.release_object(segment.object, self.backend);
             }
@@ -169,7 +172,7 @@ impl SyscallContext<'_> {
             }
             SHM_LOCK | SHM_UNLOCK => {}
             IPC_STAT | SHM_STAT => {
-                let is_attachment = |vma: &Vma| vma.kind == Backing::Shared(segment.object, 0);
+                let is_attachment = |vma: &Vma| vma.backing == Backing::Shared(segment.object, 0);
                 let maps = self.os.spaces.values().flat_map(|space| space.vmas.iter());
                 let attached = maps.filter(|(_, vma)| is_attachment(vma)).count() as u64;
 

@@ -107,7 +107,7 @@ impl SigInfo {
     }
 
     /// Encodes a `siginfo_t`.
-    pub(crate) fn bytes(&self) -> [u8; 128] {
+    pub(crate) fn encode(&self) -> [u8; 128] {
         let mut to = [0; 128];
         put_u32(&mut to, 0, self.signal);
         put_u32(&mut to, 8, self.code as u32);
@@ -184,7 +184,7 @@ fn is_ignored(action: &SigAction, signal: u32) -> bool {
 /// Sends a signal to one task. Returns `false` if its queue is full.
 pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
     let Some(task) = os.tasks.get(&id) else { return true };
-    let (pid, mask, awaited_signals) = (task.process, task.mask, awaited_signals(os, id));
+    let (pid, mask, awaited_signals) = (task.process, task.signal_mask, awaited_signals(os, id));
     prepare_signal(os, pid, info.signal);
     let Some(process) = os.processes.get(&pid) else { return true };
     let bit = bit(info.signal);
@@ -193,7 +193,7 @@ pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
         return true;
     }
     let Some(task) = os.tasks.get_mut(&id) else { return true };
-    let accepted = task.pending.push(info);
+    let accepted = task.pending_signals.push(info);
     if !is_blocked || awaited_signals & bit != 0 {
         os.wake_task(id);
     }
@@ -206,7 +206,8 @@ pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
 /// Returns all signals if the task is blocked in `rt_sigtimedwait` or on a signalfd, and none otherwise.
 fn awaited_signals(os: &Libos, id: TaskId) -> u64 {
     os.tasks.get(&id).filter(|task| task.state == TaskState::Blocked).map_or(0, |task| {
-        let is_signal = |ticket: &crate::wait_queue::WaitEntry| ticket.0 == crate::wait_queue::WaitKey::Signal(id);
+        let is_signal =
+            |wait_entry: &crate::wait_queue::WaitEntry| wait_entry.0 == crate::wait_queue::WaitKey::Signal(id);
         if task.wait_entries.iter().any(is_signal) { u64::MAX } else { 0 }
     })
 }
@@ -217,7 +218,7 @@ pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
     let Some(process) = os.processes.get(&pid) else { return true };
     let bit = bit(info.signal);
     let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
-    let is_unblocked = |id: &TaskId| os.tasks.get(id).is_some_and(|task| task.mask & bit == 0);
+    let is_unblocked = |id: &TaskId| os.tasks.get(id).is_some_and(|task| task.signal_mask & bit == 0);
     let target = tasks.iter().copied().find(is_unblocked);
     let waiter = tasks.iter().copied().find(|&id| awaited_signals(os, id) & bit != 0);
     let action = process.action(info.signal);
@@ -241,7 +242,8 @@ pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
     }
 }
 
-/// Wakes the other tasks of a process if one task can no longer take these pending signals.
+/// Wakes all tasks of a process if any of `signals` is pending for the process. Call it when a task blocks those
+/// signals or exits, so that another task handles them.
 pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
     if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
         process.tasks.clone().into_iter().for_each(|id| os.wake_task(id));
@@ -263,7 +265,7 @@ fn prepare_signal(os: &mut Libos, pid: u32, signal: u32) {
         let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
         for id in tasks {
             if let Some(task) = os.tasks.get_mut(&id) {
-                task.pending.discard(cancelled);
+                task.pending_signals.discard(cancelled);
             }
         }
     }
@@ -273,10 +275,10 @@ fn prepare_signal(os: &mut Libos, pid: u32, signal: u32) {
 }
 
 /// Sends a fault signal, which cannot be ignored or blocked.
-pub(crate) fn force(os: &mut Libos, id: TaskId, info: SigInfo) {
+pub(crate) fn force_signal(os: &mut Libos, id: TaskId, info: SigInfo) {
     let Some(task) = os.tasks.get_mut(&id) else { return };
-    let is_blocked = task.mask & bit(info.signal) != 0;
-    task.mask &= !bit(info.signal);
+    let is_blocked = task.signal_mask & bit(info.signal) != 0;
+    task.signal_mask &= !bit(info.signal);
     let pid = task.process;
     if let Some(process) = os.processes.get_mut(&pid)
         && (is_blocked || process.action(info.signal).handler == SIG_IGN)
@@ -284,45 +286,46 @@ pub(crate) fn force(os: &mut Libos, id: TaskId, info: SigInfo) {
         process.actions[info.signal as usize - 1] = SigAction::default();
     }
     if let Some(task) = os.tasks.get_mut(&id) {
-        task.pending.push(info);
+        task.pending_signals.push(info);
     }
 }
 
 impl SyscallContext<'_> {
-    /// Returns the process-wide pending signals that this task may take. As on Linux, the main thread runs a
-    /// handler unless it blocks the signal. Programs rely on this to interrupt its syscall.
+    /// Returns the process-wide pending signals that this task may handle. As on Linux, the main thread runs a handler
+    /// unless it blocks the signal. Programs rely on this to interrupt the main thread's syscall.
     fn shared_signals(&self) -> u64 {
         let Some(process) = self.os.processes.get(&self.pid).filter(|it| it.pending.set != 0) else {
             return 0;
         };
-        let first = process.tasks.first().filter(|&&id| id != self.id).and_then(|id| self.os.tasks.get(id));
-        let first = first.filter(|task| task.state == TaskState::Ready);
-        process.pending.set & !first.map_or(0, |task| !task.mask & process.signals_with(|handler| handler > SIG_IGN))
+        let main_thread = process.tasks.first().filter(|&&id| id != self.tid).and_then(|id| self.os.tasks.get(id));
+        let main_thread = main_thread.filter(|task| task.state == TaskState::Ready);
+        process.pending.set
+            & !main_thread.map_or(0, |task| !task.signal_mask & process.signals_with(|handler| handler > SIG_IGN))
     }
 
     /// Returns whether an unblocked signal is pending for this task.
     pub(crate) fn has_signal(&mut self) -> bool {
         let task = self.task();
-        let (mask, own) = (task.mask, task.pending.set);
-        (own | self.shared_signals()) & !mask != 0
+        let (mask, task_pending) = (task.signal_mask, task.pending_signals.set);
+        (task_pending | self.shared_signals()) & !mask != 0
     }
 
     /// Interrupts a blocked syscall, which either restarts or fails with `EINTR`.
     pub(crate) fn interrupt(&mut self, restart: Restart) {
         let task = self.task();
-        let (mask, own) = (task.mask, task.pending.set);
+        let (mask, task_pending) = (task.signal_mask, task.pending_signals.set);
         task.progress = Default::default();
-        let pinned = core::mem::take(&mut task.pinned);
+        let pinned = core::mem::take(&mut task.pinned_files);
         if let Some(file) = task.opening_fifo.take() {
             self.os.close_file(file);
         }
         self.os.unpin(pinned, self.backend);
-        let waiting = (own | self.shared_signals()) & !mask;
-        let action = self.process().action(waiting.trailing_zeros() + 1);
+        let deliverable = (task_pending | self.shared_signals()) & !mask;
+        let action = self.process().action(deliverable.trailing_zeros() + 1);
         let is_handled = action.handler > SIG_IGN;
         if !is_handled
             || restart == Restart::Always
-            || restart == Restart::IfRequested && action.flags & SA_RESTART != 0
+            || restart == Restart::IfSaRestart && action.flags & SA_RESTART != 0
         {
             self.regs.pc = self.regs.restart_pc;
         } else {
@@ -334,8 +337,8 @@ impl SyscallContext<'_> {
     /// Removes the task from all wait queues and cancels its timeout.
     pub(crate) fn leave_wait_queues(&mut self) {
         let task = self.task();
-        let (tickets, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
-        tickets.into_iter().for_each(|ticket| self.os.wait_queues.remove(ticket));
+        let (wait_entries, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
+        wait_entries.into_iter().for_each(|wait_entry| self.os.wait_queues.remove(wait_entry));
         if let Some(alarm) = alarm {
             self.os.alarms.cancel(alarm);
         }
@@ -343,13 +346,13 @@ impl SyscallContext<'_> {
 
     /// Delivers all unblocked pending signals. This may stop or terminate the task.
     pub(crate) fn deliver_signals(&mut self) {
-        while self.os.current == Some(self.id) {
-            let mask = self.task().mask;
-            let taken = self.task().pending.take(!mask);
+        while self.os.current == Some(self.tid) {
+            let mask = self.task().signal_mask;
+            let task_signal = self.task().pending_signals.take(!mask);
             let shared = self.shared_signals();
-            let Some(info) = taken.or_else(|| self.process().pending.take(shared & !mask)) else {
-                if let Some(mask) = self.task().old_mask.take() {
-                    self.task().mask = mask;
+            let Some(info) = task_signal.or_else(|| self.process().pending.take(shared & !mask)) else {
+                if let Some(mask) = self.task().saved_signal_mask.take() {
+                    self.task().signal_mask = mask;
                     continue;
                 }
                 return;
@@ -373,33 +376,33 @@ impl SyscallContext<'_> {
     fn enter_handler(&mut self, info: &SigInfo, action: &SigAction) {
         let task = self.task();
         let [base, flags, size] = task.alt_stack;
-        let old_mask = task.old_mask.take().unwrap_or(task.mask);
-        let stack = self.regs.stack();
+        let old_mask = task.saved_signal_mask.take().unwrap_or(task.signal_mask);
+        let stack = self.regs.stack_pointer();
         let on_alt_stack = base != 0 && stack.wrapping_sub(base) <= size;
         let use_alt_stack = action.flags & SA_ONSTACK != 0 && flags & SS_DISABLE == 0 && size != 0;
         let (stack, will_be_on_alt_stack) =
             if use_alt_stack && !on_alt_stack { (base.wrapping_add(size), true) } else { (stack, on_alt_stack) };
-        let reported = if will_be_on_alt_stack && on_alt_stack { flags | SS_ONSTACK } else { flags };
+        let reported_flags = if will_be_on_alt_stack && on_alt_stack { flags | SS_ONSTACK } else { flags };
         let frame = SignalFrame {
             handler: action.handler,
             restorer: (action.flags & SA_RESTORER != 0).then_some(action.restorer),
             signal: info.signal,
-            info: info.bytes(),
+            info: info.encode(),
             mask: old_mask,
-            stack: [base, reported, size],
+            alt_stack: [base, reported_flags, size],
             fault: info.fault,
         };
-        let vectors = self.backend.vectors();
+        let fpstate = self.backend.fpstate();
         let mut regs = *self.regs;
-        if crate::arch::push_frame(self, &mut regs, stack, &vectors, &frame).is_none() {
+        if crate::arch::push_frame(self, &mut regs, stack, &fpstate, &frame).is_none() {
             // As on Linux, failing to push the frame kills the process with `SIGSEGV`.
             self.exit_process(SIGSEGV as i32);
             return;
         }
         *self.regs = regs;
-        let own = if action.flags & SA_NODEFER != 0 { 0 } else { bit(info.signal) };
+        let signal_bit = if action.flags & SA_NODEFER != 0 { 0 } else { bit(info.signal) };
         let task = self.task();
-        task.mask = (task.mask | action.mask | own) & !UNBLOCKABLE;
+        task.signal_mask = (task.signal_mask | action.mask | signal_bit) & !UNBLOCKABLE;
         if flags & SS_AUTODISARM != 0 {
             task.alt_stack = [0, SS_DISABLE, 0];
         }

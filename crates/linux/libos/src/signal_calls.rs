@@ -23,7 +23,7 @@ impl SyscallContext<'_> {
         if size != 8 || !(1..=MAX_SIGNAL).contains(&signal) || new != 0 && bit(signal) & UNBLOCKABLE != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let before = self.process().action(signal);
+        let old_action = self.process().action(signal);
         let requested = match new {
             0 => None,
             _ => {
@@ -34,7 +34,7 @@ impl SyscallContext<'_> {
             }
         };
         if old != 0 {
-            let words = [before.handler, before.flags, before.restorer, before.mask];
+            let words = [old_action.handler, old_action.flags, old_action.restorer, old_action.mask];
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
@@ -46,7 +46,7 @@ impl SyscallContext<'_> {
                 let tasks: Vec<TaskId> = process.tasks.iter().copied().collect();
                 for id in tasks {
                     if let Some(task) = self.os.tasks.get_mut(&id) {
-                        task.pending.discard(bit(signal));
+                        task.pending_signals.discard(bit(signal));
                     }
                 }
             }
@@ -58,19 +58,19 @@ impl SyscallContext<'_> {
         if size != 8 {
             return Err(Errno::EINVAL.into());
         }
-        let before = self.task().mask;
+        let old_mask = self.task().signal_mask;
         if new != 0 {
             let set = self.read_u64(new)?;
             let mask = match how {
-                SIG_BLOCK => before | set,
-                SIG_UNBLOCK => before & !set,
+                SIG_BLOCK => old_mask | set,
+                SIG_UNBLOCK => old_mask & !set,
                 SIG_SETMASK => set,
                 _ => return Err(Errno::EINVAL.into()),
             };
-            self.task().mask = mask & !UNBLOCKABLE;
-            signal::retarget_shared_signals(self.os, self.pid, mask & !before);
+            self.task().signal_mask = mask & !UNBLOCKABLE;
+            signal::retarget_shared_signals(self.os, self.pid, mask & !old_mask);
         }
-        self.write_optional(old, &before.to_le_bytes())?;
+        self.write_optional(old, &old_mask.to_le_bytes())?;
         Ok(0)
     }
 
@@ -78,14 +78,14 @@ impl SyscallContext<'_> {
         if size > 8 {
             return Err(Errno::EINVAL.into());
         }
-        let own = self.task().pending.set;
-        let pending = (own | self.process().pending.set) & self.task().mask;
+        let task_pending = self.task().pending_signals.set;
+        let pending = (task_pending | self.process().pending.set) & self.task().signal_mask;
         self.write(to, &pending.to_le_bytes()[..size as usize])?;
         Ok(0)
     }
 
     pub(crate) fn sigsuspend(&mut self, mask: u64, size: u64) -> SyscallResult {
-        let mask = self.read_mask(mask, size)?;
+        let mask = self.read_sigset(mask, size)?;
         self.set_temporary_mask(mask);
         Err(SyscallExit::Block(Restart::Eintr))
     }
@@ -93,14 +93,14 @@ impl SyscallContext<'_> {
     /// Replaces the signal mask until the syscall returns and any unblocked signals are delivered.
     pub(crate) fn set_temporary_mask(&mut self, mask: u64) {
         let task = self.task();
-        if task.old_mask.is_none() {
-            task.old_mask = Some(task.mask);
+        if task.saved_signal_mask.is_none() {
+            task.saved_signal_mask = Some(task.signal_mask);
         }
-        task.mask = mask & !UNBLOCKABLE;
+        task.signal_mask = mask & !UNBLOCKABLE;
     }
 
     pub(crate) fn sigaltstack(&mut self, new: u64, old: u64) -> SyscallResult {
-        let stack = self.regs.stack();
+        let stack = self.regs.stack_pointer();
         let [base, flags, size] = self.task().alt_stack;
         let on_alt_stack = size != 0 && stack.wrapping_sub(base) < size;
         let requested = match new {
@@ -111,8 +111,8 @@ impl SyscallContext<'_> {
             }
         };
         if old != 0 {
-            let reported = if on_alt_stack { flags | 1 } else { flags };
-            let bytes: Vec<u8> = [base, reported, size].iter().flat_map(|word| word.to_le_bytes()).collect();
+            let reported_flags = if on_alt_stack { flags | 1 } else { flags };
+            let bytes: Vec<u8> = [base, reported_flags, size].iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
         let Some([new_base, new_flags, new_size]) = requested else { return Ok(0) };
@@ -140,14 +140,14 @@ impl SyscallContext<'_> {
             self.exit_process(signal::SIGSEGV as i32);
             return Err(SyscallExit::NoReturn);
         };
-        if !restored.vectors.is_empty() && !self.backend.set_vectors(&restored.vectors) {
+        if !restored.fpstate.is_empty() && !self.backend.set_fpstate(&restored.fpstate) {
             self.exit_process(signal::SIGSEGV as i32);
             return Err(SyscallExit::NoReturn);
         }
         *self.regs = restored.regs;
         let task = self.task();
-        task.mask = restored.mask & !UNBLOCKABLE;
-        let [base, flags, size] = restored.stack;
+        task.signal_mask = restored.mask & !UNBLOCKABLE;
+        let [base, flags, size] = restored.alt_stack;
         let flags = flags & 0xffff_ffff & !1;
         if flags & SS_DISABLE == 0 && size >= MINSIGSTKSZ {
             task.alt_stack = [base, flags & SS_AUTODISARM, size];
@@ -160,11 +160,11 @@ impl SyscallContext<'_> {
         if signal > MAX_SIGNAL {
             return Err(Errno::EINVAL.into());
         }
-        let own = self.pid;
+        let own_pid = self.pid;
         let group = self.process().group;
         let matches_target = |pid: u32, pgid: u32| match target {
             0 => pgid == group,
-            -1 => pid != 1 && pid != own,
+            -1 => pid != 1 && pid != own_pid,
             ..0 => pgid == target.unsigned_abs(),
             _ => pid == target as u32,
         };
@@ -194,9 +194,9 @@ impl SyscallContext<'_> {
 
     fn check_signal_permission(&mut self, pid: u32, signal: u32) -> Result<(), Errno> {
         let ([real, effective, _], session) = (self.process().uid, self.process().session);
-        let other = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
-        let is_same_user = [other.uid[0], other.uid[2]].iter().any(|&uid| uid == real || uid == effective);
-        let allowed = effective == 0 || is_same_user || signal == signal::SIGCONT && other.session == session;
+        let target = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
+        let is_same_user = [target.uid[0], target.uid[2]].iter().any(|&uid| uid == real || uid == effective);
+        let allowed = effective == 0 || is_same_user || signal == signal::SIGCONT && target.session == session;
         if allowed { Ok(()) } else { Err(Errno::EPERM) }
     }
 
@@ -242,20 +242,20 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sigtimedwait(&mut self, set: u64, info: u64, timeout: u64, size: u64) -> SyscallResult {
-        let set = self.read_mask(set, size)? & !UNBLOCKABLE;
+        let set = self.read_sigset(set, size)? & !UNBLOCKABLE;
         let deadline = self.read_timeout(timeout)?;
-        let own = self.task().pending.take(set);
-        if let Some(taken) = own.or_else(|| self.process().pending.take(set)) {
-            self.write_optional(info, &taken.bytes())?;
-            return Ok(u64::from(taken.signal));
+        let task_signal = self.task().pending_signals.take(set);
+        if let Some(received) = task_signal.or_else(|| self.process().pending.take(set)) {
+            self.write_optional(info, &received.encode())?;
+            return Ok(u64::from(received.signal));
         }
         if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
             return Err(Errno::EAGAIN.into());
         }
         if let Some(deadline) = deadline {
-            self.wait_until(deadline);
+            self.set_wait_deadline(deadline);
         }
-        self.wait_for(WaitKey::Signal(self.id));
+        self.enqueue_waiter(WaitKey::Signal(self.tid));
         Err(SyscallExit::Block(Restart::Eintr))
     }
 }

@@ -130,7 +130,7 @@ pub(crate) struct Socket {
     /// The peer has closed, and no send has reported that yet.
     pub(crate) has_lost_peer: bool,
     /// Whether reading and writing are shut down.
-    pub(crate) shut: [bool; 2],
+    pub(crate) shutdown_flags: [bool; 2],
     pub(crate) error: Option<Errno>,
     /// A non-blocking `connect` has not yet reported its result.
     pub(crate) connect_unreported: bool,
@@ -141,7 +141,7 @@ pub(crate) struct Socket {
     /// Credentials for `SO_PEERCRED`.
     pub(crate) peer_creds: [u32; 3],
     /// External connections to this listener that are still in the handshake.
-    pub(crate) handshakes: Vec<u32>,
+    pub(crate) pending_handshakes: Vec<u32>,
     /// The inode that a UNIX socket is bound to.
     pub(crate) ino: Option<Ino>,
     /// Permissions, used only by `fstat`.
@@ -163,13 +163,13 @@ impl Socket {
             was_full: false,
             peer_finished: false,
             has_lost_peer: false,
-            shut: [false; 2],
+            shutdown_flags: [false; 2],
             error: None,
             connect_unreported: false,
             options: BTreeMap::new(),
             timeouts_ns: [0; 2],
             peer_creds: [0; 3],
-            handshakes: Vec::new(),
+            pending_handshakes: Vec::new(),
             ino: None,
             mode: 0o777,
         }
@@ -184,15 +184,19 @@ impl Socket {
     /// match.
     pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
         match self.local {
-            Address::Inet(own, _) if own == to => Some(0),
-            Address::Inet(own, _) if own.is_any() && own.as_v4().is_some() == to.as_v4().is_some() => Some(1),
+            Address::Inet(bound_ip, _) if bound_ip == to => Some(0),
+            Address::Inet(bound_ip, _) if bound_ip.is_any() && bound_ip.as_v4().is_some() == to.as_v4().is_some() => {
+                Some(1)
+            }
             // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
-            Address::Inet(own, _) if own == Ip::default() && self.options.get(&(41, 26)) != Some(&1) => Some(2),
+            Address::Inet(bound_ip, _) if bound_ip == Ip::default() && self.options.get(&(41, 26)) != Some(&1) => {
+                Some(2)
+            }
             _ => None,
         }
     }
 
-    /// Whether `bind` gave it a loopback address, so that it cannot use the NIC.
+    /// Returns whether the socket was bound to a loopback address, in which case it cannot use the NIC.
     pub(crate) fn is_on_loopback(&self) -> bool {
         self.wildcard.is_none() && matches!(self.local, Address::Inet(ip, _) if ip.is_loopback())
     }
@@ -209,8 +213,8 @@ impl Socket {
 pub(crate) struct Sockets {
     pub(crate) table: Table<Socket>,
     /// UNIX sockets by file and by abstract name.
-    pub(crate) files: BTreeMap<Ino, u32>,
-    pub(crate) names: BTreeMap<Vec<u8>, u32>,
+    pub(crate) by_inode: BTreeMap<Ino, u32>,
+    pub(crate) by_abstract_name: BTreeMap<Vec<u8>, u32>,
     /// Port bindings as socket type, port and socket ID.
     pub(crate) ports: alloc::collections::BTreeSet<(u32, u16, u32)>,
     next_port: u16,
@@ -222,8 +226,8 @@ impl Sockets {
     pub(crate) fn new(nic: Option<&NicConfig>, seed: &[u8; 32]) -> Self {
         Self {
             table: Table::default(),
-            files: BTreeMap::new(),
-            names: BTreeMap::new(),
+            by_inode: BTreeMap::new(),
+            by_abstract_name: BTreeMap::new(),
             ports: alloc::collections::BTreeSet::new(),
             next_port: 32768,
             net: nic.map(|nic| NetStack::new(nic, seed)),
@@ -232,14 +236,19 @@ impl Sockets {
     }
 
     /// Returns the sockets bound to a port.
-    pub(crate) fn bound(&self, kind: u32, port: u16) -> impl Iterator<Item = (u32, &Socket)> {
+    pub(crate) fn bound_to(&self, kind: u32, port: u16) -> impl Iterator<Item = (u32, &Socket)> {
         let entries = self.ports.range((kind, port, 0)..=(kind, port, u32::MAX));
         entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
     }
 
     /// Selects the receiving socket for an address. Connected sockets and exact bindings win over wildcards.
-    pub(crate) fn receiver(&self, kind: u32, (ip, port): (Ip, u16), accepts: impl Fn(&Socket) -> bool) -> Option<u32> {
-        let candidates = self.bound(kind, port).filter(|(_, socket)| accepts(socket));
+    pub(crate) fn find_receiver(
+        &self,
+        kind: u32,
+        (ip, port): (Ip, u16),
+        accepts: impl Fn(&Socket) -> bool,
+    ) -> Option<u32> {
+        let candidates = self.bound_to(kind, port).filter(|(_, socket)| accepts(socket));
         candidates
             .filter_map(|(id, socket)| Some((socket.remote == Address::None, socket.address_rank(ip)?, id)))
             .min()
@@ -247,11 +256,11 @@ impl Sockets {
     }
 
     /// Returns an unused ephemeral port.
-    pub(crate) fn free_port(&mut self, kind: u32) -> Result<u16, Errno> {
+    pub(crate) fn allocate_port(&mut self, kind: u32) -> Result<u16, Errno> {
         for _ in 0..28232 {
             let port = self.next_port;
             self.next_port = if port >= 60999 { 32768 } else { port + 1 };
-            if self.bound(kind, port).next().is_none() {
+            if self.bound_to(kind, port).next().is_none() {
                 return Ok(port);
             }
         }
@@ -318,12 +327,12 @@ impl Libos {
             return Err(if socket.family == AF_UNIX { Errno::EINVAL } else { Errno::ENOTCONN });
         }
         // A stream reports an error only after its queued data. `EPIPE` is reported only to writers.
-        let is_first = !is_stream || socket.recv_queue.is_empty();
-        if let Some(error) = socket.error.take_if(|error| is_first && *error != Errno::EPIPE) {
+        let is_error_due = !is_stream || socket.recv_queue.is_empty();
+        if let Some(error) = socket.error.take_if(|error| is_error_due && *error != Errno::EPIPE) {
             return Err(error);
         }
         if socket.recv_queue.is_empty() {
-            let is_finished = socket.peer_finished || socket.shut[0] && socket.kind != SOCK_DGRAM;
+            let is_finished = socket.peer_finished || socket.shutdown_flags[0] && socket.kind != SOCK_DGRAM;
             return Ok(is_finished.then(Message::default));
         }
         if peek {
@@ -360,7 +369,7 @@ impl Libos {
         }
         self.notify_senders(id);
         if !is_stream {
-            // Unconnected senders block on the receiver's key.
+            // Unconnected senders block on the receiver's wait key, so wake them too.
             self.wake_all(WaitKey::Socket(id));
         }
         Ok(Some(message))
@@ -390,12 +399,12 @@ impl Libos {
         files: Vec<u32>,
         creds: [u32; 3],
     ) -> Result<usize, Errno> {
-        if let Some(error) = self.send_error(id) {
+        if let Some(error) = self.take_send_error(id) {
             return Err(error);
         }
         if self.would_be_reset(id) {
             if !bytes.is_empty() {
-                self.reset(id);
+                self.reset_local_tcp(id);
                 files.into_iter().for_each(|file| self.close_file(file));
             }
             return Ok(bytes.len());
@@ -405,17 +414,17 @@ impl Libos {
         match socket.transport {
             Transport::Tcp(handle) => self.send_tcp(id, handle, bytes),
             Transport::Peer(peer) => {
-                let other = self.socket_mut(peer).map_err(|_| Errno::EPIPE)?;
+                let receiver = self.socket_mut(peer).map_err(|_| Errno::EPIPE)?;
                 let len = if kind == SOCK_STREAM {
-                    MAX_RECV_QUEUE_BYTES.saturating_sub(other.recv_queue_bytes).min(bytes.len())
+                    MAX_RECV_QUEUE_BYTES.saturating_sub(receiver.recv_queue_bytes).min(bytes.len())
                 } else if bytes.len() > MAX_RECV_QUEUE_BYTES {
                     return Err(Errno::EMSGSIZE);
                 } else {
                     bytes.len()
                 };
-                other.was_full |= other.recv_queue_bytes + len + WRITABLE_THRESHOLD > MAX_RECV_QUEUE_BYTES
-                    || other.recv_queue.len() + 1 >= MAX_QUEUED_MESSAGES;
-                if !other.has_space(len) || len < bytes.len() && len == 0 {
+                receiver.was_full |= receiver.recv_queue_bytes + len + WRITABLE_THRESHOLD > MAX_RECV_QUEUE_BYTES
+                    || receiver.recv_queue.len() + 1 >= MAX_QUEUED_MESSAGES;
+                if !receiver.has_space(len) || len < bytes.len() && len == 0 {
                     return Ok(0);
                 }
                 if kind == SOCK_STREAM && len == 0 {
@@ -423,14 +432,17 @@ impl Libos {
                 }
                 let can_coalesce = kind == SOCK_STREAM
                     && files.is_empty()
-                    && other.recv_queue.back().is_some_and(|m| m.files.is_empty());
-                match other.recv_queue.back_mut().filter(|_| can_coalesce) {
+                    && receiver.recv_queue.back().is_some_and(|m| m.files.is_empty());
+                match receiver.recv_queue.back_mut().filter(|_| can_coalesce) {
                     Some(last) => last.bytes.extend(&bytes[..len]),
-                    None => {
-                        other.recv_queue.push_back(Message { bytes: bytes[..len].to_vec().into(), files, from, creds })
-                    }
+                    None => receiver.recv_queue.push_back(Message {
+                        bytes: bytes[..len].to_vec().into(),
+                        files,
+                        from,
+                        creds,
+                    }),
                 }
-                other.recv_queue_bytes += len;
+                receiver.recv_queue_bytes += len;
                 self.notify(WaitKey::Socket(peer), Readiness::IN);
                 Ok(len)
             }
@@ -451,14 +463,14 @@ impl Libos {
             return Err(Errno::EMSGSIZE);
         }
         let target = match to {
-            Address::Unix(name) => self.sockets.names.get(name).copied().ok_or(Errno::ECONNREFUSED)?,
+            Address::Unix(name) => self.sockets.by_abstract_name.get(name).copied().ok_or(Errno::ECONNREFUSED)?,
             Address::Inet(ip, port) => {
-                let own = self.autobind(id)?;
+                let local_port = self.autobind(id)?;
                 if !self.is_local_address(*ip) {
                     return self.send_udp(id, *ip, *port, bytes);
                 }
-                let accepts = |socket: &Socket| !matches!(socket.remote, Address::Inet(_, peer) if peer != own);
-                let Some(target) = self.sockets.receiver(SOCK_DGRAM, (ip.or_loopback(), *port), accepts) else {
+                let accepts = |socket: &Socket| !matches!(socket.remote, Address::Inet(_, peer) if peer != local_port);
+                let Some(target) = self.sockets.find_receiver(SOCK_DGRAM, (ip.or_loopback(), *port), accepts) else {
                     // Emulate ICMP port unreachable: a connected socket reports it on its next syscall.
                     let socket = self.socket_mut(id)?;
                     socket.error = (socket.remote != Address::None).then_some(Errno::ECONNREFUSED);
@@ -477,13 +489,13 @@ impl Libos {
         {
             *ip = to.or_loopback();
         }
-        let Some(other) = self.sockets.table.get_mut(target) else { return Err(Errno::ECONNREFUSED) };
-        if !other.has_space(bytes.len()) {
+        let Some(receiver) = self.sockets.table.get_mut(target) else { return Err(Errno::ECONNREFUSED) };
+        if !receiver.has_space(bytes.len()) {
             // When the queue is full, UDP drops the datagram and a UNIX socket blocks the sender.
             return Ok(if matches!(to, Address::Inet(..)) { bytes.len() } else { 0 });
         }
-        other.recv_queue.push_back(Message { bytes: bytes.to_vec().into(), files, from, creds });
-        other.recv_queue_bytes += bytes.len();
+        receiver.recv_queue.push_back(Message { bytes: bytes.to_vec().into(), files, from, creds });
+        receiver.recv_queue_bytes += bytes.len();
         self.notify(WaitKey::Socket(target), Readiness::IN);
         Ok(bytes.len())
     }
@@ -495,7 +507,7 @@ impl Libos {
             return Ok(port);
         }
         let (kind, is_v6) = (socket.kind, socket.family == AF_INET6);
-        let port = self.sockets.free_port(kind)?;
+        let port = self.sockets.allocate_port(kind)?;
         self.sockets.ports.insert((kind, port, id));
         self.socket_mut(id)?.local = Address::Inet(if is_v6 { Ip::default() } else { Ip::v4([0; 4]) }, port);
         if kind == SOCK_DGRAM {
@@ -512,9 +524,10 @@ impl Libos {
         {
             return self.tcp_ready(socket, handle).union(error);
         }
-        let ended = socket.peer_finished || socket.shut[0];
-        let hangup = Readiness::HUP.when(ended && socket.shut[1]);
-        let reads = Readiness::IN.when(!socket.recv_queue.is_empty() || ended).union(Readiness::RDHUP.when(ended));
+        let read_closed = socket.peer_finished || socket.shutdown_flags[0];
+        let hangup = Readiness::HUP.when(read_closed && socket.shutdown_flags[1]);
+        let reads =
+            Readiness::IN.when(!socket.recv_queue.is_empty() || read_closed).union(Readiness::RDHUP.when(read_closed));
         match (&socket.state, socket.transport) {
             (SocketState::Listening { queue, .. }, _) => Readiness::IN.when(!queue.is_empty()),
             (SocketState::Connecting, _) => error,
@@ -531,17 +544,17 @@ impl Libos {
     }
 
     /// Returns the readable bytes. For a datagram socket, this is the size of the first message.
-    pub(crate) fn socket_len(&self, id: u32) -> usize {
+    pub(crate) fn socket_readable_bytes(&self, id: u32) -> usize {
         let Some(socket) = self.sockets.table.get(id) else { return 0 };
         match (socket.transport, socket.kind) {
-            (Transport::Tcp(handle), _) => self.tcp_len(handle),
+            (Transport::Tcp(handle), _) => self.tcp_readable_bytes(handle),
             (_, SOCK_DGRAM) => socket.recv_queue.front().map_or(0, |message| message.bytes.len()),
             _ => socket.recv_queue_bytes,
         }
     }
 
     /// Returns the deadline from `SO_RCVTIMEO` or `SO_SNDTIMEO`.
-    pub(crate) fn socket_timeout(&self, id: u32, is_read: bool) -> Option<VirtTime> {
+    pub(crate) fn socket_deadline(&self, id: u32, is_read: bool) -> Option<VirtTime> {
         let limit = self.sockets.table.get(id)?.timeouts_ns[usize::from(!is_read)];
         (limit > 0).then(|| VirtTime(self.now.0.saturating_add(limit)))
     }

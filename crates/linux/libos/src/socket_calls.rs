@@ -101,9 +101,9 @@ impl SyscallContext<'_> {
             return Err(Errno::ESOCKTNOSUPPORT.into());
         }
         let creds = self.credentials();
-        let mut new = Socket::new(AF_UNIX, kind);
-        new.peer_creds = creds;
-        let (a, b) = (self.os.new_socket(new.clone())?, self.os.new_socket(new)?);
+        let mut socket = Socket::new(AF_UNIX, kind);
+        socket.peer_creds = creds;
+        let (a, b) = (self.os.new_socket(socket.clone())?, self.os.new_socket(socket)?);
         self.os.connect_pair(a, b);
         let first = self.open_socket(a, flags)?;
         let second = match self.open_socket(b, flags) {
@@ -122,7 +122,7 @@ impl SyscallContext<'_> {
 
     /// Returns the socket ID and open flags of a descriptor.
     pub(crate) fn socket_of(&mut self, fd: u64) -> Result<(u32, u32), Errno> {
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         match description.kind {
             FileKind::Socket(id) => Ok((id, description.flags)),
             _ => Err(Errno::ENOTSOCK),
@@ -172,10 +172,10 @@ impl SyscallContext<'_> {
         if user_addr == 0 {
             return Ok(());
         }
-        let space_left = self.read_u32(len_addr)? as i32;
-        let space_left = usize::try_from(space_left).map_err(|_| Errno::EINVAL)?;
+        let capacity = self.read_u32(len_addr)? as i32;
+        let capacity = usize::try_from(capacity).map_err(|_| Errno::EINVAL)?;
         let bytes = encode_sockaddr(address, family);
-        self.write(user_addr, &bytes[..bytes.len().min(space_left)])?;
+        self.write(user_addr, &bytes[..bytes.len().min(capacity)])?;
         self.write_u32(len_addr, bytes.len() as u32)
     }
 
@@ -191,10 +191,10 @@ impl SyscallContext<'_> {
         }
         match address.clone() {
             Address::Unix(name) if name.first() == Some(&0) => {
-                if self.os.sockets.names.contains_key(&name) {
+                if self.os.sockets.by_abstract_name.contains_key(&name) {
                     return Err(Errno::EADDRINUSE.into());
                 }
-                self.os.sockets.names.insert(name, id);
+                self.os.sockets.by_abstract_name.insert(name, id);
             }
             Address::Unix(path) => self.bind_file(id, &path)?,
             Address::Netlink(requested) => return Ok(self.os.bind_netlink(id, requested).map(|_| 0)?),
@@ -202,7 +202,7 @@ impl SyscallContext<'_> {
                 if !self.os.is_local_address(ip) {
                     return Err(Errno::EADDRNOTAVAIL.into());
                 }
-                let port = if port == 0 { self.os.sockets.free_port(kind)? } else { port };
+                let port = if port == 0 { self.os.sockets.allocate_port(kind)? } else { port };
                 if self.is_address_in_use(self.os.socket(id)?, ip, port) {
                     return Err(Errno::EADDRINUSE.into());
                 }
@@ -224,7 +224,7 @@ impl SyscallContext<'_> {
         let reuse_addr = |socket: &Socket| socket.options.get(&(SOL_SOCKET, 2)).is_some_and(|&on| on != 0);
         let reuse_port = |socket: &Socket| socket.options.get(&(SOL_SOCKET, 15)).is_some_and(|&on| on != 0);
         let kind = own.kind;
-        self.os.sockets.bound(kind, port).any(|(_, other)| {
+        self.os.sockets.bound_to(kind, port).any(|(_, other)| {
             let Address::Inet(other_ip, _) = other.local else { return false };
             let covers = |a: Ip, b: Ip| a.is_any() && (a.as_v4().is_none() || b.as_v4().is_some());
             let overlaps = other_ip == ip || covers(other_ip, ip) || covers(ip, other_ip);
@@ -246,9 +246,9 @@ impl SyscallContext<'_> {
         if lookup.node.is_some() {
             return Err(Errno::EADDRINUSE);
         }
-        let (directory, name) = lookup.entry()?;
+        let (directory, name) = lookup.parent_and_name()?;
         let ino = self.create_node(directory, name, S_IFSOCK | 0o777, InodeData::Socket)?;
-        self.os.sockets.files.insert(ino, id);
+        self.os.sockets.by_inode.insert(ino, id);
         self.os.socket_mut(id)?.ino = Some(ino);
         Ok(())
     }
@@ -289,19 +289,19 @@ impl SyscallContext<'_> {
         let SocketState::Listening { queue, .. } = &mut socket.state else {
             return Err(if socket.kind == SOCK_DGRAM { Errno::EOPNOTSUPP } else { Errno::EINVAL }.into());
         };
-        let Some(new) = queue.pop_front() else {
+        let Some(accepted) = queue.pop_front() else {
             let timed_out = self.task().progress.timed_out;
             if flags & O_NONBLOCK != 0 || timed_out {
                 return Err(Errno::EAGAIN.into());
             }
-            if let Some(limit) = self.os.socket_timeout(id, true) {
-                self.wait_until(limit);
+            if let Some(deadline) = self.os.socket_deadline(id, true) {
+                self.set_wait_deadline(deadline);
             }
             return Err(self.block_on(WaitKey::Socket(id)));
         };
         self.os.notify(WaitKey::Socket(id), Readiness::OUT);
-        let fd = self.open_socket(new, new_flags)?;
-        let remote = self.os.socket(new)?.remote.clone();
+        let fd = self.open_socket(accepted, new_flags)?;
+        let remote = self.os.socket(accepted)?.remote.clone();
         self.write_address(&remote, family, user_addr, len_addr)?;
         Ok(fd)
     }
@@ -350,7 +350,7 @@ impl SyscallContext<'_> {
             Address::Unix(name) => self.lookup_unix_socket(name)?,
             Address::Inet(ip, port) if self.os.is_local_address(*ip) => {
                 let is_listening = |socket: &Socket| matches!(socket.state, SocketState::Listening { .. });
-                self.os.sockets.receiver(SOCK_STREAM, (*ip, *port), is_listening).ok_or(Errno::ECONNREFUSED)?
+                self.os.sockets.find_receiver(SOCK_STREAM, (*ip, *port), is_listening).ok_or(Errno::ECONNREFUSED)?
             }
             Address::Inet(ip, port) => {
                 self.os.connect_tcp(id, *ip, *port)?;
@@ -376,19 +376,19 @@ impl SyscallContext<'_> {
 
     pub(crate) fn lookup_unix_socket(&mut self, name: &[u8]) -> Result<u32, Errno> {
         if name.first() == Some(&0) {
-            return self.os.sockets.names.get(name).copied().ok_or(Errno::ECONNREFUSED);
+            return self.os.sockets.by_abstract_name.get(name).copied().ok_or(Errno::ECONNREFUSED);
         }
         let directory = self.process().cwd;
-        let Node::File(ino) = self.os.walk(self.pid, directory, name, true)?.found()? else {
+        let Node::File(ino) = self.os.walk(self.pid, directory, name, true)?.existing_node()? else {
             return Err(Errno::ECONNREFUSED);
         };
         self.os.check_permission(self.pid, ino, 2)?;
-        self.os.sockets.files.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
+        self.os.sockets.by_inode.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
     }
 
     /// Sets the default destination of a datagram socket.
     fn connect_datagram(&mut self, id: u32, address: Address) -> SyscallResult {
-        let own = match address {
+        let source_ip = match address {
             Address::Inet(to, _) => {
                 self.os.autobind(id)?;
                 Some(self.os.source_for(to).ok_or(Errno::ENETUNREACH)?)
@@ -399,7 +399,7 @@ impl SyscallContext<'_> {
         if let Address::Inet(ip, _) = &mut socket.local
             && let Some(wildcard) = socket.wildcard.or(ip.is_any().then_some(*ip))
         {
-            (socket.wildcard, *ip) = (Some(wildcard), own.unwrap_or(wildcard));
+            (socket.wildcard, *ip) = (Some(wildcard), source_ip.unwrap_or(wildcard));
         }
         socket.remote = address;
         Ok(0)
@@ -436,12 +436,13 @@ impl SyscallContext<'_> {
             *ip = *to;
         }
         (socket.remote, socket.peer_creds) = (address.clone(), listener_creds);
-        let mut new = Socket::new(family, kind);
-        (new.remote, new.local, new.peer_creds, new.options) = (socket.local.clone(), address, creds, options);
-        let new = self.os.new_socket(new)?;
-        self.os.connect_pair(id, new);
+        let mut server_socket = Socket::new(family, kind);
+        (server_socket.remote, server_socket.local, server_socket.peer_creds, server_socket.options) =
+            (socket.local.clone(), address, creds, options);
+        let server_socket = self.os.new_socket(server_socket)?;
+        self.os.connect_pair(id, server_socket);
         if let SocketState::Listening { queue, .. } = &mut self.os.socket_mut(target)?.state {
-            queue.push_back(new);
+            queue.push_back(server_socket);
         }
         self.os.notify(WaitKey::Socket(target), Readiness::IN);
         if family != AF_UNIX && flags & O_NONBLOCK != 0 {

@@ -144,7 +144,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
         let (level, name) = (level as u32, name as u32);
-        let space_left = usize::try_from(self.read_u32(len_addr)? as i32).map_err(|_| Errno::EINVAL)?;
+        let capacity = usize::try_from(self.read_u32(len_addr)? as i32).map_err(|_| Errno::EINVAL)?;
         let socket = self.os.socket_mut(id)?;
         let word = |value: u32| value.to_le_bytes().to_vec();
         let bytes = match (level, name) {
@@ -187,9 +187,9 @@ impl SyscallContext<'_> {
                 }
             }
         };
-        let reported: Vec<u8> = bytes[..bytes.len().min(space_left)].to_vec();
-        self.write(user_addr, &reported)?;
-        self.write_u32(len_addr, reported.len() as u32)?;
+        let truncated: Vec<u8> = bytes[..bytes.len().min(capacity)].to_vec();
+        self.write(user_addr, &truncated)?;
+        self.write_u32(len_addr, truncated.len() as u32)?;
         Ok(0)
     }
 }

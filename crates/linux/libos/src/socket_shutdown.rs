@@ -1,7 +1,7 @@
 //! `shutdown` and `close` for connections between local sockets.
 //!
-//! A UNIX socket's peer sees a close immediately. A TCP peer sees only end of file. It learns that the reader
-//! is gone from the reset that follows its next send (RFC 9293, 3.6.1).
+//! A UNIX socket's peer sees a close immediately. A TCP peer sees only end of file, and learns that the reader is gone
+//! from the reset that follows its next send (RFC 9293, 3.6.1).
 
 use crate::context::{SyscallContext, SyscallResult};
 use crate::errno::Errno;
@@ -19,13 +19,13 @@ impl Socket {
 
     /// Returns whether both directions are shut down.
     pub(crate) fn is_fully_closed(&self) -> bool {
-        self.peer_finished && self.shut[1]
+        self.peer_finished && self.shutdown_flags[1]
     }
 }
 
 impl Libos {
-    /// Returns the error that any send on this socket would fail with.
-    pub(crate) fn send_error(&mut self, id: u32) -> Option<Errno> {
+    /// Returns the error that any send on this socket would fail with. Clears a pending socket error that it returns.
+    pub(crate) fn take_send_error(&mut self, id: u32) -> Option<Errno> {
         let Ok(socket) = self.socket_mut(id) else { return Some(Errno::EBADF) };
         let (family, kind) = (socket.family, socket.kind);
         if (family, kind) != (AF_UNIX, SOCK_STREAM)
@@ -34,14 +34,15 @@ impl Libos {
         {
             return Some(error);
         }
-        if socket.shut[1] {
+        if socket.shutdown_flags[1] {
             return Some(Errno::EPIPE);
         }
         match (socket.transport, family) {
             (Transport::Tcp(_), _) => None,
-            (Transport::Peer(peer), _) => {
-                self.socket(peer).is_ok_and(|other| other.shut[0] && family == AF_UNIX).then_some(Errno::EPIPE)
-            }
+            (Transport::Peer(peer), _) => self
+                .socket(peer)
+                .is_ok_and(|other| other.shutdown_flags[0] && family == AF_UNIX)
+                .then_some(Errno::EPIPE),
             (_, AF_UNIX) if kind != SOCK_DGRAM && socket.peer_finished => Some(Errno::EPIPE),
             (_, AF_UNIX) if core::mem::take(&mut socket.has_lost_peer) => {
                 // Discard unread messages from the closed peer.
@@ -61,21 +62,21 @@ impl Libos {
         self.socket(id).is_ok_and(|socket| {
             socket.is_local_tcp()
                 && match socket.transport {
-                    Transport::Peer(peer) => self.socket(peer).is_ok_and(|other| other.shut == [true; 2]),
+                    Transport::Peer(peer) => self.socket(peer).is_ok_and(|other| other.shutdown_flags == [true; 2]),
                     _ => true,
                 }
         })
     }
 
     /// Resets both ends of a local TCP connection.
-    pub(crate) fn reset(&mut self, id: u32) {
+    pub(crate) fn reset_local_tcp(&mut self, id: u32) {
         let Ok(socket) = self.socket_mut(id) else { return };
         if !socket.is_fully_closed() {
             socket.error = Some(if socket.peer_finished { Errno::EPIPE } else { Errno::ECONNRESET });
         }
-        (socket.peer_finished, socket.shut) = (true, [true; 2]);
+        (socket.peer_finished, socket.shutdown_flags) = (true, [true; 2]);
         if let Transport::Peer(peer) = core::mem::replace(&mut socket.transport, Transport::None) {
-            self.reset(peer);
+            self.reset_local_tcp(peer);
         }
         self.notify(WaitKey::Socket(id), Readiness::ALL);
     }
@@ -100,9 +101,9 @@ impl Libos {
         let Ok(other) = self.socket_mut(peer) else { return };
         other.transport = Transport::None;
         if other.family == AF_UNIX {
-            (other.shut[1], other.error) = (true, has_unread.then_some(Errno::ECONNRESET));
+            (other.shutdown_flags[1], other.error) = (true, has_unread.then_some(Errno::ECONNRESET));
         } else if has_unread || abort {
-            return self.reset(peer);
+            return self.reset_local_tcp(peer);
         }
         other.peer_finished = true;
         self.notify(WaitKey::Socket(peer), Readiness::ALL);
@@ -110,9 +111,9 @@ impl Libos {
 
     /// Closes connections that were not yet accepted, and wakes the waiters.
     fn stop_listening(&mut self, id: u32, socket: &mut Socket) {
-        core::mem::take(&mut socket.handshakes).iter().for_each(|&id| self.close_tcp(id, true));
+        core::mem::take(&mut socket.pending_handshakes).iter().for_each(|&id| self.close_tcp(id, true));
         if let SocketState::Listening { queue, .. } = core::mem::replace(&mut socket.state, SocketState::Idle) {
-            queue.into_iter().for_each(|waiting| self.close_socket(waiting));
+            queue.into_iter().for_each(|unaccepted| self.close_socket(unaccepted));
             self.notify(WaitKey::Socket(id), Readiness::ALL);
         } else if socket.kind == SOCK_DGRAM {
             self.wake_all(WaitKey::Socket(id));
@@ -125,12 +126,12 @@ impl Libos {
             self.sockets.ports.remove(&(socket.kind, port, id));
         }
         if let Address::Unix(name) = &socket.local
-            && self.sockets.names.get(name) == Some(&id)
+            && self.sockets.by_abstract_name.get(name) == Some(&id)
         {
-            self.sockets.names.remove(name);
+            self.sockets.by_abstract_name.remove(name);
         }
         if let Some(ino) = socket.ino {
-            self.sockets.files.remove(&ino);
+            self.sockets.by_inode.remove(&ino);
         }
         // `SO_LINGER` with a zero timeout aborts the connection.
         let (has_unread, abort) = (!socket.recv_queue.is_empty(), socket.options.get(&(1, 13)) == Some(&1));
@@ -161,7 +162,7 @@ impl SyscallContext<'_> {
             if how != 1 {
                 let mut listener = socket.clone();
                 socket.state = SocketState::Idle;
-                socket.handshakes.clear();
+                socket.pending_handshakes.clear();
                 self.os.stop_listening(id, &mut listener);
             }
             return Ok(0);
@@ -171,13 +172,13 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOTCONN.into());
         }
         let (reads, writes) = (how != 1, how != 0);
-        socket.shut = [socket.shut[0] || reads, socket.shut[1] || writes];
+        socket.shutdown_flags = [socket.shutdown_flags[0] || reads, socket.shutdown_flags[1] || writes];
         match socket.transport {
             Transport::Tcp(handle) if writes => self.os.shutdown_tcp(handle),
             Transport::Peer(peer) if socket.kind != SOCK_DGRAM => {
                 let other = self.os.socket_mut(peer)?;
                 other.peer_finished |= writes;
-                other.shut[1] |= reads && other.family == AF_UNIX;
+                other.shutdown_flags[1] |= reads && other.family == AF_UNIX;
                 self.os.notify(WaitKey::Socket(peer), Readiness::ALL);
             }
             _ => {}

@@ -30,7 +30,7 @@ impl SyscallContext<'_> {
         }
         self.check_access_mode(from, false)?;
         self.check_access_mode(to, true)?;
-        let (source, target) = (self.description(from)?.clone(), self.description(to)?.clone());
+        let (source, target) = (self.file_description(from)?.clone(), self.file_description(to)?.clone());
         let pipes = [pipe_of(&source.kind), pipe_of(&target.kind)];
         if pipes[0].is_some() && from_offset_addr != 0 || pipes[1].is_some() && to_offset_addr != 0 {
             return Err(Errno::ESPIPE.into());
@@ -57,7 +57,7 @@ impl SyscallContext<'_> {
                 self.os.vfs.touch(ino, self.os.wall_clock());
                 let end = at + bytes.len() as u64;
                 if to_offset_addr == 0 {
-                    self.description(to)?.offset = end;
+                    self.file_description(to)?.offset = end;
                 } else {
                     self.write_u64(to_offset_addr, end)?;
                 }
@@ -85,7 +85,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn vmsplice(&mut self, fd: u64, iovecs: u64, count: u64, flags: u64) -> SyscallResult {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::PipeReader(_) => self.readv(fd, iovecs, count, None, 0),
             FileKind::PipeWriter(_) | FileKind::PipeReadWrite(_) => {
                 let iovecs =

@@ -17,12 +17,12 @@ const ALL_CAPABILITIES: u64 = (1 << 41) - 1;
 
 impl SyscallContext<'_> {
     pub(crate) fn uname(&mut self, to: u64) -> SyscallResult {
-        let setup = &self.os.config;
+        let config = &self.os.config;
         let machine = crate::arch::MACHINE.as_bytes();
-        let texts: [&[u8]; 6] =
-            [b"Linux", &setup.hostname, b"6.1.0-pollux", b"#1 SMP PREEMPT_DYNAMIC", machine, b"(none)"];
+        let fields: [&[u8]; 6] =
+            [b"Linux", &config.hostname, b"6.1.0-pollux", b"#1 SMP PREEMPT_DYNAMIC", machine, b"(none)"];
         let mut bytes = vec![0; 65 * 6];
-        for (i, text) in texts.iter().enumerate() {
+        for (i, text) in fields.iter().enumerate() {
             let len = text.len().min(64);
             bytes[i * 65..i * 65 + len].copy_from_slice(&text[..len]);
         }
@@ -32,7 +32,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sysinfo(&mut self, to: u64) -> SyscallResult {
         let total = self.os.config.max_memory;
-        let free = total.saturating_sub(self.os.vfs.pages * 4096);
+        let free = total.saturating_sub(self.os.vfs.used_pages * 4096);
         let mut bytes = vec![0; 112];
         put_u64(&mut bytes, 0, self.os.now.0 / 1_000_000_000);
         put_u64(&mut bytes, 32, total);
@@ -89,7 +89,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let len = len.min(MAX_GETRANDOM_BYTES);
-        let available = self.accessible(to, len, true);
+        let available = self.accessible_len(to, len, true);
         if available == 0 && len > 0 {
             return Err(Errno::EFAULT.into());
         }
@@ -203,9 +203,9 @@ impl SyscallContext<'_> {
 
     /// Implements `setuid` and `setgid`. Root sets all three IDs, and other users only the effective one.
     pub(crate) fn set_id(&mut self, is_group: bool, id: u64) -> SyscallResult {
-        let none = u64::from(u32::MAX);
+        let unchanged_id = u64::from(u32::MAX);
         let is_root = self.process().uid[1] == 0;
-        self.set_ids(is_group, if is_root { [id; 3] } else { [none, id, none] })
+        self.set_ids(is_group, if is_root { [id; 3] } else { [unchanged_id, id, unchanged_id] })
     }
 
     pub(crate) fn get_ids(&mut self, is_group: bool, addrs: [u64; 3]) -> SyscallResult {
@@ -258,7 +258,7 @@ impl SyscallContext<'_> {
     }
 
     /// `getpgid` and `getsid`.
-    pub(crate) fn group_of(&mut self, pid: u64, is_session: bool) -> SyscallResult {
+    pub(crate) fn group_or_session_of(&mut self, pid: u64, is_session: bool) -> SyscallResult {
         let pid = if pid as u32 == 0 { self.pid } else { pid as u32 };
         let process = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
         Ok(u64::from(if is_session { process.session } else { process.group }))
@@ -284,14 +284,16 @@ impl SyscallContext<'_> {
                 return if data == 0 { Ok(0) } else { Err(Errno::EINVAL.into()) };
             }
         };
-        let held = if self.process().is_privileged() { ALL_CAPABILITIES } else { 0 };
-        let words = [held as u32, held as u32, 0, (held >> 32) as u32, (held >> 32) as u32, 0];
+        let capabilities = if self.process().is_privileged() { ALL_CAPABILITIES } else { 0 };
+        let words =
+            [capabilities as u32, capabilities as u32, 0, (capabilities >> 32) as u32, (capabilities >> 32) as u32, 0];
         let bytes: Vec<u8> = words[..count * 3].iter().flat_map(|word| word.to_le_bytes()).collect();
         self.write_optional(data, &bytes)?;
         Ok(0)
     }
 
-    /// Capabilities are all or nothing. Dropping `CAP_SETUID` drops those kept across `setuid`.
+    /// Implements `capset`. A process has either all capabilities or none. Dropping `CAP_SETUID` drops the capabilities
+    /// that `PR_SET_KEEPCAPS` preserved across `setuid`.
     pub(crate) fn capset(&mut self, data: u64) -> SyscallResult {
         const CAP_SETUID: u32 = 1 << 7;
         let permitted = self.read_u32s(data, 2)?[1];
@@ -301,10 +303,10 @@ impl SyscallContext<'_> {
 
     pub(crate) fn membarrier(&mut self, command: u64) -> SyscallResult {
         // With one CPU, every barrier is a no-op.
-        const ALL: u64 = 0x1ff;
+        const SUPPORTED_COMMANDS: u64 = 0x1ff;
         match command {
-            0 => Ok(ALL),
-            _ if command.is_power_of_two() && command <= ALL => Ok(0),
+            0 => Ok(SUPPORTED_COMMANDS),
+            _ if command.is_power_of_two() && command <= SUPPORTED_COMMANDS => Ok(0),
             _ => Err(Errno::EINVAL.into()),
         }
     }

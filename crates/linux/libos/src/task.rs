@@ -44,14 +44,14 @@ pub(crate) struct Task {
     /// The FIFO that the task holds open while it waits for the other end.
     pub(crate) opening_fifo: Option<u32>,
     /// The open files that its blocked syscall refers to.
-    pub(crate) pinned: Vec<crate::file::ResolvedFd>,
+    pub(crate) pinned_files: Vec<crate::file::ResolvedFd>,
     pub(crate) wait_entries: Vec<WaitEntry>,
     pub(crate) alarm: Option<AlarmId>,
     /// Blocked signals.
-    pub(crate) mask: u64,
+    pub(crate) signal_mask: u64,
     /// The mask to restore after a syscall that uses a temporary mask.
-    pub(crate) old_mask: Option<u64>,
-    pub(crate) pending: PendingSignals,
+    pub(crate) saved_signal_mask: Option<u64>,
+    pub(crate) pending_signals: PendingSignals,
     /// The alternate signal stack: address, flags and size.
     pub(crate) alt_stack: [u64; 3],
     /// Address that is cleared and futex-woken when the task exits.
@@ -73,13 +73,13 @@ impl Task {
             regs,
             blocked_syscall: None,
             opening_fifo: None,
-            pinned: Vec::new(),
+            pinned_files: Vec::new(),
             progress: SyscallProgress::default(),
             wait_entries: Vec::new(),
             alarm: None,
-            mask: 0,
-            old_mask: None,
-            pending: PendingSignals::default(),
+            signal_mask: 0,
+            saved_signal_mask: None,
+            pending_signals: PendingSignals::default(),
             alt_stack: [0, crate::signal::SS_DISABLE, 0],
             clear_child_tid: 0,
             robust_list: 0,

@@ -1,15 +1,15 @@
 //! TCP connections with external peers.
 //!
-//! smoltcp scans a whole socket set for each frame. Each connection therefore has its own set and alarm,
-//! which keeps the cost per frame independent of the number of connections. Listeners have no smoltcp socket;
-//! one is created for each SYN.
+//! smoltcp scans a whole socket set for each frame. Each connection therefore has its own socket set and alarm (timer),
+//! which keeps the cost per frame independent of the number of connections. Listeners have no smoltcp socket; one is
+//! created for each SYN.
 //!
-//! A connection is polled only on frame arrival, on a guest operation and at its alarm.
+//! A connection is polled only on frame arrival, on a guest operation and when its alarm fires.
 
 use crate::errno::Errno;
 use crate::file::Readiness;
 use crate::kernel::Libos;
-use crate::net::{address, endpoint, instant, poll_deadline};
+use crate::net::{address_from_endpoint, endpoint, instant, poll_deadline};
 use crate::socket::{Address, Ip, Message, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Table;
 use crate::wait_queue::{Alarm, AlarmId, WaitKey};
@@ -45,7 +45,7 @@ enum Owner {
 }
 
 struct Connection {
-    set: SocketSet<'static>,
+    socket_set: SocketSet<'static>,
     handle: SocketHandle,
     key: ConnectionKey,
     owner: Owner,
@@ -58,11 +58,11 @@ struct Connection {
 
 impl Connection {
     fn tcp(&self) -> &tcp::Socket<'static> {
-        self.set.get(self.handle)
+        self.socket_set.get(self.handle)
     }
 
     fn tcp_mut(&mut self) -> &mut tcp::Socket<'static> {
-        self.set.get_mut(self.handle)
+        self.socket_set.get_mut(self.handle)
     }
 }
 
@@ -77,7 +77,7 @@ impl Connections {
         let mut set = SocketSet::new(Vec::with_capacity(1));
         let (state, deadline) = (socket.state(), Some(VirtTime(deadline)));
         let handle = set.add(socket);
-        let id = self.table.insert(Connection { set, handle, key, owner, state, alarm: None, deadline });
+        let id = self.table.insert(Connection { socket_set: set, handle, key, owner, state, alarm: None, deadline });
         self.by_key.insert(key, id);
         id
     }
@@ -137,7 +137,7 @@ impl Libos {
             matches!(socket.state, SocketState::Listening { .. }) && socket.address_rank(to).is_some()
         };
         let listeners: Vec<_> =
-            self.sockets.bound(SOCK_STREAM, key.0).filter(|(_, s)| is_syn && is_listening(s)).collect();
+            self.sockets.bound_to(SOCK_STREAM, key.0).filter(|(_, s)| is_syn && is_listening(s)).collect();
         // `SO_REUSEPORT` allows several listeners. IPv4 listeners win over IPv6 ones.
         let family = listeners.iter().map(|(_, listener)| listener.family).min();
         let listeners: Vec<_> = listeners.into_iter().filter(|(_, s)| Some(s.family) == family).collect();
@@ -145,7 +145,7 @@ impl Libos {
             return false;
         };
         let is_full = matches!(&listener.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
-        if is_full || self.is_at_connection_limit() || listener.handshakes.len() >= MAX_HANDSHAKES {
+        if is_full || self.is_at_connection_limit() || listener.pending_handshakes.len() >= MAX_HANDSHAKES {
             // Drop the SYN, as Linux does. The client retransmits.
             return true;
         }
@@ -156,7 +156,7 @@ impl Libos {
         let deadline = self.now.0.saturating_add(HANDSHAKE_TIMEOUT_NS);
         let id = self.sockets.connections.add(socket, key, Owner::Listener(owner), deadline);
         if let Some(listener) = self.sockets.table.get_mut(owner) {
-            listener.handshakes.push(id);
+            listener.pending_handshakes.push(id);
         }
         self.poll_connection(id, Some(frame));
         true
@@ -177,17 +177,17 @@ impl Libos {
             connection.tcp_mut().abort();
         }
         let (unread, unsent) = (connection.tcp().recv_queue(), connection.tcp().send_queue());
-        net.poll(now, frame, &mut connection.set, &mut self.outputs);
+        net.poll(now, frame, &mut connection.socket_set, &mut self.outputs);
         if owner == Owner::Orphan && connection.tcp().recv_queue() > 0 {
             connection.tcp_mut().abort();
-            net.poll(now, None, &mut connection.set, &mut self.outputs);
+            net.poll(now, None, &mut connection.socket_set, &mut self.outputs);
         }
         let tcp = connection.tcp();
         let (state, has_sent) = (tcp.state(), tcp.send_queue() < unsent);
         let events = Readiness::IN
             .when(tcp.recv_queue() > unread)
             .union(Readiness::OUT.when(has_sent && unsent == TCP_BUFFER_BYTES));
-        let next = net.interface.poll_at(instant(now), &connection.set);
+        let next = net.interface.poll_at(instant(now), &connection.socket_set);
         let is_finished = match state {
             tcp::State::Closed => timed_out || tcp.remote_endpoint().is_none(),
             tcp::State::TimeWait => next.is_none_or(|next| next > instant(now) + ACK_DELAY),
@@ -204,11 +204,11 @@ impl Libos {
             connection.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
             connection.alarm = next.map(|at| self.alarms.set(at, Alarm::Tcp(id)));
         }
-        let before = core::mem::replace(&mut connection.state, state);
+        let previous_state = core::mem::replace(&mut connection.state, state);
         match owner {
             Owner::Orphan if is_finished => self.sockets.connections.remove(id),
             Owner::Listener(listener) if state != tcp::State::SynReceived => self.finish_handshake(id, listener),
-            Owner::Socket(socket) if state != before => self.handle_state_change(socket, state, timed_out),
+            Owner::Socket(socket) if state != previous_state => self.handle_state_change(socket, state, timed_out),
             Owner::Socket(socket) if events.0 != 0 => self.notify(WaitKey::Socket(socket), events),
             _ => {}
         }
@@ -225,7 +225,7 @@ impl Libos {
             tcp::State::Closed if !socket.peer_finished => {
                 // This is a reset, unless the guest had already shut down its side.
                 socket.peer_finished = true;
-                socket.error = (!socket.shut[1]).then_some(Errno::ECONNRESET);
+                socket.error = (!socket.shutdown_flags[1]).then_some(Errno::ECONNRESET);
             }
             tcp::State::SynSent | tcp::State::SynReceived | tcp::State::Closed => {}
             _ if was_connecting => socket.state = SocketState::Connected,
@@ -241,14 +241,14 @@ impl Libos {
         else {
             return;
         };
-        listener.handshakes.retain(|&other| other != id);
-        let mut new = Socket::new(listener.family, SOCK_STREAM);
-        (new.state, new.transport, new.options) =
+        listener.pending_handshakes.retain(|&other| other != id);
+        let mut accepted = Socket::new(listener.family, SOCK_STREAM);
+        (accepted.state, accepted.transport, accepted.options) =
             (SocketState::Connected, Transport::Tcp(id), listener.options.clone());
-        new.remote = address(connection.key.1);
-        new.local = connection.tcp().local_endpoint().map_or(Address::None, address);
+        accepted.remote = address_from_endpoint(connection.key.1);
+        accepted.local = connection.tcp().local_endpoint().map_or(Address::None, address_from_endpoint);
         let is_established = connection.tcp().is_active() && matches!(listener.state, SocketState::Listening { .. });
-        let Some(socket) = is_established.then(|| self.new_socket(new).ok()).flatten() else {
+        let Some(socket) = is_established.then(|| self.new_socket(accepted).ok()).flatten() else {
             return self.close_tcp(id, true);
         };
         if let Some(connection) = self.connection(id) {
@@ -265,21 +265,21 @@ impl Libos {
         if self.is_at_connection_limit() {
             return Err(Errno::ENOBUFS);
         }
-        let local = self.autobind(owner)?;
+        let local_port = self.autobind(owner)?;
         let remote = endpoint(ip, port)?;
         let net = self.sockets.net.as_mut().ok_or(Errno::ENETUNREACH)?;
-        let (own, _) = net.local_address().ok_or(Errno::ENETUNREACH)?;
+        let (local_ip, _) = net.local_address().ok_or(Errno::ENETUNREACH)?;
         let mut tcp = new_socket();
-        tcp.connect(net.interface.context(), remote, local).map_err(|_| Errno::ENETUNREACH)?;
+        tcp.connect(net.interface.context(), remote, local_port).map_err(|_| Errno::ENETUNREACH)?;
         if let Transport::Tcp(failed) = self.socket(owner)?.transport {
             self.close_tcp(failed, true);
         }
         let deadline = self.now.0.saturating_add(CONNECTION_TIMEOUT_NS);
-        let id = self.sockets.connections.add(tcp, (local, remote), Owner::Socket(owner), deadline);
+        let id = self.sockets.connections.add(tcp, (local_port, remote), Owner::Socket(owner), deadline);
         let socket = self.socket_mut(owner)?;
         (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
         socket.remote = Address::Inet(ip, port);
-        socket.local = Address::Inet(Ip::v4(own), local);
+        socket.local = Address::Inet(Ip::v4(local_ip), local_port);
         self.poll_connection(id, None);
         Ok(())
     }
@@ -292,13 +292,13 @@ impl Libos {
         peek: bool,
     ) -> Result<Option<Message>, Errno> {
         let tcp = self.connection(id).ok_or(Errno::ENOTCONN)?.tcp_mut();
-        let before = tcp.recv_queue();
-        if before > 0 {
-            let mut bytes = vec![0; max.min(before)];
+        let queued = tcp.recv_queue();
+        if queued > 0 {
+            let mut bytes = vec![0; max.min(queued)];
             let len = if peek { tcp.peek_slice(&mut bytes) } else { tcp.recv_slice(&mut bytes) }.unwrap_or(0);
             bytes.truncate(len);
             // Send a window update only if this read frees much space or the buffer was more than half full.
-            if !peek && (len >= TCP_BUFFER_BYTES / 4 || before > TCP_BUFFER_BYTES / 2) {
+            if !peek && (len >= TCP_BUFFER_BYTES / 4 || queued > TCP_BUFFER_BYTES / 2) {
                 self.poll_connection(id, None);
             }
             return Ok(Some(Message { bytes: bytes.into(), ..Message::default() }));
@@ -311,11 +311,11 @@ impl Libos {
         if let Some(error) = socket.error.take() {
             return Err(error);
         }
-        Ok((at_eof || socket.shut[0]).then(Message::default))
+        Ok((at_eof || socket.shutdown_flags[0]).then(Message::default))
     }
 
     /// Returns the number of readable bytes.
-    pub(crate) fn tcp_len(&self, id: u32) -> usize {
+    pub(crate) fn tcp_readable_bytes(&self, id: u32) -> usize {
         self.sockets.connections.table.get(id).map_or(0, |connection| connection.tcp().recv_queue())
     }
 
@@ -347,9 +347,9 @@ impl Libos {
         if socket.state == SocketState::Connecting {
             return Readiness(0);
         }
-        let ended = !tcp.may_recv();
-        let reads = Readiness::IN.when(tcp.can_recv() || ended).union(Readiness::RDHUP.when(ended));
-        let is_finished = !tcp.may_send() && ended;
+        let read_closed = !tcp.may_recv();
+        let reads = Readiness::IN.when(tcp.can_recv() || read_closed).union(Readiness::RDHUP.when(read_closed));
+        let is_finished = !tcp.may_send() && read_closed;
         reads.union(Readiness::OUT.when(tcp.can_send() || !tcp.may_send())).union(Readiness::HUP.when(is_finished))
     }
 

@@ -45,7 +45,7 @@ const TCGETS2: u64 = 0x802c_542a;
 const TCSETS2: u64 = 0x402c_542b;
 const TCSETSF2: u64 = 0x402c_542d;
 /// For each byte of `struct termio`, its offset in `struct termios`.
-const TERMIO: [usize; 17] = [0, 1, 4, 5, 8, 9, 12, 13, 16, 17, 18, 19, 20, 21, 22, 23, 24];
+const TERMIO_OFFSETS: [usize; 17] = [0, 1, 4, 5, 8, 9, 12, 13, 16, 17, 18, 19, 20, 21, 22, 23, 24];
 const SPEED: [u8; 4] = 38400u32.to_le_bytes();
 
 impl Libos {
@@ -91,7 +91,7 @@ impl Libos {
     }
 
     /// Returns the number of readable bytes (`FIONREAD`).
-    pub(crate) fn terminal_len(&self, end: TerminalEnd) -> usize {
+    pub(crate) fn terminal_readable_bytes(&self, end: TerminalEnd) -> usize {
         self.terminals.get(end.id).map_or(0, |entry| if end.is_master { entry.output.len() } else { entry.input.len() })
     }
 }
@@ -103,27 +103,28 @@ impl SyscallContext<'_> {
         let terminal = self.os.terminal(end.id)?;
         if !end.is_master && terminal.session == session && terminal.foreground_group != group && !terminal.is_hung_up {
             // A background job stops until it moves to the foreground.
-            if self.process().action(SIGTTIN).handler == SIG_IGN || self.task().mask & signal::bit(SIGTTIN) != 0 {
+            if self.process().action(SIGTTIN).handler == SIG_IGN || self.task().signal_mask & signal::bit(SIGTTIN) != 0
+            {
                 return Err(Errno::EIO.into());
             }
             signal::send_to_group(self.os, group, SIGTTIN);
             return Err(self.block_on(WaitKey::Terminal(end.id)));
         }
-        let taken = match (end.is_master, terminal.output.len()) {
+        let data = match (end.is_master, terminal.output.len()) {
             (false, _) => terminal.take_input(max),
             (true, 0) if terminal.open_count == Some(0) => return Err(Errno::EIO.into()),
             (true, 0) => return Ok(None),
             (true, len) => Some(terminal.output.drain(..len.min(max)).collect()),
         };
-        if taken.is_some() {
+        if data.is_some() {
             self.os.notify(WaitKey::Terminal(end.id), Readiness::OUT);
         } else if let Some(ns) = terminal.read_timeout_ns() {
             if ns == 0 || self.task().progress.timed_out {
                 return Ok(Some(Vec::new()));
             }
-            self.wait_until(VirtTime(self.os.now.0.saturating_add(ns)));
+            self.set_wait_deadline(VirtTime(self.os.now.0.saturating_add(ns)));
         }
-        Ok(taken)
+        Ok(data)
     }
 
     pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u64, arg: u64) -> SyscallResult {
@@ -142,10 +143,13 @@ impl SyscallContext<'_> {
                 self.read_into(arg, &mut settings)?;
                 self.os.terminal(end.id)?.set_termios(&settings);
             }
-            (TCGETA, _) => self.write(arg, &TERMIO.map(|at| settings[at]))?,
+            (TCGETA, _) => self.write(arg, &TERMIO_OFFSETS.map(|at| settings[at]))?,
             (TCSETA..=TCSETAF, _) => {
                 let mut settings = settings;
-                TERMIO.iter().zip(self.read(arg, TERMIO.len())?).for_each(|(&at, byte)| settings[at] = byte);
+                TERMIO_OFFSETS
+                    .iter()
+                    .zip(self.read(arg, TERMIO_OFFSETS.len())?)
+                    .for_each(|(&at, byte)| settings[at] = byte);
                 self.os.terminal(end.id)?.set_termios(&settings);
             }
             (TIOCGWINSZ, _) => self.write(arg, &size)?,

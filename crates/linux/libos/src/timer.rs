@@ -42,15 +42,15 @@ pub(crate) struct EventFd {
 pub(crate) struct TimerFd {
     clock: u64,
     interval_ns: u64,
-    expired: u64,
+    expirations: u64,
     alarm: Option<AlarmId>,
 }
 
 /// All eventfd and timerfd objects.
 #[derive(Default)]
 pub(crate) struct TimerTables {
-    pub(crate) events: Table<EventFd>,
-    pub(crate) timers: Table<TimerFd>,
+    pub(crate) eventfds: Table<EventFd>,
+    pub(crate) timerfds: Table<TimerFd>,
 }
 
 /// Returns the number of expirations up to `now`, and the next expiry.
@@ -69,8 +69,8 @@ impl Libos {
         self.config.epoch_ns.saturating_add(self.now.0)
     }
 
-    pub(crate) fn read_event(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let event = self.timer_tables.events.get_mut(id).ok_or(Errno::EBADF)?;
+    pub(crate) fn read_eventfd(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+        let event = self.timer_tables.eventfds.get_mut(id).ok_or(Errno::EBADF)?;
         if max < 8 {
             return Err(Errno::EINVAL);
         }
@@ -83,8 +83,8 @@ impl Libos {
         Ok(Some(taken.to_le_bytes().to_vec()))
     }
 
-    pub(crate) fn write_event(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
-        let event = self.timer_tables.events.get_mut(id).ok_or(Errno::EBADF)?;
+    pub(crate) fn write_eventfd(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+        let event = self.timer_tables.eventfds.get_mut(id).ok_or(Errno::EBADF)?;
         let added = u64::from_le_bytes(bytes.try_into().map_err(|_| Errno::EINVAL)?);
         if added == u64::MAX {
             return Err(Errno::EINVAL);
@@ -99,36 +99,36 @@ impl Libos {
         }
     }
 
-    pub(crate) fn event_ready(&self, id: u32) -> Readiness {
-        let Some(event) = self.timer_tables.events.get(id) else { return Readiness::ERR };
+    pub(crate) fn eventfd_ready(&self, id: u32) -> Readiness {
+        let Some(event) = self.timer_tables.eventfds.get(id) else { return Readiness::ERR };
         Readiness::IN.when(event.count > 0).union(Readiness::OUT.when(event.count < u64::MAX - 1))
     }
 
-    pub(crate) fn read_timer(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        let timer = self.timer_tables.timers.get_mut(id).ok_or(Errno::EBADF)?;
+    pub(crate) fn read_timerfd(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+        let timer = self.timer_tables.timerfds.get_mut(id).ok_or(Errno::EBADF)?;
         if max < 8 {
             return Err(Errno::EINVAL);
         }
-        let expired = core::mem::take(&mut timer.expired);
+        let expired = core::mem::take(&mut timer.expirations);
         Ok((expired > 0).then(|| expired.to_le_bytes().to_vec()))
     }
 
-    pub(crate) fn timer_ready(&self, id: u32) -> Readiness {
-        Readiness::IN.when(self.timer_tables.timers.get(id).is_some_and(|timer| timer.expired > 0))
+    pub(crate) fn timerfd_ready(&self, id: u32) -> Readiness {
+        Readiness::IN.when(self.timer_tables.timerfds.get(id).is_some_and(|timer| timer.expirations > 0))
     }
 
-    pub(crate) fn close_timer(&mut self, id: u32) {
-        if let Some(alarm) = self.timer_tables.timers.remove(id).and_then(|timer| timer.alarm) {
+    pub(crate) fn close_timerfd(&mut self, id: u32) {
+        if let Some(alarm) = self.timer_tables.timerfds.remove(id).and_then(|timer| timer.alarm) {
             self.alarms.cancel(alarm);
         }
     }
 
     pub(crate) fn fire_timerfd(&mut self, id: u32) {
         let now = self.now;
-        let Some(timer) = self.timer_tables.timers.get_mut(id) else { return };
+        let Some(timer) = self.timer_tables.timerfds.get_mut(id) else { return };
         let due = timer.alarm.take().map_or(now, |(due, _)| due);
         let (expirations, next) = next_expiry(due, timer.interval_ns, now);
-        timer.expired = timer.expired.saturating_add(expirations);
+        timer.expirations = timer.expirations.saturating_add(expirations);
         timer.alarm = next.map(|next| self.alarms.set(next, Alarm::TimerFd(id)));
         self.notify(WaitKey::Timer(id), Readiness::IN);
     }
@@ -142,18 +142,18 @@ impl Libos {
         signal::send_to_process(self, pid, SigInfo::kernel(SIGALRM));
     }
 
-    pub(crate) fn fire_posix_timer(&mut self, pid: u32, number: u32) {
+    pub(crate) fn fire_posix_timer(&mut self, pid: u32, timer_id: u32) {
         let now = self.now;
-        let Some(timer) = self.processes.get_mut(&pid).and_then(|process| process.timers.get_mut(&number)) else {
+        let Some(timer) = self.processes.get_mut(&pid).and_then(|process| process.timers.get_mut(&timer_id)) else {
             return;
         };
         let due = timer.alarm.take().map_or(now, |(due, _)| due);
         let (expirations, next) = next_expiry(due, timer.interval_ns, now);
         timer.overrun = expirations - 1;
-        timer.alarm = next.map(|next| self.alarms.set(next, Alarm::Posix(pid, number)));
+        timer.alarm = next.map(|next| self.alarms.set(next, Alarm::Posix(pid, timer_id)));
         let PosixTimer { signal, value, task, overrun, .. } = *timer;
         // `SI_TIMER` carries the timer ID, the overrun count and the user value.
-        let words = [u64::from(number) | overrun.min(i32::MAX as u64) << 32, value, 0, 0];
+        let words = [u64::from(timer_id) | overrun.min(i32::MAX as u64) << 32, value, 0, 0];
         let info = SigInfo { signal, code: -2, words, fault: [0; 3] };
         match task {
             _ if signal == 0 => true,
@@ -183,14 +183,14 @@ impl SyscallContext<'_> {
         if is_task {
             return self.task().cpu_time_ns + quantum_ns;
         }
-        let (ended, tasks) = (self.process().cpu_time_ns[0], self.process().tasks.clone());
+        let (exited_threads_ns, tasks) = (self.process().cpu_time_ns[0], self.process().tasks.clone());
         let live_ns: u64 = tasks.iter().filter_map(|id| self.os.tasks.get(id)).map(|task| task.cpu_time_ns).sum();
-        ended + live_ns + quantum_ns
+        exited_threads_ns + live_ns + quantum_ns
     }
 
     pub(crate) fn clock_gettime(&mut self, clock: u64, to: u64) -> SyscallResult {
         let time = self.read_clock(clock)?;
-        self.write_time(to, time)?;
+        self.write_timespec(to, time)?;
         Ok(0)
     }
 
@@ -226,7 +226,7 @@ impl SyscallContext<'_> {
 
     /// Implements `clock_nanosleep` and `nanosleep`.
     pub(crate) fn sleep(&mut self, clock: u64, flags: u64, time: u64, remaining: u64) -> SyscallResult {
-        let ns = self.read_time(time)?;
+        let ns = self.read_timespec(time)?;
         let progress = self.task().progress;
         if progress.timed_out {
             return Ok(0);
@@ -246,7 +246,7 @@ impl SyscallContext<'_> {
         if flags & TIMER_ABSTIME == 0 && self.has_signal() {
             self.write_optional(remaining, &encode_timespec(deadline.0 - now.0))?;
         }
-        self.wait_until(deadline);
+        self.set_wait_deadline(deadline);
         Err(SyscallExit::Block(Restart::Eintr))
     }
 
@@ -271,12 +271,12 @@ impl SyscallContext<'_> {
     pub(crate) fn setitimer(&mut self, which: u64, new: u64, old: u64) -> SyscallResult {
         let now = self.os.now;
         let (alarm, mut interval) = self.process().real_timer;
-        let cpu = match which {
+        let cpu_timer_index = match which {
             0 => None,
             1 | 2 => Some(which as usize - 1),
             _ => return Err(Errno::EINVAL.into()),
         };
-        let microseconds = |bytes: &[u8], at| {
+        let parse_timeval_ns = |bytes: &[u8], at| {
             let (seconds, us) = (get_u64(bytes, at), get_u64(bytes, at + 8));
             (us < 1_000_000 && seconds <= i64::MAX as u64)
                 .then(|| seconds.saturating_mul(1_000_000).saturating_add(us).saturating_mul(1000))
@@ -285,14 +285,14 @@ impl SyscallContext<'_> {
             0 => None,
             _ => {
                 let bytes = self.read(new, 32)?;
-                let (interval, first) = (microseconds(&bytes, 0), microseconds(&bytes, 16));
+                let (interval, first) = (parse_timeval_ns(&bytes, 0), parse_timeval_ns(&bytes, 16));
                 Some((interval.ok_or(Errno::EINVAL)?, first.ok_or(Errno::EINVAL)?))
             }
         };
         if old != 0 {
             let mut remaining = alarm.map_or(0, |(due, _)| due.0.saturating_sub(now.0).max(1000));
-            if let Some(cpu) = cpu {
-                (remaining, interval) = self.cpu_timer(cpu);
+            if let Some(cpu_timer_index) = cpu_timer_index {
+                (remaining, interval) = self.cpu_timer(cpu_timer_index);
             }
             let words = [
                 interval / 1_000_000_000,
@@ -303,8 +303,8 @@ impl SyscallContext<'_> {
             let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
             self.write(old, &bytes)?;
         }
-        if let (Some(cpu), Some((interval, first))) = (cpu, requested) {
-            self.set_cpu_timer(cpu, first, interval);
+        if let (Some(cpu_timer_index), Some((interval, first))) = (cpu_timer_index, requested) {
+            self.set_cpu_timer(cpu_timer_index, first, interval);
         } else if let Some((interval, first)) = requested {
             if let Some(alarm) = alarm {
                 self.os.alarms.cancel(alarm);
@@ -335,11 +335,11 @@ impl SyscallContext<'_> {
         }
         let mut timer = PosixTimer { signal: SIGALRM, ..PosixTimer::default() };
         let timers = &self.process().timers;
-        let number = (0..).find(|number| !timers.contains_key(number)).unwrap_or(0);
+        let timer_id = (0..).find(|timer_id| !timers.contains_key(timer_id)).unwrap_or(0);
         if timers.len() >= MAX_TIMERS {
             return Err(Errno::EAGAIN.into());
         }
-        timer.value = u64::from(number);
+        timer.value = u64::from(timer_id);
         timer.epoch_ns = if clock == REALTIME { self.os.config.epoch_ns } else { 0 };
         if event != 0 {
             let bytes = self.read(event, 64)?;
@@ -356,19 +356,19 @@ impl SyscallContext<'_> {
                 return Err(Errno::EINVAL.into());
             }
         }
-        self.write_u32(to, number)?;
-        self.process().timers.insert(number, timer);
+        self.write_u32(to, timer_id)?;
+        self.process().timers.insert(timer_id, timer);
         Ok(0)
     }
 
-    fn posix_timer(&mut self, number: u64) -> Result<&mut PosixTimer, Errno> {
-        self.process().timers.get_mut(&(number as u32)).ok_or(Errno::EINVAL)
+    fn posix_timer(&mut self, timer_id: u64) -> Result<&mut PosixTimer, Errno> {
+        self.process().timers.get_mut(&(timer_id as u32)).ok_or(Errno::EINVAL)
     }
 
-    pub(crate) fn timer_settime(&mut self, number: u64, flags: u64, new: u64, old: u64) -> SyscallResult {
+    pub(crate) fn timer_settime(&mut self, timer_id: u64, flags: u64, new: u64, old: u64) -> SyscallResult {
         let (now, pid) = (self.os.now, self.pid);
-        let before = *self.posix_timer(number)?;
-        let (interval_ns, first) = (self.read_time(new)?, self.read_time(new.wrapping_add(16))?);
+        let before = *self.posix_timer(timer_id)?;
+        let (interval_ns, first) = (self.read_timespec(new)?, self.read_timespec(new.wrapping_add(16))?);
         if old != 0 {
             self.write_itimerspec(old, before.interval_ns, before.alarm)?;
         }
@@ -380,8 +380,8 @@ impl SyscallContext<'_> {
         } else {
             now.0.saturating_add(first)
         };
-        let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::Posix(pid, number as u32)));
-        let timer = self.posix_timer(number)?;
+        let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::Posix(pid, timer_id as u32)));
+        let timer = self.posix_timer(timer_id)?;
         (timer.interval_ns, timer.alarm, timer.overrun) = (interval_ns, alarm, 0);
         Ok(0)
     }
@@ -392,18 +392,18 @@ impl SyscallContext<'_> {
         self.write(to, &[encode_timespec(interval_ns), encode_timespec(remaining)].concat())
     }
 
-    pub(crate) fn timer_gettime(&mut self, number: u64, to: u64) -> SyscallResult {
-        let timer = *self.posix_timer(number)?;
+    pub(crate) fn timer_gettime(&mut self, timer_id: u64, to: u64) -> SyscallResult {
+        let timer = *self.posix_timer(timer_id)?;
         self.write_itimerspec(to, timer.interval_ns, timer.alarm)?;
         Ok(0)
     }
 
-    pub(crate) fn timer_getoverrun(&mut self, number: u64) -> SyscallResult {
-        Ok(self.posix_timer(number)?.overrun)
+    pub(crate) fn timer_getoverrun(&mut self, timer_id: u64) -> SyscallResult {
+        Ok(self.posix_timer(timer_id)?.overrun)
     }
 
-    pub(crate) fn timer_delete(&mut self, number: u64) -> SyscallResult {
-        let timer = self.process().timers.remove(&(number as u32)).ok_or(Errno::EINVAL)?;
+    pub(crate) fn timer_delete(&mut self, timer_id: u64) -> SyscallResult {
+        let timer = self.process().timers.remove(&(timer_id as u32)).ok_or(Errno::EINVAL)?;
         if let Some(alarm) = timer.alarm {
             self.os.alarms.cancel(alarm);
         }
@@ -416,7 +416,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let event = EventFd { count: u64::from(count as u32), is_semaphore: flags & EFD_SEMAPHORE != 0 };
-        let event = self.os.timer_tables.events.insert(event);
+        let event = self.os.timer_tables.eventfds.insert(event);
         Ok(self.open_anonymous(FileKind::EventFd(event), flags & !EFD_SEMAPHORE | O_RDWR, b"anon_inode:[eventfd]")?)
     }
 
@@ -425,12 +425,13 @@ impl SyscallContext<'_> {
         if flags & !(O_CLOEXEC | O_NONBLOCK) != 0 || !matches!(clock, REALTIME | MONOTONIC | BOOTTIME | 8 | 9) {
             return Err(Errno::EINVAL.into());
         }
-        let timer = self.os.timer_tables.timers.insert(TimerFd { clock, interval_ns: 0, expired: 0, alarm: None });
+        let timer =
+            self.os.timer_tables.timerfds.insert(TimerFd { clock, interval_ns: 0, expirations: 0, alarm: None });
         Ok(self.open_anonymous(FileKind::TimerFd(timer), flags | O_RDWR, b"anon_inode:[timerfd]")?)
     }
 
     fn timer_of(&mut self, fd: u64) -> Result<u32, Errno> {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::TimerFd(timer) => Ok(timer),
             _ => Err(Errno::EINVAL),
         }
@@ -441,8 +442,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let id = self.timer_of(fd)?;
-        let before = *self.os.timer_tables.timers.get(id).ok_or(Errno::EBADF)?;
-        let (interval_ns, first) = (self.read_time(new)?, self.read_time(new.wrapping_add(16))?);
+        let before = *self.os.timer_tables.timerfds.get(id).ok_or(Errno::EBADF)?;
+        let (interval_ns, first) = (self.read_timespec(new)?, self.read_timespec(new.wrapping_add(16))?);
         if old != 0 {
             self.write_itimerspec(old, before.interval_ns, before.alarm)?;
         }
@@ -452,22 +453,22 @@ impl SyscallContext<'_> {
         let epoch = if matches!(before.clock, REALTIME | 8) { self.os.config.epoch_ns } else { 0 };
         let due = if flags & 1 != 0 { first.saturating_sub(epoch) } else { self.os.now.0.saturating_add(first) };
         let alarm = (first > 0).then(|| self.os.alarms.set(VirtTime(due), Alarm::TimerFd(id)));
-        if let Some(timer) = self.os.timer_tables.timers.get_mut(id) {
-            *timer = TimerFd { interval_ns, alarm, expired: 0, ..before };
+        if let Some(timer) = self.os.timer_tables.timerfds.get_mut(id) {
+            *timer = TimerFd { interval_ns, alarm, expirations: 0, ..before };
         }
         Ok(0)
     }
 
     pub(crate) fn timerfd_gettime(&mut self, fd: u64, to: u64) -> SyscallResult {
         let id = self.timer_of(fd)?;
-        let timer = *self.os.timer_tables.timers.get(id).ok_or(Errno::EBADF)?;
+        let timer = *self.os.timer_tables.timerfds.get(id).ok_or(Errno::EBADF)?;
         self.write_itimerspec(to, timer.interval_ns, timer.alarm)?;
         Ok(0)
     }
 
     /// Implements `signalfd4`: creates a descriptor or updates its mask.
     pub(crate) fn signalfd(&mut self, fd: u64, mask: u64, size: u64, flags: u64) -> SyscallResult {
-        let mask = self.read_mask(mask, size)? & !signal::UNBLOCKABLE;
+        let mask = self.read_sigset(mask, size)? & !signal::UNBLOCKABLE;
         let flags = flags as u32;
         if flags & !(O_CLOEXEC | O_NONBLOCK) != 0 {
             return Err(Errno::EINVAL.into());
@@ -475,7 +476,7 @@ impl SyscallContext<'_> {
         if fd as i32 == -1 {
             return Ok(self.open_anonymous(FileKind::SignalFd(mask), flags | O_RDWR, b"anon_inode:[signalfd]")?);
         }
-        match &mut self.description(fd)?.kind {
+        match &mut self.file_description(fd)?.kind {
             FileKind::SignalFd(before) => *before = mask,
             _ => return Err(Errno::EINVAL.into()),
         }
@@ -484,23 +485,23 @@ impl SyscallContext<'_> {
 
     /// Dequeues as many signals as fit, as `signalfd_siginfo` records.
     pub(crate) fn take_signals(&mut self, mask: u64, max: usize) -> Result<Option<Vec<u8>>, Errno> {
-        const RECORD: usize = 128;
-        if max < RECORD {
+        const RECORD_BYTES: usize = 128;
+        if max < RECORD_BYTES {
             return Err(Errno::EINVAL);
         }
-        let mut taken = Vec::new();
-        while taken.len() + RECORD <= max {
-            let own = self.task().pending.take(mask);
-            let Some(info) = own.or_else(|| self.process().pending.take(mask)) else { break };
-            let mut record = vec![0; RECORD];
+        let mut records = Vec::new();
+        while records.len() + RECORD_BYTES <= max {
+            let task_signal = self.task().pending_signals.take(mask);
+            let Some(info) = task_signal.or_else(|| self.process().pending.take(mask)) else { break };
+            let mut record = vec![0; RECORD_BYTES];
             let words = [u64::from(info.signal), info.code as u32 as u64, info.words[0] >> 32];
             put_u64(&mut record, 0, words[0]);
             put_u64(&mut record, 8, words[1] | info.words[0] << 32);
             put_u64(&mut record, 16, words[2]);
             put_u64(&mut record, 40, info.words[1] & 0xffff_ffff | info.words[1] << 32);
             put_u64(&mut record, 48, info.words[1]);
-            taken.extend_from_slice(&record);
+            records.extend_from_slice(&record);
         }
-        Ok((!taken.is_empty()).then_some(taken))
+        Ok((!records.is_empty()).then_some(records))
     }
 }

@@ -28,12 +28,12 @@ fn number(text: &[u8]) -> Option<u32> {
 }
 
 /// Splits each line into its colon-separated fields.
-fn lines(text: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
+fn records(text: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     text.split(|&byte| byte == b'\n').map(|line| line.split(|&byte| byte == b':').collect())
 }
 
 /// Resolves `USER[:GROUP]`, each a name or a number. An empty name means root.
-fn find(name: &[u8], passwd: &[u8], group: &[u8]) -> Option<User> {
+fn find_user(name: &[u8], passwd: &[u8], group: &[u8]) -> Option<User> {
     let (user, group_name) = match name.iter().position(|&byte| byte == b':') {
         Some(at) => (&name[..at], Some(&name[at + 1..])),
         None => (name, None),
@@ -41,8 +41,8 @@ fn find(name: &[u8], passwd: &[u8], group: &[u8]) -> Option<User> {
     // Root exists even without `/etc/passwd`, as in single-binary images.
     let number = |text: &[u8]| if text == b"root" { Some(0) } else { number(text) };
     let user = if user.is_empty() { b"0" } else { user };
-    let by_name = lines(passwd).find(|entry| entry.len() > 5 && entry[0] == user);
-    let by_number = || lines(passwd).find(|entry| entry.len() > 5 && entry[2] == user);
+    let by_name = records(passwd).find(|entry| entry.len() > 5 && entry[0] == user);
+    let by_number = || records(passwd).find(|entry| entry.len() > 5 && entry[2] == user);
     let entry = by_name.or_else(by_number);
     let (uid, gid, name, home) = match &entry {
         Some(entry) => (number(entry[2])?, number(entry[3])?, entry[0], entry[5]),
@@ -56,10 +56,10 @@ fn find(name: &[u8], passwd: &[u8], group: &[u8]) -> Option<User> {
         let is_member = |entry: &Vec<&[u8]>| {
             entry.len() > 3 && !name.is_empty() && entry[3].split(|&byte| byte == b',').any(|n| n == name)
         };
-        let groups = lines(group).filter(is_member).filter_map(|entry| number(entry[2])).collect();
+        let groups = records(group).filter(is_member).filter_map(|entry| number(entry[2])).collect();
         return Some(User { uid, gid, groups, home });
     };
-    let named = lines(group).find(|entry| entry.len() > 2 && entry[0] == group_name);
+    let named = records(group).find(|entry| entry.len() > 2 && entry[0] == group_name);
     let gid = named.and_then(|entry| number(entry[2])).or_else(|| number(group_name))?;
     Some(User { uid, gid, groups: Vec::new(), home })
 }
@@ -84,7 +84,7 @@ impl Libos {
     pub(crate) fn lookup_user(&mut self, name: &[u8], backend: &mut dyn Backend) -> Result<User, Errno> {
         let mut read = |path: &[u8]| {
             let lookup = self.walk(1, Node::File(ROOT), path, true);
-            let Ok(Node::File(ino)) = lookup.and_then(|lookup| lookup.found()) else { return Vec::new() };
+            let Ok(Node::File(ino)) = lookup.and_then(|lookup| lookup.existing_node()) else { return Vec::new() };
             let size = self.vfs.stat(ino).map_or(0, |stat| stat.size).min(MAX_DATABASE_BYTES);
             let mut bytes = vec![0; size as usize];
             let read = self.read_file(ino, 0, &mut bytes, backend).unwrap_or(0);
@@ -93,7 +93,7 @@ impl Libos {
         };
         // Use relative paths to start at the machine's root, even if the initial process has called `chroot`.
         let (passwd, group) = (read(b"etc/passwd"), read(b"etc/group"));
-        find(name, &passwd, &group).ok_or(Errno::ESRCH)
+        find_user(name, &passwd, &group).ok_or(Errno::ESRCH)
     }
 }
 
@@ -106,18 +106,18 @@ mod tests {
 
     #[test]
     fn resolves_users_and_groups() {
-        let found = |name: &str| find(name.as_bytes(), PASSWD, GROUP).map(|u| (u.uid, u.gid, u.groups));
-        assert_eq!(found(""), Some((0, 0, vec![])));
-        assert_eq!(found("redis"), Some((999, 1000, vec![33])));
-        assert_eq!(found("999"), Some((999, 1000, vec![33])));
-        assert_eq!(found("redis:ssl"), Some((999, 33, vec![])));
-        assert_eq!(found("5:6"), Some((5, 6, vec![])));
-        assert_eq!(found("12"), Some((7, 7, vec![])), "a name wins over a number");
-        assert_eq!(find(b"root:root", b"", b""), find(b"0:0", b"", b""), "root needs no passwd entry");
-        assert_eq!((found("nginx"), found("redis:unknown"), found("-1")), (None, None, None));
-        assert_eq!(find(b"redis", PASSWD, GROUP).expect("resolve the user").home, b"/data");
+        let resolve = |name: &str| find_user(name.as_bytes(), PASSWD, GROUP).map(|u| (u.uid, u.gid, u.groups));
+        assert_eq!(resolve(""), Some((0, 0, vec![])));
+        assert_eq!(resolve("redis"), Some((999, 1000, vec![33])));
+        assert_eq!(resolve("999"), Some((999, 1000, vec![33])));
+        assert_eq!(resolve("redis:ssl"), Some((999, 33, vec![])));
+        assert_eq!(resolve("5:6"), Some((5, 6, vec![])));
+        assert_eq!(resolve("12"), Some((7, 7, vec![])), "a user name must take precedence over a numeric ID");
+        assert_eq!(find_user(b"root:root", b"", b""), find_user(b"0:0", b"", b""), "root needs no passwd entry");
+        assert_eq!((resolve("nginx"), resolve("redis:unknown"), resolve("-1")), (None, None, None));
+        assert_eq!(find_user(b"redis", PASSWD, GROUP).expect("resolve the user").home, b"/data");
         let mut env = vec![b"A=1".to_vec()];
-        find(b"0", b"", b"").expect("resolve root").add_default_home(&mut env);
+        find_user(b"0", b"", b"").expect("resolve root").add_default_home(&mut env);
         assert_eq!(env[1], b"HOME=/root");
     }
 }

@@ -1,12 +1,12 @@
 //! Disk I/O for persistent volumes: loading, commits and compaction.
 //!
-//! Volume files live in the in-memory tree, and the disk holds a log of their changes (`pollux-volume`). A
-//! durability request (`fsync`, `O_SYNC`, `msync`) waits for a *commit* of all changes on that volume. After
-//! a power failure, a volume therefore holds its state at one instant, no earlier than the last completed
-//! request.
+//! Volume files live in the in-memory tree, and the disk holds a log of their changes (`pollux-volume`). A durability
+//! request (`fsync`, `O_SYNC`, `msync`) waits for a *commit* of all changes on that volume. After a power failure, a
+//! volume therefore holds its state at one instant, no earlier than the last completed request. Compaction writes a
+//! *checkpoint*, a full copy of the files, and then switches the log to it.
 //!
-//! Disk requests are issued only at steps, never while an input is applied. Replicas thus issue the same
-//! requests however inputs are batched. The initial task starts after all volumes are loaded, and the machine
+//! Disk requests are issued only during a syscall, fault or tick, never while an input is applied. Replicas thus issue
+//! the same requests however inputs are batched. The initial task starts after all volumes are loaded, and the machine
 //! exits after all are flushed.
 //!
 //! Dirty tracking is in `vfs::writeback`.
@@ -38,7 +38,7 @@ const EXIT_VOLUME_UNREADABLE: i32 = 1;
 type PendingRead = (RequestId, u64, u32);
 
 enum DiskState {
-    Reading { reader: Box<VolumeReader>, pending_read: Option<PendingRead>, next: RequestId },
+    Loading { reader: Box<VolumeReader>, pending_read: Option<PendingRead>, next: RequestId },
     Open(Box<VolumeWriter>),
     Failed,
 }
@@ -77,14 +77,14 @@ pub(crate) struct Disks {
     /// A completion or timer has not been processed yet.
     needs_poll: bool,
     /// Whether the write-back alarm is set.
-    is_armed: bool,
+    is_writeback_armed: bool,
 }
 
 impl Disks {
     pub(crate) fn new(volumes: &[crate::kernel::VolumeConfig], max_pages: u64) -> Self {
         let disk = |volume: &crate::kernel::VolumeConfig| Disk {
             slot: volume.slot,
-            state: DiskState::Reading {
+            state: DiskState::Loading {
                 reader: Box::new(VolumeReader::new(volume.bytes, max_pages.saturating_mul(REPLAY_MEMORY_FACTOR))),
                 pending_read: None,
                 next: 0,
@@ -100,7 +100,7 @@ impl Disks {
             is_closing: false,
             is_closed: false,
         };
-        Self { list: volumes.iter().map(disk).collect(), needs_poll: !volumes.is_empty(), is_armed: false }
+        Self { list: volumes.iter().map(disk).collect(), needs_poll: !volumes.is_empty(), is_writeback_armed: false }
     }
 
     pub(crate) fn needs_poll(&self) -> bool {
@@ -108,8 +108,8 @@ impl Disks {
     }
 
     /// Returns whether any volume is still loading.
-    pub(crate) fn is_reading(&self) -> bool {
-        self.list.iter().any(|disk| matches!(disk.state, DiskState::Reading { .. }))
+    pub(crate) fn is_loading(&self) -> bool {
+        self.list.iter().any(|disk| matches!(disk.state, DiskState::Loading { .. }))
     }
 
     /// Returns the outstanding requests, oldest first for each disk.
@@ -118,7 +118,7 @@ impl Disks {
         for Disk { slot, state, .. } in &self.list {
             let mut push_request = |request, op| pending.push(Output::Disk(DiskRequest { slot: *slot, request, op }));
             match state {
-                DiskState::Reading { pending_read: Some((request, offset, len)), .. } => {
+                DiskState::Loading { pending_read: Some((request, offset, len)), .. } => {
                     push_request(*request, DiskOp::Read { offset: *offset, len: *len });
                 }
                 DiskState::Open(writer) => writer.pending().for_each(|(request, op)| push_request(request, op.clone())),
@@ -130,7 +130,7 @@ impl Disks {
 
     pub(crate) fn state_hash(&self) -> u64 {
         self.list.iter().fold(0, |hash: u64, disk| match &disk.state {
-            DiskState::Reading { next, .. } => hash.rotate_left(9) ^ next,
+            DiskState::Loading { next, .. } => hash.rotate_left(9) ^ next,
             DiskState::Open(writer) => hash.rotate_left(9) ^ writer.state_hash(),
             DiskState::Failed => hash.rotate_left(9),
         })
@@ -139,7 +139,7 @@ impl Disks {
 
 impl Disk {
     /// Returns a commit's result, or `None` if it has not finished.
-    fn outcome(&self, commit: u64) -> Option<Result<(), Errno>> {
+    fn commit_result(&self, commit: u64) -> Option<Result<(), Errno>> {
         let has_failed = self.failed_commit >= commit && self.failed_commit == self.finished_commit;
         (self.finished_commit >= commit).then_some(if has_failed { Err(Errno::EIO) } else { Ok(()) })
     }
@@ -150,13 +150,13 @@ impl Libos {
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
         self.disks.needs_poll = true;
         match &mut self.disks.list[index].state {
-            DiskState::Reading { reader, pending_read, .. } => {
+            DiskState::Loading { reader, pending_read, .. } => {
                 let Some((_, _, len)) = pending_read.take_if(|pending_read| pending_read.0 == request) else { return };
-                let taken = match status {
+                let result = match status {
                     DiskStatus::Ok if data.len() == len as usize => reader.feed(data).map_err(|e| e.to_string()),
                     _ => Err("disk I/O error".into()),
                 };
-                if let Err(reason) = taken {
+                if let Err(reason) = result {
                     self.fail_volume(index, &reason);
                 }
             }
@@ -173,25 +173,26 @@ impl Libos {
     }
 
     fn report_volume_error(&mut self, index: usize, message: &str) {
-        let at = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
-        self.write_console(format!("pollux: the volume at {at} {message}\n").as_bytes());
+        let mount_path = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
+        self.write_console(format!("pollux: the volume at {mount_path} {message}\n").as_bytes());
     }
 
     /// Schedules background write-back if any volume may be dirty.
     pub(crate) fn arm_writeback_timer(&mut self) {
-        if !self.disks.is_armed && self.vfs.volumes.iter().any(VolumeState::may_be_dirty) {
-            self.disks.is_armed = true;
+        if !self.disks.is_writeback_armed && self.vfs.volumes.iter().any(VolumeState::may_be_dirty) {
+            self.disks.is_writeback_armed = true;
             self.alarms.set(VirtTime(self.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
         }
     }
 
     /// Returns whether the next syscall has no disk work to do.
     pub(crate) fn disks_are_idle(&self) -> bool {
-        !self.disks.needs_poll && (self.disks.is_armed || !self.vfs.volumes.iter().any(VolumeState::may_be_dirty))
+        !self.disks.needs_poll
+            && (self.disks.is_writeback_armed || !self.vfs.volumes.iter().any(VolumeState::may_be_dirty))
     }
 
     pub(crate) fn fire_writeback_timer(&mut self) {
-        self.disks.is_armed = false;
+        self.disks.is_writeback_armed = false;
         for index in 0..self.disks.list.len() {
             self.request_commit(index);
         }
@@ -208,12 +209,12 @@ impl Libos {
         (disk.finished_commit < disk.started_commit).then_some(disk.started_commit)
     }
 
-    /// Advances each disk's state machine. Must run as part of a step.
+    /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
     pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
         self.disks.needs_poll = false;
         let mut list = core::mem::take(&mut self.disks.list);
         for (index, disk) in list.iter_mut().enumerate() {
-            if let DiskState::Reading { reader, pending_read: pending_read @ None, next } = &mut disk.state {
+            if let DiskState::Loading { reader, pending_read: pending_read @ None, next } = &mut disk.state {
                 if let Some((offset, len)) = reader.next_read() {
                     *pending_read = Some((*next, offset, len));
                     let op = DiskOp::Read { offset, len };
@@ -232,7 +233,7 @@ impl Libos {
 
     /// Mounts a volume whose log has been read.
     fn open_disk(&mut self, index: usize, disk: &mut Disk) {
-        let DiskState::Reading { reader, next, .. } = core::mem::replace(&mut disk.state, DiskState::Failed) else {
+        let DiskState::Loading { reader, next, .. } = core::mem::replace(&mut disk.state, DiskState::Failed) else {
             return;
         };
         let (tree, position) = reader.into_parts();
@@ -271,16 +272,16 @@ impl Libos {
         disk.is_closed |= disk.is_closing && !succeeded;
         if disk.finished_commit < disk.started_commit {
             disk.finished_commit = disk.started_commit;
-            let taken = core::mem::take(&mut disk.in_flight_changes);
+            let committed_changes = core::mem::take(&mut disk.in_flight_changes);
             if !succeeded {
                 disk.failed_commit = disk.started_commit;
-                self.restore_dirty(index, &taken);
+                self.restore_dirty(index, &committed_changes);
             }
             self.wake_all(WaitKey::Disk(index));
         }
         let has_checkpoint = writer.has_checkpoint();
         if disk.checkpoint.is_some() && !has_checkpoint {
-            // The checkpoint was either switched to or abandoned.
+            // The writer has either made the checkpoint the current log or abandoned it.
             (disk.checkpoint, disk.is_log_full) = (None, false);
         } else if has_checkpoint && disk.checkpoint.is_none() {
             let changes_since = DirtySet::default();
@@ -303,7 +304,8 @@ impl Libos {
         disk.checkpoint_retry_commit = disk.finished_commit + 1;
     }
 
-    /// Returns whether a job started or completed immediately.
+    /// Starts the next commit, checkpoint or close if the writer is idle. Returns whether one started or completed
+    /// immediately.
     fn start_job(&mut self, index: usize, disk: &mut Disk, backend: &mut dyn Backend) -> bool {
         let DiskState::Open(writer) = &mut disk.state else { return false };
         if !writer.is_idle() {
@@ -407,8 +409,9 @@ impl Libos {
 
     /// Reports the volumes whose last commit failed.
     pub(crate) fn report_lost_changes(&mut self) {
-        let is_lost = |disk: &Disk| disk.failed_commit > 0 && disk.failed_commit == disk.finished_commit;
-        let lost: Vec<usize> = (0..self.disks.list.len()).filter(|&i| is_lost(&self.disks.list[i])).collect();
+        let last_commit_failed = |disk: &Disk| disk.failed_commit > 0 && disk.failed_commit == disk.finished_commit;
+        let lost: Vec<usize> =
+            (0..self.disks.list.len()).filter(|&i| last_commit_failed(&self.disks.list[i])).collect();
         lost.into_iter().for_each(|index| self.report_volume_error(index, "lost its latest changes: disk I/O error"));
     }
 }
@@ -448,12 +451,12 @@ impl SyscallContext<'_> {
             let index = sync_wait.volume;
             let commit = sync_wait.commit.or_else(|| self.os.request_commit(index));
             self.os.poll_disks(self.backend);
-            match commit.map(|commit| self.os.disks.list[index].outcome(commit)) {
+            match commit.map(|commit| self.os.disks.list[index].commit_result(commit)) {
                 None | Some(Some(Ok(()))) => sync_wait = SyncWait { volume: index + 1, commit: None, ..sync_wait },
                 Some(Some(Err(errno))) => return Err(errno.into()),
                 Some(None) => {
                     self.task().progress.sync_wait = Some(SyncWait { commit, ..sync_wait });
-                    self.wait_for(WaitKey::Disk(index));
+                    self.enqueue_waiter(WaitKey::Disk(index));
                     return Err(SyscallExit::Block(Restart::Uninterruptible));
                 }
             }
@@ -471,7 +474,7 @@ impl SyscallContext<'_> {
         if !self.os.vfs.volumes[index].is_over_dirty_limit() {
             return Ok(());
         }
-        self.wait_for(WaitKey::Disk(index));
+        self.enqueue_waiter(WaitKey::Disk(index));
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 }

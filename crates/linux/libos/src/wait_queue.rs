@@ -1,9 +1,8 @@
-//! Wait queues and alarms.
+//! Wait queues, and alarms (one-shot timers on the virtual clock).
 //!
-//! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were
-//! set.
+//! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were set.
 
-use crate::backend::{ObjectId, SpaceId, TaskId};
+use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
@@ -11,8 +10,8 @@ use pollux_types::VirtTime;
 /// An event that tasks can wait for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum WaitKey {
-    PrivateFutex(SpaceId, u64),
-    SharedFutex(ObjectId, u64),
+    PrivateFutex(AddressSpaceId, u64),
+    SharedFutex(SharedMemoryId, u64),
     /// A child of this process changed state.
     Child(u32),
     /// This child called `execve` or exited, which releases its `vfork` parent.
@@ -49,14 +48,14 @@ pub(crate) type WaitEntry = (WaitKey, u64);
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     queue: BTreeMap<WaitEntry, Waiter>,
-    next: u64,
+    last_sequence: u64,
 }
 
 impl WaitQueues {
     pub(crate) fn enqueue(&mut self, key: WaitKey, task: TaskId, bits: u32) -> WaitEntry {
-        self.next += 1;
-        self.queue.insert((key, self.next), Waiter { task, bits });
-        (key, self.next)
+        self.last_sequence += 1;
+        self.queue.insert((key, self.last_sequence), Waiter { task, bits });
+        (key, self.last_sequence)
     }
 
     pub(crate) fn remove(&mut self, entry: WaitEntry) {
@@ -117,14 +116,14 @@ pub(crate) type AlarmId = (VirtTime, u64);
 #[derive(Default)]
 pub(crate) struct AlarmQueue {
     queue: BTreeMap<AlarmId, Alarm>,
-    next: u64,
+    last_sequence: u64,
 }
 
 impl AlarmQueue {
     pub(crate) fn set(&mut self, time: VirtTime, alarm: Alarm) -> AlarmId {
-        self.next += 1;
-        self.queue.insert((time, self.next), alarm);
-        (time, self.next)
+        self.last_sequence += 1;
+        self.queue.insert((time, self.last_sequence), alarm);
+        (time, self.last_sequence)
     }
 
     pub(crate) fn cancel(&mut self, id: AlarmId) {

@@ -4,7 +4,7 @@
 mod drive;
 
 /// Returns pseudo-random bytes.
-fn bytes(seed: u64, len: usize) -> Vec<u8> {
+fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = || {
         state ^= state << 13;
@@ -19,10 +19,10 @@ fn bytes(seed: u64, len: usize) -> Vec<u8> {
 fn random_syscalls_never_panic_or_hang() {
     let guests: u64 = std::env::var("POLLUX_GUESTS").map_or(300, |guests| guests.parse().expect("parse POLLUX_GUESTS"));
     for seed in 0..guests {
-        let mut guest = bytes(seed, 20 * 400);
-        guest[0] &= !1;
+        let mut input = random_bytes(seed, 20 * 400);
+        input[0] &= !1;
         println!("guest {seed}");
-        drive::check(&guest);
+        drive::check(&input);
     }
 }
 
@@ -31,7 +31,7 @@ fn corrupt_inputs_never_panic() {
     for kind in (1..8).step_by(2) {
         assert!(drive::check(&[kind]), "unmodified input of kind {kind} must be accepted");
         for seed in 0..400 {
-            drive::check(&[vec![kind], bytes(seed, 4 + seed as usize % 40)].concat());
+            drive::check(&[vec![kind], random_bytes(seed, 4 + seed as usize % 40)].concat());
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Two machines on one virtual network: concurrent connections, long idle periods and bound addresses.
+//! Tests two library OS instances on one virtual network: concurrent connections, long idle periods and bound
+//! addresses.
 
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
 
-use pollux_libos::{Backend, Libos, NicConfig, Regs, SpaceId};
+use pollux_libos::{AddressSpaceId, Backend, Libos, NicConfig, Regs};
 use pollux_types::{Input, Output, VirtTime};
 
 const SOCKET: u64 = 41;
@@ -34,14 +35,14 @@ struct Machine {
 
 impl Machine {
     fn new(number: u8) -> Self {
-        let mut setup = drive::config(drive::image());
+        let mut config = drive::config(drive::root_image());
         let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
-        setup.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
+        config.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address: address });
         let (mut backend, mut regs) = (drive::FakeBackend::default(), Regs::default());
-        let mut os = Libos::new(setup).expect("load the root image");
+        let mut os = Libos::new(config).expect("load the root image");
         os.start(&mut regs, &mut backend).expect("start the program");
         let scratch = regs.general[drive::RSP] - 4096;
-        backend.write(SpaceId(1), scratch, &SERVER).expect("write to the stack");
+        backend.write(AddressSpaceId(1), scratch, &SERVER).expect("write to the stack");
         Self { os, backend, regs, scratch }
     }
 
@@ -51,7 +52,7 @@ impl Machine {
         self.regs.general[drive::RAX]
     }
 
-    fn send_to(&mut self, other: &mut Self) {
+    fn deliver_frames_to(&mut self, other: &mut Self) {
         self.os.tick(&mut self.regs, &mut self.backend);
         while let Some(Output::Packet { slot, frame }) = self.os.take_output() {
             other.os.apply(&Input::Packet { slot, frame }, VirtTime(other.backend.now));
@@ -63,13 +64,13 @@ fn run_network(ms: u64, a: &mut Machine, b: &mut Machine) {
     for _ in 0..20 {
         a.backend.now += ms * 50_000;
         b.backend.now = a.backend.now;
-        a.send_to(b);
-        b.send_to(a);
+        a.deliver_frames_to(b);
+        b.deliver_frames_to(a);
     }
 }
 
 /// Returns a server and a client with the descriptors of `N` concurrently opened connections.
-fn connected<const N: usize>() -> [(Machine, [u64; N]); 2] {
+fn open_connections<const N: usize>() -> [(Machine, [u64; N]); 2] {
     let (mut server, mut client) = (Machine::new(1), Machine::new(2));
     let listener = server.syscall(SOCKET, &[2, 1 | NONBLOCK, 0]);
     assert_eq!(server.syscall(BIND, &[listener, server.scratch, 16]), 0);
@@ -85,22 +86,22 @@ fn connected<const N: usize>() -> [(Machine, [u64; N]); 2] {
 
 #[test]
 fn data_is_readable_after_time_wait() {
-    let [(mut server, [server_fds]), (mut client, [client_fds])] = connected();
-    client.syscall(SHUTDOWN, &[client_fds, 1]);
+    let [(mut server, [server_fd]), (mut client, [client_fd])] = open_connections();
+    client.syscall(SHUTDOWN, &[client_fd, 1]);
     run_network(1, &mut server, &mut client);
-    assert_eq!(server.syscall(WRITE, &[server_fds, server.scratch - 50_000, 50_000]), 50_000);
-    server.syscall(CLOSE, &[server_fds]);
+    assert_eq!(server.syscall(WRITE, &[server_fd, server.scratch - 50_000, 50_000]), 50_000);
+    server.syscall(CLOSE, &[server_fd]);
     run_network(100, &mut server, &mut client);
     run_network(60_000, &mut server, &mut client);
     assert_eq!(
-        [(); 3].map(|()| client.syscall(READ, &[client_fds, client.scratch - 50_000, 30_000])),
+        [(); 3].map(|()| client.syscall(READ, &[client_fd, client.scratch - 50_000, 30_000])),
         [30_000, 20_000, 0]
     );
 }
 
 #[test]
 fn many_idle_connections_survive_and_close_cleanly() {
-    let [(mut server, server_fds), (mut client, client_fds)] = connected::<300>();
+    let [(mut server, server_fds), (mut client, client_fds)] = open_connections::<300>();
     run_network(3_600_000, &mut server, &mut client);
     for fd in client_fds {
         assert_eq!((client.syscall(WRITE, &[fd, client.scratch, 5]), client.syscall(CLOSE, &[fd])), (5, 0));
@@ -130,26 +131,27 @@ fn v6(ip: u128) -> Vec<u8> {
 
 impl Machine {
     /// Copies bytes into guest memory and returns their address.
-    fn put(&mut self, bytes: &[u8]) -> u64 {
-        self.backend.write(SpaceId(1), self.scratch + 64, bytes).expect("write to the stack");
+    fn copy_to_guest(&mut self, bytes: &[u8]) -> u64 {
+        self.backend.write(AddressSpaceId(1), self.scratch + 64, bytes).expect("write to the stack");
         self.scratch + 64
     }
 
-    /// A non-blocking socket with this address and `SO_REUSEADDR`. IPv6 sockets get `IPV6_V6ONLY`.
-    fn bound(&mut self, kind: u64, address: &[u8]) -> u64 {
+    /// Creates a non-blocking socket with `SO_REUSEADDR` and binds it to `address`. IPv6 sockets also get
+    /// `IPV6_V6ONLY`.
+    fn bind_socket(&mut self, kind: u64, address: &[u8]) -> u64 {
         let fd = self.syscall(SOCKET, &[address[0].into(), kind | NONBLOCK, 0]);
-        let on = self.put(&1u32.to_le_bytes());
+        let on = self.copy_to_guest(&1u32.to_le_bytes());
         assert_eq!(self.syscall(SETSOCKOPT, &[fd, 1, 2, on, 4]), 0);
         if address[0] == 10 {
             assert_eq!(self.syscall(SETSOCKOPT, &[fd, 41, 26, on, 4]), 0);
         }
-        let at = self.put(address);
+        let at = self.copy_to_guest(address);
         assert_eq!(self.syscall(BIND, &[fd, at, address.len() as u64]), 0);
         fd
     }
 
     fn send_datagram(&mut self, fd: u64, to: [u8; 4]) -> u64 {
-        let at = self.put(&v4(to));
+        let at = self.copy_to_guest(&v4(to));
         self.syscall(SENDTO, &[fd, self.scratch, 5, 0, at, 16])
     }
 
@@ -159,31 +161,35 @@ impl Machine {
 }
 
 #[test]
-fn udp_loopback() {
+fn udp_loopback_sockets_are_unreachable_from_the_nic() {
     let (mut server, mut client) = (Machine::new(1), Machine::new(2));
-    let private = [v4(LOOPBACK), v6(1), v6(0)].map(|address| server.bound(DGRAM, &address));
-    let sender = client.bound(DGRAM, &v4([0; 4]));
+    let private = [v4(LOOPBACK), v6(1), v6(0)].map(|address| server.bind_socket(DGRAM, &address));
+    let sender = client.bind_socket(DGRAM, &v4([0; 4]));
     assert_eq!(client.send_datagram(sender, [10, 0, 0, 1]), 5);
     run_network(10, &mut server, &mut client);
     assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
 
-    let public = server.bound(DGRAM, &v4([10, 0, 0, 1]));
+    let public = server.bind_socket(DGRAM, &v4([10, 0, 0, 1]));
     for to in [[10, 0, 0, 1], [10, 0, 0, 255]] {
         assert_eq!(client.send_datagram(sender, to), 5);
     }
     run_network(10, &mut server, &mut client);
-    assert_eq!([(); 2].map(|()| server.receive(public)), [5, EAGAIN], "the unicast, not the broadcast");
+    assert_eq!(
+        [(); 2].map(|()| server.receive(public)),
+        [5, EAGAIN],
+        "the socket must receive the unicast datagram but not the broadcast"
+    );
     assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
     assert_eq!(server.send_datagram(private[0], [10, 0, 0, 2]), EINVAL);
 }
 
 #[test]
-fn tcp_loopback() {
+fn tcp_loopback_listeners_are_unreachable_from_the_nic() {
     for (address, is_reachable) in [(v4(LOOPBACK), false), (v6(1), false), (v6(0), false), (v4([0; 4]), true)] {
         let (mut server, mut client) = (Machine::new(1), Machine::new(2));
-        let listener = server.bound(STREAM, &address);
+        let listener = server.bind_socket(STREAM, &address);
         assert_eq!(server.syscall(LISTEN, &[listener, 1]), 0);
-        let private = client.bound(STREAM, &v4(LOOPBACK));
+        let private = client.bind_socket(STREAM, &v4(LOOPBACK));
         assert_eq!(client.syscall(CONNECT, &[private, client.scratch, 16]), EINVAL);
         let fd = client.syscall(SOCKET, &[2, STREAM | NONBLOCK, 0]);
         client.syscall(CONNECT, &[fd, client.scratch, 16]);
@@ -196,7 +202,7 @@ fn tcp_loopback() {
 fn nic_drops_packets_with_local_addresses() {
     let (own, peer) = ([10, 0, 0, 1], [10, 0, 0, 2]);
     let mut server = Machine::new(1);
-    let fd = server.bound(DGRAM, &v4([0; 4]));
+    let fd = server.bind_socket(DGRAM, &v4([0; 4]));
     for (from, to, expected) in [(peer, own, 1), (LOOPBACK, own, EAGAIN), (own, own, EAGAIN), (peer, LOOPBACK, EAGAIN)]
     {
         let mut ip = [&[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..], &from, &to].concat();

@@ -1,16 +1,16 @@
-//! Crash tests against a disk that tears, drops and reorders unflushed writes. After a power failure, a
-//! volume must match what the guest saw at one instant, no earlier than the last completed `fsync`.
+//! Crash tests against a disk that tears, drops and reorders unflushed writes. After a power failure, a volume must
+//! match what the guest saw at one instant, no earlier than the last completed `fsync`.
 //!
-//! The test records the guest's view of all files after each operation, and the recovered state must equal
-//! one of these views. For a longer run, use `POLLUX_VOLUME_SEEDS=1000 cargo test -p pollux-libos --test
-//! volume`. A failure prints its seed.
+//! The test takes a snapshot of all files after each operation, and the recovered state must equal one of these
+//! snapshots. For a longer run, use `POLLUX_VOLUME_SEEDS=1000 cargo test -p pollux-libos --test volume`. A failure
+//! prints its seed.
 
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
 
 use drive::FakeBackend;
-use pollux_libos::{Backend, Libos, NextAction, Regs, SpaceId, VolumeConfig};
+use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, VirtTime};
 use std::collections::BTreeMap;
 
@@ -62,10 +62,10 @@ struct Disk {
     cached: Vec<u8>,
     unflushed_writes: Vec<(usize, Vec<u8>)>,
     pending: Vec<DiskRequest>,
-    done: u64,
+    completed_requests: u64,
     /// Number of requests after which the power fails.
-    fails_after: u64,
-    after_failure: Option<Vec<u8>>,
+    power_fails_after: u64,
+    image_at_power_failure: Option<Vec<u8>>,
     /// Percentage of requests that fail.
     error_percent: u64,
     rng: Rng,
@@ -78,9 +78,9 @@ impl Disk {
             durable: image,
             unflushed_writes: Vec::new(),
             pending: Vec::new(),
-            done: 0,
-            fails_after: u64::MAX,
-            after_failure: None,
+            completed_requests: 0,
+            power_fails_after: u64::MAX,
+            image_at_power_failure: None,
             error_percent: 0,
             rng: Rng(seed),
         }
@@ -89,10 +89,10 @@ impl Disk {
     /// Returns the image after a power failure, which keeps a random subset of the unflushed sectors.
     fn crash_image(&mut self) -> Vec<u8> {
         let mut recovered = self.durable.clone();
-        let kept = self.rng.below(101);
+        let keep_percent = self.rng.below(101);
         for (offset, data) in &self.unflushed_writes {
             for (i, sector) in data.chunks(512).enumerate() {
-                if self.rng.percent_chance(kept) {
+                if self.rng.percent_chance(keep_percent) {
                     let at = offset + i * 512;
                     recovered[at..at + sector.len()].copy_from_slice(sector);
                 }
@@ -112,8 +112,8 @@ impl Disk {
         if self.pending.is_empty() {
             return None;
         }
-        let first = self.rng.below(self.pending.len() as u64) as usize;
-        let DiskRequest { slot, request, op } = self.pending.remove(first);
+        let index = self.rng.below(self.pending.len() as u64) as usize;
+        let DiskRequest { slot, request, op } = self.pending.remove(index);
         let has_failed = self.rng.percent_chance(self.error_percent);
         let (mut data, is_applied) = (Vec::new(), has_failed && self.rng.percent_chance(50));
         match op {
@@ -126,9 +126,9 @@ impl Disk {
                 self.unflushed_writes.clear();
             }
         }
-        self.done += 1;
-        if self.done == self.fails_after {
-            self.after_failure = Some(self.crash_image());
+        self.completed_requests += 1;
+        if self.completed_requests == self.power_fails_after {
+            self.image_at_power_failure = Some(self.crash_image());
         }
         let status = if has_failed { DiskStatus::IoError } else { DiskStatus::Ok };
         Some(Input::DiskDone { slot, request, status, data: if has_failed { Vec::new() } else { data } })
@@ -139,7 +139,7 @@ struct Machine {
     os: Libos,
     backend: FakeBackend,
     regs: Regs,
-    next: NextAction,
+    next_action: NextAction,
     disk: Disk,
     console: String,
 }
@@ -150,12 +150,13 @@ const SCRATCH_BYTES: u64 = 1 << 20;
 impl Machine {
     /// Boots a machine with a volume at `/data`.
     fn start(disk: Disk) -> Self {
-        let mut setup = drive::config(drive::image());
-        setup.volumes = vec![VolumeConfig { slot: 0, bytes: disk.durable.len() as u64, mount_path: b"/data".to_vec() }];
+        let mut config = drive::config(drive::root_image());
+        config.volumes =
+            vec![VolumeConfig { slot: 0, bytes: disk.durable.len() as u64, mount_path: b"/data".to_vec() }];
         let (mut backend, mut regs) = (FakeBackend::default(), Regs::default());
-        let mut os = Libos::new(setup).expect("load the root image");
+        let mut os = Libos::new(config).expect("load the root image");
         let next = os.start(&mut regs, &mut backend).expect("start the program");
-        let mut machine = Self { os, backend, regs, next, disk, console: String::new() };
+        let mut machine = Self { os, backend, regs, next_action: next, disk, console: String::new() };
         machine.run_until_unblocked();
         machine
     }
@@ -170,7 +171,7 @@ impl Machine {
                     _ => {}
                 }
             }
-            if self.next != NextAction::Blocked {
+            if self.next_action != NextAction::Blocked {
                 return;
             }
             if !self.os.has_pending_work() {
@@ -178,12 +179,12 @@ impl Machine {
                 self.os.apply(&completion, VirtTime(self.backend.now));
             }
             self.backend.now += 1000;
-            self.next = self.os.tick(&mut self.regs, &mut self.backend);
+            self.next_action = self.os.tick(&mut self.regs, &mut self.backend);
         }
     }
 
     fn syscall(&mut self, number: u64, args: &[u64]) -> i64 {
-        assert!(!matches!(self.next, NextAction::Exit { .. }), "the machine has exited: {}", self.console);
+        assert!(!matches!(self.next_action, NextAction::Exit { .. }), "the machine has exited: {}", self.console);
         // Let background requests progress too.
         if self.disk.rng.percent_chance(50)
             && let Some(completion) = self.disk.complete_request()
@@ -192,41 +193,41 @@ impl Machine {
         }
         self.backend.now += 1000;
         drive::set_syscall(&mut self.regs, number, args);
-        self.next = self.os.syscall(&mut self.regs, &mut self.backend);
+        self.next_action = self.os.syscall(&mut self.regs, &mut self.backend);
         self.run_until_unblocked();
         self.regs.general[drive::RAX] as i64
     }
 
     /// Copies bytes into a scratch slot and returns its guest address.
-    fn put(&mut self, slot: u64, bytes: &[u8]) -> u64 {
+    fn copy_to_guest(&mut self, slot: u64, bytes: &[u8]) -> u64 {
         let at = self.regs.general[drive::RSP] - SCRATCH_BYTES + slot * 65536;
-        self.backend.write(SpaceId(1), at, bytes).expect("write to the stack");
+        self.backend.write(AddressSpaceId(1), at, bytes).expect("write to the stack");
         at
     }
 
-    fn name(&mut self, slot: u64, name: &str) -> u64 {
-        self.put(slot, &[name.as_bytes(), b"\0"].concat())
+    fn copy_path_to_guest(&mut self, slot: u64, name: &str) -> u64 {
+        self.copy_to_guest(slot, &[name.as_bytes(), b"\0"].concat())
     }
 
-    fn get(&mut self, addr: u64, len: usize) -> Vec<u8> {
+    fn copy_from_guest(&mut self, addr: u64, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
-        self.backend.read(SpaceId(1), addr, &mut bytes).expect("read guest memory");
+        self.backend.read(AddressSpaceId(1), addr, &mut bytes).expect("read guest memory");
         bytes
     }
 
     fn open(&mut self, name: &str, flags: u64) -> i64 {
-        let name = self.name(0, name);
+        let name = self.copy_path_to_guest(0, name);
         self.syscall(OPENAT, &[AT_FDCWD, name, flags, 0o644])
     }
 
     /// Recursively records the attributes and content of a directory.
-    fn read_directory(&mut self, directory: &str, seen: &mut View) {
+    fn read_directory(&mut self, directory: &str, snapshot: &mut TreeSnapshot) {
         let fd = self.open(directory, 0o200000) as u64;
-        let list = self.put(2, &[]);
+        let list = self.copy_to_guest(2, &[]);
         let len = self.syscall(GETDENTS, &[fd, list, 60000]);
         self.syscall(CLOSE, &[fd]);
         assert!(len >= 0, "{directory}: {len}");
-        let entries = self.get(list, len as usize);
+        let entries = self.copy_from_guest(list, len as usize);
         let mut rest = &entries[..];
         while !rest.is_empty() {
             let size = u16::from_le_bytes([rest[16], rest[17]]) as usize;
@@ -235,62 +236,62 @@ impl Machine {
             rest = &rest[size..];
             if path.ends_with("/.") {
                 let stat = self.stat(directory);
-                seen.insert(directory.into(), (stat, Vec::new()));
+                snapshot.insert(directory.into(), (stat, Vec::new()));
             } else if !path.ends_with("/..") {
-                self.read_entry(&path, seen);
+                self.read_entry(&path, snapshot);
             }
         }
     }
 
     fn stat(&mut self, path: &str) -> Vec<u8> {
-        let (name, to) = (self.name(0, path), self.put(1, &[]));
+        let (name, to) = (self.copy_path_to_guest(0, path), self.copy_to_guest(1, &[]));
         assert_eq!(self.syscall(FSTATAT, &[AT_FDCWD, name, to, NOFOLLOW]), 0, "{path}");
-        self.get(to, 144)
+        self.copy_from_guest(to, 144)
     }
 
-    fn read_entry(&mut self, path: &str, seen: &mut View) {
+    fn read_entry(&mut self, path: &str, snapshot: &mut TreeSnapshot) {
         let stat = self.stat(path);
         let mode = u32::from_le_bytes(stat[24..28].try_into().expect("read st_mode"));
         let size = u64::from_le_bytes(stat[48..56].try_into().expect("read st_size"));
         let mut content = Vec::new();
         match mode >> 12 {
-            4 => return self.read_directory(path, seen),
+            4 => return self.read_directory(path, snapshot),
             10 => {
-                let (name, to) = (self.name(0, path), self.put(1, &[]));
+                let (name, to) = (self.copy_path_to_guest(0, path), self.copy_to_guest(1, &[]));
                 let len = self.syscall(READLINK, &[AT_FDCWD, name, to, 4096]);
-                content = self.get(to, len as usize);
+                content = self.copy_from_guest(to, len as usize);
             }
             _ => {
                 let fd = self.open(path, 0) as u64;
                 while (content.len() as u64) < size {
-                    let to = self.put(1, &[]);
+                    let to = self.copy_to_guest(1, &[]);
                     let len = self.syscall(PREAD, &[fd, to, 60000, content.len() as u64]);
                     assert!(len > 0, "{path}: {len}");
-                    content.extend(self.get(to, len as usize));
+                    content.extend(self.copy_from_guest(to, len as usize));
                 }
                 self.syscall(CLOSE, &[fd]);
             }
         }
-        seen.insert(path.into(), (stat, content));
+        snapshot.insert(path.into(), (stat, content));
     }
 
-    fn view(&mut self) -> View {
-        let mut view = View::new();
-        self.read_directory("/data", &mut view);
-        view
+    fn snapshot_tree(&mut self) -> TreeSnapshot {
+        let mut snapshot = TreeSnapshot::new();
+        self.read_directory("/data", &mut snapshot);
+        snapshot
     }
 
     /// Shuts down cleanly and returns the disk image.
     fn shut_down(mut self) -> Vec<u8> {
         self.syscall(EXIT, &[0]);
-        assert_eq!(self.next, NextAction::Exit { status: 0 });
-        assert!(self.disk.pending.is_empty() && self.os.pending().is_empty());
+        assert_eq!(self.next_action, NextAction::Exit { status: 0 });
+        assert!(self.disk.pending.is_empty() && self.os.pending_disk_requests().is_empty());
         self.disk.durable
     }
 }
 
 /// Maps each path to its `struct stat` and content.
-type View = BTreeMap<String, (Vec<u8>, Vec<u8>)>;
+type TreeSnapshot = BTreeMap<String, (Vec<u8>, Vec<u8>)>;
 
 fn new_image(bytes: u64) -> Vec<u8> {
     let mut image = pollux_volume::initial_superblocks(bytes);
@@ -303,7 +304,7 @@ const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x
 /// Performs a random operation. Returns whether all earlier changes are now durable.
 fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
     let [first, other] = [0, 0].map(|_| NAMES[rng.below(8) as usize]);
-    let (a, b) = (machine.name(0, first), machine.name(3, other));
+    let (a, b) = (machine.copy_path_to_guest(0, first), machine.copy_path_to_guest(3, other));
     match rng.below(16) {
         0 => drop(machine.syscall(MKDIR, &[AT_FDCWD, a, 0o755])),
         1 => drop(machine.syscall(UNLINK, &[AT_FDCWD, a, 0])),
@@ -323,7 +324,7 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
                 return false;
             }
             let (offset, fill) = (rng.below(30_000), rng.below(255) as u8 + 1);
-            let data = machine.put(1, &vec![fill; rng.below(12_000) as usize + 1]);
+            let data = machine.copy_to_guest(1, &vec![fill; rng.below(12_000) as usize + 1]);
             let result = match kind {
                 11 => machine.syscall(FTRUNCATE, &[fd as u64, offset]),
                 12 | 13 => machine.syscall(FSYNC, &[fd as u64]),
@@ -345,25 +346,25 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
 fn run_boots(seed: u64) {
     let mut rng = Rng(seed);
     let mut image = new_image(1 << 20);
-    let mut candidates = vec![View::new()];
+    let mut candidates = vec![TreeSnapshot::new()];
     for boot in 0..5 {
         let context = format!("seed {seed}, boot {boot}");
         let mut machine = Machine::start(Disk::new(image, seed << 8 | boot));
-        let view = machine.view();
+        let snapshot = machine.snapshot_tree();
         assert!(
-            boot == 0 || candidates.contains(&view),
-            "{context}: recovered state matches no observed view\n{}",
-            differences(&candidates, &view)
+            boot == 0 || candidates.contains(&snapshot),
+            "{context}: recovered state matches no snapshot\n{}",
+            describe_differences(&candidates, &snapshot)
         );
         machine.disk.error_percent = if rng.percent_chance(20) { 10 } else { 0 };
-        machine.disk.fails_after = machine.disk.done + rng.below(300) + 1;
+        machine.disk.power_fails_after = machine.disk.completed_requests + rng.below(300) + 1;
         let clean_shutdown = rng.percent_chance(20) && machine.disk.error_percent == 0;
-        // The views since the last durability point.
-        candidates = vec![view];
+        // The snapshots since the last completed sync.
+        candidates = vec![snapshot];
         for _ in 0..rng.below(300) {
             let is_durable = random_operation(&mut machine, &mut rng);
-            candidates.push(machine.view());
-            if !clean_shutdown && machine.disk.after_failure.is_some() {
+            candidates.push(machine.snapshot_tree());
+            if !clean_shutdown && machine.disk.image_at_power_failure.is_some() {
                 break;
             }
             if is_durable {
@@ -376,21 +377,23 @@ fn run_boots(seed: u64) {
             machine.shut_down()
         } else {
             let crash_image = machine.disk.crash_image();
-            machine.disk.after_failure.take().unwrap_or(crash_image)
+            machine.disk.image_at_power_failure.take().unwrap_or(crash_image)
         };
     }
 }
 
-fn differences(known: &[View], found: &View) -> String {
-    let newest = known.last().expect("at least one view exists");
-    let mut console = format!("{} views; differences from the last:\n", known.len());
-    for path in newest.keys().chain(found.keys()) {
-        if newest.get(path) != found.get(path) {
-            let summary = |view: &View| view.get(path).map(|(stat, content)| (stat[..56].to_vec(), content.len()));
-            console += &format!("{path}: {:?}\n  read {:?}\n", summary(newest), summary(found));
+fn describe_differences(candidates: &[TreeSnapshot], recovered: &TreeSnapshot) -> String {
+    let newest = candidates.last().expect("at least one snapshot exists");
+    let mut report = format!("{} snapshots; differences from the last:\n", candidates.len());
+    for path in newest.keys().chain(recovered.keys()) {
+        if newest.get(path) != recovered.get(path) {
+            let summary = |snapshot: &TreeSnapshot| {
+                snapshot.get(path).map(|(stat, content)| (stat[..56].to_vec(), content.len()))
+            };
+            report += &format!("{path}: {:?}\n  read {:?}\n", summary(newest), summary(recovered));
         }
     }
-    console
+    report
 }
 
 #[test]
@@ -408,12 +411,12 @@ fn msync_makes_mapped_writes_durable() {
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
     let at = machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]) as u64;
     assert_eq!(machine.syscall(MSYNC, &[at, 4096, 4]), 0);
-    let object = pollux_libos::ObjectId(1);
+    let object = pollux_libos::SharedMemoryId(1);
     machine.backend.write_object(object, 5000, b"by memory").expect("write to the mapping");
     assert_eq!(machine.syscall(MSYNC, &[at, 4096, 4]), 0);
     let image = machine.disk.durable.clone();
     let mut machine = Machine::start(Disk::new(image, 2));
-    assert_eq!(&machine.view()["/data/map"].1[5000..5009], b"by memory");
+    assert_eq!(&machine.snapshot_tree()["/data/map"].1[5000..5009], b"by memory");
 }
 
 #[test]
@@ -424,8 +427,8 @@ fn mapped_writes_are_flushed_in_background() {
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
     machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]);
     // In the second round, only the mapped page changes.
-    for console in [b"by habit!", b"by memory"] {
-        machine.backend.write_object(pollux_libos::ObjectId(1), 5000, console).expect("write to the mapping");
+    for content in [b"by habit!", b"by memory"] {
+        machine.backend.write_object(pollux_libos::SharedMemoryId(1), 5000, content).expect("write to the mapping");
         // The first syscall sets the alarm, and the others let the disk complete requests.
         machine.syscall(GETPID, &[]);
         machine.backend.now += 6_000_000_000;
@@ -434,14 +437,14 @@ fn mapped_writes_are_flushed_in_background() {
         }
     }
     let mut machine = Machine::start(Disk::new(machine.disk.durable, 2));
-    assert_eq!(&machine.view()["/data/map"].1[5000..5009], b"by memory");
+    assert_eq!(&machine.snapshot_tree()["/data/map"].1[5000..5009], b"by memory");
 }
 
 #[test]
 fn full_volume_returns_enospc_and_recovers() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/full", O_RDWR_CREAT) as u64;
-    let data = machine.put(1, &[7; 50_000]);
+    let data = machine.copy_to_guest(1, &[7; 50_000]);
     let results: Vec<i64> = (0..8).map(|i| machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000])).collect();
     assert_eq!((results[0], results[7]), (50_000, ENOSPC), "{results:?}");
     assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
@@ -452,15 +455,15 @@ fn full_volume_returns_enospc_and_recovers() {
         assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
         assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     }
-    let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
+    let snapshot = machine.snapshot_tree();
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).snapshot_tree(), snapshot);
 }
 
 #[test]
 fn replay_may_exceed_memory_limit_temporarily() {
     let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
     let fds = ["/data/first", "/data/second"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
-    let data = machine.put(1, &[7; 50_000]);
+    let data = machine.copy_to_guest(1, &[7; 50_000]);
     let fill = |machine: &mut Machine, fd| {
         // Use most of the 8 MiB available to files.
         (0..130).for_each(|i| assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000]), 50_000));
@@ -470,8 +473,8 @@ fn replay_may_exceed_memory_limit_temporarily() {
     assert_eq!(machine.syscall(FTRUNCATE, &[fds[1], 0]), 0);
     // The log records this data before the truncation that freed its memory.
     fill(&mut machine, fds[0]);
-    let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
+    let snapshot = machine.snapshot_tree();
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).snapshot_tree(), snapshot);
 }
 
 #[test]
@@ -479,20 +482,20 @@ fn volume_appears_in_mountinfo_and_statfs() {
     const STATFS: u64 = 137;
     let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
     let fd = machine.open("/proc/self/mountinfo", 0) as u64;
-    let to = machine.put(1, &[]);
+    let to = machine.copy_to_guest(1, &[]);
     let len = machine.syscall(PREAD, &[fd, to, 4096, 0]);
-    let console = String::from_utf8(machine.get(to, len as usize)).expect("mountinfo is UTF-8");
-    assert!(console.contains(" 0:16 / /data ") && machine.stat("/data")[..8] == 16u64.to_le_bytes(), "{console}");
-    let name = machine.name(0, "/data");
+    let mountinfo = String::from_utf8(machine.copy_from_guest(to, len as usize)).expect("mountinfo is UTF-8");
+    assert!(mountinfo.contains(" 0:16 / /data ") && machine.stat("/data")[..8] == 16u64.to_le_bytes(), "{mountinfo}");
+    let name = machine.copy_path_to_guest(0, "/data");
     assert_eq!(machine.syscall(STATFS, &[name, to]), 0);
-    let free = u64::from_le_bytes(machine.get(to + 24, 8).try_into().expect("read f_bfree"));
+    let free = u64::from_le_bytes(machine.copy_from_guest(to + 24, 8).try_into().expect("read f_bfree"));
     assert!((1..=2048).contains(&free), "free space must be limited to half of the memory: {free}");
 }
 
 #[test]
 fn compaction_preserves_holes() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
-    let data = machine.put(1, &[7; 50_000]);
+    let data = machine.copy_to_guest(1, &[7; 50_000]);
     let holes = machine.open("/data/holes", O_RDWR_CREAT) as u64;
     for i in 0..10 {
         assert_eq!(machine.syscall(PWRITE, &[holes, data, 1, i << 18]), 1);
@@ -502,29 +505,29 @@ fn compaction_preserves_holes() {
         assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
         assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     }
-    let view = machine.view();
-    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).view(), view);
+    let snapshot = machine.snapshot_tree();
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).snapshot_tree(), snapshot);
 }
 
 #[test]
 fn fsync_reports_disk_error_and_retries() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
-    let data = machine.put(1, b"something");
+    let data = machine.copy_to_guest(1, b"something");
     machine.disk.error_percent = 100;
     assert_eq!(machine.syscall(PWRITE, &[fd, data, 9, 0]), 9);
     assert_eq!(machine.syscall(FSYNC, &[fd]), EIO);
     machine.disk.error_percent = 0;
     assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     let image = machine.disk.durable.clone();
-    assert_eq!(Machine::start(Disk::new(image, 2)).view()["/data/a"].1, b"something");
+    assert_eq!(Machine::start(Disk::new(image, 2)).snapshot_tree()["/data/a"].1, b"something");
 }
 
 #[test]
 fn corrupt_volume_stops_machine_with_error() {
     let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
-    let data = machine.put(1, &[1; 5000]);
+    let data = machine.copy_to_guest(1, &[1; 5000]);
     for _ in 0..3 {
         machine.syscall(PWRITE, &[fd, data, 5000, 0]);
         machine.syscall(FSYNC, &[fd]);
@@ -533,7 +536,7 @@ fn corrupt_volume_stops_machine_with_error() {
     // Corrupt the second transaction.
     image[2 * 4096 + 8192 + 100] ^= 1;
     let machine = Machine::start(Disk::new(image, 2));
-    assert_eq!(machine.next, NextAction::Exit { status: 1 });
+    assert_eq!(machine.next_action, NextAction::Exit { status: 1 });
     assert!(
         machine.console.contains("the volume at /data cannot be read: log is corrupt (byte "),
         "{}",
@@ -551,7 +554,7 @@ fn o_sync_copies_are_durable() {
         let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
         let from = machine.open("/from", O_RDWR_CREAT) as u64;
         let to = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
-        let data = machine.put(1, b"something");
+        let data = machine.copy_to_guest(1, b"something");
         machine.syscall(PWRITE, &[from, data, 9, 0]);
         let copied = match syscall {
             SENDFILE => machine.syscall(SENDFILE, &[to, from, 0, 9]),
@@ -562,7 +565,7 @@ fn o_sync_copies_are_durable() {
                 machine.syscall(SPLICE, &[to + 1, 0, to, 0, 9])
             }
         };
-        let recovered = Machine::start(Disk::new(machine.disk.durable.clone(), 2)).view().remove("/data/a");
+        let recovered = Machine::start(Disk::new(machine.disk.durable.clone(), 2)).snapshot_tree().remove("/data/a");
         assert_eq!((copied, recovered.map(|file| file.1)), (9, Some(b"something".to_vec())), "syscall {syscall}");
     }
 }

@@ -1,4 +1,5 @@
-//! The machine config: all that a native machine is built from, except its root image, in the form that snapshots store.
+//! The serializable config of a native workload (a sandboxed Linux process), as stored in snapshots. It holds
+//! everything needed to build the machine except the root image.
 
 use pollux_libos::{LibosConfig, NicConfig, RootImage, VolumeConfig};
 use pollux_machine::DiskLayout;
@@ -16,7 +17,7 @@ pub(crate) struct Hardware {
 /// IPv4 address, prefix length and gateway.
 type StaticAddress = ([u8; 4], u8, [u8; 4]);
 
-/// The fields of [`Setup`] except the root image, plus the hardware.
+/// The fields of [`LibosConfig`] except the root image, plus the hardware.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct MachineConfig {
     args: Vec<Vec<u8>>,
@@ -69,12 +70,12 @@ impl MachineConfig {
             seed: self.seed,
             hostname: self.hostname,
             max_memory: self.max_memory,
-            net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address }),
+            net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address: address }),
             is_terminal: self.is_terminal,
             volumes: self
                 .volumes
                 .into_iter()
-                .map(|(slot, bytes, at)| VolumeConfig { slot, bytes, mount_path: at })
+                .map(|(slot, bytes, mount_path)| VolumeConfig { slot, bytes, mount_path: mount_path })
                 .collect(),
         };
         (libos_config, self.hardware)
@@ -102,27 +103,27 @@ mod tests {
 
     #[test]
     fn machine_config_matches_its_golden_bytes() {
-        let text = |text: &str| text.as_bytes().to_vec();
+        let to_bytes = |to_bytes: &str| to_bytes.as_bytes().to_vec();
         let libos_config = LibosConfig {
             root: Arc::new([]),
-            args: [text("a"), text("b")].into(),
-            env: [text("C=1")].into(),
-            working_dir: text("/d"),
-            user: text("e:f"),
+            args: [to_bytes("a"), to_bytes("b")].into(),
+            env: [to_bytes("C=1")].into(),
+            working_dir: to_bytes("/d"),
+            user: to_bytes("e:f"),
             epoch_ns: 300,
             seed: [7; 32],
-            hostname: text("g"),
+            hostname: to_bytes("g"),
             max_memory: 1 << 20,
             net: Some(NicConfig { slot: 1, mac: [2; 6], address: Some(([10, 0, 0, 2], 8, [10, 0, 0, 1])) }),
             is_terminal: true,
-            volumes: [VolumeConfig { slot: 3, bytes: 4096, mount_path: text("/v") }].into(),
+            volumes: [VolumeConfig { slot: 3, bytes: 4096, mount_path: to_bytes("/v") }].into(),
         };
-        let hardware = Hardware { ram_bytes: 1 << 20, cpu: text("cpu") };
-        let written = postcard::to_allocvec(&MachineConfig::new(&libos_config, &hardware)).expect("encode the config");
-        assert_eq!(written, GOLDEN);
-        let (read, decoded_hardware) = postcard::from_bytes::<MachineConfig>(GOLDEN)
+        let hardware = Hardware { ram_bytes: 1 << 20, cpu: to_bytes("cpu") };
+        let encoded = postcard::to_allocvec(&MachineConfig::new(&libos_config, &hardware)).expect("encode the config");
+        assert_eq!(encoded, GOLDEN);
+        let (decoded, decoded_hardware) = postcard::from_bytes::<MachineConfig>(GOLDEN)
             .expect("decode the config")
             .into_parts(libos_config.root.clone());
-        assert_eq!((decoded_hardware, read.user, read.volumes.len()), (hardware, libos_config.user, 1));
+        assert_eq!((decoded_hardware, decoded.user, decoded.volumes.len()), (hardware, libos_config.user, 1));
     }
 }

@@ -1,6 +1,8 @@
-//! The snapshot of a native machine that has not started: its machine config and root image.
+//! The snapshot of a native workload (a sandboxed Linux process) that has not started: its machine config and root
+//! image.
 //!
-//! Pairs and recordings start from it. Unlike a memory snapshot (`snapshot`), any build can read it.
+//! Replicas that boot together start from this snapshot, and so do recordings. Unlike a memory snapshot (`snapshot`),
+//! any build can read it.
 
 use crate::config::MachineConfig;
 use crate::machine::NativeMachine;
@@ -19,7 +21,7 @@ pub(crate) struct InitialSnapshot {
     /// The unread bytes that precede the root image.
     prefix: Vec<u8>,
     root: RootImage,
-    root_read: usize,
+    root_offset: usize,
     /// Total size of the snapshot.
     pub(crate) bytes: u64,
 }
@@ -36,19 +38,19 @@ impl InitialSnapshot {
             &section_header(kind::ROOT, V1, image.len() as u64, crc32c(image)),
         ]
         .concat();
-        Self { prefix, root, root_read: 0, bytes }
+        Self { prefix, root, root_offset: 0, bytes }
     }
 
-    /// See `Freeze::read_frozen`.
+    /// Appends up to `max_pages` pages of the snapshot to `out`. Returns `false` at the end.
     pub(crate) fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
         if !self.prefix.is_empty() {
             out.append(&mut self.prefix);
             return true;
         }
-        let rest = &(*self.root).as_ref()[self.root_read..];
+        let rest = &(*self.root).as_ref()[self.root_offset..];
         let len = rest.len().min(max_pages.max(1).saturating_mul(PAGE_BYTES as usize));
         out.extend_from_slice(&rest[..len]);
-        self.root_read += len;
+        self.root_offset += len;
         len > 0
     }
 }

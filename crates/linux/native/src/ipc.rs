@@ -1,8 +1,10 @@
-//! The request and response protocol between the host process and the guest process.
+//! The request and response protocol between the host process and the sandboxed guest process.
 //!
-//! One request is outstanding at a time. The host process does not trust responses: their size is bounded,
-//! and the decoder accepts arbitrary bytes. A forged response can only make the machine behave as the guest
-//! chooses, which the guest can do anyway.
+//! One request is outstanding at a time. The host process does not trust responses: their size is bounded, and the
+//! decoder accepts arbitrary bytes. A forged response can only make the machine behave as the guest chooses, which the
+//! guest can do anyway.
+//!
+//! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
 use crate::config::MachineConfig;
 use crate::watchdog::BusyThread;
@@ -33,9 +35,9 @@ pub fn run_if_guest_process() {
         [arg, second] if arg == GUEST_PROCESS_ARG && second == REEXEC_ARG => {}
         _ => return,
     }
-    let mut link = dup_as_file(io::stdin()).map(IpcChannel::new);
-    let served = link.as_mut().map_err(|error| io::Error::from(error.kind())).and_then(crate::serve);
-    let status = match served {
+    let mut channel = dup_as_file(io::stdin()).map(IpcChannel::new);
+    let result = channel.as_mut().map_err(|error| io::Error::from(error.kind())).and_then(crate::serve);
+    let status = match result {
         Ok(()) => 0,
         // The host process has exited.
         Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe) => 0,
@@ -64,8 +66,8 @@ pub(crate) enum GuestRequest {
     },
     /// Resumes the machine in the memory file on standard output.
     Resume {
-        /// The build that saved it. See [`GuestResponse::Frozen`].
-        identity: u64,
+        /// The build that saved the machine. See [`GuestResponse::SnapshotStarted`].
+        build_id: u64,
         root_bytes: u64,
     },
     /// Applies inputs and runs.
@@ -74,11 +76,11 @@ pub(crate) enum GuestRequest {
         until: Icount,
         /// End the copy-on-write snapshot first.
         release_snapshot: bool,
-        /// Restart dirty tracking at the next step, or stop it.
+        /// `Some(true)` restarts dirty tracking at the next step, and `Some(false)` stops it.
         track_dirty: Option<bool>,
     },
     /// Applies inputs and starts a copy-on-write snapshot, which lasts until a run releases it.
-    Freeze {
+    BeginSnapshot {
         inputs: Vec<Input>,
     },
     /// Requests the first chunk of the running thread's state (`preemption`). With `force`, even if no other
@@ -104,7 +106,7 @@ pub(crate) enum GuestRequest {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RunnerStop {
-    Until,
+    Limit,
     Idle(Option<VirtTime>),
     Halted,
 }
@@ -124,9 +126,9 @@ pub(crate) enum GuestResponse {
         is_mid_step: bool,
         console_space: u64,
     },
-    /// The snapshot can be read. Only a build with this identity can resume it.
-    Frozen {
-        identity: u64,
+    /// The snapshot can be read. Only a build with this build ID can resume it.
+    SnapshotStarted {
+        build_id: u64,
     },
     Ran {
         reason: RunnerStop,
@@ -212,20 +214,21 @@ mod tests {
 
     #[test]
     fn messages_round_trip_in_order() {
-        let mut link = IpcChannel::new(Cursor::new(Vec::new()));
-        link.send(&GuestRequest::Unsupported).expect("send to an in-memory buffer");
-        link.send(&GuestRequest::Run {
-            inputs: Vec::new(),
-            until: Icount(7),
-            release_snapshot: false,
-            track_dirty: None,
-        })
-        .expect("send to an in-memory buffer");
-        link.stream.set_position(0);
-        assert!(matches!(link.receive(), Ok(GuestRequest::Unsupported)));
-        assert!(matches!(link.receive(), Ok(GuestRequest::Run { until: Icount(7), .. })));
+        let mut channel = IpcChannel::new(Cursor::new(Vec::new()));
+        channel.send(&GuestRequest::Unsupported).expect("send to an in-memory buffer");
+        channel
+            .send(&GuestRequest::Run {
+                inputs: Vec::new(),
+                until: Icount(7),
+                release_snapshot: false,
+                track_dirty: None,
+            })
+            .expect("send to an in-memory buffer");
+        channel.stream.set_position(0);
+        assert!(matches!(channel.receive(), Ok(GuestRequest::Unsupported)));
+        assert!(matches!(channel.receive(), Ok(GuestRequest::Run { until: Icount(7), .. })));
         assert_eq!(
-            link.receive::<GuestRequest>().expect_err("no message is left").kind(),
+            channel.receive::<GuestRequest>().expect_err("no message is left").kind(),
             io::ErrorKind::UnexpectedEof
         );
     }
@@ -246,7 +249,10 @@ mod tests {
 
     #[test]
     fn oversized_response_is_rejected() {
-        let mut link = IpcChannel::new(Cursor::new(vec![0xff; 64]));
-        assert_eq!(link.receive::<GuestResponse>().expect_err("reject the length").kind(), io::ErrorKind::InvalidData);
+        let mut channel = IpcChannel::new(Cursor::new(vec![0xff; 64]));
+        assert_eq!(
+            channel.receive::<GuestResponse>().expect_err("reject the length").kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 }

@@ -53,15 +53,15 @@ pub use snapshot::{NativeBuilder, PROBE_BYTES, SnapshotError, is_native};
 /// Fuzzing entry point: decodes `bytes` as guest process responses and as machine code.
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
-    let mut link = ipc::IpcChannel::new(std::io::Cursor::new(bytes.to_vec()));
-    while link.receive::<ipc::GuestResponse>().is_ok() {}
+    let mut channel = ipc::IpcChannel::new(std::io::Cursor::new(bytes.to_vec()));
+    while channel.receive::<ipc::GuestResponse>().is_ok() {}
     #[cfg(target_arch = "x86_64")]
     for (offset, _) in native::code::find_nondeterministic(bytes) {
         assert_eq!(bytes[offset], 0x0f);
     }
 }
 
-/// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a started machine.
+/// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a running workload.
 #[doc(hidden)]
 #[must_use]
 pub fn fuzz_snapshot(bytes: &[u8]) -> bool {

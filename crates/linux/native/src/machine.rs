@@ -1,9 +1,11 @@
-//! The host side of a native machine. It drives the guest process and validates its responses.
+//! The host side of a native workload (a sandboxed Linux process). It drives the guest process and validates its
+//! responses.
 //!
-//! The guest process runs only from a call of [`Machine::run`] until that call or a later one receives the
-//! response. Inputs are queued until the next run, because they have no effect before it.
+//! The guest process runs only from a call of [`Machine::run`] until that call or a later one receives the response.
+//! Inputs are queued until the next run, because they have no effect before it. Progress is counted in *steps*:
+//! syscalls and traps.
 
-mod freeze;
+mod cow_snapshot;
 
 use crate::config::{Hardware, MachineConfig, disks};
 use crate::initial::InitialSnapshot;
@@ -40,7 +42,7 @@ const CONSOLE_TAIL_BYTES: usize = 2000;
 const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
 const MAX_DISK_REQUESTS: usize = 256;
 
-/// The reason why a native machine cannot be created.
+/// The error returned when a native machine cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
     /// The guest process could not be started.
@@ -57,9 +59,9 @@ pub struct NativeMachine {
     libos_config: LibosConfig,
     hardware: Hardware,
     /// The machine has not run or received input yet.
-    is_new: bool,
+    is_unstarted: bool,
     process: GuestProcess,
-    link: IpcChannel<UnixStream>,
+    channel: IpcChannel<UnixStream>,
     memory: Arc<File>,
     root: RootImageInfo,
     steps: Icount,
@@ -70,7 +72,7 @@ pub struct NativeMachine {
     /// Run time since the last step, and its maximum so far.
     compute_time: [Duration; 2],
     /// A run up to `until` is in progress.
-    is_busy: bool,
+    is_run_in_progress: bool,
     until: Icount,
     /// Inputs queued for the next request.
     inputs: Vec<Input>,
@@ -78,19 +80,19 @@ pub struct NativeMachine {
     /// Outstanding disk requests, oldest first.
     pending_requests: Vec<DiskRequest>,
     console_space: usize,
-    /// The snapshot in progress of a machine that has not started.
-    initial: Option<InitialSnapshot>,
+    /// The snapshot being read, if the machine has not started.
+    initial_snapshot: Option<InitialSnapshot>,
     snapshot: Option<Box<SnapshotStream>>,
     /// The guest process still preserves pages for a snapshot that was dropped.
     release_snapshot: bool,
     preemption_policy: PreemptionPolicy,
-    transfer: Option<PreemptionTransfer>,
+    preemption_transfer: Option<PreemptionTransfer>,
     watchdog: Watchdog,
     /// Recent console output.
     console_tail: VecDeque<u8>,
     /// Consecutive response timeouts. `None` while tracing, because a slow trace reader can stall the guest
     /// process.
-    timeouts: Option<u32>,
+    response_timeouts: Option<u32>,
     /// Memory used by the library OS and its files.
     system_bytes: u64,
     last_memory_check: Instant,
@@ -123,26 +125,26 @@ impl NativeMachine {
             model,
             root_bytes,
         };
-        let (process, link, response) = GuestProcess::start(&memory, &request)?;
+        let (process, channel, response) = GuestProcess::start(&memory, &request)?;
         let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
         hardware.cpu = cpu;
         let root = RootImageInfo { bytes: root_bytes, checksum: None };
-        Ok(Self::from_parts(libos_config, hardware, (process, link), (memory, root)))
+        Ok(Self::from_parts(libos_config, hardware, (process, channel), (memory, root)))
     }
 
     /// Resumes a machine from a copy of its memory file.
     pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, root: RootImageInfo) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(Arc::new([]));
-        let request = GuestRequest::Resume { identity: metadata.identity, root_bytes: root.bytes };
-        let (process, link, response) = GuestProcess::start(&memory, &request)?;
+        let request = GuestRequest::Resume { build_id: metadata.build_id, root_bytes: root.bytes };
+        let (process, channel, response) = GuestProcess::start(&memory, &request)?;
         let GuestResponse::Resumed { steps, clock, is_mid_step, console_space } = response else {
             return Err(unexpected_response());
         };
-        let mut machine = Self::from_parts(libos_config, hardware, (process, link), (memory, root));
+        let mut machine = Self::from_parts(libos_config, hardware, (process, channel), (memory, root));
         let (base_icount, base, rate) = clock;
         machine.clock = Clock { base_icount, base, rate };
         (machine.steps, machine.is_mid_step) = (steps, is_mid_step);
-        (machine.is_new, machine.console_space) = (false, console_space as usize);
+        (machine.is_unstarted, machine.console_space) = (false, console_space as usize);
         for disk_request in metadata.pending_requests {
             if !machine.is_valid_disk_request(&disk_request) {
                 return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
@@ -155,36 +157,36 @@ impl NativeMachine {
     fn from_parts(
         libos_config: LibosConfig,
         hardware: Hardware,
-        (process, link): (GuestProcess, IpcChannel<UnixStream>),
+        (process, channel): (GuestProcess, IpcChannel<UnixStream>),
         (memory, root): (File, RootImageInfo),
     ) -> Self {
         Self {
             libos_config,
             hardware,
-            is_new: true,
+            is_unstarted: true,
             process,
-            link,
+            channel,
             memory: Arc::new(memory),
             root,
             steps: Icount(0),
             clock: Clock::default(),
-            stop_reason: RunnerStop::Until,
+            stop_reason: RunnerStop::Limit,
             is_mid_step: false,
             compute_time: [Duration::ZERO; 2],
-            is_busy: false,
+            is_run_in_progress: false,
             until: Icount(0),
             inputs: Vec::new(),
             outputs: VecDeque::new(),
             pending_requests: Vec::new(),
             console_space: 0,
-            initial: None,
+            initial_snapshot: None,
             snapshot: None,
             release_snapshot: false,
             preemption_policy: PreemptionPolicy::default(),
-            transfer: None,
+            preemption_transfer: None,
             watchdog: Watchdog::default(),
             console_tail: VecDeque::new(),
-            timeouts: Some(0),
+            response_timeouts: Some(0),
             system_bytes: u64::MAX,
             last_memory_check: Instant::now(),
         }
@@ -198,7 +200,7 @@ impl NativeMachine {
 
     /// Enables or disables syscall tracing to standard error.
     pub fn trace(&mut self, enabled: bool) {
-        self.timeouts = (!enabled).then_some(0);
+        self.response_timeouts = (!enabled).then_some(0);
         if !matches!(self.round_trip(&GuestRequest::Trace(enabled)), GuestResponse::Done) {
             self.process.abort("unexpected response");
         }
@@ -207,7 +209,7 @@ impl NativeMachine {
     /// Returns the unsupported features that the guest has used.
     pub fn unsupported_features(&mut self) -> Vec<pollux_libos::UnsupportedFeature> {
         match self.round_trip(&GuestRequest::Unsupported) {
-            GuestResponse::Unsupported(unsupported_features) => unsupported_features,
+            GuestResponse::Unsupported(features) => features,
             _ => self.process.abort("unexpected response"),
         }
     }
@@ -226,21 +228,21 @@ impl NativeMachine {
     }
 
     fn send(&mut self, request: &GuestRequest) {
-        if let Err(error) = self.link.send(request) {
+        if let Err(error) = self.channel.send(request) {
             self.process.abort(&error.to_string());
         }
     }
 
     /// Waits briefly for a response. Returns `None` on timeout.
     fn receive(&mut self) -> Option<GuestResponse> {
-        let response = match self.link.receive() {
+        let response = match self.channel.receive() {
             Ok(response) => Some(response),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             Err(error) => self.process.abort(&error.to_string()),
         };
         let timed_out = response.is_none() && !self.process.is_stopped();
-        self.timeouts = self.timeouts.map(|timeouts| if timed_out { timeouts + 1 } else { 0 });
-        if self.timeouts > Some(MAX_RESPONSE_TIMEOUTS) {
+        self.response_timeouts = self.response_timeouts.map(|timeouts| if timed_out { timeouts + 1 } else { 0 });
+        if self.response_timeouts > Some(MAX_RESPONSE_TIMEOUTS) {
             self.process.abort("no response from the library OS for 60 s");
         }
         response
@@ -254,17 +256,17 @@ impl NativeMachine {
         self.last_memory_check = Instant::now();
         let used = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
         // A snapshot in progress retains overwritten and unmapped pages.
-        let bound = self.libos_config.max_memory.saturating_mul(if self.snapshot.is_some() || self.release_snapshot {
+        let limit = self.libos_config.max_memory.saturating_mul(if self.snapshot.is_some() || self.release_snapshot {
             3
         } else {
             1
         });
-        used.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes) > bound
+        used.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes) > limit
     }
 
     /// Finishes any run in progress, sends a request and waits for its response.
     fn round_trip(&mut self, request: &GuestRequest) -> GuestResponse {
-        while self.is_busy {
+        while self.is_run_in_progress {
             self.wait_for_run();
         }
         self.send(request);
@@ -275,17 +277,17 @@ impl NativeMachine {
         }
     }
 
-    /// Takes the queued inputs. They invalidate the last stop reason.
+    /// Takes the queued inputs, and resets the last stop reason because the inputs may wake the guest.
     fn take_inputs(&mut self) -> Vec<Input> {
         if !self.inputs.is_empty() && self.stop_reason != RunnerStop::Halted {
-            self.stop_reason = RunnerStop::Until;
+            self.stop_reason = RunnerStop::Limit;
         }
         std::mem::take(&mut self.inputs)
     }
 
     /// Records that the machine config no longer describes the whole state.
     fn mark_started(&mut self) {
-        if std::mem::take(&mut self.is_new) {
+        if std::mem::take(&mut self.is_unstarted) {
             // Freeing hundreds of megabytes is slow, and a backup is waiting for the primary's first message.
             let root = std::mem::replace(&mut self.libos_config.root, Arc::new([]));
             let _ = std::thread::Builder::new().name("root-image".into()).spawn(move || drop(root));
@@ -293,8 +295,8 @@ impl NativeMachine {
     }
 
     /// Unwraps the result of I/O on the memory file. Errors are fatal.
-    fn unwrap_io<T>(&mut self, read: io::Result<T>) -> T {
-        read.unwrap_or_else(|error| self.process.abort(&error.to_string()))
+    fn unwrap_io<T>(&mut self, result: io::Result<T>) -> T {
+        result.unwrap_or_else(|error| self.process.abort(&error.to_string()))
     }
 
     /// Validates a disk request, so that a compromised guest process cannot exhaust host resources.
@@ -317,8 +319,8 @@ impl NativeMachine {
 
     /// Fetches one chunk of preemption state from the guest process.
     fn fetch_preemption_chunk(&mut self, request: &GuestRequest) -> Option<Input> {
-        let (started, before) =
-            self.transfer.take().map_or((Instant::now(), 0), |transfer| (transfer.started, transfer.bytes));
+        let (started, bytes_so_far) =
+            self.preemption_transfer.take().map_or((Instant::now(), 0), |transfer| (transfer.started, transfer.bytes));
         let GuestResponse::PreemptionChunk(chunk) = self.round_trip(request) else {
             self.process.abort("unexpected response")
         };
@@ -326,13 +328,13 @@ impl NativeMachine {
             self.preemption_policy.record_oversized(self.compute_time[0]);
             return None;
         };
-        let bytes = before + chunk.len();
+        let bytes = bytes_so_far + chunk.len();
         if chunk.len() as u64 > 2 * CHUNK_BYTES || bytes as u64 > 2 * max_state_bytes(self.compute_time[0]) {
             self.process.abort("preemption state exceeds the size limit");
         }
         match chunk.first().is_some_and(|flags| flags & LAST_CHUNK != 0) {
             true => self.preemption_policy.record_transfer(bytes, started.elapsed()),
-            false => self.transfer = Some(PreemptionTransfer { started, bytes, should_yield: true }),
+            false => self.preemption_transfer = Some(PreemptionTransfer { started, bytes, should_yield: true }),
         }
         Some(Input::Console { console: PREEMPTION_CONSOLE, bytes: chunk.into_vec() })
     }
@@ -341,9 +343,9 @@ impl NativeMachine {
     fn current_stop(&self, until: Icount) -> Option<StopReason> {
         match self.stop_reason {
             RunnerStop::Halted => Some(StopReason::Halted),
-            _ if self.transfer.is_some() => Some(StopReason::Limit),
+            _ if self.preemption_transfer.is_some() => Some(StopReason::Limit),
             _ if !self.inputs.is_empty() => None,
-            RunnerStop::Until if until > self.steps => None,
+            RunnerStop::Limit if until > self.steps => None,
             reason => Some(reason.into()),
         }
     }
@@ -353,7 +355,7 @@ impl NativeMachine {
         let started = Instant::now();
         let response = self.receive();
         self.compute_time[0] += started.elapsed();
-        self.is_busy = response.is_none();
+        self.is_run_in_progress = response.is_none();
         let Some(response) = response else { return };
         let GuestResponse::Ran {
             reason,
@@ -396,7 +398,7 @@ impl NativeMachine {
 impl From<RunnerStop> for StopReason {
     fn from(reason: RunnerStop) -> Self {
         match reason {
-            RunnerStop::Until => Self::Limit,
+            RunnerStop::Limit => Self::Limit,
             RunnerStop::Idle(wake) => Self::Idle { wake },
             RunnerStop::Halted => Self::Halted,
         }
@@ -417,7 +419,7 @@ impl Machine for NativeMachine {
             if !self.outputs.is_empty() {
                 return StopReason::Output;
             }
-            if !self.is_busy {
+            if !self.is_run_in_progress {
                 if let Some(stop) = self.current_stop(until) {
                     return stop;
                 }
@@ -431,8 +433,8 @@ impl Machine for NativeMachine {
             self.wait_for_run();
             // Also return after a run that started earlier. If all runs are long, this is the caller's only
             // opportunity to apply inputs.
-            if self.is_busy || self.outputs.is_empty() && self.inputs.is_empty() {
-                return if self.is_busy { StopReason::Limit } else { self.stop_reason.into() };
+            if self.is_run_in_progress || self.outputs.is_empty() && self.inputs.is_empty() {
+                return if self.is_run_in_progress { StopReason::Limit } else { self.stop_reason.into() };
             }
         }
     }
@@ -452,7 +454,7 @@ impl Machine for NativeMachine {
                 );
             }
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
-                let is_last = bytes.first().is_some_and(|flags| flags & LAST_CHUNK != 0);
+                let is_last = bytes.first().is_some_and(|end_marker| end_marker & LAST_CHUNK != 0);
                 if is_last {
                     (self.compute_time[0], self.watchdog) = (Duration::ZERO, Watchdog::default());
                     self.preemption_policy.record_applied();
@@ -460,8 +462,8 @@ impl Machine for NativeMachine {
                 // The guest process produced this state itself, so it needs only the end marker.
                 if self.is_mid_step {
                     self.is_mid_step = !is_last;
-                    let flags = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![LAST_CHUNK] };
-                    return self.inputs.extend(is_last.then_some(flags));
+                    let end_marker = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![LAST_CHUNK] };
+                    return self.inputs.extend(is_last.then_some(end_marker));
                 }
                 if !is_last {
                     // All chunks together would not fit in one message.
@@ -470,8 +472,7 @@ impl Machine for NativeMachine {
                 }
             }
             Input::DiskDone { slot, request, .. } => {
-                self.pending_requests
-                    .retain(|pending_requests| (pending_requests.slot, pending_requests.request) != (*slot, *request));
+                self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
             }
             _ => {}
         }
@@ -509,7 +510,7 @@ impl Machine for NativeMachine {
     }
 
     fn is_mid_step(&self) -> bool {
-        self.is_mid_step || self.is_busy
+        self.is_mid_step || self.is_run_in_progress
     }
 
     fn reboot_count(&self) -> u64 {
@@ -527,11 +528,11 @@ impl Machine for NativeMachine {
 
 impl Preempt for NativeMachine {
     fn is_busy(&self) -> bool {
-        self.is_busy
+        self.is_run_in_progress
     }
 
     fn interrupt(&mut self, force: bool) -> Option<Input> {
-        if let Some(transfer) = &mut self.transfer {
+        if let Some(transfer) = &mut self.preemption_transfer {
             return if std::mem::take(&mut transfer.should_yield) {
                 None
             } else {
@@ -542,10 +543,10 @@ impl Preempt for NativeMachine {
         if self.inputs.last() == Some(&oom_input) {
             return None;
         }
-        if !self.is_busy && self.is_out_of_memory() {
+        if !self.is_run_in_progress && self.is_out_of_memory() {
             return Some(oom_input);
         }
-        if self.is_busy || !self.is_mid_step || !self.preemption_policy.is_due(self.compute_time[0], force) {
+        if self.is_run_in_progress || !self.is_mid_step || !self.preemption_policy.is_due(self.compute_time[0], force) {
             return None;
         }
         self.fetch_preemption_chunk(&GuestRequest::Preempt { force, max_bytes: max_state_bytes(self.compute_time[0]) })

@@ -60,7 +60,7 @@ pub(crate) fn data_ranges(file: &File, range: Range<u64>) -> Vec<Range<u64>> {
 }
 
 /// Reads data as it was when the snapshot started. The range must lie within one chunk.
-pub(crate) fn read_preserved(file: &File, offset: u64, to: &mut [u8]) -> io::Result<()> {
+pub(crate) fn read_snapshot_pages(file: &File, offset: u64, to: &mut [u8]) -> io::Result<()> {
     file.read_exact_at(to, offset)?;
     // The guest process preserves a chunk, sets its flag and only then modifies it. Reading the flag after
     // the data therefore shows whether the data was still the original.

@@ -1,16 +1,17 @@
 //! Preempts a CPU-bound thread while other work waits.
 //!
-//! Guest instructions are not counted, so a replica cannot stop at the same instruction. The primary instead
-//! logs the thread's resulting state: its registers and the pages modified since the last step. This is an
-//! ordinary input at that step, and a replica applies it without executing the preempted code.
+//! Only *steps* (syscalls and traps) are counted, not guest instructions, so a replica cannot stop at the same
+//! instruction as the primary. The primary instead logs the thread's resulting state: its registers and the pages
+//! modified since the last step. This is an ordinary input at that step, and a replica applies it without executing the
+//! preempted code.
 //!
 //! ```text
 //! host process:  GuestRequest::Preempt ──► PreemptionChunk ──► log ──► Core::apply_preemption
 //! guest process: tracks dirty pages from some step on
 //! ```
 //!
-//! This module defines the policy and the encoding. State is captured between two steps, and dirty tracking
-//! starts only at a step boundary.
+//! This module defines the policy and the encoding. State is captured between two steps, and dirty tracking starts only
+//! at a step boundary.
 
 use pollux_types::ConsoleId;
 use serde::{Deserialize, Serialize};
@@ -78,7 +79,7 @@ pub(crate) fn max_state_bytes(compute_time: Duration) -> u64 {
 pub(crate) struct PreemptionTransfer {
     pub(crate) started: Instant,
     pub(crate) bytes: usize,
-    /// This iteration has already produced a chunk.
+    /// The current iteration of the replication loop has already produced a chunk.
     pub(crate) should_yield: bool,
 }
 
@@ -96,23 +97,23 @@ pub(crate) struct PreemptionPolicy {
     /// Estimated cost of the last preemption.
     cost: Duration,
     /// The thread's run time when its state was last too large to log.
-    record_oversized: Duration,
+    oversized_at: Duration,
 }
 
 impl PreemptionPolicy {
     /// Records the end of a run. `compute_time` is the time since the last step.
     pub(crate) fn observe_run(
         &mut self,
-        others_wait: bool,
+        other_work_waits: bool,
         compute_time: Duration,
         dirty_pages: Option<u64>,
         now: Instant,
     ) {
-        (self.is_contended, self.dirty_pages) = (others_wait, dirty_pages);
-        if compute_time < self.record_oversized {
-            self.record_oversized = Duration::ZERO;
+        (self.is_contended, self.dirty_pages) = (other_work_waits, dirty_pages);
+        if compute_time < self.oversized_at {
+            self.oversized_at = Duration::ZERO;
         }
-        if others_wait && compute_time >= MIN_TIME_SLICE / 2 {
+        if other_work_waits && compute_time >= MIN_TIME_SLICE / 2 {
             self.last_contention = Some(now);
         }
     }
@@ -120,8 +121,7 @@ impl PreemptionPolicy {
     /// Returns whether to preempt now. `force` means that a step boundary is needed even without contention.
     pub(crate) fn is_due(&self, compute_time: Duration, force: bool) -> bool {
         let minimum = if self.dirty_pages.is_some() { MIN_TIME_SLICE } else { UNTRACKED_TIME_SLICE };
-        (self.is_contended || force)
-            && compute_time >= minimum.max(self.cost * COST_FACTOR).max(self.record_oversized * 2)
+        (self.is_contended || force) && compute_time >= minimum.max(self.cost * COST_FACTOR).max(self.oversized_at * 2)
     }
 
     /// Records the cost of a completed transfer.
@@ -135,7 +135,7 @@ impl PreemptionPolicy {
 
     /// Records that the state exceeded the size limit.
     pub(crate) fn record_oversized(&mut self, compute_time: Duration) {
-        self.record_oversized = compute_time;
+        self.oversized_at = compute_time;
     }
 
     /// Records that the preemption was applied and another thread runs.
@@ -182,7 +182,7 @@ mod tests {
         let mut policy = PreemptionPolicy::default();
         policy.observe_run(false, UNTRACKED_TIME_SLICE * 100, None, Instant::now());
         assert!(!policy.is_due(UNTRACKED_TIME_SLICE * 100, false));
-        assert!(policy.is_due(UNTRACKED_TIME_SLICE, true), "a joining backup forces preemption");
+        assert!(policy.is_due(UNTRACKED_TIME_SLICE, true), "a forced preemption must not need contention");
         assert_eq!(policy.tracking_request(), None);
     }
 
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!((policy.tracking_request(), policy.tracking_request()), (Some(true), None));
         assert!(!is_due(&policy, 9) && is_due(&policy, 10));
         policy.record_transfer(1_000_000, 2 * MS);
-        assert!(!is_due(&policy, 64) && is_due(&policy, 65), "five times the cost of 13 ms");
+        assert!(!is_due(&policy, 64) && is_due(&policy, 65), "the time slice must be five times the cost of 13 ms");
         policy.record_applied();
         assert!(!is_due(&policy, 1000));
         assert_eq!(policy.tracking_request(), Some(true));
@@ -210,8 +210,8 @@ mod tests {
     #[test]
     fn dirty_tracking_expires() {
         let mut policy = PreemptionPolicy::default();
-        let then = Instant::now().checked_sub(TRACKING_TIMEOUT).expect("the host's uptime exceeds the timeout");
-        policy.observe_run(true, 20 * MS, Some(1), then);
+        let long_ago = Instant::now().checked_sub(TRACKING_TIMEOUT).expect("the host's uptime exceeds the timeout");
+        policy.observe_run(true, 20 * MS, Some(1), long_ago);
         assert_eq!((policy.tracking_request(), policy.tracking_request()), (Some(false), None));
     }
 }

@@ -15,8 +15,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How long to wait for a response before returning to the caller's event loop. CPU-bound guest code returns
-/// sooner, but a step (a large `execve` or `fork`) or a busy host may take longer.
+/// How long to wait for a response before returning to the caller's event loop. CPU-bound guest code returns sooner,
+/// but a slow syscall (a large `execve` or `fork`) or a busy host may take longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
 /// Keeps the guest process's C library from using the upper halves of the vector registers (`sys::enter`).
 const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
@@ -28,10 +28,10 @@ pub const ROOT_IMAGE_OFFSET: u64 = crate::memory_file::ROOT;
 #[must_use]
 pub fn find_guest_process(host_pid: u64) -> Option<u32> {
     let proc_file_contains = |pid, file, text: &str| {
-        std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|all| all.contains(text))
+        std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|pids| pids.contains(text))
     };
-    let mut all = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    all.find(|&pid: &u32| {
+    let mut pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    pids.find(|&pid: &u32| {
         proc_file_contains(pid, "status", &format!("PPid:\t{host_pid}\n"))
             && proc_file_contains(pid, "cmdline", GUEST_PROCESS_ARG)
     })
@@ -41,7 +41,7 @@ pub fn find_guest_process(host_pid: u64) -> Option<u32> {
 pub(crate) struct GuestProcess {
     child: Child,
     /// Forwards the process's standard error.
-    relay: Option<JoinHandle<()>>,
+    stderr_relay: Option<JoinHandle<()>>,
 }
 
 impl GuestProcess {
@@ -68,14 +68,14 @@ impl GuestProcess {
             // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
             .process_group(0)
             .spawn()?;
-        let process = Self { child, relay: Some(relay) };
-        let mut link = IpcChannel::new(host_end);
-        link.send(request)?;
-        match link.receive()? {
+        let process = Self { child, stderr_relay: Some(relay) };
+        let mut channel = IpcChannel::new(host_end);
+        channel.send(request)?;
+        match channel.receive()? {
             GuestResponse::Rejected { reason } => Err(BuildError::Rejected(reason)),
             response => {
-                link.stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-                Ok((process, link, response))
+                channel.stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+                Ok((process, channel, response))
             }
         }
     }
@@ -90,7 +90,7 @@ impl GuestProcess {
     fn terminate(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = self.relay.take().map(JoinHandle::join);
+        let _ = self.stderr_relay.take().map(JoinHandle::join);
     }
 
     /// Exits the host process after a guest process failure, so that a backup can take over.

@@ -1,13 +1,14 @@
-//! Snapshots of a started native machine: its raw memory, including the library OS heap, and its root image.
+//! Snapshots of a running sandboxed process (a native workload): its raw memory, including the library OS heap, and its
+//! root image.
 //!
 //! ```text
-//! MACHINE   the machine config, and the identity of the build that can resume it
+//! MACHINE   the machine config, and the ID of the build that can resume it
 //! ROOT      the root image
 //! MEMORY    for each non-zero page, ascending: its index in the memory file (u64) and 4,096 bytes
 //! ```
 //!
-//! The library OS heap is small and is copied when the snapshot starts. Guest memory is read while the guest
-//! runs, using copy-on-write (`native::sys::memory`). A machine that has not started uses another format
+//! The library OS heap is small and is copied when the snapshot starts. Guest memory is read while the guest runs,
+//! using copy-on-write (`native::sys::memory_checksum`). A machine that has not started uses another format
 //! (`initial`).
 //!
 //! The host process treats pages as opaque bytes. A forged page can affect only the sandboxed guest process.
@@ -15,7 +16,7 @@
 use crate::config::MachineConfig;
 use crate::initial::InitialBuilder;
 use crate::machine::{BuildError, NativeMachine};
-use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, data_ranges, read_preserved};
+use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, data_ranges, read_snapshot_pages};
 use pollux_codec::snapshot::{
     ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header,
 };
@@ -40,7 +41,7 @@ pub(crate) const V1: u16 = 1;
 /// Number of leading snapshot bytes that [`is_native`] needs.
 pub const PROBE_BYTES: usize = HEADER_BYTES + 2;
 
-/// The reason why a snapshot cannot be restored.
+/// The error returned when a snapshot cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The container is corrupt, or the data is not a snapshot.
@@ -77,7 +78,7 @@ pub(crate) const BUILD_MISMATCH: &str = "the workload was started by another bui
 /// Size of a page with its index.
 const ENTRY_BYTES: usize = 8 + PAGE as usize;
 /// Approximate size of one write to the memory file.
-const RUN_BYTES: usize = 256 << 10;
+const WRITE_BATCH_BYTES: usize = 256 << 10;
 
 /// Returns whether a snapshot that starts with `prefix` belongs to a native machine.
 #[must_use]
@@ -93,8 +94,8 @@ fn starts_with(prefix: &[u8], section: u16) -> bool {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotMetadata {
     pub(crate) config: MachineConfig,
-    /// Identity of the build that the memory belongs to.
-    pub(crate) identity: u64,
+    /// ID of the build that the memory belongs to.
+    pub(crate) build_id: u64,
     /// Outstanding disk requests.
     pub(crate) pending_requests: Vec<DiskRequest>,
 }
@@ -111,7 +112,7 @@ pub(crate) struct RootImageInfo {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReadCursor {
     /// Offset in the root image.
-    RootImageInfo(u64),
+    RootImage(u64),
     /// Index of a guest memory range, and the offset in it.
     Memory(usize, u64),
     /// Offset in the copied heap.
@@ -128,11 +129,11 @@ pub(crate) struct SnapshotStream {
     ranges: Vec<Range<u64>>,
     /// The encoded pages of the library OS heap.
     heap: Vec<u8>,
-    root: SectionChecksum,
-    memory: SectionChecksum,
-    measured: ReadCursor,
-    /// `None` until the header has been emitted.
-    read: Option<ReadCursor>,
+    root_checksum: SectionChecksum,
+    memory_checksum: SectionChecksum,
+    checksum_cursor: ReadCursor,
+    /// The position up to which the snapshot has been streamed. `None` until the header has been emitted.
+    stream_cursor: Option<ReadCursor>,
 }
 
 /// Appends a page with its index, unless it is all zeros.
@@ -165,31 +166,31 @@ impl SnapshotStream {
             root_bytes: root.bytes,
             ranges: data_ranges(file, 0..HEAP),
             heap,
-            measured: if root.checksum.is_some() { ReadCursor::Memory(0, 0) } else { ReadCursor::RootImageInfo(0) },
-            root: root.checksum.clone().unwrap_or_default(),
-            memory: SectionChecksum::default(),
-            read: None,
+            checksum_cursor: if root.checksum.is_some() { ReadCursor::Memory(0, 0) } else { ReadCursor::RootImage(0) },
+            root_checksum: root.checksum.clone().unwrap_or_default(),
+            memory_checksum: SectionChecksum::default(),
+            stream_cursor: None,
         })
     }
 
     /// Appends up to `max_pages` pages from `cursor` and returns the new cursor.
-    fn next(&self, cursor: ReadCursor, max_pages: usize, out: &mut Vec<u8>) -> io::Result<ReadCursor> {
+    fn read_pages(&self, cursor: ReadCursor, max_pages: usize, out: &mut Vec<u8>) -> io::Result<ReadCursor> {
         let limit = (max_pages.max(1) as u64).saturating_mul(PAGE).min(CHUNK);
         Ok(match cursor {
-            ReadCursor::RootImageInfo(at) if at < self.root_bytes => {
+            ReadCursor::RootImage(at) if at < self.root_bytes => {
                 let len = limit.min(self.root_bytes - at);
-                let started = out.len();
-                out.resize(started + len as usize, 0);
-                self.file.read_exact_at(&mut out[started..], ROOT + at)?;
-                ReadCursor::RootImageInfo(at + len)
+                let start = out.len();
+                out.resize(start + len as usize, 0);
+                self.file.read_exact_at(&mut out[start..], ROOT + at)?;
+                ReadCursor::RootImage(at + len)
             }
-            ReadCursor::RootImageInfo(_) => ReadCursor::Memory(0, 0),
+            ReadCursor::RootImage(_) => ReadCursor::Memory(0, 0),
             ReadCursor::Memory(index, done) => match self.ranges.get(index) {
                 Some(range) if range.start + done < range.end => {
                     let at = range.start + done;
                     let len = limit.min(range.end - at).min(CHUNK - at % CHUNK);
                     let mut bytes = vec![0; len as usize];
-                    read_preserved(&self.file, at, &mut bytes)?;
+                    read_snapshot_pages(&self.file, at, &mut bytes)?;
                     bytes
                         .chunks(PAGE as usize)
                         .zip((at..).step_by(PAGE as usize))
@@ -208,50 +209,53 @@ impl SnapshotStream {
         })
     }
 
-    /// Implements `Freeze::measure_frozen`.
-    pub(crate) fn measure(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
+    /// Checksums up to `max_pages` more pages. Returns the snapshot's total size once all pages are checksummed.
+    pub(crate) fn compute_size(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
         let mut pages_read = 0;
         let mut bytes = Vec::new();
-        while self.measured != ReadCursor::End && pages_read < max_pages {
+        while self.checksum_cursor != ReadCursor::End && pages_read < max_pages {
             bytes.clear();
-            let next = self.next(self.measured, max_pages - pages_read, &mut bytes)?;
-            let checksum =
-                if matches!(self.measured, ReadCursor::RootImageInfo(_)) { &mut self.root } else { &mut self.memory };
+            let next = self.read_pages(self.checksum_cursor, max_pages - pages_read, &mut bytes)?;
+            let checksum = if matches!(self.checksum_cursor, ReadCursor::RootImage(_)) {
+                &mut self.root_checksum
+            } else {
+                &mut self.memory_checksum
+            };
             checksum.add(&bytes);
             pages_read += bytes.len().div_ceil(PAGE as usize).max(1);
-            self.measured = next;
+            self.checksum_cursor = next;
         }
-        let sections = [self.metadata.len() as u64, self.root.len(), self.memory.len()];
+        let sections = [self.metadata.len() as u64, self.root_checksum.len(), self.memory_checksum.len()];
         let total = sections.iter().fold(HEADER_BYTES as u64, |total, len| total + SECTION_HEADER_BYTES as u64 + len);
-        Ok((self.measured == ReadCursor::End).then_some(total))
+        Ok((self.checksum_cursor == ReadCursor::End).then_some(total))
     }
 
-    /// Returns the root image's size, and its checksum once measuring has finished.
-    pub(crate) fn root(&self) -> RootImageInfo {
+    /// Returns the root image's size, and its checksum once all pages are checksummed.
+    pub(crate) fn root_image_info(&self) -> RootImageInfo {
         RootImageInfo {
             bytes: self.root_bytes,
-            checksum: (self.measured == ReadCursor::End).then(|| self.root.clone()),
+            checksum: (self.checksum_cursor == ReadCursor::End).then(|| self.root_checksum.clone()),
         }
     }
 
-    /// Implements `Freeze::read_frozen`.
+    /// Appends up to `max_pages` pages of the snapshot to `out`. Returns `false` at the end.
     pub(crate) fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
-        let Some(total) = self.measure(usize::MAX)? else { return Ok(false) };
-        let Some(cursor) = self.read else {
+        let Some(total) = self.compute_size(usize::MAX)? else { return Ok(false) };
+        let Some(cursor) = self.stream_cursor else {
             let mut metadata = SectionChecksum::default();
             metadata.add(&self.metadata);
             out.extend_from_slice(&header(total, 3));
             out.extend_from_slice(&metadata.header(kind::MACHINE, V1));
             out.extend_from_slice(&self.metadata);
-            out.extend_from_slice(&self.root.header(kind::ROOT, V1));
-            self.read = Some(ReadCursor::RootImageInfo(0));
+            out.extend_from_slice(&self.root_checksum.header(kind::ROOT, V1));
+            self.stream_cursor = Some(ReadCursor::RootImage(0));
             return Ok(true);
         };
-        let next = self.next(cursor, max_pages, out)?;
-        if matches!((cursor, next), (ReadCursor::RootImageInfo(_), ReadCursor::Memory(..))) {
-            out.extend_from_slice(&self.memory.header(kind::MEMORY, V1));
+        let next = self.read_pages(cursor, max_pages, out)?;
+        if matches!((cursor, next), (ReadCursor::RootImage(_), ReadCursor::Memory(..))) {
+            out.extend_from_slice(&self.memory_checksum.header(kind::MEMORY, V1));
         }
-        self.read = Some(next);
+        self.stream_cursor = Some(next);
         Ok(cursor != ReadCursor::End)
     }
 }
@@ -259,7 +263,7 @@ impl SnapshotStream {
 /// Restores a native machine from a snapshot stream.
 pub struct NativeBuilder {
     prefix: Vec<u8>,
-    kind: BuilderState,
+    state: BuilderState,
 }
 
 enum BuilderState {
@@ -273,12 +277,12 @@ enum BuilderState {
 impl NativeBuilder {
     #[must_use]
     pub(crate) fn new() -> Self {
-        Self { prefix: Vec::new(), kind: BuilderState::Unknown }
+        Self { prefix: Vec::new(), state: BuilderState::Unknown }
     }
 
     fn detect_format(&mut self) -> Result<(), SnapshotError> {
-        self.kind = BuilderState::Failed;
-        self.kind = if starts_with(&self.prefix, kind::MACHINE) {
+        self.state = BuilderState::Failed;
+        self.state = if starts_with(&self.prefix, kind::MACHINE) {
             BuilderState::Memory(Box::new(MemoryBuilder::new().map_err(io_error)?))
         } else {
             BuilderState::Initial(InitialBuilder::default())
@@ -296,7 +300,7 @@ impl RestoreBuilder for NativeBuilder {
     type Error = SnapshotError;
 
     fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let is_known = !matches!(self.kind, BuilderState::Unknown);
+        let is_known = !matches!(self.state, BuilderState::Unknown);
         if !is_known {
             self.prefix.extend_from_slice(bytes);
             if self.prefix.len() < PROBE_BYTES {
@@ -306,7 +310,7 @@ impl RestoreBuilder for NativeBuilder {
         }
         let prefix = std::mem::take(&mut self.prefix);
         let bytes = if is_known { bytes } else { &prefix };
-        match &mut self.kind {
+        match &mut self.state {
             BuilderState::Initial(builder) => builder.push(bytes),
             BuilderState::Memory(builder) => builder.push(bytes),
             BuilderState::Unknown | BuilderState::Failed => Ok(()),
@@ -315,10 +319,10 @@ impl RestoreBuilder for NativeBuilder {
 
     fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
         let prefix = std::mem::take(&mut self.prefix);
-        if matches!(self.kind, BuilderState::Unknown) {
+        if matches!(self.state, BuilderState::Unknown) {
             self.detect_format()?;
         }
-        match self.kind {
+        match self.state {
             BuilderState::Initial(mut builder) => {
                 builder.push(&prefix)?;
                 builder.finish()
@@ -349,12 +353,12 @@ struct MemoryBuilder {
     metadata: Vec<u8>,
     /// Kind of the section being read.
     section: u16,
-    completed: Vec<u16>,
-    root: SectionChecksum,
+    completed_sections: Vec<u16>,
+    root_checksum: SectionChecksum,
     /// A partially received page entry.
     entry: Vec<u8>,
     /// File offset and data of buffered consecutive pages.
-    run: (u64, Vec<u8>),
+    write_batch: (u64, Vec<u8>),
 }
 
 impl MemoryBuilder {
@@ -364,10 +368,10 @@ impl MemoryBuilder {
             file: memory_file::create()?,
             metadata: Vec::new(),
             section: 0,
-            completed: Vec::new(),
-            root: SectionChecksum::default(),
+            completed_sections: Vec::new(),
+            root_checksum: SectionChecksum::default(),
             entry: Vec::new(),
-            run: (0, Vec::new()),
+            write_batch: (0, Vec::new()),
         })
     }
 
@@ -379,38 +383,38 @@ impl MemoryBuilder {
                 Item::Content(content) => match self.section {
                     kind::MACHINE => self.metadata.extend_from_slice(content),
                     kind::ROOT => {
-                        self.file.write_all_at(content, ROOT + self.root.len()).map_err(io_error)?;
-                        self.root.add(content);
+                        self.file.write_all_at(content, ROOT + self.root_checksum.len()).map_err(io_error)?;
+                        self.root_checksum.add(content);
                     }
-                    kind::MEMORY => self.take_pages(content)?,
+                    kind::MEMORY => self.write_pages(content)?,
                     other => return Err(section_error(other)),
                 },
-                Item::End => self.completed.push(self.section),
+                Item::End => self.completed_sections.push(self.section),
             }
         }
         Ok(())
     }
 
-    fn take_pages(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
+    fn write_pages(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
             let (buffer, rest) = content.split_at(content.len().min(ENTRY_BYTES - self.entry.len()));
             self.entry.extend_from_slice(buffer);
             content = rest;
-            let Some((number, page)) = self.entry.split_first_chunk().filter(|_| self.entry.len() == ENTRY_BYTES)
+            let Some((page_index, page)) = self.entry.split_first_chunk().filter(|_| self.entry.len() == ENTRY_BYTES)
             else {
                 continue;
             };
-            let offset = u64::from_le_bytes(*number).saturating_mul(PAGE);
+            let offset = u64::from_le_bytes(*page_index).saturating_mul(PAGE);
             if offset >= HEAP + HEAP_BYTES {
                 return Err(section_error(kind::MEMORY));
             }
-            let is_next = offset == self.run.0 + self.run.1.len() as u64;
-            if !is_next || self.run.1.len() >= RUN_BYTES {
-                self.file.write_all_at(&self.run.1, self.run.0).map_err(io_error)?;
-                self.run.1.clear();
-                self.run.0 = offset;
+            let is_next = offset == self.write_batch.0 + self.write_batch.1.len() as u64;
+            if !is_next || self.write_batch.1.len() >= WRITE_BATCH_BYTES {
+                self.file.write_all_at(&self.write_batch.1, self.write_batch.0).map_err(io_error)?;
+                self.write_batch.1.clear();
+                self.write_batch.0 = offset;
             }
-            self.run.1.extend_from_slice(page);
+            self.write_batch.1.extend_from_slice(page);
             self.entry.clear();
         }
         Ok(())
@@ -419,9 +423,9 @@ impl MemoryBuilder {
     /// Checks that the snapshot is complete and returns its parts.
     fn into_parts(self) -> Result<(SnapshotMetadata, File, RootImageInfo), SnapshotError> {
         self.reader.finish()?;
-        self.file.write_all_at(&self.run.1, self.run.0).map_err(io_error)?;
+        self.file.write_all_at(&self.write_batch.1, self.write_batch.0).map_err(io_error)?;
         for kind in [kind::MACHINE, kind::ROOT, kind::MEMORY] {
-            if !self.completed.contains(&kind) {
+            if !self.completed_sections.contains(&kind) {
                 return Err(section_error(kind));
             }
         }
@@ -431,7 +435,7 @@ impl MemoryBuilder {
         // The checksum matched, so a decoding failure means that another build wrote it.
         let metadata = postcard::from_bytes(&self.metadata)
             .map_err(|_| SnapshotError::Build(BuildError::Rejected(BUILD_MISMATCH.into())))?;
-        Ok((metadata, self.file, RootImageInfo { bytes: self.root.len(), checksum: Some(self.root) }))
+        Ok((metadata, self.file, RootImageInfo { bytes: self.root_checksum.len(), checksum: Some(self.root_checksum) }))
     }
 }
 

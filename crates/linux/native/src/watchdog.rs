@@ -1,5 +1,5 @@
-//! Warns about a thread that runs without a syscall while other work waits. No other thread runs until that
-//! thread makes one or is preempted.
+//! Warns about a thread that runs without a syscall while other work waits. No other thread runs until that thread
+//! makes a syscall or is preempted.
 
 use pollux_types::Icount;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Delay before the first warning. It doubles for each later warning.
 const FIRST_WARNING_DELAY: Duration = Duration::from_secs(2);
 
-/// A thread that was interrupted between two steps.
+/// A thread that the timer interrupted between two syscalls or traps.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct BusyThread {
     /// Thread ID.
@@ -40,7 +40,8 @@ impl fmt::Display for StallWarning {
 /// Detects stalls in one machine.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// The step at which the stall began, its start time, and the duration that triggers the next warning.
+    /// The step (syscall and trap count) at which the stall began, its start time, and the duration that triggers the
+    /// next warning.
     stall: Option<(Icount, Instant, Duration)>,
 }
 

@@ -1,8 +1,7 @@
 //! Persistent volumes: a file tree stored as a log of changes in a disk image.
 //!
-//! The crate performs no I/O. [`VolumeReader`] and [`VolumeWriter`] emit disk requests and consume their
-//! completions. The caller is either the library OS or a host tool that inspects an image, and it owns the
-//! in-memory files.
+//! The crate performs no I/O. [`VolumeReader`] and [`VolumeWriter`] emit disk requests and consume their completions.
+//! The caller owns the in-memory files. It is either the library OS or a host tool that inspects an image.
 //!
 //! # Disk layout
 //!
@@ -10,22 +9,22 @@
 //! | superblock 0 | superblock 1 | area 0: transaction, ... | area 1: ... |
 //! ```
 //!
-//! Everything is aligned to 4096 bytes. A **transaction** ([`Transaction`]) is a numbered, checksummed header
-//! followed by [`Record`]s. One area holds the log, and the newer **superblock** names that area. When the
-//! log grows long, the writer compacts it: it writes a full copy of the current state (a *checkpoint*) to the
-//! other area, then a superblock that names that area.
+//! Everything is aligned to 4096 bytes. A **transaction** ([`Transaction`]) is a numbered, checksummed header followed
+//! by [`Record`]s. One area holds the log, and the newer **superblock** names that area. When the log grows long, the
+//! writer compacts it: it writes a full copy of the current state (a *checkpoint*) to the other area, then a superblock
+//! that names that area.
 //!
 //! # Invariants
 //!
-//! - **Crash consistency.** After a power failure, the volume holds its state at one instant. Transactions
-//!   apply atomically and in order, and each starts only after the previous one is durable.
-//! - **No silent loss.** An invalid transaction is a torn tail only if no later transaction follows it.
-//!   Otherwise [`VolumeReader`] reports corruption. To decide, the reader scans up to the superblock's
-//!   `horizon`, and requires every transaction up to `last_durable`.
-//! - **No stale data.** An area gets a new generation each time it is rewritten. Generations are never reused
+//! - **Crash consistency.** After a power failure, the volume holds its state at one instant. Transactions apply
+//!   atomically and in order, and each starts only after the previous one is durable.
+//! - **No silent loss.** An invalid transaction counts as an interrupted final write only if no later transaction
+//!   follows it. Otherwise [`VolumeReader`] reports corruption. To decide, the reader scans up to the superblock's
+//!   `horizon` (an upper bound on the end of the log), and requires every transaction up to `last_durable`.
+//! - **No stale data.** An area gets a new generation number each time it is rewritten. These numbers are never reused
 //!   (`max_generation`), even if a checkpoint was abandoned.
 //!
-//! Path lookup and permissions are in `pollux-libos`; host image files are in `pollux-host`.
+//! Path lookup and permissions are in `pollux-libos`; host image files are in `pollux-storage`.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -53,5 +52,5 @@ pub fn checksum(bytes: &[u8]) -> u64 {
 
 /// Reads a little-endian `u64` at byte `at`, or 0 if out of bounds.
 fn read_u64(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..at + 8).and_then(|read_u64| read_u64.try_into().ok()).map_or(0, u64::from_le_bytes)
+    bytes.get(at..at + 8).and_then(|field| field.try_into().ok()).map_or(0, u64::from_le_bytes)
 }

@@ -1,8 +1,10 @@
 //! Reads a volume: selects the current log, replays it and finds its tail.
 //!
-//! The caller performs the read that [`VolumeReader::next_read`] returns and passes the data to
-//! [`VolumeReader::feed`], until no read is left. A torn tail is discarded, and corruption before the tail is
-//! reported. No input causes a panic.
+//! The caller performs the read that [`VolumeReader::next_read`] returns and passes the data to [`VolumeReader::feed`],
+//! until no read is left. A partly written last transaction is discarded, and corruption before it is reported. No
+//! input causes a panic.
+//!
+//! The *horizon* is the offset in the superblock that no transaction extends beyond.
 
 use crate::record::{HEADER_BYTES, TransactionHeader};
 use crate::superblock::{Superblock, area};
@@ -15,7 +17,7 @@ use core::ops::Range;
 /// Maximum size of one read.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The reason why a volume cannot be read.
+/// The error returned when a volume cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Corruption {
     /// Image offset at which the corruption starts.
@@ -46,7 +48,7 @@ enum ReadStage {
     Superblocks,
     Log,
     /// The next transaction is invalid. Scan from this offset for a later one.
-    Search(u64),
+    Scan(u64),
     Done,
 }
 
@@ -88,7 +90,7 @@ impl VolumeReader {
         let len = match self.stage {
             ReadStage::Superblocks => 2 * BLOCK_BYTES,
             ReadStage::Done => return None,
-            ReadStage::Search(_) => (self.horizon - at.min(self.horizon)).min(READ_BYTES),
+            ReadStage::Scan(_) => (self.horizon - at.min(self.horizon)).min(READ_BYTES),
             // Only the rest of a started transaction is expected beyond the horizon.
             ReadStage::Log if at >= self.horizon && self.buffer.is_empty() => BLOCK_BYTES,
             ReadStage::Log => (area.end - at).min(READ_BYTES),
@@ -103,7 +105,7 @@ impl VolumeReader {
             let progressed = match (self.stage, self.position) {
                 (ReadStage::Superblocks, _) | (_, None) => self.read_superblocks()?,
                 (ReadStage::Log, Some(position)) => self.read_transaction(position)?,
-                (ReadStage::Search(at), Some(position)) => self.search(at, position)?,
+                (ReadStage::Scan(at), Some(position)) => self.scan_for_later_transaction(at, position)?,
                 (ReadStage::Done, _) => false,
             };
             if !progressed {
@@ -129,7 +131,7 @@ impl VolumeReader {
         let Range { start: at, end: area_end } = area(self.image_bytes, superblock.area);
         // The corrupt superblock may have been the newer one, with a larger horizon.
         self.horizon = if Superblock::is_corrupt(&self.buffer, 1 - slot) { area_end } else { superblock.horizon };
-        self.position = Some(LogPosition { superblock, slot, tail: LogTail { number: 1, at } });
+        self.position = Some(LogPosition { superblock, slot, tail: LogTail { sequence_number: 1, offset: at } });
         (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Log);
         Ok(false)
     }
@@ -137,17 +139,17 @@ impl VolumeReader {
     /// Applies the next transaction. Returns `false` if more data is needed.
     fn read_transaction(&mut self, position: LogPosition) -> Result<bool, Corruption> {
         let LogPosition { superblock, tail, .. } = position;
-        let remaining = area(self.image_bytes, superblock.area).end - tail.at;
-        let available = &self.buffer[(tail.at - self.buffer_offset) as usize..];
+        let remaining = area(self.image_bytes, superblock.area).end - tail.offset;
+        let available = &self.buffer[(tail.offset - self.buffer_offset) as usize..];
         if available.is_empty() && remaining > 0 {
-            self.discard_before(tail.at);
+            self.discard_before(tail.offset);
             return Ok(false);
         }
         let header = TransactionHeader::parse(available).filter(|header| {
-            let is_next = (header.number, header.at) == (tail.number, tail.at);
+            let is_next = (header.sequence_number, header.offset) == (tail.sequence_number, tail.offset);
             // The initial superblock has no volume ID. If a log exists anyway, the superblock with the ID was
             // corrupted.
-            let is_match = header.id == superblock.id || superblock.id == 0 && header.number == 1;
+            let is_match = header.volume_id == superblock.id || superblock.id == 0 && header.sequence_number == 1;
             is_next && is_match && header.generation == superblock.generation
         });
         let Some(header) = header else { return self.handle_log_end(position) };
@@ -156,7 +158,7 @@ impl VolumeReader {
             return self.handle_log_end(position);
         };
         if (available.len() as u64) < padded_len {
-            self.discard_before(tail.at);
+            self.discard_before(tail.offset);
             return Ok(false);
         }
         let mut records = &available[HEADER_BYTES..HEADER_BYTES + header.len as usize];
@@ -165,12 +167,13 @@ impl VolumeReader {
         }
         while !records.is_empty() {
             let (record, rest) = postcard::take_from_bytes::<Record<'_>>(records)
-                .map_err(|_| Corruption { offset: tail.at, reason: "unknown record type" })?;
-            self.tree.apply(&record).map_err(|reason| Corruption { offset: tail.at, reason })?;
+                .map_err(|_| Corruption { offset: tail.offset, reason: "unknown record type" })?;
+            self.tree.apply(&record).map_err(|reason| Corruption { offset: tail.offset, reason })?;
             records = rest;
         }
-        let tail = LogTail { number: tail.number + 1, at: tail.at + padded_len };
-        self.position = Some(LogPosition { tail, superblock: Superblock { id: header.id, ..superblock }, ..position });
+        let tail = LogTail { sequence_number: tail.sequence_number + 1, offset: tail.offset + padded_len };
+        self.position =
+            Some(LogPosition { tail, superblock: Superblock { id: header.volume_id, ..superblock }, ..position });
         Ok(true)
     }
 
@@ -183,36 +186,36 @@ impl VolumeReader {
     fn handle_log_end(&mut self, position: LogPosition) -> Result<bool, Corruption> {
         // An unused volume must be all zeros.
         let is_new = position.superblock.id == 0;
-        if position.tail.number <= position.superblock.last_durable
+        if position.tail.sequence_number <= position.superblock.last_durable
             || is_new && self.buffer.iter().any(|&byte| byte != 0)
         {
-            return Err(Corruption { offset: position.tail.at, reason: "log is corrupt" });
+            return Err(Corruption { offset: position.tail.offset, reason: "log is corrupt" });
         }
-        self.stage = ReadStage::Search(position.tail.at + BLOCK_BYTES);
+        self.stage = ReadStage::Scan(position.tail.offset + BLOCK_BYTES);
         Ok(true)
     }
 
     /// Scans for a later transaction. If one exists, the invalid transaction was once durable, so the log is
     /// corrupt.
-    fn search(&mut self, mut at: u64, position: LogPosition) -> Result<bool, Corruption> {
+    fn scan_for_later_transaction(&mut self, mut at: u64, position: LogPosition) -> Result<bool, Corruption> {
         let LogPosition { superblock, tail, .. } = position;
         while at < self.horizon {
             let Some(available) =
                 self.buffer.get((at - self.buffer_offset) as usize..).filter(|available| !available.is_empty())
             else {
-                (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Search(at));
+                (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Scan(at));
                 return Ok(false);
             };
             let is_later = |header: TransactionHeader| {
-                (header.id, header.generation, header.at) == (superblock.id, superblock.generation, at)
-                    && header.number > tail.number
+                (header.volume_id, header.generation, header.offset) == (superblock.id, superblock.generation, at)
+                    && header.sequence_number > tail.sequence_number
             };
             if TransactionHeader::parse(available).is_some_and(is_later) {
-                return Err(Corruption { offset: tail.at, reason: "log is corrupt" });
+                return Err(Corruption { offset: tail.offset, reason: "log is corrupt" });
             }
             at += BLOCK_BYTES;
         }
-        self.tree.prune_and_validate().map_err(|reason| Corruption { offset: tail.at, reason })?;
+        self.tree.prune_and_validate().map_err(|reason| Corruption { offset: tail.offset, reason })?;
         (self.buffer, self.stage) = (Vec::new(), ReadStage::Done);
         Ok(false)
     }

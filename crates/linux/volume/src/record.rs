@@ -1,4 +1,4 @@
-//! Transactions: a header followed by records.
+//! The on-disk encoding of a volume transaction: a header followed by records.
 //!
 //! Records are concatenated postcard encodings. They apply in order, and several may change the same file.
 
@@ -123,7 +123,14 @@ impl Transaction {
     pub(crate) fn encode(self, id: u64, generation: u64, number: u64, at: u64) -> Vec<u8> {
         let mut bytes = self.0;
         let len = (bytes.len() - HEADER_BYTES) as u64;
-        let header = TransactionHeader { id, generation, number, at, len, checksum: checksum(&bytes[HEADER_BYTES..]) };
+        let header = TransactionHeader {
+            volume_id: id,
+            generation,
+            sequence_number: number,
+            offset: at,
+            len,
+            checksum: checksum(&bytes[HEADER_BYTES..]),
+        };
         bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         bytes
@@ -133,11 +140,11 @@ impl Transaction {
 /// Identifies a transaction and the log that it belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TransactionHeader {
-    pub(crate) id: u64,
+    pub(crate) volume_id: u64,
     pub(crate) generation: u64,
-    pub(crate) number: u64,
+    pub(crate) sequence_number: u64,
     /// Image offset of the transaction.
-    pub(crate) at: u64,
+    pub(crate) offset: u64,
     /// Size of the records in bytes.
     pub(crate) len: u64,
     /// Checksum of the records.
@@ -146,8 +153,8 @@ pub(crate) struct TransactionHeader {
 
 impl TransactionHeader {
     fn to_bytes(self) -> Vec<u8> {
-        let Self { id, generation, number, at, len, checksum } = self;
-        let words = [MAGIC, id, generation, number, at, len, checksum];
+        let Self { volume_id, generation, sequence_number, offset, len, checksum } = self;
+        let words = [MAGIC, volume_id, generation, sequence_number, offset, len, checksum];
         let mut bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         bytes.extend_from_slice(&crate::checksum(&bytes).to_le_bytes());
         bytes
@@ -157,6 +164,6 @@ impl TransactionHeader {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let [magic, id, generation, number, at, len, sum]: [u64; 7] = core::array::from_fn(|i| read_u64(bytes, i * 8));
         let is_valid = magic == MAGIC && crate::checksum(&bytes[..56]) == read_u64(bytes, 56);
-        is_valid.then_some(Self { id, generation, number, at, len, checksum: sum })
+        is_valid.then_some(Self { volume_id: id, generation, sequence_number: number, offset: at, len, checksum: sum })
     }
 }

@@ -1,4 +1,4 @@
-//! The two superblocks of an image, and the location of its log areas.
+//! The two superblocks of an image, and the location of its two log areas.
 //!
 //! A new superblock always overwrites the older of the two, so one of them survives any crash.
 
@@ -28,8 +28,8 @@ pub fn image_bytes(capacity: u64) -> u64 {
     capacity.saturating_mul(IMAGE_TO_CAPACITY_RATIO).clamp(MIN_IMAGE_BYTES, 1 << 60).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Returns the first blocks of a new image of size `bytes`; the rest is zeros. New images of equal size are
-/// identical, so each host of a pair can create its own.
+/// Returns the first blocks of a new image of size `bytes`; the rest is zeros. New images of equal size are identical,
+/// so the primary's host and the backup's host can each create their own.
 #[must_use]
 pub fn initial_superblocks(bytes: u64) -> Vec<u8> {
     let horizon = area(bytes, 0).start;
@@ -55,7 +55,7 @@ pub(crate) struct Superblock {
     pub(crate) bytes: u64,
     /// Higher in the newer superblock.
     pub(crate) sequence: u64,
-    /// Generation of the current log.
+    /// Generation of the current log. An area gets a new generation each time it is rewritten.
     pub(crate) generation: u64,
     /// Index of the area that holds the log.
     pub(crate) area: u64,

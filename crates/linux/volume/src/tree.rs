@@ -116,7 +116,7 @@ impl VolumeTree {
         }
     }
 
-    fn set_metadata(&mut self, id: u64, kept: u64, meta: &FileMetadata) -> Result<(), &'static str> {
+    fn set_metadata(&mut self, id: u64, keep_bytes: u64, meta: &FileMetadata) -> Result<(), &'static str> {
         let is_valid_type = matches!(meta.mode >> 12, 1 | 2 | 4 | 6 | 8 | 10 | 12);
         if !(ROOT..ID_LIMIT).contains(&id) || !is_valid_type || meta.mode >> 12 == 8 && meta.size > MAX_FILE_SIZE {
             return Err("invalid inode number, file type or file size");
@@ -129,14 +129,14 @@ impl VolumeTree {
         if node.meta.mode != 0 && node.meta.mode >> 12 != meta.mode >> 12 {
             return Err("file type changed");
         }
-        let before = node.pages.len() as u64;
-        node.truncate(kept);
-        self.pages -= before - node.pages.len() as u64;
+        let old_page_count = node.pages.len() as u64;
+        node.truncate(keep_bytes);
+        self.pages -= old_page_count - node.pages.len() as u64;
         node.meta = meta.clone();
         Ok(())
     }
 
-    /// Data may precede the record that extends the file size.
+    /// Writes file content. The data may precede the record that extends the file size.
     fn write(&mut self, id: u64, offset: u64, bytes: &[u8]) -> Result<(), &'static str> {
         let node = self
             .nodes
@@ -176,18 +176,18 @@ impl VolumeTree {
         if !self.nodes.get(&ROOT).is_some_and(VolumeInode::is_directory) {
             return Err("root directory is missing");
         }
-        let (mut seen, mut pending) = (BTreeSet::from([ROOT]), vec![ROOT]);
+        let (mut reachable, mut pending) = (BTreeSet::from([ROOT]), vec![ROOT]);
         while let Some(directory) = pending.pop() {
             for &id in self.nodes[&directory].entries.values() {
                 let node = self.nodes.get(&id).ok_or("directory entry refers to a missing inode")?;
-                match (seen.insert(id), node.is_directory()) {
+                match (reachable.insert(id), node.is_directory()) {
                     (true, true) => pending.push(id),
                     (false, true) => return Err("directory has multiple hard links"),
                     _ => {}
                 }
             }
         }
-        self.nodes.retain(|id, _| seen.contains(id));
+        self.nodes.retain(|id, _| reachable.contains(id));
         self.nodes.values_mut().for_each(|node| node.truncate(node.meta.size));
         self.pages = self.nodes.values().map(|node| node.pages.len() as u64).sum();
         Ok(())

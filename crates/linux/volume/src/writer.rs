@@ -1,8 +1,9 @@
 //! Writes a volume's log, one job at a time, by emitting disk requests and consuming their completions.
 //!
 //! A *commit* appends a transaction. When the log fills most of its area, the writer copies the full state (a
-//! *checkpoint*) to the other area while commits continue. The *switch* then appends the changes made in the
-//! meantime, and writes a superblock that names the new area.
+//! *checkpoint*) to the other area while commits continue. The *switch* then appends the changes made in the meantime,
+//! and writes a superblock that names the new area. The *horizon* is the offset in the superblock that no transaction
+//! extends beyond.
 //!
 //! ```text
 //! commit:           [superblock, flush, if past the horizon]  transaction, flush
@@ -11,9 +12,9 @@
 //! close:            superblock (horizon = tail), flush
 //! ```
 //!
-//! A flush is a barrier: it is issued after all earlier writes of its queue complete, and later writes wait
-//! for it. A failed write may or may not be on disk. The next job overwrites it, and first rewrites the
-//! superblock if that write failed.
+//! A flush is a barrier: it is issued after all earlier writes of its queue complete, and later writes wait for it. A
+//! failed write may or may not be on disk. The next job overwrites it, and first rewrites the superblock if that write
+//! failed.
 
 use crate::superblock::{Superblock, area};
 use crate::{BLOCK_BYTES, LogPosition, Transaction};
@@ -33,21 +34,21 @@ const HORIZON_STEP_BYTES: u64 = 16 << 20;
 /// The number and image offset of the next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogTail {
-    pub(crate) number: u64,
-    pub(crate) at: u64,
+    pub(crate) sequence_number: u64,
+    pub(crate) offset: u64,
 }
 
 #[derive(Debug)]
-enum Step {
+enum QueuedOp {
     Write { offset: u64, data: Vec<u8>, done: usize },
     Flush,
     Zero { offset: u64, len: u64 },
 }
 
-/// An ordered queue of steps. Writes between two flushes run concurrently.
+/// An ordered queue of disk operations. Writes between two flushes run concurrently.
 #[derive(Debug, Default)]
 struct RequestQueue {
-    steps: VecDeque<Step>,
+    ops: VecDeque<QueuedOp>,
     in_flight: usize,
     is_flushing: bool,
     has_failed: bool,
@@ -58,16 +59,16 @@ impl RequestQueue {
         if self.has_failed || self.is_flushing || self.in_flight >= MAX_IN_FLIGHT {
             return None;
         }
-        let (op, is_finished) = match self.steps.front_mut()? {
-            Step::Flush if self.in_flight > 0 => return None,
-            Step::Flush => (DiskOp::Flush, true),
-            Step::Write { offset, data, done } => {
+        let (op, is_finished) = match self.ops.front_mut()? {
+            QueuedOp::Flush if self.in_flight > 0 => return None,
+            QueuedOp::Flush => (DiskOp::Flush, true),
+            QueuedOp::Write { offset, data, done } => {
                 let end = data.len().min(*done + WRITE_BYTES);
                 let chunk = DiskOp::Write { offset: *offset + *done as u64, data: data[*done..end].to_vec() };
                 *done = end;
                 (chunk, end == data.len())
             }
-            Step::Zero { offset, len } => {
+            QueuedOp::Zero { offset, len } => {
                 let chunk = ZERO_BYTES.min(*len);
                 let op = DiskOp::Zero { offset: *offset, len: chunk, unmap: true };
                 (*offset, *len) = (*offset + chunk, *len - chunk);
@@ -75,7 +76,7 @@ impl RequestQueue {
             }
         };
         if is_finished {
-            self.steps.pop_front();
+            self.ops.pop_front();
         }
         self.is_flushing = op == DiskOp::Flush;
         self.in_flight += 1;
@@ -83,11 +84,11 @@ impl RequestQueue {
     }
 
     fn write(&mut self, offset: u64, data: Vec<u8>) {
-        self.steps.push_back(Step::Write { offset, data, done: 0 });
+        self.ops.push_back(QueuedOp::Write { offset, data, done: 0 });
     }
 
     fn is_finished(&self) -> bool {
-        self.in_flight == 0 && (self.steps.is_empty() || self.has_failed)
+        self.in_flight == 0 && (self.ops.is_empty() || self.has_failed)
     }
 }
 
@@ -202,20 +203,22 @@ impl VolumeWriter {
             }
             return Some(false);
         }
-        let before = self.superblock;
+        let old_superblock = self.superblock;
         if let Some(superblock) = job.superblock {
             (self.superblock, self.slot, self.superblock_write_failed) = (superblock, 1 - self.slot, false);
         }
         match job.kind {
             JobKind::StartCheckpoint => {
-                let at = area(before.bytes, 1 - before.area).start;
-                self.checkpoint =
-                    Some(Checkpoint { generation: self.superblock.max_generation, tail: LogTail { number: 1, at } });
+                let at = area(old_superblock.bytes, 1 - old_superblock.area).start;
+                self.checkpoint = Some(Checkpoint {
+                    generation: self.superblock.max_generation,
+                    tail: LogTail { sequence_number: 1, offset: at },
+                });
             }
             JobKind::Switch => {
-                let (offset, old) = (area(before.bytes, before.area).start, self.tail.at);
-                if old > offset {
-                    self.queues[DISCARD].steps.push_back(Step::Zero { offset, len: old - offset });
+                let (offset, old_tail) = (area(old_superblock.bytes, old_superblock.area).start, self.tail.offset);
+                if old_tail > offset {
+                    self.queues[DISCARD].ops.push_back(QueuedOp::Zero { offset, len: old_tail - offset });
                 }
                 self.checkpoint = None;
             }
@@ -228,12 +231,12 @@ impl VolumeWriter {
     /// Queues a superblock that overwrites the older one.
     fn write_superblock(&mut self, change: impl FnOnce(&mut Superblock)) -> Superblock {
         let mut superblock =
-            Superblock { sequence: self.next_sequence, last_durable: self.tail.number - 1, ..self.superblock };
+            Superblock { sequence: self.next_sequence, last_durable: self.tail.sequence_number - 1, ..self.superblock };
         self.next_sequence += 1;
         change(&mut superblock);
         let log = &mut self.queues[LOG];
         log.write((1 - self.slot) * BLOCK_BYTES, superblock.to_block());
-        log.steps.push_back(Step::Flush);
+        log.ops.push_back(QueuedOp::Flush);
         superblock
     }
 
@@ -245,18 +248,23 @@ impl VolumeWriter {
     /// Starts appending a transaction. Returns `false` if a job is running, or if the area is full and needs
     /// a switch.
     pub fn commit(&mut self, transaction: Transaction) -> bool {
-        let at = self.tail.at + transaction.padded_len();
-        if !self.is_idle() || at > area(self.superblock.bytes, self.superblock.area).end {
+        let new_tail = self.tail.offset + transaction.padded_len();
+        if !self.is_idle() || new_tail > area(self.superblock.bytes, self.superblock.area).end {
             return false;
         }
-        let horizon = self.horizon(self.superblock.area, at);
-        let needs_superblock = self.superblock_write_failed || at > self.superblock.horizon;
+        let horizon = self.horizon(self.superblock.area, new_tail);
+        let needs_superblock = self.superblock_write_failed || new_tail > self.superblock.horizon;
         let superblock = needs_superblock
             .then(|| self.write_superblock(|superblock| superblock.horizon = horizon.max(superblock.horizon)));
-        let bytes = transaction.encode(self.superblock.id, self.superblock.generation, self.tail.number, self.tail.at);
-        self.queues[LOG].write(self.tail.at, bytes);
-        self.queues[LOG].steps.push_back(Step::Flush);
-        let tail = LogTail { number: self.tail.number + 1, at };
+        let bytes = transaction.encode(
+            self.superblock.id,
+            self.superblock.generation,
+            self.tail.sequence_number,
+            self.tail.offset,
+        );
+        self.queues[LOG].write(self.tail.offset, bytes);
+        self.queues[LOG].ops.push_back(QueuedOp::Flush);
+        let tail = LogTail { sequence_number: self.tail.sequence_number + 1, offset: new_tail };
         self.job = Some(Job { kind: JobKind::Commit, superblock, tail });
         true
     }
@@ -265,7 +273,7 @@ impl VolumeWriter {
     #[must_use]
     pub fn needs_compaction(&self) -> bool {
         let area = area(self.superblock.bytes, self.superblock.area);
-        self.tail.at - area.start > (area.end - area.start) / 4 * 3
+        self.tail.offset - area.start > (area.end - area.start) / 4 * 3
     }
 
     /// Starts a checkpoint. Returns `false` if earlier work must finish first.
@@ -292,19 +300,20 @@ impl VolumeWriter {
     /// Returns whether the checkpoint can accept another transaction now.
     #[must_use]
     pub fn can_append_checkpoint(&self) -> bool {
-        self.checkpoint.is_some() && !self.queues[CHECKPOINT].has_failed && self.queues[CHECKPOINT].steps.len() < 2
+        self.checkpoint.is_some() && !self.queues[CHECKPOINT].has_failed && self.queues[CHECKPOINT].ops.len() < 2
     }
 
     /// Appends a transaction to the checkpoint. Returns `false` if it does not fit.
     pub fn append_checkpoint(&mut self, transaction: Transaction) -> bool {
         let (id, limit) = (self.superblock.id, area(self.superblock.bytes, 1 - self.superblock.area).end);
         let Some(Checkpoint { generation, tail }) = &mut self.checkpoint else { return false };
-        let at = tail.at + transaction.padded_len();
-        if at > limit {
+        let new_tail = tail.offset + transaction.padded_len();
+        if new_tail > limit {
             return false;
         }
-        self.queues[CHECKPOINT].write(tail.at, transaction.encode(id, *generation, tail.number, tail.at));
-        *tail = LogTail { number: tail.number + 1, at };
+        self.queues[CHECKPOINT]
+            .write(tail.offset, transaction.encode(id, *generation, tail.sequence_number, tail.offset));
+        *tail = LogTail { sequence_number: tail.sequence_number + 1, offset: new_tail };
         true
     }
 
@@ -319,7 +328,7 @@ impl VolumeWriter {
     /// Abandons the checkpoint.
     pub fn abort_checkpoint(&mut self) {
         self.checkpoint = None;
-        self.queues[CHECKPOINT].steps.clear();
+        self.queues[CHECKPOINT].ops.clear();
     }
 
     /// Appends the changes made since the checkpoint started, and makes its area current. Returns `false` if
@@ -328,14 +337,14 @@ impl VolumeWriter {
         let index = 1 - self.superblock.area;
         let is_ready = self.is_idle() && self.checkpoint_result() == Some(true);
         let Some(Checkpoint { generation, tail }) = self.checkpoint.filter(|_| is_ready) else { return false };
-        let at = tail.at + transaction.padded_len();
-        if at > area(self.superblock.bytes, index).end {
+        let new_tail = tail.offset + transaction.padded_len();
+        if new_tail > area(self.superblock.bytes, index).end {
             return false;
         }
         let log = &mut self.queues[LOG];
-        log.write(tail.at, transaction.encode(self.superblock.id, generation, tail.number, tail.at));
-        log.steps.push_back(Step::Flush);
-        let (last_durable, horizon) = (tail.number, self.horizon(index, at));
+        log.write(tail.offset, transaction.encode(self.superblock.id, generation, tail.sequence_number, tail.offset));
+        log.ops.push_back(QueuedOp::Flush);
+        let (last_durable, horizon) = (tail.sequence_number, self.horizon(index, new_tail));
         let superblock = self.write_superblock(|superblock| {
             (superblock.area, superblock.generation, superblock.last_durable, superblock.horizon) =
                 (index, generation, last_durable, horizon);
@@ -343,7 +352,7 @@ impl VolumeWriter {
         self.job = Some(Job {
             kind: JobKind::Switch,
             superblock: Some(superblock),
-            tail: LogTail { number: tail.number + 1, at },
+            tail: LogTail { sequence_number: tail.sequence_number + 1, offset: new_tail },
         });
         true
     }
@@ -353,11 +362,11 @@ impl VolumeWriter {
     pub fn close(&mut self) -> bool {
         if !self.is_idle()
             || !self.requests.is_empty()
-            || !self.superblock_write_failed && self.superblock.horizon == self.tail.at
+            || !self.superblock_write_failed && self.superblock.horizon == self.tail.offset
         {
             return false;
         }
-        let at = self.tail.at;
+        let at = self.tail.offset;
         let superblock = Some(self.write_superblock(|superblock| superblock.horizon = at));
         self.job = Some(Job { kind: JobKind::Close, superblock, tail: self.tail });
         true
@@ -366,7 +375,7 @@ impl VolumeWriter {
     /// Returns a hash of the writer's position, for divergence detection.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        let words = [self.next_request, self.tail.at, self.tail.number, self.next_sequence];
+        let words = [self.next_request, self.tail.offset, self.tail.sequence_number, self.next_sequence];
         words.iter().fold(self.superblock.generation, |hash, word| hash.wrapping_mul(0x100_0000_01b3) ^ word)
     }
 }

@@ -4,7 +4,7 @@
 
 use super::{Detector, Finding, GuestState};
 use crate::kernel::Kernel;
-use crate::log::Line;
+use crate::log::LogRecord;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -37,45 +37,48 @@ impl Detector for Crash {
         "crash"
     }
 
-    fn detect(&self, sample: &GuestState<'_>, found: &mut Vec<Finding>) {
-        let kernel = sample.kernel;
-        let word = |name| kernel.symbol(name).and_then(|at| kernel.word(at));
+    fn detect(&self, guest_state: &GuestState<'_>, findings: &mut Vec<Finding>) {
+        let kernel = guest_state.kernel;
+        let word = |name| kernel.symbol(name).and_then(|at| kernel.read_u64(at));
         let has_panicked = word("panic_cpu").is_some_and(|cpu| cpu & NO_CPU != NO_CPU);
         if has_panicked {
-            let what = "the kernel has panicked";
-            found.push(Finding::new("panic", what).with_evidence(crash_lines(kernel)).next_step("dmesg"));
+            let message = "the kernel has panicked";
+            findings.push(Finding::new("panic", message).with_evidence(crash_lines(kernel)).suggest_command("dmesg"));
         } else if word("tainted_mask").is_some_and(|mask| mask & TAINT_DIE != 0) {
-            let what = "the kernel has had an oops; restart the guest soon";
-            found.push(Finding::new("oops", what).with_evidence(crash_lines(kernel)).next_step("dmesg"));
+            let message = "the kernel has had an oops; restart the guest soon";
+            findings.push(Finding::new("oops", message).with_evidence(crash_lines(kernel)).suggest_command("dmesg"));
         }
-        let init = sample.leaders().iter().find(|task| task.num("tgid") == Some(1));
-        if init.is_none_or(|init| init.num("exit_state").is_some_and(|state| state != 0)) {
-            found.push(Finding::new("no-init", "the init process has exited"));
+        let init = guest_state.thread_group_leaders().iter().find(|task| task.read_u64("tgid") == Some(1));
+        if init.is_none_or(|init| init.read_u64("exit_state").is_some_and(|state| state != 0)) {
+            findings.push(Finding::new("no-init", "the init process has exited"));
         }
         let masks = word("__cpu_present_mask").zip(word("__cpu_online_mask"));
         // A panic stops all other CPUs.
-        let off = masks.filter(|_| sample.is_up() && !has_panicked).map_or(0, |(present, online)| present & !online);
-        for cpu in (0..u64::BITS).filter(|cpu| off >> cpu & 1 != 0) {
-            let what = format!("CPU {cpu} is offline");
-            found.push(Finding::new("cpu-offline", what).with_subject(cpu.into()));
+        let offline_mask = masks
+            .filter(|_| guest_state.is_system_running() && !has_panicked)
+            .map_or(0, |(present, online)| present & !online);
+        for cpu in (0..u64::BITS).filter(|cpu| offline_mask >> cpu & 1 != 0) {
+            let message = format!("CPU {cpu} is offline");
+            findings.push(Finding::new("cpu-offline", message).with_dedup_key(cpu.into()));
         }
-        find_logged_errors(kernel, found);
+        find_logged_errors(kernel, findings);
     }
 }
 
 /// Reports the newest recent log line of each kind.
-fn find_logged_errors(kernel: &Kernel<'_>, found: &mut Vec<Finding>) {
-    let now = kernel.clocks("clock").into_iter().max().unwrap_or(0);
+fn find_logged_errors(kernel: &Kernel<'_>, findings: &mut Vec<Finding>) {
+    let now = kernel.scheduler_clocks("clock").into_iter().max().unwrap_or(0);
     let log = kernel.log();
-    let is_recent = |line: &&Line| line.time_ns.saturating_add(RECENT_NS) > now;
-    for (index, (kind, pattern, what)) in LOG_PATTERNS.iter().enumerate() {
-        let matches_pattern = |line: &&Line| line.text.contains(pattern) && (*pattern != "XFS (" || line.level < 3);
-        let is_known = LOG_PATTERNS[..index].iter().any(|(other, ..)| other == kind)
-            && found.iter().any(|finding| finding.kind == *kind);
-        if let Some(line) = log.iter().rev().filter(is_recent).find(matches_pattern).filter(|_| !is_known) {
+    let is_recent = |line: &&LogRecord| line.time_ns.saturating_add(RECENT_NS) > now;
+    for (index, (kind, pattern, message)) in LOG_PATTERNS.iter().enumerate() {
+        let matches_pattern =
+            |line: &&LogRecord| line.text.contains(pattern) && (*pattern != "XFS (" || line.level < 3);
+        let is_already_reported = LOG_PATTERNS[..index].iter().any(|(other, ..)| other == kind)
+            && findings.iter().any(|finding| finding.kind == *kind);
+        if let Some(line) = log.iter().rev().filter(is_recent).find(matches_pattern).filter(|_| !is_already_reported) {
             let finding =
-                Finding::new(kind, *what).with_evidence(alloc::vec![line.text.clone()]).with_subject(line.seq);
-            found.push(finding.next_step("dmesg"));
+                Finding::new(kind, *message).with_evidence(alloc::vec![line.text.clone()]).with_dedup_key(line.seq);
+            findings.push(finding.suggest_command("dmesg"));
         }
     }
 }

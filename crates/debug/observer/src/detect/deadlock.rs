@@ -27,35 +27,36 @@ const CONTENDED: u32 = 2;
 const TID_MASK: u32 = 0x3fff_ffff;
 const MAX_THREADS: usize = 4096;
 
-pub(super) fn find(state: &GuestState<'_>, found: &mut Vec<Finding>) {
+pub(super) fn find_deadlocks(state: &GuestState<'_>, findings: &mut Vec<Finding>) {
     let kernel = state.kernel;
-    for leader in state.leaders() {
-        if leader.num("mm").is_none_or(|mm| mm == 0) {
+    for leader in state.thread_group_leaders() {
+        if leader.read_u64("mm").is_none_or(|mm| mm == 0) {
             continue;
         }
         let threads = kernel.threads(leader);
-        let tids: BTreeSet<u32> = threads.iter().filter_map(|task| Some(task.num("pid")? as u32)).collect();
+        let tids: BTreeSet<u32> = threads.iter().filter_map(|task| Some(task.read_u64("pid")? as u32)).collect();
         let waits = threads.iter().take(MAX_THREADS).filter_map(|task| {
             let owner = mutex_owner(kernel, task).filter(|owner| tids.contains(owner))?;
-            Some((task.num("pid")? as u32, owner))
+            Some((task.read_u64("pid")? as u32, owner))
         });
         let Some(cycle) = find_cycle(&waits.collect()) else { continue };
         let comm = kernel.comm(leader);
         let cycle: Vec<_> = cycle.iter().map(|(tid, owner)| format!("thread {tid} waits for {owner}")).collect();
-        let what = match cycle.len() {
+        let message = match cycle.len() {
             1 => format!("a thread of {comm} is deadlocked on its own mutex"),
             count => format!("{count} threads of {comm} are deadlocked"),
         };
-        found.push(Finding::new("deadlock", what).with_evidence(cycle).with_process(leader.num("tgid")));
+        findings.push(Finding::new("deadlock", message).with_evidence(cycle).with_process(leader.read_u64("tgid")));
     }
 }
 
 /// Returns the thread that owns the mutex on which `task` sleeps.
 fn mutex_owner(kernel: &Kernel<'_>, task: &Record<'_>) -> Option<u32> {
-    let user = kernel.user_registers(task)?;
-    let (futex, operation, expected) = (user.num("orig_a0")?, user.num("a1")?, user.num("a2")? as u32);
-    let is_asleep = task.num("__state").is_some_and(|state| state & 1 != 0);
-    if !is_asleep || user.num("a7") != Some(FUTEX) {
+    let user_regs = kernel.user_registers(task)?;
+    let (futex, operation, expected) =
+        (user_regs.read_u64("orig_a0")?, user_regs.read_u64("a1")?, user_regs.read_u64("a2")? as u32);
+    let is_asleep = task.read_u64("__state").is_some_and(|state| state & 1 != 0);
+    if !is_asleep || user_regs.read_u64("a7") != Some(FUTEX) {
         return None;
     }
     let mut words = [0; 12];
@@ -64,11 +65,11 @@ fn mutex_owner(kernel: &Kernel<'_>, task: &Record<'_>) -> Option<u32> {
         return None;
     }
     let word = |at: usize| words[at..].first_chunk().map_or(0, |word| u32::from_le_bytes(*word));
-    let waits = WAIT_OPERATIONS.contains(&(operation & OPERATION_MASK)) && word(0) == expected;
+    let is_waiting = WAIT_OPERATIONS.contains(&(operation & OPERATION_MASK)) && word(0) == expected;
     let owner = match word(0) {
-        CONTENDED if waits && operation & PRIVATE != 0 => word(8),
+        CONTENDED if is_waiting && operation & PRIVATE != 0 => word(8),
         // For `pthread_join` and priority-inheritance mutexes, the futex word is the thread ID.
-        tid if waits && operation & PRIVATE == 0 || operation & OPERATION_MASK == LOCK_PI => tid & TID_MASK,
+        tid if is_waiting && operation & PRIVATE == 0 || operation & OPERATION_MASK == LOCK_PI => tid & TID_MASK,
         _ => 0,
     };
     (owner != 0).then_some(owner)
@@ -78,11 +79,11 @@ fn mutex_owner(kernel: &Kernel<'_>, task: &Record<'_>) -> Option<u32> {
 fn find_cycle(waits: &BTreeMap<u32, u32>) -> Option<Vec<(u32, u32)>> {
     // Records the start of the walk that first reached each thread. Joining an earlier walk finds no new
     // cycle.
-    let mut seen = BTreeMap::new();
+    let mut walk_origins = BTreeMap::new();
     for first in waits.keys() {
         let (mut path, mut at) = (Vec::new(), *first);
         while let Some(next) = waits.get(&at) {
-            match seen.insert(at, *first) {
+            match walk_origins.insert(at, *first) {
                 None => path.push((at, *next)),
                 Some(origin) if origin == *first => {
                     let start = path.iter().position(|(tid, _)| *tid == at)?;

@@ -26,39 +26,46 @@ impl Detector for Files {
         "intrusion"
     }
 
-    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>) {
+    fn detect(&self, state: &GuestState<'_>, findings: &mut Vec<Finding>) {
         let kernel = state.kernel;
-        let mounted = kernel.mounted();
-        let blocks = kernel.symbol("super_blocks").map(|head| kernel.list(head, "super_block", "s_list"));
-        for block in blocks.unwrap_or_default() {
-            let Some(block) = kernel.record("super_block", block) else { continue };
-            let inodes = block.addr_of("s_inodes").map(|head| kernel.list(head, "inode", "i_sb_list"));
+        let mounted = kernel.mount_roots();
+        let super_blocks = kernel.symbol("super_blocks").map(|head| kernel.list(head, "super_block", "s_list"));
+        for super_block in super_blocks.unwrap_or_default() {
+            let Some(super_block) = kernel.read_record("super_block", super_block) else { continue };
+            let inodes = super_block.addr_of("s_inodes").map(|head| kernel.list(head, "inode", "i_sb_list"));
             let is_setuid_root = |inode: &u64| {
-                let mode = kernel.num_at("inode", *inode, "i_mode").unwrap_or(0);
-                mode & S_IFMT == S_IFREG && mode & S_ISUID != 0 && kernel.num_at("inode", *inode, "i_uid") == Some(0)
+                let mode = kernel.read_field_u64("inode", *inode, "i_mode").unwrap_or(0);
+                mode & S_IFMT == S_IFREG
+                    && mode & S_ISUID != 0
+                    && kernel.read_field_u64("inode", *inode, "i_uid") == Some(0)
             };
             for inode in inodes.unwrap_or_default().into_iter().filter(is_setuid_root) {
                 let Some(path) = path_of(kernel, inode, &mounted) else { continue };
                 if !PROGRAM_DIRS.iter().any(|directory| path.starts_with(directory)) {
-                    let what = format!("{path} is set-user-ID root");
+                    let message = format!("{path} is set-user-ID root");
                     let evidence = alloc::vec![format!("inode at {inode:#x}")];
-                    found.push(Finding::new("setuid-root", what).with_evidence(evidence).with_subject(inode).likely());
+                    findings.push(
+                        Finding::new("setuid-root", message)
+                            .with_evidence(evidence)
+                            .with_dedup_key(inode)
+                            .with_likely_confidence(),
+                    );
                 }
             }
         }
-        if let Some(entry) = preload(kernel) {
-            let what = "/etc/ld.so.preload injects a library into every program";
-            found.push(Finding::new("preload", what).with_subject(entry).likely());
+        if let Some(entry) = find_preload_dentry(kernel) {
+            let message = "/etc/ld.so.preload injects a library into every program";
+            findings.push(Finding::new("preload", message).with_dedup_key(entry).with_likely_confidence());
         }
     }
 }
 
 /// Returns the absolute path of an inode, or `None` if it is unlinked or not mounted.
 fn path_of(kernel: &Kernel<'_>, inode: u64, mounted: &[(u64, u64, String)]) -> Option<String> {
-    let first = kernel.num_at("inode", inode, "i_dentry").filter(|first| *first != 0)?;
+    let first = kernel.read_field_u64("inode", inode, "i_dentry").filter(|first| *first != 0)?;
     let alias = kernel.field("dentry", "d_u.d_alias")?.offset;
-    let mut entry = kernel.record("dentry", first.checked_sub(alias.into())?)?;
-    if entry.num("d_hash.pprev") == Some(0) {
+    let mut entry = kernel.read_record("dentry", first.checked_sub(alias.into())?)?;
+    if entry.read_u64("d_hash.pprev") == Some(0) {
         return None;
     }
     let mut names = Vec::new();
@@ -67,26 +74,27 @@ fn path_of(kernel: &Kernel<'_>, inode: u64, mounted: &[(u64, u64, String)]) -> O
             let at = String::from(at.trim_end_matches('/'));
             return Some(names.iter().rev().fold(at, |path, name: &String| path + "/" + name));
         }
-        let parent = entry.num("d_parent")?;
+        let parent = entry.read_u64("d_parent")?;
         if parent == entry.addr {
             // This subtree is not mounted.
             return None;
         }
-        names.push(kernel.text(entry.num("d_name.name")?)?);
-        entry = kernel.record("dentry", parent)?;
+        names.push(kernel.read_string(entry.read_u64("d_name.name")?)?);
+        entry = kernel.read_record("dentry", parent)?;
     }
     None
 }
 
 /// Returns the dentry of `/etc/ld.so.preload`, if that file exists.
-fn preload(kernel: &Kernel<'_>) -> Option<u64> {
-    let mut entry = kernel.leader(1)?.follow("fs", "fs_struct")?.follow("root.dentry", "dentry")?;
+fn find_preload_dentry(kernel: &Kernel<'_>) -> Option<u64> {
+    let mut entry = kernel.thread_group_leader(1)?.follow("fs", "fs_struct")?.follow("root.dentry", "dentry")?;
     for name in PRELOAD {
-        let children = kernel.hlist(entry.num("d_children")?, "dentry", "d_sib");
-        let has_name =
-            |child: &Record<'_>| child.num("d_name.name").and_then(|at| kernel.text(at)).as_deref() == Some(name);
-        entry = children.into_iter().filter_map(|child| kernel.record("dentry", child)).find(has_name)?;
+        let children = kernel.hlist(entry.read_u64("d_children")?, "dentry", "d_sib");
+        let has_name = |child: &Record<'_>| {
+            child.read_u64("d_name.name").and_then(|at| kernel.read_string(at)).as_deref() == Some(name)
+        };
+        entry = children.into_iter().filter_map(|child| kernel.read_record("dentry", child)).find(has_name)?;
     }
     // A negative dentry has no inode.
-    entry.num("d_inode").filter(|inode| *inode != 0).map(|_| entry.addr)
+    entry.read_u64("d_inode").filter(|inode| *inode != 0).map(|_| entry.addr)
 }

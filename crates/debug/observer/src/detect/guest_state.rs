@@ -14,7 +14,7 @@ use core::cell::OnceCell;
 pub(crate) struct GuestState<'k> {
     pub(crate) kernel: &'k Kernel<'k>,
     pub(crate) thresholds: &'k Thresholds,
-    leaders: OnceCell<Vec<Record<'k>>>,
+    thread_group_leaders: OnceCell<Vec<Record<'k>>>,
     sockets: OnceCell<Vec<Socket>>,
     modules: OnceCell<Vec<Record<'k>>>,
     tasks: OnceCell<BTreeSet<u64>>,
@@ -22,25 +22,25 @@ pub(crate) struct GuestState<'k> {
 
 impl<'k> GuestState<'k> {
     pub(crate) fn new(kernel: &'k Kernel<'k>, thresholds: &'k Thresholds) -> Self {
-        let (leaders, sockets, modules) = (OnceCell::new(), OnceCell::new(), OnceCell::new());
-        Self { kernel, thresholds, leaders, sockets, modules, tasks: OnceCell::new() }
+        let (thread_group_leaders, sockets, modules) = (OnceCell::new(), OnceCell::new(), OnceCell::new());
+        Self { kernel, thresholds, thread_group_leaders, sockets, modules, tasks: OnceCell::new() }
     }
 
     /// Returns the thread-group leader of each process.
-    pub(crate) fn leaders(&self) -> &[Record<'k>] {
-        self.leaders.get_or_init(|| self.kernel.leaders())
+    pub(crate) fn thread_group_leaders(&self) -> &[Record<'k>] {
+        self.thread_group_leaders.get_or_init(|| self.kernel.thread_group_leaders())
     }
 
     /// Returns the address of every thread's `task_struct`.
     pub(crate) fn tasks(&self) -> &BTreeSet<u64> {
         self.tasks.get_or_init(|| {
-            let threads = self.leaders().iter().flat_map(|leader| self.kernel.threads(leader));
+            let threads = self.thread_group_leaders().iter().flat_map(|leader| self.kernel.threads(leader));
             threads.map(|task| task.addr).collect()
         })
     }
 
     pub(crate) fn process(&self, pid: u32) -> Option<&Record<'k>> {
-        self.leaders().iter().find(|task| task.num("tgid") == Some(pid.into()))
+        self.thread_group_leaders().iter().find(|task| task.read_u64("tgid") == Some(pid.into()))
     }
 
     pub(crate) fn sockets(&self) -> &[Socket] {
@@ -52,24 +52,24 @@ impl<'k> GuestState<'k> {
     }
 
     /// Returns the listening sockets that a process has open.
-    pub(crate) fn listening(&self) -> impl Iterator<Item = &Socket> {
+    pub(crate) fn listening_sockets(&self) -> impl Iterator<Item = &Socket> {
         self.sockets().iter().filter(|socket| socket.state == "LISTEN" && !socket.users.is_empty())
     }
 
     /// Returns the processes that have a listening socket.
     pub(crate) fn server_pids(&self) -> BTreeSet<u32> {
-        self.listening().flat_map(|socket| &socket.users).map(|user| user.pid).collect()
+        self.listening_sockets().flat_map(|socket| &socket.users).map(|user| user.pid).collect()
     }
 
     /// Whether the guest is running, rather than booting or shutting down.
-    pub(crate) fn is_up(&self) -> bool {
+    pub(crate) fn is_system_running(&self) -> bool {
         let running = self.kernel.enumerator("system_states", "SYSTEM_RUNNING");
-        let state = self.kernel.symbol("system_state").and_then(|at| self.kernel.word(at));
+        let state = self.kernel.symbol("system_state").and_then(|at| self.kernel.read_u64(at));
         running.zip(state).is_none_or(|(running, state)| u64::from(running) == state & 0xffff_ffff)
     }
 
     /// Describes the owner of the code at `addr`, unless it is the kernel or an untainted module.
-    pub(crate) fn foreign_code(&self, addr: u64) -> Option<String> {
+    pub(crate) fn describe_foreign_code(&self, addr: u64) -> Option<String> {
         let kernel = self.kernel;
         if kernel.is_text(addr) {
             return None;
@@ -77,8 +77,8 @@ impl<'k> GuestState<'k> {
         let contains_addr =
             |module: &&Record<'_>| crate::module::memory_ranges(module).iter().any(|part| part.contains(&addr));
         match self.modules().iter().find(contains_addr) {
-            Some(module) if module.num("taints").unwrap_or(0) == 0 => None,
-            Some(module) => Some(format!("the tainted module {}", module.text("name").unwrap_or_default())),
+            Some(module) if module.read_u64("taints").unwrap_or(0) == 0 => None,
+            Some(module) => Some(format!("the tainted module {}", module.read_string("name").unwrap_or_default())),
             None => Some(format!("code at {addr:#x} outside all listed modules")),
         }
     }

@@ -16,78 +16,84 @@ impl Detector for Hang {
         "hang"
     }
 
-    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>) {
+    fn detect(&self, state: &GuestState<'_>, findings: &mut Vec<Finding>) {
         let kernel = state.kernel;
         // `exec_start` uses `clock_task`, which excludes interrupt time; `last_queued` uses `clock`.
-        let clocks = [kernel.clocks("clock_task"), kernel.clocks("clock")];
-        for leader in state.leaders() {
+        let clocks = [kernel.scheduler_clocks("clock_task"), kernel.scheduler_clocks("clock")];
+        for leader in state.thread_group_leaders() {
             for task in &kernel.threads(leader) {
-                let cpu = task.num("thread_info.cpu").unwrap_or(0) as usize;
-                let since = |clock: usize, then| {
-                    clocks[clock].get(cpu).copied().unwrap_or(0).saturating_sub(then) / 1_000_000_000
+                let cpu = task.read_u64("thread_info.cpu").unwrap_or(0) as usize;
+                let seconds_since = |clock: usize, timestamp_ns| {
+                    clocks[clock].get(cpu).copied().unwrap_or(0).saturating_sub(timestamp_ns) / 1_000_000_000
                 };
                 let threshold_s = state.thresholds.hung_ns / 1_000_000_000;
                 if is_uninterruptible(task) {
-                    let seconds = since(0, task.num("se.exec_start").unwrap_or(u64::MAX));
-                    found.extend((seconds >= threshold_s).then(|| hung_task(state, task, seconds)));
-                } else if is_runnable(task) {
-                    let seconds = since(1, task.num("sched_info.last_queued").unwrap_or(u64::MAX));
-                    found.extend((seconds >= threshold_s).then(|| starved(state, task, (cpu, seconds))));
+                    let seconds = seconds_since(0, task.read_u64("se.exec_start").unwrap_or(u64::MAX));
+                    findings.extend((seconds >= threshold_s).then(|| hung_task(state, task, seconds)));
+                } else if is_waiting_for_cpu(task) {
+                    let seconds = seconds_since(1, task.read_u64("sched_info.last_queued").unwrap_or(u64::MAX));
+                    findings.extend((seconds >= threshold_s).then(|| starved_task(state, task, (cpu, seconds))));
                 }
             }
         }
-        deadlock::find(state, found);
-        // For a listening socket, these fields are the length and the limit of the accept queue.
+        deadlock::find_deadlocks(state, findings);
+        // For a listening socket, `received` is the length of the accept queue and `unsent` is its limit.
         let is_full = |socket: &&Socket| (1..=socket.received).contains(&socket.unsent);
-        found.extend(state.listening().filter(is_full).map(|socket| {
+        findings.extend(state.listening_sockets().filter(is_full).map(|socket| {
             let users = socket.users.iter().map(|user| format!("{} ({})", user.comm, user.pid));
-            let what = format!("the accept queue of {} is full with {} connections", socket.local, socket.received);
+            let message = format!("the accept queue of {} is full with {} connections", socket.local, socket.received);
             let pid = socket.users.first().map(|user| user.pid.into());
-            Finding::new("full-backlog", what).with_evidence(users.collect()).with_process(pid).next_step("sockets")
+            Finding::new("full-backlog", message)
+                .with_evidence(users.collect())
+                .with_process(pid)
+                .suggest_command("sockets")
         }));
     }
 }
 
 fn is_uninterruptible(task: &Record<'_>) -> bool {
-    let state = task.num("__state").unwrap_or(0);
+    let state = task.read_u64("__state").unwrap_or(0);
     state & TASK_UNINTERRUPTIBLE != 0 && state & (TASK_WAKEKILL | TASK_NOLOAD | TASK_FROZEN) == 0
 }
 
 fn hung_task(state: &GuestState<'_>, task: &Record<'_>, seconds: u64) -> Finding {
     let kernel = state.kernel;
     let comm = kernel.comm(task);
-    let pid = task.num("tgid");
+    let pid = task.read_u64("tgid");
     let (mut lock_note, mut evidence) = (alloc::string::String::new(), kernel.stack(task));
     if let Some(owner) = lock::owner(state, task) {
-        let name = format!("{} ({})", kernel.comm(&owner), owner.num("pid").unwrap_or(0));
+        let name = format!("{} ({})", kernel.comm(&owner), owner.read_u64("pid").unwrap_or(0));
         lock_note = format!(" on a lock held by {name}");
         evidence.extend(kernel.stack(&owner).into_iter().take(4).map(|line| format!("{name}: {line}")));
     }
     Finding::new("hung-task", format!("{comm} has been in uninterruptible sleep for {seconds} s{lock_note}"))
         .with_evidence(evidence)
         .with_process(pid)
-        .with_subject(task.num("pid").unwrap_or(0))
-        .next_step(format!("stack {}", pid.unwrap_or(0)))
+        .with_dedup_key(task.read_u64("pid").unwrap_or(0))
+        .suggest_command(format!("stack {}", pid.unwrap_or(0)))
 }
 
 /// Whether the task is runnable but not running. `SCHED_IDLE` tasks are expected to wait.
-fn is_runnable(task: &Record<'_>) -> bool {
-    task.num("__state") == Some(TASK_RUNNING)
-        && task.num("on_cpu") == Some(0)
-        && task.num("on_rq") == Some(1)
-        && task.num("policy") != Some(SCHED_IDLE)
-        && task.num("sched_info.last_queued").is_some_and(|since| since != 0)
+fn is_waiting_for_cpu(task: &Record<'_>) -> bool {
+    task.read_u64("__state") == Some(TASK_RUNNING)
+        && task.read_u64("on_cpu") == Some(0)
+        && task.read_u64("on_rq") == Some(1)
+        && task.read_u64("policy") != Some(SCHED_IDLE)
+        && task.read_u64("sched_info.last_queued").is_some_and(|since| since != 0)
 }
 
-fn starved(state: &GuestState<'_>, task: &Record<'_>, (cpu, seconds): (usize, u64)) -> Finding {
+fn starved_task(state: &GuestState<'_>, task: &Record<'_>, (cpu, seconds): (usize, u64)) -> Finding {
     let kernel = state.kernel;
     let current = kernel.running_on(cpu);
     let running_task = current.as_ref().map_or_else(
         || "an unknown task".into(),
-        |current| format!("{} ({})", kernel.comm(current), current.num("pid").unwrap_or(0)),
+        |current| format!("{} ({})", kernel.comm(current), current.read_u64("pid").unwrap_or(0)),
     );
     let evidence = current.map(|current| kernel.stack(&current)).unwrap_or_default();
-    let what = format!("{} has waited {seconds} s for CPU {cpu}, which runs {running_task}", kernel.comm(task));
+    let message = format!("{} has waited {seconds} s for CPU {cpu}, which runs {running_task}", kernel.comm(task));
     // Report one finding per CPU, because all its waiting tasks have the same cause.
-    Finding::new("starved", what).with_evidence(evidence).with_process(task.num("tgid")).with_subject(cpu as u64)
+    Finding::new("starved", message)
+        .with_evidence(evidence)
+        .with_process(task.read_u64("tgid"))
+        .with_dedup_key(cpu as u64)
 }

@@ -1,6 +1,7 @@
-//! Detectors that find faults in a guest at one instant. [`watch`] compares several instants.
+//! Detectors that find faults in a guest at one instant. Each reported fault is a [`Finding`]. [`watch`] compares
+//! several instants.
 //!
-//! Detectors only read, so a finding can be reproduced from a recording at the same icount.
+//! Detectors only read, so a finding can be reproduced from a recording at the same icount (instruction count).
 
 mod crash;
 mod deadlock;
@@ -32,7 +33,7 @@ pub enum Confidence {
 }
 
 /// The names of all detectors and finding kinds, separated by spaces.
-pub const NAMES: &str = "crash hang intrusion performance \
+pub const FINDING_NAMES: &str = "crash hang intrusion performance \
     changed-kernel deadlock deleted-program disk disk-pressure file-system forged-credentials full-backlog memory-growth \
     hidden-module hidden-process hung-task injected-code major-faults memory-pressure no-init cpu-starvation \
     oops out-of-memory packet-hook panic preload probe cpu-offline program-fault privilege-escalation reclaim \
@@ -52,19 +53,19 @@ pub struct Finding {
     pub evidence: Vec<String>,
     /// The affected process, if any.
     pub pid: Option<u32>,
-    /// The instant of the observation.
+    /// The guest's instruction count at the observation.
     pub icount: u64,
     pub confidence: Confidence,
     /// A `pollux observe` view or `pollux debug` command that shows more.
     pub next_step: Option<String>,
-    /// Together with `kind`, identifies the same finding at different instants.
+    /// The deduplication key. Together with `kind`, it identifies the same finding at different instants.
     #[serde(skip)]
     pub subject: u64,
 }
 
 impl Finding {
     fn new(kind: &'static str, message: impl Into<String>) -> Self {
-        debug_assert!(NAMES.split(' ').any(|name| name == kind), "{kind} is missing from NAMES");
+        debug_assert!(FINDING_NAMES.split(' ').any(|name| name == kind), "{kind} is missing from FINDING_NAMES");
         Self { kind, message: message.into(), ..Self::default() }
     }
 
@@ -77,15 +78,15 @@ impl Finding {
         Self { pid: pid.map(|pid| pid as u32), subject, ..self }
     }
 
-    fn with_subject(self, subject: u64) -> Self {
-        Self { subject, ..self }
+    fn with_dedup_key(self, dedup_key: u64) -> Self {
+        Self { subject: dedup_key, ..self }
     }
 
-    fn likely(self) -> Self {
+    fn with_likely_confidence(self) -> Self {
         Self { confidence: Confidence::Likely, ..self }
     }
 
-    fn next_step(self, next_step: impl Into<String>) -> Self {
+    fn suggest_command(self, next_step: impl Into<String>) -> Self {
         Self { next_step: Some(next_step.into()), ..self }
     }
 }
@@ -108,33 +109,37 @@ impl Default for Thresholds {
 /// Finds one class of faults.
 trait Detector {
     fn name(&self) -> &'static str;
-    fn detect(&self, state: &GuestState<'_>, found: &mut Vec<Finding>);
+    fn detect(&self, state: &GuestState<'_>, findings: &mut Vec<Finding>);
 }
 
 /// Detectors that read little memory.
-const CHEAP: [&dyn Detector; 5] =
+const CHEAP_DETECTORS: [&dyn Detector; 5] =
     [&crash::Crash, &hang::Hang, &intrusion::Intrusion, &program::Programs, &performance::Performance];
 /// Detectors that read much memory, for conditions that persist.
-const EXPENSIVE: [&dyn Detector; 1] = [&files::Files];
+const EXPENSIVE_DETECTORS: [&dyn Detector; 1] = [&files::Files];
 
 fn run_detectors(detectors: &[&dyn Detector], state: &GuestState<'_>) -> Vec<Finding> {
-    let mut all = Vec::new();
+    let mut all_findings = Vec::new();
     for detector in detectors {
-        let mut found = Vec::new();
-        detector.detect(state, &mut found);
+        let mut findings = Vec::new();
+        detector.detect(state, &mut findings);
         let icount = state.kernel.icount().0;
-        all.extend(found.into_iter().map(|finding| Finding { detector: detector.name(), icount, ..finding }));
+        all_findings.extend(findings.into_iter().map(|finding| Finding {
+            detector: detector.name(),
+            icount,
+            ..finding
+        }));
     }
-    all
+    all_findings
 }
 
 impl Kernel<'_> {
     /// Runs all detectors on this instant.
     #[must_use]
-    pub fn check(&self, thresholds: &Thresholds) -> Vec<Finding> {
+    pub fn run_all_detectors(&self, thresholds: &Thresholds) -> Vec<Finding> {
         let state = GuestState::new(self, thresholds);
-        let mut all = run_detectors(&CHEAP, &state);
-        all.extend(run_detectors(&EXPENSIVE, &state));
-        all
+        let mut all_findings = run_detectors(&CHEAP_DETECTORS, &state);
+        all_findings.extend(run_detectors(&EXPENSIVE_DETECTORS, &state));
+        all_findings
     }
 }

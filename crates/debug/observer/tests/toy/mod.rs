@@ -1,4 +1,4 @@
-//! A minimal kernel image for tests. It has its own BTF, with offsets that differ from any real kernel's.
+//! A fake kernel image for tests. It has its own BTF, with offsets that differ from any real kernel's.
 
 use pollux_observer::btf::Btf;
 use pollux_observer::{MemoryView, Registers};
@@ -100,9 +100,11 @@ fn btf() -> Vec<u8> {
         let (mut members, mut at) = (Vec::new(), 0);
         let fields: Vec<&str> = fields.split_whitespace().collect();
         for field in fields.chunks(2) {
-            let (of, len) = field[1].split_once('*').map_or((field[1], None), |(of, len)| (of, Some(len)));
-            let (_, mut number, mut size) = known.iter().find(|known| known.0 == of).expect("a known type").clone();
-            if let Some(len) = len.map(|len| len.parse::<u32>().expect("a length")) {
+            let (type_name, len) =
+                field[1].split_once('*').map_or((field[1], None), |(type_name, len)| (type_name, Some(len)));
+            let (_, mut number, mut size) =
+                known.iter().find(|known| known.0 == type_name).expect("the field's type is defined earlier").clone();
+            if let Some(len) = len.map(|len| len.parse::<u32>().expect("parse the array length")) {
                 words.extend([0, ARRAY, 0, number, 1, len]);
                 count += 1;
                 (number, size) = (count, size * len);
@@ -120,14 +122,14 @@ fn btf() -> Vec<u8> {
     header.iter().chain(&words).flat_map(|word| word.to_le_bytes()).chain(strings).collect()
 }
 
-pub(crate) struct ToyKernel {
+pub(crate) struct FakeKernel {
     pub(crate) ram: Vec<u8>,
     btf: Btf,
     next: usize,
     symbols: Vec<(&'static str, u64)>,
 }
 
-impl ToyKernel {
+impl FakeKernel {
     fn append(&mut self, bytes: &[u8]) -> u64 {
         let at = self.next;
         self.ram[at..at + bytes.len()].copy_from_slice(bytes);
@@ -135,30 +137,30 @@ impl ToyKernel {
         KERNEL + at as u64
     }
 
-    fn text(&mut self, text: &str) -> u64 {
+    fn append_string(&mut self, text: &str) -> u64 {
         self.append(&[text.as_bytes(), &[0]].concat())
     }
 
     /// Allocates a zeroed structure.
-    fn allocate(&mut self, of: &str) -> u64 {
-        self.append(&vec![0; self.btf.size_of(of).expect("a type") as usize])
+    fn allocate(&mut self, type_name: &str) -> u64 {
+        self.append(&vec![0; self.btf.size_of(type_name).expect("find the type in the BTF") as usize])
     }
 
-    fn addr(&self, of: &str, at: u64, path: &str) -> u64 {
-        at + u64::from(self.btf.field(of, path).expect("a field").offset)
+    fn field_addr(&self, type_name: &str, at: u64, path: &str) -> u64 {
+        at + u64::from(self.btf.field(type_name, path).expect("find the field in the BTF").offset)
     }
 
-    fn set(&mut self, of: &str, at: u64, fields: &[(&str, u64)]) {
+    fn set(&mut self, type_name: &str, at: u64, fields: &[(&str, u64)]) {
         for (path, value) in fields {
-            let size = self.btf.field(of, path).expect("a field").size.min(8) as usize;
-            let from = (self.addr(of, at, path) - KERNEL) as usize;
+            let size = self.btf.field(type_name, path).expect("find the field in the BTF").size.min(8) as usize;
+            let from = (self.field_addr(type_name, at, path) - KERNEL) as usize;
             self.ram[from..from + size].copy_from_slice(&value.to_le_bytes()[..size]);
         }
     }
 
-    fn create(&mut self, of: &str, fields: &[(&str, u64)]) -> u64 {
-        let at = self.allocate(of);
-        self.set(of, at, fields);
+    fn create(&mut self, type_name: &str, fields: &[(&str, u64)]) -> u64 {
+        let at = self.allocate(type_name);
+        self.set(type_name, at, fields);
         at
     }
 
@@ -174,48 +176,51 @@ impl ToyKernel {
         }
     }
 
-    fn task(&mut self, pid: u64, comm: &str, more: &[(&str, u64)]) -> u64 {
+    fn add_task(&mut self, pid: u64, comm: &str, extra_fields: &[(&str, u64)]) -> u64 {
         let cred = self.create("cred", &[("euid", 100)]);
         let signal = self.create("signal_struct", &[("nr_threads", 1)]);
         let fields = [("pid", pid), ("tgid", pid), ("static_prio", 120), ("real_cred", cred), ("signal", signal)];
         let task = self.create("task_struct", &fields);
-        self.link(&[self.addr("signal_struct", signal, "thread_head"), self.addr("task_struct", task, "thread_node")]);
-        self.write(self.addr("task_struct", task, "comm"), comm.as_bytes());
-        self.set("task_struct", task, more);
+        self.link(&[
+            self.field_addr("signal_struct", signal, "thread_head"),
+            self.field_addr("task_struct", task, "thread_node"),
+        ]);
+        self.write(self.field_addr("task_struct", task, "comm"), comm.as_bytes());
+        self.set("task_struct", task, extra_fields);
         task
     }
 
     /// Mounts `/` and `/run`. Returns the `fs_struct`, and the `path` fields of `/run/lock`.
-    fn mounts(&mut self) -> (u64, [(&'static str, u64); 2]) {
-        let name = self.text("ext4");
+    fn add_mounts(&mut self) -> (u64, [(&'static str, u64); 2]) {
+        let name = self.append_string("ext4");
         let kind = self.create("file_system_type", &[("name", name)]);
         let block = self.create("super_block", &[("s_type", kind)]);
-        let dentry = |toy: &mut Self, name: &str, parent: u64| {
-            let name = toy.text(name);
-            let entry = toy
+        let dentry = |fake: &mut Self, name: &str, parent: u64| {
+            let name = fake.append_string(name);
+            let entry = fake
                 .create("dentry", &[("d_parent", parent), ("d_name.name", name), ("d_sb", block), ("d_hash.pprev", 1)]);
             if parent == 0 {
-                toy.set("dentry", entry, &[("d_parent", entry)]);
+                fake.set("dentry", entry, &[("d_parent", entry)]);
             }
             entry
         };
         let (root, other) = (dentry(self, "/", 0), dentry(self, "/", 0));
         let (run, lock) = (dentry(self, "run", root), dentry(self, "lock", other));
         let mut mounts = [(root, "/dev/vda"), (other, "tmpfs")].map(|(root, device)| {
-            let device = self.text(device);
+            let device = self.append_string(device);
             self.create("mount", &[("mnt.mnt_root", root), ("mnt.mnt_sb", block), ("mnt_devname", device)])
         });
         self.set("mount", mounts[0], &[("mnt_parent", mounts[0]), ("mnt_id", 1)]);
         self.set("mount", mounts[1], &[("mnt_parent", mounts[0]), ("mnt_mountpoint", run), ("mnt_id", 2)]);
-        let children = mounts.map(|mount| self.addr("mount", mount, "mnt_mounts"));
-        self.link(&[children[0], self.addr("mount", mounts[1], "mnt_child")]);
+        let children = mounts.map(|mount| self.field_addr("mount", mount, "mnt_mounts"));
+        self.link(&[children[0], self.field_addr("mount", mounts[1], "mnt_child")]);
         self.link(&[children[1]]);
-        mounts = mounts.map(|mount| self.addr("mount", mount, "mnt"));
+        mounts = mounts.map(|mount| self.field_addr("mount", mount, "mnt"));
         (self.create("fs_struct", &[("root.mnt", mounts[0])]), [("f_path.mnt", mounts[1]), ("f_path.dentry", lock)])
     }
 
     /// Creates an `mm_struct` with a file mapping, a heap, a vDSO and a stack, in a two-level maple tree.
-    fn mapped(&mut self, file: u64) -> u64 {
+    fn add_mm(&mut self, file: u64) -> u64 {
         let vmas = [
             (0x1000, 0x3000, 0x5, file),
             (0x3000, 0x8000, 0x3, 0),
@@ -226,67 +231,67 @@ impl ToyKernel {
             let fields = [("vm_start", start), ("vm_end", end), ("vm_flags", flags), ("vm_file", file)];
             self.create("vm_area_struct", &[&fields[..], &[("vm_pgoff", 2)]].concat())
         });
-        let (name, operations) = (self.text("[vdso]"), self.allocate("list_head"));
+        let (name, operations) = (self.append_string("[vdso]"), self.allocate("list_head"));
         let special = self.create("vm_special_mapping", &[("name", name)]);
         let fields = [("vm_file", 0), ("vm_ops", operations), ("vm_private_data", special)];
         self.set("vm_area_struct", vmas[2], &fields);
         self.symbols.push(("special_mapping_vmops", operations));
         let [low, high] = [0, 1].map(|half| {
-            let leaf = self.node("maple_range_64");
+            let leaf = self.allocate_maple_node("maple_range_64");
             // A gap between mappings is a null slot. The last pivot is the node's end, or 0.
             let pivots = [[0xfff, 0x2fff, 0x7fff, 0], [0x8fff, 0x9fff, 0xdfff, 0xefff]][half];
             let slots = [[0, vmas[0], vmas[1], 0], [0, vmas[2], 0, vmas[3]]][half];
-            self.write(self.addr("maple_range_64", leaf, "pivot"), &pivots.map(u64::to_le_bytes).concat());
-            self.write(self.addr("maple_range_64", leaf, "slot"), &slots.map(u64::to_le_bytes).concat());
+            self.write(self.field_addr("maple_range_64", leaf, "pivot"), &pivots.map(u64::to_le_bytes).concat());
+            self.write(self.field_addr("maple_range_64", leaf, "slot"), &slots.map(u64::to_le_bytes).concat());
             // The last slot of a partly filled node holds metadata.
-            self.write(self.addr("maple_range_64", leaf, "slot") + 15 * 8, &[3]);
+            self.write(self.field_addr("maple_range_64", leaf, "slot") + 15 * 8, &[3]);
             leaf | 1 << 3 | 4
         });
-        let root = self.node("maple_arange_64");
-        self.write(self.addr("maple_arange_64", root, "pivot"), &0x7fffu64.to_le_bytes());
-        self.write(self.addr("maple_arange_64", root, "slot"), &[low, high].map(u64::to_le_bytes).concat());
+        let root = self.allocate_maple_node("maple_arange_64");
+        self.write(self.field_addr("maple_arange_64", root, "pivot"), &0x7fffu64.to_le_bytes());
+        self.write(self.field_addr("maple_arange_64", root, "slot"), &[low, high].map(u64::to_le_bytes).concat());
         let ends = [("start_brk", 0x3000), ("brk", 0x7000), ("start_stack", 0xe800)];
         self.create("mm_struct", &[&ends[..], &[("mm_mt.ma_root", root | 3 << 3 | 2)]].concat())
     }
 
     /// Allocates a maple tree node, aligned to 256 bytes.
-    fn node(&mut self, of: &str) -> u64 {
+    fn allocate_maple_node(&mut self, type_name: &str) -> u64 {
         self.next = self.next.next_multiple_of(256);
-        self.allocate(of)
+        self.allocate(type_name)
     }
 
     /// Adds a listening TCP socket to the hash table.
-    fn socket(&mut self, port: u64) {
+    fn add_socket(&mut self, port: u64) {
         let fields = [("__sk_common.skc_family", 2), ("__sk_common.skc_state", 10), ("__sk_common.skc_num", port)];
         let sock = self.create("sock", &[&fields[..], &[("sk_protocol", 6)]].concat());
         self.set("sock", sock, &[("__sk_common.skc_nulls_node.next", 1)]);
-        let node = self.addr("sock", sock, "__sk_common.skc_nulls_node");
+        let node = self.field_addr("sock", sock, "__sk_common.skc_nulls_node");
         let table = self.create("inet_ehash_bucket", &[("chain", node)]);
         let table = self.create("inet_hashinfo", &[("ehash", table)]);
         self.symbols.push(("tcp_hashinfo", table));
     }
 
-    fn log(&mut self, text: &str) {
+    fn add_log_record(&mut self, text: &str) {
         let data = self.append(&[&[0; 8], text.as_bytes()].concat());
         let block = [("text_blk_lpos.next", text.len().next_multiple_of(8) as u64 + 8), ("state_var", 2 << 62)];
         let desc = self.create("prb_desc", &block);
         let info =
             self.create("printk_info", &[("text_len", text.len() as u64), ("level", 6), ("ts_nsec", 1_500_000_000)]);
-        let places = [("desc_ring.descs", desc), ("desc_ring.infos", info), ("text_data_ring.data", data)];
-        let link = self.create("printk_ringbuffer", &places);
-        self.set("printk_ringbuffer", link, &[("text_data_ring.size_bits", 12)]);
-        let prb = self.append(&link.to_le_bytes());
+        let pointers = [("desc_ring.descs", desc), ("desc_ring.infos", info), ("text_data_ring.data", data)];
+        let ring_buffer = self.create("printk_ringbuffer", &pointers);
+        self.set("printk_ringbuffer", ring_buffer, &[("text_data_ring.size_bits", 12)]);
+        let prb = self.append(&ring_buffer.to_le_bytes());
         self.symbols.push(("prb", prb));
     }
 
-    fn module(&mut self, name: &str) {
+    fn add_module(&mut self, name: &str) {
         let module = self.create("module", &[("refcnt", 1)]);
-        self.write(self.addr("module", module, "name"), name.as_bytes());
-        self.write(self.addr("module", module, "mem"), &(KERNEL + 0x8_0000).to_le_bytes());
-        self.write(self.addr("module", module, "mem") + 8, &0x2000u32.to_le_bytes());
-        self.link(&[self.addr("module", module, "source_list")]);
+        self.write(self.field_addr("module", module, "name"), name.as_bytes());
+        self.write(self.field_addr("module", module, "mem"), &(KERNEL + 0x8_0000).to_le_bytes());
+        self.write(self.field_addr("module", module, "mem") + 8, &0x2000u32.to_le_bytes());
+        self.link(&[self.field_addr("module", module, "source_list")]);
         let head = self.allocate("list_head");
-        self.link(&[head, self.addr("module", module, "list")]);
+        self.link(&[head, self.field_addr("module", module, "list")]);
         self.symbols.push(("modules", head));
     }
 
@@ -318,55 +323,55 @@ impl ToyKernel {
         self.ram[ROOT + 510 * 8..][..8].copy_from_slice(&entry.to_le_bytes());
     }
 
-    /// A guest with three processes, one of them hung, a module, two mounts, a log line, an open file and a
+    /// Builds a kernel with three processes, one of them hung, a module, two mounts, a log line, an open file and a
     /// socket.
-    pub(crate) fn guest() -> Self {
+    pub(crate) fn sample() -> Self {
         let blob = btf();
-        let btf = Btf::parse(&blob).expect("BTF");
-        let mut toy = Self { ram: vec![0; BYTES], btf, next: 4 * PAGE, symbols: Vec::new() };
-        toy.symbols.extend([
+        let btf = Btf::parse(&blob).expect("parse the BTF");
+        let mut fake = Self { ram: vec![0; BYTES], btf, next: 4 * PAGE, symbols: Vec::new() };
+        fake.symbols.extend([
             ("_stext", KERNEL + 0x2000),
             ("handle_exception", KERNEL + 0x2100),
             ("_etext", KERNEL + 0x3000),
         ]);
-        let start = toy.append(&blob);
-        toy.symbols.extend([("__start_BTF", start), ("__stop_BTF", start + blob.len() as u64)]);
-        toy.symbols.push(("swapper_pg_dir", KERNEL + ROOT as u64));
-        let banner = toy.text("Linux version 6.12-toy");
-        toy.symbols.push(("linux_banner", banner));
-        let (fs, path) = toy.mounts();
-        let file = toy.create("file", &[&path[..], &[("f_mode", 3), ("f_pos", 7)]].concat());
-        let pointers = toy.append(&[0, file].map(u64::to_le_bytes).concat());
-        let table = toy.create("fdtable", &[("max_fds", 2), ("fd", pointers)]);
-        let files = toy.create("files_struct", &[("fdt", table)]);
-        let mapped = toy.mapped(file);
-        let idle = toy.task(0, "swapper", &[]);
+        let start = fake.append(&blob);
+        fake.symbols.extend([("__start_BTF", start), ("__stop_BTF", start + blob.len() as u64)]);
+        fake.symbols.push(("swapper_pg_dir", KERNEL + ROOT as u64));
+        let banner = fake.append_string("Linux version 6.12-toy");
+        fake.symbols.push(("linux_banner", banner));
+        let (fs, path) = fake.add_mounts();
+        let file = fake.create("file", &[&path[..], &[("f_mode", 3), ("f_pos", 7)]].concat());
+        let pointers = fake.append(&[0, file].map(u64::to_le_bytes).concat());
+        let table = fake.create("fdtable", &[("max_fds", 2), ("fd", pointers)]);
+        let files = fake.create("files_struct", &[("fdt", table)]);
+        let mm = fake.add_mm(file);
+        let idle = fake.add_task(0, "swapper", &[]);
         // The task sleeps in two nested frames of `handle_exception`.
-        let stack = toy.append(&[0, KERNEL + 0x2108].map(u64::to_le_bytes).concat());
+        let stack = fake.append(&[0, KERNEL + 0x2108].map(u64::to_le_bytes).concat());
         let init = [
             ("fs", fs),
-            ("mm", mapped),
+            ("mm", mm),
             ("files", files),
             ("__state", 1),
             ("thread.ra", KERNEL + 0x2104),
             ("thread.s", stack + 16),
         ];
-        let init = toy.task(1, "init", &init);
-        let thread = toy.task(2, "kthreadd", &[("flags", 0x0020_0000), ("__state", 0x402), ("real_parent", idle)]);
-        let stuck = toy.task(3, "touch", &[("__state", 2), ("se.exec_start", 8_000_000_000)]);
-        let queue = toy.create("rq", &[("clock", 21_000_000_000), ("clock_task", 20_000_000_000)]);
-        toy.symbols.push(("runqueues", queue));
-        toy.link(&[idle, init, thread, stuck].map(|task| toy.addr("task_struct", task, "tasks")));
-        toy.symbols.push(("init_task", idle));
-        toy.module("castor");
-        toy.log("Linux is up");
-        toy.socket(6379);
-        toy.finish();
-        toy
+        let init = fake.add_task(1, "init", &init);
+        let thread = fake.add_task(2, "kthreadd", &[("flags", 0x0020_0000), ("__state", 0x402), ("real_parent", idle)]);
+        let hung_task = fake.add_task(3, "touch", &[("__state", 2), ("se.exec_start", 8_000_000_000)]);
+        let queue = fake.create("rq", &[("clock", 21_000_000_000), ("clock_task", 20_000_000_000)]);
+        fake.symbols.push(("runqueues", queue));
+        fake.link(&[idle, init, thread, hung_task].map(|task| fake.field_addr("task_struct", task, "tasks")));
+        fake.symbols.push(("init_task", idle));
+        fake.add_module("castor");
+        fake.add_log_record("Linux is up");
+        fake.add_socket(6379);
+        fake.finish();
+        fake
     }
 }
 
-impl MemoryView for ToyKernel {
+impl MemoryView for FakeKernel {
     fn icount(&self) -> Icount {
         Icount(7)
     }

@@ -9,7 +9,7 @@ use pollux_observer::Registers;
 /// RV64 with floating-point and supervisor registers.
 pub enum Rv64 {}
 
-/// All registers, in the order of [`description`].
+/// All registers, in the order of [`target_description`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RegisterFile {
     pc: u64,
@@ -83,7 +83,7 @@ pub(super) fn registers(hart: &Registers) -> RegisterFile {
 
 /// Returns `target.xml`. The OS ABI is `none`: for Linux, gdb would single-step with breakpoints and miss
 /// traps.
-pub(super) fn description() -> String {
+pub(super) fn target_description() -> String {
     let list = |names: &[&str], kind: &str| -> String {
         let line = |name: &&str| {
             let kind = if *name == "pc" { "code_ptr" } else { kind };

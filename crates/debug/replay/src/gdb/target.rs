@@ -1,6 +1,6 @@
-//! Handles gdb's requests with a timeline.
+//! Handles gdb's requests by moving through a recording with a [`Timeline`].
 
-use super::description::{RegisterFile, Rv64, description, registers};
+use super::description::{RegisterFile, Rv64, registers, target_description};
 use crate::{Hit, RecordSource, SeekError, StopReason, Timeline};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -29,13 +29,13 @@ use gdbstub::target::ext::thread_extra_info::{ThreadExtraInfo, ThreadExtraInfoOp
 use gdbstub::target::{Target, TargetError, TargetResult};
 use pollux_machine::Inspect;
 use pollux_observer::hart::HartMemory;
-use pollux_observer::{FrozenView, Registers};
+use pollux_observer::{Registers, SnapshotView};
 use pollux_riscv::{Stopped, Stops};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 
 /// The maximum size of one watchpoint.
 const MAX_WATCHED_BYTES: u64 = 1 << 20;
-/// Enough steps for every running hart to get a quantum.
+/// Enough instructions for every running hart to get a time slice.
 const MAX_STEPS: u32 = 200_000;
 
 /// A task's gdb thread ID is its PID plus this value. Harts have lower IDs.
@@ -65,7 +65,7 @@ pub trait GuestInfo<R: RecordSource> {
     /// Returns the ID and a description of each task that is not running.
     fn tasks(&mut self, timeline: &mut Timeline<R>) -> Vec<(usize, String)>;
     /// Returns the saved registers of such a task.
-    fn task(&mut self, timeline: &mut Timeline<R>, number: usize) -> Option<Registers>;
+    fn task(&mut self, timeline: &mut Timeline<R>, task_id: usize) -> Option<Registers>;
 }
 
 /// A recording that gdb is debugging.
@@ -74,9 +74,9 @@ pub struct GdbTarget<R: RecordSource> {
     guest: Box<dyn GuestInfo<R>>,
     action: ResumeAction,
     /// The breakpoints that were set as hardware breakpoints, because gdb expects the matching stop reason.
-    hardware: Vec<u64>,
+    hardware_breakpoints: Vec<u64>,
     /// The physical ranges of each watchpoint, keyed by its virtual address and length.
-    watched: BTreeMap<(u64, u64), Vec<(GuestAddr, u64)>>,
+    watchpoints: BTreeMap<(u64, u64), Vec<(GuestAddr, u64)>>,
     /// Set after a watchpoint hit. RISC-V hardware stops before the write, so gdb steps once more; here the
     /// write has already happened.
     has_stepped_past_write: bool,
@@ -96,10 +96,10 @@ impl<R: RecordSource> GdbTarget<R> {
             timeline,
             guest,
             action: ResumeAction::Continue,
-            hardware: Vec::new(),
-            watched: BTreeMap::new(),
+            hardware_breakpoints: Vec::new(),
+            watchpoints: BTreeMap::new(),
             has_stepped_past_write: false,
-            description: description(),
+            description: target_description(),
             threads: BTreeMap::new(),
         }
     }
@@ -111,9 +111,9 @@ impl<R: RecordSource> GdbTarget<R> {
     /// Removes all breakpoints and watchpoints, after gdb has disconnected.
     pub fn reset(&mut self) {
         *self.timeline.stops() = Stops::default();
-        self.hardware.clear();
+        self.hardware_breakpoints.clear();
         self.has_stepped_past_write = false;
-        self.watched.clear();
+        self.watchpoints.clear();
     }
 
     /// Performs the requested resume action. Returns `None` if `should_continue` returned false.
@@ -124,10 +124,10 @@ impl<R: RecordSource> GdbTarget<R> {
         if core::mem::take(&mut self.has_stepped_past_write)
             && !matches!(self.action, ResumeAction::Continue | ResumeAction::ReverseContinue)
         {
-            return Ok(Some(stepped(tid(self.timeline.current_hart()))));
+            return Ok(Some(step_stop_reason(tid(self.timeline.current_hart()))));
         }
         let now = self.timeline.icount();
-        let (reason, edge) = match self.action {
+        let (reason, log_position) = match self.action {
             ResumeAction::Continue => {
                 (self.timeline.run_forward(Icount(u64::MAX), should_continue)?, ReplayLogPosition::End)
             }
@@ -137,25 +137,25 @@ impl<R: RecordSource> GdbTarget<R> {
             }
             ResumeAction::ReverseContinue => (self.timeline.run_backward(should_continue)?, ReplayLogPosition::Begin),
             ResumeAction::ReverseStep => {
-                let before = now.0.checked_sub(1).map(Icount).filter(|at| *at >= self.timeline.start_icount());
-                let reason = before.map_or(Ok(StopReason::EndOfRecording), |at| self.timeline.seek(at))?;
+                let previous_icount = now.0.checked_sub(1).map(Icount).filter(|at| *at >= self.timeline.start_icount());
+                let reason = previous_icount.map_or(Ok(StopReason::EndOfRecording), |at| self.timeline.seek(at))?;
                 (reason, ReplayLogPosition::Begin)
             }
         };
-        let here = tid(self.timeline.current_hart());
-        let hart = if let StopReason::Hit(Hit { hart: Some(hart), .. }) = reason { tid(hart) } else { here };
+        let current_thread = tid(self.timeline.current_hart());
+        let hart = if let StopReason::Hit(Hit { hart: Some(hart), .. }) = reason { tid(hart) } else { current_thread };
         Ok(Some(match reason {
-            StopReason::Reached => stepped(here),
-            StopReason::EndOfRecording => MultiThreadStopReason::ReplayLog { tid: Some(hart), pos: edge },
+            StopReason::Reached => step_stop_reason(current_thread),
+            StopReason::EndOfRecording => MultiThreadStopReason::ReplayLog { tid: Some(hart), pos: log_position },
             StopReason::Interrupted => return Ok(None),
-            StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), .. }) if self.hardware.contains(&pc) => {
+            StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), .. }) if self.hardware_breakpoints.contains(&pc) => {
                 MultiThreadStopReason::HwBreak(hart)
             }
             StopReason::Hit(Hit { cause: Stopped::Breakpoint(_), .. }) => MultiThreadStopReason::SwBreak(hart),
             StopReason::Hit(Hit { cause: Stopped::Changed(address), .. }) => {
                 let contains_address =
-                    |parts: &&Vec<(GuestAddr, u64)>| parts.iter().any(|(start, _)| *start == address);
-                let found = self.watched.iter().find(|(_, parts)| contains_address(parts));
+                    |ranges: &&Vec<(GuestAddr, u64)>| ranges.iter().any(|(start, _)| *start == address);
+                let found = self.watchpoints.iter().find(|(_, ranges)| contains_address(ranges));
                 let addr = found.map_or(address.0, |((addr, _), _)| *addr);
                 self.has_stepped_past_write = true;
                 MultiThreadStopReason::Watch { tid: hart, kind: WatchKind::Write, addr }
@@ -190,14 +190,14 @@ impl<R: RecordSource> GdbTarget<R> {
             if !should_continue() {
                 return Ok(StopReason::Interrupted);
             }
-            let pc = self.hart(tid).and_then(|hart| hart.get("pc"));
+            let pc = self.thread_registers(tid).and_then(|hart| hart.get("pc"));
             if reason != StopReason::Reached || pc.is_none_or(|pc| !range.contains(&pc)) {
                 return Ok(reason);
             }
         }
     }
 
-    fn hart(&mut self, tid: Tid) -> Option<Registers> {
+    fn thread_registers(&mut self, tid: Tid) -> Option<Registers> {
         if let Some(task) = tid.get().checked_sub(TASK_ID_BASE) {
             return self.guest.task(&mut self.timeline, task);
         }
@@ -205,29 +205,29 @@ impl<R: RecordSource> GdbTarget<R> {
     }
 
     /// Calls `callback` with the address space of a thread.
-    fn with_view<T>(&mut self, tid: Tid, callback: impl FnOnce(&HartMemory<'_>) -> T) -> Option<T> {
-        let hart = self.hart(tid)?;
-        let look = FrozenView::new(self.timeline.machine());
-        Some(callback(&HartMemory::new(&look, &hart)))
+    fn with_address_space<T>(&mut self, tid: Tid, callback: impl FnOnce(&HartMemory<'_>) -> T) -> Option<T> {
+        let hart = self.thread_registers(tid)?;
+        let view = SnapshotView::new(self.timeline.machine());
+        Some(callback(&HartMemory::new(&view, &hart)))
     }
 
     /// Translates a virtual range of the current hart into one physical range per page.
     fn physical_ranges(&mut self, addr: u64, len: u64) -> Option<Vec<(GuestAddr, u64)>> {
         let hart = tid(self.timeline.machine().current_hart());
-        self.with_view(hart, |view| {
-            let (mut parts, mut done) = (Vec::new(), 0);
+        self.with_address_space(hart, |view| {
+            let (mut ranges, mut done) = (Vec::new(), 0);
             while done < len {
                 let at = addr.checked_add(done)?;
                 let part = (PAGE_BYTES - at % PAGE_BYTES).min(len - done);
-                parts.push((GuestAddr(view.translate(at)?), part));
+                ranges.push((GuestAddr(view.translate(at)?), part));
                 done += part;
             }
-            Some(parts)
+            Some(ranges)
         })?
     }
 
     fn update_watchpoints(&mut self) {
-        self.timeline.stops().watched = self.watched.values().flatten().copied().collect();
+        self.timeline.stops().watched = self.watchpoints.values().flatten().copied().collect();
     }
 }
 
@@ -272,7 +272,7 @@ impl<R: RecordSource> TargetDescriptionXmlOverride for GdbTarget<R> {
 
 impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
     fn read_registers(&mut self, regs: &mut RegisterFile, tid: Tid) -> TargetResult<(), Self> {
-        let hart = self.hart(tid).ok_or(TargetError::NonFatal)?;
+        let hart = self.thread_registers(tid).ok_or(TargetError::NonFatal)?;
         *regs = registers(&hart);
         Ok(())
     }
@@ -282,7 +282,7 @@ impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
     }
 
     fn read_addrs(&mut self, start_addr: u64, data: &mut [u8], tid: Tid) -> TargetResult<usize, Self> {
-        let read = self.with_view(tid, |view| view.read(start_addr, data));
+        let read = self.with_address_space(tid, |view| view.read(start_addr, data));
         read.filter(|count| *count > 0 || data.is_empty()).ok_or(TargetError::NonFatal)
     }
 
@@ -294,8 +294,8 @@ impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
         let mut harts = self.guest.harts(&mut self.timeline);
         harts.resize(self.timeline.machine().inspect_harts().len(), String::new());
         let tasks = self.guest.tasks(&mut self.timeline).into_iter();
-        let tasks =
-            tasks.filter_map(|(number, description)| Some((Tid::new(number.checked_add(TASK_ID_BASE)?)?, description)));
+        let tasks = tasks
+            .filter_map(|(task_id, description)| Some((Tid::new(task_id.checked_add(TASK_ID_BASE)?)?, description)));
         self.threads =
             harts.into_iter().enumerate().map(|(hart, description)| (tid(hart), description)).chain(tasks).collect();
         self.threads.keys().copied().for_each(thread_is_active);
@@ -303,7 +303,7 @@ impl<R: RecordSource> MultiThreadBase for GdbTarget<R> {
     }
 
     fn is_thread_alive(&mut self, tid: Tid) -> Result<bool, Self::Error> {
-        Ok(self.hart(tid).is_some())
+        Ok(self.thread_registers(tid).is_some())
     }
 
     fn support_resume(&mut self) -> Option<MultiThreadResumeOps<'_, Self>> {
@@ -421,12 +421,12 @@ impl<R: RecordSource> SwBreakpoint for GdbTarget<R> {
 
 impl<R: RecordSource> HwBreakpoint for GdbTarget<R> {
     fn add_hw_breakpoint(&mut self, addr: u64, kind: usize) -> TargetResult<bool, Self> {
-        self.hardware.push(addr);
+        self.hardware_breakpoints.push(addr);
         self.add_sw_breakpoint(addr, kind)
     }
 
     fn remove_hw_breakpoint(&mut self, addr: u64, kind: usize) -> TargetResult<bool, Self> {
-        self.hardware.retain(|known| *known != addr);
+        self.hardware_breakpoints.retain(|known| *known != addr);
         self.remove_sw_breakpoint(addr, kind)
     }
 }
@@ -434,18 +434,18 @@ impl<R: RecordSource> HwBreakpoint for GdbTarget<R> {
 impl<R: RecordSource> HwWatchpoint for GdbTarget<R> {
     fn add_hw_watchpoint(&mut self, addr: u64, len: u64, kind: WatchKind) -> TargetResult<bool, Self> {
         // Only write watchpoints are supported.
-        let Some(parts) =
+        let Some(ranges) =
             (kind == WatchKind::Write && len <= MAX_WATCHED_BYTES).then(|| self.physical_ranges(addr, len)).flatten()
         else {
             return Ok(false);
         };
-        self.watched.insert((addr, len), parts);
+        self.watchpoints.insert((addr, len), ranges);
         self.update_watchpoints();
         Ok(true)
     }
 
     fn remove_hw_watchpoint(&mut self, addr: u64, len: u64, _kind: WatchKind) -> TargetResult<bool, Self> {
-        let existed = self.watched.remove(&(addr, len)).is_some();
+        let existed = self.watchpoints.remove(&(addr, len)).is_some();
         self.update_watchpoints();
         Ok(existed)
     }
@@ -462,6 +462,6 @@ impl<R: RecordSource> MonitorCmd for GdbTarget<R> {
 }
 
 /// The stop reason after a completed step of `hart`.
-fn stepped(hart: Tid) -> MultiThreadStopReason<u64> {
+fn step_stop_reason(hart: Tid) -> MultiThreadStopReason<u64> {
     MultiThreadStopReason::SignalWithThread { tid: hart, signal: Signal::SIGTRAP }
 }

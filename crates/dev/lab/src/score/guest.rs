@@ -7,7 +7,7 @@ use pollux_image::Image;
 use pollux_jit::{CODE_BYTES, Jit};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::detect::watch::Watch;
-use pollux_observer::{CachedKernelInfo, FrozenView};
+use pollux_observer::{CachedKernelInfo, SnapshotView};
 use pollux_replay::isolated::{BaseDisks, IsolatedVm, RunResult, SavedVm};
 use pollux_riscv::engine::Engine;
 use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
@@ -117,7 +117,7 @@ pub fn prepare(debian: &DebianSource) -> Result<BaseSnapshot> {
     let mut watch = Watch::new(Thresholds::default(), None);
     let machine = trial.machine();
     pollux_machine::Freeze::freeze(machine);
-    watch.check(&FrozenView::new(&*machine)).context("cannot analyze the guest's kernel")?;
+    watch.check(&SnapshotView::new(&*machine)).context("cannot analyze the guest's kernel")?;
     pollux_machine::Freeze::thaw(machine);
     Ok(BaseSnapshot { saved: trial.save(), known: watch.take_update() })
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use pollux_machine::Freeze;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_observer::{FrozenView, KernelInfo};
+use pollux_observer::{KernelInfo, SnapshotView};
 use pollux_replay::isolated::{IsolatedVm, RunResult, STEP_NS, SavedVm};
 use pollux_sim::Rng;
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ impl ObservedGuest {
         let mut trial = base.saved.resume(engine()?)?;
         let machine = trial.machine();
         machine.freeze();
-        let facts = base.known.as_ref().and_then(|known| KernelInfo::from_cache(known, &FrozenView::new(&*machine)));
+        let facts = base.known.as_ref().and_then(|known| KernelInfo::from_cache(known, &SnapshotView::new(&*machine)));
         machine.thaw();
         Ok(Self { trial, watch: Watch::new(Thresholds::default(), facts), outcome: Outcome::default() })
     }
@@ -61,7 +61,7 @@ impl ObservedGuest {
         let machine = self.trial.machine();
         machine.freeze();
         // A scan fails while no kernel is running.
-        let changes = self.watch.check(&FrozenView::new(&*machine)).unwrap_or_default();
+        let changes = self.watch.check(&SnapshotView::new(&*machine)).unwrap_or_default();
         machine.thaw();
         self.outcome.scans += 1;
         self.outcome.scan_time += started.elapsed();

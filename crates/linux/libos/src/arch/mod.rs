@@ -4,7 +4,7 @@ mod numbers;
 mod x86_64;
 
 pub use numbers::Sys;
-pub(crate) use x86_64::{pop_frame, push_frame, stat};
+pub(crate) use x86_64::{encode_stat, pop_frame, push_frame};
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -59,7 +59,7 @@ pub(crate) struct SignalFrame {
     /// Signal mask to restore.
     pub(crate) mask: u64,
     /// The `stack_t` to restore.
-    pub(crate) stack: [u64; 3],
+    pub(crate) alt_stack: [u64; 3],
     /// Trap number, error code and fault address.
     pub(crate) fault: [u64; 3],
 }
@@ -67,9 +67,9 @@ pub(crate) struct SignalFrame {
 /// The state that `rt_sigreturn` restores from a signal frame.
 pub(crate) struct RestoredContext {
     pub(crate) regs: Regs,
-    pub(crate) vectors: Vec<u8>,
+    pub(crate) fpstate: Vec<u8>,
     pub(crate) mask: u64,
-    pub(crate) stack: [u64; 3],
+    pub(crate) alt_stack: [u64; 3],
 }
 
 /// Guest memory access for signal frames. Methods return `None` for unmapped memory.
@@ -105,7 +105,7 @@ impl Regs {
     /// Returns the initial registers of a program.
     pub(crate) fn at_entry(pc: u64, stack: u64) -> Self {
         let mut regs = Self { pc, ..Self::default() };
-        regs.set_stack(stack);
+        regs.set_stack_pointer(stack);
         regs.general[x86_64::FLAGS] = x86_64::FIXED_FLAGS;
         regs
     }
@@ -125,11 +125,11 @@ impl Regs {
         self.general[x86_64::RAX] = result;
     }
 
-    pub(crate) fn stack(&self) -> u64 {
+    pub(crate) fn stack_pointer(&self) -> u64 {
         self.general[x86_64::RSP]
     }
 
-    pub(crate) fn set_stack(&mut self, stack: u64) {
+    pub(crate) fn set_stack_pointer(&mut self, stack: u64) {
         self.general[x86_64::RSP] = stack;
     }
 

@@ -1,6 +1,6 @@
-//! x86-64: registers by number, `struct stat`, the signal frame.
+//! x86-64 register indices, and the layouts of `struct stat` and of signal frames.
 //!
-//! Source: the System V ABI, A.2 (calls); Linux, `arch/x86/include/uapi/asm/{stat,sigcontext,ucontext}.h`,
+//! Source: the System V ABI, A.2 (syscall convention); Linux, `arch/x86/include/uapi/asm/{stat,sigcontext,ucontext}.h`,
 //! `arch/x86/kernel/signal_64.c`.
 
 use super::{FrameMemory, Regs, RestoredContext, SignalFrame, Stat, get_u32, get_u64, put_u32, put_u64};
@@ -30,7 +30,7 @@ const ERROR: usize = CONTEXT + 152;
 const TRAP: usize = CONTEXT + 160;
 const OLD_MASK: usize = CONTEXT + 168;
 const FAULT_ADDR: usize = CONTEXT + 176;
-const VECTORS: usize = CONTEXT + 184;
+const FPSTATE: usize = CONTEXT + 184;
 const MASK: usize = CONTEXT + 256;
 const INFO: usize = MASK + 8;
 const FRAME_BYTES: usize = INFO + 128;
@@ -57,7 +57,7 @@ const MAGIC2: u32 = 0x4650_5845;
 const MAX_XSAVE_BYTES: usize = 16 << 10;
 
 /// Encodes a `struct stat`.
-pub(crate) fn stat(s: &Stat) -> Vec<u8> {
+pub(crate) fn encode_stat(s: &Stat) -> Vec<u8> {
     let mut to = vec![0; 144];
     put_u64(&mut to, 0, s.dev);
     put_u64(&mut to, 8, s.ino);
@@ -77,14 +77,14 @@ pub(crate) fn stat(s: &Stat) -> Vec<u8> {
 }
 
 /// Adds the size fields and magic numbers that a signal frame needs to an `xsave` area.
-fn encode_fpstate(vectors: &[u8]) -> Vec<u8> {
-    let mut to = vectors.to_vec();
-    if vectors.len() > FXSAVE_BYTES {
-        let features = get_u64(vectors, FXSAVE_BYTES);
+fn encode_fpstate(fpstate: &[u8]) -> Vec<u8> {
+    let mut to = fpstate.to_vec();
+    if fpstate.len() > FXSAVE_BYTES {
+        let features = get_u64(fpstate, FXSAVE_BYTES);
         put_u32(&mut to, SW_RESERVED, MAGIC1);
-        put_u32(&mut to, SW_RESERVED + 4, vectors.len() as u32 + 4);
+        put_u32(&mut to, SW_RESERVED + 4, fpstate.len() as u32 + 4);
         put_u64(&mut to, SW_RESERVED + 8, features);
-        put_u32(&mut to, SW_RESERVED + 16, vectors.len() as u32);
+        put_u32(&mut to, SW_RESERVED + 16, fpstate.len() as u32);
         to.extend_from_slice(&MAGIC2.to_le_bytes());
     }
     to
@@ -96,17 +96,17 @@ pub(crate) fn push_frame(
     memory: &mut dyn FrameMemory,
     regs: &mut Regs,
     stack: u64,
-    vectors: &[u8],
+    fpstate: &[u8],
     frame: &SignalFrame,
 ) -> Option<()> {
-    let vectors = encode_fpstate(vectors);
-    let vectors_at = stack.checked_sub(RED_ZONE + vectors.len() as u64)? & !63;
+    let fpstate = encode_fpstate(fpstate);
+    let fpstate_addr = stack.checked_sub(RED_ZONE + fpstate.len() as u64)? & !63;
     // Align as after a `call`: to 16 bytes before the return address is pushed.
-    let at = (vectors_at.checked_sub(FRAME_BYTES as u64)? & !15).checked_sub(8)?;
+    let at = (fpstate_addr.checked_sub(FRAME_BYTES as u64)? & !15).checked_sub(8)?;
     let mut to = vec![0; FRAME_BYTES];
     put_u64(&mut to, 0, frame.restorer.unwrap_or(0));
     put_u64(&mut to, UCONTEXT, UC_FLAGS);
-    for (i, word) in frame.stack.iter().enumerate() {
+    for (i, word) in frame.alt_stack.iter().enumerate() {
         put_u64(&mut to, STACK + 8 * i, *word);
     }
     for (i, register) in SIGCONTEXT_ORDER.iter().enumerate() {
@@ -121,12 +121,12 @@ pub(crate) fn push_frame(
         (TRAP, trap),
         (OLD_MASK, frame.mask),
         (FAULT_ADDR, addr),
-        (VECTORS, if vectors.is_empty() { 0 } else { vectors_at }),
+        (FPSTATE, if fpstate.is_empty() { 0 } else { fpstate_addr }),
         (MASK, frame.mask),
     ];
     words.iter().for_each(|&(at, word)| put_u64(&mut to, at, word));
     to[INFO..INFO + 128].copy_from_slice(&frame.info);
-    memory.write_frame(vectors_at, &vectors)?;
+    memory.write_frame(fpstate_addr, &fpstate)?;
     memory.write_frame(at, &to)?;
     regs.general[RSP] = at;
     regs.general[RDI] = u64::from(frame.signal);
@@ -148,7 +148,7 @@ pub(crate) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Res
     }
     restored.general[FLAGS] = get_u64(&from, EFLAGS) & USER_FLAGS | FIXED_FLAGS;
     let stack = [0, 8, 16].map(|at| get_u64(&from, STACK + at));
-    let vectors = match get_u64(&from, VECTORS) {
+    let fpstate = match get_u64(&from, FPSTATE) {
         0 => Vec::new(),
         at => {
             let legacy = memory.read_frame(at, FXSAVE_BYTES)?;
@@ -159,5 +159,5 @@ pub(crate) fn pop_frame(memory: &mut dyn FrameMemory, regs: &Regs) -> Option<Res
             }
         }
     };
-    Some(RestoredContext { regs: restored, vectors, mask: get_u64(&from, MASK), stack })
+    Some(RestoredContext { regs: restored, fpstate, mask: get_u64(&from, MASK), alt_stack: stack })
 }

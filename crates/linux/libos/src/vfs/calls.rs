@@ -51,7 +51,7 @@ impl Libos {
 impl SyscallContext<'_> {
     /// Returns the inode to map for `fd`, or `None` for `/dev/zero`.
     pub(crate) fn mapped_file(&mut self, fd: u64) -> Result<Option<Ino>, Errno> {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::File(ino) => Ok(Some(ino)),
             FileKind::Device(Device::Zero) => Ok(None),
             _ => Err(Errno::ENODEV),
@@ -60,7 +60,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn lseek(&mut self, fd: u64, offset: u64, whence: u64) -> SyscallResult {
         let file = self.file(fd)?;
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (kind, at) = (description.kind.clone(), description.offset);
         if whence > 4 {
             return Err(Errno::EINVAL.into());
@@ -100,7 +100,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn getdents(&mut self, fd: u64, to: u64, len: u64) -> SyscallResult {
         let file = self.file(fd)?;
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (FileKind::Directory(node), offset) = (description.kind.clone(), description.offset) else {
             return Err(Errno::ENOTDIR.into());
         };
@@ -110,7 +110,7 @@ impl SyscallContext<'_> {
         {
             return Err(Errno::ENOENT.into());
         }
-        let len = self.accessible(to, len.min(1 << 20), true) as usize;
+        let len = self.accessible_len(to, len.min(1 << 20), true) as usize;
         let mut bytes = Vec::new();
         let mut last = offset;
         for (position, ino, kind, name) in self.list_directory(node, offset, len / 24 + 1)? {
@@ -140,10 +140,10 @@ impl SyscallContext<'_> {
     /// Returns the directory entries after offset `from`.
     fn list_directory(&mut self, node: Node, from: u64, max: usize) -> Result<Vec<ListedEntry>, Errno> {
         let os = &*self.os;
-        let mut all = Vec::new();
+        let mut listing = Vec::new();
         let own_ino = os.stat(node)?.ino;
         let dots = [(1, own_ino, 4, b".".to_vec()), (2, own_ino, 4, b"..".to_vec())];
-        all.extend(dots.into_iter().filter(|dot| dot.0 > from));
+        listing.extend(dots.into_iter().filter(|dot| dot.0 > from));
         match node {
             Node::File(ino) => {
                 let directory = os.vfs.directory(ino)?;
@@ -152,13 +152,13 @@ impl SyscallContext<'_> {
                 for (&position, name) in directory.order.range(from.saturating_sub(1).max(1)..).take(max) {
                     let entry = directory.entries.get(name).map_or(0, |entry| entry.ino);
                     if position + 2 > from {
-                        all.push((position + 2, id_of(entry), dirent_type(os.vfs.get(entry)?.mode), name.clone()));
+                        listing.push((position + 2, id_of(entry), dirent_type(os.vfs.get(entry)?.mode), name.clone()));
                     }
                 }
-                if directory.is_proc_root && all.len() < max {
+                if directory.is_proc_root && listing.len() < max {
                     let first = from.saturating_sub(FIRST_PID_POSITION);
                     let pids = os.processes.range(first as u32 + u32::from(from >= FIRST_PID_POSITION)..);
-                    all.extend(pids.map(|(&pid, _)| {
+                    listing.extend(pids.map(|(&pid, _)| {
                         (FIRST_PID_POSITION + u64::from(pid), u64::from(pid), 4, format!("{pid}").into_bytes())
                     }));
                 }
@@ -166,18 +166,18 @@ impl SyscallContext<'_> {
             Node::Proc(at) => {
                 // Derive offsets from numeric names, so they stay stable while descriptors close during a
                 // listing.
-                let number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
+                let parse_number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
                 let entries = proc::entries(os, at).into_iter().enumerate().map(|(index, (name, kind))| {
-                    let position = number(&name).unwrap_or(index as u64) + 3;
+                    let position = parse_number(&name).unwrap_or(index as u64) + 3;
                     (position, position, kind, name)
                 });
-                let first = all.len();
-                all.extend(entries.filter(|entry| entry.0 > from));
-                all[first..].sort_unstable_by_key(|entry| entry.0);
+                let first = listing.len();
+                listing.extend(entries.filter(|entry| entry.0 > from));
+                listing[first..].sort_unstable_by_key(|entry| entry.0);
             }
             Node::Open(_) => return Err(Errno::ENOTDIR),
         }
-        Ok(all)
+        Ok(listing)
     }
 
     pub(crate) fn fcntl(&mut self, fd: u64, command: u64, arg: u64) -> SyscallResult {
@@ -203,7 +203,7 @@ impl SyscallContext<'_> {
                 Ok(0)
             }
             5..=7 | 36..=38 => self.record_lock(fd, file, command, arg),
-            // Owners and signals of `O_ASYNC`.
+            // `F_SETOWN`, `F_SETSIG` and their getters are accepted but have no effect.
             8 | 10 => Ok(0),
             9 | 11 => Ok(0),
             // Leases and directory notifications are accepted but never signal.
@@ -217,7 +217,7 @@ impl SyscallContext<'_> {
             1033 | 1034 => {
                 let FileKind::File(ino) = kind else { return Err(Errno::EINVAL.into()) };
                 Ok(u64::from(if command == 1033 {
-                    self.os.seal(ino, arg as u32).map(|()| 0)?
+                    self.os.add_seals(ino, arg as u32).map(|()| 0)?
                 } else {
                     self.os.seals(ino)
                 }))
@@ -236,7 +236,7 @@ impl SyscallContext<'_> {
         const FIONCLEX: u64 = 0x5450;
         const FIOCLEX: u64 = 0x5451;
         let file = self.file(fd)?;
-        let kind = self.description(fd)?.kind.clone();
+        let kind = self.file_description(fd)?.kind.clone();
         let request = request & 0xffff_ffff;
         if let FileKind::Terminal(end) = kind
             && ![FIONREAD, FIONBIO, FIOASYNC, FIONCLEX, FIOCLEX].contains(&request)
@@ -257,12 +257,12 @@ impl SyscallContext<'_> {
                     FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
                         self.os.pipe_len(id)
                     }
-                    FileKind::Terminal(end) => self.os.terminal_len(end),
-                    FileKind::Socket(id) => self.os.socket_len(id),
+                    FileKind::Terminal(end) => self.os.terminal_readable_bytes(end),
+                    FileKind::Socket(id) => self.os.socket_readable_bytes(id),
                     FileKind::Inotify(id) => self.os.inotify.queued_bytes(id),
                     FileKind::File(ino) => {
                         // The result is negative if the offset is beyond the end of the file.
-                        let offset = self.description(fd)?.offset;
+                        let offset = self.file_description(fd)?.offset;
                         self.os.vfs.stat(ino)?.size.wrapping_sub(offset) as usize
                     }
                     _ => return Err(Errno::ENOTTY.into()),
@@ -287,7 +287,7 @@ impl SyscallContext<'_> {
         if size > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (kind, flags) = (description.kind.clone(), description.flags);
         match kind {
             FileKind::File(ino) if is_writable(flags) => self.resize(ino, size),
@@ -327,7 +327,7 @@ impl SyscallContext<'_> {
         const KEEP_SIZE: u64 = 1;
         const PUNCH_HOLE: u64 = 2;
         const ZERO_RANGE: u64 = 0x10;
-        let description = self.description(fd)?;
+        let description = self.file_description(fd)?;
         let (kind, flags) = (description.kind.clone(), description.flags);
         if len == 0 || offset > i64::MAX as u64 || len > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
@@ -368,7 +368,7 @@ impl SyscallContext<'_> {
     /// Waits until a file on a volume is durable. Other files exist only in replicated memory, so this is a
     /// no-op for them.
     pub(crate) fn fsync(&mut self, fd: u64) -> SyscallResult {
-        match self.description(fd)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::File(ino) | FileKind::Directory(Node::File(ino)) => self.sync_volume(ino, 0),
             FileKind::Directory(_) | FileKind::Synthetic(_) => Ok(0),
             FileKind::Path => Err(Errno::EBADF.into()),
@@ -413,8 +413,8 @@ impl SyscallContext<'_> {
             self.os.check_permission(self.pid, ino, 1)?;
         }
         self.os.vfs.acquire(node);
-        let before = core::mem::replace(&mut self.process().cwd, node);
-        self.os.vfs.release(before);
+        let old_cwd = core::mem::replace(&mut self.process().cwd, node);
+        self.os.vfs.release(old_cwd);
         Ok(0)
     }
 
@@ -437,7 +437,7 @@ impl SyscallContext<'_> {
                 Some(node) => node,
                 None => return Err(Errno::ENOENT.into()),
             },
-            false => self.resolve(fd, path, false)?.found()?,
+            false => self.resolve(fd, path, false)?.existing_node()?,
         };
         let target = self.os.link_target(node).ok_or(Errno::EINVAL)?;
         let target = &target[..target.len().min(len as usize)];

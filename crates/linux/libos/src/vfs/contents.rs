@@ -1,13 +1,13 @@
-//! File data: private pages layered over the root image and zeros, or a backend object once the file is
-//! mapped shared.
+//! File data. A file consists of private pages layered over the root image and zeros. Once it is mapped with
+//! `MAP_SHARED`, its data moves to a shared memory object in the backend.
 //!
-//! Each file has one copy of its data. After the first shared mapping, all reads and writes use the backend's
-//! pages. Bytes beyond the end of the file are always zero, so a file that grows again exposes no old data.
+//! Each file has one copy of its data. After the first shared mapping, all reads and writes use the backend's pages.
+//! Bytes beyond the end of the file are always zero, so a file that grows again exposes no old data.
 
 use super::writeback::volume_of;
 use super::{Ino, InodeData};
 use crate::address_space::{PAGE, SharedObject, page_align_up};
-use crate::backend::{Backend, ObjectId};
+use crate::backend::{Backend, SharedMemoryId};
 use crate::context::SyscallContext;
 use crate::errno::Errno;
 use crate::inotify;
@@ -34,7 +34,7 @@ pub(crate) struct FileContents {
     /// The part of the root image that still backs this file.
     pub(super) image: Range<usize>,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
-    object: Option<ObjectId>,
+    object: Option<SharedMemoryId>,
     /// The active seals, if the file supports sealing.
     seals: Option<u32>,
 }
@@ -57,9 +57,9 @@ impl FileContents {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut contents = Self { size: bytes.len() as u64, ..Self::default() };
         for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
-            let mut full = Box::new([0; PAGE as usize]);
-            full[..chunk.len()].copy_from_slice(chunk);
-            contents.pages.insert(page as u64, full);
+            let mut page_data = Box::new([0; PAGE as usize]);
+            page_data[..chunk.len()].copy_from_slice(chunk);
+            contents.pages.insert(page as u64, page_data);
         }
         contents
     }
@@ -70,8 +70,8 @@ impl FileContents {
 
     /// Returns an upper bound on the pages that the file needs on a volume.
     pub(super) fn page_count(&self) -> u64 {
-        let own = self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE);
-        if self.object.is_some() { self.size.div_ceil(PAGE) } else { own }
+        let private_pages = self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE);
+        if self.object.is_some() { self.size.div_ceil(PAGE) } else { private_pages }
     }
 
     /// Returns the first offset at or after `from` that is not in a hole.
@@ -83,9 +83,9 @@ impl FileContents {
 
     /// Reads at `offset`. The range must lie within one page.
     fn read_page(&self, image: &[u8], offset: u64, to: &mut [u8]) {
-        let inner_offset = (offset % PAGE) as usize;
+        let page_offset = (offset % PAGE) as usize;
         if let Some(page) = self.pages.get(&(offset / PAGE)) {
-            to.copy_from_slice(&page[inner_offset..inner_offset + to.len()]);
+            to.copy_from_slice(&page[page_offset..page_offset + to.len()]);
             return;
         }
         to.fill(0);
@@ -142,7 +142,7 @@ impl Libos {
     }
 
     /// `F_ADD_SEALS`.
-    pub(crate) fn seal(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
+    pub(crate) fn add_seals(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
         let (before, object) = (self.seals(ino), self.contents(ino)?.object);
         if additional > 0x1f {
             return Err(Errno::EINVAL);
@@ -152,7 +152,7 @@ impl Libos {
         }
         let may_write = |vma: &crate::address_space::Vma| {
             !vma.deny_write
-                && matches!(vma.kind, crate::address_space::Backing::Shared(mapped_object, _) if Some(mapped_object) == object)
+                && matches!(vma.backing, crate::address_space::Backing::Shared(mapped_object, _) if Some(mapped_object) == object)
         };
         if additional & SEAL_WRITE != 0
             && self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| may_write(vma)))
@@ -196,7 +196,7 @@ impl Libos {
         let end = offset.checked_add(from.len() as u64).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
         let image = self.vfs.image.clone();
         let space_left = self.vfs.free_pages(ino);
-        self.vfs.mark_data(ino, offset..end);
+        self.vfs.mark_data_dirty(ino, offset..end);
         let contents = self.contents(ino)?;
         contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
@@ -205,12 +205,12 @@ impl Libos {
             }
             return backend.write_object(object, offset, from).map_err(|_| Errno::ENOSPC);
         }
-        let mut new = 0;
+        let mut new_pages = 0;
         for (at, range) in page_chunks(offset, from.len()) {
             if !contents.pages.contains_key(&(at / PAGE)) {
-                if new >= space_left {
-                    self.vfs.pages += new;
-                    self.vfs.account_pages(ino, 0, new);
+                if new_pages >= space_left {
+                    self.vfs.used_pages += new_pages;
+                    self.vfs.account_pages(ino, 0, new_pages);
                     return Err(Errno::ENOSPC);
                 }
                 let mut page = Box::new([0; PAGE as usize]);
@@ -218,16 +218,16 @@ impl Libos {
                     contents.read_page((*image).as_ref(), at / PAGE * PAGE, &mut page[..]);
                 }
                 contents.pages.insert(at / PAGE, page);
-                new += 1;
+                new_pages += 1;
             }
             if let Some(page) = contents.pages.get_mut(&(at / PAGE)) {
-                let inner_offset = (at % PAGE) as usize;
-                page[inner_offset..inner_offset + range.len()].copy_from_slice(&from[range.clone()]);
+                let page_offset = (at % PAGE) as usize;
+                page[page_offset..page_offset + range.len()].copy_from_slice(&from[range.clone()]);
             }
             contents.size = contents.size.max(at + range.len() as u64);
         }
-        self.vfs.pages += new;
-        self.vfs.account_pages(ino, 0, new);
+        self.vfs.used_pages += new_pages;
+        self.vfs.account_pages(ino, 0, new_pages);
         Ok(())
     }
 
@@ -238,57 +238,57 @@ impl Libos {
         }
         let contents = self.contents(ino)?;
         contents.check_seals(size, 0)?;
-        let (object, before, page_count) = (contents.object, contents.size, contents.page_count());
+        let (object, old_size, page_count) = (contents.object, contents.size, contents.page_count());
         let additional = size.div_ceil(PAGE).saturating_sub(page_count);
         if object.is_some() && volume_of(ino).is_some() && additional > self.vfs.free_pages(ino) {
             return Err(Errno::ENOSPC);
         }
-        self.vfs.mark_size(ino, size);
+        self.vfs.mark_resized(ino, size);
         if let Some(object) = object {
             backend.resize_object(object, page_align_up(size)).map_err(|_| Errno::ENOSPC)?;
             self.objects.insert(object, SharedObject { is_file: true, len: page_align_up(size) });
-            if size < before && !size.is_multiple_of(PAGE) {
-                let rest = vec![0; (PAGE - size % PAGE) as usize];
-                backend.write_object(object, size, &rest).map_err(|_| Errno::ENOSPC)?;
+            if size < old_size && !size.is_multiple_of(PAGE) {
+                let zero_tail = vec![0; (PAGE - size % PAGE) as usize];
+                backend.write_object(object, size, &zero_tail).map_err(|_| Errno::ENOSPC)?;
             }
         }
         let contents = self.contents(ino)?;
         let freed = contents.resize(size);
-        let after = contents.page_count();
-        self.vfs.pages = self.vfs.pages.saturating_sub(freed);
-        self.vfs.account_pages(ino, page_count, after);
+        let new_page_count = contents.page_count();
+        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, page_count, new_page_count);
         Ok(())
     }
 
     /// Moves a file's data into a shared object, unless it is already there.
-    fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<ObjectId, Errno> {
+    fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<SharedMemoryId, Errno> {
         let image = self.vfs.image.clone();
-        let number = ObjectId(self.next_object);
+        let new_object_id = SharedMemoryId(self.next_object);
         let contents = self.contents(ino)?;
         if let Some(object) = contents.object {
             return Ok(object);
         }
-        backend.resize_object(number, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
+        backend.resize_object(new_object_id, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
         let mut page = [0; PAGE as usize];
-        let in_image = contents.image.len() as u64;
+        let image_bytes = contents.image.len() as u64;
         let data_pages =
-            (0..in_image.div_ceil(PAGE)).chain(contents.pages.range(in_image.div_ceil(PAGE)..).map(|p| *p.0));
+            (0..image_bytes.div_ceil(PAGE)).chain(contents.pages.range(image_bytes.div_ceil(PAGE)..).map(|p| *p.0));
         for at in data_pages {
             contents.read_page((*image).as_ref(), at * PAGE, &mut page);
-            if page != [0; PAGE as usize] && backend.write_object(number, at * PAGE, &page).is_err() {
-                backend.drop_object(number);
+            if page != [0; PAGE as usize] && backend.write_object(new_object_id, at * PAGE, &page).is_err() {
+                backend.drop_object(new_object_id);
                 return Err(Errno::ENOMEM);
             }
         }
         let (freed, page_count) = (contents.pages.len() as u64, contents.page_count());
         contents.pages.clear();
         contents.image = 0..0;
-        contents.object = Some(number);
-        let after = contents.page_count();
-        self.vfs.account_pages(ino, page_count, after);
-        self.vfs.pages = self.vfs.pages.saturating_sub(freed);
+        contents.object = Some(new_object_id);
+        let new_page_count = contents.page_count();
+        self.vfs.account_pages(ino, page_count, new_page_count);
+        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
         self.next_object += 1;
-        Ok(number)
+        Ok(new_object_id)
     }
 
     /// Deletes files that are unlinked, closed and unmapped.
@@ -316,7 +316,7 @@ impl Libos {
             self.vfs.account_pages(ino, 1, 0);
             if let Some(InodeData::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.data) {
                 self.vfs.account_pages(ino, contents.page_count(), 0);
-                self.vfs.pages = self.vfs.pages.saturating_sub(contents.pages.len() as u64);
+                self.vfs.used_pages = self.vfs.used_pages.saturating_sub(contents.pages.len() as u64);
                 if let Some(object) = contents.object {
                     self.objects.remove(&object);
                     backend.drop_object(object);
@@ -326,8 +326,8 @@ impl Libos {
     }
 
     /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
-    pub(crate) fn release_object(&mut self, object: ObjectId, backend: &mut dyn Backend) {
-        let maps_object = |vma: &crate::address_space::Vma| matches!(vma.kind, crate::address_space::Backing::Shared(other, _) if other == object);
+    pub(crate) fn release_object(&mut self, object: SharedMemoryId, backend: &mut dyn Backend) {
+        let maps_object = |vma: &crate::address_space::Vma| matches!(vma.backing, crate::address_space::Backing::Shared(other, _) if other == object);
         let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
         if !has_file && !self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| maps_object(vma))) {
             self.objects.remove(&object);
@@ -338,7 +338,7 @@ impl Libos {
 
 impl SyscallContext<'_> {
     /// Returns the object that backs shared mappings of a file.
-    pub(crate) fn file_object(&mut self, ino: Ino) -> Result<ObjectId, Errno> {
+    pub(crate) fn file_object(&mut self, ino: Ino) -> Result<SharedMemoryId, Errno> {
         let object = self.os.share_file(ino, self.backend)?;
         let len = page_align_up(self.os.contents(ino)?.size);
         self.os.objects.insert(object, SharedObject { is_file: true, len });
@@ -349,15 +349,15 @@ impl SyscallContext<'_> {
     pub(crate) fn check_file_size_limit(&mut self, offset: u64) -> Result<u64, Errno> {
         let space_left = self.process().limits[RLIMIT_FSIZE][0].saturating_sub(offset);
         if space_left == 0 {
-            signal::send_to_task(self.os, self.id, SigInfo::kernel(SIGXFSZ));
+            signal::send_to_task(self.os, self.tid, SigInfo::kernel(SIGXFSZ));
             return Err(Errno::EFBIG);
         }
         Ok(space_left)
     }
 
     /// Creates an anonymous shared object.
-    pub(crate) fn new_object(&mut self, len: u64) -> Result<ObjectId, Errno> {
-        let object = ObjectId(self.os.next_object);
+    pub(crate) fn new_object(&mut self, len: u64) -> Result<SharedMemoryId, Errno> {
+        let object = SharedMemoryId(self.os.next_object);
         self.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
         self.os.next_object += 1;
         self.os.objects.insert(object, SharedObject { is_file: false, len });
@@ -374,7 +374,7 @@ impl SyscallContext<'_> {
             let bytes = (*image).as_ref().get(at..contents.image.end.min(at.saturating_add(len as usize)));
             return self
                 .backend
-                .load(self.space, start, at as u64, bytes.ok_or(Errno::EIO)?)
+                .load_from_image(self.space, start, at as u64, bytes.ok_or(Errno::EIO)?)
                 .map_err(|_| Errno::ENOMEM);
         }
         let mut buffer = vec![0; CHUNK_BYTES.min(len as usize)];

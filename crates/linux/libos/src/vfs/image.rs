@@ -15,7 +15,7 @@ use core::ops::Range;
 
 const BLOCK: usize = 512;
 
-/// The reason why a root image cannot be loaded.
+/// The error returned when a root image cannot be loaded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RootImageError {
     /// Byte offset of the invalid entry.
@@ -58,7 +58,7 @@ fn until_nul(field: &[u8]) -> &[u8] {
 }
 
 /// Parses a sequence of `LENGTH KEY=VALUE\n` records.
-fn parse_pax(mut records: &[u8], extra: &mut ExtendedHeader) {
+fn parse_pax(mut records: &[u8], overrides: &mut ExtendedHeader) {
     while let Some(space) = records.iter().position(|&byte| byte == b' ') {
         let len = core::str::from_utf8(&records[..space]).ok().and_then(|len| len.parse::<usize>().ok());
         let Some(len) = len.filter(|&len| len > space + 1 && len <= records.len()) else { return };
@@ -67,9 +67,9 @@ fn parse_pax(mut records: &[u8], extra: &mut ExtendedHeader) {
         let Some(equals) = record.iter().position(|&byte| byte == b'=') else { return };
         let value = &record[equals + 1..];
         match &record[..equals] {
-            b"path" => extra.path = Some(value.to_vec()),
-            b"linkpath" => extra.link = Some(value.to_vec()),
-            b"size" => extra.size = core::str::from_utf8(value).ok().and_then(|size| size.parse().ok()),
+            b"path" => overrides.path = Some(value.to_vec()),
+            b"linkpath" => overrides.link = Some(value.to_vec()),
+            b"size" => overrides.size = core::str::from_utf8(value).ok().and_then(|size| size.parse().ok()),
             _ => {}
         }
     }
@@ -80,7 +80,7 @@ pub(super) fn load(vfs: &mut Vfs, now_ns: u64) -> Result<(), RootImageError> {
     let image = vfs.image.clone();
     let bytes = (*image).as_ref();
     let mut at = 0;
-    let mut extra = ExtendedHeader::default();
+    let mut overrides = ExtendedHeader::default();
     while let Some(header) = bytes.get(at..at + BLOCK) {
         if header.iter().all(|&byte| byte == 0) {
             break;
@@ -97,18 +97,18 @@ pub(super) fn load(vfs: &mut Vfs, now_ns: u64) -> Result<(), RootImageError> {
         }
         let kind = header[156];
         let size = parse_number(&header[124..136]).ok_or_else(|| error("invalid size field"))?;
-        let size = if matches!(kind, b'x' | b'g' | b'L' | b'K') { size } else { extra.size.unwrap_or(size) };
+        let size = if matches!(kind, b'x' | b'g' | b'L' | b'K') { size } else { overrides.size.unwrap_or(size) };
         let end = usize::try_from(size).ok().and_then(|size| (at + BLOCK).checked_add(size));
         let end = end.filter(|&end| end <= bytes.len()).ok_or_else(|| error("truncated archive"))?;
         let data = at + BLOCK..end;
         match kind {
-            b'x' => parse_pax(&bytes[data.clone()], &mut extra),
-            b'L' => extra.path = Some(until_nul(&bytes[data.clone()]).to_vec()),
-            b'K' => extra.link = Some(until_nul(&bytes[data.clone()]).to_vec()),
+            b'x' => parse_pax(&bytes[data.clone()], &mut overrides),
+            b'L' => overrides.path = Some(until_nul(&bytes[data.clone()]).to_vec()),
+            b'K' => overrides.link = Some(until_nul(&bytes[data.clone()]).to_vec()),
             b'g' => {}
             _ => {
-                let taken = core::mem::take(&mut extra);
-                add_entry(vfs, header, &taken, data.clone(), now_ns).map_err(error)?;
+                let entry_overrides = core::mem::take(&mut overrides);
+                add_entry(vfs, header, &entry_overrides, data.clone(), now_ns).map_err(error)?;
             }
         }
         at = end.next_multiple_of(BLOCK);
@@ -153,7 +153,7 @@ fn find(vfs: &Vfs, components: &[&[u8]]) -> Option<Ino> {
 fn add_entry(
     vfs: &mut Vfs,
     header: &[u8],
-    extra: &ExtendedHeader,
+    overrides: &ExtendedHeader,
     data: Range<usize>,
     now_ns: u64,
 ) -> Result<(), &'static str> {
@@ -163,13 +163,13 @@ fn add_entry(
         path.push(b'/');
     }
     path.extend_from_slice(until_nul(&header[..100]));
-    let path = extra.path.as_deref().unwrap_or(&path);
-    let link = extra.link.as_deref().unwrap_or_else(|| until_nul(&header[157..257]));
+    let path = overrides.path.as_deref().unwrap_or(&path);
+    let link = overrides.link.as_deref().unwrap_or_else(|| until_nul(&header[157..257]));
     let field = |range: Range<usize>| parse_number(&header[range]);
     let mode = field(100..108).unwrap_or(0o644) as u32 & 0o7777;
     let device = || field(329..337).unwrap_or(0) << 8 | field(337..345).unwrap_or(0) & 0xff;
     let components = components(path)?;
-    let (kind, body) = match header[156] {
+    let (kind, inode_data) = match header[156] {
         b'0' | 0 | b'7' if !path.ends_with(b"/") => (S_IFREG, InodeData::File(FileContents::from_image(data))),
         b'1' => {
             let target = find(vfs, &self::components(link)?).ok_or("hard link target not found")?;
@@ -185,7 +185,7 @@ fn add_entry(
     let ino = match kind {
         S_IFDIR => create_directories(vfs, &components, now_ns)?,
         _ => {
-            let ino = vfs.add(0, body, now_ns);
+            let ino = vfs.add(0, inode_data, now_ns);
             link_at(vfs, &components, ino, now_ns)?;
             ino
         }

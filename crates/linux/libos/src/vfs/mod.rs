@@ -1,12 +1,11 @@
 //! The virtual file system: an in-memory tree over the read-only root image.
 //!
-//! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list
-//! entries in creation order, so a reader misses none during concurrent deletes. An unlinked file lives while
-//! it is open or mapped.
+//! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list entries in
+//! creation order, so a reader misses no entry during concurrent deletes. An unlinked file lives while it is open or
+//! mapped.
 //!
 //! `path` resolves paths, `contents` stores file data, `image` parses the archive, `proc` implements `/proc`,
-//! `writeback` tracks changes on volumes, and `populate` adds the built-in files. The other modules implement
-//! syscalls.
+//! `writeback` tracks changes on volumes, and `populate` adds the built-in files. The other modules implement syscalls.
 
 pub(crate) mod calls;
 pub(crate) mod contents;
@@ -171,29 +170,29 @@ pub(crate) struct Vfs {
     /// Inodes that are unlinked and closed, but possibly still mapped.
     pub(crate) orphans: BTreeSet<Ino>,
     /// Pages of file data held in memory.
-    pub(crate) pages: u64,
+    pub(crate) used_pages: u64,
     pub(crate) max_pages: u64,
     /// Write-back state of each volume.
     pub(crate) volumes: Vec<writeback::VolumeState>,
 }
 
 impl Vfs {
-    pub(crate) fn new(setup: &LibosConfig) -> Result<Self, RootImageError> {
+    pub(crate) fn new(config: &LibosConfig) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: BTreeMap::new(),
             next_ino: ROOT,
-            image: setup.root.clone(),
+            image: config.root.clone(),
             orphans: BTreeSet::new(),
-            pages: 0,
-            max_pages: setup.max_memory / 4096 / 2,
+            used_pages: 0,
+            max_pages: config.max_memory / 4096 / 2,
             volumes: Vec::new(),
         };
         let root = Directory { parent: ROOT, ..Directory::default() };
-        vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), setup.epoch_ns);
-        image::load(&mut vfs, setup.epoch_ns)?;
-        populate::add_builtin_files(&mut vfs, setup);
-        for volume in &setup.volumes {
-            vfs.create_mount_point(volume, setup.epoch_ns).ok_or_else(|| RootImageError {
+        vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), config.epoch_ns);
+        image::load(&mut vfs, config.epoch_ns)?;
+        populate::add_builtin_files(&mut vfs, config);
+        for volume in &config.volumes {
+            vfs.create_mount_point(volume, config.epoch_ns).ok_or_else(|| RootImageError {
                 offset: 0,
                 reason: "volume mount point is a file or overlaps another volume",
                 name: String::from_utf8_lossy(&volume.mount_path).into_owned(),
@@ -259,10 +258,10 @@ impl Vfs {
 
     /// Adds a directory entry. The name must be unused.
     pub(crate) fn link(&mut self, directory: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
-        let into = self.directory_mut(directory)?;
-        into.add(name.to_vec(), ino);
-        let position = into.last_position;
-        self.mark_name(directory, name);
+        let parent_dir = self.directory_mut(directory)?;
+        parent_dir.add(name.to_vec(), ino);
+        let position = parent_dir.last_position;
+        self.mark_entry_dirty(directory, name);
         let inode = self.get_mut(ino)?;
         inode.latest_entry = (directory, position);
         inode.nlink += 1;
@@ -281,12 +280,12 @@ impl Vfs {
         Some((directory, self.directory(directory).ok()?.order.get(&position)?.clone()))
     }
 
-    /// Removes a directory entry but keeps the inode. See [`Vfs::check_orphaned`].
+    /// Removes a directory entry but keeps the inode. See [`Vfs::queue_if_orphaned`].
     pub(crate) fn unlink(&mut self, directory: Ino, name: &[u8], now_ns: u64) -> Result<Ino, Errno> {
-        let from = self.directory_mut(directory)?;
-        let entry = from.entries.remove(name).ok_or(Errno::ENOENT)?;
-        from.order.remove(&entry.position);
-        self.mark_name(directory, name);
+        let parent_dir = self.directory_mut(directory)?;
+        let entry = parent_dir.entries.remove(name).ok_or(Errno::ENOENT)?;
+        parent_dir.order.remove(&entry.position);
+        self.mark_entry_dirty(directory, name);
         let inode = self.get_mut(entry.ino)?;
         inode.nlink = inode.nlink.saturating_sub(1);
         inode.times[2] = now_ns;
@@ -319,12 +318,12 @@ impl Vfs {
             if let Some(inode) = self.inodes.get_mut(&ino) {
                 inode.refs = inode.refs.saturating_sub(1);
             }
-            self.check_orphaned(ino);
+            self.queue_if_orphaned(ino);
         }
     }
 
     /// Queues an inode for deletion if it has no links or references.
-    pub(crate) fn check_orphaned(&mut self, ino: Ino) {
+    pub(crate) fn queue_if_orphaned(&mut self, ino: Ino) {
         let Some(inode) = self.inodes.get(&ino) else { return };
         let min_links = if inode.kind() == S_IFDIR { 1 } else { 0 };
         if inode.nlink <= min_links && inode.refs == 0 && ino != ROOT {

@@ -31,7 +31,7 @@ impl Vfs {
     fn is_within(&self, mut directory: Ino, ancestor: Ino) -> bool {
         while directory != ancestor {
             match self.directory(directory) {
-                Ok(at) if at.parent != directory => directory = at.parent,
+                Ok(current) if current.parent != directory => directory = current.parent,
                 _ => return false,
             }
         }
@@ -46,7 +46,7 @@ impl SyscallContext<'_> {
         directory: Ino,
         name: &[u8],
         mode: u32,
-        body: InodeData,
+        data: InodeData,
     ) -> Result<Ino, Errno> {
         if self.os.vfs.is_full() || volume_of(directory).is_some() && self.os.vfs.free_pages(directory) == 0 {
             return Err(Errno::ENOSPC);
@@ -61,7 +61,7 @@ impl SyscallContext<'_> {
         }
         let (parent_mode, parent_gid) = (parent.mode, parent.gid);
         let mode = if mode & S_IFMT == S_IFLNK { mode } else { mode & !umask };
-        let ino = self.os.vfs.add_on_same_volume(directory, mode, body, now);
+        let ino = self.os.vfs.add_on_same_volume(directory, mode, data, now);
         let inode = self.os.vfs.get_mut(ino)?;
         (inode.uid, inode.gid) = (uid, gid);
         if parent_mode & S_ISGID != 0 {
@@ -81,14 +81,14 @@ impl SyscallContext<'_> {
         if lookup.node.is_some() {
             return Err(Errno::EEXIST.into());
         }
-        let (directory, name) = lookup.entry()?;
+        let (directory, name) = lookup.parent_and_name()?;
         self.create_node(directory, name, S_IFDIR | mode as u32 & 0o1777, InodeData::Directory(Directory::default()))?;
         Ok(0)
     }
 
     pub(crate) fn mknodat(&mut self, fd: u64, path: u64, mode: u64, device: u64) -> SyscallResult {
         let mode = mode as u32;
-        let (kind, body) = match mode & S_IFMT {
+        let (kind, data) = match mode & S_IFMT {
             0 | S_IFREG => (S_IFREG, InodeData::File(FileContents::default())),
             S_IFIFO => (S_IFIFO, InodeData::Pipe(None)),
             S_IFSOCK => (S_IFSOCK, InodeData::Socket),
@@ -101,8 +101,8 @@ impl SyscallContext<'_> {
         if lookup.node.is_some() {
             return Err(Errno::EEXIST.into());
         }
-        let (directory, name) = lookup.entry()?;
-        self.create_node(directory, name, kind | mode & 0o7777, body)?;
+        let (directory, name) = lookup.parent_and_name()?;
+        self.create_node(directory, name, kind | mode & 0o7777, data)?;
         Ok(0)
     }
 
@@ -115,7 +115,7 @@ impl SyscallContext<'_> {
         if lookup.node.is_some() {
             return Err(Errno::EEXIST.into());
         }
-        let (directory, name) = lookup.entry()?;
+        let (directory, name) = lookup.parent_and_name()?;
         self.create_node(directory, name, S_IFLNK | 0o777, InodeData::Symlink(target))?;
         Ok(0)
     }
@@ -137,7 +137,7 @@ impl SyscallContext<'_> {
         if self.os.vfs.get(ino)?.kind() == S_IFDIR {
             return Err(Errno::EPERM.into());
         }
-        let (directory, name) = lookup.entry()?;
+        let (directory, name) = lookup.parent_and_name()?;
         if volume_of(directory) != volume_of(ino) {
             return Err(Errno::EXDEV.into());
         }
@@ -166,11 +166,11 @@ impl SyscallContext<'_> {
         }
         let must_be_directory = flags & AT_REMOVEDIR != 0;
         let lookup = self.resolve(fd, path, false)?;
-        let Node::File(ino) = lookup.found()? else { return Err(Errno::EPERM.into()) };
+        let Node::File(ino) = lookup.existing_node()? else { return Err(Errno::EPERM.into()) };
         if lookup.name.is_empty() {
             return Err(if must_be_directory { Errno::EINVAL } else { Errno::EISDIR }.into());
         }
-        let (directory, name) = lookup.entry()?;
+        let (directory, name) = lookup.parent_and_name()?;
         match &self.os.vfs.get(ino)?.data {
             InodeData::Directory(entries) if must_be_directory && !entries.entries.is_empty() => {
                 return Err(Errno::ENOTEMPTY.into());
@@ -193,7 +193,7 @@ impl SyscallContext<'_> {
         let now = self.os.wall_clock();
         let ino = self.os.vfs.unlink(directory, name, now)?;
         self.os.notify_link_count(ino);
-        self.os.vfs.check_orphaned(ino);
+        self.os.vfs.queue_if_orphaned(ino);
         self.os.reap_orphans(self.backend);
         Ok(())
     }
@@ -209,8 +209,8 @@ impl SyscallContext<'_> {
             let exists = flags & NOREPLACE != 0 && !source.name.is_empty();
             return Err(if exists { Errno::EEXIST } else { Errno::EBUSY }.into());
         }
-        let Node::File(ino) = source.found()? else { return Err(Errno::EXDEV.into()) };
-        let (old @ (old_dir, _), new @ (new_dir, new_name)) = (source.entry()?, target.entry()?);
+        let Node::File(ino) = source.existing_node()? else { return Err(Errno::EXDEV.into()) };
+        let (old @ (old_dir, _), new @ (new_dir, new_name)) = (source.parent_and_name()?, target.parent_and_name()?);
         if volume_of(old_dir) != volume_of(new_dir) {
             return Err(Errno::EXDEV.into());
         }

@@ -30,7 +30,7 @@ impl SyscallContext<'_> {
             _ => self.os.lookup_path(&lookup),
         };
         if flags & O_TMPFILE == O_TMPFILE {
-            return self.open_tmpfile(lookup.found()?, flags, mode as u32);
+            return self.open_tmpfile(lookup.existing_node()?, flags, mode as u32);
         }
         let (node, is_new) = match lookup.node {
             Some(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(Errno::EEXIST.into()),
@@ -38,9 +38,9 @@ impl SyscallContext<'_> {
             None if flags & O_CREAT == 0 => return Err(Errno::ENOENT.into()),
             None if lookup.must_be_directory => return Err(Errno::EISDIR.into()),
             None => {
-                let (directory, name) = lookup.entry()?;
-                let body = InodeData::File(FileContents::default());
-                (Node::File(self.create_node(directory, name, S_IFREG | mode as u32 & 0o7777, body)?), true)
+                let (directory, name) = lookup.parent_and_name()?;
+                let data = InodeData::File(FileContents::default());
+                (Node::File(self.create_node(directory, name, S_IFREG | mode as u32 & 0o7777, data)?), true)
             }
         };
         let is_directory = self.os.is_directory(node);
@@ -70,7 +70,7 @@ impl SyscallContext<'_> {
     /// Checks the permissions that the access mode and `O_TRUNC` need.
     fn check_open_permission(&mut self, node: Node, flags: u32) -> Result<(), Errno> {
         let Some(Node::File(ino)) = self.underlying_node(node) else { return Ok(()) };
-        // `/dev/stdout` must lead every user to the console that the workload was started with.
+        // Any user may reopen the workload's console through `/dev/stdout`, regardless of the device's permissions.
         if matches!(node, Node::Open(_)) && matches!(self.os.vfs.get(ino)?.data, InodeData::Device(_)) {
             return Ok(());
         }
@@ -94,12 +94,12 @@ impl SyscallContext<'_> {
             self.os.files.get(file).map(|file| &file.kind)
             && let Some(pipe) = self.os.pipes.get(id).filter(|pipe| pipe.ino.is_some() && flags & O_NONBLOCK == 0)
         {
-            let (peers, opened) = match kind {
+            let (peers, peer_open_count) = match kind {
                 FileKind::PipeReader(_) => (pipe.writers, pipe.open_counts[1]),
                 _ => (pipe.readers, pipe.open_counts[0]),
             };
-            let before = core::mem::replace(&mut self.task().progress.done, opened + 1);
-            if peers == 0 && (before == 0 || before == opened + 1) {
+            let previous_marker = core::mem::replace(&mut self.task().progress.done, peer_open_count + 1);
+            if peers == 0 && (previous_marker == 0 || previous_marker == peer_open_count + 1) {
                 self.task().opening_fifo = Some(file);
                 return Err(self.block_on(WaitKey::Pipe(id)));
             }
@@ -184,9 +184,9 @@ impl SyscallContext<'_> {
             InodeData::Symlink(_) => Err(Errno::ELOOP),
             &mut InodeData::Device(device) => self.open_device(device, flags),
             InodeData::Socket => Err(Errno::ENXIO),
-            InodeData::Synthetic(text) => {
-                let text = *text;
-                Ok(FileKind::Synthetic(self.os.render_system_file(text)))
+            InodeData::Synthetic(system_file) => {
+                let system_file = *system_file;
+                Ok(FileKind::Synthetic(self.os.render_system_file(system_file)))
             }
             InodeData::Pipe(Some(pipe)) => {
                 let pipe = *pipe;

@@ -17,7 +17,7 @@ const AT_FDCWD: i32 = -100;
 #[derive(Clone, Debug)]
 pub(crate) struct PathLookup {
     pub(crate) parent: Node,
-    /// Empty if the path ends in `/` alone, `.` or `..`.
+    /// Empty if the path is `/`, or ends in `.` or `..`.
     pub(crate) name: Vec<u8>,
     pub(crate) node: Option<Node>,
     /// The path ended with a slash.
@@ -25,12 +25,12 @@ pub(crate) struct PathLookup {
 }
 
 impl PathLookup {
-    pub(crate) fn found(&self) -> Result<Node, Errno> {
+    pub(crate) fn existing_node(&self) -> Result<Node, Errno> {
         self.node.ok_or(Errno::ENOENT)
     }
 
     /// Returns the parent inode and name, for creating, renaming or removing the entry.
-    pub(crate) fn entry(&self) -> Result<(Ino, &[u8]), Errno> {
+    pub(crate) fn parent_and_name(&self) -> Result<(Ino, &[u8]), Errno> {
         match self.parent {
             Node::File(ino) => Ok((ino, &self.name)),
             _ => Err(Errno::EPERM),
@@ -63,13 +63,13 @@ impl Libos {
     fn lookup_entry(&self, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
         match directory {
             Node::File(ino) => {
-                let found = self.vfs.directory(ino)?;
+                let dir = self.vfs.directory(ino)?;
                 self.check_permission(pid, ino, 1)?;
                 if name == b".." {
-                    return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { found.parent })));
+                    return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { dir.parent })));
                 }
-                let entry = found.entries.get(name).map(|entry| Node::File(entry.ino));
-                if entry.is_none() && found.is_proc_root {
+                let entry = dir.entries.get(name).map(|entry| Node::File(entry.ino));
+                if entry.is_none() && dir.is_proc_root {
                     return Ok(proc::process_named(self, pid, name).map(Node::Proc));
                 }
                 Ok(entry)
@@ -107,14 +107,14 @@ impl Libos {
         }
         let mut rest: Vec<u8> = path.to_vec();
         let mut links = 0;
-        let mut at = if path[0] == b'/' { Node::File(self.root_of(pid)) } else { start };
-        let mut directory = at;
+        let mut current = if path[0] == b'/' { Node::File(self.root_of(pid)) } else { start };
+        let mut directory = current;
         let mut name = Vec::new();
         let mut must_be_directory = false;
         loop {
             let component_start = rest.iter().position(|&byte| byte != b'/');
             let Some(component_start) = component_start else {
-                return Ok(PathLookup { parent: directory, name, node: Some(at), must_be_directory });
+                return Ok(PathLookup { parent: directory, name, node: Some(current), must_be_directory });
             };
             let end = rest[component_start..]
                 .iter()
@@ -129,21 +129,21 @@ impl Libos {
             must_be_directory = is_last && !tail.is_empty();
             let found = if part == b"." {
                 // `.` is valid only in a directory.
-                self.lookup_entry(pid, at, b"..")?;
-                Some(at)
+                self.lookup_entry(pid, current, b"..")?;
+                Some(current)
             } else {
-                self.lookup_entry(pid, at, &part)?
+                self.lookup_entry(pid, current, &part)?
             };
-            directory = at;
+            directory = current;
             name = if part == b"." || part == b".." { Vec::new() } else { part };
             let Some(found) = found else {
                 let lookup = PathLookup { parent: directory, name, node: None, must_be_directory };
                 return if is_last { Ok(lookup) } else { Err(Errno::ENOENT) };
             };
-            at = found;
+            current = found;
             if !is_last || follow || must_be_directory {
                 if let Some(open) = self.resolve_magic_link(found) {
-                    at = open;
+                    current = open;
                 } else if let Some(target) = self.link_target(found) {
                     links += 1;
                     if links > MAX_SYMLINKS {
@@ -152,7 +152,7 @@ impl Libos {
                     if target.is_empty() {
                         return Err(Errno::ENOENT);
                     }
-                    at = if target[0] == b'/' { Node::File(self.root_of(pid)) } else { directory };
+                    current = if target[0] == b'/' { Node::File(self.root_of(pid)) } else { directory };
                     rest = [&target[..], &tail[..]].concat();
                     continue;
                 }
@@ -231,7 +231,7 @@ impl SyscallContext<'_> {
             return Ok(Node::Open(self.file_or_path(fd)?));
         }
         let lookup = self.resolve(fd, path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
-        let node = lookup.found()?;
+        let node = lookup.existing_node()?;
         if lookup.must_be_directory && !self.os.is_directory(node) {
             return Err(Errno::ENOTDIR);
         }

@@ -90,48 +90,48 @@ const DIRECTORIES: [(&str, u32); 8] = [
     ("/var/tmp", 0o1777),
 ];
 
-fn parts(path: &str) -> Vec<&[u8]> {
+fn components(path: &str) -> Vec<&[u8]> {
     path.as_bytes().split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect()
 }
 
 /// Creates a file at `path`, replacing any entry from the image.
-fn install(vfs: &mut Vfs, path: &str, mode: u32, body: InodeData, now_ns: u64) {
-    let parts = parts(path);
-    let Some((name, ancestors)) = parts.split_last() else { return };
+fn install(vfs: &mut Vfs, path: &str, mode: u32, data: InodeData, now_ns: u64) {
+    let components = components(path);
+    let Some((name, ancestors)) = components.split_last() else { return };
     // If the image has a file where a directory is needed, keep that file.
     let Ok(directory) = create_directories(vfs, ancestors, now_ns) else { return };
     let _ = vfs.unlink(directory, name, now_ns);
-    let ino = vfs.add(mode, body, now_ns);
+    let ino = vfs.add(mode, data, now_ns);
     let _ = vfs.link(directory, name, ino, now_ns);
 }
 
 /// Adds the machine's own names to `/etc/hosts`, as container engines do: programs look them up when they start.
-fn add_hosts_entries(vfs: &mut Vfs, setup: &LibosConfig) -> Option<()> {
+fn add_hosts_entries(vfs: &mut Vfs, config: &LibosConfig) -> Option<()> {
     let find = |directory, name: &[u8]| Some(vfs.directory(directory).ok()?.entries.get(name)?.ino);
-    let before = match find(find(ROOT, b"etc")?, b"hosts") {
+    let existing = match find(find(ROOT, b"etc")?, b"hosts") {
         None => &[][..],
         Some(ino) => match &vfs.get(ino).ok()?.data {
-            InodeData::File(contents) => (*setup.root).as_ref().get(contents.image.clone())?,
+            InodeData::File(contents) => (*config.root).as_ref().get(contents.image.clone())?,
             _ => return None,
         },
     };
-    let mut text = before.to_vec();
-    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &setup.hostname)] {
-        if !before.split(u8::is_ascii_whitespace).any(|word| word == name) {
+    let mut text = existing.to_vec();
+    for (address, name) in [(b"127.0.0.1 ", &b"localhost"[..]), (b"127.0.1.1 ", &config.hostname)] {
+        if !existing.split(u8::is_ascii_whitespace).any(|word| word == name) {
             text.extend([&b"\n"[..], address, name, b"\n"].concat());
         }
     }
-    install(vfs, "/etc/hosts", S_IFREG | 0o644, InodeData::File(FileContents::from_bytes(&text)), setup.epoch_ns);
+    install(vfs, "/etc/hosts", S_IFREG | 0o644, InodeData::File(FileContents::from_bytes(&text)), config.epoch_ns);
     Some(())
 }
 
-pub(super) fn add_builtin_files(vfs: &mut Vfs, setup: &LibosConfig) {
-    let now = setup.epoch_ns;
+pub(super) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig) {
+    let now = config.epoch_ns;
     if let Ok(root) = vfs.get_mut(ROOT) {
         root.nlink += 1;
     }
     for (path, mode) in DIRECTORIES {
-        if let Ok(directory) = create_directories(vfs, &parts(path), now)
+        if let Ok(directory) = create_directories(vfs, &components(path), now)
             && let Ok(inode) = vfs.get_mut(directory)
         {
             inode.mode = super::S_IFDIR | mode;
@@ -143,7 +143,7 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, setup: &LibosConfig) {
     for (path, text) in STATIC_FILES {
         install(vfs, path, S_IFREG | 0o444, InodeData::File(FileContents::from_bytes(text.as_bytes())), now);
     }
-    let hostname = [&setup.hostname[..], b"\n"].concat();
+    let hostname = [&config.hostname[..], b"\n"].concat();
     install(
         vfs,
         "/proc/sys/kernel/hostname",
@@ -151,7 +151,7 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, setup: &LibosConfig) {
         InodeData::File(FileContents::from_bytes(&hostname)),
         now,
     );
-    add_hosts_entries(vfs, setup);
+    add_hosts_entries(vfs, config);
     for (path, text) in GENERATED_FILES {
         install(vfs, path, S_IFREG | 0o444, InodeData::Synthetic(text), now);
     }

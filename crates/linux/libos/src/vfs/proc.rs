@@ -214,14 +214,14 @@ pub(crate) fn stat(os: &Libos, at: ProcNode) -> Stat {
 }
 
 impl Libos {
-    pub(crate) fn render_system_file(&mut self, text: SystemFile) -> Vec<u8> {
+    pub(crate) fn render_system_file(&mut self, file: SystemFile) -> Vec<u8> {
         let seconds = self.now.0 / 1_000_000_000;
         let hundredths = self.now.0 / 10_000_000 % 100;
         let kilobytes = self.config.max_memory / 1024;
-        match text {
+        match file {
             SystemFile::MemInfo => {
-                let free = kilobytes.saturating_sub(self.vfs.pages * 4);
-                let cached = self.vfs.pages * 4;
+                let free = kilobytes.saturating_sub(self.vfs.used_pages * 4);
+                let cached = self.vfs.used_pages * 4;
                 format!(
                     "MemTotal: {kilobytes:>15} kB\nMemFree: {free:>16} kB\nMemAvailable: {free:>11} kB\nBuffers: {:>16} kB\n\
                      Cached: {cached:>17} kB\nSwapCached: {:>13} kB\nSwapTotal: {:>14} kB\nSwapFree: {:>15} kB\n\
@@ -236,13 +236,13 @@ impl Libos {
                 format!(
                     "cpu  {ticks} 0 0 0 0 0 0 0 0 0\ncpu0 {ticks} 0 0 0 0 0 0 0 0 0\nintr 0\nctxt {calls}\nbtime {epoch}\n\
                      processes {}\nprocs_running 1\nprocs_blocked {}\n",
-                    self.next_id,
+                    self.next_pid,
                     tasks.saturating_sub(1)
                 )
                 .into_bytes()
             }
             SystemFile::Uptime => format!("{seconds}.{hundredths:02} 0.00\n").into_bytes(),
-            SystemFile::LoadAverage => format!("0.00 0.00 0.00 1/{} {}\n", self.tasks.len(), self.next_id).into_bytes(),
+            SystemFile::LoadAverage => format!("0.00 0.00 0.00 1/{} {}\n", self.tasks.len(), self.next_pid).into_bytes(),
             SystemFile::CpuInfo => {
                 "processor\t: 0\nvendor_id\t: Pollux\ncpu family\t: 6\nmodel\t\t: 0\nmodel name\t: Pollux\nstepping\t: 0\n\
                  cpu MHz\t\t: 1000.000\ncache size\t: 4096 KB\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\
@@ -281,7 +281,7 @@ impl Libos {
     fn current_cmdline(&self, pid: u32, backend: &mut dyn Backend) -> Option<Vec<u8>> {
         let process = self.processes.get(&pid)?;
         let (at, len) = (process.command_line_at, process.command_line.len());
-        let available = self.spaces.get(&process.space)?.accessible(
+        let available = self.spaces.get(&process.space)?.accessible_len(
             &self.objects,
             at,
             (len + process.environment.len()) as u64,
@@ -304,7 +304,7 @@ impl Libos {
             let process = self.processes.get_mut(&pid).ok_or(Errno::ESRCH)?;
             match score {
                 -1000..0 if process.uid[1] != 0 => return Err(Errno::EACCES),
-                -1000..=1000 => process.oom_score = score,
+                -1000..=1000 => process.oom_score_adj = score,
                 _ => return Err(Errno::EINVAL),
             }
         }
@@ -312,7 +312,7 @@ impl Libos {
     }
 
     /// Formats one line per volume from its index and mount path.
-    fn each_volume(&self, line: impl Fn(usize, &str) -> String) -> String {
+    fn format_volume_lines(&self, line: impl Fn(usize, &str) -> String) -> String {
         let escape = |at: &[u8]| String::from_utf8_lossy(at).replace(' ', "\\040");
         self.config.volumes.iter().enumerate().map(|(i, volume)| line(i, &escape(&volume.mount_path))).collect()
     }
@@ -328,26 +328,26 @@ impl Libos {
             ProcessFile::Comm => return Ok([task.map_or(&[][..], Task::name), b"\n"].concat()),
             ProcessFile::Cgroup => "0::/\n".into(),
             ProcessFile::CoredumpFilter => "00000033\n".into(),
-            ProcessFile::OomScoreAdj => format!("{}\n", process.oom_score),
+            ProcessFile::OomScoreAdj => format!("{}\n", process.oom_score_adj),
             ProcessFile::MountInfo => {
                 "1 0 0:1 / / rw,relatime - tmpfs root rw\n2 1 0:2 / /proc rw,relatime - proc proc rw\n\
                  3 1 0:3 / /sys ro,relatime - sysfs sysfs ro\n"
                     .to_string()
-                    + &self.each_volume(|i, at| {
+                    + &self.format_volume_lines(|i, at| {
                         format!("{} 1 0:{} / {at} rw,relatime - volume volume{i} rw\n", i + 4, device(i))
                     })
             }
             ProcessFile::Mounts => {
                 "root / tmpfs rw,relatime 0 0\nproc /proc proc rw,relatime 0 0\nsysfs /sys sysfs ro,relatime 0 0\n"
                     .to_string()
-                    + &self.each_volume(|i, at| format!("volume{i} {at} volume rw,relatime 0 0\n"))
+                    + &self.format_volume_lines(|i, at| format!("volume{i} {at} volume rw,relatime 0 0\n"))
             }
-            ProcessFile::Limits => limits(process),
-            ProcessFile::Maps => self.maps(process, false),
-            ProcessFile::Smaps => self.maps(process, true),
+            ProcessFile::Limits => render_limits(process),
+            ProcessFile::Maps => self.render_maps(process, false),
+            ProcessFile::Smaps => self.render_maps(process, true),
             ProcessFile::Stat => self.stat_line(process),
             ProcessFile::Statm => format!("{0} {0} 0 0 0 {0} 0\n", self.mapped_pages(process)),
-            ProcessFile::Status => self.status(process, task),
+            ProcessFile::Status => self.render_status(process, task),
             ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root => return Err(Errno::EINVAL),
         };
         Ok(text.into_bytes())
@@ -365,12 +365,12 @@ impl Libos {
     }
 
     fn state_letter(&self, process: &Process) -> char {
-        let is_awake =
+        let is_runnable =
             |id: &TaskId| self.tasks.get(id).is_some_and(|t| matches!(t.state, TaskState::Running | TaskState::Ready));
         match process {
             Process { exit_status: Some(_), .. } => 'Z',
             Process { stopped: Some(_), .. } => 'T',
-            _ if process.tasks.iter().any(is_awake) => 'R',
+            _ if process.tasks.iter().any(is_runnable) => 'R',
             _ => 'S',
         }
     }
@@ -389,14 +389,14 @@ impl Libos {
         )
     }
 
-    fn status(&self, process: &Process, task: Option<&Task>) -> String {
+    fn render_status(&self, process: &Process, task: Option<&Task>) -> String {
         let name = String::from_utf8_lossy(task.map_or(&[], Task::name));
         let id = task.map_or(process.id, |task| task.id.0);
         let (state, kilobytes) = (self.state_letter(process), self.mapped_pages(process) * 4);
         let [uid, euid, suid] = process.uid;
         let [gid, egid, sgid] = process.gid;
 
-        let (pending, blocked) = task.map_or((0, 0), |task| (task.pending.set, task.mask));
+        let (pending, blocked) = task.map_or((0, 0), |task| (task.pending_signals.set, task.signal_mask));
         let (shared, ignored, caught) = (
             process.pending.set,
             process.signals_with(|handler| handler == SIG_IGN),
@@ -423,14 +423,14 @@ impl Libos {
         )
     }
 
-    fn maps(&self, process: &Process, with_sizes: bool) -> String {
+    fn render_maps(&self, process: &Process, with_sizes: bool) -> String {
         let mut text = String::new();
         let Some(space) = self.spaces.get(&process.space) else { return text };
         for (range, vma) in space.vmas.iter() {
             let letter = |condition, letter| if condition { letter } else { '-' };
             let p = vma.protection;
             let (read, write, execute) = (letter(p.read, 'r'), letter(p.write, 'w'), letter(p.execute, 'x'));
-            let shared = if matches!(vma.kind, Backing::Shared(..)) { 's' } else { 'p' };
+            let shared = if matches!(vma.backing, Backing::Shared(..)) { 's' } else { 'p' };
             let (ino, offset) = vma.file.unwrap_or((0, 0));
             let path =
                 if ino == 0 { vma.name.into() } else { String::from_utf8_lossy(&self.name_of(ino)).into_owned() };
@@ -471,7 +471,7 @@ impl Libos {
     }
 }
 
-fn limits(process: &Process) -> String {
+fn render_limits(process: &Process) -> String {
     const NAMES: [(&str, &str); 16] = [
         ("Max cpu time", "seconds"),
         ("Max file size", "bytes"),
@@ -490,10 +490,10 @@ fn limits(process: &Process) -> String {
         ("Max realtime priority", ""),
         ("Max realtime timeout", "us"),
     ];
-    let reported = |limit: u64| if limit == u64::MAX { "unlimited".into() } else { format!("{limit}") };
+    let format_limit = |limit: u64| if limit == u64::MAX { "unlimited".into() } else { format!("{limit}") };
     let mut text = format!("{:<25} {:<20} {:<20} {:<10}\n", "Limit", "Soft Limit", "Hard Limit", "Units");
     for ((name, unit), [soft, hard]) in NAMES.iter().zip(&process.limits) {
-        let _ = writeln!(text, "{name:<25} {:<20} {:<20} {unit:<10}", reported(*soft), reported(*hard));
+        let _ = writeln!(text, "{name:<25} {:<20} {:<20} {unit:<10}", format_limit(*soft), format_limit(*hard));
     }
     text
 }

@@ -11,7 +11,7 @@ impl SyscallContext<'_> {
     pub(crate) fn fstat(&mut self, fd: u64, to: u64) -> SyscallResult {
         let file = self.file_or_path(fd)?;
         let stat = self.os.stat(Node::Open(file))?;
-        let bytes = crate::arch::stat(&stat);
+        let bytes = crate::arch::encode_stat(&stat);
         self.write(to, &bytes)?;
         Ok(0)
     }
@@ -22,7 +22,7 @@ impl SyscallContext<'_> {
         }
         let node = self.resolve_at(fd, path, flags)?;
         let stat = self.os.stat(node)?;
-        let bytes = crate::arch::stat(&stat);
+        let bytes = crate::arch::encode_stat(&stat);
         self.write(to, &bytes)?;
         Ok(0)
     }

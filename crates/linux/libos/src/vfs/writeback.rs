@@ -1,10 +1,11 @@
 //! Dirty tracking for files on volumes.
 //!
-//! Every modification marks the file here. Write-back stores the file's current state, so redundant marks are
-//! harmless. Stores through shared mappings cannot be observed, so those files are compared by page checksums
+//! Every modification marks the file as dirty. Write-back stores the file's current state, so marking too much is
+//! harmless. Writes through shared mappings cannot be observed, so those files are compared by page checksums
 //! ([`Libos::scan_mapped_files`]).
 //!
-//! The high bits of an inode number identify its volume. `crate::volume` schedules the writes.
+//! The high bits of an inode number identify its volume. `crate::volume` schedules the writes. A *checkpoint* is a full
+//! copy of a volume's files, written to compact its log.
 
 use super::contents::FileContents;
 use super::{Device, Directory, Ino, Inode, InodeData, ROOT, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
@@ -65,7 +66,7 @@ impl Default for DirtyFile {
 }
 
 impl DirtyFile {
-    fn write(&mut self, mut range: Range<u64>) {
+    fn add_range(&mut self, mut range: Range<u64>) {
         while let Some((&start, &end)) = self.data.range(..=range.end).next_back()
             && end >= range.start
         {
@@ -96,7 +97,7 @@ impl DirtySet {
         for (&id, change) in &other.files {
             let file = self.files.entry(id).or_default();
             file.min_size = file.min_size.min(change.min_size);
-            change.data.iter().for_each(|(&start, &end)| file.write(start..end));
+            change.data.iter().for_each(|(&start, &end)| file.add_range(start..end));
             file.names.extend(change.names.iter().cloned());
         }
     }
@@ -110,17 +111,17 @@ pub(crate) struct VolumeState {
     /// The attributes last written for each file.
     on_disk: BTreeMap<u64, FileMetadata>,
     /// Page checksums of files with writable shared mappings.
-    mapped: BTreeMap<u64, Vec<u64>>,
+    mapped_checksums: BTreeMap<u64, Vec<u64>>,
     /// Pages in use, counting one extra page per file.
     pub(crate) pages: u64,
     pub(crate) max_pages: u64,
     /// The root image's directory under the mount point, which seeds a new volume.
-    covered: Ino,
+    covered_dir: Ino,
 }
 
 impl VolumeState {
     pub(crate) fn may_be_dirty(&self) -> bool {
-        !self.changes.is_empty() || !self.mapped.is_empty()
+        !self.changes.is_empty() || !self.mapped_checksums.is_empty()
     }
 
     /// Returns whether writers must wait for write-back.
@@ -134,24 +135,24 @@ impl VolumeState {
 pub(crate) struct CheckpointCursor {
     id: u64,
     /// `Some` once the inode is written, with the data offset reached.
-    done: Option<u64>,
+    data_offset: Option<u64>,
 }
 
 impl Vfs {
     pub(super) fn create_mount_point(&mut self, volume: &VolumeConfig, now_ns: u64) -> Option<()> {
         let index = self.volumes.len();
         let parts: Vec<&[u8]> = volume.mount_path.split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect();
-        let covered = super::image::create_directories(self, &parts, now_ns).ok()?;
+        let covered_dir = super::image::create_directories(self, &parts, now_ns).ok()?;
         let ino = ino_of(index, pollux_volume::ROOT);
         let (name, parent) = parts.split_last()?;
         let parent = super::image::create_directories(self, parent, now_ns).ok()?;
-        let old = self.inodes.get(&covered)?;
-        let body = InodeData::Directory(Directory { parent, ..Directory::default() });
-        let mount_point = Inode { nlink: 2, refs: 0, data: body, times: old.times, ..*old };
+        let old = self.inodes.get(&covered_dir)?;
+        let inode_data = InodeData::Directory(Directory { parent, ..Directory::default() });
+        let mount_point = Inode { nlink: 2, refs: 0, data: inode_data, times: old.times, ..*old };
         self.inodes.insert(ino, mount_point);
         self.directory_mut(parent).ok()?.entries.get_mut(*name)?.ino = ino;
         let max_pages = pollux_volume::capacity(volume.bytes) / PAGE;
-        self.volumes.push(VolumeState { next_id: 2, pages: 1, max_pages, covered, ..VolumeState::default() });
+        self.volumes.push(VolumeState { next_id: 2, pages: 1, max_pages, covered_dir, ..VolumeState::default() });
         Some(())
     }
 
@@ -166,22 +167,22 @@ impl Vfs {
         let _ = self.dirty_entry(ino);
     }
 
-    pub(super) fn mark_name(&mut self, directory: Ino, name: &[u8]) {
+    pub(super) fn mark_entry_dirty(&mut self, directory: Ino, name: &[u8]) {
         if let Some(change) = self.dirty_entry(directory) {
             change.names.insert(name.to_vec());
         }
     }
 
-    pub(super) fn mark_data(&mut self, ino: Ino, range: Range<u64>) {
+    pub(super) fn mark_data_dirty(&mut self, ino: Ino, range: Range<u64>) {
         if volume_of(ino).is_some() {
             let bytes = range.end - range.start;
-            self.dirty_entry(ino).into_iter().for_each(|change| change.write(range.clone()));
+            self.dirty_entry(ino).into_iter().for_each(|change| change.add_range(range.clone()));
             let state = volume_of(ino).and_then(|volume| self.volumes.get_mut(volume));
             state.into_iter().for_each(|state| state.changes.bytes += bytes);
         }
     }
 
-    pub(super) fn mark_size(&mut self, ino: Ino, size: u64) {
+    pub(super) fn mark_resized(&mut self, ino: Ino, size: u64) {
         if let Some(change) = self.dirty_entry(ino) {
             change.min_size = change.min_size.min(size);
         }
@@ -197,7 +198,7 @@ impl Vfs {
     pub(super) fn free_pages(&self, ino: Ino) -> u64 {
         let remaining = |max: u64, pages: u64| max.saturating_sub(pages);
         let volume = volume_of(ino).and_then(|volume| self.volumes.get(volume));
-        remaining(self.max_pages, self.pages)
+        remaining(self.max_pages, self.used_pages)
             .min(volume.map_or(u64::MAX, |state| remaining(state.max_pages, state.pages)))
     }
 
@@ -219,14 +220,14 @@ impl Vfs {
         state.next_id = tree.next_id;
         state.on_disk = tree.nodes.iter().map(|(&id, node)| (id, node.meta.clone())).collect();
         state.pages = tree.pages + tree.nodes.len() as u64;
-        self.pages += tree.pages;
-        if self.pages > self.max_pages {
+        self.used_pages += tree.pages;
+        if self.used_pages > self.max_pages {
             return Err("content exceeds the limit of half the machine's memory");
         }
         let mut names = Vec::new();
         for (id, node) in tree.nodes {
             let FileMetadata { mode, uid, gid, times, size, target } = node.meta;
-            let body = match mode & S_IFMT {
+            let inode_data = match mode & S_IFMT {
                 S_IFDIR => InodeData::Directory(Directory::default()),
                 super::S_IFREG => InodeData::File(FileContents::from_pages(size, node.pages)),
                 super::S_IFLNK => InodeData::Symlink(target),
@@ -238,7 +239,7 @@ impl Vfs {
             self.install_inode(
                 index,
                 id,
-                Inode { mode, uid, gid, nlink: 0, refs: 0, times, latest_entry: (0, 0), data: body },
+                Inode { mode, uid, gid, nlink: 0, refs: 0, times, latest_entry: (0, 0), data: inode_data },
             );
         }
         self.link_entries(index, names);
@@ -265,18 +266,18 @@ impl Vfs {
                 child.parent = directory;
                 self.inodes.get_mut(&directory).into_iter().for_each(|directory| directory.nlink += 1);
             }
-            if let Some(Inode { data: InodeData::Directory(into), .. }) = self.inodes.get_mut(&directory) {
-                into.add(name, ino);
-                let named = (directory, into.last_position);
-                self.inodes.entry(ino).and_modify(|child| child.latest_entry = named);
+            if let Some(Inode { data: InodeData::Directory(parent_dir), .. }) = self.inodes.get_mut(&directory) {
+                parent_dir.add(name, ino);
+                let entry_position = (directory, parent_dir.last_position);
+                self.inodes.entry(ino).and_modify(|child| child.latest_entry = entry_position);
             }
         }
     }
 
-    /// Gives empty new volumes to the workload's user, which could not write to them otherwise.
+    /// Makes the workload's user the owner of each new, empty volume, so that the workload can write to it.
     pub(crate) fn chown_new_volumes(&mut self, uid: u32, gid: u32) {
-        for covered in self.volumes.iter().map(|state| state.covered) {
-            let Some(inode) = self.inodes.get_mut(&covered) else { continue };
+        for covered_dir in self.volumes.iter().map(|state| state.covered_dir) {
+            let Some(inode) = self.inodes.get_mut(&covered_dir) else { continue };
             let is_empty = matches!(&inode.data, InodeData::Directory(directory) if directory.entries.is_empty());
             if is_empty && inode.uid == 0 {
                 (inode.uid, inode.gid) = (uid, gid);
@@ -286,8 +287,9 @@ impl Vfs {
 
     /// Fills a new volume with the root image's files at its mount point.
     fn seed_from_image(&mut self, index: usize) -> Result<(), &'static str> {
-        let covered = self.volumes[index].covered;
-        let (mut ids, mut queue) = (BTreeMap::from([(covered, pollux_volume::ROOT)]), VecDeque::from([covered]));
+        let covered_dir = self.volumes[index].covered_dir;
+        let (mut ids, mut queue) =
+            (BTreeMap::from([(covered_dir, pollux_volume::ROOT)]), VecDeque::from([covered_dir]));
         let (mut names, mut next, mut pages) = (Vec::new(), pollux_volume::ROOT + 1, 0);
         while let Some(old) = queue.pop_front() {
             let Some(mut inode) = self.inodes.remove(&old) else { continue };
@@ -300,14 +302,14 @@ impl Vfs {
                             next += 1;
                             next - 1
                         });
-                        self.mark_name(ino_of(index, id), &name);
+                        self.mark_entry_dirty(ino_of(index, id), &name);
                         names.push((id, name, to));
                     }
                 }
                 InodeData::File(contents) => {
                     let size = contents.size;
                     pages += contents.page_count();
-                    self.mark_data(ino_of(index, id), 0..size);
+                    self.mark_data_dirty(ino_of(index, id), 0..size);
                 }
                 _ => {}
             }
@@ -325,7 +327,7 @@ impl Vfs {
     }
 
     /// Returns the on-disk attributes of an inode.
-    fn meta(inode: &Inode) -> FileMetadata {
+    fn file_metadata(inode: &Inode) -> FileMetadata {
         let (size, target) = match &inode.data {
             InodeData::File(contents) => (contents.size, Vec::new()),
             InodeData::Symlink(target) => (0, target.clone()),
@@ -354,7 +356,7 @@ impl Libos {
                 self.vfs.volumes[index].on_disk.remove(&id);
                 continue;
             };
-            let meta = Vfs::meta(inode);
+            let meta = Vfs::file_metadata(inode);
             let on_disk = &mut self.vfs.volumes[index].on_disk;
             if force_metadata || change.min_size != u64::MAX || on_disk.get(&id) != Some(&meta) {
                 transaction.push(&Record::File { id, kept: change.min_size, meta: meta.clone() });
@@ -394,7 +396,7 @@ impl Libos {
         state.changes.merge(changes);
         changes.files.keys().for_each(|id| drop(state.on_disk.remove(id)));
         // The on-disk content of mapped files is now unknown.
-        state.mapped.values_mut().for_each(Vec::clear);
+        state.mapped_checksums.values_mut().for_each(Vec::clear);
     }
 
     /// Returns the next transaction of a checkpoint, or `None` when it is complete.
@@ -409,16 +411,16 @@ impl Libos {
             let rest = ino_of(index, cursor.id)..ino_of(index + 1, 0);
             let Some((&ino, inode)) = self.vfs.inodes.range(rest).next() else { break };
             if cursor.id != id_of(ino) {
-                *cursor = CheckpointCursor { id: id_of(ino), done: None };
+                *cursor = CheckpointCursor { id: id_of(ino), data_offset: None };
             }
-            let Some(done) = cursor.done else {
-                transaction.push(&Record::File { id: cursor.id, kept: 0, meta: Vfs::meta(inode) });
+            let Some(done) = cursor.data_offset else {
+                transaction.push(&Record::File { id: cursor.id, kept: 0, meta: Vfs::file_metadata(inode) });
                 if let InodeData::Directory(directory) = &inode.data {
                     for (name, entry) in &directory.entries {
                         transaction.push(&Record::Link { directory: cursor.id, name, id: id_of(entry.ino) });
                     }
                 }
-                cursor.done = Some(0);
+                cursor.data_offset = Some(0);
                 continue;
             };
             let next = match &inode.data {
@@ -434,9 +436,9 @@ impl Libos {
                             transaction.push(&Record::Data { id: cursor.id, offset, bytes: page });
                         }
                     }
-                    CheckpointCursor { done: Some(at + bytes.len() as u64), ..*cursor }
+                    CheckpointCursor { data_offset: Some(at + bytes.len() as u64), ..*cursor }
                 }
-                None => CheckpointCursor { id: cursor.id + 1, done: None },
+                None => CheckpointCursor { id: cursor.id + 1, data_offset: None },
             };
         }
         (!transaction.is_empty()).then_some(transaction)
@@ -445,9 +447,9 @@ impl Libos {
     /// Starts tracking a file that has a writable shared mapping.
     pub(crate) fn track_mapped_file(&mut self, ino: Ino, backend: &mut dyn Backend) {
         let Some(state) = volume_of(ino).and_then(|index| self.vfs.volumes.get(index)) else { return };
-        if !state.mapped.contains_key(&id_of(ino)) {
+        if !state.mapped_checksums.contains_key(&id_of(ino)) {
             let checksums = self.checksums(ino, backend);
-            volume_of(ino).and_then(|index| self.vfs.volumes[index].mapped.insert(id_of(ino), checksums));
+            volume_of(ino).and_then(|index| self.vfs.volumes[index].mapped_checksums.insert(id_of(ino), checksums));
         }
     }
 
@@ -465,26 +467,26 @@ impl Libos {
 
     /// Marks the pages that were modified through shared mappings.
     pub(crate) fn scan_mapped_files(&mut self, index: usize, backend: &mut dyn Backend) {
-        let ids: Vec<u64> = self.vfs.volumes[index].mapped.keys().copied().collect();
+        let ids: Vec<u64> = self.vfs.volumes[index].mapped_checksums.keys().copied().collect();
         for id in ids {
             let ino = ino_of(index, id);
             let after = self.checksums(ino, backend);
-            let before = self.vfs.volumes[index].mapped.get(&id).cloned().unwrap_or_default();
+            let before = self.vfs.volumes[index].mapped_checksums.get(&id).cloned().unwrap_or_default();
             for (page, checksum) in after.iter().enumerate() {
                 if before.get(page) != Some(checksum) {
-                    self.vfs.mark_data(ino, page as u64 * PAGE..(page as u64 + 1) * PAGE);
+                    self.vfs.mark_data_dirty(ino, page as u64 * PAGE..(page as u64 + 1) * PAGE);
                 }
             }
             let may_write = |space: &crate::address_space::AddressSpace| {
                 space.vmas.iter().any(|(_, vma)| {
                     let is_same_file = vma.file.is_some_and(|(file, _)| file == ino);
-                    is_same_file && vma.protection.write && matches!(vma.kind, Backing::Shared(..))
+                    is_same_file && vma.protection.write && matches!(vma.backing, Backing::Shared(..))
                 })
             };
             if self.spaces.values().any(may_write) {
-                self.vfs.volumes[index].mapped.insert(id, after);
+                self.vfs.volumes[index].mapped_checksums.insert(id, after);
             } else {
-                self.vfs.volumes[index].mapped.remove(&id);
+                self.vfs.volumes[index].mapped_checksums.remove(&id);
             }
         }
     }

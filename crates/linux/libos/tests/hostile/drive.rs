@@ -1,16 +1,16 @@
-//! Fuzz harness that turns bytes into a guest: arbitrary syscalls and memory contents, interleaved with
-//! inputs, faults and alarms.
+//! Fuzz harness that turns bytes into guest behavior: arbitrary syscalls and memory contents, interleaved with inputs,
+//! faults and timer expiries.
 //!
-//! It checks that nothing panics or hangs. If the first byte is odd, the rest instead corrupts a root image,
-//! a program and its interpreter, or netlink requests. The `libos` fuzz target and the `hostile` test share
-//! it.
+//! It checks that nothing panics or hangs. If the first byte is odd, the remaining bytes instead corrupt a root image,
+//! a program and its interpreter, or netlink requests. The `libos` fuzz target and the `hostile` test share this
+//! harness.
 
 #[path = "../../../../../tests/tar.rs"]
 mod tar;
 
 use pollux_libos::{
-    Backend, Fault, FaultKind, Libos, LibosConfig, MapChange, NextAction, NicConfig, ObjectId, OutOfMemory, Regs,
-    SpaceId, TaskId,
+    AddressSpaceId, Backend, Fault, FaultKind, Libos, LibosConfig, MapChange, NextAction, NicConfig, OutOfMemory, Regs,
+    SharedMemoryId, TaskId,
 };
 use pollux_types::{ConsoleId, Input, VirtTime};
 use std::collections::BTreeMap;
@@ -38,14 +38,14 @@ pub(crate) fn set_syscall(regs: &mut Regs, number: u64, args: &[u64]) {
 #[derive(Default)]
 pub(crate) struct FakeBackend {
     pub(crate) now: u64,
-    spaces: BTreeMap<SpaceId, BTreeMap<u64, Vec<u8>>>,
-    objects: BTreeMap<ObjectId, Vec<u8>>,
+    spaces: BTreeMap<AddressSpaceId, BTreeMap<u64, Vec<u8>>>,
+    objects: BTreeMap<SharedMemoryId, Vec<u8>>,
 }
 
 impl FakeBackend {
     fn for_each_page(
         &mut self,
-        space: SpaceId,
+        space: AddressSpaceId,
         addr: u64,
         len: usize,
         mut visit: impl FnMut(&mut [u8], Range<usize>),
@@ -58,10 +58,10 @@ impl FakeBackend {
         let mut done = 0;
         while done < len {
             let at = addr + done as u64;
-            let inner_offset = (at % PAGE) as usize;
-            let chunk = (PAGE as usize - inner_offset).min(len - done);
+            let page_offset = (at % PAGE) as usize;
+            let chunk = (PAGE as usize - page_offset).min(len - done);
             let page = space.entry(at / PAGE).or_insert_with(|| vec![0; PAGE as usize]);
-            visit(&mut page[inner_offset..inner_offset + chunk], done..done + chunk);
+            visit(&mut page[page_offset..page_offset + chunk], done..done + chunk);
             done += chunk;
         }
         Ok(())
@@ -73,15 +73,15 @@ impl Backend for FakeBackend {
         VirtTime(self.now)
     }
 
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+    fn read(&mut self, space: AddressSpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         self.for_each_page(space, addr, to.len(), |page, range| to[range].copy_from_slice(page))
     }
 
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         self.for_each_page(space, addr, from.len(), |page, range| page.copy_from_slice(&from[range]))
     }
 
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory> {
+    fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         let space = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
         match change {
             MapChange::Anonymous { start, len, .. }
@@ -107,7 +107,7 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn create_space(&mut self, space: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory> {
+    fn create_space(&mut self, space: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
         if self.spaces.len() > 16 {
             return Err(OutOfMemory);
         }
@@ -116,11 +116,11 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn drop_space(&mut self, space: SpaceId) {
+    fn drop_space(&mut self, space: AddressSpaceId) {
         assert!(self.spaces.remove(&space).is_some());
     }
 
-    fn resize_object(&mut self, object: ObjectId, len: u64) -> Result<(), OutOfMemory> {
+    fn resize_object(&mut self, object: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {
         if len > MAX_PAGES as u64 * PAGE {
             return Err(OutOfMemory);
         }
@@ -128,41 +128,41 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn read_object(&mut self, object: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+    fn read_object(&mut self, object: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         let bytes = &self.objects[&object];
         to.copy_from_slice(&bytes[offset as usize..offset as usize + to.len()]);
         Ok(())
     }
 
-    fn write_object(&mut self, object: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let bytes = self.objects.get_mut(&object).ok_or(OutOfMemory)?;
         bytes[offset as usize..offset as usize + from.len()].copy_from_slice(from);
         Ok(())
     }
 
-    fn drop_object(&mut self, object: ObjectId) {
+    fn drop_object(&mut self, object: SharedMemoryId) {
         assert!(self.objects.remove(&object).is_some());
     }
 
-    fn switch(&mut self, _: TaskId, space: SpaceId) {
+    fn switch(&mut self, _: TaskId, space: AddressSpaceId) {
         assert!(self.spaces.contains_key(&space));
     }
 
-    fn copy_task(&mut self, _: TaskId) {}
+    fn copy_fpstate_to(&mut self, _: TaskId) {}
 
     fn drop_task(&mut self, _: TaskId) {}
 
-    fn vectors(&mut self) -> Vec<u8> {
+    fn fpstate(&mut self) -> Vec<u8> {
         vec![0; 512]
     }
 
-    fn set_vectors(&mut self, _: &[u8]) -> bool {
+    fn set_fpstate(&mut self, _: &[u8]) -> bool {
         true
     }
 }
 
 /// Returns a minimal ELF executable without code.
-fn program() -> Vec<u8> {
+fn minimal_elf() -> Vec<u8> {
     let mut elf = vec![0; 4096];
     elf[..16].copy_from_slice(b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0");
     let words: [(usize, u64); 9] = [
@@ -182,9 +182,9 @@ fn program() -> Vec<u8> {
     elf
 }
 
-/// Returns a root image that contains only that program.
-pub(crate) fn image() -> Vec<u8> {
-    tar::entry("program", b'0', "", &program())
+/// Returns a root image that contains only the minimal executable.
+pub(crate) fn root_image() -> Vec<u8> {
+    tar::entry("program", b'0', "", &minimal_elf())
 }
 
 pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
@@ -234,7 +234,7 @@ impl Guest {
         guest.os.start(&mut guest.regs, &mut guest.backend).ok().map(|_| guest)
     }
 
-    fn stack(&self) -> u64 {
+    fn stack_pointer(&self) -> u64 {
         self.regs.general[RSP]
     }
 
@@ -246,16 +246,16 @@ impl Guest {
     /// Opens both ends of a pseudo-terminal, whose path random input would never produce.
     fn open_pty(&mut self) {
         let (openat, ioctl) = (257, 16);
-        let scratch = self.stack() - PAGE;
-        self.store(scratch, b"/dev/ptmx\0\0\0\0");
-        // Both are non-blocking. The requests are `TIOCSPTLCK` and `TIOCGPTPEER`.
+        let scratch = self.stack_pointer() - PAGE;
+        self.write_memory(scratch, b"/dev/ptmx\0\0\0\0");
+        // Both ends are non-blocking. The `ioctl` requests are `TIOCSPTLCK` and `TIOCGPTPEER`.
         self.syscall(openat, &[0, scratch, 0o4002]);
         self.syscall(ioctl, &[3, 0x4004_5431, scratch + 9]);
         self.syscall(ioctl, &[3, 0x5441, 0o4002]);
     }
 
     /// Writes to every address space.
-    fn store(&mut self, addr: u64, bytes: &[u8]) {
+    fn write_memory(&mut self, addr: u64, bytes: &[u8]) {
         for space in self.backend.spaces.keys().copied().collect::<Vec<_>>() {
             let _ = self.backend.write(space, addr, bytes);
         }
@@ -263,28 +263,28 @@ impl Guest {
 }
 
 /// Corrupts the headers of a PIE and its interpreter. Returns whether the program still starts.
-fn load_program(mutations: &[u8]) -> bool {
+fn starts_with_corrupt_elf(mutations: &[u8]) -> bool {
     const HEADERS: usize = 256;
-    let mut interpreter = program();
+    let mut interpreter = minimal_elf();
     interpreter[16] = 3;
     let mut main = interpreter.clone();
     // Add a `PT_INTERP` segment with the offset and length of its path.
     (main[56], main[120], main[128], main[152]) = (2, 3, 240, 4);
     main[240..243].copy_from_slice(b"/ld");
-    let both = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
-    main[..HEADERS].copy_from_slice(&both[..HEADERS]);
-    interpreter[..HEADERS].copy_from_slice(&both[HEADERS..]);
+    let headers = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
+    main[..HEADERS].copy_from_slice(&headers[..HEADERS]);
+    interpreter[..HEADERS].copy_from_slice(&headers[HEADERS..]);
     let root = [tar::entry("program", b'0', "", &main), tar::entry("ld", b'0', "", &interpreter)];
     Guest::start(root.concat()).is_some()
 }
 
 /// Corrupts link, address and route dumps and a link query by name. Returns whether netlink responds.
-fn query_netlink(mutations: &[u8]) -> bool {
+fn responds_to_corrupt_netlink(mutations: &[u8]) -> bool {
     let request = |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
     let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), mutations);
-    let mut guest = Guest::start(image()).expect("start the guest");
-    let scratch = guest.stack() - PAGE;
-    guest.store(scratch, &requests);
+    let mut guest = Guest::start(root_image()).expect("start the guest");
+    let scratch = guest.stack_pointer() - PAGE;
+    guest.write_memory(scratch, &requests);
     // Non-blocking `socket`, then `write` and `read`.
     guest.syscall(41, &[16, 0o4003, 0]);
     guest.syscall(1, &[3, scratch, (requests.len() - mutations.len() % 4) as u64]);
@@ -296,43 +296,46 @@ fn query_netlink(mutations: &[u8]) -> bool {
 pub(crate) fn check(bytes: &[u8]) -> bool {
     let Some((first, rest)) = bytes.split_first() else { return false };
     match first % 8 {
-        1 => Guest::start([image(), tar::sealed(rest.to_vec())].concat()).is_some(),
-        3 => Guest::start([image(), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat()).is_some(),
-        5 => load_program(rest),
-        7 => query_netlink(rest),
+        1 => Guest::start([root_image(), tar::sealed(rest.to_vec())].concat()).is_some(),
+        3 => Guest::start([root_image(), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat()).is_some(),
+        5 => starts_with_corrupt_elf(rest),
+        7 => responds_to_corrupt_netlink(rest),
         _ => {
-            run_steps(Guest::start(image()).expect("start the guest"), rest);
+            run_operations(Guest::start(root_image()).expect("start the guest"), rest);
             true
         }
     }
 }
 
 /// Interprets every 20 bytes as one syscall, input, fault or memory write.
-fn run_steps(mut guest: Guest, steps: &[u8]) {
-    let (stack, mut next) = (guest.stack(), NextAction::Switch);
+fn run_operations(mut guest: Guest, operations: &[u8]) {
+    let (stack, mut next) = (guest.stack_pointer(), NextAction::Switch);
     guest.open_pty();
-    for step in steps.chunks_exact(20) {
+    for operation in operations.chunks_exact(20) {
         let Guest { os, regs, backend } = &mut guest;
         // An alarm may have advanced the time to nearly `u64::MAX`.
-        backend.now = backend.now.saturating_add(u64::from(step[19]) * 1000);
+        backend.now = backend.now.saturating_add(u64::from(operation[19]) * 1000);
         while os.take_output().is_some() {}
         if let NextAction::Exit { .. } = next {
             return;
         }
-        if step[0] == 255 || next == NextAction::Blocked {
-            os.apply(&Input::Console { console: ConsoleId::Uart, bytes: step[1..].to_vec() }, VirtTime(backend.now));
+        if operation[0] == 255 || next == NextAction::Blocked {
+            os.apply(
+                &Input::Console { console: ConsoleId::Uart, bytes: operation[1..].to_vec() },
+                VirtTime(backend.now),
+            );
             backend.now = backend.now.max(os.wake_time().map_or(0, |time| time.0));
             next = os.tick(regs, backend);
-        } else if step[0] == 254 {
+        } else if operation[0] == 254 {
             let fault = Fault { kind: FaultKind::Illegal, addr: regs.pc, code: [0; 2] };
             next = os.fault(fault, regs, backend);
-        } else if step[0] >= 240 {
-            // Plant lengths and pointers for later syscalls.
-            let words = step[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
-            guest.store(stack - u64::from(step[1]) * 8, &words.collect::<Vec<_>>());
+        } else if operation[0] >= 240 {
+            // Write lengths and pointers to the stack for later syscalls to use.
+            let words = operation[2..].chunks_exact(3).flat_map(|bytes| argument(bytes, stack).to_le_bytes());
+            guest.write_memory(stack - u64::from(operation[1]) * 8, &words.collect::<Vec<_>>());
         } else {
-            let args: Vec<u64> = step[1..].chunks_exact(3).map(|bytes| argument(bytes, stack)).collect();
-            next = guest.syscall(u64::from(step[0]) + if step[19] % 4 == 0 { 230 } else { 0 }, &args);
+            let args: Vec<u64> = operation[1..].chunks_exact(3).map(|bytes| argument(bytes, stack)).collect();
+            next = guest.syscall(u64::from(operation[0]) + if operation[19] % 4 == 0 { 230 } else { 0 }, &args);
         }
     }
 }

@@ -29,13 +29,13 @@ enum Operands {
     Imm(usize),
     /// A four-byte immediate, or two bytes with an operand-size prefix.
     ImmWord,
-    /// ModRM and such an immediate.
+    /// ModRM and an `ImmWord` immediate.
     ModRmImmWord,
 }
 
 /// Decodes a one-byte opcode, or returns `None` if it is invalid. `wide` means REX.W, and `short` means
 /// 32-bit addressing.
-fn one_byte(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Operands> {
+fn one_byte_operands(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Operands> {
     Some(match opcode {
         0x00..=0x3f => match opcode & 7 {
             0..=3 => Operands::ModRm,
@@ -64,7 +64,7 @@ fn one_byte(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Operands> 
 }
 
 /// Decodes an opcode after `0f`.
-fn two_bytes(opcode: u8) -> Option<Operands> {
+fn two_byte_operands(opcode: u8) -> Option<Operands> {
     Some(match opcode {
         0x05..=0x09 | 0x0b | 0x0e | 0x30..=0x35 | 0x37 | 0x77 | 0xa0..=0xa2 | 0xa8..=0xaa | 0xc8..=0xcf => {
             Operands::None
@@ -77,10 +77,10 @@ fn two_bytes(opcode: u8) -> Option<Operands> {
 }
 
 /// Decodes a VEX or EVEX opcode.
-fn vector(map: u8, opcode: u8) -> Option<Operands> {
+fn vex_operands(map: u8, opcode: u8) -> Option<Operands> {
     match map {
         1 if opcode == 0x77 => Some(Operands::None),
-        1 => two_bytes(opcode).filter(|rest| matches!(rest, Operands::ModRm | Operands::ModRmImm(_))),
+        1 => two_byte_operands(opcode).filter(|rest| matches!(rest, Operands::ModRm | Operands::ModRmImm(_))),
         2 | 5 | 6 => Some(Operands::ModRm),
         3 => Some(Operands::ModRmImm(1)),
         _ => None,
@@ -123,7 +123,7 @@ pub(crate) fn instruction_len(code: &[u8]) -> Option<usize> {
     }
     at += 1;
     let next = code.get(at).copied().unwrap_or(0);
-    let rest = match opcode {
+    let operands = match opcode {
         0x0f => {
             at += 1;
             match next {
@@ -135,26 +135,26 @@ pub(crate) fn instruction_len(code: &[u8]) -> Option<usize> {
                     at += 1;
                     Operands::ModRmImm(1)
                 }
-                _ => two_bytes(next)?,
+                _ => two_byte_operands(next)?,
             }
         }
         0xc5 => {
             at += 2;
-            vector(1, *code.get(at - 1)?)?
+            vex_operands(1, *code.get(at - 1)?)?
         }
         0xc4 => {
             at += 3;
-            vector(next & 0x1f, *code.get(at - 1)?)?
+            vex_operands(next & 0x1f, *code.get(at - 1)?)?
         }
         0x62 => {
             at += 4;
-            vector(next & 7, *code.get(at - 1)?)?
+            vex_operands(next & 7, *code.get(at - 1)?)?
         }
-        _ => one_byte(opcode, next, wide, short_addresses)?,
+        _ => one_byte_operands(opcode, next, wide, short_addresses)?,
     };
     let word = if short_operands && !wide { 2 } else { 4 };
     let len = at
-        + match rest {
+        + match operands {
             Operands::None => 0,
             Operands::ModRm => modrm_len(code.get(at..)?)?,
             Operands::ModRmImm(bytes) => modrm_len(code.get(at..)?)? + bytes,
@@ -181,7 +181,7 @@ fn is_instruction_start(code: &[u8], offset: usize) -> bool {
 
 /// Returns whether a range looks like a data table, as found in cryptographic libraries. In random bytes, one
 /// instruction in five is invalid or unused by programs (port I/O, segments, interrupts).
-fn is_data(code: &[u8], range: Range<usize>) -> bool {
+fn looks_like_data(code: &[u8], range: Range<usize>) -> bool {
     let (mut at, mut suspicious) = (range.start, 0);
     while at < range.end.min(code.len()) {
         let len = instruction_len(&code[at..]);
@@ -196,8 +196,8 @@ fn is_data(code: &[u8], range: Range<usize>) -> bool {
 /// Returns whether `offset` holds the opcode of a real instruction.
 fn is_opcode(code: &[u8], offset: usize) -> bool {
     let prefixes = code[..offset].iter().rev().take(2).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3));
-    let is_in_table = is_data(code, offset.saturating_sub(RESYNC_DISTANCES.end)..offset)
-        && is_data(code, offset..offset + RESYNC_DISTANCES.end);
+    let is_in_table = looks_like_data(code, offset.saturating_sub(RESYNC_DISTANCES.end)..offset)
+        && looks_like_data(code, offset..offset + RESYNC_DISTANCES.end);
     !is_in_table && (offset - prefixes.count()..=offset).any(|start| is_instruction_start(code, start))
 }
 
@@ -237,12 +237,12 @@ mod tests {
         let directory = "/usr/lib/x86_64-linux-gnu";
         for name in ["ld-linux-x86-64.so.2", "libcrypto.so.3", "libstdc++.so.6", "libc.so.6"] {
             let path = format!("{directory}/{name}");
-            let listed = Command::new("objdump").args(["-d", "-w", "-j", ".text", &path]).output();
-            let listed = listed.expect("cannot run objdump");
-            assert!(listed.status.success(), "cannot disassemble {path}: {listed:?}");
+            let listing = Command::new("objdump").args(["-d", "-w", "-j", ".text", &path]).output();
+            let listing = listing.expect("run objdump");
+            assert!(listing.status.success(), "cannot disassemble {path}: {listing:?}");
             let (mut code, mut lengths, mut start, mut expected_cpuids) = (Vec::new(), Vec::new(), None, Vec::new());
             let mut bad = Vec::new();
-            for line in String::from_utf8_lossy(&listed.stdout).lines() {
+            for line in String::from_utf8_lossy(&listing.stdout).lines() {
                 let mut parts = line.split('\t');
                 let (Some(addr), Some(bytes), text) = (parts.next(), parts.next(), parts.next()) else {
                     continue;
@@ -260,15 +260,15 @@ mod tests {
                 }
                 code.extend(bytes);
             }
-            let wrong: Vec<_> =
+            let mismatches: Vec<_> =
                 lengths.iter().filter(|(at, len)| instruction_len(&code[*at..]) != Some(*len)).collect();
             // Embedded data decodes differently, and this decoder treats `fwait` as a separate instruction.
             assert!(
-                wrong.len() * 500 < lengths.len(),
+                mismatches.len() * 500 < lengths.len(),
                 "{name}: {} of {}: {:x?}",
-                wrong.len(),
+                mismatches.len(),
                 lengths.len(),
-                &wrong[..wrong.len().min(20)]
+                &mismatches[..mismatches.len().min(20)]
             );
             // `objdump` also decodes tables as code. Ignore matches near invalid instructions.
             expected_cpuids.retain(|at| !bad.iter().any(|bad| (*at..at + RESYNC_DISTANCES.end).contains(bad)));

@@ -61,7 +61,7 @@ pub(crate) struct Core {
     /// Start dirty tracking at the next step. See `preemption`.
     pub(crate) wants_dirty_tracking: bool,
     /// The preemption chunks received so far.
-    dirty_state: Vec<PreemptionChunk>,
+    preemption_chunks: Vec<PreemptionChunk>,
     /// Outputs not yet sent to the host process.
     pub(crate) outputs: Vec<Output>,
     first_output_step: u64,
@@ -100,7 +100,7 @@ impl Core {
             is_mid_step: false,
             interrupts: 0,
             wants_dirty_tracking: false,
-            dirty_state: Vec::new(),
+            preemption_chunks: Vec::new(),
             outputs: Vec::new(),
             first_output_step: 0,
             result_hash: 0,
@@ -123,21 +123,21 @@ impl Core {
 
     /// Returns the thread that has run since the last step, if other work is waiting.
     pub(crate) fn busy_thread(&self) -> Option<BusyThread> {
-        let others_wait =
+        let other_work_waits =
             self.os.has_pending_work() || self.os.wake_time().is_some_and(|time| time <= self.platform.now());
-        let task = self.os.current_task().filter(|_| self.is_mid_step && others_wait)?;
+        let task = self.os.current_task().filter(|_| self.is_mid_step && other_work_waits)?;
         let name = String::from_utf8_lossy(self.os.task_name(task)).into_owned();
         Some(BusyThread { thread: task.0, name, pc: self.regs.pc })
     }
 
     /// Saves the state held in CPU registers to the memory file.
-    pub(crate) fn save_vectors(&mut self) {
-        self.platform.save_vectors();
+    pub(crate) fn save_fpstate(&mut self) {
+        self.platform.save_fpstate();
     }
 
-    /// Starts a copy-on-write snapshot that lasts until [`Core::thaw`].
-    pub(crate) fn freeze(&mut self) {
-        self.platform.freeze();
+    /// Starts a copy-on-write snapshot that lasts until [`Core::discard_snapshot`].
+    pub(crate) fn begin_snapshot(&mut self) {
+        self.platform.begin_snapshot();
     }
 
     /// Returns the number of dirty pages, if tracking is on.
@@ -150,8 +150,8 @@ impl Core {
         self.platform.stop_dirty_tracking();
     }
 
-    pub(crate) fn thaw(&mut self) {
-        self.platform.thaw();
+    pub(crate) fn discard_snapshot(&mut self) {
+        self.platform.discard_snapshot();
     }
 
     /// Resumes a machine that another process saved.
@@ -210,29 +210,29 @@ impl Core {
 
     /// Returns the memory that the running task may have modified since the last step, if other work is
     /// waiting or `force` is set. See `preemption`.
-    pub(crate) fn dirty_state(&self, force: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
+    pub(crate) fn preemption_ranges(&self, force: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
         (self.is_mid_step && (force || self.busy_thread().is_some())).then(|| self.platform.dirty_ranges(max_bytes))?
     }
 
     /// Encodes the next chunk of preemption state and removes its ranges from `remaining`.
     pub(crate) fn encode_preemption_chunk(&mut self, flags: u8, remaining: &mut Vec<Range<u64>>) -> Option<Vec<u8>> {
-        let (mut changed, mut budget) = (Vec::new(), CHUNK_BYTES);
+        let (mut dirty_ranges, mut budget) = (Vec::new(), CHUNK_BYTES);
         while budget > 0
             && let Some(range) = remaining.pop()
         {
             let len = budget.min(range.end - range.start);
             let mut bytes = vec![0; len as usize];
             self.platform.read(self.platform.space, range.start, &mut bytes).ok()?;
-            changed.push(DirtyRange { addr: range.start, bytes });
+            dirty_ranges.push(DirtyRange { addr: range.start, bytes });
             remaining.extend(Some(range.start + len..range.end).filter(|rest| !rest.is_empty()));
             budget -= len;
         }
         let registers = self.regs.general.iter().chain([&self.regs.pc]).copied().collect();
         let state = PreemptionChunk {
             registers,
-            vectors: self.platform.vectors(),
+            vectors: self.platform.fpstate(),
             scanned_regions: self.platform.scanned_regions(),
-            dirty_ranges: changed,
+            dirty_ranges: dirty_ranges,
         };
         postcard::to_extend(&state, vec![flags | if remaining.is_empty() { LAST_CHUNK } else { 0 }]).ok()
     }
@@ -243,13 +243,13 @@ impl Core {
         let Some((flags, chunk)) = chunk.split_first() else { return };
         // Valid state never exceeds the guest's memory plus its mapped files.
         if flags & FIRST_CHUNK != 0
-            || self.dirty_state.len() as u64 > self.os.config().max_memory / CHUNK_BYTES * 8 + 256
+            || self.preemption_chunks.len() as u64 > self.os.config().max_memory / CHUNK_BYTES * 8 + 256
         {
-            self.dirty_state.clear();
+            self.preemption_chunks.clear();
         }
-        self.dirty_state.extend(postcard::from_bytes::<PreemptionChunk>(chunk));
+        self.preemption_chunks.extend(postcard::from_bytes::<PreemptionChunk>(chunk));
         if flags & LAST_CHUNK != 0 {
-            let chunks = std::mem::take(&mut self.dirty_state);
+            let chunks = std::mem::take(&mut self.preemption_chunks);
             self.apply_preemption(&chunks);
         }
     }
@@ -263,8 +263,8 @@ impl Core {
         if std::mem::take(&mut self.is_mid_step) {
             self.platform.preempted_spaces.insert(self.platform.space);
             // Normalize the vector registers in the same way as a replica that loads them.
-            let vectors = self.platform.vectors();
-            self.platform.set_vectors(&vectors);
+            let vectors = self.platform.fpstate();
+            self.platform.set_fpstate(&vectors);
         } else {
             let Some(PreemptionChunk { registers, vectors, scanned_regions, .. }) = chunks.last() else {
                 return;
@@ -278,13 +278,13 @@ impl Core {
             scanned_regions.iter().for_each(|&addr| self.platform.mark_scanned(addr));
             self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
             self.regs.pc = *pc;
-            self.platform.set_vectors(vectors);
+            self.platform.set_fpstate(vectors);
         }
         self.tick();
     }
 
-    /// Implements [`pollux_machine::Machine::run`]. Also returns [`Stop::Until`] when guest code has run long
-    /// without a step.
+    /// Implements [`pollux_machine::Machine::run`]. Also returns [`StopReason::Limit`] when guest code has run for a
+    /// long time without a step.
     pub(crate) fn run(&mut self, until: Icount) -> StopReason {
         enter::clear_exit_request(self.entry_state);
         loop {
@@ -317,7 +317,7 @@ impl Core {
                 return StopReason::Limit;
             }
             if self.state == RunState::Blocked {
-                self.step();
+                self.count_step();
                 self.tick();
                 continue;
             }
@@ -336,9 +336,9 @@ impl Core {
             INTERRUPTED => {
                 self.interrupts = if self.is_mid_step { self.interrupts + 1 } else { 0 };
                 self.is_mid_step = true;
-                let is_long =
+                let is_uncontended_long_run =
                     self.interrupts > INTERRUPTS_PER_RUN && self.outputs.is_empty() && self.busy_thread().is_none();
-                return is_long && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
+                return is_uncontended_long_run && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
             }
             0 => self.handle_syscall(false),
             signal if signal == libc::SIGSYS as u64 => self.handle_trapped_syscall(),
@@ -347,14 +347,14 @@ impl Core {
         true
     }
 
-    /// Runs guest code and its fast-path syscalls, up to the first step at which [`Core::run`] may have work.
+    /// Runs guest code and its fast-path syscalls, up to the first step at which [`Core::run`] may have work to do.
     fn run_with_fast_path(&mut self, until: Icount) -> Trap {
-        let ends = [
+        let step_limits = [
             self.wants_dirty_tracking.then_some(0),
             self.os.has_pending_work().then(|| self.quantum_last_step()),
             (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
         ];
-        let end = ends.into_iter().flatten().fold(until.0, u64::min);
+        let end = step_limits.into_iter().flatten().fold(until.0, u64::min);
         let (mut fast_path_state, mut writable) = (None, 0..0);
         enter::run(
             self.regs,
@@ -362,7 +362,7 @@ impl Core {
             #[inline(always)]
             |regs, entry_state| {
                 let step = Icount(self.platform.steps.0 + 1);
-                let store = |addr, bytes| self.platform.store(&mut writable, addr, bytes);
+                let store = |addr, bytes| self.platform.try_store(&mut writable, addr, bytes);
                 if step.0 >= end
                     || !self.os.try_fast_syscall(&mut fast_path_state, regs, self.platform.clock.at(step), store)
                 {
@@ -403,24 +403,24 @@ impl Core {
         }
     }
 
-    fn step(&mut self) {
+    fn count_step(&mut self) {
         self.platform.steps.0 += 1;
         self.is_mid_step = false;
     }
 
-    fn handle_syscall(&mut self, by_signal: bool) {
-        self.step();
+    fn handle_syscall(&mut self, via_sigsys: bool) {
+        self.count_step();
         let pc = self.regs.pc;
         self.regs.restart_pc = pc.wrapping_sub(2);
         let stub_index = std::mem::take(&mut self.entry_state.stub_index);
-        if by_signal {
-            self.patch(pc.wrapping_sub(2));
+        if via_sigsys {
+            self.patch_syscall_site(pc.wrapping_sub(2));
         }
         let next = self.os.syscall(self.regs, &mut self.platform);
         self.apply_next_action(next);
         match next {
             NextAction::Return if stub_index != 0 => self.regs.pc = Stubs::return_address(stub_index),
-            NextAction::Return if !by_signal => {}
+            NextAction::Return if !via_sigsys => {}
             NextAction::Return | NextAction::Switch => {
                 self.redirect_into_stub();
             }
@@ -430,7 +430,7 @@ impl Core {
     }
 
     /// Patches a syscall site to jump to a stub next time.
-    fn patch(&mut self, site: u64) {
+    fn patch_syscall_site(&mut self, site: u64) {
         let mut code = [0; BYTES_BEFORE + BYTES_FROM_SITE];
         let space = self.platform.space;
         if self.platform.read(space, site.wrapping_sub(BYTES_BEFORE as u64), &mut code).is_err() {
@@ -439,7 +439,7 @@ impl Core {
         let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else { return };
         let (stub, bytes) = patch.stub;
         if self.platform.write_stub(stub, &bytes) {
-            self.platform.patch(patch.site.0, &patch.site.1);
+            self.platform.patch_code(patch.site.0, &patch.site.1);
         }
     }
 
@@ -464,15 +464,16 @@ impl Core {
         let register_bytes: Vec<u8> =
             self.regs.general.iter().chain([&self.regs.pc]).flat_map(|word| word.to_le_bytes()).collect();
         let registers = if self.state == RunState::Running {
-            xxh3_64_with_seed(&register_bytes, self.platform.hash_vectors())
+            xxh3_64_with_seed(&register_bytes, self.platform.hash_fpstate())
         } else {
             0
         };
         Digest {
             harts: vec![registers],
             devices: vec![self.result_hash, self.os.state_hash()],
-            // Hash the step count, or digests at regular intervals would always sample the same pages.
-            ram: self.platform.hash(xxh3_64_with_seed(&[], self.platform.steps.0)),
+            // Derive the sampling salt from a hash of the step count. Otherwise digests at regular intervals would
+            // always sample the same pages.
+            ram: self.platform.hash_memory(xxh3_64_with_seed(&[], self.platform.steps.0)),
             changed: Vec::new(),
         }
     }

@@ -56,7 +56,7 @@ fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
             let bytes = if components() >> 5 == 0 { 832 } else { 2688 };
             [components() as u32, bytes, bytes, 0]
         }
-        // `xsaveopt`, `xsavec`, `xgetbv` with 1.
+        // Keep `xsaveopt`, `xsavec` and `xgetbv` with ECX = 1.
         (0xd, 1) => [a & 7, if components() >> 5 == 0 { 832 } else { 2688 }, 0, 0],
         (0xd, subleaf) if subleaf < 8 && components() >> subleaf & 1 != 0 => [a, b, c, d],
         // Hide monitoring, topology, SGX, tracing, frequencies and the remaining subleaves.
@@ -94,7 +94,7 @@ impl Cpu {
     /// Returns this CPU with the features of `model`, whether or not the host has them.
     pub(crate) fn as_model(&self, model: CpuModel) -> Self {
         let bits = |bits: &[u32]| bits.iter().fold(0, |all, bit| all | 1 << bit);
-        let v3 = |more: &[u32]| if model == CpuModel::V3 { bits(more) } else { 0 };
+        let v3 = |v3_bits: &[u32]| if model == CpuModel::V3 { bits(v3_bits) } else { 0 };
         let mut cpu = self.clone();
         if model == CpuModel::Host {
             return cpu;
@@ -103,17 +103,17 @@ impl Cpu {
         for (leaf, subleaf, registers) in &mut cpu.entries {
             let [a, b, ..] = *registers;
             *registers = match (*leaf, *subleaf) {
-                // SSE3, PCLMULQDQ, SSSE3, CX16, SSE4.1, SSE4.2, POPCNT, AES; FMA, MOVBE, XSAVE, OSXSAVE, AVX, F16C.
-                // FPU, TSC, CX8, CMOV, CLFLUSH, MMX, FXSR, SSE, SSE2.
+                // ECX: SSE3, PCLMULQDQ, SSSE3, CX16, SSE4.1, SSE4.2, POPCNT and AES; v3 adds FMA, MOVBE, XSAVE,
+                // OSXSAVE, AVX and F16C. EDX: FPU, TSC, CX8, CMOV, CLFLUSH, MMX, FXSR, SSE and SSE2.
                 (1, _) => [
                     a,
                     b,
                     bits(&[0, 1, 9, 13, 19, 20, 23, 25]) | v3(&[12, 22, 26, 27, 28, 29]),
                     bits(&[0, 4, 8, 15, 19, 23, 24, 25, 26]),
                 ],
-                // BMI1, AVX2, BMI2.
+                // v3 has BMI1, AVX2 and BMI2.
                 (7, 0) => [0, v3(&[3, 5, 8]), 0, 0],
-                // LAHF; LZCNT. SYSCALL, NX, LM.
+                // ECX: LAHF; v3 adds LZCNT. EDX: SYSCALL, NX and LM.
                 (0x8000_0001, _) => [a, b, bits(&[0]) | v3(&[5]), bits(&[11, 20, 29])],
                 (0x8000_0008, _) => [a, 0, 0, 0],
                 // Without leaf 0xd, the C library uses `fxsave`. `xsave` would write the host's components
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_models_run_on_hosts_with_more_state() {
+    fn only_named_models_run_on_hosts_with_more_xsave_components() {
         let host = Cpu::of_host();
         let wider = Cpu { components: host.components | 1 << 17, ..host.clone() };
         let [v2, v3] = [CpuModel::V2, CpuModel::V3].map(|model| host.as_model(model));

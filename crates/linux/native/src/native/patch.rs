@@ -53,10 +53,10 @@ pub(crate) struct Stubs {
     return_paths: BTreeSet<(u64, usize)>,
 }
 
-fn stub_address(number: usize) -> u64 {
+fn stub_address(index: usize) -> u64 {
     let low = (LOW_STUBS.end - LOW_STUBS.start) / STUB_BYTES;
-    let number = number as u64;
-    if number < low { LOW_STUBS.start + number * STUB_BYTES } else { HIGH_STUBS.start + (number - low) * STUB_BYTES }
+    let index = index as u64;
+    if index < low { LOW_STUBS.start + index * STUB_BYTES } else { HIGH_STUBS.start + (index - low) * STUB_BYTES }
 }
 
 fn stub_count() -> usize {
@@ -68,12 +68,12 @@ fn distance(from: u64, to: u64) -> Option<i32> {
     i32::try_from(to.wrapping_sub(from.wrapping_add(5)) as i64).ok()
 }
 
-fn jump(distance: i32) -> Vec<u8> {
+fn encode_jump(distance: i32) -> Vec<u8> {
     [&[0xe9], &distance.to_le_bytes()[..]].concat()
 }
 
 /// Encodes `movl $value, %gs:offset`.
-fn store(offset: u32, value: u32) -> Vec<u8> {
+fn encode_gs_store(offset: u32, value: u32) -> Vec<u8> {
     [&[0x65, 0xc7, 0x04, 0x25][..], &offset.to_le_bytes(), &value.to_le_bytes()].concat()
 }
 
@@ -81,7 +81,7 @@ fn store(offset: u32, value: u32) -> Vec<u8> {
 fn relocatable_len(code: &[u8]) -> Option<usize> {
     let rex = usize::from(code.first()? & 0xf0 == 0x40);
     match code[rex..] {
-        // `add`, `sub`, `xor`, `cmp`, `movslq`, the same with a constant, `test`, `mov`.
+        // `add`, `sub`, `xor`, `cmp`, `movslq`, arithmetic with an immediate, `test` and `mov`.
         [0x01 | 0x29 | 0x31 | 0x39 | 0x63 | 0x81 | 0x83 | 0x85 | 0x89 | 0x8b, 0xc0..=0xff, ..]
         | [0x3d | 0xb8..=0xbf, ..] => instruction_len(code),
         _ => None,
@@ -118,9 +118,9 @@ impl Stubs {
         self.used.resize(stub_count(), false);
         let fits = |distance: i32| !needs_invalid_byte || INVALID_OPCODES.contains(&distance.to_le_bytes()[1]);
         // Index 0 is reserved to mean no stub.
-        (1..stub_count()).filter(|&number| !self.used[number]).find_map(|number| {
-            let distance = distance(from, stub_address(number))?;
-            fits(distance).then_some((number, distance))
+        (1..stub_count()).filter(|&index| !self.used[index]).find_map(|index| {
+            let distance = distance(from, stub_address(index))?;
+            fits(distance).then_some((index, distance))
         })
     }
 
@@ -152,7 +152,7 @@ impl Stubs {
         let mut bytes =
             [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x65, 0x48, 0x89, 0x0c, 0x25], &PC_OFFSET.to_le_bytes()].concat();
         if is_suffix_form {
-            bytes.extend(store(STUB_INDEX_OFFSET, stub_index as u32));
+            bytes.extend(encode_gs_store(STUB_INDEX_OFFSET, stub_index as u32));
         } else {
             // Run the moved instructions first, so that a fault in them finds the context unchanged.
             bytes.splice(0..0, moved.iter().copied());
@@ -162,28 +162,28 @@ impl Stubs {
             bytes.resize(RETURN_OFFSET as usize, 0xcc);
             bytes.extend(moved);
             let return_distance = self::distance(stub + RETURN_OFFSET, pc)?;
-            bytes.extend(jump(return_distance));
+            bytes.extend(encode_jump(return_distance));
             self.return_paths.insert((pc, stub_index));
         }
         self.used[stub_index] = true;
         self.by_site.insert((site, *code), stub_index as u64);
-        Some(Patch { site: (addr, jump(distance)), stub: (stub, bytes) })
+        Some(Patch { site: (addr, encode_jump(distance)), stub: (stub, bytes) })
     }
 
     /// Returns the address of a stub's return path.
-    pub(crate) fn return_address(number: u32) -> u64 {
-        stub_address(number as usize) + RETURN_OFFSET
+    pub(crate) fn return_address(index: u32) -> u64 {
+        stub_address(index as usize) + RETURN_OFFSET
     }
 
     /// Returns where to resume instead of `pc`, if `pc` lies inside a patched sequence. `read_jump` reads
     /// five bytes of guest code.
     pub(crate) fn redirect(&self, pc: u64, read_jump: impl FnOnce(u64) -> Option<[u8; 5]>) -> Option<u64> {
         let mut stubs =
-            self.return_paths.range((pc, 0)..=(pc, usize::MAX)).map(|&(_, number)| stub_address(number)).peekable();
+            self.return_paths.range((pc, 0)..=(pc, usize::MAX)).map(|&(_, index)| stub_address(index)).peekable();
         stubs.peek()?;
         let bytes = read_jump(pc - 2)?;
         stubs
-            .find(|&stub| distance(pc - 2, stub).is_some_and(|offset| bytes == jump(offset)[..]))
+            .find(|&stub| distance(pc - 2, stub).is_some_and(|offset| bytes == encode_jump(offset)[..]))
             .map(|stub| stub + RETURN_OFFSET)
     }
 }
@@ -236,9 +236,9 @@ mod tests {
         assert!(INVALID_OPCODES.contains(&patch.site.1[2]), "{:x?}", patch.site.1);
         assert_eq!(&patch.stub.1[RETURN_OFFSET as usize..RETURN_OFFSET as usize + 6], &code[BYTES_BEFORE + 2..]);
         assert!(patch.stub.1.len() <= STUB_BYTES as usize);
-        let jump: [u8; 5] = patch.site.1.clone().try_into().expect("a jump has five bytes");
-        assert_eq!(stubs.redirect(SITE + 2, |_| Some(jump)), Some(patch.stub.0 + RETURN_OFFSET));
+        let jump_bytes: [u8; 5] = patch.site.1.clone().try_into().expect("a jump has five bytes");
+        assert_eq!(stubs.redirect(SITE + 2, |_| Some(jump_bytes)), Some(patch.stub.0 + RETURN_OFFSET));
         assert_eq!(stubs.redirect(SITE + 2, |_| Some([0; 5])), None, "different code at the same address");
-        assert_eq!(stubs.redirect(SITE + 3, |_| Some(jump)), None);
+        assert_eq!(stubs.redirect(SITE + 3, |_| Some(jump_bytes)), None);
     }
 }

@@ -1,9 +1,11 @@
-//! The library OS backend: address spaces, shared objects and vector registers.
+//! The library OS backend: address spaces, shared memory objects and vector registers.
 //!
-//! All memory lives in one file ([`GuestMemory`]), and an address space maps addresses to extents of that
-//! file. Only the running task's space is mapped in the host. Each extent belongs to one region, except for
-//! shared objects, copy-on-write extents (`cow`), and the first extent, which holds the syscall stubs
-//! (`patch`).
+//! All memory lives in one file ([`GuestMemory`]), and an address space maps addresses to extents of that file. Only
+//! the running task's space is mapped in the host. Each extent belongs to one region, except for shared objects,
+//! copy-on-write extents (`cow`), and the first extent, which holds the syscall stubs (`patch`).
+//!
+//! Before a code region first executes, it is *scanned*: its non-deterministic instructions (`cpuid`, `rdrand` and
+//! others, see `code`) are replaced with traps.
 
 mod backend;
 mod cow;
@@ -12,7 +14,7 @@ use crate::memory_file::{OBJECTS, PAGE};
 use crate::native::code;
 use crate::native::sys::enter::{SseState, VectorState};
 use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
-use pollux_libos::{ObjectId, OutOfMemory, Protection, RangeMap, SpaceId, Split, TaskId};
+use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
 use pollux_types::{Clock, Icount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,7 +33,7 @@ struct Region {
     /// Offset in the memory file.
     offset: u64,
     protection: Protection,
-    object: Option<ObjectId>,
+    object: Option<SharedMemoryId>,
     /// The code has been scanned for non-deterministic instructions and may execute.
     is_scanned: bool,
     /// Other regions may share the same extent.
@@ -63,34 +65,34 @@ impl Region {
 
 /// A shared memory object.
 #[derive(Clone, Copy, Debug)]
-struct Object {
+struct SharedObject {
     offset: u64,
     len: u64,
 }
 
 pub(crate) struct Platform {
     ram: GuestMemory,
-    spaces: BTreeMap<SpaceId, RangeMap<Region>>,
-    objects: BTreeMap<ObjectId, Object>,
+    spaces: BTreeMap<AddressSpaceId, RangeMap<Region>>,
+    objects: BTreeMap<SharedMemoryId, SharedObject>,
     cow: cow::CowState,
     /// More than one address space has existed.
     has_forked: bool,
     /// Host mappings left over from a destroyed address space.
     stale_mappings: RangeMap<Region>,
     /// Address spaces whose last quantum ended by preemption.
-    pub(crate) preempted_spaces: BTreeSet<SpaceId>,
+    pub(crate) preempted_spaces: BTreeSet<AddressSpaceId>,
     /// File offsets of destroyed objects, for reuse.
     free_objects: Vec<u64>,
     object_slots_used: u64,
     /// Start of the unused part of the file.
     next_offset: u64,
     /// Saved vector registers of the tasks that are not running.
-    vectors: BTreeMap<TaskId, VectorState>,
-    low: &'static mut SseState,
-    task: Option<TaskId>,
+    saved_fpstates: BTreeMap<TaskId, VectorState>,
+    sse: &'static mut SseState,
+    current_task: Option<TaskId>,
     /// The address space that is mapped in the host.
-    pub(crate) space: SpaceId,
-    /// The step count, which `clock` converts to virtual time.
+    pub(crate) space: AddressSpaceId,
+    /// The number of syscalls and traps so far, which `clock` converts to virtual time.
     pub(crate) steps: Icount,
     pub(crate) clock: Clock,
 }
@@ -106,7 +108,7 @@ fn map_stubs(ram: &GuestMemory) -> std::io::Result<()> {
 }
 
 impl Platform {
-    pub(crate) fn new(ram: GuestMemory, low: &'static mut SseState) -> std::io::Result<Self> {
+    pub(crate) fn new(ram: GuestMemory, sse: &'static mut SseState) -> std::io::Result<Self> {
         map_stubs(&ram)?;
         Ok(Self {
             ram,
@@ -119,42 +121,42 @@ impl Platform {
             free_objects: Vec::new(),
             object_slots_used: 0,
             next_offset: (LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start),
-            vectors: BTreeMap::new(),
-            low,
-            task: None,
-            space: SpaceId(0),
+            saved_fpstates: BTreeMap::new(),
+            sse,
+            current_task: None,
+            space: AddressSpaceId(0),
             steps: Icount(0),
             clock: Clock::default(),
         })
     }
 
     /// Saves the running task's vector registers to the heap.
-    pub(crate) fn save_vectors(&mut self) {
-        if let Some(task) = self.task {
-            self.vectors.insert(task, VectorState::save(self.low));
+    pub(crate) fn save_fpstate(&mut self) {
+        if let Some(task) = self.current_task {
+            self.saved_fpstates.insert(task, VectorState::save(self.sse));
         }
     }
 
-    /// Resumes in this process from the state that [`Platform::save_vectors`] saved in another.
+    /// Resumes in this process from the state that [`Platform::save_fpstate`] saved in another.
     pub(crate) fn resume(&mut self, ram: GuestMemory) -> std::io::Result<()> {
         // The old descriptor belongs to another process and must not be closed.
         std::mem::forget(std::mem::replace(&mut self.ram, ram));
         self.unmap_stale();
         map_stubs(&self.ram)?;
         self.map_active_space().map_err(|OutOfMemory| std::io::ErrorKind::OutOfMemory)?;
-        if let Some(vectors) = self.task.and_then(|task| self.vectors.remove(&task)) {
-            vectors.load(self.low);
+        if let Some(vectors) = self.current_task.and_then(|task| self.saved_fpstates.remove(&task)) {
+            vectors.load(self.sse);
         }
         Ok(())
     }
 
-    /// Starts a copy-on-write snapshot that lasts until [`Platform::thaw`]. First writes fault into
-    /// [`Platform::handle_write_fault`].
-    pub(crate) fn freeze(&mut self) {
+    /// Starts a copy-on-write snapshot that lasts until [`Platform::discard_snapshot`]. The first write to each chunk
+    /// faults into [`Platform::handle_write_fault`].
+    pub(crate) fn begin_snapshot(&mut self) {
         // Keep new allocations off the host's huge pages that hold snapshot data. See
         // `memory_file::data_ranges`.
         self.next_offset = self.next_offset.next_multiple_of(HUGE_PAGE);
-        self.ram.freeze(self.next_offset);
+        self.ram.begin_snapshot(self.next_offset);
         self.refresh_all_protections();
     }
 
@@ -164,8 +166,8 @@ impl Platform {
         self.refresh_all_protections();
     }
 
-    pub(crate) fn thaw(&mut self) {
-        if self.ram.thaw().expect("free the snapshot's memory") {
+    pub(crate) fn discard_snapshot(&mut self) {
+        if self.ram.discard_snapshot().expect("free the snapshot's memory") {
             self.refresh_all_protections();
         }
     }
@@ -190,7 +192,12 @@ impl Platform {
     }
 
     /// Reapplies a region's host protection, if its address space is mapped.
-    fn refresh_protection(&self, space: SpaceId, range: &Range<u64>, region: &Region) -> Result<(), OutOfMemory> {
+    fn refresh_protection(
+        &self,
+        space: AddressSpaceId,
+        range: &Range<u64>,
+        region: &Region,
+    ) -> Result<(), OutOfMemory> {
         match self.backed_len(range, region) {
             len @ 1.. if space == self.space => {
                 GuestMemory::protect(range.start..range.start + len, self.effective_protection(region)).map_err(to_oom)
@@ -260,7 +267,7 @@ impl Platform {
     }
 
     /// Patches code for all processes that share it. Shared file mappings are never patched.
-    pub(crate) fn patch(&self, addr: u64, bytes: &[u8]) {
+    pub(crate) fn patch_code(&self, addr: u64, bytes: &[u8]) {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
         if let Some((range, region)) = found
             && region.object.is_none()
@@ -294,7 +301,7 @@ impl Platform {
     }
 
     /// Maps a region in the host, if its address space is mapped.
-    fn map_region(&self, space: SpaceId, range: &Range<u64>, region: &Region) -> Result<(), OutOfMemory> {
+    fn map_region(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> Result<(), OutOfMemory> {
         let len = self.backed_len(range, region);
         if space != self.space || len == 0 {
             return Ok(());
@@ -313,12 +320,12 @@ impl Platform {
         self.cow.adjust_refs(extent, -1).into_iter().try_for_each(|free| self.ram.free(free)).map_err(to_oom)
     }
 
-    fn regions(&mut self, space: SpaceId) -> Result<&mut RangeMap<Region>, OutOfMemory> {
+    fn regions(&mut self, space: AddressSpaceId) -> Result<&mut RangeMap<Region>, OutOfMemory> {
         self.spaces.get_mut(&space).ok_or(OutOfMemory)
     }
 
     /// Inserts a region, replacing any that overlap.
-    fn insert_region(&mut self, space: SpaceId, range: Range<u64>, region: Region) -> Result<(), OutOfMemory> {
+    fn insert_region(&mut self, space: AddressSpaceId, range: Range<u64>, region: Region) -> Result<(), OutOfMemory> {
         if range.start < GUEST.start || range.end > GUEST.end {
             return Err(OutOfMemory);
         }
@@ -335,7 +342,7 @@ impl Platform {
     /// `Ok(address)` if the chunk is directly accessible, and `Err(file offset)` otherwise.
     fn for_each_chunk(
         &self,
-        space: SpaceId,
+        space: AddressSpaceId,
         (addr, len): (u64, usize),
         writes: bool,
         mut visit: impl FnMut(Result<u64, u64>, Range<usize>) -> std::io::Result<()>,
@@ -358,7 +365,7 @@ impl Platform {
     /// Writes to the running task's private memory if a plain store suffices. `writable` caches the last such
     /// range.
     #[inline]
-    pub(crate) fn store(&self, writable: &mut Range<u64>, addr: u64, bytes: [u8; 16]) -> bool {
+    pub(crate) fn try_store(&self, writable: &mut Range<u64>, addr: u64, bytes: [u8; 16]) -> bool {
         if !writable.contains(&addr) {
             let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
             let found = found.filter(|(_, region)| region.object.is_none() && self.effective_protection(region).write);
@@ -376,7 +383,7 @@ impl Platform {
     /// Returns the writable pages modified since tracking started, or all allocated ones without tracking.
     /// Returns `None` if they exceed `max_bytes`.
     pub(crate) fn dirty_ranges(&self, max_bytes: u64) -> Option<Vec<Range<u64>>> {
-        let (mut all, mut total) = (Vec::new(), 0);
+        let (mut ranges, mut total) = (Vec::new(), 0);
         for (range, region) in self.active_regions().iter().filter(|(_, region)| region.effective_protection().write) {
             let end = region.offset + self.backed_len(range, region);
             for extent in self.ram.dirty_ranges(region.offset..end) {
@@ -386,10 +393,10 @@ impl Platform {
                     return None;
                 }
                 let addr = range.start + (extent.start - region.offset);
-                all.push(addr..addr + len);
+                ranges.push(addr..addr + len);
             }
         }
-        Some(all)
+        Some(ranges)
     }
 
     /// Returns the start addresses of the scanned code regions.
@@ -437,22 +444,23 @@ impl Platform {
     }
 
     /// Hashes guest memory. If there are many pages, `salt` selects a sample.
-    pub(crate) fn hash(&self, salt: u64) -> u64 {
-        let all = || self.spaces.values().flat_map(RangeMap::iter).filter(|(_, region)| region.protection.read);
-        let pages: u64 = all().map(|(range, region)| self.backed_len(&range, region) / PAGE).sum();
+    pub(crate) fn hash_memory(&self, salt: u64) -> u64 {
+        let readable_regions =
+            || self.spaces.values().flat_map(RangeMap::iter).filter(|(_, region)| region.protection.read);
+        let pages: u64 = readable_regions().map(|(range, region)| self.backed_len(&range, region) / PAGE).sum();
         let stride = pages.div_ceil(DIGEST_PAGES).max(1);
         let (mut page, mut hash) = ([0; PAGE as usize], 0u64);
-        for (range, region) in all() {
+        for (range, region) in readable_regions() {
             let (mut at, end) = (region.offset, region.offset + self.backed_len(&range, region));
-            let number = |offset: u64| (range.start + (offset - region.offset)) / PAGE;
+            let page_number = |offset: u64| (range.start + (offset - region.offset)) / PAGE;
             loop {
-                at += (salt % stride + stride - number(at) % stride) % stride * PAGE;
+                at += (salt % stride + stride - page_number(at) % stride) % stride * PAGE;
                 if at >= end {
                     break;
                 }
                 // Skip zero pages, which may or may not be allocated after a read.
                 if self.ram.read(at, &mut page).is_ok() && page != [0; PAGE as usize] {
-                    hash = hash.wrapping_add(xxh3_64_with_seed(&page, number(at)));
+                    hash = hash.wrapping_add(xxh3_64_with_seed(&page, page_number(at)));
                     at += PAGE;
                 } else {
                     at = self.ram.next_data(at + PAGE..end).unwrap_or(end);
@@ -463,7 +471,7 @@ impl Platform {
     }
 
     /// Hashes the running task's vector registers.
-    pub(crate) fn hash_vectors(&self) -> u64 {
-        xxh3_64_with_seed(VectorState::save(self.low).frame(), 0)
+    pub(crate) fn hash_fpstate(&self) -> u64 {
+        xxh3_64_with_seed(VectorState::save(self.sse).frame(), 0)
     }
 }

@@ -1,8 +1,8 @@
-//! The main loop of the guest process. It creates or resumes a machine, and serves requests until the host
-//! process exits.
+//! The main loop of the guest process. It creates or resumes a machine, and serves requests until the host process
+//! exits.
 //!
-//! All machine state is in the memory file, once [`Core::save_vectors`] has stored the CPU registers there. A
-//! copy of the file is therefore a copy of the machine.
+//! All machine state is in the memory file, once [`Core::save_fpstate`] has stored the CPU registers there. A copy of
+//! the file is therefore a copy of the machine.
 
 use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop, dup_as_file};
 use crate::native::core::Core;
@@ -10,7 +10,7 @@ use crate::native::cpu::Cpu;
 use crate::native::sys::enter;
 use crate::native::sys::heap::{self, with_machine_heap};
 use crate::native::sys::memory::{GuestMemory, MappedRootImage, is_guest_range_free};
-use crate::native::sys::program::identity;
+use crate::native::sys::program::build_id;
 use crate::native::sys::sandbox;
 use crate::preemption::FIRST_CHUNK;
 use crate::snapshot::BUILD_MISMATCH;
@@ -22,34 +22,34 @@ use std::sync::Arc;
 /// A machine and the first response to the host process.
 type StartResult = Result<(&'static mut Core, GuestResponse), String>;
 
-pub(crate) fn serve(link: &mut IpcChannel<File>) -> io::Result<()> {
-    let result = match link.receive()? {
+pub(crate) fn serve(channel: &mut IpcChannel<File>) -> io::Result<()> {
+    let result = match channel.receive()? {
         GuestRequest::Create { config, cpu, model, root_bytes } => create(&config, cpu, model, root_bytes),
-        GuestRequest::Resume { identity, root_bytes } => resume(identity, root_bytes),
+        GuestRequest::Resume { build_id, root_bytes } => resume(build_id, root_bytes),
         _ => return Err(io::Error::other("received a request before the machine was created")),
     };
     let core = match result {
         Ok((core, response)) => {
-            link.send(&response)?;
+            channel.send(&response)?;
             core
         }
-        Err(reason) => return link.send(&GuestResponse::Rejected { reason }),
+        Err(reason) => return channel.send(&GuestResponse::Rejected { reason }),
     };
-    serve_requests(link, core)
+    serve_requests(channel, core)
 }
 
-fn serve_requests(link: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()> {
+fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()> {
     // The dirty ranges of a preemption that have not been sent yet.
     let mut remaining = None;
     loop {
-        let response = match link.receive()? {
+        let response = match channel.receive()? {
             GuestRequest::Create { .. } | GuestRequest::Resume { .. } => {
                 return Err(io::Error::other("received a request to create a second machine"));
             }
             GuestRequest::Run { inputs, until, release_snapshot, track_dirty } => {
                 let stop = with_machine_heap(|| {
                     if release_snapshot {
-                        core.thaw();
+                        core.discard_snapshot();
                     }
                     match track_dirty {
                         Some(true) => core.wants_dirty_tracking = true,
@@ -61,18 +61,18 @@ fn serve_requests(link: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()
                 });
                 run_response(core, stop)
             }
-            GuestRequest::Freeze { inputs } => {
+            GuestRequest::BeginSnapshot { inputs } => {
                 with_machine_heap(|| {
                     inputs.iter().for_each(|input| core.apply(input));
-                    core.thaw();
-                    core.save_vectors();
-                    core.freeze();
+                    core.discard_snapshot();
+                    core.save_fpstate();
+                    core.begin_snapshot();
                 });
-                GuestResponse::Frozen { identity: identity() }
+                GuestResponse::SnapshotStarted { build_id: build_id() }
             }
             // These allocations are not machine state, so they use the system allocator.
             GuestRequest::Preempt { force, max_bytes } => {
-                remaining = core.dirty_state(force, max_bytes);
+                remaining = core.preemption_ranges(force, max_bytes);
                 GuestResponse::PreemptionChunk(
                     remaining
                         .as_mut()
@@ -97,13 +97,13 @@ fn serve_requests(link: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()
             }
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
         };
-        link.send(&response)?;
+        channel.send(&response)?;
     }
 }
 
 fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
     let reason = match stop {
-        StopReason::Limit | StopReason::Output => RunnerStop::Until,
+        StopReason::Limit | StopReason::Output => RunnerStop::Limit,
         StopReason::Idle { wake } => RunnerStop::Idle(wake),
         StopReason::Halted => RunnerStop::Halted,
     };
@@ -160,12 +160,12 @@ fn check_cpu(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
 
 fn create(
     config: &crate::config::MachineConfig,
-    expected: Option<Vec<u8>>,
+    saved_cpu: Option<Vec<u8>>,
     model: crate::CpuModel,
     root_bytes: u64,
 ) -> StartResult {
     let host = Cpu::of_host();
-    let cpu = match expected {
+    let cpu = match saved_cpu {
         None => host.as_model(model),
         Some(bytes) => {
             Cpu::decode(&bytes).ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?
@@ -187,8 +187,8 @@ fn create(
     Ok((core, GuestResponse::Created { cpu: encoded_cpu }))
 }
 
-fn resume(expected: u64, root_bytes: u64) -> StartResult {
-    if identity() != expected {
+fn resume(expected_build_id: u64, root_bytes: u64) -> StartResult {
+    if build_id() != expected_build_id {
         return Err(BUILD_MISMATCH.into());
     }
     let (ram, _) = map_memory(root_bytes)?;

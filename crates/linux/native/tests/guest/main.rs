@@ -1,4 +1,5 @@
-//! C programs on the native machine, driven directly. The host's kernel is the oracle for syscalls.
+//! Runs C programs as native workloads through the `Machine` interface. The host's kernel is the reference for syscall
+//! behavior.
 
 #[path = "../../../../../tests/tar.rs"]
 #[allow(dead_code)]
@@ -41,7 +42,7 @@ fn compile(directory: &Path, source: &str, flags: &[&str]) -> PathBuf {
     program
 }
 
-fn machine(program: &Path, args: &[&str]) -> NativeMachine {
+fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
     let program = std::fs::read(program).expect("read the compiled program");
     let root = [tar::entry("work/", b'5', "", &[]), tar::entry("program", b'0', "", &program)].concat();
     let libos_config = LibosConfig {
@@ -86,14 +87,14 @@ fn run(machine: &mut NativeMachine, end: Icount, steps: u64) -> (String, Option<
 
 fn syscall_case(name: &str, directory: &Path) {
     let program = compile(directory, "tests/guest/cases.c", &["-pthread"]);
-    let work = tempfile::tempdir().expect("create a temporary directory");
-    let host = Command::new(&program).arg(name).current_dir(&work).output().expect("run the program on the host");
-    assert!(host.status.success(), "on the host's kernel: {host:?}");
-    assert_eq!(run(&mut machine(&program, &[name]), END, u64::MAX), (String::new(), Some(0)));
+    let work_dir = tempfile::tempdir().expect("create a temporary directory");
+    let host = Command::new(&program).arg(name).current_dir(&work_dir).output().expect("run the program on the host");
+    assert!(host.status.success(), "the test program fails on the host's kernel: {host:?}");
+    assert_eq!(run(&mut create_machine(&program, &[name]), END, u64::MAX), (String::new(), Some(0)));
 }
 
 /// Creates a machine that makes 3,000 random syscalls.
-fn random_syscalls(directory: &Path) -> NativeMachine {
+fn random_syscall_machine(directory: &Path) -> NativeMachine {
     let flags = [
         "-O2",
         "-ffreestanding",
@@ -104,7 +105,7 @@ fn random_syscalls(directory: &Path) -> NativeMachine {
         "-fno-pie",
         "-fno-tree-loop-distribute-patterns",
     ];
-    machine(&compile(directory, "../../../guests/linux/calls.c", &flags), &["6", "3000"])
+    create_machine(&compile(directory, "../../../guests/linux/calls.c", &flags), &["6", "3000"])
 }
 
 /// Returns a digest without the list of changed pages, which depends on when the previous digest was taken.
@@ -113,17 +114,17 @@ fn digest(machine: &mut NativeMachine) -> Digest {
 }
 
 fn chunked_run_matches_single_run(_: &str, directory: &Path) {
-    let (mut single, mut chunked) = (random_syscalls(directory), random_syscalls(directory));
+    let (mut single, mut chunked) = (random_syscall_machine(directory), random_syscall_machine(directory));
     let expected = run(&mut single, END, u64::MAX);
     assert_eq!(expected.1, Some(0));
     assert_eq!(run(&mut chunked, END, 7), expected);
     assert_eq!((chunked.icount(), digest(&mut chunked)), (single.icount(), digest(&mut single)));
 }
 
-/// Covers both kinds of snapshot: before the first step, and of a running machine.
+/// Covers both kinds of snapshot: of a machine that has not started, and of a running machine.
 fn restored_machine_continues_like_the_original(_: &str, directory: &Path) {
     for at in [Icount(0), Icount(1000)] {
-        let mut original = random_syscalls(directory);
+        let mut original = random_syscall_machine(directory);
         if at.0 > 0 {
             assert_eq!(run(&mut original, at, u64::MAX).1, None, "the workload must still be running");
         }
@@ -140,16 +141,16 @@ fn restored_machine_continues_like_the_original(_: &str, directory: &Path) {
 fn main() -> ExitCode {
     pollux_native::run_if_guest_process();
     let (options, filters): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|arg| arg.starts_with('-'));
-    let has = |option: &str| options.iter().any(|given| given == option);
+    let has_option = |option: &str| options.iter().any(|given| given == option);
     let is_selected = |name: &str| {
         cfg!(target_arch = "x86_64")
-            && !has("--ignored")
+            && !has_option("--ignored")
             && (filters.is_empty() || filters.iter().any(|filter| name.contains(filter)))
     };
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let (mut passed, mut failed) = (0, 0);
     for (name, test) in TESTS.iter().filter(|(name, _)| is_selected(name)) {
-        if has("--list") {
+        if has_option("--list") {
             println!("{name}: test");
         } else if std::panic::catch_unwind(|| test(name, directory.path())).is_ok() {
             println!("test {name} ... ok");
@@ -159,7 +160,7 @@ fn main() -> ExitCode {
             failed += 1;
         }
     }
-    if !has("--list") {
+    if !has_option("--list") {
         let result = if failed == 0 { "ok" } else { "FAILED" };
         println!("\ntest result: {result}. {passed} passed; {failed} failed; 0 ignored");
     }

@@ -11,10 +11,10 @@ use pollux_volume::{
 
 const MAX_PAGES: u64 = 64;
 
-fn read(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
+fn read_image(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
     let mut reader = VolumeReader::new(image.len() as u64, MAX_PAGES);
     while let Some((offset, len)) = reader.next_read() {
-        assert!(len > 0, "empty read would loop forever");
+        assert!(len > 0, "an empty read would loop forever");
         if let Err(corruption) = reader.feed(&image[offset as usize..][..len as usize]) {
             let (tree, position) = reader.into_parts();
             assert!(position.is_none(), "log position returned despite corruption: {corruption}");
@@ -27,14 +27,14 @@ fn read(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
 
 /// Asserts that no entry dangles and no inode is orphaned.
 fn check_tree(tree: &VolumeTree) {
-    let names: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries.values().copied()).collect();
-    assert!(names.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next_id));
-    assert!(tree.nodes.keys().all(|id| *id == ROOT || names.contains(id)));
+    let linked_ids: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries.values().copied()).collect();
+    assert!(linked_ids.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next_id));
+    assert!(tree.nodes.keys().all(|id| *id == ROOT || linked_ids.contains(id)));
     let pages: usize = tree.nodes.values().map(|node| node.pages.len()).sum();
     assert!(pages as u64 == tree.pages && tree.pages <= MAX_PAGES);
 }
 
-fn write(image: &mut [u8], position: LogPosition, transaction: Transaction) {
+fn commit_transaction(image: &mut [u8], position: LogPosition, transaction: Transaction) {
     let mut writer = VolumeWriter::new(position, 0, 7);
     if !writer.commit(transaction) {
         return;
@@ -57,11 +57,11 @@ fn root_transaction(mode: u32) -> Transaction {
 
 /// Reads an image and, if it is valid, commits a change and reads it again.
 fn check_round_trip(image: &mut [u8]) {
-    let (tree, position, _) = read(image);
+    let (tree, position, _) = read_image(image);
     check_tree(&tree);
     let Some(position) = position else { return };
-    write(image, position, root_transaction(0o40_700));
-    let (reread, position, corruption) = read(image);
+    commit_transaction(image, position, root_transaction(0o40_700));
+    let (reread, position, corruption) = read_image(image);
     assert_eq!((position.is_some(), corruption), (true, None), "a commit corrupted a valid volume");
     if let Some(directory) = tree.nodes.get(&ROOT) {
         assert_eq!(reread.nodes[&ROOT].entries, directory.entries);
@@ -88,9 +88,9 @@ pub(crate) fn check(bytes: &[u8]) {
         transaction
     })) {
         // A corrupt volume is never written.
-        let (tree, Some(position), _) = read(&image) else { break };
+        let (tree, Some(position), _) = read_image(&image) else { break };
         check_tree(&tree);
-        write(&mut image, position, transaction);
+        commit_transaction(&mut image, position, transaction);
     }
     for flip in flips.chunks_exact(3) {
         // Target the superblocks and the start of the log.

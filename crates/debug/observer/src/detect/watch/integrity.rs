@@ -37,13 +37,13 @@ impl TrendDetector for Integrity {
         "intrusion"
     }
 
-    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
-        let kernel = now.state.kernel;
-        if self.sections.is_empty() && now.is_full_check && now.state.is_up() {
+    fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
+        let kernel = sample.state.kernel;
+        if self.sections.is_empty() && sample.is_full_check && sample.state.is_system_running() {
             let sections = [("_stext", "_etext"), ("__start_rodata", "__end_rodata")];
-            self.sections = sections.into_iter().filter_map(|(start, end)| read(kernel, start, end)).collect();
+            self.sections = sections.into_iter().filter_map(|(start, end)| read_section(kernel, start, end)).collect();
         } else {
-            found.extend(self.compare(kernel));
+            findings.extend(self.compare(kernel));
         }
     }
 }
@@ -53,14 +53,15 @@ impl Integrity {
     fn compare(&mut self, kernel: &Kernel<'_>) -> Option<Finding> {
         let mut sites: Option<(BTreeSet<u64>, BTreeSet<u64>)> = None;
         let mut changed = Vec::new();
-        for (start, before) in &mut self.sections {
-            let mut now = alloc::vec![0; before.len()];
-            if !kernel.read(*start, &mut now) || now == *before {
+        for (start, reference) in &mut self.sections {
+            let mut current = alloc::vec![0; reference.len()];
+            if !kernel.read(*start, &mut current) || current == *reference {
                 continue;
             }
-            let words = now.chunks(4).zip(before.chunks_mut(4));
-            let differ = (*start..).step_by(4).zip(words).filter(|(_, (now, before))| now != before);
-            for (at, (now, before)) in differ.take(MAX_CHANGED_WORDS) {
+            let words = current.chunks(4).zip(reference.chunks_mut(4));
+            let differing_words =
+                (*start..).step_by(4).zip(words).filter(|(_, (current, reference))| current != reference);
+            for (at, (current, reference)) in differing_words.take(MAX_CHANGED_WORDS) {
                 let (sites, probes) = sites.get_or_insert_with(|| (patch_sites(kernel), kprobe_sites(kernel)));
                 // Removing a probe restores the original word, so keep the reference.
                 if probes.contains(&at) {
@@ -69,10 +70,10 @@ impl Integrity {
                 let is_ftrace_entry =
                     || kernel.symbol_at(at).is_some_and(|(symbol, ..)| TRACERS.contains(&symbol.as_str()));
                 if sites.contains(&at) || is_ftrace_entry() {
-                    before.copy_from_slice(now);
+                    reference.copy_from_slice(current);
                 } else {
                     let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |all, byte| all << 8 | u32::from(*byte));
-                    changed.push((at, word(before), word(now)));
+                    changed.push((at, word(reference), word(current)));
                 }
             }
         }
@@ -80,24 +81,24 @@ impl Integrity {
         let reported = changed
             .iter()
             .take(MAX_REPORTED_WORDS)
-            .map(|(at, old, new)| format!("{}: {old:08x} became {new:08x}", name(kernel, *at)));
-        let what = format!("{} words of kernel code or constants have changed", changed.len());
+            .map(|(at, old, new)| format!("{}: {old:08x} became {new:08x}", format_address(kernel, *at)));
+        let message = format!("{} words of kernel code or constants have changed", changed.len());
         let next_step = intrusion::last_write_hint(first);
         Some(
-            Finding::new("changed-kernel", what)
+            Finding::new("changed-kernel", message)
                 .with_evidence(reported.collect())
-                .with_subject(first)
-                .next_step(next_step),
+                .with_dedup_key(first)
+                .suggest_command(next_step),
         )
     }
 }
 
 /// Formats an address with its symbol, including data symbols.
-fn name(kernel: &Kernel<'_>, at: u64) -> alloc::string::String {
+fn format_address(kernel: &Kernel<'_>, at: u64) -> alloc::string::String {
     kernel.symbol_at(at).map_or_else(|| format!("{at:#x}"), |(symbol, distance, _)| format!("{symbol}+{distance:#x}"))
 }
 
-fn read(kernel: &Kernel<'_>, start: &'static str, end: &'static str) -> Option<(u64, Vec<u8>)> {
+fn read_section(kernel: &Kernel<'_>, start: &'static str, end: &'static str) -> Option<(u64, Vec<u8>)> {
     let (start, end) = (kernel.symbol(start)?, kernel.symbol(end).filter(|end| *end < u64::MAX - TOP_GUARD_BYTES)?);
     let mut bytes = alloc::vec![0; end.checked_sub(start).filter(|len| *len <= MAX_SECTION_BYTES)? as usize];
     kernel.read(start, &mut bytes).then_some((start, bytes))
@@ -119,9 +120,9 @@ fn patch_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
 /// Returns the addresses of the words that currently hold a kprobe.
 fn kprobe_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
     let table = kernel.symbol("kprobe_table").unwrap_or(0);
-    let heads = (0..KPROBE_BUCKETS).filter_map(|bucket| kernel.word(table.checked_add(bucket * 8)?));
+    let heads = (0..KPROBE_BUCKETS).filter_map(|bucket| kernel.read_u64(table.checked_add(bucket * 8)?));
     let probes: Vec<u64> = heads.flat_map(|head| kernel.hlist(head, "kprobe", "hlist")).collect();
-    let sites = probes.iter().filter_map(|probe| kernel.num_at("kprobe", *probe, "addr"));
+    let sites = probes.iter().filter_map(|probe| kernel.read_field_u64("kprobe", *probe, "addr"));
     sites.flat_map(|at| [at & !3, at.wrapping_add(2) & !3]).collect()
 }
 
@@ -147,22 +148,22 @@ fn jump_label_sites(kernel: &Kernel<'_>) -> Vec<u64> {
 }
 
 fn ftrace_sites(kernel: &Kernel<'_>) -> Vec<u64> {
-    let mut found = Vec::new();
-    let mut page = kernel.symbol("ftrace_pages_start").and_then(|at| kernel.word(at)).unwrap_or(0);
+    let mut sites = Vec::new();
+    let mut page = kernel.symbol("ftrace_pages_start").and_then(|at| kernel.read_u64(at)).unwrap_or(0);
     let Some(size) = kernel.size_of("dyn_ftrace").filter(|size| (8..=64).contains(size)) else {
-        return found;
+        return sites;
     };
-    while page != 0 && found.len() < MAX_PATCH_SITES {
-        let Some(pages) = kernel.record("ftrace_page", page) else { break };
-        let count = pages.num("index").unwrap_or(0).min((MAX_PATCH_SITES - found.len()) as u64);
+    while page != 0 && sites.len() < MAX_PATCH_SITES {
+        let Some(pages) = kernel.read_record("ftrace_page", page) else { break };
+        let count = pages.read_u64("index").unwrap_or(0).min((MAX_PATCH_SITES - sites.len()) as u64);
         let mut records = alloc::vec![0; (count * size) as usize];
-        if kernel.read(pages.num("records").unwrap_or(0), &mut records) {
+        if kernel.read(pages.read_u64("records").unwrap_or(0), &mut records) {
             let address = |record: &[u8]| record.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
-            found.extend(records.chunks_exact(size as usize).map(address));
+            sites.extend(records.chunks_exact(size as usize).map(address));
         } else {
             break;
         }
-        page = pages.num("next").unwrap_or(0);
+        page = pages.read_u64("next").unwrap_or(0);
     }
-    found
+    sites
 }

@@ -1,7 +1,7 @@
 //! Repeated checks of one guest, which also detect changes over time.
 //!
-//! Invariant: a finding is reported only after two consecutive checks, because one instant may show a kernel
-//! structure in the middle of an update.
+//! Invariant: a problem (finding) is reported only after two consecutive checks see it, because one instant may show a
+//! kernel structure in the middle of an update.
 
 mod integrity;
 mod privileges;
@@ -9,7 +9,7 @@ mod progress;
 mod resources;
 mod service;
 
-use super::{CHEAP, EXPENSIVE, Finding, GuestState, Thresholds, run_detectors};
+use super::{CHEAP_DETECTORS, EXPENSIVE_DETECTORS, Finding, GuestState, Thresholds, run_detectors};
 use crate::kernel::{InspectError, Kernel};
 use crate::kernel_info::{CachedKernelInfo, KernelInfo};
 use crate::view::MemoryView;
@@ -35,7 +35,7 @@ pub(crate) struct Sample<'s, 'k> {
 /// A detector that compares an instant with earlier ones.
 trait TrendDetector {
     fn name(&self) -> &'static str;
-    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>);
+    fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>);
 }
 
 /// A change since the previous check.
@@ -47,17 +47,17 @@ pub enum Change {
 }
 
 #[derive(Clone)]
-struct Tracked {
+struct TrackedFinding {
     finding: Finding,
     /// The number of consecutive checks with the finding.
-    hits: u32,
-    missed: u32,
+    consecutive_hits: u32,
+    consecutive_misses: u32,
     is_reported: bool,
 }
 
-type Key = (&'static str, &'static str, u64);
+type FindingKey = (&'static str, &'static str, u64);
 
-fn key(finding: &Finding) -> Key {
+fn key(finding: &Finding) -> FindingKey {
     (finding.detector, finding.kind, finding.subject)
 }
 
@@ -65,9 +65,9 @@ fn key(finding: &Finding) -> Key {
 #[derive(Clone)]
 pub struct Watch {
     thresholds: Thresholds,
-    facts: Option<Rc<KernelInfo>>,
+    kernel_info: Option<Rc<KernelInfo>>,
     trend_detectors: TrendDetectors,
-    tracked: BTreeMap<Key, Tracked>,
+    tracked: BTreeMap<FindingKey, TrackedFinding>,
     /// The findings of the last run of the expensive detectors.
     expensive_findings: Vec<Finding>,
     checks: u32,
@@ -91,12 +91,12 @@ impl TrendDetectors {
 }
 
 impl Watch {
-    /// Creates a watch. `facts` is the kernel information from an earlier inspection, if any.
+    /// Creates a watch. `kernel_info` is the kernel information from an earlier inspection, if any.
     #[must_use]
-    pub fn new(thresholds: Thresholds, facts: Option<Rc<KernelInfo>>) -> Self {
+    pub fn new(thresholds: Thresholds, kernel_info: Option<Rc<KernelInfo>>) -> Self {
         Self {
             thresholds,
-            facts,
+            kernel_info,
             trend_detectors: TrendDetectors::default(),
             tracked: BTreeMap::new(),
             expensive_findings: Vec::new(),
@@ -108,7 +108,7 @@ impl Watch {
     /// Returns the kernel information if it has grown since the last call.
     #[must_use]
     pub fn take_update(&self) -> Option<CachedKernelInfo> {
-        self.facts.as_ref()?.take_update()
+        self.kernel_info.as_ref()?.take_update()
     }
 
     /// Returns the reported findings that are not resolved.
@@ -119,28 +119,28 @@ impl Watch {
     /// Runs one check. Fails, and reports nothing, if no kernel is found or its memory cannot be read
     /// completely.
     pub fn check(&mut self, view: &dyn MemoryView) -> Result<Vec<Change>, InspectError> {
-        let known = self.facts.take().filter(|facts| facts.matches(view));
-        let kernel = match &known {
-            Some(facts) => facts.at(view),
+        let cached_info = self.kernel_info.take().filter(|kernel_info| kernel_info.matches(view));
+        let kernel = match &cached_info {
+            Some(kernel_info) => kernel_info.open_at(view),
             None => Kernel::open(view)?,
         };
-        self.facts = Some(kernel.info());
-        let up_ns = kernel.clocks("clock").into_iter().max().unwrap_or(0);
+        self.kernel_info = Some(kernel.info());
+        let up_ns = kernel.scheduler_clocks("clock").into_iter().max().unwrap_or(0);
         if up_ns < self.up_ns {
             // The guest has rebooted.
             self.trend_detectors = TrendDetectors::default();
             self.expensive_findings.clear();
         }
         self.up_ns = up_ns;
-        let found = self.find(&kernel);
+        let findings = self.collect_findings(&kernel);
         // An incomplete check must not resolve findings.
         if !kernel.is_complete() {
             return Err(InspectError::Incomplete);
         }
-        Ok(self.compare(found))
+        Ok(self.update_tracked(findings))
     }
 
-    fn find(&mut self, kernel: &Kernel<'_>) -> Vec<Finding> {
+    fn collect_findings(&mut self, kernel: &Kernel<'_>) -> Vec<Finding> {
         let state = GuestState::new(kernel, &self.thresholds);
         // A new finding of an expensive detector is confirmed at the next check.
         let is_new = |finding: &Finding| self.tracked.get(&key(finding)).is_none_or(|tracked| !tracked.is_reported);
@@ -148,47 +148,52 @@ impl Watch {
             self.checks.is_multiple_of(EXPENSIVE_INTERVAL) || self.expensive_findings.iter().any(is_new);
         self.checks = self.checks.wrapping_add(1);
         if is_full_check {
-            self.expensive_findings = run_detectors(&EXPENSIVE, &state);
+            self.expensive_findings = run_detectors(&EXPENSIVE_DETECTORS, &state);
         }
-        let mut all = run_detectors(&CHEAP, &state);
+        let mut all = run_detectors(&CHEAP_DETECTORS, &state);
         all.extend_from_slice(&self.expensive_findings);
-        let hits = kernel.view().harts();
-        let time_ns = hits.iter().find_map(|hart| hart.get("virtual_ns")).unwrap_or(self.up_ns);
-        let now = Sample { state: &state, time_ns, is_full_check };
-        for follower in self.trend_detectors.all() {
-            let mut found = Vec::new();
-            follower.detect(&now, &mut found);
-            let (detector, icount) = (follower.name(), kernel.icount().0);
-            all.extend(found.into_iter().map(|finding| Finding { detector, icount, ..finding }));
+        let harts = kernel.view().harts();
+        let time_ns = harts.iter().find_map(|hart| hart.get("virtual_ns")).unwrap_or(self.up_ns);
+        let sample = Sample { state: &state, time_ns, is_full_check };
+        for trend_detector in self.trend_detectors.all() {
+            let mut findings = Vec::new();
+            trend_detector.detect(&sample, &mut findings);
+            let (detector, icount) = (trend_detector.name(), kernel.icount().0);
+            all.extend(findings.into_iter().map(|finding| Finding { detector, icount, ..finding }));
         }
         all
     }
 
-    fn compare(&mut self, found: Vec<Finding>) -> Vec<Change> {
+    fn update_tracked(&mut self, findings: Vec<Finding>) -> Vec<Change> {
         let mut changes = Vec::new();
-        self.tracked.values_mut().for_each(|tracked| tracked.missed += 1);
-        for finding in found {
+        self.tracked.values_mut().for_each(|tracked| tracked.consecutive_misses += 1);
+        for finding in findings {
             let has_room = self.tracked.len() < MAX_FINDINGS;
             let Some(tracked) = (match self.tracked.get_mut(&key(&finding)) {
                 Some(tracked) => Some(tracked),
                 None if has_room => {
-                    let new = Tracked { finding: finding.clone(), hits: 0, missed: 1, is_reported: false };
+                    let new = TrackedFinding {
+                        finding: finding.clone(),
+                        consecutive_hits: 0,
+                        consecutive_misses: 1,
+                        is_reported: false,
+                    };
                     Some(self.tracked.entry(key(&finding)).or_insert(new))
                 }
                 None => None,
             }) else {
                 continue;
             };
-            tracked.hits = if tracked.missed == 1 { tracked.hits + 1 } else { 1 };
-            tracked.missed = 0;
-            if tracked.hits > 1 && !tracked.is_reported {
+            tracked.consecutive_hits = if tracked.consecutive_misses == 1 { tracked.consecutive_hits + 1 } else { 1 };
+            tracked.consecutive_misses = 0;
+            if tracked.consecutive_hits > 1 && !tracked.is_reported {
                 tracked.is_reported = true;
                 changes.push(Change::Found(finding.clone()));
             }
             tracked.finding = finding;
         }
         self.tracked.retain(|_, tracked| {
-            let is_resolved = tracked.missed >= RESOLVED_AFTER;
+            let is_resolved = tracked.consecutive_misses >= RESOLVED_AFTER;
             if is_resolved && tracked.is_reported {
                 changes.push(Change::Resolved(tracked.finding.clone()));
             }
@@ -205,15 +210,15 @@ mod tests {
     #[test]
     fn reports_persistent_findings_once_until_resolved() {
         let mut watch = Watch::new(Thresholds::default(), None);
-        let found = || alloc::vec![Finding::new("hung-task", "touch waits").with_subject(7)];
-        assert_eq!(watch.compare(found()), []);
-        assert_eq!(watch.compare(Vec::new()), []);
-        assert_eq!(watch.compare(found()), [], "the two hits are not consecutive");
-        assert_eq!(watch.compare(found()), [Change::Found(found().remove(0))]);
-        assert_eq!(watch.compare(found()), []);
+        let findings = || alloc::vec![Finding::new("hung-task", "touch waits").with_dedup_key(7)];
+        assert_eq!(watch.update_tracked(findings()), []);
+        assert_eq!(watch.update_tracked(Vec::new()), []);
+        assert_eq!(watch.update_tracked(findings()), [], "the two hits are not consecutive");
+        assert_eq!(watch.update_tracked(findings()), [Change::Found(findings().remove(0))]);
+        assert_eq!(watch.update_tracked(findings()), []);
         assert_eq!(watch.active().count(), 1);
-        let missed: Vec<_> = (0..3).flat_map(|_| watch.compare(Vec::new())).collect();
-        assert_eq!(missed, [Change::Resolved(found().remove(0))]);
+        let missed: Vec<_> = (0..3).flat_map(|_| watch.update_tracked(Vec::new())).collect();
+        assert_eq!(missed, [Change::Resolved(findings().remove(0))]);
         assert_eq!(watch.active().count(), 0);
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Privileges {
 }
 
 fn has_root_uid(cred: &Record<'_>) -> bool {
-    ["uid", "euid", "suid", "fsuid"].iter().any(|user| cred.num(user) == Some(0))
+    ["uid", "euid", "suid", "fsuid"].iter().any(|user| cred.read_u64(user) == Some(0))
 }
 
 impl TrendDetector for Privileges {
@@ -22,21 +22,23 @@ impl TrendDetector for Privileges {
         "intrusion"
     }
 
-    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
-        let kernel = now.state.kernel;
+    fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
+        let kernel = sample.state.kernel;
         let mut processes = BTreeMap::new();
-        for task in now.state.leaders() {
-            let Some(mm) = task.num("mm").filter(|mm| *mm != 0) else { continue };
-            let number = |path| task.num(path).unwrap_or(0);
-            let key = (number("pid"), number("start_boottime"), number("self_exec_id"), mm);
+        for task in sample.state.thread_group_leaders() {
+            let Some(mm) = task.read_u64("mm").filter(|mm| *mm != 0) else { continue };
+            let read_task_field = |path| task.read_u64(path).unwrap_or(0);
+            let key = (read_task_field("pid"), read_task_field("start_boottime"), read_task_field("self_exec_id"), mm);
             let Some(cred) = task.follow("real_cred", "cred") else { continue };
             let was_privileged = self.processes.get(&key).copied().unwrap_or_else(|| has_root_uid(&cred));
             processes.insert(key, was_privileged);
             if !was_privileged && has_root_uid(&cred) {
-                let what = format!("{} has become root without executing a program", kernel.comm(task));
+                let message = format!("{} has become root without executing a program", kernel.comm(task));
                 let next_step = intrusion::last_write_hint(task.addr_of("real_cred").unwrap_or(task.addr));
-                found.push(
-                    Finding::new("privilege-escalation", what).with_process(task.num("tgid")).next_step(next_step),
+                findings.push(
+                    Finding::new("privilege-escalation", message)
+                        .with_process(task.read_u64("tgid"))
+                        .suggest_command(next_step),
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! Detects CPUs that are stuck with interrupts disabled, and requests that a service does not read.
+//! Detects CPUs that are stuck with interrupts disabled, and requests that a listening process does not read.
 
 use super::super::Finding;
 use super::{Sample, TrendDetector};
@@ -30,17 +30,17 @@ impl TrendDetector for Progress {
         "hang"
     }
 
-    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
-        self.harts(now, found);
-        self.requests(now, found);
+    fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
+        self.find_stuck_cpus(sample, findings);
+        self.find_unread_requests(sample, findings);
     }
 }
 
 impl Progress {
     /// Interrupts are normally disabled only briefly, so repeatedly finding the same task in that state
     /// indicates a lockup.
-    fn harts(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
-        let kernel = now.state.kernel;
+    fn find_stuck_cpus(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
+        let kernel = sample.state.kernel;
         for (index, hart) in kernel.view().harts().iter().enumerate() {
             let has_interrupts_off = hart.get("mode") == Some(SUPERVISOR)
                 && hart.get("activity") == Some(RUNNING)
@@ -49,33 +49,39 @@ impl Progress {
                 self.harts.remove(&index);
                 continue;
             };
-            let known = self.harts.get(&index).filter(|(then, _)| *then == task);
-            let since_ns = known.map_or(now.time_ns, |(_, since)| *since);
+            let known = self.harts.get(&index).filter(|(previous_task, _)| *previous_task == task);
+            let since_ns = known.map_or(sample.time_ns, |(_, since)| *since);
             self.harts.insert(index, (task, since_ns));
-            let stalled_ns = now.time_ns.saturating_sub(since_ns);
-            if stalled_ns < now.state.thresholds.hung_ns {
+            let stalled_ns = sample.time_ns.saturating_sub(since_ns);
+            if stalled_ns < sample.state.thresholds.hung_ns {
                 continue;
             }
-            let task = kernel.record("task_struct", task);
+            let task = kernel.read_record("task_struct", task);
             let comm = task.as_ref().map(|task| kernel.comm(task)).unwrap_or_default();
             let seconds = stalled_ns / 1_000_000_000;
-            let what = format!("CPU {index} has had interrupts disabled for {seconds} s in {comm}");
+            let message = format!("CPU {index} has had interrupts disabled for {seconds} s in {comm}");
             let evidence = task.as_ref().map(|task| kernel.stack(task)).unwrap_or_default();
-            let pid = task.and_then(|task| task.num("tgid"));
-            found.push(
-                Finding::new("stuck-cpu", what).with_evidence(evidence).with_process(pid).with_subject(index as u64),
+            let pid = task.and_then(|task| task.read_u64("tgid"));
+            findings.push(
+                Finding::new("stuck-cpu", message)
+                    .with_evidence(evidence)
+                    .with_process(pid)
+                    .with_dedup_key(index as u64),
             );
         }
     }
 
-    fn requests(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
+    fn find_unread_requests(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
         let port = |address: &str| address.rsplit(':').next().map(String::from);
-        let services: BTreeMap<String, &SocketUser> =
-            now.state.listening().filter_map(|socket| Some((port(&socket.local)?, socket.users.first()?))).collect();
+        let services: BTreeMap<String, &SocketUser> = sample
+            .state
+            .listening_sockets()
+            .filter_map(|socket| Some((port(&socket.local)?, socket.users.first()?)))
+            .collect();
         let mut waiting = BTreeMap::new();
         // For each port: the longest wait, the number of slow connections, and the process.
         let mut longest = BTreeMap::<String, (u64, usize, Option<u64>, String)>::new();
-        for socket in now.state.sockets().iter().filter(|s| s.kind == "tcp" && s.state == "ESTAB") {
+        for socket in sample.state.sockets().iter().filter(|s| s.kind == "tcp" && s.state == "ESTAB") {
             let Some(port) = port(&socket.local) else { continue };
             // A connection that has not been accepted has no owner yet.
             let Some(user) = services.get(&port).map(|server| socket.users.first().unwrap_or(server)) else {
@@ -84,12 +90,12 @@ impl Progress {
             if socket.received == 0 {
                 continue;
             }
-            let ends = (socket.local.clone(), socket.peer.clone());
-            let known = self.requests.get(&ends).filter(|(read, _)| *read == socket.read);
-            let since_ns = known.map_or(now.time_ns, |(_, since)| *since);
-            waiting.insert(ends, (socket.read, since_ns));
+            let endpoints = (socket.local.clone(), socket.peer.clone());
+            let known = self.requests.get(&endpoints).filter(|(read, _)| *read == socket.read);
+            let since_ns = known.map_or(sample.time_ns, |(_, since)| *since);
+            waiting.insert(endpoints, (socket.read, since_ns));
             let entry = longest.entry(port).or_default();
-            let ns = now.time_ns.saturating_sub(since_ns);
+            let ns = sample.time_ns.saturating_sub(since_ns);
             entry.1 += usize::from(ns >= SLOW_NS);
             if ns >= entry.0 {
                 (entry.0, entry.2) = (ns, Some(user.pid.into()));
@@ -99,12 +105,13 @@ impl Progress {
         self.requests = waiting;
         for (port, (ns, count, pid, comm)) in longest {
             let (seconds, subject) = (ns / 1_000_000_000, port.parse().unwrap_or(0));
-            let hangs = ns >= now.state.thresholds.hung_ns;
+            let is_hung = ns >= sample.state.thresholds.hung_ns;
             if ns >= SLOW_NS {
-                let kind = if hangs { "unread-requests" } else { "slow-responses" };
-                let what = format!("{comm} at port {port} has not read {count} requests for up to {seconds} s");
-                let finding = Finding::new(kind, what).with_process(pid).with_subject(subject).next_step("sockets");
-                found.push(if hangs { finding } else { finding.likely() });
+                let kind = if is_hung { "unread-requests" } else { "slow-responses" };
+                let message = format!("{comm} at port {port} has not read {count} requests for up to {seconds} s");
+                let finding =
+                    Finding::new(kind, message).with_process(pid).with_dedup_key(subject).suggest_command("sockets");
+                findings.push(if is_hung { finding } else { finding.with_likely_confidence() });
             }
         }
     }

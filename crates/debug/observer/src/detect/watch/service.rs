@@ -1,7 +1,7 @@
 //! Detects services that have exited or that restart in a loop.
 //!
-//! A service is a child of init that listens on a non-loopback TCP address. An intentional stop looks the
-//! same from outside, so these findings are only likely.
+//! A service is a child of init that listens on a non-loopback TCP address. An intentional stop looks the same from
+//! outside, so these findings have the confidence `Likely`.
 
 use super::super::{Finding, GuestState};
 use super::{Sample, TrendDetector};
@@ -32,15 +32,15 @@ struct Service {
     comm: String,
     pid: u32,
     since_ns: u64,
-    seen_ns: u64,
+    last_seen_ns: u64,
 }
 
 /// One run of a program: its start time, and when it was last seen.
 #[derive(Clone)]
-struct Start {
+struct ProgramRun {
     pid: u32,
     started_ns: u64,
-    seen_ns: u64,
+    last_seen_ns: u64,
 }
 
 #[derive(Clone, Default)]
@@ -48,22 +48,22 @@ pub(super) struct Services {
     /// Keyed by listening address.
     listening: BTreeMap<String, Service>,
     /// The recent runs of init's children, keyed by command line.
-    starts: BTreeMap<String, VecDeque<Start>>,
+    starts: BTreeMap<String, VecDeque<ProgramRun>>,
 }
 
 fn is_shutting_down(state: &GuestState<'_>) -> bool {
-    let names = state.leaders().iter().map(|task| state.kernel.comm(task));
-    !state.is_up() || names.into_iter().any(|comm| SHUTDOWN_PROGRAMS.contains(&comm.as_str()))
+    let names = state.thread_group_leaders().iter().map(|task| state.kernel.comm(task));
+    !state.is_system_running() || names.into_iter().any(|comm| SHUTDOWN_PROGRAMS.contains(&comm.as_str()))
 }
 
 /// Whether there were several service processes, and all are gone. One process may have several addresses.
 fn all_are_gone<'a>(services: impl Iterator<Item = &'a Service>, at: u64) -> bool {
-    let (mut pids, mut is_all) = (BTreeSet::new(), true);
+    let (mut pids, mut all_gone) = (BTreeSet::new(), true);
     for service in services {
         pids.insert(service.pid);
-        is_all &= at > service.seen_ns;
+        all_gone &= at > service.last_seen_ns;
     }
-    is_all && pids.len() > 1
+    all_gone && pids.len() > 1
 }
 
 impl TrendDetector for Services {
@@ -71,64 +71,78 @@ impl TrendDetector for Services {
         "crash"
     }
 
-    fn detect(&mut self, now: &Sample<'_, '_>, found: &mut Vec<Finding>) {
-        if is_shutting_down(now.state) {
+    fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>) {
+        if is_shutting_down(sample.state) {
             *self = Self::default();
             return;
         }
-        let kernel = now.state.kernel;
+        let kernel = sample.state.kernel;
         let is_child_of_init = |process: &Process| process.ppid == 1 && process.vsz_kib > 0;
-        let daemons: Vec<Process> =
-            now.state.leaders().iter().map(|task| kernel.process(task)).filter(is_child_of_init).collect();
-        self.find_missing(now, &daemons, found);
-        self.find_restart_loops(now, &daemons, found);
+        let daemons: Vec<Process> = sample
+            .state
+            .thread_group_leaders()
+            .iter()
+            .map(|task| kernel.process(task))
+            .filter(is_child_of_init)
+            .collect();
+        self.find_missing(sample, &daemons, findings);
+        self.find_restart_loops(sample, &daemons, findings);
     }
 }
 
 impl Services {
-    fn find_missing(&mut self, now: &Sample<'_, '_>, daemons: &[Process], found: &mut Vec<Finding>) {
-        let at = now.time_ns;
+    fn find_missing(&mut self, sample: &Sample<'_, '_>, daemons: &[Process], findings: &mut Vec<Finding>) {
+        let at = sample.time_ns;
         let is_external = |socket: &&Socket| {
             socket.kind == "tcp" && !socket.local.starts_with("127.") && !socket.local.starts_with("[::1]")
         };
-        for socket in now.state.listening().filter(is_external) {
+        for socket in sample.state.listening_sockets().filter(is_external) {
             let user = socket.users.iter().find(|user| daemons.iter().any(|process| process.pid == user.pid));
             let Some(user) = user.filter(|_| self.listening.len() < MAX_TRACKED) else { continue };
             let service = self.listening.entry(socket.local.clone()).or_insert_with(|| Service {
                 comm: user.comm.clone(),
                 pid: user.pid,
                 since_ns: at,
-                seen_ns: at,
+                last_seen_ns: at,
             });
-            (service.comm, service.pid, service.seen_ns) = (user.comm.clone(), user.pid, at);
+            (service.comm, service.pid, service.last_seen_ns) = (user.comm.clone(), user.pid, at);
         }
         self.listening.retain(|_, service| {
-            let gone_ns = at.saturating_sub(service.seen_ns);
-            let was_known = service.seen_ns.saturating_sub(service.since_ns) >= ESTABLISHED_NS;
-            gone_ns == 0 || was_known && gone_ns < EXPIRY_NS
+            let gone_ns = at.saturating_sub(service.last_seen_ns);
+            let was_established = service.last_seen_ns.saturating_sub(service.since_ns) >= ESTABLISHED_NS;
+            gone_ns == 0 || was_established && gone_ns < EXPIRY_NS
         });
         let timeout_ns = if all_are_gone(self.listening.values(), at) { SHUTDOWN_NS } else { MISSING_NS };
         for (address, service) in &self.listening {
-            if at.saturating_sub(service.seen_ns) >= timeout_ns {
-                let what = format!("{} no longer listens on {address}", service.comm);
+            if at.saturating_sub(service.last_seen_ns) >= timeout_ns {
+                let message = format!("{} no longer listens on {address}", service.comm);
                 let pid = Some(service.pid.into());
-                found.push(Finding::new("service-gone", what).with_process(pid).next_step("dmesg").likely());
+                findings.push(
+                    Finding::new("service-gone", message)
+                        .with_process(pid)
+                        .suggest_command("dmesg")
+                        .with_likely_confidence(),
+                );
             }
         }
     }
 
     /// Only children of init are considered, because other programs, such as compilers, start many short
     /// processes.
-    fn find_restart_loops(&mut self, now: &Sample<'_, '_>, daemons: &[Process], found: &mut Vec<Finding>) {
-        let up_ns = now.state.kernel.clocks("clock").into_iter().max().unwrap_or(0);
+    fn find_restart_loops(&mut self, sample: &Sample<'_, '_>, daemons: &[Process], findings: &mut Vec<Finding>) {
+        let up_ns = sample.state.kernel.scheduler_clocks("clock").into_iter().max().unwrap_or(0);
         for process in daemons.iter().filter(|process| process.started_ns <= up_ns) {
             if self.starts.len() >= MAX_TRACKED {
                 self.starts.clear();
             }
             let starts = self.starts.entry(process.args.clone()).or_default();
             match starts.iter_mut().find(|start| start.pid == process.pid) {
-                Some(start) => start.seen_ns = up_ns,
-                None => starts.push_back(Start { pid: process.pid, started_ns: process.started_ns, seen_ns: up_ns }),
+                Some(start) => start.last_seen_ns = up_ns,
+                None => starts.push_back(ProgramRun {
+                    pid: process.pid,
+                    started_ns: process.started_ns,
+                    last_seen_ns: up_ns,
+                }),
             }
             // Bound the history of a command line that many processes share.
             if starts.len() > 2 * LOOP_STARTS {
@@ -136,20 +150,27 @@ impl Services {
             }
         }
         self.starts.retain(|_, starts| {
-            starts.retain(|start| up_ns.saturating_sub(start.started_ns) <= LOOP_WINDOW_NS || start.seen_ns == up_ns);
+            starts.retain(|start| {
+                up_ns.saturating_sub(start.started_ns) <= LOOP_WINDOW_NS || start.last_seen_ns == up_ns
+            });
             !starts.is_empty()
         });
         for (args, starts) in self.starts.iter().filter(|(_, starts)| starts.len() >= LOOP_STARTS) {
-            let is_next = |(old, new): (&Start, &Start)| {
+            let is_quick_restart = |(old, new): (&ProgramRun, &ProgramRun)| {
                 new.started_ns > old.started_ns
                     && new.started_ns - old.started_ns < LOOP_LIFETIME_NS
-                    && old.seen_ns < up_ns
-                    && new.started_ns.saturating_sub(old.seen_ns) < LOOP_DELAY_NS
+                    && old.last_seen_ns < up_ns
+                    && new.started_ns.saturating_sub(old.last_seen_ns) < LOOP_DELAY_NS
             };
-            if starts.iter().zip(starts.iter().skip(1)).all(is_next) {
-                let what = format!("{args} has started {} times within a minute", starts.len());
+            if starts.iter().zip(starts.iter().skip(1)).all(is_quick_restart) {
+                let message = format!("{args} has started {} times within a minute", starts.len());
                 let subject = args.bytes().fold(0u64, |all, byte| all.wrapping_mul(31).wrapping_add(byte.into()));
-                found.push(Finding::new("restart-loop", what).with_subject(subject).next_step("dmesg").likely());
+                findings.push(
+                    Finding::new("restart-loop", message)
+                        .with_dedup_key(subject)
+                        .suggest_command("dmesg")
+                        .with_likely_confidence(),
+                );
             }
         }
     }
@@ -161,9 +182,12 @@ mod tests {
 
     #[test]
     fn service_with_two_addresses_counts_once() {
-        let service = |pid, seen_ns| Service { comm: "nginx".into(), pid, since_ns: 0, seen_ns };
+        let service = |pid, last_seen_ns| Service { comm: "nginx".into(), pid, since_ns: 0, last_seen_ns };
         let is_gone = |services: &[Service]| all_are_gone(services.iter(), 9);
-        assert!(!is_gone(&[service(7, 1), service(7, 1)]), "nginx at 0.0.0.0:80 and [::]:80");
+        assert!(
+            !is_gone(&[service(7, 1), service(7, 1)]),
+            "one nginx process on 0.0.0.0:80 and [::]:80 must count as one service"
+        );
         assert!(is_gone(&[service(7, 1), service(8, 1)]));
         assert!(!is_gone(&[service(7, 1), service(8, 9)]));
     }

@@ -32,14 +32,15 @@ impl Core {
         let is_resolved =
             is_fetch && self.platform.scan_code(trap.addr) || is_store && self.platform.handle_write_fault(trap.addr);
         if is_resolved || trap.number == INVALID_OPCODE && self.redirect_into_stub() {
-            // This is not a step, but guest code has run.
+            // This fault does not count as a step (a tick of the logical clock), but guest code has run since the last
+            // one.
             self.is_mid_step = true;
             return;
         }
         if is_fetch && self.enter_vsyscall() {
             return self.handle_syscall(true);
         }
-        self.step();
+        self.count_step();
         if let Some(len) = self.emulate(trap.number) {
             self.regs.pc += len;
         } else {
@@ -76,13 +77,14 @@ impl Core {
     }
 
     /// Emulates a trapped non-deterministic instruction and returns its length.
-    fn emulate(&mut self, number: u64) -> Option<u64> {
+    fn emulate(&mut self, trap_number: u64) -> Option<u64> {
         let (pc, space, mut code) = (self.regs.pc, self.platform.space, [0; 5]);
-        let read = (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
+        let code_len =
+            (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
         let prefixes = code.iter().take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
-        let (prefixes, code) = code[..read].split_at(prefixes);
+        let (prefixes, code) = code[..code_len].split_at(prefixes);
         let (time, general) = (self.platform.now().0, &mut self.regs.general);
-        match (number, code) {
+        match (trap_number, code) {
             // `rdtsc` and `rdtscp` return virtual time in nanoseconds.
             (GENERAL_PROTECTION, [0x0f, 0x31, ..]) => (general[RAX], general[RDX]) = (time & 0xffff_ffff, time >> 32),
             (GENERAL_PROTECTION, [0x0f, 0x01, 0xf9, ..]) => {

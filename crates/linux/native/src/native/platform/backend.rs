@@ -1,24 +1,30 @@
-//! The library OS's [`Backend`] implementation.
+//! Implements the library OS's [`Backend`] trait for [`Platform`].
+//!
+//! The location that `for_each_chunk` passes is `Ok(address)` for directly accessible memory, and otherwise
+//! `Err(offset)` in the memory file, which is not an error.
 
-use super::{OBJECT_BYTES, Object, Platform, Region, to_oom};
+use super::{OBJECT_BYTES, Platform, Region, SharedObject, to_oom};
 use crate::memory_file::OBJECTS;
 use crate::native::sys::enter::VectorState;
 use crate::native::sys::memory::{self, GuestMemory};
-use pollux_libos::{Backend, MapChange, ObjectId, OutOfMemory, Protection, RangeMap, SpaceId, Split, TaskId};
+use pollux_libos::{
+    AddressSpaceId, Backend, MapChange, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
+};
 use pollux_types::VirtTime;
 use std::ops::Range;
 
 impl Platform {
-    fn protect(&mut self, space: SpaceId, range: Range<u64>, protection: Protection) -> Result<(), OutOfMemory> {
+    fn protect(&mut self, space: AddressSpaceId, range: Range<u64>, protection: Protection) -> Result<(), OutOfMemory> {
         if protection.execute {
-            // Code is patched in place, and other processes may use these pages as data.
+            // Syscall sites and non-deterministic instructions (`cpuid`, `rdrand`) are rewritten in place. Copy the
+            // pages first, because other processes may use them as data.
             self.unshare(space, range.clone())?;
         }
         let regions = self.regions(space)?;
         regions.update(range.clone(), |region| region.protection = protection);
         let changed: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
-        // Code is scanned per region, and copy-on-write may have split regions differently on another
-        // replica.
+        // The search for non-deterministic instructions runs per region, and copy-on-write may have split regions
+        // differently on another replica. Merge them, so that all replicas find the same instructions.
         let should_merge = protection.execute && self.has_forked;
         let runs = changed.chunk_by(|a, b| should_merge && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
         runs.into_iter().try_for_each(|run| match run {
@@ -27,11 +33,11 @@ impl Platform {
         })
     }
 
-    fn zero(&mut self, space: SpaceId, all: Range<u64>) -> Result<(), OutOfMemory> {
-        let private = self.regions(space)?.overlapping(all.clone()).filter(|(_, region)| region.object.is_none());
+    fn zero(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
+        let private = self.regions(space)?.overlapping(target.clone()).filter(|(_, region)| region.object.is_none());
         let clip = |(range, region): (Range<u64>, &Region)| {
-            let from = range.start.max(all.start);
-            (from..range.end.min(all.end), region.skip_bytes(from - range.start))
+            let from = range.start.max(target.start);
+            (from..range.end.min(target.end), region.skip_bytes(from - range.start))
         };
         for (range, region) in private.map(clip).collect::<Vec<_>>() {
             if self.is_shared(region.file_range(&range)) {
@@ -50,7 +56,7 @@ impl Backend for Platform {
         self.clock.at(self.steps)
     }
 
-    fn read(&mut self, space: SpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+    fn read(&mut self, space: AddressSpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         self.for_each_chunk(space, (addr, to.len()), false, |location, range| match location {
             Ok(addr) => {
                 memory::read(addr, &mut to[range]);
@@ -60,7 +66,7 @@ impl Backend for Platform {
         })
     }
 
-    fn write(&mut self, space: SpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         if self.has_forked {
             self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
         }
@@ -73,11 +79,17 @@ impl Backend for Platform {
         })
     }
 
-    fn load(&mut self, space: SpaceId, addr: u64, at: u64, from: &[u8]) -> Result<(), OutOfMemory> {
-        self.load_shared(space, addr, at, from)
+    fn load_from_image(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        image_offset: u64,
+        from: &[u8],
+    ) -> Result<(), OutOfMemory> {
+        self.load_shared(space, addr, image_offset, from)
     }
 
-    fn change_map(&mut self, space: SpaceId, change: MapChange) -> Result<(), OutOfMemory> {
+    fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         let (is_scanned, is_cow) = (false, false);
         match change {
             MapChange::Anonymous { start, len, protection } => {
@@ -104,7 +116,7 @@ impl Backend for Platform {
             MapChange::Zero { start, len } => self.zero(space, start..start + len),
             MapChange::Move { from, to, len } => {
                 if self.regions(space)?.overlapping(from..from + len).any(|(_, region)| region.protection.execute) {
-                    // A patch is valid at only one address.
+                    // A rewritten syscall site contains a relative jump, which is valid at only one address.
                     self.unshare(space, from..from + len)?;
                 }
                 let moved = self.regions(space)?.remove(from..from + len);
@@ -121,14 +133,14 @@ impl Backend for Platform {
         }
     }
 
-    fn create_space(&mut self, id: SpaceId, parent: Option<SpaceId>) -> Result<(), OutOfMemory> {
+    fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
         self.has_forked |= !self.spaces.is_empty();
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
         self.spaces.insert(id, regions);
         Ok(())
     }
 
-    fn drop_space(&mut self, id: SpaceId) {
+    fn drop_space(&mut self, id: AddressSpaceId) {
         self.preempted_spaces.remove(&id);
         let regions = self.spaces.remove(&id).unwrap_or_default();
         let removed: Vec<_> = regions.iter().map(|(range, region)| (range, *region)).collect();
@@ -139,7 +151,7 @@ impl Backend for Platform {
         }
     }
 
-    fn resize_object(&mut self, id: ObjectId, len: u64) -> Result<(), OutOfMemory> {
+    fn resize_object(&mut self, id: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {
         let offset = match self.objects.get(&id) {
             Some(object) => object.offset,
             None => match self.free_objects.pop() {
@@ -154,9 +166,9 @@ impl Backend for Platform {
                 }
             },
         };
-        let before = self.objects.insert(id, Object { offset, len }).map_or(0, |object| object.len);
-        if len < before {
-            self.ram.clear(offset + len..offset + before).map_err(to_oom)?;
+        let old_len = self.objects.insert(id, SharedObject { offset, len }).map_or(0, |object| object.len);
+        if len < old_len {
+            self.ram.clear(offset + len..offset + old_len).map_err(to_oom)?;
         }
         let is_mapped = |(_, region): &(Range<u64>, &Region)| region.object == Some(id);
         let mapped: Vec<_> = self
@@ -171,17 +183,17 @@ impl Backend for Platform {
         Ok(())
     }
 
-    fn read_object(&mut self, id: ObjectId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
+    fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
         self.ram.read(object.offset + offset, to).map_err(to_oom)
     }
 
-    fn write_object(&mut self, id: ObjectId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
         self.ram.write(object.offset + offset, from).map_err(to_oom)
     }
 
-    fn drop_object(&mut self, id: ObjectId) {
+    fn drop_object(&mut self, id: SharedMemoryId) {
         if let Some(object) = self.objects.remove(&id)
             && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
         {
@@ -189,17 +201,17 @@ impl Backend for Platform {
         }
     }
 
-    fn switch(&mut self, task: TaskId, space: SpaceId) {
-        if self.task != Some(task) {
-            if let Some(before) = self.task.take() {
-                self.vectors.insert(before, VectorState::save(self.low));
+    fn switch(&mut self, task: TaskId, space: AddressSpaceId) {
+        if self.current_task != Some(task) {
+            if let Some(previous_task) = self.current_task.take() {
+                self.saved_fpstates.insert(previous_task, VectorState::save(self.sse));
             }
-            self.vectors.remove(&task).unwrap_or_else(VectorState::initial).load(self.low);
-            self.task = Some(task);
+            self.saved_fpstates.remove(&task).unwrap_or_else(VectorState::initial).load(self.sse);
+            self.current_task = Some(task);
         }
         if self.space != space {
-            // Dirty tracking costs one fault per page per quantum, so enable it only for preempted address
-            // spaces.
+            // Dirty tracking costs one fault per page per time slice, so enable it only for address spaces that were
+            // preempted.
             self.stop_dirty_tracking();
             self.coalesce(space).and_then(|()| self.switch_mappings(space)).expect("remap the address space");
             if self.preempted_spaces.remove(&space) {
@@ -208,23 +220,23 @@ impl Backend for Platform {
         }
     }
 
-    fn copy_task(&mut self, child: TaskId) {
-        self.vectors.insert(child, VectorState::save(self.low));
+    fn copy_fpstate_to(&mut self, child: TaskId) {
+        self.saved_fpstates.insert(child, VectorState::save(self.sse));
     }
 
     fn drop_task(&mut self, task: TaskId) {
-        self.vectors.remove(&task);
-        if self.task == Some(task) {
-            self.task = None;
+        self.saved_fpstates.remove(&task);
+        if self.current_task == Some(task) {
+            self.current_task = None;
         }
     }
 
-    fn vectors(&mut self) -> Vec<u8> {
-        VectorState::save(self.low).frame().to_vec()
+    fn fpstate(&mut self) -> Vec<u8> {
+        VectorState::save(self.sse).frame().to_vec()
     }
 
-    fn set_vectors(&mut self, vectors: &[u8]) -> bool {
+    fn set_fpstate(&mut self, vectors: &[u8]) -> bool {
         let vectors = if vectors.is_empty() { Some(VectorState::initial()) } else { VectorState::from_frame(vectors) };
-        vectors.inspect(|vectors| vectors.load(self.low)).is_some()
+        vectors.inspect(|vectors| vectors.load(self.sse)).is_some()
     }
 }

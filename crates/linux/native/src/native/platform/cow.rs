@@ -9,7 +9,7 @@
 use super::{Platform, Region, to_oom};
 use crate::memory_file::PAGE;
 use crate::native::sys::memory::{GUEST, GuestMemory};
-use pollux_libos::{Backend, OutOfMemory, RangeMap, SpaceId, Split};
+use pollux_libos::{AddressSpaceId, Backend, OutOfMemory, RangeMap, Split};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -68,7 +68,7 @@ impl Platform {
     }
 
     /// Returns copy-on-write regions for a child of `parent`.
-    pub(super) fn fork(&mut self, parent: SpaceId) -> Result<RangeMap<Region>, OutOfMemory> {
+    pub(super) fn fork(&mut self, parent: AddressSpaceId) -> Result<RangeMap<Region>, OutOfMemory> {
         let mut copy = self.regions(parent)?.clone();
         let private: Vec<_> = copy.iter().filter(|(_, region)| region.object.is_none()).map(|(r, v)| (r, *v)).collect();
         for (range, region) in private {
@@ -98,7 +98,7 @@ impl Platform {
     }
 
     /// Gives an address space a private copy of a range before a write.
-    pub(super) fn unshare(&mut self, space: SpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
+    pub(super) fn unshare(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
         let regions = self.regions(space)?;
         let granularity = if regions.len() > MANY_REGIONS { COPY_BYTES_LARGE } else { COPY_BYTES };
         let shared = regions.overlapping(target.clone()).filter(|(_, region)| region.is_cow);
@@ -117,15 +117,21 @@ impl Platform {
         Ok(())
     }
 
-    /// Implements [`Backend::load`]. A single-process machine caches nothing, since that would only enlarge
+    /// Implements [`Backend::load_from_image`]. A single-process machine caches nothing, since that would only enlarge
     /// its snapshots.
-    pub(super) fn load_shared(&mut self, space: SpaceId, addr: u64, at: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+    pub(super) fn load_shared(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        image_offset: u64,
+        from: &[u8],
+    ) -> Result<(), OutOfMemory> {
         let protection = self.regions(space)?.get(addr).ok_or(OutOfMemory)?.1.protection;
         let len = (from.len() as u64).next_multiple_of(PAGE);
         if !self.has_forked || protection.write || len > MAX_CACHED_BYTES / 4 {
             return self.write(space, addr, from);
         }
-        let key = (at, from.len(), protection.execute.then_some(addr));
+        let key = (image_offset, from.len(), protection.execute.then_some(addr));
         if !self.cow.image_cache.contains_key(&key) {
             if self.cow.image_cache.values().map(|extent| extent.end - extent.start).sum::<u64>() + len
                 > MAX_CACHED_BYTES
@@ -150,7 +156,7 @@ impl Platform {
 
     /// Merges small adjacent regions of an unmapped address space. Copy-on-write and `brk` create many, and
     /// each costs a host syscall per context switch.
-    pub(super) fn coalesce(&mut self, space: SpaceId) -> Result<(), OutOfMemory> {
+    pub(super) fn coalesce(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
         let is_private = |region: &Region| {
             region.object.is_none()
                 && region.effective_protection().write
@@ -169,36 +175,36 @@ impl Platform {
     }
 
     /// Copies adjacent private regions into one.
-    pub(super) fn merge(&mut self, space: SpaceId, run: &[(Range<u64>, Region)]) -> Result<(), OutOfMemory> {
-        let all = run[0].0.start..run[run.len() - 1].0.end;
-        let offset = self.allocate(all.end - all.start)?;
+    pub(super) fn merge(&mut self, space: AddressSpaceId, run: &[(Range<u64>, Region)]) -> Result<(), OutOfMemory> {
+        let merged_range = run[0].0.start..run[run.len() - 1].0.end;
+        let offset = self.allocate(merged_range.end - merged_range.start)?;
         for (range, region) in run {
-            self.ram.copy(region.file_range(range), offset + (range.start - all.start)).map_err(to_oom)?;
+            self.ram.copy(region.file_range(range), offset + (range.start - merged_range.start)).map_err(to_oom)?;
         }
         self.insert_region(
             space,
-            all,
+            merged_range,
             Region { offset, is_scanned: run.iter().all(|(_, region)| region.is_scanned), ..run[0].1 },
         )
     }
 
     /// Maps another address space, changing only the mappings that differ.
-    pub(super) fn switch_mappings(&mut self, space: SpaceId) -> Result<(), OutOfMemory> {
+    pub(super) fn switch_mappings(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
         let stale = std::mem::take(&mut self.stale_mappings);
-        let before = self.spaces.get(&std::mem::replace(&mut self.space, space));
+        let previous_regions = self.spaces.get(&std::mem::replace(&mut self.space, space));
         // The objects of a destroyed address space may have been resized since.
-        let is_known = |(_, region): &(Range<u64>, &Region)| before.is_some() || region.object.is_none();
-        let mut old = before.unwrap_or(&stale).iter().peekable();
-        let (mut kept_to, mut is_stale, mut missing) = (GUEST.start, false, Vec::new());
+        let is_unchanged = |(_, region): &(Range<u64>, &Region)| previous_regions.is_some() || region.object.is_none();
+        let mut old = previous_regions.unwrap_or(&stale).iter().peekable();
+        let (mut kept_end, mut is_stale, mut missing) = (GUEST.start, false, Vec::new());
         for new in self.spaces.get(&space).ok_or(OutOfMemory)?.iter() {
             while old.next_if(|(range, _)| range.start < new.0.start).is_some() {
                 is_stale = true;
             }
-            if old.next_if(|old| *old == new && is_known(old)).is_some() {
+            if old.next_if(|old| *old == new && is_unchanged(old)).is_some() {
                 if std::mem::take(&mut is_stale) {
-                    GuestMemory::unmap(kept_to..new.0.start).map_err(to_oom)?;
+                    GuestMemory::unmap(kept_end..new.0.start).map_err(to_oom)?;
                 }
-                kept_to = new.0.end;
+                kept_end = new.0.end;
             } else {
                 // A mapping that is replaced completely need not be unmapped first.
                 old.next_if(|(range, _)| *range == new.0 && new.1.object.is_none());
@@ -206,7 +212,7 @@ impl Platform {
             }
         }
         if is_stale || old.next().is_some() {
-            GuestMemory::unmap(kept_to..GUEST.end).map_err(to_oom)?;
+            GuestMemory::unmap(kept_end..GUEST.end).map_err(to_oom)?;
         }
         missing.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
     }

@@ -118,8 +118,8 @@ pub(crate) fn context_parts(addr: usize) -> Option<ContextParts> {
     Some(ContextParts { regs: &mut context.regs, sse: &mut context.sse, entry_state: &mut context.entry_state })
 }
 
-/// Points GS at the context at `addr`, which [`create_context`] allocated in this process or a predecessor.
-/// Call it once per process. Returns `false` if the address is invalid or the host lacks FSGSBASE.
+/// Points GS at the context at `addr`, which [`create_context`] allocated in this process or in the one that saved the
+/// machine. Call it once per process. Returns `false` if the address is invalid or the host lacks FSGSBASE.
 pub(crate) fn install_context(addr: usize) -> bool {
     const HWCAP2_FSGSBASE: u64 = 1 << 1;
     // SAFETY: this only reads the auxiliary vector.

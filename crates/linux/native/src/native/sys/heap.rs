@@ -1,11 +1,11 @@
 //! The library OS heap, which lives in the memory file at a fixed address.
 //!
-//! All library OS state, including TCP connections and files, can thus be copied as raw bytes and used by
-//! another process of the same build. No serialization is needed. Rust allocates from this heap inside
-//! [`with_machine_heap`], and from the system allocator otherwise.
+//! All library OS state, including TCP connections and files, can thus be copied as raw bytes and used by another
+//! process of the same build. No serialization is needed. Rust allocates from this heap inside [`with_machine_heap`],
+//! and from the system allocator otherwise.
 //!
-//! Only one thread uses the heap. It never points into the system allocator's memory. Its pointers to code
-//! and constants are valid in any process with the same [`identity`](super::program::identity).
+//! Only one thread uses the heap. It never points into the system allocator's memory. Its pointers to code and
+//! constants are valid in any process with the same [`build_id`](super::program::build_id).
 
 use crate::memory_file::{self, HEAP_BYTES};
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -48,9 +48,9 @@ thread_local! {
 /// Runs `work` with all its allocations in the machine's heap.
 pub(crate) fn with_machine_heap<T>(work: impl FnOnce() -> T) -> T {
     USE_MACHINE_HEAP.set(true);
-    let done = work();
+    let result = work();
     USE_MACHINE_HEAP.set(false);
-    done
+    result
 }
 
 /// Maps the heap, which may already hold data. Call it once per process.
@@ -79,7 +79,7 @@ pub(crate) fn set_roots(roots: [usize; 2]) {
     unsafe { (*header()).roots = roots }
 }
 
-/// Returns the addresses stored by [`set_roots`], in this process or a predecessor.
+/// Returns the addresses stored by [`set_roots`], in this process or in the one that saved the machine.
 pub(crate) fn roots() -> [usize; 2] {
     // SAFETY: as for `set_roots`.
     unsafe { (*header()).roots }
@@ -93,8 +93,8 @@ pub(crate) fn high_water_mark() -> u64 {
 
 /// Returns the root object at `addr`.
 ///
-/// The caller must have compared build identities (`program`) and must request the stored type. A forged heap
-/// gains no more than guest code already has, because the process is sandboxed (`sandbox`).
+/// The caller must have compared build IDs (`program`) and must request the stored type. A forged heap gains no more
+/// than guest code already has, because the process is sandboxed (`sandbox`).
 pub(crate) fn object_at<T>(addr: usize) -> Option<&'static mut T> {
     let is_present = HEAP.contains(&addr)
         && HEAP.contains(&addr.saturating_add(size_of::<T>()))
@@ -117,7 +117,7 @@ const fn class_of(bytes: usize) -> usize {
 }
 
 /// Returns the block size of a class. It is a multiple of every alignment that divides the requested size.
-const fn bytes_of(class: usize) -> usize {
+const fn class_bytes(class: usize) -> usize {
     if class < SMALL_CLASSES {
         return (class + 1) * 16;
     }
@@ -138,7 +138,7 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
     if class >= CLASSES || layout.align() > SLAB_BYTES {
         return (null_mut(), false);
     }
-    let bytes = bytes_of(class);
+    let bytes = class_bytes(class);
     // SAFETY: the header is mapped, and each free block starts with the address of the next.
     unsafe {
         let header = &mut *header();
@@ -169,7 +169,7 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
 /// The block must come from [`allocate`] with this layout and must no longer be in use.
 unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     let class = class_for(layout);
-    let bytes = bytes_of(class);
+    let bytes = class_bytes(class);
     // SAFETY: the block is unused and large enough to hold an address.
     unsafe {
         // A large block covers whole pages, which hold nothing else.
@@ -250,7 +250,7 @@ mod tests {
     fn size_classes_are_ordered_and_aligned() {
         let mut before = 0;
         for class in 0..CLASSES {
-            let bytes = bytes_of(class);
+            let bytes = class_bytes(class);
             assert!(bytes > before);
             assert_eq!((class_of(before + 1), class_of(bytes)), (class, class));
             before = bytes;
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(before, HEAP.len());
         for align in [1usize, 16, 32, 64, 4096] {
             for size in (1..100_000usize).map(|size| size.next_multiple_of(align)) {
-                assert!(bytes_of(class_of(size)).is_multiple_of(align), "{size} {align}");
+                assert!(class_bytes(class_of(size)).is_multiple_of(align), "{size} {align}");
             }
         }
     }

@@ -34,7 +34,7 @@ pub(crate) struct GuestMemory {
     tracker: RefCell<Option<DirtyTracker>>,
 }
 
-/// Tracks the pages written since some step, without preserving their content.
+/// Tracks the pages written since tracking started, without preserving their content.
 struct DirtyTracker {
     /// End of the allocated extents when tracking started.
     allocated_end: u64,
@@ -69,7 +69,7 @@ fn flags(protection: Protection) -> ProtFlags {
 
 fn is_guest_range(range: &Range<u64>) -> bool {
     range.start <= range.end
-        && [GUEST, LOW_STUBS, HIGH_STUBS].iter().any(|all| all.start <= range.start && range.end <= all.end)
+        && [GUEST, LOW_STUBS, HIGH_STUBS].iter().any(|allowed| allowed.start <= range.start && range.end <= allowed.end)
 }
 
 /// Returns whether this process has no mappings in the guest address range.
@@ -85,13 +85,13 @@ impl GuestMemory {
     }
 
     /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects.
-    pub(crate) fn freeze(&self, allocated_end: u64) {
+    pub(crate) fn begin_snapshot(&self, allocated_end: u64) {
         *self.snapshot.borrow_mut() =
             Some(SnapshotState { allocated_end, preserved: BTreeSet::new(), deferred_frees: Vec::new() });
     }
 
     /// Ends the snapshot. Returns whether one was active.
-    pub(crate) fn thaw(&self) -> io::Result<bool> {
+    pub(crate) fn discard_snapshot(&self) -> io::Result<bool> {
         let Some(snapshot) = self.snapshot.take() else { return Ok(false) };
         self.clear(PRESERVED..PRESERVED_FLAGS + memory_file::END / CHUNK)?;
         snapshot.deferred_frees.into_iter().try_for_each(|extent| self.clear(extent))?;
@@ -130,22 +130,22 @@ impl GuestMemory {
     /// tracking. A page restored to its old content still counts, because it may have differed in between.
     pub(crate) fn dirty_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
         let tracker = self.tracker.borrow();
-        let is_unknown = |tracker: &&DirtyTracker| {
+        let is_untracked = |tracker: &&DirtyTracker| {
             let overlaps = |range: &Range<u64>| range.start < extent.end && extent.start < range.end;
             !existed_at(extent.start, tracker.allocated_end) || tracker.untracked.iter().any(overlaps)
         };
-        let Some(tracker) = tracker.as_ref().filter(|tracker| !is_unknown(tracker)) else {
+        let Some(tracker) = tracker.as_ref().filter(|tracker| !is_untracked(tracker)) else {
             return self.data_ranges(extent);
         };
-        let mut all = Vec::<Range<u64>>::new();
+        let mut ranges = Vec::<Range<u64>>::new();
         for page in tracker.pages.range(extent.start / PAGE..extent.end.div_ceil(PAGE)) {
             let page = page * PAGE..(page + 1) * PAGE;
-            match all.last_mut() {
+            match ranges.last_mut() {
                 Some(last) if last.end == page.start => last.end = page.end,
-                _ => all.push(page),
+                _ => ranges.push(page),
             }
         }
-        all
+        ranges
     }
 
     /// Returns whether writes at `offset` need [`GuestMemory::prepare_write`] first, for a snapshot or dirty
@@ -172,7 +172,7 @@ impl GuestMemory {
             let mut bytes = [0; CHUNK as usize];
             self.file.read_exact_at(&mut bytes, offset)?;
             self.write_sparse(PRESERVED + offset, &bytes)?;
-            // Set the flag before the original changes. See `memory_file::read_preserved`.
+            // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
             self.file.write_all_at(&[1], PRESERVED_FLAGS + chunk)?;
         }
         Ok(())

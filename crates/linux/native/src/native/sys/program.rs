@@ -1,7 +1,7 @@
-//! The build identity and load address of the running executable.
+//! The build ID and load address of the running executable.
 //!
-//! The library OS heap points to the executable's code and constants. A machine can therefore move only
-//! between processes of the same build at the same address.
+//! The library OS heap points to the executable's code and constants. A machine can therefore move only between
+//! processes of the same build at the same address.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -28,7 +28,7 @@ pub(crate) fn reexec_without_aslr(args: &[&str]) {
 
 /// Hashes the executable's read-only segments and load address. Processes with equal hashes can use each
 /// other's heap.
-pub(crate) fn identity() -> u64 {
+pub(crate) fn build_id() -> u64 {
     // SAFETY: the kernel provides the address of the program headers, which describe the mapped segments.
     // Only read-only segments are read.
     unsafe {

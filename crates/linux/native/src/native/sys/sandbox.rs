@@ -58,26 +58,34 @@ fn filter() -> Vec<libc::sock_filter> {
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
-    let op = |code: u32, k: u32, yes: u8, no: u8| libc::sock_filter { code: code as u16, jt: yes, jf: no, k };
+    let op = |code: u32, k: u32, jump_true: u8, jump_false: u8| libc::sock_filter {
+        code: code as u16,
+        jt: jump_true,
+        jf: jump_false,
+        k,
+    };
     let field = |offset: usize| op(LOAD, offset as u32, 0, 0);
-    let end = ALLOWED_SYSCALLS.len() as u8;
+    let allowed_count = ALLOWED_SYSCALLS.len() as u8;
     let mut program = vec![
         field(offset_of!(libc::seccomp_data, arch)),
-        op(EQUAL, ARCH, 0, end + 3),
+        op(EQUAL, ARCH, 0, allowed_count + 3),
         // The upper half of the instruction pointer distinguishes guest code from this process's code.
         field(offset_of!(libc::seccomp_data, instruction_pointer) + 4),
-        op(AT_LEAST, (GUEST.end >> 32) as u32, 0, end + 1),
+        op(AT_LEAST, (GUEST.end >> 32) as u32, 0, allowed_count + 1),
         field(offset_of!(libc::seccomp_data, nr)),
     ];
     program.extend(
-        ALLOWED_SYSCALLS.iter().zip((1..=end).rev()).map(|(&syscall, skip)| op(EQUAL, syscall as u32, skip, 0)),
+        ALLOWED_SYSCALLS
+            .iter()
+            .zip((1..=allowed_count).rev())
+            .map(|(&syscall, skip)| op(EQUAL, syscall as u32, skip, 0)),
     );
     program.push(op(RETURN, libc::SECCOMP_RET_TRAP, 0, 0));
     program.push(op(RETURN, libc::SECCOMP_RET_ALLOW, 0, 0));
     program
 }
 
-fn checked(result: i32) -> io::Result<()> {
+fn check_result(result: i32) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -88,7 +96,7 @@ pub(crate) fn confine() -> io::Result<()> {
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
     // SAFETY: the stack is leaked, and the handler has the signature that `SA_SIGINFO` requires.
     unsafe {
-        checked(libc::sigaltstack(&raw const stack, std::ptr::null_mut()))?;
+        check_result(libc::sigaltstack(&raw const stack, std::ptr::null_mut()))?;
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = enter::handle_signal as *const () as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
@@ -96,16 +104,16 @@ pub(crate) fn confine() -> io::Result<()> {
         for signal in
             [libc::SIGSYS, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP, TIMER_SIGNAL]
         {
-            checked(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
+            check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
         }
     }
     exit_with_host_process()?;
     let interval = libc::timeval { tv_sec: 0, tv_usec: TIMER_INTERVAL_US };
     let timer = libc::itimerval { it_interval: interval, it_value: interval };
     // SAFETY: the handler for the timer signal is installed.
-    unsafe { checked(libc::setitimer(libc::ITIMER_VIRTUAL, &raw const timer, std::ptr::null_mut()))? };
+    unsafe { check_result(libc::setitimer(libc::ITIMER_VIRTUAL, &raw const timer, std::ptr::null_mut()))? };
     // SAFETY: this only restricts the thread.
-    unsafe { checked(libc::prctl(libc::PR_SET_TSC, PR_TSC_SIGSEGV, 0, 0, 0))? };
+    unsafe { check_result(libc::prctl(libc::PR_SET_TSC, PR_TSC_SIGSEGV, 0, 0, 0))? };
     install_seccomp_filter()
 }
 
@@ -115,8 +123,8 @@ fn install_seccomp_filter() -> io::Result<()> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     // SAFETY: this only restricts the thread, and the program outlives the call.
     unsafe {
-        checked(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
-        checked(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, 0, 0))
+        check_result(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
+        check_result(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, 0, 0))
     }
 }
 
@@ -131,24 +139,24 @@ fn exit_with_host_process() -> io::Result<()> {
     // Signals must go to the guest thread, so the new thread starts with all of them blocked.
     //
     // SAFETY: both sets outlive the calls.
-    let before = unsafe {
-        let mut before: libc::sigset_t = std::mem::zeroed();
-        checked(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, &raw mut before))?;
-        before
+    let old_mask = unsafe {
+        let mut old_mask: libc::sigset_t = std::mem::zeroed();
+        check_result(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, &raw mut old_mask))?;
+        old_mask
     };
     let watch = || {
         // With no events requested, `poll` reports only a hang-up.
-        let mut link = libc::pollfd { fd: libc::STDIN_FILENO, events: 0, revents: 0 };
+        let mut channel = libc::pollfd { fd: libc::STDIN_FILENO, events: 0, revents: 0 };
         let is_confined = install_seccomp_filter().is_ok();
         // SAFETY: this only polls a valid `pollfd` and exits.
         unsafe {
-            while is_confined && libc::poll(&raw mut link, 1, -1) < 1 {}
+            while is_confined && libc::poll(&raw mut channel, 1, -1) < 1 {}
             libc::_exit(0);
         }
     };
     let spawned = std::thread::Builder::new().name("host-watch".into()).stack_size(64 << 10).spawn(watch);
     // SAFETY: as above.
-    unsafe { checked(libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, std::ptr::null_mut()))? };
+    unsafe { check_result(libc::pthread_sigmask(libc::SIG_SETMASK, &raw const old_mask, std::ptr::null_mut()))? };
     spawned.map(drop)
 }
 

@@ -40,19 +40,19 @@ pub fn frames(bytes: &mut [u8]) {
 
 /// Repairs a log file: its header, and the frames after the snapshot.
 pub fn log(bytes: &mut [u8]) {
-    const FIXED: usize = 40;
-    if bytes.len() < FIXED + 4 {
+    const FIXED_HEADER_BYTES: usize = 40;
+    if bytes.len() < FIXED_HEADER_BYTES + 4 {
         return;
     }
     bytes[..8].copy_from_slice(&logfile::MAGIC);
     bytes[8..10].copy_from_slice(&logfile::FORMAT.to_le_bytes());
     bytes[10..12].fill(0);
-    let available = bytes.len() - FIXED - 4;
+    let available = bytes.len() - FIXED_HEADER_BYTES - 4;
     let name = (u32_at(bytes, 32) as usize).min(available).min(logfile::MAX_VM_NAME_BYTES);
     let config = (u32_at(bytes, 36) as usize).min(available - name);
     put_u32(bytes, 32, name as u32);
     put_u32(bytes, 36, config as u32);
-    let header_len = FIXED + name + config + 4;
+    let header_len = FIXED_HEADER_BYTES + name + config + 4;
     put_u32(bytes, 12, header_len as u32);
     let crc = crc32c(&bytes[..header_len - 4]);
     put_u32(bytes, header_len - 4, crc);

@@ -1,22 +1,23 @@
-//! Snapshots of a running native machine, and the restore from one.
+//! Implements the snapshot and restore traits for [`NativeMachine`].
 
 use super::*;
 
 impl Freeze for NativeMachine {
     fn freeze(&mut self) {
         self.thaw();
-        if self.is_new {
+        if self.is_unstarted {
             let config = MachineConfig::new(&self.libos_config, &self.hardware);
-            self.initial = Some(InitialSnapshot::new(&config, self.libos_config.root.clone()));
+            self.initial_snapshot = Some(InitialSnapshot::new(&config, self.libos_config.root.clone()));
             return;
         }
         let inputs = self.take_inputs();
-        let GuestResponse::Frozen { identity } = self.round_trip(&GuestRequest::Freeze { inputs }) else {
+        let GuestResponse::SnapshotStarted { build_id } = self.round_trip(&GuestRequest::BeginSnapshot { inputs })
+        else {
             self.process.abort("unexpected response")
         };
         self.release_snapshot = false;
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
-        let metadata = SnapshotMetadata { config, identity, pending_requests: self.pending_requests.clone() };
+        let metadata = SnapshotMetadata { config, build_id, pending_requests: self.pending_requests.clone() };
         let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root));
         self.snapshot = Some(Box::new(snapshot));
     }
@@ -24,13 +25,13 @@ impl Freeze for NativeMachine {
     fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
         match &mut self.snapshot {
             Some(snapshot) => {
-                let measured = snapshot.measure(max_pages);
-                if matches!(measured, Ok(Some(_))) && self.root.checksum.is_none() {
-                    self.root = snapshot.root();
+                let size = snapshot.compute_size(max_pages);
+                if matches!(size, Ok(Some(_))) && self.root.checksum.is_none() {
+                    self.root = snapshot.root_image_info();
                 }
-                self.unwrap_io(measured)
+                self.unwrap_io(size)
             }
-            None => self.initial.as_ref().map(|initial| initial.bytes),
+            None => self.initial_snapshot.as_ref().map(|initial| initial.bytes),
         }
     }
 
@@ -40,12 +41,12 @@ impl Freeze for NativeMachine {
                 let read = snapshot.read(max_pages, out);
                 self.unwrap_io(read)
             }
-            None => self.initial.as_mut().is_some_and(|initial| initial.read(max_pages, out)),
+            None => self.initial_snapshot.as_mut().is_some_and(|initial| initial.read(max_pages, out)),
         }
     }
 
     fn thaw(&mut self) {
-        self.initial = None;
+        self.initial_snapshot = None;
         self.release_snapshot |= self.snapshot.take().is_some();
     }
 
